@@ -57,7 +57,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
     ("run/keeper", &["wire", "pager", "net", "client"]),
-    ("run/preload", &["process", "pager", "keeper"]),
+    ("run/preload", &["process", "shm", "pager", "keeper"]),
     (
         "cli",
         &[
@@ -261,7 +261,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "run/preload",
         "failure own_allocator settings views | real | children escapes filter link threads | \
-         pages | heap shared | state | areas files malloc sync | fork | syscall | start | names",
+         pages | heap local_copy reclaim shared | state | areas files malloc sync | fork | syscall \
+         | start | names",
     ),
     (
         "python",

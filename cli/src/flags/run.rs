@@ -15,6 +15,8 @@ The program needs no changes. A call that mcomp cannot support fails with a one-
 stderr. Pipes, sockets, signals and file locks stay local to each machine. With -v, the command \
 finishes by listing what was shared, what stayed local, and how much data was transferred.
 
+--heap is experimental. It is slower than swap, so use it only on machines that have none.
+
 Exits with the program's exit code.
 
 Examples:
@@ -24,12 +26,12 @@ pub(crate) struct RunArgs {
     /// Store shm_open and sem_open objects with matching names in the cluster; may be repeated
     #[arg(long, value_name = "PATTERN", value_parser = pattern)]
     pub(crate) share: Vec<String>,
-    /// Serve allocations of 256 KiB or more from a cluster heap of this size
+    /// Experimental: serve allocations of 256 KiB or more from a cluster heap of this size
     #[arg(long, value_name = "SIZE", value_parser = heap_size)]
     pub(crate) heap: Option<u64>,
-    /// What a forked child inherits of the heap
+    /// Where a forked child keeps its copy of the heap
     #[arg(long, value_name = "MODE", requires = "heap")]
-    #[arg(value_enum, default_value_t = HeapFork::None)]
+    #[arg(value_enum, default_value_t = HeapFork::Local)]
     pub(crate) heap_fork: HeapFork,
     /// Run as the keeper process, listening on the socket with this name
     #[arg(long, hide = true, value_name = "NAME")]
@@ -39,12 +41,12 @@ pub(crate) struct RunArgs {
     pub(crate) command: Vec<OsString>,
 }
 
-/// What a forked child inherits of its parent's heap in the cluster.
+/// Where a forked child keeps its copy of its parent's heap.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum HeapFork {
-    /// Nothing: accessing the heap kills the child
-    None,
-    /// A copy, if the parent is single-threaded
+    /// In this machine's memory. A copy that does not fit lasts only long enough to call exec
+    Local,
+    /// In the cluster. Each copy takes the full size of the heap
     Copy,
 }
 

@@ -3,7 +3,7 @@
 
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Read};
 use std::mem::MaybeUninit;
-use std::os::fd::{BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,8 @@ const MESSAGE_BYTES_MAX: usize = 4 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(2);
 
-/// One end of a connection to the keeper process. All calls are blocking.
+/// One end of a connection to the keeper process, or between a process and its forked child. All
+/// calls are blocking.
 #[derive(Debug)]
 pub struct Channel(pub(crate) UnixStream);
 
@@ -53,6 +54,15 @@ impl Channel {
                 Err(error) => return Err(unreachable_keeper(error)),
             }
         }
+    }
+
+    /// Creates two channels that are connected to each other.
+    ///
+    /// # Errors
+    /// Fails if this process has run out of file descriptors.
+    pub fn pair() -> io::Result<(Channel, Channel)> {
+        let (one, other) = UnixStream::pair()?;
+        Ok((Channel(one), Channel(other)))
     }
 
     /// Sends a request that the keeper doesn't reply to.
@@ -84,7 +94,11 @@ impl Channel {
         Ok((reply?, file))
     }
 
-    pub(crate) fn send(
+    /// Sends any message, optionally with a file descriptor.
+    ///
+    /// # Errors
+    /// Fails if the connection is broken.
+    pub fn send(
         &self,
         message: &impl Serialize,
         mut file: Option<BorrowedFd<'_>>,
@@ -105,7 +119,11 @@ impl Channel {
         Ok(())
     }
 
-    pub(crate) fn receive<T: DeserializeOwned>(&self) -> io::Result<(T, Option<OwnedFd>)> {
+    /// Waits for the next message, and returns it with its file descriptor, if any.
+    ///
+    /// # Errors
+    /// Fails if the connection has closed, or if the message is not a `T`.
+    pub fn receive<T: DeserializeOwned>(&self) -> io::Result<(T, Option<OwnedFd>)> {
         let mut len = [0; 4];
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
         let mut ancillary = RecvAncillaryBuffer::new(&mut space);
@@ -129,6 +147,12 @@ impl Channel {
         let mut body = vec![0; len];
         (&self.0).read_exact(&mut body)?;
         Ok((control::decode(&body).map_err(io::Error::other)?, file))
+    }
+}
+
+impl AsFd for Channel {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.0.as_fd()
     }
 }
 

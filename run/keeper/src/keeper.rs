@@ -392,6 +392,10 @@ impl Connection {
             Request::Zero(bytes) => {
                 self.reply(self.heap().and_then(|heap| heap.zero(owner, bytes)))
             }
+            Request::MakeRoom(untouched_bytes) => {
+                registry.make_room(untouched_bytes);
+                self.reply(Ok(()));
+            }
             Request::Finish => self.reply(self.keeper.finish()),
         }
     }

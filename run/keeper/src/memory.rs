@@ -86,6 +86,17 @@ impl MemoryRegistry {
         Ok(memory)
     }
 
+    /// Waits until the pager's caches have shrunk to fit the free memory, less `untouched_bytes`.
+    pub(crate) fn make_room(&self, untouched_bytes: u64) {
+        let living: Vec<_> = self.all.lock().iter().filter_map(Weak::upgrade).collect();
+        for memory in living {
+            // All our mappings use the same pager, so one request covers all caches.
+            if let Ok(true) = memory.mapping.make_room(untouched_bytes) {
+                return;
+            }
+        }
+    }
+
     /// Waits until everything that the programs have stored so far has reached the servers. Returns
     /// the usage report as of that moment.
     pub(crate) fn sync(&self) -> Result<Report, KeeperError> {

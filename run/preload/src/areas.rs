@@ -9,13 +9,13 @@ use std::ops::Range;
 use libc::{MAP_ANONYMOUS, MAP_FAILED, MAP_FIXED, MAP_PRIVATE};
 use mcomp_keeper::{KeeperError, ObjectDescriptor};
 use rustix::io::Errno;
-use rustix::mm::MapFlags;
+use rustix::mm::{Advice, MapFlags, madvise};
 
 use crate::failure::{CallGuard, errno, or_errno, reject, try_or_errno};
 use crate::heap::{self, BLOCK_BYTES_MIN};
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
 use crate::shared::Placement;
-use crate::{state, views};
+use crate::{local_copy, reclaim, state, views};
 
 /// An `mmap` call can be served from the cluster heap only if it has no flags other than these.
 const HEAP_FLAGS: c_int = MAP_PRIVATE | MAP_ANONYMOUS | libc::MAP_NORESERVE | libc::MAP_POPULATE;
@@ -96,12 +96,14 @@ pub(crate) unsafe fn map(call: &MapCall, real: impl FnOnce() -> *mut c_void) -> 
         let start =
             state::allocate_from_heap(pages.len(), |heap, link| heap.map_area(link, pages.len()));
         drop(guard);
-        return match start {
-            Some(start) => or_failed(|| start),
-            None => real(),
-        };
+        if let Some(start) = start {
+            return or_failed(|| start);
+        }
     }
     let mapped = real();
+    if mapped != MAP_FAILED && is_private_memory && protection & libc::PROT_WRITE != 0 {
+        return reclaim::after(mapped, len);
+    }
     if mapped == MAP_FAILED
         && errno() == libc::EBADF
         && let Some(descriptor) = ObjectDescriptor::of(file)
@@ -282,6 +284,14 @@ fn zero(pages: &Range<usize>) -> Result<(), KeeperError> {
     match state::lock()?.mapped_heap() {
         Some((heap, link)) if heap.is_allocated(pages) => heap.zero(link, pages),
         Some(_) => Err(Errno::NOMEM.into()),
+        // SAFETY: the program has asked us to discard these pages.
+        None if local_copy::await_complete() => unsafe {
+            Ok(madvise(
+                pointer(pages.start),
+                pages.len(),
+                Advice::LinuxDontNeed,
+            )?)
+        },
         // This is a forked child without a copy of the heap. It can't read the old contents anyway,
         // so there is nothing to zero.
         None => Ok(()),
@@ -304,10 +314,15 @@ unsafe fn remap_in_heap(
         .filter(|end| end.is_multiple_of(PAGE))
         .ok_or(Errno::NOMEM)?;
     let mut state = state::lock()?;
-    let (heap, link) = state
-        .mapped_heap()
-        .filter(|(heap, _)| heap.is_area(pages))
-        .ok_or(Errno::FAULT)?;
+    let Some((heap, link)) = state.mapped_heap() else {
+        return Err(KeeperError::new(
+            Errno::INVAL,
+            "mremap cannot resize an area of the heap in the child of a fork: use --heap-fork copy",
+        ));
+    };
+    if !heap.is_area(pages) {
+        return Err(Errno::FAULT.into());
+    }
     if end <= pages.end {
         heap.unmap_areas(Some(link), &(end..pages.end));
         return Ok(pages.start);

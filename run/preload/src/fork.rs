@@ -4,15 +4,17 @@
 //! pager. We recreate them in fork handlers:
 //!
 //! 1. Before the fork, the parent opens a new connection to the keeper, and has the keeper attach
-//!    the parent's shared objects to it. With `--heap-fork copy`, the keeper also copies the heap,
-//!    unless another thread could modify it during the copy.
+//!    the parent's shared objects to it. With `--heap-fork copy`, the keeper also copies the heap.
 //! 2. After the fork, both processes have that connection open. So the objects stay alive for the
 //!    child even if the parent exits immediately.
 //! 3. The child reserves the address ranges, takes over the memory attached to that connection, and
 //!    maps everything again.
 //!
-//! The child gets either an exact copy of the heap or no heap at all. In the latter case, its first
-//! access to the heap prints an explanation and kills it.
+//! By default, the child's copy of the heap lies in local memory instead, and the parent fills it
+//! right after the fork (see `local_copy`). Either way, the stores of the parent's other threads
+//! are paused until the copy is made, so that it shows the heap at the instant of the fork. If the
+//! child can't have an exact copy, it has no heap at all, and its next access prints an explanation
+//! and kills it.
 //!
 //! We register our handlers before any others, so they run last before the fork and first after it.
 //! However, step 3 starts threads, which needs a working `malloc`. If the program has its own
@@ -20,25 +22,27 @@
 
 use std::cell::Cell;
 use std::ffi::{c_int, c_void};
-use std::mem::{ManuallyDrop, MaybeUninit};
+use std::fmt::Display;
+use std::mem::MaybeUninit;
 use std::ops::Range;
 use std::ptr;
-use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicUsize};
 use std::sync::{Mutex, MutexGuard};
 
 use mcomp_keeper::{Channel, KeeperError, Request};
 
 use crate::failure::{CallGuard, warn, warn_parts};
 use crate::link::{self, Link};
+use crate::local_copy::{self, PendingCopy};
 use crate::pages::{self, READ_WRITE};
 use crate::real::RealFn;
 use crate::state::{self, State};
 use crate::sync::wait;
 use crate::{heap, malloc, settings, threads, views};
 
-const NO_HEAP: &str = "the child of a fork has no heap: use --heap-fork copy, which needs a \
-                       parent with one thread, or spawn the child";
+const NO_HEAP: &str = "the child of a fork has no heap, because its parent could not copy the \
+                       heap into this machine's memory: use --heap-fork copy, or spawn the child";
 const NO_MEMORY: &str =
     "the child of clone or _Fork has no cluster memory: use fork, or exec first";
 const NO_STACK: &str = "the child of this fork may crash, because a stack lies in the heap: map \
@@ -60,17 +64,56 @@ static IS_REGISTERED: AtomicBool = AtomicBool::new(false);
 /// memory. A signal handler reads this, so we only ever use `try_lock`.
 static EARLIER_ACTION: Mutex<Option<libc::sigaction>> = Mutex::new(None);
 
-thread_local! {
-    /// Passes state from the pre-fork handler to the post-fork handlers. It is `ManuallyDrop`
-    /// because registering a thread-local destructor could call the program's allocator, which is
-    /// locked during a fork.
-    static FORK: Cell<Option<ManuallyDrop<Fork>>> = const { Cell::new(None) };
+static FORK: ForkSlot = ForkSlot {
+    thread: AtomicUsize::new(0),
+    fork: Cell::new(None),
+};
+
+/// Passes state from the pre-fork handler to the post-fork handlers. A thread-local variable
+/// wouldn't work: glibc finds it through a table from the program's allocator, which can lie in the
+/// heap that the child has yet to map.
+struct ForkSlot {
+    /// The `pthread_t` of the thread that has filled the slot, or 0. Relaxed ordering suffices,
+    /// because a thread only looks for its own ID.
+    thread: AtomicUsize,
+    fork: Cell<Option<Fork>>,
+}
+
+// SAFETY: a `Fork` holds the global state lock, so only one thread at a time can put one into the
+// slot. Only that same thread takes it out again.
+unsafe impl Sync for ForkSlot {}
+
+impl ForkSlot {
+    fn put(&self, fork: Fork) {
+        self.fork.set(Some(fork));
+        self.thread.store(own_thread(), Relaxed);
+    }
+
+    fn take(&self) -> Option<Fork> {
+        if self.thread.load(Relaxed) != own_thread() {
+            return None;
+        }
+        self.thread.store(0, Relaxed);
+        self.fork.take()
+    }
+}
+
+fn own_thread() -> usize {
+    // SAFETY: `pthread_self` has no preconditions.
+    unsafe { libc::pthread_self() as usize }
 }
 
 /// The locks and data that we hold from just before a fork until just after it.
 struct Fork {
     state: MutexGuard<'static, State>,
     child_connection: Result<ChildConnection, KeeperError>,
+    /// The parent's and the child's end of the connection over which a local copy of the heap is
+    /// arranged.
+    copy_channels: Option<(Channel, Channel)>,
+    /// Set in the child between its two fork handlers.
+    pending_copy: Option<PendingCopy>,
+    /// Whether we have paused the stores of the parent's other threads to the heap.
+    are_stores_paused: bool,
     /// The ranges of cluster memory whose protection isn't read-write, so that the child can
     /// restore it.
     protections: Vec<(Range<usize>, c_int)>,
@@ -193,12 +236,15 @@ extern "C" fn prepare() {
         return;
     }
     let guard = CallGuard::begin();
+    // If this process is itself a child, the kernel can pass on its local copy only once that copy
+    // is complete.
+    local_copy::await_complete();
     // glibc's `fork` takes the stdio list lock after this handler, but we must take it before our
     // state lock. Its current holder might be waiting for a stream whose thread is in a large
     // `malloc`, which needs our state lock.
     // SAFETY: the lock is recursive, and both the parent and the child handler release it.
     unsafe { _IO_list_lock() };
-    let mut state = state::lock().expect("the state is that of this process");
+    let state = state::lock().expect("the state is that of this process");
     // In the child, glibc touches every thread's stack before any fork handler runs. It crashes if
     // one of them is in the cluster heap, which isn't mapped at that point.
     let loses_stack =
@@ -206,31 +252,46 @@ extern "C" fn prepare() {
     if loses_stack {
         warn_parts([NO_STACK]);
     }
-    let copies_heap = settings.copies_heap
-        && state.mapped_heap().is_some()
-        && !loses_stack
-        && threads::count() == Some(1);
-    let inherits_memory = copies_heap || !state.shared.is_empty();
+    let heap = state.heap.as_ref().and_then(heap::Heap::memory);
+    let heap = heap.filter(|_| !loses_stack);
     // Block signals. A signal handler could otherwise modify the heap between the copy and the
     // fork, or access cluster memory in the child before we have mapped it again.
+    let inherits_memory = heap.is_some() || !state.shared.is_empty();
     let signals = inherits_memory.then(BlockedSignals::new);
+    let mut is_heap_stable = heap.is_some();
+    let mut are_stores_paused = false;
+    if let Some(heap) = heap
+        && threads::count() != Some(1)
+    {
+        are_stores_paused = heap.pause_stores().inspect_err(explain_copy).is_ok();
+        is_heap_stable = are_stores_paused;
+    }
+    let copies_in_cluster = is_heap_stable && settings.copies_heap;
     let parent = match &state.link {
-        Some(link) if inherits_memory => Some(link.record_id),
+        Some(link) if copies_in_cluster || !state.shared.is_empty() => Some(link.record_id),
         _ => None,
     };
-    let child_connection = ChildConnection::open(parent, copies_heap);
-    let protections = if parent.is_some() {
+    let child_connection = ChildConnection::open(parent, copies_in_cluster);
+    let copy_channels = if is_heap_stable && !settings.copies_heap {
+        Channel::pair().inspect_err(explain_copy).ok()
+    } else {
+        None
+    };
+    let protections = if inherits_memory {
         protections(&state)
     } else {
         Vec::new()
     };
-    FORK.set(Some(ManuallyDrop::new(Fork {
+    FORK.put(Fork {
         state,
         child_connection,
+        copy_channels,
+        pending_copy: None,
+        are_stores_paused,
         protections,
         _signals: signals,
         _guard: guard,
-    })));
+    });
 }
 
 impl ChildConnection {
@@ -245,7 +306,7 @@ impl ChildConnection {
             if copies_heap {
                 match channel.call::<()>(&Request::InheritHeap(parent)) {
                     Ok(()) => has_heap_copy = true,
-                    Err(error) => explain_copy(error),
+                    Err(error) => explain_copy(&error),
                 }
             }
             record_id = Some(channel.call(&Request::Attach(None))?);
@@ -262,9 +323,23 @@ extern "C" fn finish_in_parent() {
     // Preserve the `errno` that `fork` has just set. Dropping the `Fork` below would reset it to
     // its value from before the fork.
     let _guard = CallGuard::begin();
-    if FORK.take().map(ManuallyDrop::into_inner).is_some() {
-        // SAFETY: `prepare` acquired this lock on the same thread.
-        unsafe { _IO_list_unlock() };
+    let Some(mut fork) = FORK.take() else {
+        return;
+    };
+    // SAFETY: `prepare` acquired this lock on the same thread.
+    unsafe { _IO_list_unlock() };
+    let copy_channels = fork.copy_channels.take();
+    let Some(heap) = &fork.state.heap else { return };
+    if let Some((to_child, to_parent)) = copy_channels {
+        // Close the child's end, so that we notice when the child calls exec or exits.
+        drop(to_parent);
+        // The child explains a failure itself, if it ever accesses the heap.
+        let _ = local_copy::fill(&to_child, &heap.pages, &heap.used_pages());
+    }
+    if let Some(memory) = heap.memory()
+        && fork.are_stores_paused
+    {
+        memory.resume_stores();
     }
 }
 
@@ -275,6 +350,14 @@ extern "C" fn begin_in_child() {
     state::note_process();
     // SAFETY: the child has only this thread, so nobody else is using the lock.
     unsafe { _IO_list_resetlock() };
+    // This comes first, because our thread-local variables may need the heap (see `ForkSlot`).
+    if let Some((to_child, to_parent)) = fork.copy_channels.take()
+        && let Some(pages) = heap::addresses()
+    {
+        drop(to_child);
+        let begun = PendingCopy::begin(to_parent, pages, &fork.protections);
+        fork.pending_copy = begun.inspect_err(explain_copy).ok();
+    }
     wait::forget_thread();
     views::forget_other_readers();
     threads::register_main_thread();
@@ -283,7 +366,7 @@ extern "C" fn begin_in_child() {
     if let Some(heap) = &mut fork.state.heap {
         heap.mark_unmapped();
     }
-    FORK.set(Some(fork));
+    FORK.put(fork);
     if malloc::is_glibc() {
         finish_in_child();
     }
@@ -297,8 +380,9 @@ fn fill_holes() {
         pages::fill_hole(&view.pages);
         start = view.pages.end;
     }
-    if let Some(pages) = heap::addresses() {
-        pages::fill_hole(&pages);
+    if let Some(pages) = heap::addresses()
+        && pages::fill_hole(&pages)
+    {
         explain_faults();
     }
 }
@@ -306,9 +390,12 @@ fn fill_holes() {
 /// Maps the inherited cluster memory again in a forked child. This starts threads, so the program's
 /// allocator must be usable by now.
 extern "C" fn finish_in_child() {
-    let Some(mut fork) = FORK.take().map(ManuallyDrop::into_inner) else {
+    let Some(mut fork) = FORK.take() else {
         return;
     };
+    if let Some(copy) = fork.pending_copy.take() {
+        copy.watch(explain_faults);
+    }
     link::tell(&Request::Hello);
     let has_heap_copy = fork
         .child_connection
@@ -333,7 +420,7 @@ extern "C" fn finish_in_child() {
         // SAFETY: `begin_in_child` has reserved the heap's pages.
         match unsafe { heap.remap_after_fork(link) } {
             Ok(()) => stop_explaining_faults(),
-            Err(error) => explain_copy(error),
+            Err(error) => explain_copy(&error),
         }
     }
     let has_heap = heap.as_ref().is_some_and(heap::Heap::is_mapped);
@@ -356,7 +443,7 @@ extern "C" fn finish_in_child() {
     *link = opened.ok();
 }
 
-fn explain_copy(error: KeeperError) {
+fn explain_copy(error: &impl Display) {
     warn(format_args!(
         "cannot copy the heap for the child of a fork: {error}"
     ));

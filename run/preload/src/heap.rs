@@ -1,6 +1,6 @@
 //! This process's allocator for the cluster heap (`--heap`). All processes under one `mcomp run`
 //! share that heap. The exception is a child that was forked after its parent had mapped the heap,
-//! which gets a separate copy or no heap (see `fork`).
+//! which gets a separate copy (see `fork`).
 //!
 //! Each process maps the entire heap, but uses only the pages that it has obtained from the keeper.
 //! It keeps some free pages in reserve, so that most allocations need no message. All bookkeeping
@@ -17,6 +17,7 @@ use mcomp_pager::MappedMemory;
 use rangemap::RangeSet;
 use rustix::io::Errno;
 use rustix::mm::MapFlags;
+use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
 use crate::link::Link;
 use crate::pages::{self, MemoryRange, PAGE, READ_WRITE};
@@ -60,7 +61,7 @@ pub(crate) fn contains<T>(pointer: *const T) -> bool {
 /// This process's share of the cluster heap. All ranges are page-aligned virtual addresses.
 pub(crate) struct Heap {
     pub(crate) pages: Range<usize>,
-    /// The heap's mapping, or `None` in a forked child that didn't get a copy of the heap.
+    /// The heap's mapping, or `None` in a forked child whose copy isn't in the cluster.
     memory: Option<MappedMemory>,
     /// Pages that the keeper has assigned to this process, but that the program isn't using.
     free: RangeSet<usize>,
@@ -95,6 +96,9 @@ impl Heap {
                 .map(link, &pages)
                 .inspect_err(|_| pages::release(&guarded))
         }?;
+        // A process outside the run has no seccomp filter (see `filter`), and could store to the
+        // heap with process_vm_writev(2). This denies that to all but root, and can't fail.
+        let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
         START.store(pages.start, Relaxed);
         END.store(pages.end, Release);
         Ok(Heap {
@@ -110,6 +114,19 @@ impl Heap {
 
     pub(crate) fn is_mapped(&self) -> bool {
         self.memory.is_some()
+    }
+
+    pub(crate) fn memory(&self) -> Option<&MappedMemory> {
+        self.memory.as_ref()
+    }
+
+    /// Returns the pages that the program has allocated, with either `malloc` or `mmap`.
+    pub(crate) fn used_pages(&self) -> RangeSet<usize> {
+        let mut used = self.areas.clone();
+        for (start, len) in &self.blocks {
+            used.insert(*start..start + len);
+        }
+        used
     }
 
     pub(crate) fn note_stack(&mut self, pages: Range<usize>) {

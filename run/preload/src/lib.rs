@@ -14,7 +14,8 @@
 //! 1. A replaced function either works on cluster memory, or fails and prints a one-line
 //!    explanation on stderr. It never silently works on a local copy.
 //! 2. A call that doesn't involve cluster memory goes to the C library without taking any of our
-//!    locks. The exception is fork(2), which always takes the global state lock.
+//!    locks. The exception is fork(2), which always takes the global state lock. When local memory
+//!    is scarce, an allocation can also wait for the pager's cache to shrink (see `reclaim`).
 //! 3. We keep no descriptors in the program's descriptor table, except during a call.
 //! 4. A forked child gets an exact copy of the heap, or no heap at all (see `fork`).
 //! 5. A robust mutex's owner in another process counts as dead only once the server that stores the
@@ -28,10 +29,11 @@
 //! | `real`, `own_allocator`, `failure`, `threads` | calling the real C library, reporting errors, and tracking the program's threads |
 //! | `link`, `pages`, `state`, `fork` | the connection to the keeper, mapping its memory, the global lock, and forks |
 //! | `views`, `shared`, `names`, `files` | shared objects: their mappings, names and descriptors |
-//! | `heap`, `malloc` | the heap |
+//! | `heap`, `malloc`, `local_copy` | the heap, and a forked child's copy of it |
+//! | `reclaim` | shrinking the pager's cache when the program takes local memory |
 //! | `areas` | mmap(2) and related calls, for both kinds of memory |
 //! | `sync`, `syscall` | locks and futexes that work across machines |
-//! | `children`, `filter`, `escapes` | child programs, io_uring, and other ways to bypass this library |
+//! | `children`, `filter`, `escapes` | child programs, I/O through pinned pages, and other ways to bypass this library |
 //!
 //! `docs/run.md` describes what programs can rely on. The library requires glibc on a 64-bit
 //! machine.
@@ -52,10 +54,12 @@ mod filter;
 mod fork;
 mod heap;
 mod link;
+mod local_copy;
 mod malloc;
 mod names;
 mod own_allocator;
 mod pages;
+mod reclaim;
 mod settings;
 mod shared;
 mod start;

@@ -15,7 +15,7 @@ use crate::heap::{self, BLOCK_BYTES_MIN};
 use crate::own_allocator::is_glibc_malloc;
 use crate::pages::{PAGE, pointer};
 use crate::real::{RealFn, is_first};
-use crate::state;
+use crate::{reclaim, state};
 
 /// Whether the program uses glibc's allocator. Relaxed ordering suffices, because this is set once
 /// at startup.
@@ -23,15 +23,25 @@ static IS_GLIBC: AtomicBool = AtomicBool::new(false);
 
 replace! {
     fn [malloc, valloc, pvalloc](len: usize) -> *mut c_void =
-        |real| allocate(len, PAGE, false).unwrap_or_else(real);
+        |real| allocate(len, PAGE, false).unwrap_or_else(|| reclaim::after(real(), len));
     fn [calloc](count: usize, each: usize) -> *mut c_void = |real| {
-        count.checked_mul(each).and_then(|len| allocate(len, PAGE, true)).unwrap_or_else(real)
+        let Some(len) = count.checked_mul(each) else {
+            return real();
+        };
+        allocate(len, PAGE, true).unwrap_or_else(|| reclaim::after(real(), len))
     };
     fn [memalign, aligned_alloc](align: usize, len: usize) -> *mut c_void =
-        |real| allocate(len, align, false).unwrap_or_else(real);
+        |real| allocate(len, align, false).unwrap_or_else(|| reclaim::after(real(), len));
     fn [posix_memalign](result: *mut *mut c_void, align: usize, len: usize) -> c_int = |real| {
         match allocate(len, align, false) {
-            None => real(),
+            None => {
+                let code = real();
+                if code == 0 {
+                    // SAFETY: the call succeeded, so it has stored the block's address in `result`.
+                    reclaim::after(unsafe { result.read() }, len);
+                }
+                code
+            }
             Some(block) if block.is_null() => libc::ENOMEM,
             Some(block) => {
                 // SAFETY: `posix_memalign` requires `result` to be valid for writes.
@@ -46,7 +56,7 @@ replace! {
         |real| if is_ours(block) { block_len(block) } else { real() };
     fn [realloc](block: *mut c_void, len: usize) -> *mut c_void = |real| {
         // SAFETY: `realloc` requires `block` to be null or a live allocation.
-        unsafe { reallocate(block, len) }.unwrap_or_else(real)
+        unsafe { reallocate(block, len) }.unwrap_or_else(|| reclaim::after(real(), len))
     };
 }
 

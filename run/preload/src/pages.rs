@@ -59,27 +59,30 @@ pub(crate) unsafe fn reserve(
     Ok(start..start + len)
 }
 
-/// In a forked child, reserves an address range where the parent had cluster memory. We map an
-/// empty file rather than anonymous memory, so that accesses still fault after an mprotect(2),
-/// instead of silently reading zeros.
-pub(crate) fn fill_hole(pages: &Range<usize>) {
-    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED_NOREPLACE;
-    // SAFETY: with `FIXED_NOREPLACE`, no existing mapping is replaced. The call fails harmlessly if
-    // the parent had no heap either, because we have then inherited its reservation.
-    let _ = unsafe {
+/// In a forked child, reserves an address range where the parent had cluster memory. Returns
+/// `false` if something is already mapped there, such as the parent's own reservation.
+pub(crate) fn fill_hole(pages: &Range<usize>) -> bool {
+    // SAFETY: with `FIXED_NOREPLACE`, no existing mapping is replaced.
+    unsafe { map_hole(pages, MapFlags::FIXED_NOREPLACE) }.is_ok()
+}
+
+/// Makes an address range inaccessible. We map an empty file rather than anonymous memory, so that
+/// accesses still fault after an mprotect(2), instead of silently reading zeros.
+///
+/// # Safety
+/// With `MAP_FIXED`, the range must hold only the program's data, and none of our Rust values.
+pub(crate) unsafe fn map_hole(pages: &Range<usize>, placement: MapFlags) -> Result<(), Errno> {
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | placement;
+    let start = pointer(pages.start);
+    // SAFETY: the caller guarantees that we can replace the pages.
+    unsafe {
         match memfd_create(c"mcomp-hole", MemfdFlags::CLOEXEC) {
-            Ok(empty) => mm::mmap(
-                pointer(pages.start),
-                pages.len(),
-                ProtFlags::empty(),
-                flags,
-                empty,
-                0,
-            )
-            .map(drop),
+            Ok(empty) => {
+                mm::mmap(start, pages.len(), ProtFlags::empty(), flags, empty, 0).map(drop)
+            }
             Err(_) => reserve(pages.start, pages.len(), flags).map(drop),
         }
-    };
+    }
 }
 
 /// Unmaps a reserved address range.

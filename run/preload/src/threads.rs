@@ -12,7 +12,9 @@ use rustix::fs::{Dir, Mode, OFlags};
 use crate::failure::CallGuard;
 
 const LAST: &CStr = c"mcomp-last";
-const OWN_NAMES: [&CStr; 4] = [c"mcomp-link", c"mcomp-table", c"mcomp-map", LAST];
+/// The thread in a forked child that waits for its copy of the heap (see `local_copy`).
+pub(crate) const COPY: &CStr = c"mcomp-copy";
+const OWN_NAMES: [&CStr; 5] = [c"mcomp-link", c"mcomp-table", c"mcomp-map", COPY, LAST];
 /// How often the [`LAST`] thread checks whether all of the program's threads have exited.
 const INTERVAL: Duration = Duration::from_millis(20);
 

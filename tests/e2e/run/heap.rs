@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::programs::{PYTHON, c_program, c_program_with};
+use super::programs::{PYTHON, c_program, c_program_with, source};
 use super::site::{Run, Site, allows_heap_or_skip};
 use super::{HEAP, SHARE_AND_HEAP};
-use crate::harness::{freeze, send_signal, skip, wait_at_most};
+use crate::harness::{Job, freeze, send_signal, skip, wait_at_most};
 
 const COPY: &[&str] = &["--heap-fork", "copy"];
 /// Time within which only the keeper can have freed a heap. A session expires later.
@@ -67,18 +67,56 @@ fn a_heap_that_exceeds_the_cluster_is_refused() {
 #[test]
 fn the_child_of_a_fork_gets_an_exact_copy_or_a_message() {
     let Some(site) = site() else { return };
-    start(&site, 1, &[], "fork_without_a_copy")
-        .exits(0)
-        .says("--heap-fork");
-    start(&site, 1, COPY, "fork_beside_a_storing_thread")
-        .exits(0)
-        .says("--heap-fork");
+    start(&site, 1, &[], "an_orphan_sees_no_zeros").exits(0);
     start(&site, 1, COPY, "fork_beside_a_stack_in_the_heap")
         .exits(0)
         .says("MAP_STACK");
     for machine in [0, 1] {
         start(&site, machine, COPY, "fork_with_a_copy").succeeds();
         site.await_empty();
+        for flags in [&[], COPY] {
+            start(&site, machine, flags, "fork_beside_a_storing_thread").succeeds();
+            site.await_empty();
+        }
+    }
+}
+
+#[test]
+fn python_starts_programs_where_it_forks() {
+    let Some(site) = site() else { return };
+    let script = source("forks.py");
+    assert_eq!(
+        site.start(1, &["--heap", "48MiB"], &[PYTHON, &script])
+            .succeeds(),
+        "user\ngroup\npreexec_fn\nfork\n[0, 1, 4]\n"
+    );
+}
+
+/// Runs a case of `heap.c` whose memory exceeds the limit of its control group.
+fn run_under_a_limit(site: &Site, case: &str) -> Option<Run> {
+    let job = Job::new(site.cluster(), case, 96 << 20)?;
+    let command = site.command(1, &["--heap", "60MiB"], &[&c_program("heap"), case]);
+    let run = site.spawn(job.around(command)).exits(0);
+    site.await_end_of_processes();
+    Some(run)
+}
+
+#[test]
+fn a_child_can_exec_although_the_heap_exceeds_the_machine() {
+    let Some(site) = site() else { return };
+    if let Some(run) = run_under_a_limit(&site, "fork_without_room_for_a_copy") {
+        run.says("--heap-fork");
+    }
+}
+
+#[test]
+fn the_cache_yields_to_small_blocks() {
+    let Some(site) = site() else { return };
+    for case in [
+        "touch_each_small_block_at_once",
+        "touch_all_small_blocks_later",
+    ] {
+        run_under_a_limit(&site, case);
     }
 }
 
@@ -112,14 +150,13 @@ fn the_report_has_the_peak_of_the_heap() {
 }
 
 #[test]
-fn a_subshell_has_the_values_of_its_shell_in_a_copy() {
+fn a_subshell_has_the_values_of_its_shell() {
     let Some(site) = site() else { return };
     let script = r#"x=$(seq 100000); echo "$x" | wc -l"#;
-    assert_eq!(
-        site.start(1, &[HEAP, COPY].concat(), &["bash", "-c", script])
-            .succeeds(),
-        "100000\n"
-    );
+    for flags in [&[], COPY] {
+        let run = site.start(1, &[HEAP, flags].concat(), &["bash", "-c", script]);
+        assert_eq!(run.succeeds(), "100000\n");
+    }
 }
 
 #[test]
@@ -136,7 +173,7 @@ fn the_areas_of_jemalloc_lie_in_the_heap() {
                   for block in blocks))";
     let mut command = site.command(1, &["-v", "--heap", "32MiB"], &[PYTHON, "-c", script]);
     command
-        .env("LD_PRELOAD", library)
+        .env("LD_PRELOAD", &library)
         .env("PYTHONMALLOC", "malloc");
     let run = site.spawn(command).exits(0);
     assert_eq!(
@@ -148,6 +185,11 @@ fn the_areas_of_jemalloc_lie_in_the_heap() {
         "{}",
         run.stderr()
     );
+
+    // The allocator's own state lies in the heap, and is locked during a fork.
+    let mut command = site.command(1, &["--heap", "48MiB"], &[PYTHON, &source("forks.py")]);
+    command.env("LD_PRELOAD", library);
+    site.spawn(command).succeeds();
 }
 
 #[test]

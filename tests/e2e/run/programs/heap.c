@@ -1,4 +1,4 @@
-// heap CASE: large blocks of private memory. The heap has 16 MiB.
+// heap CASE: large blocks of private memory. The heap has 16 MiB, unless a case says otherwise.
 #include "common.h"
 #include <malloc.h>
 #include <sched.h>
@@ -145,6 +145,12 @@ static pid_t spawn_case(char *name) {
     return child;
 }
 
+// The kernel lets other processes of this user call process_vm_writev only on a dumpable process.
+static void other_processes_have_no_access(void) {
+    free(filled_block(MIB, 41));
+    CHECK(getenv("WITHOUT_MCOMP") || prctl(PR_GET_DUMPABLE) == 0);
+}
+
 static void use_a_block(void) { CHECK(is_filled(filled_block(MIB, 18), MIB, 18)); }
 
 static void other_programs_can_be_started(void) {
@@ -199,11 +205,68 @@ static void check_that_a_child_dies(volatile char *block) {
     CHECK(status_of(child) != 0);
 }
 
-static void fork_without_a_copy(void) {
-    char *block = filled_block(MIB, 25);
-    check_that_a_child_dies(block);
-    CHECK(is_filled(block, MIB, 25));
+static void a_child_has_a_private_copy(void) {
+    char *block = filled_block(4 * MIB, 25), *area = filled_area(MIB, 35);
+    OK(mprotect(area + MIB - PAGE, PAGE, PROT_READ));
+    pid_t child = checked_fork();
+    if (child == 0) {
+        OK(syscall(SYS_close_range, 3, ~0u, 0));
+        FAILS(read(open("/dev/zero", O_RDONLY), area + MIB - PAGE, 8), EFAULT);
+        pid_t grandchild = checked_fork();
+        CHECK(is_filled(block, 4 * MIB, 25) && is_filled(area, MIB, 35));
+        fill(block, 4 * MIB, 36);
+        OK(madvise(area, MIB / 2, MADV_DONTNEED));
+        CHECK(is_zero(area, MIB / 2));
+        free(block);
+        _exit(grandchild != 0 && status_of(grandchild) != 0);
+    }
+    fill(block, 4 * MIB, 37);
+    OK(status_of(child));
+    CHECK(is_filled(block, 4 * MIB, 37) && is_filled(area, MIB, 35));
+    free(block);
+    OK(munmap(area, MIB));
 }
+
+static void be_killed_by_a_child(void) {
+    char *block = filled_block(12 * MIB, 38);
+    if (checked_fork() == 0) {
+        OK(prctl(PR_SET_DUMPABLE, 0) || kill(getppid(), SIGKILL));
+        _exit(!is_filled(block, 12 * MIB, 38));
+    }
+    pause();
+}
+
+static void an_orphan_sees_no_zeros(void) {
+    OK(prctl(PR_SET_CHILD_SUBREAPER, 1));
+    CHECK(status_of(spawn_case("be_killed_by_a_child")) == SIGKILL);
+    int status;
+    CHECK(wait(&status) > 0 && (status == 0 || status == SIGSEGV));
+}
+
+// This case and the next two need a heap of 60 MiB and a memory limit of 96 MiB.
+static void fork_without_room_for_a_copy(void) {
+    char *block = filled_block(56 * MIB, 39);
+    strcpy(block + 55 * MIB, "/bin/true");
+    pid_t child = checked_fork();
+    if (child == 0) _exit(!is_filled(block, MIB, 39) || execl(block + 55 * MIB, "true", NULL));
+    OK(status_of(child));
+    child = checked_fork();
+    if (child == 0) _exit(prctl(PR_SET_DUMPABLE, 0) || !is_filled(block, 55 * MIB, 39));
+    CHECK(status_of(child) == SIGSEGV);
+}
+
+static void take_small_blocks(int touches_at_once) {
+    char *large = filled_block(56 * MIB, 40), *small[960];
+    for (size_t i = 0; i < COUNT(small); i++) {
+        small[i] = malloc(64 * KIB);
+        if (touches_at_once) memset(small[i], 1, 64 * KIB);
+    }
+    for (size_t i = 0; i < COUNT(small); i++) memset(small[i], 2, 64 * KIB);
+    CHECK(is_filled(large, MIB, 40));
+}
+
+static void touch_each_small_block_at_once(void) { take_small_blocks(1); }
+static void touch_all_small_blocks_later(void) { take_small_blocks(0); }
 
 static void *await_cancellation(void *argument) {
     while (pause()) {}
@@ -231,12 +294,13 @@ static void a_freed_block_loses_its_protection(void) {
     free(filled_block(SMALLEST, 31));
 }
 
-static void a_child_cannot_revive_the_heap(void) {
+static void a_child_sees_no_zeros_in_an_unreadable_page(void) {
     char *area = filled_area(MIB, 32);
+    OK(mprotect(area, PAGE, PROT_NONE));
     pid_t child = checked_fork();
-    if (child == 0) _exit(prctl(PR_SET_DUMPABLE, 0) || mprotect(area, MIB, PROT_READ) || *(volatile char *)area);
+    if (child == 0) _exit(prctl(PR_SET_DUMPABLE, 0) || mprotect(area, MIB, PROT_READ) || !is_filled(area, MIB, 32));
     int status = status_of(child);
-    CHECK(WIFSIGNALED(status));
+    CHECK(status == 0 || WIFSIGNALED(status));
     OK(munmap(area, MIB));
 }
 
@@ -347,22 +411,33 @@ static void a_robust_mutex_is_refused(void) {
     RETURNS(pthread_mutex_init(malloc(MIB), &attributes), ENOTSUP);
 }
 
+#define LAST_INT (MIB / sizeof(int) - 1)
+
+// Stores each number to the start of the block, then to its end, and then to local memory.
 static void *keep_storing(void *block) {
-    while (!must_stop) {
-        fill(block, MIB, ++rounds);
-        pause_between_polls();
+    atomic_int *numbers = block;
+    for (int number = 1; !must_stop; number++) {
+        numbers[0] = number;
+        numbers[LAST_INT] = number;
+        rounds = number;
     }
     return NULL;
 }
 
 static void fork_beside_a_storing_thread(void) {
-    char *block = filled_block(MIB, 0);
-    pthread_t thread = start_thread(keep_storing, block);
-    while (rounds == 0) pause_between_polls();
-    check_that_a_child_dies(block);
+    atomic_int *numbers = calloc(MIB, 1);
+    pthread_t thread = start_thread(keep_storing, numbers);
+    for (int i = 0; i < 5; i++) {
+        for (int seen = rounds; rounds == seen;) pause_between_polls();
+        pid_t child = checked_fork();
+        if (child == 0) {
+            CHECK(rounds <= numbers[LAST_INT] && numbers[LAST_INT] <= numbers[0] && numbers[0] <= rounds + 1);
+            _exit(0);
+        }
+        OK(status_of(child));
+    }
     must_stop = 1;
     join(thread);
-    CHECK(is_filled(block, MIB, rounds));
 }
 
 static void fork_with_a_copy(void) {
@@ -394,7 +469,9 @@ int main(int count, char **arguments) {
         CASE(parts_can_be_unmapped),
         CASE(protection_works_and_ends_with_its_area),
         CASE(a_freed_block_loses_its_protection),
-        CASE(a_child_cannot_revive_the_heap),
+        CASE(a_child_sees_no_zeros_in_an_unreadable_page),
+        CASE(a_child_has_a_private_copy),
+        CASE(other_processes_have_no_access),
         CASE(mremap_keeps_the_bytes),
         CASE(realloc_keeps_the_bytes),
         CASE(other_programs_can_be_started),
@@ -406,7 +483,11 @@ int main(int count, char **arguments) {
         ON_REQUEST(exceed_the_heap),
         ON_REQUEST(hold_twelve_mib),
         ON_REQUEST(the_last_thread_ends_the_process),
-        ON_REQUEST(fork_without_a_copy),
+        ON_REQUEST(be_killed_by_a_child),
+        ON_REQUEST(an_orphan_sees_no_zeros),
+        ON_REQUEST(fork_without_room_for_a_copy),
+        ON_REQUEST(touch_each_small_block_at_once),
+        ON_REQUEST(touch_all_small_blocks_later),
         ON_REQUEST(fork_beside_a_storing_thread),
         ON_REQUEST(fork_beside_a_stack_in_the_heap),
         ON_REQUEST(fork_with_a_copy),

@@ -11,12 +11,14 @@
 //! - [`catch`] lets a command react in its own way. If it leaves that to its main thread, and the
 //!   main thread doesn't [`acknowledge`] the signal in time, we terminate the process anyway.
 //!
-//! A repeated signal shortens these timeouts to [`REPEAT_TIMEOUT`]. We terminate by re-raising the
-//! signal, because a shell only aborts a script if the command really died of it.
+//! Another signal while one of these timeouts is running shortens it to [`REPEAT_TIMEOUT`]. We
+//! terminate by re-raising the signal, because a shell only aborts a script if the command really
+//! died of it.
 
 use std::fs;
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
+use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -26,13 +28,15 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use signal_hook::iterator::Handle;
 use signal_hook::iterator::backend::SignalDelivery;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
-use signal_hook::low_level::{emulate_default_handler, exit};
+use signal_hook::low_level::{emulate_default_handler, exit, signal_name};
 
 /// How long all cleanup functions together can take.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the process has left after a repeated signal. It isn't zero, because programs such as
 /// timeout(1) send each signal twice: to their child, and to its process group.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long we wait for stderr to accept our last message.
+const PRINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `si_code` of a signal sent by the kernel rather than by a process; see sigaction(2).
 const SI_KERNEL: i32 = 0x80;
 
@@ -41,7 +45,6 @@ static STATE: Mutex<State> = Mutex::new(State {
     listeners: Vec::new(),
     last_id: 0,
     deadline: None,
-    has_deferred: false,
     is_terminating: false,
 });
 
@@ -53,8 +56,6 @@ struct State {
     last_id: u64,
     /// When the process will be terminated, and by which signal.
     deadline: Option<(Instant, i32)>,
-    /// Whether an earlier signal has set a deadline, so that the next one counts as repeated.
-    has_deferred: bool,
     /// Whether the cleanup has started, after which nothing can prevent the termination.
     is_terminating: bool,
 }
@@ -111,11 +112,10 @@ pub(crate) fn acknowledge() {
     lock_unless_terminating().deadline = None;
 }
 
-/// Postpones all signals until `work` has finished. This is only for work whose interruption would
-/// lose data. `work` must not call into this module.
-pub(crate) fn postponed<T>(work: impl FnOnce() -> T) -> T {
-    let _state = lock_unless_terminating();
-    work()
+/// Blocks forever if a signal is terminating the process. The main thread keeps running during the
+/// cleanup, so it must call this before a step that the user would expect the signal to prevent.
+pub(crate) fn halt_if_terminating() {
+    drop(lock_unless_terminating());
 }
 
 /// Returns those of `signals` that this process doesn't ignore, as it does SIGHUP under `nohup`.
@@ -204,7 +204,7 @@ fn receive(mut delivery: SignalDelivery<UnixStream, WithRawSiginfo>) {
         let mut timeout = None;
         if let Some((deadline, signal)) = state.deadline {
             let Some(left) = deadline.checked_duration_since(Instant::now()) else {
-                die_of(signal);
+                die_at_deadline(signal);
             };
             timeout = Timespec::try_from(left).ok();
         }
@@ -215,6 +215,19 @@ fn receive(mut delivery: SignalDelivery<UnixStream, WithRawSiginfo>) {
             timeout.as_ref(),
         );
     }
+}
+
+/// Says that the process has not stopped in time, and terminates it. Another thread prints the
+/// message, because a full stderr may be the very reason why we are stuck.
+fn die_at_deadline(signal: i32) -> ! {
+    let name = signal_name(signal).unwrap_or("a signal");
+    let line = format!("mcomp: did not stop in time after {name}: terminating now\n");
+    let (sender, printed) = channel();
+    let print = move || sender.send(io::stderr().write_all(line.as_bytes()));
+    if thread::Builder::new().spawn(print).is_ok() {
+        let _ = printed.recv_timeout(PRINT_TIMEOUT);
+    }
+    die_of(signal)
 }
 
 impl State {
@@ -246,10 +259,9 @@ impl State {
 
     /// Sets the deadline, unless an earlier one is already set.
     fn set_deadline(&mut self, signal: i32, mut timeout: Duration) {
-        if self.has_deferred {
+        if self.deadline.is_some() {
             timeout = REPEAT_TIMEOUT;
         }
-        self.has_deferred = true;
         let deadline = Instant::now() + timeout;
         if self.deadline.is_none_or(|(earlier, _)| deadline < earlier) {
             self.deadline = Some((deadline, signal));

@@ -121,6 +121,7 @@ impl Daemon {
         &mut self,
         start: impl Fn(&Config) -> anyhow::Result<S>,
     ) -> anyhow::Result<S> {
+        self.signals.set_patient(false);
         if let Some(reload) = self.pending.take() {
             reload.settings.put_into_effect();
             match start(&reload.settings.config) {
@@ -137,7 +138,16 @@ impl Daemon {
 
     /// Handles signals and notifies systemd until the service has to stop. If this returns
     /// [`Wakeup::Reload`], the caller must stop the service and restart it with [`Daemon::start`].
+    ///
+    /// Until that restart, no signal terminates the process. A stopping service may need minutes to
+    /// preserve data, for example for its last snapshot, or to save a segment that has no file.
     pub(crate) fn wait(&mut self, service: &impl Service) -> Wakeup {
+        let wakeup = self.handle_signals(service);
+        self.signals.set_patient(true);
+        wakeup
+    }
+
+    fn handle_signals(&mut self, service: &impl Service) -> Wakeup {
         let interval = sd_notify::watchdog_enabled()
             .map_or(NOTIFY_INTERVAL, |limit| NOTIFY_INTERVAL.min(limit / 4));
         let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();

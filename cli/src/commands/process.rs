@@ -25,7 +25,7 @@ use crate::output;
 use crate::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
 
 /// How long a stop signal waits for the main thread, which doesn't look for signals while it starts
-/// or reloads the service. After that we terminate the process, which is as safe as a crash.
+/// the service or rereads its settings. After that we terminate the process, as if it had crashed.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long [`print_status`] waits for room in a full stdout.
 const PRINT_TIMEOUT: Timespec = Timespec {
@@ -137,6 +137,10 @@ impl StopSignals {
     /// While this is set, a stop signal never terminates the process, however late we receive it.
     pub(crate) fn set_patient(&self, is_patient: bool) {
         self.is_patient.store(is_patient, Ordering::SeqCst);
+        if is_patient {
+            // Cancel the timeout of a signal that has just arrived. The signal itself stays queued.
+            interrupt::acknowledge();
+        }
     }
 
     /// Keeps the process running when its terminal is closed.

@@ -29,7 +29,6 @@ use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
-use crate::interrupt;
 use crate::up::{MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
 
 /// If the server isn't ready after this long because it needs other servers or the operator, it
@@ -126,7 +125,7 @@ impl ServerProcess<'_> {
         let removal = removed.get().copied();
         if removal.is_none() {
             // If the segment's file was deleted, this process has the only copy of the memory.
-            interrupt::postponed(|| keep_alive(|| server.keep_memory())).context(
+            keep_alive(|| server.keep_memory()).context(
                 "the memory is lost, because its file was removed, and it cannot be saved to \
                  /dev/shm or to disk",
             )?;

@@ -4,6 +4,9 @@ use std::fs;
 use std::io::Write;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
+
+use rustix::process::Signal;
 
 use super::{UNSUPERVISED, random_bytes, text, wait_for_log, while_clients_write};
 use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, wait_until};
@@ -157,6 +160,24 @@ fn surviving_replicas_do_not_undo_the_restore() {
             == data,
         "other bytes"
     );
+}
+
+#[test]
+fn repeated_signals_do_not_abort_the_last_snapshot() {
+    let mut cluster = setup(1, 1).start();
+    cluster.ok(&["write", "0", "last"]);
+    // The frozen server makes the snapshot outlast the second that a repeated signal would allow.
+    cluster.freeze_server(0);
+    for _ in 0..4 {
+        cluster.signal_snapshotter(0, Signal::TERM);
+        std::thread::sleep(Duration::from_millis(600));
+    }
+    cluster.signal_server(0, Signal::CONT);
+    cluster.stop_snapshotter(0);
+    reboot(&mut cluster, &[0]);
+    cluster.start_snapshotter(0);
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "4"]), b"last");
 }
 
 #[test]

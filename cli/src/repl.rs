@@ -86,7 +86,8 @@ enum LineOutcome {
 impl Repl<'_> {
     fn run_on_terminal(&self, session: &Arc<RenewedSession>) -> anyhow::Result<Exit> {
         let mut editor = Editor::new(session.cluster())?;
-        let interrupts = Interrupts::catch()?;
+        let interrupts = Interrupts::new(self.globals.json)?;
+        let _ctrl_c = interrupts.catch_ctrl_c()?;
         let n = session.cluster().space().n();
         let size = format_size(session.cluster().size());
         self.globals.note_on_terminal(format_args!(
@@ -111,6 +112,7 @@ impl Repl<'_> {
     }
 
     fn run_script(&self) -> anyhow::Result<Exit> {
+        let interrupts = Interrupts::new(self.globals.json)?;
         let mut first_failure = Exit::DONE;
         loop {
             // Lock stdin only while reading the line. A command that reads stdin can then consume
@@ -123,10 +125,12 @@ impl Repl<'_> {
                 return Ok(first_failure);
             };
             drop(lines);
+            let command = interrupts.command();
             let outcome = match line {
                 Ok(line) => self.execute(&line),
                 Err(error) => LineOutcome::Exit(report::finish(self.globals, Err(error.into()))),
             };
+            command.end();
             match outcome {
                 LineOutcome::Exit(exit) if first_failure == Exit::DONE => first_failure = exit,
                 LineOutcome::Exit(_) => {}

@@ -3,6 +3,7 @@
 
 use std::ffi::OsStr;
 use std::io::Write;
+use std::sync::Once;
 
 use clap::error::ErrorKind;
 use mcomp_config::{Config, ConfigError};
@@ -130,6 +131,19 @@ pub(crate) fn usage(error: &clap::Error, json: bool) -> Exit {
 pub(crate) fn has_json_flag(args: impl Iterator<Item = impl AsRef<OsStr>>) -> bool {
     args.take_while(|arg| arg.as_ref() != "--")
         .any(|arg| arg.as_ref() == "--json")
+}
+
+/// Says what a signal has interrupted, and that the outcome is unknown. Only the first call prints
+/// anything, because the innermost cleanup runs first and has the most specific message.
+pub(crate) fn interruption(json: bool, message: &str) {
+    static REPORT: Once = Once::new();
+    REPORT.call_once(|| {
+        // The leading newline moves past the progress bar, or the `^C` that the terminal echoed.
+        line(&format!("\nmcomp: {message}"));
+        if json {
+            json_error("unknown", "interrupted", message);
+        }
+    });
 }
 
 /// Prints an error as a JSON object. Ignores a closed stdout.

@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::auth::Keyring;
 use rustix::fs::{CWD, Mode, OFlags, fcntl_setfl, mkfifoat};
+use rustix::io::ioctl_fionread;
 use rustix::process::Signal;
 
 use crate::contract::output::{help_of, subcommands};
@@ -54,6 +55,8 @@ enum End {
     Clean,
 }
 
+const TOO_LATE: &str = "did not stop in time";
+
 /// Command lines, in which `UUID` stands for the ID of a lease or session.
 const WAITS: &[(Wait, &[(&str, End)])] = &[
     (
@@ -95,11 +98,6 @@ const WAITS: &[(Wait, &[(&str, End)])] = &[
             ("member recover", Says("again")),
             ("snapshot create", Says("mcomp snapshot ls")),
             ("restore latest", Dies),
-            ("status", Dies),
-            ("health", Dies),
-            ("ok-to-stop 0", Dies),
-            ("top", Dies),
-            ("doctor", Dies),
             ("bench", Dies),
         ],
     ),
@@ -115,10 +113,10 @@ const WAITS: &[(Wait, &[(&str, End)])] = &[
     (
         Wait::ConfigFile,
         &[
-            ("server", Dies),
-            ("snapshotter", Dies),
-            ("gateway", Dies),
-            ("pager", Dies),
+            ("server", Says(TOO_LATE)),
+            ("snapshotter", Says(TOO_LATE)),
+            ("gateway", Says(TOO_LATE)),
+            ("pager", Says(TOO_LATE)),
             ("up", Dies),
             ("kill 0", Says("mcomp status")),
             ("freeze 0", Says("mcomp status")),
@@ -129,6 +127,12 @@ const WAITS: &[(Wait, &[(&str, End)])] = &[
             ("snapshot prune", Dies),
             ("config check", Dies),
             ("config show", Dies),
+            // These give up on a frozen cluster within seconds, which could precede our signal.
+            ("status", Dies),
+            ("health", Dies),
+            ("ok-to-stop 0", Dies),
+            ("top", Dies),
+            ("doctor", Dies),
         ],
     ),
     (
@@ -142,7 +146,11 @@ const WAITS: &[(Wait, &[(&str, End)])] = &[
     ),
     (
         Wait::FullStdout,
-        &[("config show", Dies), ("server", Clean), ("up", Dies)],
+        &[
+            ("config show", Dies),
+            ("server", Clean),
+            ("up", Says(TOO_LATE)),
+        ],
     ),
     (Wait::HeldLock, &[("lock door -- true", Dies)]),
     (
@@ -415,6 +423,21 @@ fn a_signal_still_works_after_a_step_that_has_caught_signals() {
         send_signal(repl.process.0.id(), signal);
         repl.check_end("repl", signal, Dies);
     }
+}
+
+#[test]
+fn an_interrupted_script_says_that_the_outcome_is_unknown() {
+    let scene = Rc::new(Scene::new(Wait::Stdin));
+    let mut repl = Waiting::start(&scene, "repl");
+    let mut stdin = repl.process.0.stdin.take().expect("piped");
+    stdin.write_all(b"add 0 1\n").expect("it reads");
+    wait_until("the first line has run", || !repl.printed("out").is_empty());
+    scene.cluster.freeze_server(0);
+    stdin.write_all(b"fill 0 8 1\n").expect("it reads");
+    wait_until("it has read the line", || ioctl_fionread(&stdin) == Ok(0));
+    repl.await_wait("repl");
+    send_signal(repl.process.0.id(), Signal::TERM);
+    repl.check_end("repl", Signal::TERM, Says("is unknown"));
 }
 
 #[test]

@@ -1,16 +1,10 @@
 //! Tells the user what a command has left behind if a signal terminates it, and how to go on.
 
-use std::sync::atomic::{AtomicBool, Ordering};
-
 use crate::exit::CliError;
 use crate::flags::{Command, LeaseCommand, MemberCommand, SessionCommand, SnapshotCommand};
 use crate::globals::Globals;
 use crate::interrupt::{self, Guard};
 use crate::report;
-
-/// Whether the interruption has been reported. Only the innermost guard reports, because its
-/// message is the most specific. Relaxed ordering is enough, because one thread runs all cleanup.
-static IS_REPORTED: AtomicBool = AtomicBool::new(false);
 
 /// Prints `message` if a signal terminates the process while the returned guard exists. The
 /// function runs on another thread, and gets the signal's number.
@@ -19,17 +13,7 @@ pub(super) fn explain(
     message: impl FnOnce(i32) -> String + Send + 'static,
 ) -> Result<Guard, CliError> {
     let json = globals.json;
-    let print = move |signal| {
-        let message = message(signal);
-        if IS_REPORTED.swap(true, Ordering::Relaxed) {
-            return;
-        }
-        // The leading newline moves past the progress bar, or the `^C` that the terminal echoed.
-        report::line(&format!("\nmcomp: {message}"));
-        if json {
-            report::json_error("unknown", "interrupted", &message);
-        }
-    };
+    let print = move |signal| report::interruption(json, &message(signal));
     interrupt::on_termination(print).map_err(|error| CliError::io("listen for signals", &error))
 }
 

@@ -1,9 +1,9 @@
-//! Handles Ctrl-C while the REPL is running a command. At the prompt, [`super::editor`] handles it
-//! instead.
+//! Handles signals while the REPL is running a command. At the prompt, [`super::editor`] handles
+//! Ctrl-C instead.
 //!
-//! The first Ctrl-C only suppresses the command's output, which stops a long dump immediately. A
-//! command that is waiting for the servers keeps going until it finishes or times out, so that we
-//! learn its outcome. A second Ctrl-C terminates the REPL.
+//! On a terminal, the first Ctrl-C only suppresses the command's output, which stops a long dump
+//! immediately. A command that is waiting for the servers keeps going until it finishes or times
+//! out, so that we learn its outcome. A second Ctrl-C terminates the REPL.
 //!
 //! Commands that register their own cleanup, such as `lock` and `restore`, terminate the REPL on
 //! the first Ctrl-C.
@@ -24,24 +24,30 @@ const RUNNING: u8 = 1;
 /// A command is running, and Ctrl-C has suppressed its output.
 const SUPPRESSED: u8 = 2;
 
-/// Handles SIGINT until this value is dropped.
+/// Tracks whether a command is running, so that a signal can report that its outcome is unknown.
 pub(super) struct Interrupts {
     state: Arc<AtomicU8>,
-    _guards: [Guard; 2],
+    _guard: Guard,
 }
 
 impl Interrupts {
-    pub(super) fn catch() -> Result<Interrupts, CliError> {
+    pub(super) fn new(json: bool) -> Result<Interrupts, CliError> {
         let state = Arc::new(AtomicU8::new(IDLE));
         let shared = Arc::clone(&state);
         let explain = move |_| {
-            if shared.load(Ordering::Relaxed) == SUPPRESSED {
-                report::line(
-                    "\nmcomp: interrupted before the reply: the outcome of the command is unknown",
-                );
+            if shared.load(Ordering::Relaxed) != IDLE {
+                let message = "interrupted before the reply: the outcome of the command is unknown";
+                report::interruption(json, message);
             }
         };
-        let shared = Arc::clone(&state);
+        let _guard = interrupt::on_termination(explain)
+            .map_err(|error| CliError::io("listen for signals", &error))?;
+        Ok(Interrupts { state, _guard })
+    }
+
+    /// Makes a command's first Ctrl-C only suppress its output, while the returned guard exists.
+    pub(super) fn catch_ctrl_c(&self) -> Result<Guard, CliError> {
+        let shared = Arc::clone(&self.state);
         let handler = move |_| {
             let relaxed = Ordering::Relaxed;
             match shared.compare_exchange(RUNNING, SUPPRESSED, relaxed, relaxed) {
@@ -53,17 +59,15 @@ impl Interrupts {
             }
             Response::Handled
         };
-        let failed = |error| CliError::io("listen for signals", &error);
-        let _guards = [
-            interrupt::on_termination(explain).map_err(failed)?,
-            interrupt::catch(&[SIGINT], handler).map_err(failed)?,
-        ];
-        Ok(Interrupts { state, _guards })
+        interrupt::catch(&[SIGINT], handler)
+            .map_err(|error| CliError::io("listen for signals", &error))
     }
 
     /// Records that a command has started. Call [`RunningCommand::end`] when it finishes.
     pub(super) fn command(&self) -> RunningCommand<'_> {
         self.state.store(RUNNING, Ordering::Relaxed);
+        // A script must not go on while a signal's cleanup is closing the session.
+        interrupt::halt_if_terminating();
         RunningCommand(self)
     }
 }

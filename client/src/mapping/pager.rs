@@ -6,10 +6,10 @@
 //! That pager runs under the job's resource limits and is killed along with the job, so one job
 //! can't harm another.
 //!
-//! A pager's socket name depends on the cluster's unique ID, and not on the servers' addresses. So
-//! programs find the same pager after servers have moved. They also never find the pager of an
-//! earlier cluster with the same name, which can keep running for minutes while it tries to deliver
-//! dirty pages.
+//! A pager's socket name depends on the cluster's unique ID, and not on the servers' current
+//! addresses. So a program finds the same pager after servers have moved. It also never finds the
+//! pager of an earlier cluster with the same name, which can keep running for minutes while it
+//! tries to deliver dirty pages.
 
 mod job;
 mod request;

@@ -238,6 +238,25 @@ fn the_pager_of_a_dead_cluster_blocks_no_new_cluster() {
     assert_eq!(program.ask("load 0"), "0");
 }
 
+/// The first program keeps its pager running, and that pager has no way to learn the new address.
+#[test]
+fn a_pager_with_an_outdated_address_blocks_no_program_with_the_new_one() {
+    let mut cluster = serving(Setup::new(1, "1MiB"));
+    let mut old_program = Program::start(&mut remote(&cluster));
+    old_program.ok("map-range 0 4096");
+
+    let [old, new] = [0, 1].map(|id| cluster.address(id).to_string());
+    let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+    let moved = cluster.dir.path().join("moved.cfg");
+    fs::write(&moved, text.replace(&old, &new)).expect("a file");
+    cluster.stop_server(0);
+    cluster.start_server_elsewhere(0, &moved, &[]);
+
+    let mut program = Program::start(remote(&cluster).env(CONFIG, &moved));
+    program.ok("map-range 0 4096");
+    assert_eq!(program.ask("load 0"), "0");
+}
+
 #[test]
 fn the_service_waits_for_its_cluster_and_follows_a_replacement() {
     let mut cluster = Setup::new(1, "1MiB").prepare();

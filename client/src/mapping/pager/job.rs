@@ -18,15 +18,16 @@ const ID_DIGITS: usize = 24;
 /// Returns an ID for this process's job, by hashing its namespaces and control groups. The ID
 /// distinguishes the job from the user's other jobs.
 ///
-/// The pager gets its options from the first program, so the ID also covers what else decides
-/// whether a pager can serve us. That is the secret file, which the pager rereads when keys are
-/// rotated, and the servers' addresses, if the cluster has no ID yet.
+/// A pager takes its options from the program that starts it, and later rereads that program's
+/// secret file and mcomp.cfg for new keys and addresses. Those files might be outdated while ours
+/// are current, so programs share a pager only if they use the same files. If there is no mcomp.cfg
+/// to reread, or no cluster ID to tell clusters apart, their server addresses must match too.
 pub(super) fn id(options: &Options, cluster_id: Option<u64>) -> String {
     let mut hasher = blake3::Hasher::new();
-    let secret_file = options.secret_file.as_deref().map(absolute);
-    let secret_file = secret_file.and_then(Result::ok).unwrap_or_default();
-    hasher.update(secret_file.as_os_str().as_bytes());
-    if cluster_id.is_none() {
+    for file in options.secret_file.iter().chain(&options.config_file) {
+        hasher.update(absolute(file).unwrap_or_default().as_os_str().as_bytes());
+    }
+    if options.config_file.is_none() || cluster_id.is_none() {
         hasher.update(options.servers.join(",").as_bytes());
     }
     for link in ["/proc/self/ns/pid", "/proc/self/ns/cgroup"] {

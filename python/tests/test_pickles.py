@@ -189,6 +189,23 @@ def test_an_outage_delays_only_one_view_and_placeholders_map_later(array, monkey
     assert array[1].tolist() == [0] * 8 + [5] * 1016
 
 
+def test_an_outage_is_remembered_whichever_addresses_the_senders_know(array, monkeypatch):
+    attempts = []
+
+    def time_out(*_):
+        attempts.append(1)
+        raise mcomp._errors.make("timeout", "no reply")
+
+    view = array.mapped()
+    identity = mcomp._pickles.identity_of(array._handle)
+    monkeypatch.setattr(mcomp._mapped, "_outage_ends", {})
+    monkeypatch.setattr(mcomp.Array, "mapped", time_out)
+    for sent in (identity, (*identity, "127.0.0.1:1")):
+        monkeypatch.setattr(mcomp._pickles, "identity_of", lambda _, sent=sent: sent)
+        pickle.loads(pickle.dumps(view))
+    assert len(attempts) == 1
+
+
 @pytest.fixture
 def placeholder(array, monkeypatch):
     """Returns a function that unpickles row 1 of `array` while that cannot be mapped."""

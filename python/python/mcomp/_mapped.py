@@ -100,7 +100,8 @@ class _Place(NamedTuple):
 
     @property
     def cluster(self) -> _pickles.Identity:
-        return self.source._to_reference().location[0]
+        """The cluster's name and configuration, without the addresses, which vary by sender."""
+        return self.source._to_reference().location[0][:2]
 
     def map(self) -> MappedArray:
         """Map the view into this process.

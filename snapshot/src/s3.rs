@@ -102,7 +102,8 @@ impl SnapshotPath {
 }
 
 /// For callers that have no mcomp.cfg. An `s3://` path then refers to the object store that the
-/// `AWS_*` environment variables describe.
+/// `AWS_*` environment variables describe. Converting to a plain `Path` and back therefore loses
+/// the configured store: pass the `SnapshotPath` on, or use [`SnapshotPath::join`].
 impl<P: AsRef<Path>> From<P> for SnapshotPath {
     fn from(path: P) -> SnapshotPath {
         let path = path.as_ref().to_owned();

@@ -4,7 +4,8 @@
 //! - A bundle is untrusted input. We validate it completely before writing any file, and it has no
 //!   say in which paths we write.
 //! - We never overwrite another cluster's files, or keys that are newer than the bundle's.
-//! - We don't roll the settings back, or undo a manual edit, unless `--force` is given.
+//! - Without `--force`, we never roll the settings back, and only a newer version of the settings
+//!   replaces a manual edit.
 //! - Hosts can share the folder, because all host bundles of a version install the same files.
 //! - The command is idempotent: running it again with the same bundle changes nothing, except that
 //!   it completes an interrupted run. A newer bundle for the same cluster replaces the files, and

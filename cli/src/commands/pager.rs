@@ -152,8 +152,8 @@ impl Service {
         Ok(pager)
     }
 
-    /// Handles signals until the pager has finished or been told to stop. Returns true if it has
-    /// finished only because its cluster was replaced.
+    /// Handles signals and watches for a replacement of the cluster, until the pager has finished
+    /// or been told to stop. Returns true if it has finished only because its cluster was replaced.
     fn supervise(
         &self,
         globals: &Globals,
@@ -169,7 +169,8 @@ impl Service {
             }
             if !is_replaced && self.is_replaced(globals) {
                 tracing::warn!(
-                    "the cluster was replaced: the pager follows after its last program"
+                    "the cluster was replaced: the pager switches to the new one once its last \
+                     program has exited"
                 );
                 is_replaced = true;
                 pager.drain();
@@ -187,7 +188,8 @@ impl Service {
         false
     }
 
-    /// Whether new programs would look for the service under another name.
+    /// Whether a new cluster has replaced ours, so that new programs look for the service under
+    /// another name. An unreachable cluster doesn't count as replaced.
     fn is_replaced(&self, globals: &Globals) -> bool {
         let name_for_new_programs = || -> anyhow::Result<String> {
             // While our own client reaches the cluster, we avoid creating a new one, which would
@@ -278,8 +280,8 @@ fn handle_job_signals(signals: &mut StopSignals, pager: &MachinePager) {
     }
 }
 
-/// Waits for a stop signal or a wakeup, and returns `None` if the deadline passes first. SIGHUP is
-/// ignored: a pager needs no reload, because it rereads its keys whenever a server rejects them.
+/// Waits for a stop signal or a wakeup, and returns `None` if the deadline passes first. We ignore
+/// SIGHUP here: a pager needs no reload, because it rereads its keys when a server rejects them.
 fn next_wakeup(signals: &mut StopSignals, deadline: Option<Instant>) -> Option<Wakeup> {
     while deadline.is_none_or(|deadline| Instant::now() < deadline) {
         let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));

@@ -72,8 +72,8 @@ pub(super) fn check_files(
     Ok(installed)
 }
 
-/// Fails if the bundle would undo settings of the `installed` configuration, because it is older,
-/// comes from another history, or predates a manual edit of the installed file.
+/// Fails if the bundle would undo settings of the `installed` configuration: if it is older, if it
+/// comes from another history, or if it has the installed version and that file has been edited.
 pub(super) fn check_version(
     folder: &KeyFolder,
     contents: &Contents,

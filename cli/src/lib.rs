@@ -133,9 +133,9 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         command,
         Command::Snapshot(_) | Command::Restore(_) | Command::Doctor
     );
-    // If the configuration is invalid and the command needs it, the command reports that itself.
-    if may_use_backup && let Ok(config) = globals.config() {
-        mcomp_snapshot::use_variables_of_units(&config);
+    if may_use_backup {
+        // If the configuration is invalid and the command needs it, the command reports that.
+        mcomp_snapshot::use_variables_of_units(globals.config().ok().as_ref());
     }
     match command {
         Command::Up(args) => up::run(globals, &args),

@@ -3,8 +3,10 @@
 //!
 //! systemd gives them to our units from `/etc/mcomp/environment`, which an operator's shell doesn't
 //! read. Commands therefore read that file themselves, so that they see the same backup as the
-//! snapshot process. An access key is always taken from one source, together with its session
-//! token:
+//! snapshot process. They ignore the file if their configuration names another object store than
+//! the units use, because that store must not receive the units' credentials.
+//!
+//! An access key is always taken from one source, together with its session token:
 //!
 //! - If only the file has a complete access key, all variables come from the file.
 //! - Otherwise the credentials come from the process's environment, and the file only supplies the
@@ -15,7 +17,7 @@ use std::io::{self, ErrorKind};
 use std::iter::Peekable;
 use std::str::Chars;
 
-use mcomp_config::{Config, SYSTEM_FILE, Search};
+use mcomp_config::{Config, Overrides, SYSTEM_FILE, Search};
 use parking_lot::Mutex;
 
 /// The `EnvironmentFile` of the server's and the snapshot process's units.
@@ -32,18 +34,38 @@ type Variables = HashMap<String, String>;
 static OF_UNITS: Mutex<Option<io::Result<Variables>>> = Mutex::new(None);
 
 /// Makes this process reach the object store with the variables of this machine's systemd units,
-/// provided that those units belong to the cluster in `config`.
-pub fn use_variables_of_units(config: &Config) {
-    let is_same_cluster = || {
-        Config::load(&Search::of_process(Some(SYSTEM_FILE.into())))
-            .is_ok_and(|installed| installed.name() == config.name())
-    };
+/// provided that `config` names the same cluster and the same store as their configuration.
+pub fn use_variables_of_units(config: Option<&Config>) {
     let of_units = match std::fs::read(UNIT_FILE) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
-        _ if !is_same_cluster() => None,
         read => Some(read.map(|bytes| parse(&String::from_utf8_lossy(&bytes)))),
     };
-    *OF_UNITS.lock() = of_units;
+    *OF_UNITS.lock() = of_units
+        .filter(|read| config.is_some_and(|config| matches_units(config, read.as_ref().ok())));
+}
+
+/// Whether `config` has the cluster name, the endpoint and the region that the units use. Their
+/// configuration is the installed file, overridden by their `variables` and not by ours.
+fn matches_units(config: &Config, variables: Option<&Variables>) -> bool {
+    let environment = variables
+        .into_iter()
+        .flatten()
+        .map(|(name, value)| (name.into(), value.into()))
+        .collect();
+    let search = Search {
+        explicit: Some(SYSTEM_FILE.into()),
+        places: Vec::new(),
+        overrides: Overrides {
+            environment,
+            ..Overrides::default()
+        },
+    };
+    let Ok(installed) = Config::load(&search) else {
+        return false;
+    };
+    installed.name() == config.name()
+        && installed.snapshot().s3_endpoint == config.snapshot().s3_endpoint
+        && installed.snapshot().s3_region == config.snapshot().s3_region
 }
 
 /// Returns a variable's trimmed value, or `None` if it is unset or blank.
@@ -72,7 +94,7 @@ pub(super) fn advice_on_denial() -> String {
     if !has_key(&variable) {
         return format!(
             "the request had no credentials: set ${KEY_ID} and ${SECRET_KEY}, or work as root on a \
-             host that has them in {UNIT_FILE}"
+             host that has them in {UNIT_FILE}, with the settings of that host's units"
         );
     }
     if !has_key(&of_process) {

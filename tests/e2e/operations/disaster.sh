@@ -84,6 +84,8 @@ check_credentials() {
     # Half of an access key in the shell is not combined with the other half in the file.
     ssh 10.0.0.4 'AWS_ACCESS_KEY_ID=other AWS_SESSION_TOKEN=other mcomp snapshot ls --backup'
     fails_with 'unset them' 'AWS_ACCESS_KEY_ID=other AWS_SECRET_ACCESS_KEY=other mcomp restore latest'
+    # Another endpoint doesn't get the units' credentials. 10.254 is a short form of the store's address.
+    fails_with 'had no credentials' 'MCOMP_SNAPSHOT_S3_ENDPOINT=http://10.254:9000 mcomp restore latest'
     fails_with 'cannot read the credentials in /etc/mcomp/environment' 'runuser -u mcomp -- mcomp restore latest'
 }
 

@@ -51,8 +51,9 @@ pub struct Latest {
     /// Says which cluster took the snapshot and when, and whether it is empty. The text can follow
     /// the words "a snapshot".
     pub origin: String,
-    /// Whether the search skipped a location or a newer snapshot.
-    pub has_skipped: bool,
+    /// Whether the operator may expect other memory: the snapshot is empty, or the search skipped a
+    /// location or a file that might have a newer one.
+    pub needs_warning: bool,
     /// Messages for the operator about what the search skipped: unavailable locations, newer but
     /// damaged snapshots, and other clusters' snapshots.
     pub notes: Vec<String>,
@@ -338,7 +339,12 @@ impl<'a> Search<'a> {
                 .iter()
                 .map(|name| format!("the newer snapshot {name} is damaged or missing")),
         );
-        let has_skipped = !notes.is_empty();
+        for name in self.survey.unranked(&choice) {
+            notes.push(format!(
+                "skipped {name}, which is damaged and might be newer"
+            ));
+        }
+        let needs_warning = choice.is_empty || !notes.is_empty();
         let mut origin = origin(&choice.meta);
         if choice.is_empty {
             origin += ", with empty memory";
@@ -365,7 +371,7 @@ impl<'a> Search<'a> {
             restore,
             path,
             origin,
-            has_skipped,
+            needs_warning,
             notes,
         })
     }
@@ -392,6 +398,12 @@ impl<'a> Search<'a> {
                     meta.name(),
                     origin(&meta)
                 )];
+                if let Some(id) = self.survey.foreign_restore_after(&meta) {
+                    reasons.push(format!(
+                        "since then, this cluster was restored from a snapshot of the cluster with \
+                         ID {id:016x}: put that snapshot into snapshot.dir or the backup"
+                    ));
+                }
                 reasons.extend(self.listing_errors());
                 SnapshotError::NewestUnknown {
                     reason: reasons.join("; "),

@@ -20,10 +20,12 @@
 //!   fails the choice, unless the operator has asked us to skip unavailable files.
 //! - Skipping never leads to an empty snapshot. A cluster that was set up after a disaster has only
 //!   empty snapshots of its own, and the real ones are in the location that we couldn't read.
+//! - Nor do we choose an empty snapshot from before the restore of another cluster's snapshot. That
+//!   one holds the real memory, even if no location lists it at the moment.
 //! - If all of this cluster's snapshots are empty, we consider those of an earlier cluster with the
 //!   same name. The first such restore must be started by an operator.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::time::Duration;
 
@@ -102,8 +104,8 @@ pub(crate) enum NoChoice {
     File(FileError),
     /// All snapshots are damaged, or there are none.
     Nothing,
-    /// We were allowed to skip unavailable snapshots and did so, but the newest remaining one is
-    /// empty.
+    /// The newest available snapshot is empty, and the real memory is probably in one that we have
+    /// skipped or can't see.
     OnlyEmpty(Box<Meta>),
     /// Only an earlier cluster with the same name has non-empty snapshots. We won't restore those
     /// automatically until an operator has restored the newest of them once.
@@ -129,10 +131,43 @@ impl Survey {
         }
         let choice = self.choose_listed(verify)?;
         let has_skipped = has_failed_listing || !choice.passed_over.is_empty();
-        if self.trigger == RestoreTrigger::SkipUnavailable && has_skipped && choice.is_empty {
+        let might_miss_memory = (self.trigger == RestoreTrigger::SkipUnavailable && has_skipped)
+            || self.foreign_restore_after(&choice.meta).is_some();
+        if choice.is_empty && might_miss_memory {
             return Err(NoChoice::OnlyEmpty(Box::new(choice.meta)));
         }
         Ok(choice)
+    }
+
+    /// If this cluster took the snapshot `meta` and was later restored from a snapshot of another
+    /// cluster, returns that cluster's ID.
+    pub(crate) fn foreign_restore_after(&self, meta: &Meta) -> Option<u64> {
+        let restored = self.restored?;
+        // An ID of 0 means that the cluster is unknown.
+        let is_foreign = ![0, self.cluster_id].contains(&restored.cluster_id);
+        let is_later =
+            meta.belongs_to(self.cluster_id) && !meta.lineage.ancestors.contains(&restored);
+        (is_foreign && is_later).then_some(restored.cluster_id)
+    }
+
+    /// Returns the names of damaged files that have no intact copy, and that might have been a
+    /// better choice although we can't rank them.
+    ///
+    /// A file without a readable header could be newer, unless the metadata tells us which snapshot
+    /// is the newest. If `choice` is empty, any damaged file could hold the real memory.
+    pub(crate) fn unranked<F>(&self, choice: &Choice<F>) -> BTreeSet<&str> {
+        let is_newest_known = self.recorded.is_some() && choice.meta.belongs_to(self.cluster_id);
+        let mut names = BTreeSet::new();
+        for (_, entry) in self.entries() {
+            let could_be_newer = entry.meta.is_none() && !is_newest_known;
+            if !entry.is_complete() && (could_be_newer || choice.is_empty) {
+                names.insert(entry.name.as_str());
+            }
+        }
+        for (_, entry) in self.entries().filter(|(_, entry)| entry.is_complete()) {
+            names.remove(entry.name.as_str());
+        }
+        names
     }
 
     /// Predicts which snapshot we would choose if we were allowed to skip what is unavailable,

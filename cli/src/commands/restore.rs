@@ -133,8 +133,8 @@ fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Res
         latest.path.display(),
         latest.origin
     );
-    // If newer snapshots might exist, the user must learn what we restore even with `--quiet`.
-    if latest.has_skipped || !globals.quiet {
+    // If the choice may be a surprise, the user must learn what we restore even with `--quiet`.
+    if latest.needs_warning || !globals.quiet {
         for note in [&summary].into_iter().chain(&latest.notes) {
             report::line(&printable::line(note));
         }

@@ -235,14 +235,7 @@ fn an_empty_cluster_does_not_hide_its_predecessor() {
     let mut cluster = setup(1, 1).with("backup = 'backup'").start();
     cluster.wait_until_ready();
     save(&cluster, "old");
-    cluster.kill_snapshotter(0);
-    cluster.stop_server(0);
-    cluster.ok(&["purge"]);
-    fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
-    cluster.start_server(0);
-    cluster.start_snapshotter(0);
-    cluster.wait_until_ready();
-    cluster.ok(&["snapshot", "create"]);
+    start_successor(&mut cluster);
     cluster.ok(&["snapshot", "create", "--incremental"]);
     cluster.ok(&["snapshot", "prune", "--backup", "--all", "--keep", "1"]);
     let listed: Value =
@@ -273,6 +266,58 @@ fn an_empty_cluster_does_not_hide_its_predecessor() {
     reboot(&mut cluster, &[0]);
     wait_for_restores(&cluster, 2);
     assert_eq!(cluster.ok(&["read", "0", "3"]), b"new");
+}
+
+/// Replaces the cluster with a new one that has saved its empty memory. Only the backup survives.
+fn start_successor(cluster: &mut Cluster) {
+    cluster.kill_snapshotter(0);
+    cluster.stop_server(0);
+    cluster.ok(&["purge"]);
+    fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
+    cluster.start_server(0);
+    cluster.start_snapshotter(0);
+    cluster.wait_until_ready();
+    cluster.ok(&["snapshot", "create"]);
+}
+
+#[test]
+fn damaged_snapshots_of_a_predecessor_are_not_skipped_in_silence() {
+    let mut cluster = setup(1, 1).with("backup = 'backup'").start();
+    cluster.wait_until_ready();
+    let [old, new] = ["old", "new"].map(|word| {
+        cluster.ok(&["write", "0", word]);
+        PathBuf::from(text(cluster.ok(&["snapshot", "create", "--backup"])))
+    });
+    start_successor(&mut cluster);
+    for (file, choice) in [(new, "of an earlier one"), (old, "with empty memory")] {
+        fs::write(&file, "damaged").expect("a file");
+        let name = file.file_name().expect("a name").display();
+        let output = cluster.exits(0, &["restore", "latest", "--dry-run", "--quiet"]);
+        let notes = text(output.stderr);
+        assert!(
+            notes.contains(choice) && notes.contains(&format!("skipped {name}")),
+            "{notes}"
+        );
+    }
+}
+
+#[test]
+fn a_restored_successor_does_not_go_back_to_its_empty_snapshot() {
+    let mut cluster = setup(1, 1).with("backup = 'backup'").start();
+    cluster.wait_until_ready();
+    cluster.ok(&["write", "0", "old"]);
+    let copy = text(cluster.ok(&["snapshot", "create", "--backup"]));
+    start_successor(&mut cluster);
+    cluster.ok(&["restore", "latest"]);
+
+    let hidden = cluster.dir.path().join("hidden");
+    fs::rename(&copy, &hidden).expect("a file");
+    reboot(&mut cluster, &[0]);
+    wait_for_blocker(&cluster, "and it is empty");
+    cluster.exits(69, &["restore", "latest"]);
+    fs::rename(&hidden, &copy).expect("a file");
+    wait_for_restores(&cluster, 1);
+    assert_eq!(cluster.ok(&["read", "0", "3"]), b"old");
 }
 
 #[test]

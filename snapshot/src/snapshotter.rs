@@ -387,11 +387,10 @@ impl SnapshotterContext {
     }
 
     /// Waits until our server has left this machine for good, or returns false if we shut down
-    /// first. To avoid needless requests, we ask the cluster only after the server's segment has
-    /// disappeared.
+    /// first. To avoid needless requests, we ask the cluster only while the server has no segment.
     ///
-    /// When a replaced machine boots, its server may exit before we ever see a segment. Its log
-    /// then shows that the server used to run here, as opposed to being about to move here.
+    /// When a replaced machine boots, its server may exit before we ever see a segment. Its Raft
+    /// log then shows that the server used to run here, as opposed to being about to move here.
     fn await_departure(&self, mut had_segment: bool) -> bool {
         let Service {
             config, id, master, ..
@@ -404,7 +403,11 @@ impl SnapshotterContext {
                     return true;
                 }
             } else if config.metadata_file(*id).exists() && master.is_replaced(*id) {
-                return true;
+                // Our server may have started while we asked the cluster, in order to move back
+                // here. It creates its segment first.
+                if !self.has_segment() {
+                    return true;
+                }
             }
             self.pause(DEPARTURE_INTERVAL);
         }

@@ -65,7 +65,8 @@ pub(crate) fn run(globals: &Globals, args: &InitArgs) -> anyhow::Result<Exit> {
     if args.secret.is_some() && args.name.is_none() {
         globals.note(
             "the cluster has a new name, so `mcomp restore latest` will not find the snapshots of \
-             an earlier cluster: pass its --name if you need them",
+             an earlier cluster: if you need them, run `mcomp init` again in an empty folder, with \
+             that cluster's --name",
         );
     }
     if args.encryption.no_encrypt {

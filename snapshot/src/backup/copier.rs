@@ -197,9 +197,9 @@ impl Copier {
     /// Whether the cluster doesn't list our server, for example because this machine has booted
     /// again after it was replaced. We then leave the backup alone.
     ///
-    /// A process whose server moves away while it runs still copies the snapshots that it has
-    /// created. So does a process that reaches no server, because its folder might hold the last
-    /// snapshot of a lost cluster. The latter has created nothing, and therefore never prunes.
+    /// Two kinds of process don't count as outsiders. One whose server moves away while it runs
+    /// must still copy the snapshots that it has created. One that reaches no server might hold the
+    /// last snapshot of a lost cluster; it copies that, but never prunes.
     fn is_outsider(&self) -> bool {
         if self.with_state(|state| state.has_created_snapshot) {
             return false;

@@ -459,6 +459,14 @@ impl Cluster {
         };
         let memory = match attempt(&sources) {
             Err(_) if self.follow_moves(&mut sources, &pagers) => attempt(&sources)?,
+            // A pager also rejects us if it can't reach a server, and only tells us so as text. We
+            // ask the servers ourselves, so that an outage gets the same error as in other calls.
+            Err(Error::Map(error)) if matches!(*error, MapError::Rejected(_)) => {
+                for source in &sources {
+                    self.status(source.backing.id().server)?;
+                }
+                attempt(&sources)?
+            }
             memory => memory?,
         };
         let memory = memory.with_address(layout.rank_of(addr), layout.is_split());

@@ -61,7 +61,8 @@ impl Backing {
         }
     }
 
-    pub(crate) fn id(&self) -> CacheId {
+    /// Identifies the server and the shared memory segment that are mapped.
+    pub fn id(&self) -> CacheId {
         let (Backing::Segment { id, .. } | Backing::Cache(_, id)) = self;
         *id
     }

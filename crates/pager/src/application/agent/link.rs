@@ -608,7 +608,10 @@ impl Link {
                 && !part.pages.is_read_only()
                 && part.check().is_ok()
         };
+        // A pager that has never welcomed us has not mapped any page either.
+        let is_welcomed = !self.flush_timeout.is_zero();
         if let Some(id) = self.backing.cache()
+            && is_welcomed
             && self.parts.values().any(may_have_stores)
         {
             say(&format!(

@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, MachinePager, PagerRequest};
+use mcomp_config::Config;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
 use serde_json::json;
@@ -37,8 +38,9 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// How often the service refreshes its list of servers, and checks whether its cluster has been
 /// replaced.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the service looks for its cluster while no server replies.
-const RETRY_INTERVAL: Duration = Duration::from_millis(200);
+/// The bounds of the exponential back-off with which the service looks for its cluster.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     let mut signals = StopSignals::catch(ParentFlag::default())?;
@@ -97,7 +99,7 @@ fn run_service(globals: &Globals, signals: &mut StopSignals) -> anyhow::Result<E
 /// The pager service of one cluster.
 struct Service {
     cluster: Cluster,
-    cluster_name: String,
+    config: Config,
     socket_name: String,
 }
 
@@ -107,6 +109,7 @@ impl Service {
         globals: &Globals,
         signals: &mut StopSignals,
     ) -> anyhow::Result<Option<Service>> {
+        let mut delay = RETRY_DELAY_MIN;
         let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
         loop {
             let config = globals.config()?;
@@ -115,7 +118,7 @@ impl Service {
                 Ok(socket_name) => {
                     return Ok(Some(Service {
                         cluster,
-                        cluster_name: config.name().to_owned(),
+                        config,
                         socket_name,
                     }));
                 }
@@ -127,14 +130,15 @@ impl Service {
                 }
                 Err(_) => {}
             }
-            if let Some(Wakeup::Stop { .. }) = signals.next(Some(RETRY_INTERVAL)) {
+            if let Some(Wakeup::Stop { .. }) = signals.next(Some(delay)) {
                 return Ok(None);
             }
+            delay = (delay * 2).min(RETRY_DELAY_MAX);
         }
     }
 
     fn bind(&self, globals: &Globals) -> Result<MachinePager, CliError> {
-        let cluster = &self.cluster_name;
+        let cluster = self.config.name();
         let Some(pager) = unless_taken(self.cluster.pager_named(self.socket_name.clone()))? else {
             let text = format!(
                 "this user already has a pager for cluster {cluster}: use that one, or stop it \
@@ -192,12 +196,13 @@ impl Service {
     /// another name. An unreachable cluster doesn't count as replaced.
     fn is_replaced(&self, globals: &Globals) -> bool {
         let name_for_new_programs = || -> anyhow::Result<String> {
+            let config = globals.config()?;
             // While our own client reaches the cluster, we avoid creating a new one, which would
             // connect to every server.
-            if self.cluster.renew_servers().is_ok() {
+            if config.encrypt() == self.config.encrypt() && self.cluster.renew_servers().is_ok() {
                 return Ok(self.cluster.service_pager_name()?);
             }
-            Ok(Cluster::connect(&globals.config()?)?.service_pager_name()?)
+            Ok(Cluster::connect(&config)?.service_pager_name()?)
         };
         name_for_new_programs().is_ok_and(|name| name != self.socket_name)
     }

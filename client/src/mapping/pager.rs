@@ -46,6 +46,8 @@ impl Cluster {
     pub fn service_pager_name(&self) -> Result<String, Error> {
         let cluster_id = self.cluster_id()?;
         if cluster_id.is_none() {
+            // Ask again, to report why the servers don't reply.
+            self.renew_servers()?;
             let reason = "no server has sent the cluster's ID: see `mcomp health`";
             return Err(self.list().label(0).unavailable(reason));
         }

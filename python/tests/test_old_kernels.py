@@ -79,6 +79,12 @@ def test_the_command_runs_a_cluster_and_names_what_needs_a_newer_kernel(tmp_path
             doctor = subprocess.run([*line, "doctor", "--json"], capture_output=True, check=False)
             assert b"need Linux 5.19" in doctor.stdout
             assert b"not implemented" not in doctor.stdout
+            old_profile = os.environ | {"OLD_PROFILE": "1"}
+            doctor = subprocess.run(
+                [*line, "doctor"], env=old_profile, capture_output=True, check=False
+            )
+            assert b"metadata" in doctor.stdout
+            assert b"not permitted" not in doctor.stdout
         finally:
             up.terminate()
             up.wait(TIMEOUT)

@@ -48,12 +48,17 @@ pub(super) fn check_writable(folder: &Path) -> Result<(), Errno> {
     if !folder.is_dir() {
         return Err(Errno::NOTDIR);
     }
-    accessat(
-        CWD,
-        folder,
-        Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK,
-        AtFlags::EACCESS,
-    )
+    check_access(folder, Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK)
+}
+
+/// Fails unless the current user has this kind of access to `path`.
+pub(super) fn check_access(path: &Path, access: Access) -> Result<(), Errno> {
+    match accessat(CWD, path, access, AtFlags::EACCESS) {
+        // Seccomp profiles that predate faccessat2(2) reject it with EPERM. The older call gives
+        // the same answer, except that it ignores the capabilities of users other than root.
+        Err(Errno::PERM) => rustix::fs::access(path, access),
+        result => result,
+    }
 }
 
 /// Returns a shell command that creates a private folder for the current user, or transfers an

@@ -12,11 +12,11 @@ use std::path::{Path, PathBuf};
 
 use indicatif::BinaryBytes;
 use mcomp_shm::{Capacity, Limiter, capacities};
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::fs::Access;
 
 use super::environment::{Environment, Local};
 use super::findings::{Finding, NO_LOCAL_SERVER, as_root, set_kernel_file};
-use super::folders::Disk;
+use super::folders::{Disk, check_access};
 use crate::output::id_list;
 
 const SHM: &str = "shm";
@@ -56,12 +56,7 @@ fn folder_problem() -> Option<Finding> {
             ));
         }
     };
-    if let Err(error) = accessat(
-        CWD,
-        FOLDER,
-        Access::WRITE_OK | Access::EXEC_OK,
-        AtFlags::EACCESS,
-    ) {
+    if let Err(error) = check_access(FOLDER.as_ref(), Access::WRITE_OK | Access::EXEC_OK) {
         let what = format!("segments cannot be created: {error}");
         return Some(Finding::fail(
             SHM,

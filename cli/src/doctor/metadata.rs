@@ -15,14 +15,15 @@ use mcomp_server::{
 };
 use mcomp_shm::SegmentReader;
 use mcomp_wire::versions::VersionRange;
-use rustix::fs::{Access, AtFlags, CWD, accessat};
+use rustix::fs::Access;
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
 use super::environment::Environment;
 use super::findings::{Finding, NO_LOCAL_SERVER};
 use super::folders::{
-    Disk, OTHERS_WRITE, check_writable, create_command, existing_parent, repair_command,
+    Disk, OTHERS_WRITE, check_access, check_writable, create_command, existing_parent,
+    repair_command,
 };
 use crate::output::shell_quoted;
 
@@ -179,12 +180,7 @@ fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding
 /// Checks that an existing metadata file is writable by us and private.
 fn permissions(path: &Path) -> Option<Finding> {
     let stat = path.symlink_metadata().ok()?;
-    if let Err(error) = accessat(
-        CWD,
-        path,
-        Access::READ_OK | Access::WRITE_OK,
-        AtFlags::EACCESS,
-    ) {
+    if let Err(error) = check_access(path, Access::READ_OK | Access::WRITE_OK) {
         let what = format!("it cannot be written, so its server does not start: {error}");
         return Some(Finding::fail(
             METADATA,
@@ -284,10 +280,9 @@ fn op_log(path: &Path) -> Finding {
         return finding;
     }
     let folder = path.parent().unwrap_or(Path::new("/"));
-    let check = |path: &Path, access| accessat(CWD, path, access, AtFlags::EACCESS);
     let result = match path.metadata() {
-        Ok(_) => check(path, Access::WRITE_OK),
-        Err(_) => check(folder, Access::WRITE_OK | Access::EXEC_OK),
+        Ok(_) => check_access(path, Access::WRITE_OK),
+        Err(_) => check_access(folder, Access::WRITE_OK | Access::EXEC_OK),
     };
     match result {
         Ok(()) => Finding::ok(OP_LOG, path.display(), "it can be written"),

@@ -19,9 +19,9 @@ use mcomp_config::StoreEndpoint;
 use md5::{Digest, Md5};
 use parking_lot::{Condvar, Mutex};
 use rustls_native_certs::{load_certs_from_paths, load_native_certs};
-use ureq::Agent;
 use ureq::http::{Method, Request, Response};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
+use ureq::{Agent, Proxy};
 
 use super::reply::{Cause, Reply, StoreError, reject_error};
 use super::signature::{Credentials, RequestHead};
@@ -47,6 +47,7 @@ static AGENT: LazyLock<Agent> = LazyLock::new(|| {
     let config = Agent::config_builder()
         .http_status_as_error(false)
         .max_redirects(0)
+        .proxy(proxy())
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .timeout_per_read(Some(IDLE_TIMEOUT))
         .timeout_per_write(Some(IDLE_TIMEOUT))
@@ -226,7 +227,7 @@ impl Store {
         }
         let no_reply = |cause, why: String| StoreError {
             cause,
-            text: format!("no reply from {endpoint}: {why}"),
+            text: format!("no reply from {}: {why}", route_to(endpoint)),
         };
         let origin = endpoint.origin();
         let body = Arc::clone(body);
@@ -332,6 +333,42 @@ fn cause_of(error: &ureq::Error) -> Cause {
         | ConnectProxyFailed(_)
         | BodyStalled => Cause::Outage,
         _ => Cause::Rejected,
+    }
+}
+
+/// Returns the HTTP proxy. ureq would read the same variables, but only from the environment of
+/// this process, and a command must reach the store by the same route as the systemd units.
+fn proxy() -> Option<Proxy> {
+    let in_either_case = |name: &str| variable(name).or_else(|| variable(&name.to_lowercase()));
+    let url = ["ALL_PROXY", "HTTPS_PROXY", "HTTP_PROXY"]
+        .into_iter()
+        .find_map(|name| Proxy::new(&in_either_case(name)?).ok())?;
+    // Only the builder accepts a list of exceptions.
+    let mut builder = Proxy::builder(url.protocol())
+        .host(url.host())
+        .port(url.port());
+    if let Some(username) = url.username() {
+        builder = builder.username(username);
+    }
+    if let Some(password) = url.password() {
+        builder = builder.password(password);
+    }
+    for host in in_either_case("NO_PROXY").unwrap_or_default().split(',') {
+        builder = builder.no_proxy(host.trim());
+    }
+    builder.build().ok()
+}
+
+/// Names `endpoint` for an error message, along with the proxy if requests go through one.
+fn route_to(endpoint: &StoreEndpoint) -> String {
+    let uri = endpoint.origin().parse().unwrap_or_default();
+    match AGENT.config().proxy() {
+        Some(proxy) if !proxy.is_no_proxy(&uri) => {
+            let host = proxy.host();
+            let port = proxy.port();
+            format!("{endpoint} through the proxy {host}:{port}")
+        }
+        _ => endpoint.to_string(),
     }
 }
 

@@ -81,6 +81,11 @@ check_credentials() {
     copy=$(mcomp snapshot create --backup)
     ssh 10.0.0.4 "mcomp snapshot verify $copy; mcomp restore --dry-run $copy; mcomp snapshot prune --backup"
     ssh 10.0.0.4 '{ mcomp doctor || true; } | grep "written, read, listed and removed"'
+    # A command uses the proxy of the units, and not that of the shell.
+    ssh 10.0.0.4 'HTTPS_PROXY=127.0.0.1:1 NO_PROXY= no_proxy= mcomp snapshot ls --backup'
+    ssh 10.0.0.4 'echo HTTPS_PROXY=127.0.0.1:2 >>/etc/mcomp/environment'
+    fails_with 'through the proxy 127.0.0.1:2' 'mcomp snapshot ls --backup'
+    ssh 10.0.0.4 "sed -i /HTTPS_PROXY/d /etc/mcomp/environment"
     # Half of an access key in the shell is not combined with the other half in the file.
     ssh 10.0.0.4 'AWS_ACCESS_KEY_ID=other AWS_SESSION_TOKEN=other mcomp snapshot ls --backup'
     fails_with 'unset them' 'AWS_ACCESS_KEY_ID=other AWS_SECRET_ACCESS_KEY=other mcomp restore latest'

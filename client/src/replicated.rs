@@ -101,6 +101,20 @@ impl Cluster {
         Ok((0..placement.replicas()).map(move |replica| placement.server(home, replica)))
     }
 
+    /// Whether to try another replica after failing to connect to one. `denials` counts the
+    /// replicas that have denied us access in this round.
+    ///
+    /// A server with another secret is treated like a dead one, because it may have missed a key
+    /// rotation, or belong to another cluster that has taken over a pod's IP address. If a majority
+    /// denies access, our own credentials are wrong, and retrying won't help.
+    fn can_fail_over(&self, error: &Error, denials: &mut u32) -> bool {
+        if matches!(error, Error::Denied(_)) {
+            *denials += 1;
+            return *denials <= self.replicas() / 2;
+        }
+        error.is_transient()
+    }
+
     /// Sends a request for the address range of the server `home` to one replica after another,
     /// until one of them executes it or the timeout expires.
     ///
@@ -130,6 +144,7 @@ impl Cluster {
             let mut last = None;
             let mut has_expired = false;
             let mut expired_at = 0;
+            let mut denials = 0;
             let final_error = |error: Error, may_be_done| {
                 if may_be_done {
                     error.into_unknown(self.pool(home).label())
@@ -161,7 +176,7 @@ impl Cluster {
                         }
                         attempt
                     }
-                    Err(error) if error.is_transient() => {
+                    Err(error) if self.can_fail_over(&error, &mut denials) => {
                         pool.health().record_failure();
                         Attempt::NotDone(error)
                     }
@@ -453,12 +468,13 @@ impl Cluster {
         let mut rounds = 0;
         loop {
             let mut failed = None;
+            let mut denials = 0;
             for server in self.replicas_to_try(home)? {
                 if is_in_use(server) {
                     return Ok(None);
                 }
                 match self.checkout(server, reconnect_epoch) {
-                    Err(error) if error.is_transient() => {
+                    Err(error) if self.can_fail_over(&error, &mut denials) => {
                         self.pool(server).health().record_failure();
                         // Prefer to report "busy", because it tells the caller that a retry might
                         // succeed.
@@ -544,7 +560,7 @@ impl Cluster {
         for server in servers {
             match self.checkout(server, reconnect_epoch) {
                 Ok(connection) => connections.push(connection),
-                Err(error) if error.is_transient() => {
+                Err(error) if self.can_fail_over(&error, &mut 0) => {
                     self.pool(server).health().record_failure();
                     return Ok(false);
                 }

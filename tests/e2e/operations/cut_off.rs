@@ -133,6 +133,33 @@ fn a_reload_repairs_a_server_with_another_secret() {
 }
 
 #[test]
+fn clients_fail_over_from_a_replica_with_another_secret() {
+    let good = keys();
+    let mut cluster = Setup::new(3, "64KiB")
+        .replicated(3)
+        .secret(&good)
+        .start_servers();
+    cluster.wait_until_serving();
+    cluster.stop_server(2);
+    install(&cluster, &keys());
+    cluster.start_server_with_prefix(&[], 2);
+    // A command whose secret no server shares still fails at once.
+    install(&cluster, &keys());
+    cluster.exits(77, &["--remote", "read", "0", "1"]);
+    cluster.exits(77, &["--remote", "write", "0", "x"]);
+
+    // Each command starts without knowing which replica to avoid. Server 2 is the first choice for
+    // this address, and the long text needs several requests.
+    install(&cluster, &good);
+    for data in ["short".to_owned(), "long".repeat(2000)] {
+        let length = data.len().to_string();
+        cluster.ok(&["--remote", "write", "0x20000", &data]);
+        let read = cluster.ok(&["--remote", "read", "0x20000", &length]);
+        assert_eq!(read, data.as_bytes());
+    }
+}
+
+#[test]
 fn a_snapshot_process_keeps_its_keys_after_a_rejection() {
     let good = keys();
     let cluster = Setup::new(1, "64KiB").secret(&good).start();

@@ -10,7 +10,8 @@
 //! - The copy is complete. If the used part of the heap fits into half of the free memory, the
 //!   parent copies all of it between page faults. The child then has ordinary private memory.
 //! - The heap doesn't fit, and the child has either stopped asking for pages or asked for too many.
-//!   The parent gives up, and the child loses its copy. The same happens if the parent is killed.
+//!   The parent gives up, and the child loses its copy. The same happens if the parent is killed,
+//!   or if the child is stopped before it has sent the userfaultfd.
 //!
 //! Missing pages would read as zeros once the userfaultfd is closed, and children often close all
 //! their descriptors. So a thread in the child keeps it open in a descriptor table of its own,
@@ -38,8 +39,12 @@ use crate::threads;
 /// The parent copies this many bytes for a page fault, and between two checks for page faults.
 const FAULT_BYTES: usize = 16 << 10;
 const STEP_BYTES: usize = 256 << 10;
-/// If the heap doesn't fit, how many seconds the parent waits for the child's next page fault.
-const TIMEOUT_SECONDS: i64 = 5;
+/// How long the parent waits for the child to start and, if the heap doesn't fit, for the child's
+/// next page fault.
+const TIMEOUT: Timespec = Timespec {
+    tv_sec: 5,
+    tv_nsec: 0,
+};
 
 /// Whether this process or an ancestor has begun a local copy. Relaxed ordering suffices, because
 /// the flag is set while the child has only one thread.
@@ -67,14 +72,16 @@ pub(crate) fn fill(
     heap: &Range<usize>,
     used: &RangeSet<usize>,
 ) -> io::Result<()> {
+    // A debugger can hold the child before it has run at all.
+    let mut greeting = [PollFd::new(to_child, PollFlags::IN)];
+    if retry_on_intr(|| poll(&mut greeting, Some(&TIMEOUT)))? == 0 {
+        return Err(Errno::TIMEDOUT.into());
+    }
     let ((), file) = to_child.receive()?;
     let missing = MissingPages::from(file.ok_or(Errno::MFILE)?);
     let mut room = mcomp_shm::free_memory().unwrap_or(0) as usize / 2;
     let fits = used.iter().map(Range::len).sum::<usize>() <= room;
-    let timeout = Timespec {
-        tv_sec: if fits { 0 } else { TIMEOUT_SECONDS },
-        tv_nsec: 0,
-    };
+    let timeout = if fits { Timespec::default() } else { TIMEOUT };
     let mut steps = used.iter().flat_map(|pages| {
         let starts = pages.clone().step_by(STEP_BYTES);
         starts.map(|start| start..pages.end.min(start + STEP_BYTES))

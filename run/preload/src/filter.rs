@@ -41,6 +41,15 @@ struct Condition {
 /// The type byte of the ioctl(2) requests of RDMA verbs, and of VFIO and iommufd.
 const RDMA_REQUESTS: u8 = 0x1b;
 const VFIO_REQUESTS: u8 = b';';
+/// The type bytes of the requests of NVMe devices, of GPUs, and of cameras (Video4Linux).
+const NVME_REQUESTS: u8 = b'N';
+const NVIDIA_REQUESTS: u8 = b'F';
+const DRM_REQUESTS: u8 = b'd';
+const KFD_REQUESTS: u8 = b'K';
+const CAMERA_REQUESTS: u8 = b'V';
+/// Holds for ioctl(2) requests that pass a struct to the kernel (`_IOC_WRITE`). The older requests
+/// of consoles and frame buffers have some of the same type bytes, but not this bit.
+const PASSES_STRUCT: Condition = has(1, 1 << 30);
 /// The ioctl(2) request that passes a command and its buffer straight to a SCSI device.
 const SG_IO: c_int = 0x2285;
 /// The socket option that makes the kernel decrypt TLS records directly into the reader's buffer.
@@ -69,17 +78,10 @@ const RULES: &[Rule] = &[
         &[equals(1, libc::F_SETFL), has(2, libc::O_DIRECT)],
         Errno::INVAL,
     ),
-    Rule(
-        libc::SYS_ioctl,
-        &[is_request_of(RDMA_REQUESTS)],
-        Errno::PERM,
-    ),
-    Rule(
-        libc::SYS_ioctl,
-        &[is_request_of(VFIO_REQUESTS)],
-        Errno::PERM,
-    ),
-    Rule(libc::SYS_ioctl, &[equals(1, SG_IO)], Errno::PERM),
+    ioctl_rule(&[is_request_of(RDMA_REQUESTS)]),
+    ioctl_rule(&[is_request_of(VFIO_REQUESTS)]),
+    ioctl_rule(&[equals(1, SG_IO)]),
+    ioctl_rule(&[is_request_of(NVME_REQUESTS), PASSES_STRUCT]),
     Rule(
         libc::SYS_socket,
         &[equals(0, libc::AF_ALG)],
@@ -95,6 +97,14 @@ const RULES: &[Rule] = &[
         &[equals(1, SOL_TLS), equals(2, TLS_RX)],
         Errno::NOPROTOOPT,
     ),
+];
+/// Further rules for `--heap`, where any buffer that the program gives a device may be cluster
+/// memory without the program knowing.
+const HEAP_RULES: &[Rule] = &[
+    ioctl_rule(&[is_request_of(NVIDIA_REQUESTS), PASSES_STRUCT]),
+    ioctl_rule(&[is_request_of(DRM_REQUESTS), PASSES_STRUCT]),
+    ioctl_rule(&[is_request_of(KFD_REQUESTS), PASSES_STRUCT]),
+    ioctl_rule(&[is_request_of(CAMERA_REQUESTS), PASSES_STRUCT]),
 ];
 /// This architecture's `AUDIT_ARCH_*` value from linux/audit.h.
 #[cfg(target_arch = "x86_64")]
@@ -137,6 +147,10 @@ replace! {
         }
         count
     };
+}
+
+const fn ioctl_rule(conditions: &'static [Condition]) -> Rule {
+    Rule(libc::SYS_ioctl, conditions, Errno::PERM)
 }
 
 const fn equals(argument: usize, value: c_int) -> Condition {
@@ -208,12 +222,12 @@ pub(crate) fn reject_direct_fcntl(command: c_int, flags: usize) -> Option<c_int>
 }
 
 /// Installs the seccomp filter, unless we have inherited it. Terminates the program if that fails.
-pub(crate) fn forbid_pinning_calls() {
+pub(crate) fn forbid_pinning_calls(has_heap: bool) {
     // Without our filter, this call fails with `EBADF`.
     // SAFETY: the descriptor is invalid, so the call has no effect.
     unsafe { libc::syscall(libc::SYS_fcntl, -1, libc::F_SETFL, libc::O_DIRECT) };
     if errno() != libc::EINVAL
-        && let Err(error) = install().and_then(|()| check_inherited())
+        && let Err(error) = install(has_heap).and_then(|()| check_inherited())
     {
         warn(format_args!(
             "cannot forbid io_uring and direct reads ({error}): allow the system call seccomp, and \
@@ -285,8 +299,9 @@ fn disable_if_direct(number: RawFd) {
     }
 }
 
-fn install() -> io::Result<()> {
-    let mut steps = compile();
+fn install(has_heap: bool) -> io::Result<()> {
+    let heap_rules = if has_heap { HEAP_RULES } else { &[] };
+    let mut steps = compile(RULES.iter().chain(heap_rules));
     let program = libc::sock_fprog {
         len: steps.len() as u16,
         filter: steps.as_mut_ptr(),
@@ -309,8 +324,8 @@ fn install() -> io::Result<()> {
     Err(io::Error::last_os_error())
 }
 
-/// Translates [`RULES`] to classic BPF.
-fn compile() -> Vec<sock_filter> {
+/// Translates `rules` to classic BPF.
+fn compile(rules: impl Iterator<Item = &'static Rule>) -> Vec<sock_filter> {
     let step = |code: u32, k: u32| sock_filter {
         code: code as u16,
         jt: 0,
@@ -319,12 +334,12 @@ fn compile() -> Vec<sock_filter> {
     };
     let load = |offset: usize| step(BPF_LD | BPF_W | BPF_ABS, offset as u32);
     let skip_unless = |value: u32, skipped_steps: usize| sock_filter {
-        jf: skipped_steps as u8,
+        jf: u8::try_from(skipped_steps).expect("the filter is short"),
         ..step(BPF_JMP | BPF_JEQ | BPF_K, value)
     };
     // We build the program backwards, so that we know how many steps each jump has to skip.
     let mut steps = Vec::new();
-    for Rule(call, conditions, errno) in RULES {
+    for Rule(call, conditions, errno) in rules {
         let rule_end = steps.len();
         let result = libc::SECCOMP_RET_ERRNO | errno.raw_os_error().cast_unsigned();
         steps.push(step(BPF_RET | BPF_K, result));

@@ -36,7 +36,7 @@ pub(crate) extern "C" fn start() {
     state::note_process();
     threads::register_main_thread();
     link::tell(&Request::Hello);
-    filter::forbid_pinning_calls();
+    filter::forbid_pinning_calls(settings.has_heap);
     if let Some(library) = real::own_library() {
         children::start(settings, library);
         escapes::start(library);

@@ -261,8 +261,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "run/preload",
         "failure own_allocator settings views | real | children escapes filter link threads | \
-         pages | heap local_copy reclaim shared | state | areas files malloc sync | fork | syscall \
-         | start | names",
+         pages | heap local_copy reclaim shared | state | areas files malloc sync | fork reads | \
+         syscall | start | names",
     ),
     (
         "python",

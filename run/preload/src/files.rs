@@ -55,11 +55,6 @@ replace! {
         file: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: Status<statx>
     ) -> c_int = |real| status.complete(file, real());
 
-    fn [
-        read, pread, pread64, __read_chk, __pread_chk, __pread64_chk,
-        readv, preadv, preadv64, preadv2, preadv64v2
-    ](file: c_int, buffer: *mut c_void, len: usize, offset: i64, further: usize) -> isize =
-        |real| explain(file, real(), "read");
     fn [write, pwrite, pwrite64, writev](
         file: c_int, data: *const c_void, len: usize, offset: i64
     ) -> isize = |real| explain(file, real(), "write");
@@ -151,7 +146,7 @@ fn if_object<T: Failure + PartialEq>(
 /// Returns the real call's `result`. If it failed because `file` is a shared object's descriptor,
 /// also tells the user that `call` isn't supported there.
 #[inline]
-fn explain<T: Failure + PartialEq>(file: c_int, result: T, call: &str) -> T {
+pub(crate) fn explain<T: Failure + PartialEq>(file: c_int, result: T, call: &str) -> T {
     if_object(file, result, |_| {
         Err(KeeperError::new(
             Errno::BADF,

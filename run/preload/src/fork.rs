@@ -47,9 +47,13 @@ const NO_MEMORY: &str =
     "the child of clone or _Fork has no cluster memory: use fork, or exec first";
 const NO_STACK: &str = "the child of this fork may crash, because a stack lies in the heap: map \
                         stacks with MAP_STACK, or spawn the child";
+const NO_STREAM: &str = "the child of this fork will crash, because the program's allocator has \
+                         put a stdio stream in the heap: close it first, or spawn the child";
 
-// glibc's internal lock for its list of all stdio streams.
+// glibc's internal list of all stdio streams, and its lock.
 unsafe extern "C" {
+    fn _IO_iter_begin() -> *mut libc::FILE;
+    fn _IO_iter_next(stream: *mut libc::FILE) -> *mut libc::FILE;
     fn _IO_list_lock();
     fn _IO_list_unlock();
     fn _IO_list_resetlock();
@@ -217,6 +221,29 @@ pub(crate) fn register() {
     }
 }
 
+/// Makes glibc allocate the state of its Name Service Switch now, in local memory. Its `fork`
+/// stores to that state while the parent's stores to the heap are paused, and again before the
+/// child has a heap.
+pub(crate) fn allocate_name_service_state() {
+    // SAFETY: the call has no preconditions. Any lookup will do, and this one needs no network.
+    unsafe { libc::getprotobynumber(0) };
+}
+
+/// Whether a stdio stream lies in the heap, as it can with a third-party allocator.
+///
+/// # Safety
+/// The caller must hold the lock for the list of streams.
+unsafe fn has_stream_in_heap() -> bool {
+    // SAFETY: the list can't change, and ends with a null pointer.
+    unsafe {
+        let mut stream = _IO_iter_begin();
+        while !stream.is_null() && !heap::contains(stream) {
+            stream = _IO_iter_next(stream);
+        }
+        !stream.is_null()
+    }
+}
+
 fn register_first() {
     if !IS_REGISTERED.swap(true, Relaxed) {
         // SAFETY: the handlers stay valid, because this library is never unloaded.
@@ -253,6 +280,11 @@ extern "C" fn prepare() {
         warn_parts([NO_STACK]);
     }
     let heap = state.heap.as_ref().and_then(heap::Heap::memory);
+    // It also resets the lock of every stream.
+    // SAFETY: we have just taken the lock for the list.
+    if heap.is_some() && unsafe { has_stream_in_heap() } {
+        warn_parts([NO_STREAM]);
+    }
     let heap = heap.filter(|_| !loses_stack);
     // Block signals. A signal handler could otherwise modify the heap between the copy and the
     // fork, or access cluster memory in the child before we have mapped it again.

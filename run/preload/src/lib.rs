@@ -33,7 +33,7 @@
 //! | `reclaim` | shrinking the pager's cache when the program takes local memory |
 //! | `areas` | mmap(2) and related calls, for both kinds of memory |
 //! | `sync`, `syscall` | locks and futexes that work across machines |
-//! | `children`, `filter`, `escapes` | child programs, I/O through pinned pages, and other ways to bypass this library |
+//! | `children`, `filter`, `reads`, `escapes` | child programs, I/O through pinned pages, and other ways to bypass this library |
 //!
 //! `docs/run.md` describes what programs can rely on. The library requires glibc on a 64-bit
 //! machine.
@@ -59,6 +59,7 @@ mod malloc;
 mod names;
 mod own_allocator;
 mod pages;
+mod reads;
 mod reclaim;
 mod settings;
 mod shared;

@@ -62,10 +62,16 @@ replace! {
 
 /// Detects which allocator the program uses. With `mcomp run --heap`, starts to serve large
 /// allocations from the cluster heap.
-pub(crate) fn start(has_heap: bool) {
+///
+/// With a third-party allocator, even glibc's small blocks can lie in the heap from then on. So we
+/// first call `allocate_locally`, for those that must not.
+pub(crate) fn start(has_heap: bool, allocate_locally: fn()) {
     let is_glibc = is_glibc_malloc(RealFn::new("malloc\0").get()) && is_first(c"malloc");
     IS_GLIBC.store(is_glibc, Relaxed);
     if has_heap {
+        if !is_glibc {
+            allocate_locally();
+        }
         // With a third-party allocator, we map the heap now instead of on first use. Mapping it
         // starts threads, and pthread_create(3) calls the allocator, so we can't do it from inside
         // the allocator's own `mmap` call.

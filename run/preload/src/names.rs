@@ -4,10 +4,10 @@
 //! We also intercept file operations such as open(2), to reject paths in /dev/shm that match a
 //! `--share` pattern. Those would create a local file instead of a shared object.
 
-use std::ffi::{CStr, c_int, c_uint, c_void};
+use std::ffi::{CStr, c_int, c_uint};
 use std::os::fd::{BorrowedFd, IntoRawFd, OwnedFd};
 
-use libc::sem_t;
+use libc::{FILE, sem_t};
 use mcomp_keeper::{CreateArgs, KeeperError, OpenArgs, Request};
 use rustix::fs::{AtFlags, CWD, statat};
 use rustix::io::Errno;
@@ -16,7 +16,7 @@ use crate::failure::{CallGuard, Failure, or_errno, reject};
 use crate::pages::pointer;
 use crate::real::CStrPtr;
 use crate::start::start;
-use crate::{filter, link, settings, state, views};
+use crate::{filter, link, reads, settings, state, views};
 
 /// The prefixes that turn an object's name into the name of its cluster allocation.
 const MEMORY: &str = "shm/";
@@ -67,10 +67,10 @@ replace! {
         |real| reject_open(folder, path, flags).unwrap_or_else(real);
     fn [__openat_2, __openat64_2](folder: c_int, path: CStrPtr, flags: c_int) -> c_int =
         |real| reject_open(folder, path, flags).unwrap_or_else(real);
-    fn [fopen, fopen64](path: CStrPtr, mode: CStrPtr) -> *mut c_void =
-        |real| reject_path(HERE, path).unwrap_or_else(real);
-    fn [freopen, freopen64](path: CStrPtr, mode: CStrPtr, stream: *mut c_void) -> *mut c_void =
-        |real| reject_path(HERE, path).unwrap_or_else(real);
+    fn [fopen, fopen64](path: CStrPtr, mode: CStrPtr) -> *mut FILE =
+        |real| reject_path(HERE, path).unwrap_or_else(|| reads::check_opened(real()));
+    fn [freopen, freopen64](path: CStrPtr, mode: CStrPtr, stream: *mut FILE) -> *mut FILE =
+        |real| reject_path(HERE, path).unwrap_or_else(|| reads::check_opened(real()));
 }
 
 /// Fails the call if it opens a shared object by its path, or any file for direct reads.

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use mcomp_keeper::Request;
 
 use crate::failure::CallGuard;
-use crate::{children, escapes, filter, fork, link, malloc, real, settings, state, threads};
+use crate::{children, escapes, filter, fork, link, malloc, reads, real, settings, state, threads};
 
 /// The library's constructor. The dynamic linker runs it before `main`, but after the constructors
 /// of most other libraries.
@@ -42,5 +42,8 @@ pub(crate) extern "C" fn start() {
         escapes::start(library);
     }
     fork::register();
-    malloc::start(settings.has_heap);
+    malloc::start(settings.has_heap, || {
+        fork::allocate_name_service_state();
+        reads::allocate_input_buffer();
+    });
 }

@@ -16,6 +16,7 @@ use rustix::io::Errno;
 use crate::areas::{self, MapCall};
 use crate::failure::{fail, reject};
 use crate::pages::{covering, pointer};
+use crate::reads::{self, Buffers};
 use crate::sync::wait::{SyncPtr, Time, Wait};
 use crate::{filter, fork, views};
 
@@ -102,6 +103,21 @@ unsafe fn catch(
             // SAFETY: clone3(2) requires `a` to point to a `clone_args` struct, whose first field
             // holds the flags.
             start_child(unsafe { pointer(a).cast::<u64>().read() }, real)
+        }
+        libc::SYS_read | libc::SYS_pread64 => {
+            let offset = (number == libc::SYS_pread64).then_some(d as i64);
+            Some(reads::read_or(a as c_int, pointer(b), c, offset, || real() as isize) as c_long)
+        }
+        libc::SYS_readv | libc::SYS_preadv | libc::SYS_preadv2 => {
+            let (offset, flags) = match number {
+                libc::SYS_readv => (None, 0),
+                libc::SYS_preadv => (Some(d as i64), 0),
+                _ => (reads::explicit(d as i64), f as c_int),
+            };
+            let buffers = Buffers(pointer(b).cast());
+            let buffers = buffers.get(c as c_int);
+            let real = || real() as isize;
+            Some(reads::read_vectored_or(a as c_int, buffers, offset, flags, real) as c_long)
         }
         libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::reject_ring(),
         libc::SYS_process_vm_writev => filter::reject_foreign_write(),

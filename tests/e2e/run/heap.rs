@@ -7,9 +7,11 @@ use rustix::process::Signal;
 use super::programs::{PYTHON, c_program, c_program_with, source};
 use super::site::{Run, Site, allows_heap_or_skip};
 use super::{HEAP, SHARE_AND_HEAP};
-use crate::harness::{Job, freeze, send_signal, skip, wait_at_most};
+use crate::harness::{Job, Setup, freeze, is_root_or_skip, send_signal, skip, wait_at_most};
 
 const COPY: &[&str] = &["--heap-fork", "copy"];
+const SMALL_CACHE: &str =
+    "[mapping]\ncache = \"4MiB\"\nlease = \"60s\"\n[client]\ntimeout = \"30s\"";
 /// Time within which only the keeper can have freed a heap. A session expires later.
 const BEFORE_EXPIRY: Duration = Duration::from_secs(6);
 
@@ -159,16 +161,65 @@ fn a_subshell_has_the_values_of_its_shell() {
     }
 }
 
-#[test]
-fn the_areas_of_jemalloc_lie_in_the_heap() {
-    let Some(site) = site() else { return };
+/// Returns the path of jemalloc, or skips the test if it is missing.
+fn jemalloc() -> Option<String> {
     let library = format!(
         "/usr/lib/{}-linux-gnu/libjemalloc.so.2",
         std::env::consts::ARCH
     );
     if !std::path::Path::new(&library).exists() {
-        return skip("jemalloc is not installed");
+        skip("jemalloc is not installed");
+        return None;
     }
+    Some(library)
+}
+
+#[test]
+fn a_fork_survives_the_blocks_of_glibc_in_the_heap_or_explains() {
+    let Some(site) = site() else { return };
+    let Some(library) = jemalloc() else { return };
+    let start = |case| {
+        let mut command = site.command(1, &["--heap", "48MiB"], &[&c_program("heap"), case]);
+        command.env("LD_PRELOAD", &library);
+        site.spawn(command)
+    };
+    start("fork_after_a_lookup").succeeds();
+    start("fork_beside_a_stream_in_the_heap")
+        .exits(0)
+        .says("stdio");
+}
+
+#[test]
+fn a_fork_returns_although_a_debugger_holds_the_child() {
+    let Some(site) = site() else { return };
+    if is_root_or_skip("only root can trace a process that has a heap") {
+        start(&site, 1, &[], "fork_beside_a_debugger").exits(0);
+    }
+}
+
+#[test]
+fn a_file_system_that_pins_pages_loses_no_bytes() {
+    if !is_root_or_skip("only root can mount FUSE") {
+        return;
+    }
+    if std::fs::File::open("/dev/fuse").is_err() {
+        return skip("this machine has no FUSE");
+    }
+    let site = Site::with(Setup::new(1, "64MiB").with(SMALL_CACHE));
+    let program = c_program("fuse");
+    let run = site.start(1, HEAP, &[&program]).exits(0);
+    assert_eq!(run.stderr().matches("POSIX AIO").count(), 2);
+
+    let Some(library) = jemalloc() else { return };
+    let mut command = site.command(1, &["--heap", "48MiB"], &[&program, "jemalloc"]);
+    command.env("LD_PRELOAD", library);
+    site.spawn(command).exits(0).says("stdio");
+}
+
+#[test]
+fn the_areas_of_jemalloc_lie_in_the_heap() {
+    let Some(site) = site() else { return };
+    let Some(library) = jemalloc() else { return };
     let script = "blocks = [bytes([n % 256]) * 4000 for n in range(1000)]; print(sum(block[-1] \
                   for block in blocks))";
     let mut command = site.command(1, &["-v", "--heap", "32MiB"], &[PYTHON, "-c", script]);

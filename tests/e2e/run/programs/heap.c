@@ -1,10 +1,13 @@
 // heap CASE: large blocks of private memory. The heap has 16 MiB, unless a case says otherwise.
 #include "common.h"
 #include <malloc.h>
+#include <pwd.h>
 #include <sched.h>
 #include <spawn.h>
 #include <stdatomic.h>
+#include <sys/ioctl.h>
 #include <sys/prctl.h>
+#include <sys/ptrace.h>
 
 #define HEAP (16 * MIB)
 #define SMALLEST (256 * KIB)
@@ -151,6 +154,14 @@ static void other_processes_have_no_access(void) {
     CHECK(getenv("WITHOUT_MCOMP") || prctl(PR_GET_DUMPABLE) == 0);
 }
 
+static void devices_that_pin_pages_are_refused(void) {
+    // These are the requests of NVMe, NVIDIA, DRM, KFD and Video4Linux.
+    for (const char *type = "NFdKV"; *type; type++) {
+        FAILS(ioctl(-1, _IOWR(*type, 1, long), NULL), getenv("WITHOUT_MCOMP") ? EBADF : EPERM);
+        FAILS(ioctl(-1, _IO(*type, 1), NULL), EBADF);
+    }
+}
+
 static void use_a_block(void) { CHECK(is_filled(filled_block(MIB, 18), MIB, 18)); }
 
 static void other_programs_can_be_started(void) {
@@ -285,6 +296,45 @@ static void fork_beside_a_stack_in_the_heap(void) {
     pid_t child = checked_fork();
     if (child == 0) _exit(0);
     OK(status_of(child));
+}
+
+static void fork_beside_a_debugger(void) {
+    pid_t parent = checked_fork();
+    if (parent == 0) {
+        OK(ptrace(PTRACE_TRACEME, 0, NULL, NULL) || raise(SIGSTOP));
+        filled_block(MIB, 42);
+        _exit(checked_fork() == 0);
+    }
+    int status;
+    unsigned long child;
+    CHECK(waitpid(parent, &status, 0) == parent);
+    OK(ptrace(PTRACE_SETOPTIONS, parent, NULL, PTRACE_O_TRACEFORK) || ptrace(PTRACE_CONT, parent, NULL, NULL));
+    CHECK(waitpid(parent, &status, 0) == parent);
+    // We never let the new child run.
+    OK(ptrace(PTRACE_GETEVENTMSG, parent, NULL, &child) || ptrace(PTRACE_DETACH, parent, NULL, NULL));
+    OK(status_of(parent));
+    OK(kill(child, SIGKILL));
+}
+
+// This case and the next one need jemalloc. Once its local memory is used up, glibc's own blocks lie in the heap.
+static void use_up_local_memory(void) {
+    for (size_t i = 0; i < 20000; i++) CHECK(malloc(16 + i % 700) != NULL);
+}
+
+static void fork_after_a_lookup(void) {
+    use_up_local_memory();
+    CHECK(getpwuid(0) != NULL);
+    start_thread(await_cancellation, NULL);
+    pid_t child = checked_fork();
+    if (child == 0) _exit(0);
+    OK(status_of(child));
+}
+
+static void fork_beside_a_stream_in_the_heap(void) {
+    use_up_local_memory();
+    CHECK_IN_CLUSTER(fopen("/dev/null", "r"));
+    if (checked_fork() == 0) _exit(0);
+    CHECK(wait(NULL) > 0);
 }
 
 static void a_freed_block_loses_its_protection(void) {
@@ -472,6 +522,7 @@ int main(int count, char **arguments) {
         CASE(a_child_sees_no_zeros_in_an_unreadable_page),
         CASE(a_child_has_a_private_copy),
         CASE(other_processes_have_no_access),
+        CASE(devices_that_pin_pages_are_refused),
         CASE(mremap_keeps_the_bytes),
         CASE(realloc_keeps_the_bytes),
         CASE(other_programs_can_be_started),
@@ -490,6 +541,9 @@ int main(int count, char **arguments) {
         ON_REQUEST(touch_all_small_blocks_later),
         ON_REQUEST(fork_beside_a_storing_thread),
         ON_REQUEST(fork_beside_a_stack_in_the_heap),
+        ON_REQUEST(fork_beside_a_debugger),
+        ON_REQUEST(fork_after_a_lookup),
+        ON_REQUEST(fork_beside_a_stream_in_the_heap),
         ON_REQUEST(fork_with_a_copy),
         ON_REQUEST(fork_beside_streams),
         ON_REQUEST(a_child_ends_with_the_thread_that_has_forked),

@@ -394,6 +394,8 @@ fn a_new_host_gets_its_bundle_from_member_add_or_replace() {
     fs::remove_file(format!("/dev/shm/mcomp.{}.3", site.scratch.name)).expect("a segment");
     site.change(&["replace", "3", &target], &target);
     site.await_health("operator/client.bundle");
+    // The servers of the other addresses run on this machine too, which is no reason to refuse.
+    site.join(&format!("operator/{target}.bundle"), &target);
     let listed = site.read("operator/mcomp.cfg");
     assert!(
         listed.contains("n = 4") && listed.contains(&format!("snapshot = \"{target}:7501\"")),

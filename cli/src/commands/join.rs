@@ -55,7 +55,7 @@ pub(crate) fn run(globals: &Globals, args: &JoinArgs) -> anyhow::Result<Exit> {
         machine::check_version(&folder, &contents, installed)?;
         machine::check_move(&contents, installed)?;
     }
-    machine::check_addresses(&contents, installed.as_ref())?;
+    machine::check_addresses(&contents, installed.as_ref(), destination.is_system())?;
     let units = if destination.is_system() {
         Units::find(&contents, installed.as_ref())
     } else {

@@ -215,9 +215,13 @@ fn key_mismatch(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
 /// Fails if an unrelated process is already listening on one of the bundle's addresses. Also fails
 /// if a server is running here that the bundle doesn't list, because installing it would remove
 /// that server's configuration entry.
+///
+/// Several hosts can be addresses of one machine. The servers of the other hosts may keep running,
+/// except in the system's folder (`is_system`), where we would stop their systemd units.
 pub(super) fn check_addresses(
     contents: &Contents,
     installed: Option<&Config>,
+    is_system: bool,
 ) -> anyhow::Result<()> {
     if contents.ids.is_empty() {
         return Ok(());
@@ -248,7 +252,9 @@ pub(super) fn check_addresses(
         return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
     }
     let is_kept = |id: u32, address: &HostPort| {
-        contents.ids.contains(&id) && contents.config.servers()[id as usize].address == *address
+        let entry = contents.config.server(id);
+        let is_listed = entry.is_ok_and(|server| server.address == *address);
+        is_listed && (contents.ids.contains(&id) || !is_system)
     };
     let mut dropped = (0..)
         .zip(known)
@@ -256,7 +262,8 @@ pub(super) fn check_addresses(
     if let Some((id, server)) = dropped.find(|(_, server)| is_in_use(&server.address)) {
         let text = format!(
             "server {id} runs here at {}, but not according to the bundle, and nothing was \
-             changed: make a new bundle with `mcomp bundle`, or wait until that server has left",
+             changed: use this host's newest bundle from `mcomp bundle`, or wait until that \
+             server has left",
             server.address
         );
         return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());

@@ -20,6 +20,8 @@ pub struct BackupSummary {
     /// Creation time of the newest snapshot whose backup copy has been verified, in microseconds
     /// since the Unix epoch. `None` if no copy has been verified yet.
     pub verified_us: Option<i64>,
+    /// Whether any snapshot has no verified copy. This is only a problem once a copy fails.
+    pub is_behind: bool,
     /// Set if this cluster has neither saved nor restored any memory, but the backup has the
     /// snapshots of an earlier cluster with the same name.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -81,6 +83,7 @@ impl BackupSummary {
             .max()?;
         Some(BackupSummary {
             verified_us,
+            is_behind: statuses(snapshotters).any(|(_, backup)| backup.missing > 0),
             predecessor: None,
         })
     }
@@ -94,7 +97,11 @@ impl BackupSummary {
             .as_microsecond()
             .saturating_sub(verified_us);
         let age = rounded(Duration::from_micros(age_us.try_into().unwrap_or(0)));
-        format!("the newest verified copy in the backup is {age} old")
+        let mut line = format!("the newest verified copy in the backup is {age} old");
+        if self.is_behind {
+            line += ", but not every snapshot has a copy yet";
+        }
+        line
     }
 }
 

@@ -22,7 +22,7 @@ use crate::members::{Members, is_down, order};
 ///
 /// [`SnapshotError::NotRunning`] or [`SnapshotError::Unavailable`] if no snapshot process responds,
 /// and [`SnapshotError::Rejected`] with the reason if the snapshot fails. The servers keep running
-/// in either case.
+/// in either case. It is also an error if `config` has a backup, and the snapshot got no copy.
 pub fn create(
     config: &Config,
     incremental: bool,
@@ -104,6 +104,13 @@ fn request_snapshot(
     let current = Members::new(config, Role::Admin, cancellation).current_config();
     let (name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
+    // A process that has no backup in its own settings replies without making a copy.
+    let mut lacks_backup = false;
+    if config.snapshot().backup.is_some() {
+        let status: SnapshotterStatus =
+            connection.call(Kind::SnapshotStatus, &()).map_err(failed)?;
+        lacks_backup = status.backup.is_none();
+    }
     // Allow twice the time limit, because our snapshot may be queued behind another one.
     let timeout = config.snapshot().time_limit * 2;
     connection
@@ -125,6 +132,9 @@ fn request_snapshot(
             }
             Some(Kind::SnapshotCreate) => {
                 let created = control::decode(body).map_err(|error| failed(error.into()))?;
+                if lacks_backup {
+                    return Err(not_copied(config, &name, &created));
+                }
                 return Ok((name, created));
             }
             _ => {
@@ -134,6 +144,19 @@ fn request_snapshot(
                 });
             }
         }
+    }
+}
+
+/// The error for a snapshot that has no copy because the settings of `process` lack our backup.
+fn not_copied(config: &Config, process: &str, created: &SnapshotCreated) -> SnapshotError {
+    SnapshotError::Unavailable {
+        name: "the backup".to_owned(),
+        reason: format!(
+            "{process} runs without the snapshot.backup of {}, so the snapshot is only in {}: \
+             install these settings on its machine, and restart that process",
+            config.path().display(),
+            created.path
+        ),
     }
 }
 

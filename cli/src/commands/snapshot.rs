@@ -37,7 +37,7 @@ use crate::output::{self, progress};
 
 /// If `snapshot create` has run this long and is only waiting for the backup, it prints the
 /// backup's error, if there is one.
-const NOTE_AFTER: Duration = Duration::from_secs(5);
+const NOTE_AFTER: Duration = Duration::from_secs(2);
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit> {
     let which = args.folder;
@@ -189,9 +189,6 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
 /// Asks the master snapshot process whether copying to the backup is failing, and prints the error
 /// if so. Returns whether there was an error.
 fn note_backup_error(globals: &Globals, config: &Config) -> bool {
-    if config.snapshot().backup.is_none() {
-        return false;
-    }
     let status = snapshotter_status(config, config.snapshot().master).ok();
     let error = status
         .and_then(|status| status.backup)
@@ -285,7 +282,25 @@ fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     }
     let entries = folder.map_or_else(|| Ok(Vec::new()), |folder| folder.list())?;
     let keys = origin::keys_if_any(globals, None);
-    print_list(globals, &path, &entries, keys.as_ref())
+    let exit = print_list(globals, &path, &entries, keys.as_ref())?;
+    if entries.is_empty() && !which.backup && !globals.json {
+        note_other_folders(globals, &config);
+    }
+    Ok(exit)
+}
+
+/// Says where else snapshots can be, because `ls` reads only the folder of this machine.
+fn note_other_folders(globals: &Globals, config: &Config) {
+    if let Ok(master) = config.server(config.snapshot().master) {
+        globals.note(format_args!(
+            "the snapshot master is on {}: to list its folder, run this command there, with its \
+             mcomp.cfg",
+            master.address.host()
+        ));
+    }
+    if config.snapshot().backup.is_some() {
+        globals.note("`mcomp snapshot ls --backup` lists the copies in the backup");
+    }
 }
 
 fn print_list(
@@ -297,7 +312,7 @@ fn print_list(
     if globals.json {
         output::json(&describe::list_json(path, entries, keys))?;
     } else if entries.is_empty() {
-        globals.note_on_terminal(format_args!("there are no snapshots in {}", path.display()));
+        globals.note(format_args!("there are no snapshots in {}", path.display()));
     } else {
         output::line(describe::list_table(path, entries, keys))?;
     }

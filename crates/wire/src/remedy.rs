@@ -61,7 +61,8 @@ pub enum Remedy {
     CreateSnapshot,
     /// Take a new snapshot, because the last one contains poisoned (unreadable) blocks.
     ReplacePoisonedSnapshot,
-    /// Wait while the snapshot process retries copying snapshots to the backup location.
+    /// Wait while the snapshot process retries its copies to the backup, or restart it with correct
+    /// credentials, which it reads only when it starts.
     AwaitCopies,
     /// Free some allocations, or add a server.
     FreeMemory,
@@ -228,8 +229,8 @@ impl fmt::Display for Remedy {
                  shows older snapshots without poisoned blocks",
             ),
             Remedy::AwaitCopies => f.write_str(
-                "wait, because the snapshot process retries its copies; on its machine, `mcomp \
-                 doctor` tries the backup",
+                "if access is denied, correct the credentials and restart the snapshot process. \
+                 Otherwise it retries by itself; on its machine, `mcomp doctor` tries the backup",
             ),
             Remedy::FreeMemory => f.write_str(
                 "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc \

@@ -34,8 +34,12 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long we still wait for a reply after [`Store::stop`]. This lets a running restore finish as
 /// long as the store is responsive.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(1);
-/// We retry transient failures quietly for this long before we report them.
+/// How long we retry a failure that may be transient, unless we wait out a whole outage.
 const TRANSIENT_FAILURE_TIME: Duration = Duration::from_secs(5);
+/// We retry failures quietly for this long before we report that we are waiting.
+const QUIET_RETRY_TIME: Duration = Duration::from_secs(1);
+/// We also report that we are waiting if a small request has had no reply for this long.
+const SLOW_REPLY_TIME: Duration = Duration::from_secs(3);
 /// Maximum size of a reply body, which is a page of a listing or a part of a snapshot.
 const MAX_REPLY_BYTES: u64 = 16 << 20;
 
@@ -73,9 +77,10 @@ pub(crate) struct Store {
 #[derive(Debug, Default)]
 struct RetryState {
     is_stopped: bool,
-    /// The latest error of a request that has been failing for longer than
-    /// [`TRANSIENT_FAILURE_TIME`] and is still being retried.
+    /// Why we are still waiting for the current request, if it is overdue.
     ongoing_failure: Option<String>,
+    /// Whether we have logged a wait since the last successful request.
+    has_warned: bool,
 }
 
 /// A request to the object store, before it is signed.
@@ -150,10 +155,20 @@ impl Store {
         self.stopped.notify_all();
     }
 
-    /// Returns the latest error of a request that has been failing for several seconds and is still
-    /// being retried.
+    /// Returns why we are still waiting for the current request, if it is overdue.
     pub(crate) fn ongoing_failure(&self) -> Option<String> {
         self.retries.lock().ongoing_failure.clone()
+    }
+
+    /// Records why a request is overdue, and logs that once per outage.
+    fn report_wait(&self, error: &str) {
+        let mut retries = self.retries.lock();
+        retries.ongoing_failure = Some(error.to_owned());
+        let has_warned = std::mem::replace(&mut retries.has_warned, true);
+        drop(retries);
+        if !has_warned {
+            tracing::warn!(%error, "waiting for the object store");
+        }
     }
 
     /// Sends a request and parses the reply with `parse`. Failures, including replies that `parse`
@@ -172,6 +187,8 @@ impl Store {
             cause: Cause::Rejected,
             text: format!("$AWS_ENDPOINT_URL {error}"),
         })?;
+        // Only the requests of a transfer are large enough to be slow on a healthy store.
+        let is_small = matches!(policy, RetryPolicy::FailFast);
         let policy = if WAITS_OUT_OUTAGES.load(Ordering::Relaxed) {
             RetryPolicy::Transfer
         } else {
@@ -179,35 +196,33 @@ impl Store {
         };
         let head = head_of(call, endpoint);
         let attempt = || {
-            let reply = self.exchange(endpoint, head.clone(), &call.body)?;
+            let reply = self.exchange(endpoint, head.clone(), &call.body, is_small)?;
             reject_error(&reply, call.range.is_some())?;
             parse(reply)
         };
         let began = Instant::now();
         let mut backoff = Backoff::default();
-        let mut has_warned = false;
         loop {
             let result = attempt();
             if let Err(error) = &result
-                && (TRANSIENT_FAILURE_TIME..policy.limit(error.cause)).contains(&began.elapsed())
-                && !has_warned
+                && (QUIET_RETRY_TIME..policy.limit(error.cause)).contains(&began.elapsed())
             {
-                has_warned = true;
-                tracing::warn!(%error, "waiting for the object store");
+                self.report_wait(&error.text);
             }
             let mut retries = self.retries.lock();
             match result {
                 Err(error)
                     if began.elapsed() < policy.limit(error.cause) && !retries.is_stopped =>
                 {
-                    retries.ongoing_failure =
-                        (began.elapsed() >= TRANSIENT_FAILURE_TIME).then_some(error.text);
                     let delay = backoff.next_delay(Backoff::OUTAGE);
                     self.stopped
                         .wait_while_for(&mut retries, |retries| !retries.is_stopped, delay);
                 }
                 result => {
                     retries.ongoing_failure = None;
+                    if result.is_ok() {
+                        retries.has_warned = false;
+                    }
                     return result;
                 }
             }
@@ -221,6 +236,7 @@ impl Store {
         endpoint: &StoreEndpoint,
         mut head: RequestHead,
         body: &Arc<Vec<u8>>,
+        is_small: bool,
     ) -> Result<Reply, StoreError> {
         if let Some(credentials) = &self.credentials {
             credentials.sign(&mut head, &self.region, Timestamp::now());
@@ -237,12 +253,17 @@ impl Store {
             .name("s3".to_owned())
             .spawn(work);
         spawned.map_err(|error| no_reply(Cause::Outage, error.to_string()))?;
+        let began = Instant::now();
         loop {
             match receiver.recv_timeout(STOPPED_TIMEOUT) {
                 Ok(reply) => {
                     return reply.map_err(|error| no_reply(cause_of(&error), error.to_string()));
                 }
-                Err(RecvTimeoutError::Timeout) if !self.retries.lock().is_stopped => {}
+                Err(RecvTimeoutError::Timeout) if !self.retries.lock().is_stopped => {
+                    if is_small && began.elapsed() >= SLOW_REPLY_TIME {
+                        self.report_wait(&format!("no reply from {}", route_to(endpoint)));
+                    }
+                }
                 Err(_) => {
                     return Err(no_reply(
                         Cause::Rejected,

@@ -5,12 +5,13 @@ mod faulty_store;
 mod real_stores;
 
 use std::fs;
+use std::process::Stdio;
 
 use mcomp_net::auth::Keyring;
 use serde_json::Value;
 
 use super::{random_bytes, text};
-use crate::harness::{Cluster, Setup, wait_until};
+use crate::harness::{Cluster, Process, Setup, wait_until};
 
 fn setup(backup: &str) -> Setup {
     let setup = Setup::new(1, "10MiB").secret(&Keyring::random().expect("a secret"));
@@ -55,6 +56,11 @@ fn survives_the_loss_of_the_master(cluster: &Cluster) {
     data[..5].copy_from_slice(b"later");
     let path = text(cluster.ok(&["snapshot", "create", "--incremental", "--backup"]));
     fs::remove_dir_all(cluster.snapshot_dir()).expect("a folder");
+    let hint = text(cluster.exits(0, &["snapshot", "ls"]).stderr);
+    assert!(
+        hint.contains("master is on") && hint.contains("ls --backup"),
+        "{hint}"
+    );
     let chain = copies(cluster);
     assert!(chain.len() == 2 && path.ends_with(&chain[1]), "{chain:?}");
     assert!(text(cluster.ok(&["snapshot", "verify", &path])).contains("2 files"));
@@ -106,6 +112,17 @@ fn a_failed_backup_is_reported_and_catches_up() {
         cluster.run(&["health"]).status.success()
     });
     assert_eq!(copies(&cluster).len(), 1);
+}
+
+#[test]
+fn a_master_that_lacks_the_backup_is_reported() {
+    let cluster = Setup::new(1, "64KiB").start();
+    let mut create = cluster.command(&["snapshot", "create"]);
+    create.env("MCOMP_SNAPSHOT_BACKUP", "backup");
+    let output = create.output().expect("mcomp runs");
+    let error = text(output.stderr);
+    assert_eq!(output.status.code(), Some(69), "{error}");
+    assert!(error.contains("without the snapshot.backup"), "{error}");
 }
 
 #[test]
@@ -189,7 +206,7 @@ fn scheduled_snapshots_are_copied_and_pruned() {
 }
 
 #[test]
-fn a_silent_store_delays_no_snapshot() {
+fn a_silent_store_is_reported_and_delays_no_snapshot() {
     let store = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
     let url = format!("http://{}", store.local_addr().expect("an address"));
     let mut cluster = setup("s3://silent")
@@ -201,5 +218,19 @@ fn a_silent_store_delays_no_snapshot() {
     wait_until("snapshots go on", || {
         mcomp_snapshot::snapshotter_status(&config, 0).is_ok_and(|status| status.ok >= 3)
     });
+    let notes = cluster.dir.path().join("notes");
+    for (args, words) in [
+        (["snapshot", "create"], "waiting for the backup: no reply"),
+        (["restore", "latest"], "waiting for the object store"),
+    ] {
+        let mut command = cluster.command(&args);
+        command.stdout(Stdio::null());
+        command.stderr(fs::File::create(&notes).expect("a file"));
+        let _waiting = Process(command.spawn().expect("mcomp runs"));
+        wait_until(words, || {
+            fs::read_to_string(&notes).is_ok_and(|notes| notes.contains(words))
+        });
+    }
+    assert!(text(cluster.exits(1, &["health"]).stdout).contains("no reply from"));
     cluster.stop_snapshotter(0);
 }

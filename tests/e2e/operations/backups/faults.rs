@@ -146,7 +146,8 @@ fn a_missed_copy_and_the_age_survive_a_restart() {
     let health = text(cluster.exits(1, &["health"]).stdout);
     assert!(
         health.contains("1 snapshot has no verified copy")
-            && health.contains("newest verified copy"),
+            && health.contains("newest verified copy")
+            && health.contains("not every snapshot has a copy"),
         "{health}"
     );
     store.heal();
@@ -384,6 +385,7 @@ fn a_new_cluster_is_led_to_its_predecessor_and_not_to_its_own_empty_snapshot() {
     wait_until("health says that it could not look", || {
         health(&cluster).contains("the backup is not available")
     });
+    assert!(health(&cluster).contains("correct the credentials and restart"));
     store.heal();
     create(&cluster, &[]);
     wait_until("health mentions the predecessor", || {

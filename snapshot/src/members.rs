@@ -107,7 +107,10 @@ pub(crate) fn higher_priority_status(
 /// Whether the cluster lists server `id` at its address in mcomp.cfg (`listed`). If not, the server
 /// was removed or replaced, or is still waiting to be added or to take over in a move.
 pub(crate) fn is_member(listed: &Config, current: &Config, id: u32) -> bool {
-    let (Ok(own), Ok(entry)) = (listed.server(id), current.server(id)) else {
+    let Ok(own) = listed.server(id) else {
+        return false;
+    };
+    let Ok(entry) = current.server(id) else {
         return false;
     };
     entry.address == own.address || entry.snapshot == own.snapshot

@@ -39,6 +39,9 @@ pub const MAX_CONNECTIONS: usize = 64;
 /// how many requests can wait for a snapshot or for its backup copy.
 const MAX_CONNECTIONS_PER_ORIGIN: usize = MAX_CONNECTIONS / 2;
 
+/// How long after our own start we expect our server to be running, if it is going to run here.
+const SERVER_START_TIME: Duration = Duration::from_secs(10);
+
 /// How long shutdown waits for the connection threads to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -390,11 +393,13 @@ impl SnapshotterContext {
     /// first. To avoid needless requests, we ask the cluster only while the server has no segment.
     ///
     /// When a replaced machine boots, its server may exit before we ever see a segment. Its Raft
-    /// log then shows that the server used to run here, as opposed to being about to move here.
+    /// log then shows that the server used to run here. It might also be about to move back,
+    /// though, so we first give it [`SERVER_START_TIME`] to create its segment.
     fn await_departure(&self, mut had_segment: bool) -> bool {
         let Service {
             config, id, master, ..
         } = &*self.service;
+        let started = Instant::now();
         while !self.is_stopping() {
             if self.has_segment() {
                 had_segment = true;
@@ -402,7 +407,10 @@ impl SnapshotterContext {
                 if has_departed(config, &master.current_config(), *id) {
                     return true;
                 }
-            } else if config.metadata_file(*id).exists() && master.is_replaced(*id) {
+            } else if started.elapsed() >= SERVER_START_TIME
+                && config.metadata_file(*id).exists()
+                && master.is_replaced(*id)
+            {
                 // Our server may have started while we asked the cluster, in order to move back
                 // here. It creates its segment first.
                 if !self.has_segment() {

@@ -36,11 +36,6 @@ import soak_work as work
 ALLOWANCES = {"KiB": 2048, "descriptors": 3, "threads": 3}
 """KiB are anonymous memory for a process, and used space for /dev/shm."""
 
-MALLOC_SETTINGS = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "131072"}
-"""By default, each of glibc's arenas keeps freed buffers. That memory is bounded, but it takes so
-long to reach its bound that we could not tell it from a leak.
-"""
-
 TIMEOUT_S = 120
 """Anything that takes longer counts as a hang."""
 
@@ -212,7 +207,6 @@ class Soak:
         self.daemons[role, server] = self.spawn(self.machine_of[server], role, "--id", server)
 
     def start(self, seconds):
-        os.environ.update(MALLOC_SETTINGS)
         os.environ["MCOMP_CONFIG"] = str(CONFIG)
         self.write_config()
         self.command("secret", "create")

@@ -15,6 +15,8 @@ use crate::globals::Globals;
 use crate::up::OrphanedLine;
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
+    // Each snapshot runs on new threads with large buffers.
+    mcomp_process::use_one_malloc_arena();
     let mut daemon = Daemon::new(globals, args.parent)?;
     daemon.check_whole_secret()?;
     let id = own_id(daemon.config(), args.id)?;

@@ -20,8 +20,10 @@
 //! locks in a forked child by itself.
 #![expect(unsafe_code)]
 // UNSAFETY: the standard library has no safe API for wipe-on-fork pages, raw pthreads, signal
-// masks, spawning a process that isn't our child, or descriptors that other code might have closed.
+// masks, malloc's settings, spawning a process that isn't our child, or descriptors that other code
+// might have closed.
 
+mod arenas;
 mod descriptor;
 mod descriptor_table;
 mod detached;
@@ -29,6 +31,7 @@ mod per_process;
 mod signals;
 pub mod thread;
 
+pub use arenas::use_one_malloc_arena;
 pub use descriptor::Descriptor;
 pub use descriptor_table::{DescriptorTable, copy_stderr};
 pub use detached::spawn_detached;

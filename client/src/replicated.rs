@@ -477,8 +477,10 @@ impl Cluster {
                     Err(error) if self.can_fail_over(&error, &mut denials) => {
                         self.pool(server).health().record_failure();
                         // Prefer to report "busy", because it tells the caller that a retry might
-                        // succeed.
-                        if !matches!(failed, Some(Error::Busy(_))) {
+                        // succeed. A denial might come from a stranger at a replica's address, so
+                        // it must not hide another replica's outage.
+                        let hides_outage = failed.is_some() && matches!(error, Error::Denied(_));
+                        if !matches!(failed, Some(Error::Busy(_))) && !hides_outage {
                             failed = Some(error);
                         }
                     }

@@ -63,13 +63,13 @@ replace! {
         }
         stream.read(buffer, each, count).unwrap_or_else(real)
     };
-    // C allows us to let the stream allocate a buffer of its own, in place of the program's.
-    fn [setvbuf](stream: Stream, buffer: *mut c_char, mode: c_int, len: usize) -> c_int = |real| {
-        if is_in_cluster(buffer.cast(), len) && may_pin(stream.file()) {
-            // SAFETY: the program has passed a valid stream.
-            return unsafe { libc::setvbuf(stream.0, ptr::null_mut(), mode, len) };
-        }
-        real()
+    fn [setvbuf](stream: Stream, buffer: *mut c_char, mode: c_int, len: usize) -> c_int =
+        |real| stream.use_own_buffer(buffer, mode, len).unwrap_or_else(real);
+    fn [setbuffer](stream: Stream, buffer: *mut c_char, len: usize) -> () =
+        |real| stream.use_own_buffer(buffer, libc::_IOFBF, len).map_or_else(real, drop);
+    fn [setbuf](stream: Stream, buffer: *mut c_char) -> () = |real| {
+        let len = libc::BUFSIZ as usize;
+        stream.use_own_buffer(buffer, libc::_IOFBF, len).map_or_else(real, drop)
     };
     fn [fdopen](file: c_int, mode: *const c_char) -> *mut FILE =
         |real| reject_stream(file).unwrap_or_else(real);
@@ -151,6 +151,16 @@ impl Stream {
         drop(guard);
         set_errno(code);
         Some(done / each)
+    }
+
+    /// Implements setvbuf(3) if the program's `buffer` lies in cluster memory and the kernel might
+    /// pin it. C allows the stream to allocate its own buffer instead. Otherwise returns `None`.
+    fn use_own_buffer(self, buffer: *mut c_char, mode: c_int, len: usize) -> Option<c_int> {
+        if !is_in_cluster(buffer.cast(), len) || !may_pin(self.file()) {
+            return None;
+        }
+        // SAFETY: the stream is open.
+        Some(unsafe { libc::setvbuf(self.0, ptr::null_mut(), mode, len) })
     }
 
     fn buffer_len(self) -> usize {

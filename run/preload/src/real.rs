@@ -160,6 +160,8 @@ fn find(name: &CStr) -> *mut c_void {
     let versions = match name.to_bytes() {
         name if name.starts_with(b"pthread_cond_") => &[CONDITION_VERSION][..],
         name if name.starts_with(b"__fxstat") => &STAT_VERSIONS,
+        // The older version ignores the `aio_sigevent` of each request.
+        name if name.starts_with(b"lio_listio") => &[c"GLIBC_2.4"],
         b"dlsym" => &[FIRST_VERSION],
         _ => &[],
     };

@@ -38,7 +38,8 @@ use crate::interrupt::{self, Response};
 use crate::output::{self, progress};
 use crate::report::message;
 
-/// How long a signal waits for the outstanding requests, so that we can print the results so far.
+/// After a stop signal, how long we wait for outstanding requests so that we can still print the
+/// results so far. When this expires, the process is terminated.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {

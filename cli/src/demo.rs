@@ -33,8 +33,8 @@ use report::DemoReport;
 use scratch::DemoFolder;
 use steps::DemoSteps;
 
-/// How long a signal waits for the current step to finish, so that we can remove everything. If it
-/// terminates us earlier, the next demo removes what is left.
+/// After a stop signal, how long the current demo step has to finish, so that we can clean up. When
+/// this expires, the process is terminated, and the next run of the demo removes the leftovers.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Runs the demo or, with `--program`, one of the child programs that the demo starts.

@@ -38,11 +38,13 @@ pub(crate) fn pass(caught: Caught, child: Pid) {
     }
 }
 
-/// Runs a program and waits for it to exit. In the meantime, signals go to the program instead of
-/// terminating this process, so that it keeps its lock or its memory while it cleans up.
+/// Runs a program and waits for it to exit. In the meantime, we forward signals to the program
+/// instead of terminating. That way, the lock or memory that we hold on the program's behalf stays
+/// available while the program cleans up.
 pub(crate) fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliError> {
     let running = Arc::new(Mutex::new(None));
-    // A signal that arrives while the child is starting waits for this lock, and so for the PID.
+    // Hold this lock while we spawn the child. If a signal arrives meanwhile, the handler blocks
+    // until we have stored the child's PID, and can then forward the signal.
     let mut starting = running.lock();
     let receiver = Arc::clone(&running);
     let handler = move |caught| match *receiver.lock() {

@@ -1,19 +1,19 @@
-//! The only place where the command listens for signals, so that no wait can outlast Ctrl-C or
-//! SIGTERM.
+//! Central signal handling for the `mcomp` command. It ensures that Ctrl-C and SIGTERM stop the
+//! process even while a subcommand is blocked.
 //!
-//! A signal handler can't be uninstalled once `signal_hook` has installed it. If each command
-//! listened on its own, the process would therefore ignore the signal after that command had
+//! A signal handler can't be uninstalled once `signal_hook` has installed it. If each subcommand
+//! installed its own, the process would therefore ignore the signal after that subcommand had
 //! stopped listening. Instead, one thread receives all signals for the rest of the process's life,
-//! and passes each one to the innermost [`Guard`] that is interested in it:
+//! and passes each one to the most recently created [`Guard`] that is interested in it:
 //!
 //! - Without a guard, the signal terminates the process, as it would without a handler.
 //! - [`on_termination`] adds cleanup that runs first, for at most [`CLEANUP_TIMEOUT`].
 //! - [`catch`] lets a command react in its own way. If it leaves that to its main thread, and the
 //!   main thread doesn't [`acknowledge`] the signal in time, we terminate the process anyway.
 //!
-//! Another signal while one of these timeouts is running shortens it to [`REPEAT_TIMEOUT`]. We
-//! terminate by re-raising the signal, because a shell only aborts a script if the command really
-//! died of it.
+//! A second signal during either timeout shortens the remaining time to [`REPEAT_TIMEOUT`]. We
+//! terminate by re-raising the signal instead of exiting, because a shell aborts a script only if
+//! the command was really killed by the signal.
 
 use std::fs;
 use std::io::{self, Write};
@@ -32,8 +32,8 @@ use signal_hook::low_level::{emulate_default_handler, exit, signal_name};
 
 /// How long all cleanup functions together can take.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the process has left after a repeated signal. It isn't zero, because programs such as
-/// timeout(1) send each signal twice: to their child, and to its process group.
+/// How long the process has left to clean up after a second stop signal. It isn't zero, because
+/// programs such as timeout(1) send each signal twice: to their child, and to its process group.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long we wait for stderr to accept our last message.
 const PRINT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -49,9 +49,10 @@ static STATE: Mutex<State> = Mutex::new(State {
 });
 
 struct State {
-    /// Adds signals to those that the signal thread receives. `None` until that thread has started.
+    /// The handle for subscribing the signal thread to more signals. `None` until that thread has
+    /// started.
     delivery: Option<Handle>,
-    /// The listener of each [`Guard`] with its ID, innermost last.
+    /// The ID and the callback of each live [`Guard`], in order of registration.
     listeners: Vec<(u64, Listener)>,
     last_id: u64,
     /// When the process will be terminated, and by which signal.
@@ -69,7 +70,8 @@ enum Listener {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Caught {
     pub(crate) signal: i32,
-    /// Whether a key such as Ctrl-C sent the signal, which then went to our whole process group.
+    /// Whether the terminal generated the signal, as for Ctrl-C. In that case, our whole process
+    /// group has received it.
     pub(crate) is_from_terminal: bool,
 }
 
@@ -79,7 +81,7 @@ pub(crate) enum Response {
     /// The handler has dealt with the signal, for example by forwarding it to a child.
     Handled,
     /// The handler has notified the main thread, which must exit or call [`acknowledge`] within
-    /// this time.
+    /// this time. Otherwise we terminate the process.
     Deferred(Duration),
     /// The process must clean up and terminate.
     Terminate,
@@ -91,7 +93,7 @@ pub(crate) enum Response {
 pub(crate) struct Guard(u64);
 
 /// Runs `cleanup` on another thread if a signal terminates the process while the guard exists.
-/// Cleanup functions get the signal's number, and run innermost first.
+/// Cleanup functions get the signal's number, and run in reverse order of registration.
 pub(crate) fn on_termination(cleanup: impl FnOnce(i32) + Send + 'static) -> io::Result<Guard> {
     let signals = unless_ignored(&[SIGHUP, SIGINT, SIGTERM]);
     register(&signals, Listener::Cleanup(Box::new(cleanup)))
@@ -107,7 +109,8 @@ pub(crate) fn catch(
     register(signals, listener)
 }
 
-/// Reports that the main thread has seen the deferred signals, and is acting on them.
+/// Cancels the timeout that a handler started by returning `Response::Deferred`. The main thread
+/// calls this to confirm that it has seen the signal and is acting on it.
 pub(crate) fn acknowledge() {
     lock_unless_terminating().deadline = None;
 }
@@ -118,8 +121,9 @@ pub(crate) fn halt_if_terminating() {
     drop(lock_unless_terminating());
 }
 
-/// Returns those of `signals` that this process doesn't ignore, as it does SIGHUP under `nohup`.
-/// Catching an ignored signal would also stop our children from inheriting the ignored state.
+/// Filters out the signals that are set to `SIG_IGN` in this process, such as SIGHUP under `nohup`.
+/// We must not install handlers for those, because our child processes would then start with the
+/// default action instead of inheriting `SIG_IGN`.
 pub(crate) fn unless_ignored(signals: &[i32]) -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
@@ -129,13 +133,14 @@ pub(crate) fn unless_ignored(signals: &[i32]) -> Vec<i32> {
     signals.filter(|signal| !is_ignored(*signal)).collect()
 }
 
-/// Whether this is the first process of a container. The kernel discards any signal that such a
-/// process doesn't catch.
+/// Whether we are PID 1, as in a container. The kernel discards signals for which PID 1 has no
+/// handler, instead of terminating the process.
 pub(crate) fn is_init() -> bool {
     std::process::id() == 1
 }
 
-/// Terminates the process by `signal`, or else with the exit code that a shell would report for it.
+/// Terminates the process by re-raising `signal`. If that isn't possible, as for PID 1, exits with
+/// 128 plus the signal's number, which is what a shell would report.
 pub(crate) fn die_of(signal: i32) -> ! {
     if !is_init() {
         // This returns only for signals that `signal_hook` doesn't know.
@@ -180,7 +185,8 @@ fn register(signals: &[i32], listener: Listener) -> io::Result<Guard> {
     Ok(Guard(id))
 }
 
-/// Starts the signal thread. It has no signals yet, so a failure leaves no handler behind.
+/// Starts the thread that receives signals. We subscribe it to signals only afterwards, so that a
+/// failure to start it doesn't leave a handler installed that nobody serves.
 fn start_thread() -> io::Result<Handle> {
     let (read, write) = UnixStream::pair()?;
     let delivery = SignalDelivery::with_pipe(read, write, WithRawSiginfo, [0; 0])?;
@@ -217,8 +223,8 @@ fn receive(mut delivery: SignalDelivery<UnixStream, WithRawSiginfo>) {
     }
 }
 
-/// Says that the process has not stopped in time, and terminates it. Another thread prints the
-/// message, because a full stderr may be the very reason why we are stuck.
+/// Prints that the process has not stopped in time, and terminates it. We print from another
+/// thread, because a blocked write to stderr may be the very reason why the process is stuck.
 fn die_at_deadline(signal: i32) -> ! {
     let name = signal_name(signal).unwrap_or("a signal");
     let line = format!("mcomp: did not stop in time after {name}: terminating now\n");
@@ -257,7 +263,8 @@ impl State {
         Response::Terminate
     }
 
-    /// Sets the deadline, unless an earlier one is already set.
+    /// Schedules the termination of the process after `timeout`. If one is already scheduled, this
+    /// is a repeated signal, so we use `REPEAT_TIMEOUT` instead, and never postpone the deadline.
     fn set_deadline(&mut self, signal: i32, mut timeout: Duration) {
         if self.deadline.is_some() {
             timeout = REPEAT_TIMEOUT;
@@ -268,8 +275,8 @@ impl State {
         }
     }
 
-    /// Runs the cleanup functions and then terminates the process. They get their own thread, so
-    /// that the signal thread can enforce the deadline if they block.
+    /// Runs the cleanup functions and then terminates the process. The functions run on a new
+    /// thread, so that the signal thread can still enforce the deadline if they block.
     fn start_cleanup(&mut self, signal: i32) {
         self.is_terminating = true;
         let listeners = std::mem::take(&mut self.listeners);

@@ -134,7 +134,8 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Snapshot(_) | Command::Restore(_) | Command::Doctor
     );
     if may_use_backup {
-        // If the configuration is invalid and the command needs it, the command reports that.
+        // Use the same object store credentials as this machine's systemd units. We ignore an
+        // invalid configuration here, because a subcommand that needs it will report the error.
         mcomp_snapshot::use_variables_of_units(globals.config().ok().as_ref());
     }
     match command {

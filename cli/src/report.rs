@@ -133,8 +133,9 @@ pub(crate) fn has_json_flag(args: impl Iterator<Item = impl AsRef<OsStr>>) -> bo
         .any(|arg| arg.as_ref() == "--json")
 }
 
-/// Says what a signal has interrupted, and that the outcome is unknown. Only the first call prints
-/// anything, because the innermost cleanup runs first and has the most specific message.
+/// Reports that a signal has interrupted an operation whose outcome is unknown. Several nested
+/// cleanup functions may call this. Only the first call prints anything, because it comes from the
+/// innermost operation and has the most specific message.
 pub(crate) fn interruption(json: bool, message: &str) {
     static REPORT: Once = Once::new();
     REPORT.call_once(|| {

@@ -66,8 +66,9 @@ impl Cluster {
         self.list().records().last_address(server).to_owned()
     }
 
-    /// Returns the addresses of current servers that a new client with the same mcomp.cfg or seeds
-    /// might not know, for [`Cluster::suggest_addresses`]. This sends no message.
+    /// Returns the server addresses that this client has learned at run time, beyond those it was
+    /// configured with. Another client with the same configuration can pass them to
+    /// [`Cluster::suggest_addresses`]. This doesn't contact the servers.
     pub fn learned_addresses(&self) -> Vec<String> {
         let options = self.list().options();
         let initial = if options.seeds.is_empty() {
@@ -80,14 +81,15 @@ impl Cluster {
         addresses
     }
 
-    /// Tells this client where another program has last seen the cluster's servers. It asks there
-    /// for the server list if no server that it knows replies. Replaces earlier suggestions.
+    /// Gives this client fallback addresses, at which another program has last seen the cluster's
+    /// servers. If none of the servers that this client knows replies, it requests the server list
+    /// from these addresses. Each call replaces the previous addresses.
     pub fn suggest_addresses(&self, addresses: Vec<String>) {
         self.list().suggest(addresses);
     }
 
-    /// Returns this client's options with the servers that it currently knows of, for creating
-    /// another client. This sends no message.
+    /// Returns this client's options, updated with the latest server addresses that it knows, for
+    /// creating another client. This doesn't contact the servers.
     pub(crate) fn current_options(&self) -> Options {
         let records = self.list().records();
         let address = |server| records.last_address(server).to_owned();
@@ -98,8 +100,8 @@ impl Cluster {
         }
     }
 
-    /// Returns the cluster's unique ID, and asks the servers if we don't know it yet. It is `None`
-    /// while no server replies, or while a new cluster hasn't created its metadata log.
+    /// Returns the cluster's unique ID, asking the servers if we don't know it yet. Returns `None`
+    /// if no server replies, or if the cluster is so new that it hasn't created its metadata log.
     pub(crate) fn cluster_id(&self) -> Result<Option<u64>, Error> {
         let list = self.list();
         list.refresh(MAX_LIST_AGE, SeedOrder::Any, |records| {

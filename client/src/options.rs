@@ -180,8 +180,8 @@ impl Options {
         }
     }
 
-    /// Returns the server addresses that `config_file` lists now. The result is empty if the file
-    /// can't be read, or has come to describe a cluster with another name.
+    /// Rereads `config_file` and returns the server addresses in it. The result is empty if the
+    /// file can't be read, or if it now describes a cluster with a different name.
     pub(crate) fn addresses_in_file(&self) -> Vec<String> {
         // Reading a pipe such as /dev/stdin a second time could block, or steal the program's
         // input.

@@ -104,9 +104,10 @@ impl Cluster {
     /// Whether to try another replica after failing to connect to one. `denials` counts the
     /// replicas that have denied us access in this round.
     ///
-    /// A server with another secret is treated like a dead one, because it may have missed a key
-    /// rotation, or belong to another cluster that has taken over a pod's IP address. If a majority
-    /// denies access, our own credentials are wrong, and retrying won't help.
+    /// A single server that rejects our key is treated like a dead one. It may have missed a key
+    /// rotation, or it may belong to another cluster and have taken over our server's IP address,
+    /// as happens in Kubernetes. If a majority denies access, our own key is wrong, and retrying
+    /// won't help.
     fn can_fail_over(&self, error: &Error, denials: &mut u32) -> bool {
         if matches!(error, Error::Denied(_)) {
             *denials += 1;
@@ -477,8 +478,8 @@ impl Cluster {
                     Err(error) if self.can_fail_over(&error, &mut denials) => {
                         self.pool(server).health().record_failure();
                         // Prefer to report "busy", because it tells the caller that a retry might
-                        // succeed. A denial might come from a stranger at a replica's address, so
-                        // it must not hide another replica's outage.
+                        // succeed. A denial might come from another cluster's server that has taken
+                        // over a replica's address, so it must not hide another replica's outage.
                         let hides_outage = failed.is_some() && matches!(error, Error::Denied(_));
                         if !matches!(failed, Some(Error::Busy(_))) && !hides_outage {
                             failed = Some(error);

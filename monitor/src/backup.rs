@@ -20,10 +20,12 @@ pub struct BackupSummary {
     /// Creation time of the newest snapshot whose backup copy has been verified, in microseconds
     /// since the Unix epoch. `None` if no copy has been verified yet.
     pub verified_us: Option<i64>,
-    /// Whether any snapshot has no verified copy. This is only a problem once a copy fails.
+    /// Whether any snapshot still lacks a verified copy in the backup. That is normal while copying
+    /// is in progress, so we report it as a problem only once a copy has failed.
     pub is_behind: bool,
-    /// Set if this cluster has neither saved nor restored any memory, but the backup has the
-    /// snapshots of an earlier cluster with the same name.
+    /// Set if the backup holds snapshots of an earlier cluster with the same name, and this cluster
+    /// has neither backed up a non-empty snapshot nor restored one. The operator may want to
+    /// restore the earlier cluster's data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub predecessor: Option<Predecessor>,
 }
@@ -40,9 +42,10 @@ pub struct Predecessor {
 }
 
 impl Predecessor {
-    /// Returns the predecessor that the master has found in the backup. The master's report can be
-    /// a minute old, and may predate its knowledge of the cluster's ID. So we check in the metadata
-    /// that the snapshot is really from another cluster, and hasn't been restored since.
+    /// Returns the earlier cluster's snapshot that the snapshot master has found in the backup, if
+    /// any. The master's report can be a minute old, and the master may not have known our own
+    /// cluster's ID at the time. So we check the cluster metadata to confirm that the snapshot is
+    /// from another cluster, and that we haven't restored from that cluster since.
     pub(crate) fn request(
         cluster: &Cluster,
         snapshotters: &[ProcessStatus<SnapshotterStatus>],

@@ -38,7 +38,8 @@ const POISONED_SNAPSHOT: &str = "poisoned_snapshot";
 const UNREADABLE_SNAPSHOT: &str = "unreadable_snapshot";
 /// Problem kind: a scheduled snapshot is overdue.
 const OVERDUE_SNAPSHOT: &str = "overdue_snapshot";
-/// Problem kind: a process runs with other cluster-wide settings than it should.
+/// Problem kind: a setting that should be the same on all machines has a different value in one
+/// process.
 const SETTINGS_DIFFER: &str = "settings_differ";
 
 /// The overall health of a cluster, ordered from best to worst.
@@ -250,8 +251,9 @@ impl ClusterHealth {
         }
     }
 
-    /// Adds a problem for each process whose settings differ from those of the other processes, or
-    /// from the `operator`'s mcomp.cfg if we have it.
+    /// Adds a problem for each process whose settings differ from the expected ones. Those come
+    /// from `operator`, the operator's master copy of mcomp.cfg, or else from what most processes
+    /// use.
     pub(crate) fn compare_settings(
         &mut self,
         operator: Option<&Config>,

@@ -23,12 +23,13 @@ struct Report<'a> {
 /// The value that a key should have.
 struct Expected<'a> {
     value: &'a str,
-    /// Who has that value, for the message.
+    /// Where the value comes from, as shown in the message: the operator's mcomp.cfg, or a process
+    /// that uses the value.
     source: String,
 }
 
-/// Returns the ID of each process whose settings differ, with a description of the differences.
-/// `operator` is the configuration from which the cluster's bundles are made.
+/// Returns the ID of each process whose settings differ from the expected ones, with a description
+/// of the differences. `operator` is the operator's master copy of mcomp.cfg, if we have it.
 pub(crate) fn differences(
     operator: Option<&Config>,
     servers: &[ProcessStatus<ServerStatus>],
@@ -66,7 +67,8 @@ fn reports<S>(
     reports
 }
 
-/// Compares processes of one `kind` with each other, and with the settings of the `operator`.
+/// Compares the settings of all servers or of all snapshot processes (`kind` says which) with each
+/// other, and with `operator`, the values in the operator's master copy of mcomp.cfg.
 fn compare(
     kind: &str,
     reports: &[Report<'_>],
@@ -105,7 +107,9 @@ fn compare(
     found
 }
 
-/// Chooses the expected value of `key`, which at least one process must have reported.
+/// Returns the value that all processes should have for the setting `key`. That is the value in the
+/// operator's mcomp.cfg (`operator`) if available, and otherwise the most common value in
+/// `reports`. Panics if no report contains `key`.
 fn expected<'a>(
     kind: &str,
     key: &str,
@@ -120,7 +124,8 @@ fn expected<'a>(
             is_from_file |= !report.overrides(key);
         }
     }
-    // If every machine overrides the key, then the operator manages it outside of mcomp.cfg.
+    // Use the value in the operator's file only if some process takes this setting from its own
+    // file. If they all override it, the operator evidently manages it outside of mcomp.cfg.
     if is_from_file && let Some(value) = operator.get(key) {
         return Expected {
             value,

@@ -60,7 +60,8 @@ impl ClusterStatus {
         }
         let topology = members.request_topology(&servers);
         let mut status = ClusterStatus::new(members.config(), topology, servers, replies);
-        // A cluster that is down may have no Raft leader, and the request would only time out.
+        // Check whether the backup holds snapshots of an earlier cluster with the same name. This
+        // needs a Raft leader, so we skip it if the cluster is down, where it would only time out.
         if status.health.health != Level::Down
             && let Some(backup) = &mut status.health.backup
         {

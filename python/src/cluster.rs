@@ -328,12 +328,13 @@ impl Cluster {
             .collect()
     }
 
-    /// Returns server addresses that a new client with the same configuration might not know.
+    /// Returns the server addresses that this client has learned at run time, beyond those it was
+    /// configured with.
     fn learned_addresses(&self) -> Vec<String> {
         self.client.learned_addresses()
     }
 
-    /// Remembers addresses to ask for the list of servers if no known server replies.
+    /// Stores fallback addresses, from which we request the server list if no known server replies.
     fn suggest_addresses(&self, addresses: Vec<String>) {
         self.client.suggest_addresses(addresses);
     }

@@ -84,7 +84,8 @@ pub(crate) struct ServerContext {
     /// The number of servers, including one that is still being added.
     servers: u32,
     pub(crate) launch: Launch,
-    /// The cluster-wide settings, as our status reports them.
+    /// This server's values of the settings that should be the same on all machines. We include
+    /// them in status replies, so that `mcomp health` can compare them.
     pub(crate) settings: RunningSettings,
     /// The cluster versions that this server supports.
     pub(crate) versions: VersionRange,

@@ -83,7 +83,8 @@ struct BackupState {
     is_unusable: bool,
     /// The error from an unreadable file in the backup. Such a file prevents pruning of old copies.
     unreadable: Option<String>,
-    /// See [`BackupStatus::predecessor`].
+    /// The newest non-empty snapshot in the backup, if it might come from an earlier cluster with
+    /// the same name. See [`BackupStatus::predecessor`].
     predecessor: Option<SnapshotOrigin>,
     /// When a copy last made progress.
     last_progress: Option<Instant>,

@@ -120,8 +120,8 @@ pub enum SnapshotError {
     NewestUnknown {
         /// Which folders or files could not be checked, and why.
         reason: String,
-        /// The cluster and time of the snapshot that `--skip-unavailable` would restore. It is
-        /// `None` if that flag would be bad advice.
+        /// The cluster and time of the snapshot that `--skip-unavailable` would restore, or `None`
+        /// if we shouldn't suggest that flag to the user.
         fallback: Option<String>,
     },
     /// There is no valid snapshot to restore, or the candidates come from several different

@@ -36,7 +36,7 @@ pub use resume::Resume;
 /// being listed, since pruning may have removed it in favor of a newer snapshot.
 const MAX_SEARCHES: u32 = 4;
 
-/// How messages refer to the backup.
+/// The name of the backup location in messages to the user.
 const BACKUP: &str = "the backup";
 
 /// The newest snapshot across all snapshot folders and the backup, verified and ready to be
@@ -48,11 +48,11 @@ pub struct Latest {
     /// The path of the snapshot file. It starts with `snapshotter-ID:` if the file is read through
     /// a snapshot process.
     pub path: PathBuf,
-    /// Says which cluster took the snapshot and when, and whether it is empty. The text can follow
-    /// the words "a snapshot".
+    /// Says which cluster took the snapshot and when, and whether it is empty. It is worded to
+    /// follow "a snapshot" in a message, as in "of cluster NAME (ID ...) from TIME".
     pub origin: String,
-    /// Whether the operator may expect other memory: the snapshot is empty, or the search skipped a
-    /// location or a file that might have a newer one.
+    /// Whether this may not be the snapshot that the operator expects: either it is empty, or the
+    /// search skipped a location or a file that might hold a newer snapshot.
     pub needs_warning: bool,
     /// Messages for the operator about what the search skipped: unavailable locations, newer but
     /// damaged snapshots, and other clusters' snapshots.
@@ -267,8 +267,9 @@ impl<'a> Search<'a> {
         listing_error
     }
 
-    /// Adds a failed listing if snapshot process `id` has a backup and our configuration has none.
-    /// That happens with an outdated mcomp.cfg, or if the backup is set by a variable of the units.
+    /// If snapshot process `id` has a backup but our configuration has none, records the backup as
+    /// a location that we failed to list. That happens if our mcomp.cfg is outdated, or if the
+    /// backup is configured through an environment variable of the systemd units.
     fn check_for_unknown_backup(&mut self, id: u32) -> Result<(), SnapshotError> {
         if self.config.snapshot().backup.is_some()
             || snapshotter_status(self.config, id)?.backup.is_none()
@@ -291,9 +292,10 @@ impl<'a> Search<'a> {
         Ok(())
     }
 
-    /// Returns the origin of `fallback`, which `--skip-unavailable` would restore, if we can
-    /// suggest that flag. We can't if the snapshot is empty, or if newer snapshots are only hidden
-    /// by our own credentials or settings.
+    /// Decides whether to suggest `--skip-unavailable`, which would restore the snapshot
+    /// `fallback`. If so, returns that snapshot's cluster and time for the message. We don't
+    /// suggest it if the snapshot is empty, or if a location is only unreadable because of our own
+    /// credentials or settings.
     pub(crate) fn advisable<F>(&self, fallback: &Choice<F>) -> Option<String> {
         if self.lacks_access || fallback.is_empty {
             return None;
@@ -301,8 +303,9 @@ impl<'a> Search<'a> {
         Some(origin(&fallback.meta))
     }
 
-    /// Like [`Search::advisable`], for a search that has chosen nothing because a location or the
-    /// file `unreadable` couldn't be read.
+    /// Like [`Search::advisable`], but first works out which snapshot `--skip-unavailable` would
+    /// restore. Use this when the search has failed because a location, or the file `unreadable`,
+    /// couldn't be read.
     pub(crate) fn advisable_fallback(&self, unreadable: Option<&Path>) -> Option<String> {
         self.advisable(&self.survey.fallback(unreadable)?)
     }
@@ -449,8 +452,9 @@ fn origin(meta: &Meta) -> String {
     )
 }
 
-/// Whether an error points to our own credentials or settings, rather than to a location that is
-/// down. Without credentials we probably lack the store's endpoint too, so even an outage counts.
+/// Whether an error is caused by our own credentials or settings, rather than by an outage. If we
+/// have no object store credentials, our endpoint is probably not configured either, so we then
+/// blame our settings even for what looks like an outage.
 fn is_lack_of_access(error: &FileError) -> bool {
     match error {
         FileError::Io { path, source, .. } if is_in_object_store(path) => {

@@ -93,7 +93,8 @@ impl Master {
         self.members.current_config()
     }
 
-    /// See [`Members::is_replaced`].
+    /// Whether a process on another machine has taken over as server `id`. See
+    /// [`Members::is_replaced`].
     pub(crate) fn is_replaced(&self, id: u32) -> bool {
         self.members.is_replaced(id)
     }

@@ -104,8 +104,9 @@ pub(crate) fn higher_priority_status(
         .find_map(|other| request_status(current, other).ok())
 }
 
-/// Whether the cluster lists server `id` at its address in mcomp.cfg (`listed`). If not, the server
-/// was removed or replaced, or is still waiting to be added or to take over in a move.
+/// Whether the cluster's `current` membership has server `id` at the same address as our mcomp.cfg
+/// (`listed`). If not, our server has been removed or replaced, or it is still waiting to join the
+/// cluster or to take over from another machine.
 pub(crate) fn is_member(listed: &Config, current: &Config, id: u32) -> bool {
     let Ok(own) = listed.server(id) else {
         return false;

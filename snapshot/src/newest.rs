@@ -104,8 +104,8 @@ pub(crate) enum NoChoice {
     File(FileError),
     /// All snapshots are damaged, or there are none.
     Nothing,
-    /// The newest available snapshot is empty, and the real memory is probably in one that we have
-    /// skipped or can't see.
+    /// The newest available snapshot is empty, and the real data is probably in a snapshot that we
+    /// have skipped or can't see.
     OnlyEmpty(Box<Meta>),
     /// Only an earlier cluster with the same name has non-empty snapshots. We won't restore those
     /// automatically until an operator has restored the newest of them once.
@@ -150,11 +150,12 @@ impl Survey {
         (is_foreign && is_later).then_some(restored.cluster_id)
     }
 
-    /// Returns the names of damaged files that have no intact copy, and that might have been a
-    /// better choice although we can't rank them.
+    /// Returns the names of damaged snapshot files that have no intact copy, and that might have
+    /// been a better choice than `choice`, although we can't tell for sure.
     ///
-    /// A file without a readable header could be newer, unless the metadata tells us which snapshot
-    /// is the newest. If `choice` is empty, any damaged file could hold the real memory.
+    /// A file without a readable header could be newer, unless the cluster's metadata tells us
+    /// which snapshot is the newest. If the chosen snapshot is empty, any damaged file could hold
+    /// the real data.
     pub(crate) fn unranked<F>(&self, choice: &Choice<F>) -> BTreeSet<&str> {
         let is_newest_known = self.recorded.is_some() && choice.meta.belongs_to(self.cluster_id);
         let mut names = BTreeSet::new();
@@ -170,9 +171,9 @@ impl Survey {
         names
     }
 
-    /// Predicts which snapshot we would choose if we were allowed to skip what is unavailable,
-    /// which includes the file `unreadable`. This verifies nothing, so damage could make the real
-    /// choice older still.
+    /// Predicts which snapshot we would choose with `--skip-unavailable`, which skips unreachable
+    /// locations and the file `unreadable`. We don't verify any file here, so the real choice could
+    /// be an older snapshot if this one turns out to be damaged.
     pub(crate) fn fallback(&self, unreadable: Option<&Path>) -> Option<Choice<()>> {
         let mut survey = self.clone();
         survey.trigger = RestoreTrigger::SkipUnavailable;
@@ -301,8 +302,9 @@ impl Survey {
         Err(NoChoice::Nothing)
     }
 
-    /// Whether no file in the chain of the snapshot with this cut ID contains memory. The files can
-    /// be in different locations, so a single listing can't tell.
+    /// Whether the snapshot with the ID `cut` is empty, meaning that neither its own file nor any
+    /// of the snapshots that it builds on contains data. Those files can be in different locations,
+    /// so we search all listings.
     fn is_empty(&self, mut cut: Uuid) -> bool {
         for _ in 0..MAX_CHAIN_FILES {
             let mut parent = None;

@@ -55,8 +55,8 @@ impl RecoveryReport {
 #[derive(Debug)]
 pub(crate) struct Recovery<'a> {
     report: &'a RecoveryReport,
-    /// The backup. We share its object store client with the copier thread, so that shutdown
-    /// cancels our retries too.
+    /// The backup location, if any. We share its object store client with the thread that copies
+    /// snapshots there, so that stopping that client at shutdown cancels our retries too.
     backup: Option<&'a SnapshotPath>,
     cluster: Option<Cluster>,
     /// Whether the previous check found lost memory.
@@ -66,8 +66,8 @@ pub(crate) struct Recovery<'a> {
     is_recovering: bool,
     /// The latest error from each snapshot location that we couldn't list, by location name.
     unavailable_places: BTreeMap<String, String>,
-    /// The cluster and time of the snapshot that an operator could restore without those locations,
-    /// if we can suggest that.
+    /// The cluster and time of the snapshot that an operator could restore by skipping the
+    /// `unavailable_places`, or `None` if we shouldn't suggest that.
     fallback: Option<String>,
     /// Any other reason why the restore can't proceed.
     blocker: Option<RestoreBlocker>,
@@ -358,8 +358,9 @@ impl<'a> Recovery<'a> {
     }
 }
 
-/// Returns the remedy for a restore that waits for snapshots. `first` is the advice that loses no
-/// data, and `fallback` is the result of [`Search::advisable`].
+/// Returns the advice for an operator when a restore is waiting for an unavailable snapshot
+/// location. `first` is the option that loses no data. If `fallback` describes a snapshot that
+/// could be restored right away (see [`Search::advisable`]), we also offer to skip the location.
 fn wait_or_skip(first: &'static str, fallback: Option<String>) -> Remedy {
     match fallback {
         Some(origin) => Remedy::SkipUnavailable(first, origin),

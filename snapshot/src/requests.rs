@@ -104,7 +104,8 @@ fn request_snapshot(
     let current = Members::new(config, Role::Admin, cancellation).current_config();
     let (name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
-    // A process that has no backup in its own settings replies without making a copy.
+    // Check whether the snapshot process has a backup configured too. If it doesn't, it will report
+    // success without copying the snapshot to the backup that we expect.
     let mut lacks_backup = false;
     if config.snapshot().backup.is_some() {
         let status: SnapshotterStatus =
@@ -147,7 +148,8 @@ fn request_snapshot(
     }
 }
 
-/// The error for a snapshot that has no copy because the settings of `process` lack our backup.
+/// Returns the error for a snapshot that was created but not copied to the backup, because the
+/// snapshot process doesn't have the `snapshot.backup` setting that our `config` has.
 fn not_copied(config: &Config, process: &str, created: &SnapshotCreated) -> SnapshotError {
     SnapshotError::Unavailable {
         name: "the backup".to_owned(),

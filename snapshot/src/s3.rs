@@ -67,7 +67,8 @@ pub struct SnapshotPath {
 }
 
 impl SnapshotPath {
-    /// Binds `path` to the object store that `config` describes, if it is an `s3://` path.
+    /// Creates a snapshot path. An `s3://` path uses the object store endpoint and region in
+    /// `config`.
     pub fn new(config: &Config, path: impl Into<PathBuf>) -> SnapshotPath {
         let path = path.into();
         let snapshot = config.snapshot();
@@ -101,9 +102,10 @@ impl SnapshotPath {
     }
 }
 
-/// For callers that have no mcomp.cfg. An `s3://` path then refers to the object store that the
-/// `AWS_*` environment variables describe. Converting to a plain `Path` and back therefore loses
-/// the configured store: pass the `SnapshotPath` on, or use [`SnapshotPath::join`].
+/// Converts a plain path, for callers that have no mcomp.cfg. An `s3://` path then refers to the
+/// object store that the `AWS_*` environment variables describe. Beware that converting a
+/// `SnapshotPath` to a `Path` and back loses its configured store. Pass the `SnapshotPath` itself
+/// instead, or use [`SnapshotPath::join`].
 impl<P: AsRef<Path>> From<P> for SnapshotPath {
     fn from(path: P) -> SnapshotPath {
         let path = path.as_ref().to_owned();

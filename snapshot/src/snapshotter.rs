@@ -39,7 +39,8 @@ pub const MAX_CONNECTIONS: usize = 64;
 /// how many requests can wait for a snapshot or for its backup copy.
 const MAX_CONNECTIONS_PER_ORIGIN: usize = MAX_CONNECTIONS / 2;
 
-/// How long after our own start we expect our server to be running, if it is going to run here.
+/// How long after this process starts we wait for the server on this machine to start too, before
+/// we consider that it may have moved elsewhere.
 const SERVER_START_TIME: Duration = Duration::from_secs(10);
 
 /// How long shutdown waits for the connection threads to exit.
@@ -373,7 +374,8 @@ impl SnapshotterContext {
     }
 
     /// Watches for lost memory and restores it, until shutdown. Shutdown waits for a running
-    /// restore to finish. A master that was replaced leaves the restore to its successor.
+    /// restore to finish. If another machine has replaced this one as the snapshot master, we leave
+    /// the restore to that machine.
     fn restore_on_loss(&self) {
         let Service {
             config, id, master, ..
@@ -390,11 +392,13 @@ impl SnapshotterContext {
     }
 
     /// Waits until our server has left this machine for good, or returns false if we shut down
-    /// first. To avoid needless requests, we ask the cluster only while the server has no segment.
+    /// first. To avoid needless requests, we ask the cluster only while the server has no shared
+    /// memory segment here.
     ///
-    /// When a replaced machine boots, its server may exit before we ever see a segment. Its Raft
-    /// log then shows that the server used to run here. It might also be about to move back,
-    /// though, so we first give it [`SERVER_START_TIME`] to create its segment.
+    /// If a machine boots again after it was replaced, its server may exit before we ever see a
+    /// segment. The Raft log on disk then tells us that the server used to run here. The server
+    /// might also be about to move back to this machine, though, so we first give it
+    /// [`SERVER_START_TIME`] to create its segment.
     fn await_departure(&self, mut had_segment: bool) -> bool {
         let Service {
             config, id, master, ..
@@ -411,8 +415,8 @@ impl SnapshotterContext {
                 && config.metadata_file(*id).exists()
                 && master.is_replaced(*id)
             {
-                // Our server may have started while we asked the cluster, in order to move back
-                // here. It creates its segment first.
+                // Check the segment again. While we were asking the cluster, our server may have
+                // started in order to move back here, and creating its segment is its first step.
                 if !self.has_segment() {
                     return true;
                 }

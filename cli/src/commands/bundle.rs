@@ -151,8 +151,9 @@ impl BundleMaker {
             .write(&file_name(name), &bundle.to_string(), Access::PRIVATE)
     }
 
-    /// Records `draft` and the secret as the newest version in the folder's history, and returns
-    /// that history. We save it before any bundle, so that a crash can't reuse a version number.
+    /// Records the configuration (`draft`) and the secret as the newest version in the history
+    /// file, and returns the updated history. We save the history before writing any bundle, so
+    /// that a crash can't cause two different bundles to get the same version number.
     fn record(&self, draft: &Draft) -> Result<History, CliError> {
         let damaged = || {
             let text = format!(

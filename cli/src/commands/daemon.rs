@@ -139,8 +139,9 @@ impl Daemon {
     /// Handles signals and notifies systemd until the service has to stop. If this returns
     /// [`Wakeup::Reload`], the caller must stop the service and restart it with [`Daemon::start`].
     ///
-    /// Until that restart, no signal terminates the process. A stopping service may need minutes to
-    /// preserve data, for example for its last snapshot, or to save a segment that has no file.
+    /// From the time this returns until that restart, no signal terminates the process, because a
+    /// service that is stopping may need minutes to preserve data. For example, it may take a final
+    /// snapshot, or save shared memory whose file in /dev/shm has been deleted.
     pub(crate) fn wait(&mut self, service: &impl Service) -> Wakeup {
         let wakeup = self.handle_signals(service);
         self.signals.set_patient(true);

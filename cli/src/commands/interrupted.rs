@@ -1,4 +1,5 @@
-//! Tells the user what a command has left behind if a signal terminates it, and how to go on.
+//! If a signal terminates a command, tells the user what state it may have left behind and what to
+//! do next.
 
 use crate::exit::CliError;
 use crate::flags::{Command, LeaseCommand, MemberCommand, SessionCommand, SnapshotCommand};
@@ -6,8 +7,8 @@ use crate::globals::Globals;
 use crate::interrupt::{self, Guard};
 use crate::report;
 
-/// Prints `message` if a signal terminates the process while the returned guard exists. The
-/// function runs on another thread, and gets the signal's number.
+/// Prints the text returned by `message` if a signal terminates the process while the returned
+/// guard exists. `message` is called on another thread, with the signal's number.
 pub(super) fn explain(
     globals: &Globals,
     message: impl FnOnce(i32) -> String + Send + 'static,
@@ -17,8 +18,9 @@ pub(super) fn explain(
     interrupt::on_termination(print).map_err(|error| CliError::io("listen for signals", &error))
 }
 
-/// Returns the guard that covers the whole of `command`, if it needs one. If we can't listen for
-/// signals, the command runs anyway, and they terminate it without a message.
+/// Returns a guard to hold while `command` runs, which explains the possible outcome if a signal
+/// terminates the command. Returns `None` if the command needs no guard, or if we can't install
+/// signal handlers. In the latter case, a signal terminates the command without a message.
 pub(crate) fn guard(globals: &Globals, command: &Command) -> Option<Guard> {
     match state_after(command) {
         Some(state) => explain(globals, move |_| format!("interrupted: {state}")).ok(),
@@ -27,8 +29,8 @@ pub(crate) fn guard(globals: &Globals, command: &Command) -> Option<Guard> {
     }
 }
 
-/// Describes the state after `command` was interrupted at an unknown point. Returns `None` if it
-/// changes nothing, or if it reports the interruption itself.
+/// Describes the state that `command` may leave behind if it is interrupted at an arbitrary point.
+/// Returns `None` for commands that change nothing, or that report an interruption themselves.
 fn state_after(command: &Command) -> Option<&'static str> {
     Some(match command {
         Command::Write(_) | Command::Cas(_) | Command::Add(_) | Command::Swap(_) => {

@@ -36,8 +36,9 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     .with_seeds()?;
     let session = Arc::new(for_requests.session(&for_requests.cluster()?)?);
     let wait = globals.timeout.unwrap_or(LOCK_TIMEOUT_MAX);
-    // If a signal terminates us, close the session so that the servers release the lock, or remove
-    // us from its queue, right away. In the REPL, we leave a shared session to the REPL's cleanup.
+    // If a signal terminates us, close the session so that the servers immediately release the
+    // lock, or remove us from its wait queue. If we only borrowed the REPL's session, the REPL
+    // closes it.
     let closing = Arc::clone(&session);
     let guard = interrupt::on_termination(move |_| {
         if let CommandSession::Own(session) = &*closing {

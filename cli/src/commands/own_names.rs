@@ -1,10 +1,12 @@
-//! Lets a starting server or snapshot process wait until its own host names lead to this machine.
+//! Makes a starting server or snapshot process wait until its configured host names resolve to this
+//! machine.
 //!
-//! Kubernetes publishes a pod's DNS record only after the pod has started, and caches keep the
-//! previous pod's address, or the absence of a record, for a while longer. A process that exited
-//! meanwhile would be restarted with a growing delay, while the cluster lacks a replica.
+//! Kubernetes publishes a pod's DNS record only after the pod has started, and DNS caches keep the
+//! previous pod's address, or a negative answer, for a while longer. If we simply exited,
+//! Kubernetes would restart us with a growing back-off, and the cluster would lack a replica all
+//! that time.
 //!
-//! We can't tell such a delay from a typing error, so we log the problem at once, and give up
+//! We can't tell such a delay from a mistyped name, so we log the problem at once, and give up
 //! after [`TIME_LIMIT`].
 
 use std::io;
@@ -20,18 +22,20 @@ use super::daemon::Daemon;
 use super::process::StopSignals;
 use crate::exit::CliError;
 
-/// Four times as long as the DNS of Kubernetes caches a reply by default. The startup probes in
-/// deploy/kubernetes/mcomp.yaml must allow more than this.
+/// How long we wait for our host names to resolve to this machine. This is four times the default
+/// DNS cache lifetime in Kubernetes. The startup probes in deploy/kubernetes/mcomp.yaml must allow
+/// more time than this.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// How often we check for a stop signal.
+/// While we wait for DNS, how often we check whether a signal such as SIGTERM has asked us to exit.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Calls `start` as soon as the host names among `addresses` lead to this machine. Returns `None`
-/// if a stop signal arrives first. After the time limit, `start` reports the problem as its error.
+/// Calls `start` as soon as the host names among `addresses` resolve to this machine. Returns
+/// `None` if a stop signal arrives first. If the time limit expires, we call `start` anyway, so
+/// that it fails with its usual error.
 ///
-/// A child of `mcomp up` or of systemd doesn't wait. The person who started it may not see its log,
-/// so only a failed start tells them about a wrong name.
+/// We don't wait when running under `mcomp up` or systemd. The user may not be watching our log
+/// there, and would only notice a wrong name if the start fails.
 pub(super) fn start_when_resolved<S>(
     daemon: &mut Daemon,
     addresses: [Option<HostPort>; 2],
@@ -46,8 +50,8 @@ pub(super) fn start_when_resolved<S>(
     let deadline = Instant::now() + TIME_LIMIT;
     while wait_for_names(&names, deadline, &mut daemon.signals)? {
         match daemon.start(&start) {
-            // The start resolves the names again, and may have asked another DNS server, whose
-            // cache is still stale.
+            // `start` resolves the names again, and may have reached a different DNS server whose
+            // cache is still stale. Retry in that case.
             Err(error) if is_lookup_failure(&error, &names) && Instant::now() < deadline => {
                 tracing::warn!("waiting for the DNS: {error}");
                 std::thread::sleep(RETRY_INTERVAL);
@@ -58,7 +62,7 @@ pub(super) fn start_when_resolved<S>(
     Ok(None)
 }
 
-/// Waits until all `names` lead to this machine, or until the deadline. Returns false if a stop
+/// Waits until all `names` resolve to this machine, or until the deadline. Returns false if a stop
 /// signal arrives first.
 fn wait_for_names(
     names: &[HostPort],
@@ -93,17 +97,17 @@ fn wait_for_names(
                 logged = problem;
             }
             Ok(_) | Err(RecvTimeoutError::Timeout) => {}
-            // The thread has found no problem.
+            // The lookup thread has exited, which means that all names now resolve to this machine.
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
     Ok(true)
 }
 
-/// Whether a start has failed because one of `names` didn't lead to this machine.
+/// Whether this startup error means that one of `names` didn't resolve to this machine.
 fn is_lookup_failure(error: &anyhow::Error, names: &[HostPort]) -> bool {
     let is_absent = |address: &str, source: &io::Error| {
-        // A resolver's error has no errno.
+        // Errors from name resolution carry no errno, unlike errors from bind(2).
         let is_unresolved = source.raw_os_error().is_none();
         let is_foreign = source.kind() == io::ErrorKind::AddrNotAvailable;
         (is_unresolved || is_foreign) && names.iter().any(|name| name.to_string() == address)

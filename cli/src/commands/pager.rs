@@ -1,15 +1,16 @@
 //! `mcomp pager`: runs a pager, the process that caches remote blocks for programs that map them.
-//! It runs either as a service for all of a user's programs or, with `--on-demand`, as the pager
-//! that the client library starts for one job.
+//! There are two kinds. The *service pager* is a long-running daemon for all of a user's programs.
+//! An *on-demand pager* (`--on-demand`) is started by the client library for one job, meaning the
+//! processes that share a user, cgroups and namespaces, such as a Slurm job or a container.
 //!
-//! A scheduler sends SIGTERM to all of a job's processes at once, while the programs may still need
-//! their memory. So the first signal only makes the pager write back its dirty blocks and exit
-//! after its last program. A second signal makes the service revoke the remaining mappings, whereas
-//! an on-demand pager ignores it.
+//! A batch scheduler sends SIGTERM to all of a job's processes at once, while the programs may
+//! still need their memory. So the first signal only makes the pager write back its dirty blocks
+//! and exit once the last program has exited. On a second signal, the service pager revokes the
+//! remaining mappings, whereas an on-demand pager ignores that signal.
 //!
-//! Programs look for the service under a name that depends on their cluster's ID. So the service
-//! waits until a server has told it that ID, and starts afresh when mcomp.cfg has come to describe
-//! a new cluster. Meanwhile, jobs start pagers of their own.
+//! Programs find the service pager under a socket name derived from the cluster's ID. It therefore
+//! waits until a server has told it that ID, and starts over if mcomp.cfg later points to a new
+//! cluster. While it is waiting, programs start on-demand pagers instead.
 
 use std::io;
 use std::path::PathBuf;
@@ -35,10 +36,11 @@ use crate::scratch_folder::ScratchFolder;
 const IDLE_TIME: Duration = Duration::from_secs(1);
 /// If the pager service is still running this long after the first stop signal, it logs why.
 const NOTICE_DELAY: Duration = Duration::from_secs(1);
-/// How often the service refreshes its list of servers, and checks whether its cluster has been
-/// replaced.
+/// How often the long-running pager daemon refreshes its list of servers, and checks whether
+/// mcomp.cfg now points to a different cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The bounds of the exponential back-off with which the service looks for its cluster.
+/// The bounds of the exponential back-off between the pager's attempts to reach the cluster at
+/// startup.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
@@ -57,15 +59,16 @@ pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     Ok(Exit::DONE)
 }
 
-/// Runs the pager until it has finished, while `supervise` runs on another thread. That function
-/// must return when it receives [`Wakeup::Woken`].
+/// Runs the pager until it has finished, while `supervise` handles signals on another thread.
+/// `supervise` must return when it receives [`Wakeup::Woken`], which means that the pager is done.
 fn serve(
     pager: &MachinePager,
     idle: Option<Duration>,
     signals: &mut StopSignals,
     supervise: impl FnOnce(&mut StopSignals) + Send,
 ) -> Result<(), CliError> {
-    // Terminating a running pager would lose dirty blocks, so signals must wait for `supervise`.
+    // Terminating a running pager would lose dirty blocks, so turn off the timeout that terminates
+    // the process when a stop signal isn't handled promptly.
     signals.set_patient(true);
     let waker = signals.waker();
     let served = std::thread::scope(|scope| {
@@ -96,7 +99,7 @@ fn run_service(globals: &Globals, signals: &mut StopSignals) -> anyhow::Result<E
     Ok(Exit::DONE)
 }
 
-/// The pager service of one cluster.
+/// The state of a long-running pager daemon, which serves all of a user's programs for one cluster.
 struct Service {
     cluster: Cluster,
     config: Config,
@@ -104,7 +107,8 @@ struct Service {
 }
 
 impl Service {
-    /// Waits until a server has sent the cluster's ID. Returns `None` after a stop signal.
+    /// Waits until a server has told us the cluster's ID, from which our socket name is derived.
+    /// Returns `None` if a stop signal arrives first.
     fn wait_for_cluster(
         globals: &Globals,
         signals: &mut StopSignals,
@@ -125,7 +129,8 @@ impl Service {
                 Err(error) if notice_at.is_some_and(|at| Instant::now() >= at) => {
                     notice_at = None;
                     tracing::warn!(%error, "the pager waits for its cluster");
-                    // A cluster that is down must not hold up this machine's boot.
+                    // Tell systemd that we are ready even though we are still waiting, so that an
+                    // unreachable cluster doesn't hold up this machine's boot.
                     notify(&[NotifyState::Ready]);
                 }
                 Err(_) => {}
@@ -156,8 +161,10 @@ impl Service {
         Ok(pager)
     }
 
-    /// Handles signals and watches for a replacement of the cluster, until the pager has finished
-    /// or been told to stop. Returns true if it has finished only because its cluster was replaced.
+    /// Handles signals until the pager has finished or has been told to stop. If a new cluster
+    /// replaces ours in the meantime, we make the pager finish once its last program has exited.
+    /// Returns true if that is why it finished, so that the caller can start a pager for the new
+    /// cluster.
     fn supervise(
         &self,
         globals: &Globals,
@@ -192,13 +199,14 @@ impl Service {
         false
     }
 
-    /// Whether a new cluster has replaced ours, so that new programs look for the service under
-    /// another name. An unreachable cluster doesn't count as replaced.
+    /// Whether a new cluster has replaced the one that we serve. We detect this by recomputing our
+    /// socket name, which depends on the cluster's ID. An unreachable cluster doesn't count as
+    /// replaced.
     fn is_replaced(&self, globals: &Globals) -> bool {
         let name_for_new_programs = || -> anyhow::Result<String> {
             let config = globals.config()?;
-            // While our own client reaches the cluster, we avoid creating a new one, which would
-            // connect to every server.
+            // Reuse our existing client as long as it can reach the cluster, because creating a new
+            // client would connect to every server.
             if config.encrypt() == self.config.encrypt() && self.cluster.renew_servers().is_ok() {
                 return Ok(self.cluster.service_pager_name()?);
             }
@@ -274,11 +282,12 @@ fn unless_taken(bound: io::Result<MachinePager>) -> Result<Option<MachinePager>,
     }
 }
 
-/// Handles stop signals for an on-demand pager, until it has finished. The first signal makes it
-/// write back its dirty blocks and exit after its last program.
+/// Handles stop signals for an on-demand pager, until the pager has finished. The first signal
+/// makes it write back its dirty blocks and exit once the last program using it has exited.
 ///
-/// We ignore further signals. The job's programs might survive any number of them, and would still
-/// need their memory. Only SIGKILL is certain to end the job.
+/// Further signals change nothing. A batch scheduler sends them to the programs too, but those
+/// might survive any number of signals and still need their memory. Only SIGKILL is certain to end
+/// them.
 fn handle_job_signals(signals: &mut StopSignals, pager: &MachinePager) {
     while next_wakeup(signals, None) != Some(Wakeup::Woken) {
         pager.drain();

@@ -24,10 +24,11 @@ use crate::interrupt::{self, Caught, Guard, Response};
 use crate::output;
 use crate::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
 
-/// How long a stop signal waits for the main thread, which doesn't look for signals while it starts
-/// the service or rereads its settings. After that we terminate the process, as if it had crashed.
+/// How long the main thread has to pick up a stop signal before we terminate the process, as if it
+/// had crashed. The main thread doesn't check for signals during startup or a configuration reload,
+/// so it could otherwise ignore them forever if it hangs there.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long [`print_status`] waits for room in a full stdout.
+/// How long [`print_status`] waits for stdout to become writable, for example if it is a full pipe.
 const PRINT_TIMEOUT: Timespec = Timespec {
     tv_sec: 1,
     tv_nsec: 0,
@@ -50,10 +51,11 @@ pub(crate) enum Wakeup {
 /// They are caught as soon as this value is created, so that a signal during startup isn't lost.
 #[derive(Debug)]
 pub(crate) struct StopSignals {
-    /// The caught signals. `None` is a wakeup from the [`Waker`].
+    /// Receives the number of each caught signal, or `None` when the [`Waker`] wakes us up.
     signals: Receiver<Option<i32>>,
     _guard: Guard,
-    /// Whether [`RECEIVE_TIMEOUT`] is turned off.
+    /// If set, we don't terminate the process when a stop signal goes unhandled for
+    /// [`RECEIVE_TIMEOUT`].
     is_patient: Arc<AtomicBool>,
     waker: Arc<Waker>,
     /// Whether we have received a SIGHUP that we haven't reported as [`Wakeup::Reload`] yet.
@@ -106,7 +108,8 @@ impl StopSignals {
         let is_patient = Arc::new(AtomicBool::new(false));
         let has_no_timeout = Arc::clone(&is_patient);
         let handler = move |Caught { signal, .. }| {
-            // These signals are meant for the batch job that we belong to, and not for us.
+            // A batch scheduler sends these signals to every process of a job. If our parent has
+            // asked for it, we ignore them and keep running until the parent stops us.
             if parent.ignore_job_signals && [SIGINT, SIGTERM].contains(&signal) {
                 return Response::Handled;
             }
@@ -134,7 +137,8 @@ impl StopSignals {
         })
     }
 
-    /// While this is set, a stop signal never terminates the process, however late we receive it.
+    /// Turns off the timeout that terminates the process when the main thread doesn't pick up a
+    /// stop signal in time. Passing false turns the timeout back on.
     pub(crate) fn set_patient(&self, is_patient: bool) {
         self.is_patient.store(is_patient, Ordering::SeqCst);
         if is_patient {

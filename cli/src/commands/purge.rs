@@ -94,7 +94,7 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
 }
 
 /// Whether server `id` belongs to another machine: `config` lists it with an address that isn't
-/// ours, and it has no segment here.
+/// ours, and it has no shared memory segment on this machine.
 pub(super) fn runs_elsewhere(config: &Config, id: u32) -> bool {
     let Ok(server) = config.server(id) else {
         return false;

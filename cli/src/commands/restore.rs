@@ -133,7 +133,8 @@ fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Res
         latest.path.display(),
         latest.origin
     );
-    // If the choice may be a surprise, the user must learn what we restore even with `--quiet`.
+    // If we chose a snapshot that the user may not expect, such as an empty one, we say which one
+    // even with `--quiet`.
     if latest.needs_warning || !globals.quiet {
         for note in [&summary].into_iter().chain(&latest.notes) {
             report::line(&printable::line(note));

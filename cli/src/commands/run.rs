@@ -26,8 +26,8 @@ use crate::{forward, interrupt};
 
 const PRELOAD_VARIABLE: &str = "LD_PRELOAD";
 const USERFAULT_REMEDY: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";
-/// Variables that stop Open MPI 4 and 5 from using process_vm_writev(2), which the preloaded
-/// library forbids. Open MPI doesn't test whether that call works before it relies on it.
+/// Environment variables that stop Open MPI 4 and 5 from using process_vm_writev(2), which our
+/// `LD_PRELOAD` library blocks. Open MPI doesn't test whether that call works before relying on it.
 const OPEN_MPI_DEFAULTS: [(&str, &str); 2] = [
     ("OMPI_MCA_btl_vader_single_copy_mechanism", "emulated"),
     ("OMPI_MCA_smsc", "^cma"),

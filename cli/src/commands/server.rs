@@ -124,7 +124,8 @@ impl ServerProcess<'_> {
 
         let removal = removed.get().copied();
         if removal.is_none() {
-            // If the segment's file was deleted, this process has the only copy of the memory.
+            // If the shared memory file in /dev/shm was deleted, this process holds the only copy
+            // of the data, so we must save it before we exit.
             keep_alive(|| server.keep_memory()).context(
                 "the memory is lost, because its file was removed, and it cannot be saved to \
                  /dev/shm or to disk",
@@ -151,8 +152,9 @@ impl ServerProcess<'_> {
         Ok(AfterStop::Restart)
     }
 
-    /// Starts a server, whose callbacks record a move in `moved_to` and a removal in `removed`.
-    /// Returns `None` if a stop signal arrives while we wait for the DNS.
+    /// Starts a server. If it later moves to another machine or is removed from the cluster, its
+    /// callbacks record that in `moved_to` or `removed`. Returns `None` if a stop signal arrives
+    /// while we are waiting for our host name to resolve.
     fn start_server(
         &mut self,
         moved_to: &Arc<OnceLock<String>>,

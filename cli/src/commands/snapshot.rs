@@ -81,8 +81,8 @@ pub(crate) fn locate(
     }
 }
 
-/// Binds an `s3://` path that the user gave to the object store of mcomp.cfg, if there is such a
-/// file.
+/// Converts a path from the command line to a `SnapshotPath`. An `s3://` path uses the object store
+/// endpoint and region from mcomp.cfg, if that file exists.
 fn with_store(globals: &Globals, path: &Path) -> anyhow::Result<SnapshotPath> {
     if !is_in_object_store(path) {
         return Ok(path.into());
@@ -289,7 +289,8 @@ fn list(globals: &Globals, which: FolderFlag) -> anyhow::Result<Exit> {
     Ok(exit)
 }
 
-/// Says where else snapshots can be, because `ls` reads only the folder of this machine.
+/// Tells the user where else to look for snapshots, because `mcomp snapshot ls` lists only this
+/// machine's snapshot folder.
 fn note_other_folders(globals: &Globals, config: &Config) {
     if let Ok(master) = config.server(config.snapshot().master) {
         globals.note(format_args!(

@@ -15,7 +15,8 @@ use crate::globals::Globals;
 use crate::up::OrphanedLine;
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
-    // Each snapshot runs on new threads with large buffers.
+    // Each snapshot runs on new threads that allocate large buffers. With several malloc arenas,
+    // each arena would keep those buffers after they are freed, and the process would keep growing.
     mcomp_process::use_one_malloc_arena();
     let mut daemon = Daemon::new(globals, args.parent)?;
     daemon.check_whole_secret()?;
@@ -60,8 +61,9 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
                 &json!({"orphaned": id}),
             );
         }
-        // `mcomp up` stops all snapshot processes at once, so under it only a single one can take a
-        // last snapshot. A container needs that snapshot, because its /dev/shm ends with it.
+        // A final snapshot needs the snapshot processes of all servers, but `mcomp up` stops them
+        // all at once. So under `mcomp up`, we take one only in a single-server cluster. It matters
+        // most in a container, whose /dev/shm is lost when the container stops.
         let is_only_child = daemon.signals.is_supervised() && daemon.config().n() == 1;
         if let Wakeup::Stop { may_linger } = wakeup
             && (may_linger || is_only_child)

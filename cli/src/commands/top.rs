@@ -25,7 +25,8 @@ use screen::Screen;
 /// When printing a single frame, we first observe the cluster for this long to measure the request
 /// rates.
 const MEASURING: Duration = Duration::from_secs(1);
-/// How long a signal waits for us to restore the terminal, which might not be accepting output.
+/// After a stop signal, how long we have to restore the terminal's settings before the process is
+/// terminated. Restoring can block if the terminal isn't accepting output.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 enum TopEvent {

@@ -1,6 +1,6 @@
 //! Checks that `snapshot.backup` is usable, if this machine has a snapshot process. We write, read,
-//! list and delete a small test file there, using this command's user, and its credentials or
-//! those of the systemd units.
+//! list and delete a small test file there, as the user who runs this command. For an object store,
+//! we use the credentials from our own environment or from the systemd units' environment file.
 
 use std::path::Path;
 
@@ -19,8 +19,9 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
     let Some(backup) = &environment.config.snapshot().backup else {
         return Vec::new();
     };
-    // On a host, root is a guest of the service user. But access to an object store depends on the
-    // credentials rather than the user, and only root can read those of the units.
+    // When root runs this command, the servers usually run as another user (`is_guest`), so root's
+    // file permissions prove nothing. We can still test an object store, because access depends
+    // only on the credentials, and root can read the systemd units' credentials.
     let is_root_on_host = environment.is_guest && geteuid().is_root();
     let finding = if is_root_on_host && is_in_object_store(backup) {
         existing(environment, backup)

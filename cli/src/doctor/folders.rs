@@ -54,8 +54,8 @@ pub(super) fn check_writable(folder: &Path) -> Result<(), Errno> {
 /// Fails unless the current user has this kind of access to `path`.
 pub(super) fn check_access(path: &Path, access: Access) -> Result<(), Errno> {
     match accessat(CWD, path, access, AtFlags::EACCESS) {
-        // Seccomp profiles that predate faccessat2(2) reject it with EPERM. The older call gives
-        // the same answer, except that it ignores the capabilities of users other than root.
+        // Seccomp profiles that predate faccessat2(2) reject it with EPERM. Fall back to access(2),
+        // which gives the same answer, except that it ignores a non-root user's capabilities.
         Err(Errno::PERM) => rustix::fs::access(path, access),
         result => result,
     }

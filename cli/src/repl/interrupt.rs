@@ -45,7 +45,8 @@ impl Interrupts {
         Ok(Interrupts { state, _guard })
     }
 
-    /// Makes a command's first Ctrl-C only suppress its output, while the returned guard exists.
+    /// While the returned guard exists, the first Ctrl-C during a command only suppresses that
+    /// command's output, and a second one terminates the REPL.
     pub(super) fn catch_ctrl_c(&self) -> Result<Guard, CliError> {
         let shared = Arc::clone(&self.state);
         let handler = move |_| {
@@ -66,7 +67,8 @@ impl Interrupts {
     /// Records that a command has started. Call [`RunningCommand::end`] when it finishes.
     pub(super) fn command(&self) -> RunningCommand<'_> {
         self.state.store(RUNNING, Ordering::Relaxed);
-        // A script must not go on while a signal's cleanup is closing the session.
+        // If a signal is terminating the process, its cleanup is closing our session, so block here
+        // instead of running the script's next command.
         interrupt::halt_if_terminating();
         RunningCommand(self)
     }

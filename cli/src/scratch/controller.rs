@@ -151,7 +151,7 @@ pub(super) struct Controller {
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
     finished_at: Option<Instant>,
-    /// Whether we are only waiting for the cluster's removal, before we exit.
+    /// Whether we are about to exit, and are only waiting for the temporary cluster to be removed.
     is_exiting: bool,
 }
 
@@ -617,8 +617,8 @@ impl Controller {
     /// Updates the node daemons' state from `event`. Returns the event if the caller may also need
     /// to act on it.
     fn apply(&mut self, event: ControllerEvent) -> Option<ControllerEvent> {
-        // While we are exiting, we leave Ctrl-C unacknowledged, so that it terminates us if a node
-        // daemon hangs.
+        // Acknowledging a signal cancels the timeout that would terminate this process. During
+        // shutdown we skip that, so that Ctrl-C still works if a daemon on another machine hangs.
         if matches!(event, ControllerEvent::Signal(_)) && !self.is_exiting {
             interrupt::acknowledge();
         }

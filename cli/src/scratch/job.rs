@@ -25,8 +25,8 @@ use crate::up::wait_for_exit;
 
 /// Tells the job which snapshot file the cluster was resumed from. It is unset after a fresh start.
 const RESUMED_VARIABLE: &str = "MCOMP_RESUMED";
-/// How long Ctrl-C waits for the controller's main thread before it terminates the process. The
-/// node daemons then remove the cluster by themselves.
+/// How long the main thread has to react to Ctrl-C before we terminate the process. The daemons
+/// that we started on each machine then remove the temporary cluster by themselves.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Catches signals, and sends them to the controller's main thread as events.
@@ -34,8 +34,9 @@ pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<Guard
     forward::catch(move |caught| {
         // Sending can only fail if the process is already exiting.
         let _ = events.send(ControllerEvent::Signal(caught));
-        // Batch systems send the other signals repeatedly, as warnings to the job. They must not
-        // cost it the exit snapshot, however busy we are.
+        // Only SIGINT starts the termination timeout. Batch schedulers send other signals
+        // repeatedly as warnings, and terminating on one of those would lose the snapshot that we
+        // take when the user's command exits.
         if caught.signal == SIGINT {
             Response::Deferred(RECEIVE_TIMEOUT)
         } else {

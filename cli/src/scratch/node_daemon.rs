@@ -247,8 +247,10 @@ fn receive_requests(
             request => drop(requests.send(request)),
         }
     }
-    // In a normal shutdown the job has already exited, and its PID may have been reused. Its open
-    // /proc folder is empty in that case. A pidfd would tell us the same, but needs Linux 5.3.
+    // Kill the user's command only if it is still running. In a normal shutdown it has already
+    // exited, and its PID may have been reused. We detect that through the /proc/PID directory that
+    // we opened earlier, which becomes empty once the process is gone. A pidfd would need Linux
+    // 5.3.
     if let Some((pid, folder)) = job
         && statat(folder, "stat", AtFlags::empty()).is_ok()
     {

@@ -34,7 +34,8 @@ use super::stragglers::{self, JobEnd};
 use crate::exit::{CliError, Exit};
 use crate::output;
 
-/// How often we check whether the owner has exited. We poll, because a pidfd needs Linux 5.3.
+/// How often we check whether our parent process, which owns the cluster, has exited. We poll
+/// because a pidfd needs Linux 5.3.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A JSON message on our stdin from the program that owns the cluster, which is our parent process.

@@ -15,8 +15,9 @@ use super::control::PendingControl;
 use super::server_line::Departure;
 use crate::interrupt::{self, Caught, Guard, Response};
 
-/// How long the main thread has to receive a signal's event. After that we assume that it is stuck,
-/// for example on a full pipe, and terminate the process. Its children then stop by themselves.
+/// How long the main thread has to take a signal from the event channel. After that we assume that
+/// it is stuck, for example writing to a full pipe, and terminate the process. Our child processes
+/// then stop by themselves.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The signal with which a supervisor stops children that ignore SIGTERM and SIGINT. We chose one
@@ -51,7 +52,8 @@ pub(crate) enum ProcessEvent {
     Signal { signal: i32 },
 }
 
-/// The main thread's event channel. Signals are forwarded to it until it is dropped.
+/// The main thread's event channel. Signals are delivered as events for as long as this value
+/// exists.
 #[derive(Debug)]
 pub(crate) struct Events {
     sender: Sender<ProcessEvent>,
@@ -68,7 +70,7 @@ impl Events {
         Events::listen_with_timeout(signals, RECEIVE_TIMEOUT)
     }
 
-    /// Like [`Events::listen`], with another timeout than [`RECEIVE_TIMEOUT`].
+    /// Like [`Events::listen`], but uses `timeout` instead of [`RECEIVE_TIMEOUT`].
     pub(crate) fn listen_with_timeout(signals: &[i32], timeout: Duration) -> io::Result<Events> {
         let (sender, receiver) = channel();
         let stop_signal = Arc::new(AtomicI32::new(0));

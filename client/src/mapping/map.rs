@@ -420,7 +420,8 @@ impl Cluster {
             };
             pieces.push((id, welcome.incarnation, spec));
         }
-        // The names depend on the cluster's ID, which the handshakes above have just confirmed.
+        // The pagers' socket names depend on the cluster's ID, so we compute them only now that the
+        // handshakes with the servers have confirmed that ID.
         let pagers = self.pager_names()?;
         let mut sources = Vec::new();
         for (id, incarnation, spec) in pieces {
@@ -459,8 +460,10 @@ impl Cluster {
         };
         let memory = match attempt(&sources) {
             Err(_) if self.follow_moves(&mut sources, &pagers) => attempt(&sources)?,
-            // A pager also rejects us if it can't reach a server, and only tells us so as text. We
-            // ask the servers ourselves, so that an outage gets the same error as in other calls.
+            // One reason for the pager to reject a mapping is that it can't reach a server, but it
+            // only gives us a message string. So we contact the servers ourselves, in order to
+            // return the same typed error for an outage as other calls do. If they all reply, we
+            // retry.
             Err(Error::Map(error)) if matches!(*error, MapError::Rejected(_)) => {
                 for source in &sources {
                     self.status(source.backing.id().server)?;

@@ -1,10 +1,10 @@
 //! Names and creates the pagers through which a program maps the memory of other machines. A pager
 //! is a process that caches remote blocks and serves the program's page faults.
 //!
-//! An operator can start a *service* pager for all programs of one user. Without a service, each
-//! job (a group of processes with the same user, control groups and namespaces) gets its own pager.
-//! That pager runs under the job's resource limits and is killed along with the job, so one job
-//! can't harm another.
+//! An operator can start a long-running *service pager* for all programs of one user. If there is
+//! none, each *job* (a group of processes with the same user, control groups and namespaces) gets
+//! its own pager. That pager runs under the job's resource limits and is killed along with the job,
+//! so one job can't harm another.
 //!
 //! A pager's socket name depends on the cluster's unique ID, and not on the servers' current
 //! addresses. So a program finds the same pager after servers have moved. It also never finds the
@@ -29,16 +29,19 @@ use crate::{Cluster, Error};
 pub use request::PagerRequest;
 pub(crate) use start::PagerStart;
 
-/// The names under which a program looks for a pager, in this order.
+/// The socket names under which a program looks for a pager. It tries `service` first, then `job`.
 pub(crate) struct PagerNames {
-    /// The service pager, which an operator starts for all programs of a user.
+    /// The socket name of the long-running pager that an operator can start for all of a user's
+    /// programs.
     pub(crate) service: String,
-    /// The pager of this process's current job.
+    /// The socket name of the pager that is started on demand, and shared only by processes with
+    /// the same user, cgroups and namespaces as ours, such as those of one batch job or container.
     pub(crate) job: String,
 }
 
 impl Cluster {
-    /// Returns the socket name of this cluster's service pager, for [`Cluster::pager_named`].
+    /// Returns the socket name of the long-running pager that serves all of this user's programs
+    /// for this cluster. Pass it to [`Cluster::pager_named`] to create that pager.
     ///
     /// # Errors
     ///
@@ -46,7 +49,8 @@ impl Cluster {
     pub fn service_pager_name(&self) -> Result<String, Error> {
         let cluster_id = self.cluster_id()?;
         if cluster_id.is_none() {
-            // Ask again, to report why the servers don't reply.
+            // Contact the servers once more, so that we can return the actual error if they are
+            // unreachable.
             self.renew_servers()?;
             let reason = "no server has sent the cluster's ID: see `mcomp health`";
             return Err(self.list().label(0).unavailable(reason));
@@ -91,8 +95,9 @@ impl Cluster {
         }
     }
 
-    /// Creates a pager under the service's name, or the name that a program sent in its
-    /// [`PagerRequest`].
+    /// Creates a pager that listens on the socket `name`. For the long-running pager that serves
+    /// all of a user's programs, pass the result of `service_pager_name`. For a pager that a
+    /// program starts on demand, pass the name in that program's [`PagerRequest`].
     ///
     /// # Errors
     ///

@@ -52,7 +52,8 @@ pub(crate) struct ServerList {
     /// The current version of the list. Each `ServerLabel` shares it, so that error messages show
     /// up-to-date addresses.
     records: Arc<ArcSwap<Records>>,
-    /// The addresses from the latest call of [`ServerList::suggest`].
+    /// Fallback addresses to ask for the server list if no known server replies. They are set by
+    /// [`ServerList::suggest`].
     suggested: ArcSwap<Vec<String>>,
     /// The size of the address space in bytes. We use Release and Acquire, so that a thread that
     /// sees a size also sees the addresses of all servers within it.
@@ -152,7 +153,7 @@ impl ServerList {
             .ok_or_else(|| self.label(server).removed())
     }
 
-    /// Remembers addresses to ask for the server list if no known server replies.
+    /// Stores fallback addresses, from which we request the server list if no known server replies.
     pub(crate) fn suggest(&self, addresses: Vec<String>) {
         self.suggested.store(Arc::new(addresses));
     }
@@ -389,8 +390,9 @@ impl ServerList {
             .collect()
     }
 
-    /// Returns the addresses that have been suggested, or written to mcomp.cfg, since this client
-    /// was created, and that it hasn't come across otherwise.
+    /// Returns additional addresses from which to request the server list: those that mcomp.cfg
+    /// lists now, and those passed to `suggest`. Addresses that this client already knows are left
+    /// out.
     fn new_seeds(&self) -> Vec<Seed> {
         let known = [self.listed_seeds(SeedOrder::Any), self.unlisted_seeds()].concat();
         let in_file = self.options().addresses_in_file();

@@ -2,8 +2,9 @@
 //! report them in their status, and `mcomp health` compares them.
 //!
 //! We leave out everything that can legitimately differ: paths, the server list, user IDs, logging,
-//! busy polling, and the keys of clients and pagers. `[cluster]` needs no comparison, because the
-//! handshake rejects a process that disagrees about it. None of the values is secret.
+//! busy polling, and the settings of clients and pagers. The `[cluster]` section needs no
+//! comparison, because the handshake rejects a process that disagrees about it. None of the values
+//! is secret.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -18,18 +19,21 @@ pub const DATA_FOLDER: &str = "/var/lib/mcomp";
 
 const BACKUP: &str = "snapshot.backup";
 
-/// Whether one machine may override a key with an environment variable.
+/// Whether a setting may differ on a machine that overrides it with an environment variable or a
+/// flag.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
-    /// The key decides what happens to the data, so an override counts as a difference too.
+    /// The setting decides what happens to the data, so it must be the same everywhere. We report a
+    /// different value even if it comes from an override.
     Policy,
-    /// The key can be adapted to a machine, so we ignore it where it is overridden.
+    /// The setting may be tuned per machine. If a process overrides it with an environment variable
+    /// or a flag, we leave that process's value out of the comparison between machines.
     Tuning,
 }
 
 use Scope::{Policy, Tuning};
 
-/// The shared keys that a server uses.
+/// The settings that we compare across all servers, by their key in mcomp.cfg.
 const OF_SERVERS: &[(&str, Scope)] = &[
     ("snapshot.hold_max", Tuning),
     ("snapshot.time_limit", Tuning),
@@ -47,7 +51,7 @@ const OF_SERVERS: &[(&str, Scope)] = &[
     ("security.encrypt", Tuning),
 ];
 
-/// The shared keys that a snapshot process uses.
+/// The settings that we compare across all snapshot processes, by their key in mcomp.cfg.
 const OF_SNAPSHOTTERS: &[(&str, Scope)] = &[
     ("snapshot.master", Policy),
     ("snapshot.every", Policy),
@@ -91,8 +95,9 @@ impl Config {
                 continue;
             }
             if is_folder && let Some(Ok(written)) = self.file_values.get(key).map(Scalar::text) {
-                // Each machine resolves a relative path against its own folder, so we compare the
-                // path as the operator wrote it.
+                // A relative backup path resolves to a different absolute path on each machine, so
+                // we compare the path as the operator wrote it. That means removing `DATA_FOLDER`,
+                // which `mcomp join` may have prepended.
                 let path = Path::new(written);
                 value = path
                     .strip_prefix(DATA_FOLDER)

@@ -39,7 +39,8 @@ pub struct Bundle {
     pub host: Option<String>,
     /// The contents of `mcomp.cfg`.
     pub config: String,
-    /// The versions that the cluster's settings have gone through, up to the one in `config`.
+    /// The fingerprints of all versions of the cluster's settings, oldest first. The last one
+    /// belongs to this bundle. `mcomp join` uses them to tell an update from a rollback.
     pub history: String,
     /// The contents of the secret file.
     pub secret: String,

@@ -47,8 +47,9 @@ pub(crate) struct Registration {
     pub(crate) spec: MappingSpec,
     /// A metadata session that the pager should close when the process exits.
     pub(crate) session: Option<u128>,
-    /// Whether the mapping's stores are paused (see [`ProgramMessage::PauseStores`]). This carries
-    /// a pause across a restart of a local server.
+    /// Whether writes to the mapping are currently blocked (see [`ProgramMessage::PauseStores`]).
+    /// When the program reconnects to a restarted server on this machine, this tells the new
+    /// process to keep blocking them.
     pub(crate) are_stores_paused: bool,
 }
 
@@ -87,8 +88,9 @@ pub(crate) enum ProgramMessage {
     },
     /// Asks for a mapping's traffic counters. `call` is echoed in the reply.
     AskTraffic { base: u64, call: u64 },
-    /// Tells the pager that a program is taking more local memory, including `untouched_bytes` that
-    /// the kernel doesn't count as used yet. The pager replies once its caches have shrunk.
+    /// Tells the pager that a program is allocating more local memory, including `untouched_bytes`
+    /// that the kernel doesn't count as used yet. The pager replies once its caches have shrunk to
+    /// make room.
     MakeRoom {
         base: u64,
         call: u64,

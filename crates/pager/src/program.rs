@@ -86,8 +86,9 @@ pub(crate) struct PageTable {
     pub(crate) is_admitted: AtomicBool,
     /// Whether the program has unmapped the pages, after which we must not touch their addresses.
     pub(crate) is_gone: AtomicBool,
-    /// Whether the program has asked us to make no page writable. This is a leaf lock, and we hold
-    /// it while we install pages.
+    /// Whether the program has asked us not to make any page of this mapping writable. We hold this
+    /// lock while installing pages, so that none becomes writable after we have confirmed a pause.
+    /// This is a leaf lock.
     are_stores_paused: Mutex<bool>,
     /// Used only by servers: when we revoked the mapping, if we have. This is a leaf lock.
     pub(crate) revoked_at: Mutex<Option<Instant>>,
@@ -349,7 +350,8 @@ impl PageTable {
         self.reply(call);
     }
 
-    /// Ends a pause, and makes the threads that it has blocked repeat their page faults.
+    /// Allows writable pages again, and wakes the threads that blocked on a store during the pause,
+    /// so that they retry their page faults.
     pub(crate) fn resume_stores(&self) {
         *self.are_stores_paused.lock() = false;
         if let Some(userfault) = &self.program.userfault {

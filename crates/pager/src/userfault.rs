@@ -34,7 +34,8 @@ const FEATURES: u64 = (1 << 10) | (1 << 11) | (1 << 12);
 /// (it is write-protected), and `MINOR` (it exists but isn't in the page table).
 const MODES: u64 = MISSING | 2 | 4;
 const MISSING: u64 = 1;
-/// A page that no program ever registers, for requests that only probe the kernel.
+/// The address of a page that is never registered with a userfaultfd. We use it in ioctls that only
+/// serve to see which error the kernel returns.
 const UNUSED_PAGE: u64 = 1 << 20;
 /// `UFFD_USER_MODE_ONLY`: report only faults from user code, and not those inside system calls.
 /// This needs no privileges.
@@ -165,7 +166,8 @@ impl Userfault {
         }
     }
 
-    /// Fails if [`Userfault::show`] can't install pages write-protected, as before Linux 6.4.
+    /// Checks that the kernel lets [`Userfault::show`] install pages write-protected, which needs
+    /// Linux 6.4 or later.
     pub(crate) fn check_protected_show(&self) -> io::Result<()> {
         match self.show(UNUSED_PAGE, BLOCK_SIZE, true) {
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => Err(error),
@@ -273,8 +275,8 @@ impl AsFd for Userfault {
     }
 }
 
-/// Private memory of a forked child whose pages don't exist until its parent copies them there.
-/// The child creates this value and sends the descriptor to its parent.
+/// A userfaultfd for a forked child's private memory, whose pages are missing until the parent
+/// copies them in. The child creates this value and sends the descriptor to its parent.
 ///
 /// Once no process holds the descriptor open, the pages that are still missing read as zeros.
 #[derive(Debug)]
@@ -285,7 +287,7 @@ impl MissingPages {
     /// filled.
     ///
     /// # Errors
-    /// Fails if this process can't have page faults in system calls reported.
+    /// Fails if this process isn't permitted to handle page faults that occur inside system calls.
     pub fn register(pages: &Range<usize>) -> Result<MissingPages, MapError> {
         let (userfault, level) = Userfault::create()?;
         if level != UserfaultLevel::Full {
@@ -298,7 +300,7 @@ impl MissingPages {
         Ok(MissingPages(userfault))
     }
 
-    /// Returns addresses that the child is waiting for, without blocking.
+    /// Returns the addresses of the child's pending page faults, without blocking.
     ///
     /// # Errors
     /// Fails if the descriptor is not a userfaultfd.

@@ -84,9 +84,9 @@ impl DescriptorTable {
         result.recv().expect("a thread of the library panicked")
     }
 
-    /// Like [`DescriptorTable::run`], but doesn't wait for the job. A thread's first wait on a
-    /// channel calls malloc(3), so only this function is safe while the program's allocator is
-    /// locked, as in a fork handler.
+    /// Like [`DescriptorTable::run`], but doesn't wait for the closure to finish. Use this while
+    /// the program's allocator may be locked, as in a fork handler. `run` could deadlock there,
+    /// because it waits on a channel, and a thread's first such wait calls malloc(3).
     pub fn start(&self, job: impl FnOnce() + Send + 'static) {
         match &self.jobs {
             // The send fails only if an earlier job has panicked, which was reported then.

@@ -247,11 +247,11 @@ pub struct ServerStatus {
     pub settings: RunningSettings,
 }
 
-/// The settings of a running process that should be the same on all machines. They can differ from
-/// its mcomp.cfg, because that file may have changed since the last reload.
+/// The values that a running process uses for the settings that should be the same on all machines.
+/// They can differ from its mcomp.cfg, because that file may have changed since the last reload.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunningSettings {
-    /// The values in effect, by key of mcomp.cfg.
+    /// The values in effect, indexed by their key in mcomp.cfg.
     pub values: BTreeMap<String, String>,
     /// The keys that are set by an environment variable or a flag, rather than by the file.
     pub overridden: Vec<String>,
@@ -786,7 +786,8 @@ pub struct BackupStatus {
     /// failed, even while the first attempts to copy are still running.
     pub error: String,
     /// The newest non-empty snapshot in the backup, if it might come from an earlier cluster with
-    /// the same name. Only the master reports it, and only until its own cluster has such a copy.
+    /// the same name. Only the snapshot master reports this, and only until the backup holds a
+    /// non-empty snapshot of the current cluster.
     pub predecessor: Option<SnapshotOrigin>,
 }
 

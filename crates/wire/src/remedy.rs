@@ -37,12 +37,13 @@ pub enum Remedy {
     RestoreOrAcceptLoss(u32),
     /// Restore a snapshot, after some blocks have lost a majority of their replicas.
     Restore,
-    /// Make a snapshot location available, because we know of no snapshot that is worth restoring
-    /// without it. The string says how.
+    /// Bring an unreachable snapshot folder or backup back online, because the reachable locations
+    /// have no snapshot that is worth restoring. The string tells the operator how.
     AwaitSnapshots(&'static str),
     /// Restore without waiting for an unreachable snapshot location, even though it might hold
-    /// newer snapshots. The first string is a safer alternative, which is suggested first. The
-    /// second names the cluster and the time of the snapshot that would be restored.
+    /// newer snapshots. The first string describes a safer alternative, which we suggest before
+    /// this one. The second string names the cluster and the time of the snapshot that would be
+    /// restored.
     SkipUnavailable(&'static str, String),
     /// Restore a snapshot that was taken by an earlier cluster with the same name.
     RestorePredecessor,
@@ -61,8 +62,8 @@ pub enum Remedy {
     CreateSnapshot,
     /// Take a new snapshot, because the last one contains poisoned (unreadable) blocks.
     ReplacePoisonedSnapshot,
-    /// Wait while the snapshot process retries its copies to the backup, or restart it with correct
-    /// credentials, which it reads only when it starts.
+    /// Wait while the snapshot process retries copying snapshots to the backup. If its credentials
+    /// are wrong, correct them and restart the process, because it reads them only at startup.
     AwaitCopies,
     /// Free some allocations, or add a server.
     FreeMemory,

@@ -86,7 +86,9 @@ impl MemoryRegistry {
         Ok(memory)
     }
 
-    /// Waits until the pager's caches have shrunk to fit the free memory, less `untouched_bytes`.
+    /// Waits until the pager has shrunk its caches to fit the free memory. `untouched_bytes` is
+    /// memory that a program has allocated but not touched yet, which the pager should count as
+    /// used.
     pub(crate) fn make_room(&self, untouched_bytes: u64) {
         let living: Vec<_> = self.all.lock().iter().filter_map(Weak::upgrade).collect();
         for memory in living {

@@ -83,8 +83,9 @@ pub enum Request {
     Free(Range<u64>),
     /// Zeroes this byte range of the heap.
     Zero(Range<u64>),
-    /// Waits until the pager's cache has shrunk to make room for a process that is taking more
-    /// local memory. The value is the number of bytes that it has allocated but not touched yet.
+    /// Asks the pager to shrink its cache because a process is allocating more local memory, and
+    /// waits until it has. The value is the number of bytes that the process has allocated but not
+    /// touched yet.
     MakeRoom(u64),
     /// Tells the keeper that the main program has exited. It replies with a
     /// [`Report`](crate::Report) once the program's stores have reached the servers.

@@ -10,7 +10,8 @@ pub struct Settings {
     pub keeper: String,
     /// Whether large allocations are served from the cluster (`--heap`).
     pub has_heap: bool,
-    /// Whether a forked child's copy of the heap lies in the cluster (`--heap-fork copy`).
+    /// Whether a forked child's copy of the heap is stored in cluster memory (`--heap-fork copy`),
+    /// rather than in local memory.
     pub copies_heap: bool,
     /// Whether to tell the keeper about objects that stay local, for the report of `mcomp run -v`.
     pub is_verbose: bool,

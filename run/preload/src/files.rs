@@ -1,9 +1,10 @@
-//! Intercepts calls on a shared object's file descriptor.
+//! Intercepts calls on the file descriptor of a *shared object*, which is a shm_open(3) object that
+//! lives in cluster memory.
 //!
 //! Such a descriptor is an `O_PATH` descriptor for an empty memfd, so the kernel rejects most calls
-//! with `EBADF`, and fstat(2) reports an empty, deleted file. Each replacement makes the real call
-//! first, and examines the descriptor only after one of those results. Calls on ordinary files
-//! therefore need no extra system call.
+//! with `EBADF`, and fstat(2) reports an empty, deleted file. Each of our wrappers calls the real
+//! libc function first, and examines the descriptor only after one of those results. Calls on
+//! ordinary files therefore need no extra system call.
 
 use std::ffi::{c_char, c_int, c_uint, c_void};
 

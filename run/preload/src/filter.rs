@@ -1,16 +1,19 @@
-//! Forbids the system calls that let the kernel store through *pinned* pages, with a seccomp(2)
-//! filter that all descendant processes inherit.
+//! Installs a seccomp(2) filter that blocks system calls which could silently lose data in cluster
+//! memory, such as `O_DIRECT` reads and io_uring. All descendant processes inherit the filter.
 //!
-//! For these calls, the kernel takes a reference to a buffer's pages (see `pin_user_pages` in its
-//! documentation), and stores to them later without going through the page table. If the pager has
-//! evicted or write-protected a page by then, the data is silently lost, and an unprivileged pager
-//! can't tell that a page is pinned. Replacing functions wouldn't be enough, because stdio, POSIX
-//! AIO and liburing make their system calls directly. Our replacements only explain the errors.
+//! In these calls, the kernel *pins* the pages of the user's buffer (see `pin_user_pages` in its
+//! documentation), and writes to them later without going through the page table. Our pager, the
+//! process that caches cluster memory on this machine, relies on the page table to notice writes,
+//! and can't tell that a page is pinned. If it has evicted or write-protected the page in the
+//! meantime, the written data is lost.
+//!
+//! Interposing libc functions wouldn't be enough, because stdio, POSIX AIO and liburing make their
+//! system calls directly. We do interpose some, mainly to print why the call has failed.
 //!
 //! The filter can't see which memory a call will use, so it rejects these calls for local memory
-//! too. Each fails with an error that it also has on other systems, for which programs tend to have
-//! a fallback. Calls that only *load* through pinned pages, such as direct writes, vmsplice(2) and
-//! process_vm_readv(2), are safe, because an evicted page keeps its contents.
+//! too. We return the errors that systems without the feature return, because programs tend to have
+//! a fallback for those. Calls that only *read* from pinned pages, such as direct writes to a file,
+//! vmsplice(2) and process_vm_readv(2), are safe, because an evicted page keeps its contents.
 
 use std::ffi::{c_int, c_long, c_uint, c_void};
 use std::mem::offset_of;
@@ -28,27 +31,31 @@ use rustix::io::{Errno, FdFlags};
 
 use crate::failure::{CallGuard, Failure, errno, reject, warn};
 
-/// A system call, the conditions that must all hold for us to reject it, and the resulting error.
+/// A seccomp rule: the system call number, the conditions on its arguments that must all hold for
+/// us to reject the call, and the error that it then returns.
 struct Rule(c_long, &'static [Condition], Errno);
 
-/// Holds if the bits `mask` of the system call's argument number `argument` equal `value`.
+/// A test on one argument of a system call. It holds if `args[argument] & mask == value`.
 struct Condition {
     argument: usize,
     mask: u32,
     value: u32,
 }
 
-/// The type byte of the ioctl(2) requests of RDMA verbs, and of VFIO and iommufd.
+/// An ioctl(2) request number contains a type byte that identifies the driver. These are the type
+/// bytes of RDMA verbs, and of VFIO and iommufd.
 const RDMA_REQUESTS: u8 = 0x1b;
 const VFIO_REQUESTS: u8 = b';';
-/// The type bytes of the requests of NVMe devices, of GPUs, and of cameras (Video4Linux).
+/// The ioctl(2) type bytes of NVMe devices, GPUs (NVIDIA, DRM and AMD's KFD), and cameras
+/// (Video4Linux).
 const NVME_REQUESTS: u8 = b'N';
 const NVIDIA_REQUESTS: u8 = b'F';
 const DRM_REQUESTS: u8 = b'd';
 const KFD_REQUESTS: u8 = b'K';
 const CAMERA_REQUESTS: u8 = b'V';
-/// Holds for ioctl(2) requests that pass a struct to the kernel (`_IOC_WRITE`). The older requests
-/// of consoles and frame buffers have some of the same type bytes, but not this bit.
+/// Matches ioctl(2) requests that pass a struct to the kernel (the `_IOC_WRITE` bit). This keeps us
+/// from blocking legacy console and frame buffer requests, which share type bytes with the GPU
+/// drivers but don't set this bit.
 const PASSES_STRUCT: Condition = has(1, 1 << 30);
 /// The ioctl(2) request that passes a command and its buffer straight to a SCSI device.
 const SG_IO: c_int = 0x2285;
@@ -58,7 +65,7 @@ const TLS_RX: c_int = 2;
 
 const RULES: &[Rule] = &[
     Rule(libc::SYS_io_uring_setup, &[], Errno::NOSYS),
-    // These two could still use an inherited ring.
+    // Blocking `io_uring_setup` isn't enough, because a process could have inherited a ring.
     Rule(libc::SYS_io_uring_enter, &[], Errno::NOSYS),
     Rule(libc::SYS_io_uring_register, &[], Errno::NOSYS),
     Rule(libc::SYS_io_setup, &[], Errno::NOSYS),
@@ -71,7 +78,8 @@ const RULES: &[Rule] = &[
         &[reads_directly(2)],
         Errno::INVAL,
     ),
-    // The flags of this call are in memory, where a filter can't read them.
+    // openat2(2) passes its flags in a struct, which seccomp can't read. We can't check for
+    // `O_DIRECT`, so we reject the call entirely.
     Rule(libc::SYS_openat2, &[], Errno::NOSYS),
     Rule(
         libc::SYS_fcntl,
@@ -98,8 +106,8 @@ const RULES: &[Rule] = &[
         Errno::NOPROTOOPT,
     ),
 ];
-/// Further rules for `--heap`, where any buffer that the program gives a device may be cluster
-/// memory without the program knowing.
+/// Additional rules for `mcomp run --heap`. In that mode `malloc` can return cluster memory, so a
+/// program might unknowingly pass such memory to a GPU or camera driver, which would pin it.
 const HEAP_RULES: &[Rule] = &[
     ioctl_rule(&[is_request_of(NVIDIA_REQUESTS), PASSES_STRUCT]),
     ioctl_rule(&[is_request_of(DRM_REQUESTS), PASSES_STRUCT]),
@@ -128,7 +136,8 @@ replace! {
         pid: c_int, local: usize, local_count: usize, remote: usize, count: usize, flags: usize
     ) -> isize = |real| reject_foreign_write().unwrap_or_else(real);
 
-    // A process without the filter can send us a descriptor that it has opened with `O_DIRECT`.
+    // A process that isn't under our seccomp filter could open a file with `O_DIRECT` and pass us
+    // the descriptor over a Unix socket, so we check all received descriptors.
     fn [recvmsg](socket: c_int, message: *mut msghdr, flags: c_int) -> isize = |real| {
         let len = real();
         if len >= 0 {
@@ -223,7 +232,8 @@ pub(crate) fn reject_direct_fcntl(command: c_int, flags: usize) -> Option<c_int>
 
 /// Installs the seccomp filter, unless we have inherited it. Terminates the program if that fails.
 pub(crate) fn forbid_pinning_calls(has_heap: bool) {
-    // Without our filter, this call fails with `EBADF`.
+    // Probe for an inherited filter: it would fail this call with `EINVAL`, whereas the kernel
+    // itself returns `EBADF`.
     // SAFETY: the descriptor is invalid, so the call has no effect.
     unsafe { libc::syscall(libc::SYS_fcntl, -1, libc::F_SETFL, libc::O_DIRECT) };
     if errno() != libc::EINVAL
@@ -239,7 +249,7 @@ pub(crate) fn forbid_pinning_calls(has_heap: bool) {
     IS_INSTALLED.store(true, Relaxed);
 }
 
-/// Checks the descriptors that were opened before the filter was installed.
+/// Disables any descriptors that were opened for `O_DIRECT` reads before the filter was installed.
 fn check_inherited() -> io::Result<()> {
     for entry in std::fs::read_dir("/proc/self/fd")? {
         if let Ok(file) = entry?.file_name().to_string_lossy().parse() {
@@ -249,7 +259,7 @@ fn check_inherited() -> io::Result<()> {
     Ok(())
 }
 
-/// Checks the descriptors that came with a message.
+/// Disables any descriptors for `O_DIRECT` reads that arrived with this message (`SCM_RIGHTS`).
 ///
 /// # Safety
 /// `message` must have just been filled in by recvmsg(2).
@@ -273,8 +283,9 @@ unsafe fn check_received(message: *const msghdr) {
     }
 }
 
-/// If `number` is a descriptor for direct reads, makes all I/O on it fail with `EBADF`. We can't
-/// just clear its `O_DIRECT` flag, because it shares that flag with the process that opened it.
+/// If the descriptor `number` is open for `O_DIRECT` reads, makes all I/O on it fail with `EBADF`.
+/// We can't just clear `O_DIRECT`, because the flag belongs to the open file description, which we
+/// share with the process that opened the file.
 fn disable_if_direct(number: RawFd) {
     // SAFETY: `number` isn't negative. If it has been closed, the calls just fail.
     let file = unsafe { BorrowedFd::borrow_raw(number) };
@@ -290,7 +301,8 @@ fn disable_if_direct(number: RawFd) {
     ));
     let closes_on_exec = rustix::io::fcntl_getfd(file) == Ok(FdFlags::CLOEXEC);
     let flags = if closes_on_exec { libc::O_CLOEXEC } else { 0 };
-    // SAFETY: the program hasn't used this descriptor yet. We keep its number occupied if we can.
+    // SAFETY: the program hasn't used this descriptor yet. We replace it rather than close it if we
+    // can, so that its number isn't reused for another file.
     unsafe {
         match rustix::fs::open(c"/dev/null", OFlags::PATH | OFlags::CLOEXEC, Mode::empty()) {
             Ok(inert) => libc::dup3(inert.as_raw_fd(), number, flags),
@@ -316,7 +328,8 @@ fn install(has_heap: bool) -> io::Result<()> {
         return Ok(());
     }
     // Without `CAP_SYS_ADMIN`, a process can install a filter only after it has set `no_new_privs`.
-    // We try that second, because it disables setuid programs such as sudo.
+    // We set that only after the first attempt has failed, because it breaks setuid programs such
+    // as sudo.
     rustix::thread::set_no_new_privs(true)?;
     if set() == 0 {
         return Ok(());
@@ -346,7 +359,8 @@ fn compile(rules: impl Iterator<Item = &'static Rule>) -> Vec<sock_filter> {
         for condition in *conditions {
             steps.push(skip_unless(condition.value, steps.len() - rule_end));
             steps.push(step(BPF_ALU | BPF_AND | BPF_K, condition.mask));
-            // This loads the lower half of the argument, because our machines are little-endian.
+            // This loads 32 bits of the 64-bit argument. They are the low half, because all
+            // supported architectures are little-endian.
             let offset = offset_of!(seccomp_data, args) + condition.argument * size_of::<u64>();
             steps.push(load(offset));
         }

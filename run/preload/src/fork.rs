@@ -10,11 +10,11 @@
 //! 3. The child reserves the address ranges, takes over the memory attached to that connection, and
 //!    maps everything again.
 //!
-//! By default, the child's copy of the heap lies in local memory instead, and the parent fills it
-//! right after the fork (see `local_copy`). Either way, the stores of the parent's other threads
-//! are paused until the copy is made, so that it shows the heap at the instant of the fork. If the
-//! child can't have an exact copy, it has no heap at all, and its next access prints an explanation
-//! and kills it.
+//! By default, the child's copy of the heap is in local memory rather than in the cluster, and the
+//! parent fills it right after the fork (see `local_copy`). Either way, we block writes to the heap
+//! by the parent's other threads until the copy is made, so that it shows the heap at the instant
+//! of the fork. If the child can't have an exact copy, it has no heap at all, and its next access
+//! to the heap prints an explanation and kills it.
 //!
 //! We register our handlers before any others, so they run last before the fork and first after it.
 //! However, step 3 starts threads, which needs a working `malloc`. If the program has its own
@@ -74,8 +74,8 @@ static FORK: ForkSlot = ForkSlot {
 };
 
 /// Passes state from the pre-fork handler to the post-fork handlers. A thread-local variable
-/// wouldn't work: glibc finds it through a table from the program's allocator, which can lie in the
-/// heap that the child has yet to map.
+/// wouldn't work: glibc locates thread-locals through a table that comes from the program's
+/// `malloc`. That table can be in the cluster heap, which the child hasn't mapped yet.
 struct ForkSlot {
     /// The `pthread_t` of the thread that has filled the slot, or 0. Relaxed ordering suffices,
     /// because a thread only looks for its own ID.
@@ -111,12 +111,14 @@ fn own_thread() -> usize {
 struct Fork {
     state: MutexGuard<'static, State>,
     child_connection: Result<ChildConnection, KeeperError>,
-    /// The parent's and the child's end of the connection over which a local copy of the heap is
-    /// arranged.
+    /// The two ends (parent's, child's) of the socket pair that the processes use to coordinate
+    /// copying the heap into the child's local memory.
     copy_channels: Option<(Channel, Channel)>,
-    /// Set in the child between its two fork handlers.
+    /// The child's unfinished copy of the heap. The child's first fork handler sets this, and its
+    /// second handler takes it.
     pending_copy: Option<PendingCopy>,
-    /// Whether we have paused the stores of the parent's other threads to the heap.
+    /// Whether we have blocked writes to the heap, so that the parent's other threads can't change
+    /// it while it is being copied.
     are_stores_paused: bool,
     /// The ranges of cluster memory whose protection isn't read-write, so that the child can
     /// restore it.
@@ -221,15 +223,17 @@ pub(crate) fn register() {
     }
 }
 
-/// Makes glibc allocate the state of its Name Service Switch now, in local memory. Its `fork`
-/// stores to that state while the parent's stores to the heap are paused, and again before the
-/// child has a heap.
+/// Makes glibc allocate its Name Service Switch (NSS) state now, so that the state ends up in local
+/// memory rather than in the cluster heap. glibc's `fork` writes to that state at two points where
+/// the heap is unusable: in the parent while we block writes to the heap, and in the child before
+/// the heap is mapped.
 pub(crate) fn allocate_name_service_state() {
     // SAFETY: the call has no preconditions. Any lookup will do, and this one needs no network.
     unsafe { libc::getprotobynumber(0) };
 }
 
-/// Whether a stdio stream lies in the heap, as it can with a third-party allocator.
+/// Whether any stdio `FILE` struct is located in the cluster heap. That can happen if the program
+/// uses a third-party allocator.
 ///
 /// # Safety
 /// The caller must hold the lock for the list of streams.
@@ -263,8 +267,8 @@ extern "C" fn prepare() {
         return;
     }
     let guard = CallGuard::begin();
-    // If this process is itself a child, the kernel can pass on its local copy only once that copy
-    // is complete.
+    // If this process was itself forked, its parent may still be copying the heap into its local
+    // memory. Wait for that to finish, because a new child can only inherit a complete copy.
     local_copy::await_complete();
     // glibc's `fork` takes the stdio list lock after this handler, but we must take it before our
     // state lock. Its current holder might be waiting for a stream whose thread is in a large
@@ -280,7 +284,8 @@ extern "C" fn prepare() {
         warn_parts([NO_STACK]);
     }
     let heap = state.heap.as_ref().and_then(heap::Heap::memory);
-    // It also resets the lock of every stream.
+    // In the child, glibc also resets the lock of every stdio stream before any fork handler runs,
+    // so it crashes if a stream is in the cluster heap.
     // SAFETY: we have just taken the lock for the list.
     if heap.is_some() && unsafe { has_stream_in_heap() } {
         warn_parts([NO_STREAM]);
@@ -365,7 +370,8 @@ extern "C" fn finish_in_parent() {
     if let Some((to_child, to_parent)) = copy_channels {
         // Close the child's end, so that we notice when the child calls exec or exits.
         drop(to_parent);
-        // The child explains a failure itself, if it ever accesses the heap.
+        // We can ignore a failure here, because the child prints an error if it ever accesses the
+        // heap.
         let _ = local_copy::fill(&to_child, &heap.pages, &heap.used_pages());
     }
     if let Some(memory) = heap.memory()
@@ -382,7 +388,8 @@ extern "C" fn begin_in_child() {
     state::note_process();
     // SAFETY: the child has only this thread, so nobody else is using the lock.
     unsafe { _IO_list_resetlock() };
-    // This comes first, because our thread-local variables may need the heap (see `ForkSlot`).
+    // Set up the child's copy of the heap first, because accessing a thread-local variable may
+    // touch the heap (see `ForkSlot`).
     if let Some((to_child, to_parent)) = fork.copy_channels.take()
         && let Some(pages) = heap::addresses()
     {

@@ -61,7 +61,8 @@ pub(crate) fn contains<T>(pointer: *const T) -> bool {
 /// This process's share of the cluster heap. All ranges are page-aligned virtual addresses.
 pub(crate) struct Heap {
     pub(crate) pages: Range<usize>,
-    /// The heap's mapping, or `None` in a forked child whose copy isn't in the cluster.
+    /// The mapping of the heap's cluster memory. `None` in a forked child that has its copy of the
+    /// heap in local memory, or has no copy.
     memory: Option<MappedMemory>,
     /// Pages that the keeper has assigned to this process, but that the program isn't using.
     free: RangeSet<usize>,
@@ -96,8 +97,10 @@ impl Heap {
                 .map(link, &pages)
                 .inspect_err(|_| pages::release(&guarded))
         }?;
-        // A process outside the run has no seccomp filter (see `filter`), and could store to the
-        // heap with process_vm_writev(2). This denies that to all but root, and can't fail.
+        // A process that wasn't started by `mcomp run` doesn't have our seccomp filter (see
+        // `filter`), so it could write to our heap with process_vm_writev(2), and such writes can
+        // be lost. Making this process non-dumpable forbids that for everyone but root. The call
+        // can't fail.
         let _ = set_dumpable_behavior(DumpableBehavior::NotDumpable);
         START.store(pages.start, Relaxed);
         END.store(pages.end, Release);

@@ -36,20 +36,23 @@ use rustix::mm::{Advice, MapFlags, madvise};
 use crate::pages::{self, READ_WRITE, pointer};
 use crate::threads;
 
-/// The parent copies this many bytes for a page fault, and between two checks for page faults.
+/// How many bytes the parent copies to the child at a time: `FAULT_BYTES` to serve a page fault,
+/// and `STEP_BYTES` in the background before it checks for page faults again.
 const FAULT_BYTES: usize = 16 << 10;
 const STEP_BYTES: usize = 256 << 10;
-/// How long the parent waits for the child to start and, if the heap doesn't fit, for the child's
-/// next page fault.
+/// How long the parent waits for the forked child to start. If the heap is too large to copy in
+/// full, this is also how long the parent waits for the child's next page fault before giving up.
 const TIMEOUT: Timespec = Timespec {
     tv_sec: 5,
     tv_nsec: 0,
 };
 
-/// Whether this process or an ancestor has begun a local copy. Relaxed ordering suffices, because
-/// the flag is set while the child has only one thread.
+/// Whether this process, or one that it was forked from, has started copying the cluster heap into
+/// local memory. Relaxed ordering suffices, because the flag is set while the child has only one
+/// thread.
 static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
-/// Whether that copy was completed or lost. A later fork inherits this along with the memory.
+/// Set when copying the heap has ended: true if the copy is complete, and false if it was
+/// abandoned. Our own children inherit this value along with the memory.
 static IS_COMPLETE: OnceLock<bool> = OnceLock::new();
 
 /// In the child, a copy of the heap that the parent is still filling.
@@ -65,14 +68,15 @@ pub(crate) fn await_complete() -> bool {
     HAS_BEGUN.load(Relaxed) && *IS_COMPLETE.wait()
 }
 
-/// Runs in the parent, and fills the copy of the child at the other end of `to_child`. `used` is
-/// the part of `heap` that the program has allocated.
+/// Runs in the parent after a fork, and copies the heap's pages into the child at the other end of
+/// `to_child`. `used` is the part of `heap` that the program has allocated.
 pub(crate) fn fill(
     to_child: &Channel,
     heap: &Range<usize>,
     used: &RangeSet<usize>,
 ) -> io::Result<()> {
-    // A debugger can hold the child before it has run at all.
+    // Wait for the child's first message with a timeout, because a debugger can stop the child
+    // before it has run at all.
     let mut greeting = [PollFd::new(to_child, PollFlags::IN)];
     if retry_on_intr(|| poll(&mut greeting, Some(&TIMEOUT)))? == 0 {
         return Err(Errno::TIMEDOUT.into());
@@ -114,8 +118,9 @@ pub(crate) fn fill(
 }
 
 impl PendingCopy {
-    /// Runs in a new child, and makes the heap's `pages` accessible. `protections` lists the ranges
-    /// that aren't read-write in the parent. On failure, nothing is mapped at `pages`.
+    /// Runs in a newly forked child. Maps empty memory at the heap's addresses (`pages`), and sends
+    /// the parent a userfaultfd through which to fill it. `protections` lists the ranges that
+    /// aren't read-write in the parent. On failure, nothing is mapped at `pages`.
     pub(crate) fn begin(
         to_parent: Channel,
         pages: Range<usize>,
@@ -125,7 +130,8 @@ impl PendingCopy {
         unsafe { pages::reserve(pages.start, pages.len(), MapFlags::FIXED_NOREPLACE) }?;
         let register = || -> Result<MissingPages, KeeperError> {
             let missing = MissingPages::register(&pages)?;
-            // A child of our own would read the missing pages as zeros.
+            // Keep this range from being inherited if we fork again. Our child would not inherit
+            // the userfaultfd registration, so it would read the pages not yet copied as zeros.
             advise(&pages, Advice::LinuxDontFork)?;
             restore_protections(&pages, protections)?;
             to_parent.send(&(), Some(missing.as_fd()))?;
@@ -141,8 +147,9 @@ impl PendingCopy {
         })
     }
 
-    /// Hands the copy's descriptors to a new thread, which waits until the parent is done. If the
-    /// copy is lost, we call `on_loss` just before we make it inaccessible.
+    /// Starts a thread that keeps the userfaultfd open until the parent has finished copying. If
+    /// the parent gives up or dies first, we call `on_loss` and then make the incomplete copy
+    /// inaccessible.
     pub(crate) fn watch(self, on_loss: fn()) {
         let pages = self.pages.clone();
         let files = [self.to_parent.as_fd(), self.missing.as_fd()].map(|file| file.as_raw_fd());
@@ -162,7 +169,8 @@ impl PendingCopy {
                 lose(&self.pages, on_loss);
             }
             drop(self);
-            // If we share the program's descriptor table, the program continues only now.
+            // If this thread couldn't get a private descriptor table, the program might have closed
+            // our descriptors. So in that case we let it continue only now that copying has ended.
             let _ = report.set(false);
         };
         if thread::spawn(threads::COPY, main).is_err() {
@@ -170,8 +178,8 @@ impl PendingCopy {
         }
         if *has_own_table.wait() {
             for file in files {
-                // SAFETY: the owners of these descriptors now refer to the new thread's table, so
-                // nothing uses the originals in this table any more.
+                // SAFETY: the values that own these descriptors have moved to the new thread, which
+                // has its own duplicates in a private table. Nothing uses the originals any more.
                 unsafe { rustix::io::close(file) };
             }
         }
@@ -190,7 +198,8 @@ fn restore_protections(
         if protection & libc::PROT_READ != 0 {
             pages::protect(pages, *protection)?;
         } else {
-            // The parent can't read these pages, so they must stay inaccessible for good.
+            // These pages aren't readable in the parent, so it can't copy them. Make them
+            // permanently inaccessible in the child.
             // SAFETY: the pages belong to the program's heap.
             unsafe { pages::map_hole(pages, MapFlags::FIXED) }?;
         }
@@ -203,7 +212,8 @@ fn lose(pages: &Range<usize>, on_loss: fn()) {
     on_loss();
     // SAFETY: the pages belong to the program's heap.
     if unsafe { pages::map_hole(pages, MapFlags::FIXED) }.is_err() {
-        // The program would otherwise read zeros in place of its data.
+        // We couldn't make the incomplete copy inaccessible. Abort, because the program would
+        // otherwise read zeros in place of its data.
         std::process::abort();
     }
     let _ = IS_COMPLETE.set(false);

@@ -63,8 +63,9 @@ replace! {
 /// Detects which allocator the program uses. With `mcomp run --heap`, starts to serve large
 /// allocations from the cluster heap.
 ///
-/// With a third-party allocator, even glibc's small blocks can lie in the heap from then on. So we
-/// first call `allocate_locally`, for those that must not.
+/// With a third-party allocator, even glibc's small internal allocations can end up in the cluster
+/// heap from then on. Some of them must stay in local memory, so we first call `allocate_locally`,
+/// which makes glibc allocate those right away.
 pub(crate) fn start(has_heap: bool, allocate_locally: fn()) {
     let is_glibc = is_glibc_malloc(RealFn::new("malloc\0").get()) && is_first(c"malloc");
     IS_GLIBC.store(is_glibc, Relaxed);

@@ -73,7 +73,8 @@ replace! {
         |real| reject_path(HERE, path).unwrap_or_else(|| reads::check_opened(real()));
 }
 
-/// Fails the call if it opens a shared object by its path, or any file for direct reads.
+/// Rejects an open(2) call that names a cluster shared-memory object by its file path, or that
+/// opens any file for `O_DIRECT` reads. Returns `None` if the call can proceed.
 fn reject_open(folder: c_int, path: CStrPtr, flags: c_int) -> Option<c_int> {
     reject_path(folder, path).or_else(|| filter::reject_direct_open(flags))
 }

@@ -1,8 +1,9 @@
-//! Reads files into cluster memory through a local bounce buffer, if their file system might store
-//! through pinned pages (see `filter`).
+//! Makes file reads into cluster memory go through a local bounce buffer, if the file system might
+//! pin the destination pages. Writes to pinned pages bypass the page table, so our pager would not
+//! notice them, and the data could be lost (see `filter`).
 //!
-//! Some file systems do that without `O_DIRECT`, such as FUSE with `direct_io`, 9p and CIFS. Their
-//! reads look like any other to a seccomp filter, so we have to replace the functions.
+//! Some file systems pin pages even without `O_DIRECT`, such as FUSE with `direct_io`, 9p and CIFS.
+//! A seccomp filter can't tell their reads from any others, so we interpose libc's read functions.
 
 use std::ffi::{c_char, c_int, c_void};
 use std::io::IoSliceMut;
@@ -19,7 +20,8 @@ use crate::pages::{self, READ_WRITE, covering, pointer};
 use crate::{files, heap, malloc, state, views};
 
 const BOUNCE_BYTES_MAX: usize = 256 << 10;
-/// The statfs(2) types of FUSE, 9p, CIFS and SMB2.
+/// The statfs(2) magic numbers of the file systems that can pin a read's destination pages even
+/// without `O_DIRECT`: FUSE, 9p, CIFS and SMB2.
 const PINNING_TYPES: [u32; 4] = [0x6573_5546, 0x0102_1997, 0xff53_4d42, 0xfe53_4d42];
 /// The offset that makes preadv2(2) use and advance the file's own position.
 const CURRENT: i64 = -1;
@@ -36,7 +38,8 @@ replace! {
         |real| read_or(file, buffer, len, None, real);
     fn [pread, pread64](file: c_int, buffer: *mut c_void, len: usize, offset: i64) -> isize =
         |real| read_or(file, buffer, len, Some(offset), real);
-    // In the functions of `_FORTIFY_SOURCE`, glibc aborts the program if `len` exceeds `room`.
+    // These are the `_FORTIFY_SOURCE` variants, where `room` is the buffer's real size. If `len`
+    // exceeds it, we call glibc's function, which aborts the program.
     fn [__read_chk](file: c_int, buffer: *mut c_void, len: usize, room: usize) -> isize =
         |real| if len > room { real() } else { read_or(file, buffer, len, None, real) };
     fn [__pread_chk, __pread64_chk](
@@ -51,7 +54,8 @@ replace! {
         file: c_int, buffers: Buffers, count: c_int, offset: i64, flags: c_int
     ) -> isize = |real| read_vectored_or(file, buffers.get(count), explicit(offset), flags, real);
 
-    // For a large read, stdio passes the caller's buffer straight to the kernel.
+    // For a large read, stdio passes the caller's buffer straight to the kernel without calling our
+    // `read`, so we have to interpose `fread` too.
     fn [fread, fread_unlocked](
         buffer: *mut c_void, each: usize, count: usize, stream: Stream
     ) -> usize = |real| stream.read(buffer, each, count).unwrap_or_else(real);
@@ -74,7 +78,8 @@ replace! {
     fn [fdopen](file: c_int, mode: *const c_char) -> *mut FILE =
         |real| reject_stream(file).unwrap_or_else(real);
 
-    // glibc's threads for POSIX AIO call none of our replacements.
+    // glibc implements POSIX AIO with threads whose reads bypass our interposed functions. We can't
+    // give them a bounce buffer, so we reject requests that would need one.
     fn [aio_read, aio_read64](request: *const aiocb) -> c_int = |real| {
         // SAFETY: `aio_read` requires a valid request.
         reject_request(unsafe { &*request }).unwrap_or_else(real)
@@ -101,7 +106,8 @@ replace! {
 pub(crate) struct Buffers(pub(crate) *const iovec);
 
 impl Buffers {
-    /// Returns no buffers if the kernel would reject the arguments.
+    /// Returns the `count` buffers as a slice. The slice is empty if the pointer is null or `count`
+    /// is out of range.
     pub(crate) fn get(&self, count: c_int) -> &[iovec] {
         if self.0.is_null() || !(0..=libc::UIO_MAXIOV).contains(&count) {
             return &[];
@@ -124,11 +130,13 @@ impl Stream {
         unsafe { libc::fileno(self.0) }
     }
 
-    /// Implements fread(3). Returns `None` if the call needs no bounce buffer.
+    /// Implements fread(3) through a local bounce buffer. Returns `None` if the call needs no
+    /// bounce buffer, in which case the caller should use the real `fread`.
     #[inline]
     fn read(self, buffer: *mut c_void, each: usize, count: usize) -> Option<usize> {
         let len = each.checked_mul(count)?;
-        // A read that is smaller than the stream's own buffer goes through that buffer.
+        // stdio serves a read that is smaller than the stream's own buffer by copying from that
+        // buffer, so the kernel never sees the caller's memory.
         if !is_in_cluster(buffer, len) || len < self.buffer_len() || !may_pin(self.file()) {
             return None;
         }
@@ -169,8 +177,9 @@ impl Stream {
     }
 }
 
-/// With a third-party allocator, stdio's own buffers can lie in the heap. Call this before the heap
-/// is in use, so that standard input still gets a local one.
+/// Makes stdio allocate the buffer for stdin now, if reading stdin might pin that buffer. Call this
+/// before the cluster heap is enabled, because a third-party allocator could afterwards place the
+/// buffer in cluster memory.
 pub(crate) fn allocate_input_buffer() {
     if may_pin(libc::STDIN_FILENO) {
         // SAFETY: the stream is open, and the program hasn't run yet.
@@ -178,7 +187,8 @@ pub(crate) fn allocate_input_buffer() {
     }
 }
 
-/// Returns a `stream` that was just opened, or closes it and fails if reading it isn't safe.
+/// Checks a stream that was just opened, and normally returns it. If its buffer could end up in
+/// cluster memory and its file system pins the pages of reads, we close it and fail instead.
 pub(crate) fn check_opened(stream: *mut FILE) -> *mut FILE {
     if stream.is_null() || !may_buffer_in_heap() {
         return stream;
@@ -213,7 +223,8 @@ fn reject_request(request: &aiocb) -> Option<c_int> {
     could_lose_bytes.then(|| reject(Errno::INVAL, message))
 }
 
-/// Returns the `offset` of a call to preadv2(2), unless it stands for the file's own position.
+/// Converts the `offset` argument of preadv2(2) to an `Option`. `None` stands for -1, which means
+/// the file's current position.
 pub(crate) fn explicit(offset: i64) -> Option<i64> {
     (offset != CURRENT).then_some(offset)
 }
@@ -261,7 +272,8 @@ pub(crate) fn read_vectored_or(
             match unsafe { bounce(buffer.iov_base, buffer.iov_len, &mut done, read_chunk) } {
                 Err(errno) if done == 0 => return Err(errno.into()),
                 Ok(()) if done == end => {}
-                // Like the kernel, we report the bytes that came before an error.
+                // Stop after a short read or an error. Like the kernel, we return the number of
+                // bytes read so far instead of the error.
                 _ => break,
             }
         }
@@ -269,9 +281,10 @@ pub(crate) fn read_vectored_or(
     })
 }
 
-/// Fills `buffer` with `len` bytes, or until `read_chunk` comes up short. Adds the bytes to `done`,
-/// and passes that count to `read_chunk`. We don't use `malloc`, because read(2) can be called in a
-/// signal handler.
+/// Reads up to `len` bytes into `buffer` through a temporary local buffer, and stops early after a
+/// short read. `read_chunk` performs each read, and is given the current value of `done`, the
+/// running total of bytes read. The temporary buffer comes from `mmap` rather than `malloc`,
+/// because read(2) can be called in a signal handler.
 ///
 /// # Safety
 /// `buffer` must be valid for writes of `len` bytes.
@@ -287,7 +300,7 @@ unsafe fn bounce(
         pages::protect(&local, READ_WRITE)?;
         for start in (0..len).step_by(local.len()) {
             let chunk_len = local.len().min(len - start);
-            // SAFETY: only we know about these pages.
+            // SAFETY: we have just mapped these pages, and nothing else refers to them.
             let chunk =
                 unsafe { slice::from_raw_parts_mut(pointer(local.start).cast(), chunk_len) };
             let count = read_chunk(chunk, *done)?;
@@ -312,14 +325,18 @@ fn is_in_cluster(buffer: *mut c_void, len: usize) -> bool {
     len > 0 && (heap::overlaps(&pages) || views::overlapping(&pages).is_some())
 }
 
-/// Whether `file` is a regular file that we can't tell to be on an ordinary local disk. The type of
-/// a file system isn't enough: 9p can report that of its server, and overlayfs hides its layers.
+/// Whether a read from `file` might make the kernel pin the destination pages. To be safe, we
+/// assume so for any regular file that isn't backed by a block device. Checking the file system
+/// type alone isn't enough: 9p can report the type of the file system on its server, and overlayfs
+/// hides the types of its underlying layers.
 fn may_pin(file: c_int) -> bool {
     let Some(Ok(status)) = borrow(file).map(rustix::fs::fstat) else {
         return is_known_to_pin(file);
     };
     let has_no_disk = rustix::fs::major(status.st_dev) == 0;
-    // A shared object's descriptor belongs to an empty memfd, and its real call must explain that.
+    // For a shm_open(3) object in cluster memory, we give the program a descriptor of an empty
+    // memfd, which looks like an empty, deleted file. Reads from it must bypass the bounce buffer
+    // and take the normal path, which explains to the user why they fail.
     let is_empty_and_deleted = status.st_nlink == 0 && status.st_size == 0;
     FileType::from_raw_mode(status.st_mode).is_file()
         && !is_empty_and_deleted

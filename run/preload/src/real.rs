@@ -160,7 +160,7 @@ fn find(name: &CStr) -> *mut c_void {
     let versions = match name.to_bytes() {
         name if name.starts_with(b"pthread_cond_") => &[CONDITION_VERSION][..],
         name if name.starts_with(b"__fxstat") => &STAT_VERSIONS,
-        // The older version ignores the `aio_sigevent` of each request.
+        // glibc's older version of `lio_listio` ignores each request's `aio_sigevent`.
         name if name.starts_with(b"lio_listio") => &[c"GLIBC_2.4"],
         b"dlsym" => &[FIRST_VERSION],
         _ => &[],

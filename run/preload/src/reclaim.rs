@@ -2,8 +2,9 @@
 //! like the kernel's direct reclaim.
 //!
 //! The pager shrinks its cache by itself when free memory runs low, but it has to send dirty pages
-//! over the network first. A program that fills new memory is faster than that, and would be killed
-//! at its memory limit. Three filters keep the cost of ordinary allocations low:
+//! over the network first. A program can fill new memory faster than that, and would be killed at
+//! its memory limit. To keep ordinary allocations cheap, we contact the pager only after three
+//! checks:
 //!
 //! 1. We estimate the allocated bytes by sampling. Only a block that crosses a multiple of 64 KiB
 //!    is counted, so most calls touch no shared state.
@@ -22,15 +23,17 @@ use crate::pages::PAGE;
 use crate::{link, settings, threads};
 
 const SAMPLE_BYTES: usize = 64 << 10;
-/// The most bytes that an allocator leaves between two adjacent blocks. We count them as part of a
-/// block, so that no multiple of [`SAMPLE_BYTES`] falls between blocks.
+/// The largest gap that an allocator leaves between two adjacent blocks. We sample a block when it
+/// crosses a multiple of [`SAMPLE_BYTES`], and count the gap as part of the block so that we don't
+/// miss a multiple that falls into a gap.
 const GAP_BYTES: usize = 32;
-/// A step is `1 / STEP_DIVISOR` of the free memory, within these bounds. That leaves room for many
-/// processes to take a step at the same time.
+/// We check the free memory again each time the process has grown by `1 / STEP_DIVISOR` of it,
+/// clamped to these bounds. The fraction is small because many processes may be growing at once.
 const STEP_DIVISOR: usize = 32;
 const STEP_BYTES_MIN: usize = 1 << 20;
 const STEP_BYTES_MAX: usize = 64 << 20;
-/// While more memory than this is free, we leave it to the pager to shrink in the background.
+/// While more memory than this is free, allocations don't wait for the pager, which shrinks its
+/// cache in the background.
 const SCARCE_BYTES: usize = 1 << 30;
 
 // All of these are estimates, so we use relaxed ordering and accept lost updates.
@@ -38,22 +41,26 @@ const SCARCE_BYTES: usize = 1 << 30;
 static STEP_BYTES: AtomicUsize = AtomicUsize::new(STEP_BYTES_MIN);
 /// The bytes allocated since the last check.
 static SAMPLED_BYTES: AtomicUsize = AtomicUsize::new(0);
-/// The end of the block that we counted last. A loop that allocates and frees it counts only once.
+/// The end address of the last block that we sampled. It lets us count a block only once if a loop
+/// keeps allocating and freeing it.
 static LAST_END: AtomicUsize = AtomicUsize::new(0);
-/// The lowest [`Usage::allocated_bytes`] since we last read the free memory.
+/// The lowest [`Usage::allocated_bytes`] since we last checked the free memory. We measure the
+/// process's growth from this baseline.
 static LOWEST_ALLOCATED: AtomicUsize = AtomicUsize::new(0);
-/// The lowest [`Usage::untouched_bytes`] since we last asked the pager.
+/// The lowest [`Usage::untouched_bytes`] since we last asked the pager to make room. We report only
+/// the growth above this baseline to the pager.
 static LOWEST_UNTOUCHED: AtomicUsize = AtomicUsize::new(0);
 
 /// The size of this process's private, writable memory.
 struct Usage {
     allocated_bytes: usize,
-    /// The part that has no pages yet, and that the kernel therefore still counts as free.
+    /// The part of `allocated_bytes` that has never been touched, and that the kernel therefore
+    /// still counts as free.
     untouched_bytes: usize,
 }
 
-/// Accounts for a new `block` of local memory, which is null if the allocation has failed. Returns
-/// the block once there is room for the program to use it.
+/// Call this after allocating `block` in local memory, or with null if the allocation failed. If
+/// memory is scarce, it waits until the pager has shrunk its cache. Returns `block` unchanged.
 #[inline]
 pub(crate) fn after(block: *mut c_void, len: usize) -> *mut c_void {
     let end = block.addr().wrapping_add(len).wrapping_add(GAP_BYTES);
@@ -76,7 +83,8 @@ fn sample(end: usize, len: usize) {
     if !threads::is_library_thread() {
         let _guard = CallGuard::begin();
         make_room();
-        // We reset the count only now, so that other allocating threads have to wait as well.
+        // Reset the counter only after `make_room` has returned. Until then, other threads that
+        // allocate also find it above the threshold, and wait too.
         SAMPLED_BYTES.store(0, Relaxed);
     }
 }
@@ -95,7 +103,8 @@ fn make_room() {
     STEP_BYTES.store(step_bytes, Relaxed);
     if spare_bytes < SCARCE_BYTES {
         LOWEST_UNTOUCHED.store(usage.untouched_bytes, Relaxed);
-        // Without a keeper, we can only rely on the pager to notice the shortage by itself.
+        // The request goes to the pager through the keeper process. If it fails, we carry on and
+        // rely on the pager to notice the shortage by itself.
         let _ = link::call::<()>(&Request::MakeRoom(untouched_bytes as u64));
     }
 }

@@ -12,7 +12,8 @@ use rustix::fs::{Dir, Mode, OFlags};
 use crate::failure::CallGuard;
 
 const LAST: &CStr = c"mcomp-last";
-/// The thread in a forked child that waits for its copy of the heap (see `local_copy`).
+/// The name of the thread in a forked child that waits until the parent has copied the heap into
+/// the child (see `local_copy`).
 pub(crate) const COPY: &CStr = c"mcomp-copy";
 const OWN_NAMES: [&CStr; 5] = [c"mcomp-link", c"mcomp-table", c"mcomp-map", COPY, LAST];
 /// How often the [`LAST`] thread checks whether all of the program's threads have exited.

@@ -12,8 +12,9 @@
 //! Several snapshot processes can share a folder. They lock the folder so that they don't all catch
 //! up on the same missing copies.
 //!
-//! Until the cluster has saved any memory, the master also looks in each round for the snapshots of
-//! an earlier cluster with the same name, so that `mcomp health` can point to them.
+//! Until the backup holds a non-empty snapshot of this cluster, the master also checks in each
+//! round for snapshots of an earlier cluster with the same name, so that `mcomp health` can suggest
+//! restoring them.
 
 use std::cell::{Cell, RefCell};
 use std::cmp::Reverse;
@@ -51,7 +52,7 @@ const CATCHING_UP: &str = "missed copies are being made";
 pub(super) struct Copier {
     shared: Arc<Backups>,
     backup: SnapshotPath,
-    /// The ID of our server.
+    /// The ID of the server that this snapshot process belongs to.
     id: u32,
     is_master: bool,
     /// Whether we have seen a non-empty snapshot of our own cluster in the backup.
@@ -186,7 +187,8 @@ impl Copier {
             self.abort_uploads(folder.dir());
         }
         if !copied.as_ref().is_err_and(is_in_outage) {
-            // We have just listed the backup, so a failure is transient. The next round retries.
+            // Ignore errors here. Listing the backup worked a moment ago, so a failure is probably
+            // transient, and the next round tries again.
             let _ = self.find_predecessor();
         }
         copied?;
@@ -194,12 +196,13 @@ impl Copier {
         Ok(())
     }
 
-    /// Whether the cluster doesn't list our server, for example because this machine has booted
-    /// again after it was replaced. We then leave the backup alone.
+    /// Whether our server is not a member of the cluster, for example because this machine was
+    /// replaced and has now booted again. In that case we must not modify the backup.
     ///
-    /// Two kinds of process don't count as outsiders. One whose server moves away while it runs
-    /// must still copy the snapshots that it has created. One that reaches no server might hold the
-    /// last snapshot of a lost cluster; it copies that, but never prunes.
+    /// There are two exceptions, for which we return false. If this process has created snapshots,
+    /// it must still copy them even after its server has moved away. And if it can't reach any
+    /// server, it might hold the last snapshot of a lost cluster, so it copies its snapshots but
+    /// never prunes.
     fn is_outsider(&self) -> bool {
         if self.with_state(|state| state.has_created_snapshot) {
             return false;
@@ -209,7 +212,8 @@ impl Copier {
         !is_member(config, &current, self.id)
     }
 
-    /// Updates [`BackupState::predecessor`] from a listing of the backup.
+    /// Looks in the backup for snapshots of an earlier cluster with the same name, and records the
+    /// newest non-empty one in [`BackupState::predecessor`].
     fn find_predecessor(&mut self) -> Result<(), FileError> {
         if !self.is_master || self.has_saved_memory {
             return Ok(());

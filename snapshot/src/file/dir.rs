@@ -107,7 +107,8 @@ impl Dir {
         self.locate(name).to_path_buf()
     }
 
-    /// Like [`Dir::path_of`], but the result also identifies the folder's object store.
+    /// Like [`Dir::path_of`], but returns a `SnapshotPath`, which also carries the object store
+    /// client for an `s3://` folder.
     pub(super) fn locate(&self, name: &str) -> SnapshotPath {
         self.path.join(name)
     }

@@ -22,7 +22,7 @@ const NOT_REGULAR: &str = "it is not a regular file";
 enum Contents {
     File(Descriptor<File>),
     Peer(Arc<dyn PeerFolder>, String),
-    /// An object, and the folder that contains it.
+    /// A file in an object store such as S3, and the path of the folder that contains it.
     Object(Box<Object>, SnapshotPath),
 }
 
@@ -127,7 +127,8 @@ impl SnapshotSource {
         }
     }
 
-    /// Returns the folder that contains the file. For an object, it is in the same object store.
+    /// Returns the folder that contains the file. For a file in an object store, the returned path
+    /// uses the same endpoint and credentials.
     pub(super) fn folder(&self) -> SnapshotPath {
         match &self.contents {
             Contents::Object(_, folder) => folder.clone(),

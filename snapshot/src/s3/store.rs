@@ -34,7 +34,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long we still wait for a reply after [`Store::stop`]. This lets a running restore finish as
 /// long as the store is responsive.
 const STOPPED_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long we retry a failure that may be transient, unless we wait out a whole outage.
+/// How long we retry a request after a failure that may be transient. This limit doesn't apply to
+/// requests whose retry policy is to wait until an outage is over.
 const TRANSIENT_FAILURE_TIME: Duration = Duration::from_secs(5);
 /// We retry failures quietly for this long before we report that we are waiting.
 const QUIET_RETRY_TIME: Duration = Duration::from_secs(1);
@@ -187,7 +188,8 @@ impl Store {
             cause: Cause::Rejected,
             text: format!("$AWS_ENDPOINT_URL {error}"),
         })?;
-        // Only the requests of a transfer are large enough to be slow on a healthy store.
+        // We report a slow reply only for small requests. Uploads and downloads, which use the
+        // `Transfer` policy, can take long even if the store is healthy.
         let is_small = matches!(policy, RetryPolicy::FailFast);
         let policy = if WAITS_OUT_OUTAGES.load(Ordering::Relaxed) {
             RetryPolicy::Transfer
@@ -357,14 +359,16 @@ fn cause_of(error: &ureq::Error) -> Cause {
     }
 }
 
-/// Returns the HTTP proxy. ureq would read the same variables, but only from the environment of
-/// this process, and a command must reach the store by the same route as the systemd units.
+/// Returns the HTTP proxy that the usual environment variables specify. ureq can read those itself,
+/// but only from this process's environment. We also consult the environment file of our systemd
+/// units, so that a command run from a shell reaches the store through the same proxy as they do.
 fn proxy() -> Option<Proxy> {
     let in_either_case = |name: &str| variable(name).or_else(|| variable(&name.to_lowercase()));
     let url = ["ALL_PROXY", "HTTPS_PROXY", "HTTP_PROXY"]
         .into_iter()
         .find_map(|name| Proxy::new(&in_either_case(name)?).ok())?;
-    // Only the builder accepts a list of exceptions.
+    // Rebuild the proxy from its parts, because ureq accepts a `NO_PROXY` list only through its
+    // builder.
     let mut builder = Proxy::builder(url.protocol())
         .host(url.host())
         .port(url.port());

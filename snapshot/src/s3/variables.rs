@@ -1,10 +1,10 @@
 //! The environment variables that say how to reach the object store: credentials, endpoint, region
 //! and certificate authorities.
 //!
-//! systemd gives them to our units from `/etc/mcomp/environment`, which an operator's shell doesn't
-//! read. Commands therefore read that file themselves, so that they see the same backup as the
-//! snapshot process. They ignore the file if their configuration names another object store than
-//! the units use, because that store must not receive the units' credentials.
+//! Our systemd units get these variables from `/etc/mcomp/environment`, which an operator's shell
+//! doesn't read. `mcomp` commands therefore read that file themselves, so that they see the same
+//! backup as the snapshot process. A command ignores the file if it is configured for a different
+//! object store than the units, because that store must not receive the units' credentials.
 //!
 //! An access key is always taken from one source, together with its session token:
 //!
@@ -20,7 +20,8 @@ use std::str::Chars;
 use mcomp_config::{Config, Overrides, SYSTEM_FILE, Search};
 use parking_lot::Mutex;
 
-/// The `EnvironmentFile` of the server's and the snapshot process's units.
+/// The file from which systemd loads the environment variables of the server and the snapshot
+/// process (`EnvironmentFile=` in their units).
 const UNIT_FILE: &str = "/etc/mcomp/environment";
 
 const KEY_ID: &str = "AWS_ACCESS_KEY_ID";
@@ -33,8 +34,9 @@ type Variables = HashMap<String, String>;
 /// is held only for a lookup.
 static OF_UNITS: Mutex<Option<io::Result<Variables>>> = Mutex::new(None);
 
-/// Makes this process reach the object store with the variables of this machine's systemd units,
-/// provided that `config` names the same cluster and the same store as their configuration.
+/// Loads the object store variables (credentials, endpoint and so on) from the environment file of
+/// this machine's systemd units, for use by this process. The file is ignored unless `config` names
+/// the same cluster and the same object store as the units' configuration.
 pub fn use_variables_of_units(config: Option<&Config>) {
     let of_units = match std::fs::read(UNIT_FILE) {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
@@ -44,8 +46,9 @@ pub fn use_variables_of_units(config: Option<&Config>) {
         .filter(|read| config.is_some_and(|config| matches_units(config, read.as_ref().ok())));
 }
 
-/// Whether `config` has the cluster name, the endpoint and the region that the units use. Their
-/// configuration is the installed file, overridden by their `variables` and not by ours.
+/// Whether `config` has the same cluster name, S3 endpoint and region as the systemd units. To get
+/// the units' configuration, we load the system-wide mcomp.cfg and apply the overrides in their
+/// environment (`variables`) instead of those in our own.
 fn matches_units(config: &Config, variables: Option<&Variables>) -> bool {
     let environment = variables
         .into_iter()
@@ -76,8 +79,9 @@ pub(super) fn variable(name: &str) -> Option<String> {
     }
 }
 
-/// Returns an error message if we need the units' file for lack of other credentials, but couldn't
-/// read it. We then don't know the endpoint either, so no request should be sent.
+/// Returns an error message if this process has no credentials in its own environment, and couldn't
+/// read the systemd units' environment file either. That file may also set the endpoint, so the
+/// caller should not send any request.
 pub(super) fn unreadable_credentials() -> Option<String> {
     match &*OF_UNITS.lock() {
         Some(Err(error)) if !has_key(&of_process) => Some(format!(

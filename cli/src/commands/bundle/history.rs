@@ -1,11 +1,12 @@
 //! Numbers the versions of a cluster's settings, so that `mcomp join` can tell an update from a
 //! rollback without trusting any clock.
 //!
-//! The operator's folder keeps a *history* with one fingerprint for each version of mcomp.cfg and
-//! the secret that went into a bundle. Every bundle carries that history, and an installed
-//! mcomp.cfg records its own version in a comment. As with a fast-forward in Git, a bundle is an
-//! update only if its history contains the installed version. A counter alone wouldn't do: a folder
-//! that was restored from an old copy would overtake it after a few edits.
+//! The folder in which the operator runs `mcomp bundle` keeps a *history*: one fingerprint for each
+//! version of the settings (mcomp.cfg and the secret) that went into a bundle. Every bundle carries
+//! that history, and an installed mcomp.cfg records its own version in a comment. As with a
+//! fast-forward in Git, a bundle is an update only if its history contains the installed version. A
+//! counter alone wouldn't do: if the folder were restored from an old backup, a few edits would
+//! make its outdated settings look newer than the installed ones.
 
 use std::fmt;
 
@@ -41,11 +42,13 @@ impl History {
         (!fingerprints.is_empty()).then_some(History(fingerprints))
     }
 
-    /// Makes these settings the newest version. Returns false if they already are.
+    /// Appends the fingerprint of this configuration and these keys as a new version. Returns
+    /// false, and appends nothing, if they are the same as in the newest version.
     pub(super) fn record(&mut self, draft: &Draft, keyring: &Keyring) -> bool {
         let mut hasher = crc32fast::Hasher::new();
         hasher.update(draft.to_string().as_bytes());
-        // The result ends up in world-readable files, so we hash only the keys' fingerprints.
+        // The hash ends up in world-readable files, so we feed it only the keys' fingerprints and
+        // never the secret keys themselves.
         for key in Role::ALL.iter().flat_map(|role| keyring.of(*role)) {
             hasher.update(key.fingerprint().as_bytes());
         }
@@ -78,8 +81,9 @@ impl fmt::Display for History {
 }
 
 impl Version {
-    /// Returns the comment line that records this version in an installed mcomp.cfg. Keeping the
-    /// version in that file means that a single rename installs both.
+    /// Returns the comment line that records this version in an installed mcomp.cfg. Because the
+    /// version is stored in that file, one atomic rename installs the settings and their version
+    /// together.
     pub(in crate::commands) fn stamp(self) -> String {
         format!("{STAMP}{} {:08x}\n", self.number, self.fingerprint)
     }

@@ -75,8 +75,8 @@ impl Contents {
         has_new_entry || (is_snapshotter && has_new_master)
     }
 
-    /// Describes which keys of the `installed` configuration this bundle changes. Returns `None` if
-    /// it changes none.
+    /// Returns a comma-separated list of the configuration keys whose values differ between this
+    /// bundle and the `installed` configuration, or `None` if there is no difference.
     pub(super) fn changed_keys(&self, installed: &Config) -> Option<String> {
         let reloaded = installed.reloaded(self.config.clone());
         let keys = [reloaded.changed, reloaded.needs_restart].concat();

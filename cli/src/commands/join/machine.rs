@@ -72,8 +72,9 @@ pub(super) fn check_files(
     Ok(installed)
 }
 
-/// Fails if the bundle would undo settings of the `installed` configuration: if it is older, if it
-/// comes from another history, or if it has the installed version and that file has been edited.
+/// Fails if installing the bundle would undo settings of the `installed` configuration. That is the
+/// case if the bundle is older, if its version history doesn't include the installed version, or if
+/// both have the same version but the installed mcomp.cfg has since been edited by hand.
 pub(super) fn check_version(
     folder: &KeyFolder,
     contents: &Contents,
@@ -121,9 +122,9 @@ pub(super) fn check_version(
     Err(CliError::new(Exit::CONFIG, "config", text))
 }
 
-/// Fails if the bundle moves a server here from another machine, and that server's metadata log is
-/// already in our folder. The machines then probably share the folder, and both processes of the
-/// move would use the same log and the same mcomp.cfg.
+/// Fails if the bundle moves a server here from another machine, but that server's metadata log
+/// already exists here. The two machines then probably share the folder (over NFS, say), so the
+/// server's old and new process would use the same log and the same mcomp.cfg.
 pub(super) fn check_move(contents: &Contents, installed: &Config) -> Result<(), CliError> {
     for &id in &contents.ids {
         let Ok(old) = installed.server(id) else {
@@ -216,8 +217,9 @@ fn key_mismatch(installed: &Keyring, new: &Keyring) -> Option<&'static str> {
 /// if a server is running here that the bundle doesn't list, because installing it would remove
 /// that server's configuration entry.
 ///
-/// Several hosts can be addresses of one machine. The servers of the other hosts may keep running,
-/// except in the system's folder (`is_system`), where we would stop their systemd units.
+/// Each bundle is made for one host address, and one machine can have several of those. Servers
+/// that belong to the machine's other addresses may keep running, except in a system-wide
+/// installation (`is_system`), where installing this bundle would stop their systemd units.
 pub(super) fn check_addresses(
     contents: &Contents,
     installed: Option<&Config>,

@@ -75,8 +75,8 @@ pub(super) fn replace(
     })
 }
 
-/// Cancels the move of server `id`, if `report` shows one in progress. This has no effect if the
-/// new process takes over first.
+/// Cancels the move of server `id` to another machine, if `report` shows one in progress. This has
+/// no effect if the server's new process takes over before the cancellation arrives.
 fn cancel(cluster: &Cluster, report: &MembersReport, id: u32) -> Result<(), Error> {
     if let Some(moving) = &report.moving
         && moving.server == id
@@ -109,7 +109,8 @@ struct MoveWatcher<'a> {
     /// A client whose requests for the moving server go to its new address.
     target: Cluster,
     has_replicas: bool,
-    /// Held while we announce the move, so that Ctrl-C can't try to cancel it before it exists.
+    /// Held while we ask the cluster to start the move. The Ctrl-C handler takes this lock too, so
+    /// it can't try to cancel a move whose request is still in flight.
     announcing: Arc<Mutex<()>>,
     is_announced: bool,
     /// The notes that we have already printed, so that polling doesn't repeat them.
@@ -272,9 +273,11 @@ impl<'a> MoveWatcher<'a> {
             if signal != SIGINT {
                 return "interrupted: the move continues, see `mcomp member ls`".to_owned();
             }
-            // Print this first, because we are terminated without a result if the servers hang.
+            // Print this before we try to cancel. If the servers hang, the cleanup timeout
+            // terminates the process before we can print a result.
             globals.note("cancelling the move; `mcomp member ls` shows whether that has worked");
-            // Never unlock, so that the main thread can't announce the move after we have looked.
+            // Take the lock and never release it. The main thread could otherwise start the move
+            // after we have found that there is nothing to cancel.
             std::mem::forget(announcing.lock());
             cancel_move_to(&cluster, id, &address)
                 .unwrap_or_else(|error| format!("cannot cancel the move: {error}"))

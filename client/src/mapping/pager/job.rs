@@ -15,13 +15,13 @@ use crate::Options;
 /// then uses at most 98 of the 107 bytes that are allowed.
 const ID_DIGITS: usize = 24;
 
-/// Returns an ID for this process's job, by hashing its namespaces and control groups. The ID
-/// distinguishes the job from the user's other jobs.
+/// Returns an ID for the job (such as a batch job or container) that this process belongs to, by
+/// hashing its namespaces and control groups. Processes with the same ID share an on-demand pager.
 ///
 /// A pager takes its options from the program that starts it, and later rereads that program's
-/// secret file and mcomp.cfg for new keys and addresses. Those files might be outdated while ours
-/// are current, so programs share a pager only if they use the same files. If there is no mcomp.cfg
-/// to reread, or no cluster ID to tell clusters apart, their server addresses must match too.
+/// secret file and mcomp.cfg for new keys and addresses. Another program's files might be outdated
+/// while ours are current, so we hash the files' paths too. If there is no mcomp.cfg to reread, or
+/// no cluster ID to tell clusters apart, we also hash the server addresses.
 pub(super) fn id(options: &Options, cluster_id: Option<u64>) -> String {
     let mut hasher = blake3::Hasher::new();
     for file in options.secret_file.iter().chain(&options.config_file) {

@@ -20,8 +20,9 @@ pub(super) const CONFIRMATION: u8 = 0;
 /// A program's request to start a pager, as received by `mcomp pager --on-demand`.
 #[derive(Debug)]
 pub struct PagerRequest {
-    /// The program's options, with its current list of servers. They are sent along because they
-    /// don't necessarily come from a file. All paths are absolute.
+    /// The client options of the program that starts the pager, including its current list of
+    /// servers. We send them because they don't necessarily come from a file that the pager could
+    /// read. All paths are absolute.
     pub options: Options,
     /// The name under which the program will look for the pager.
     pub name: String,

@@ -16,7 +16,8 @@ use crate::userfault::Userfault;
 
 /// How long we wait for a pager to report its traffic counters.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often we repeat a request to pause stores. A local server that is restarting never sees it.
+/// How often we resend an unanswered `PauseStores` request. The request is lost if it goes to a
+/// server on this machine that is just restarting.
 const PAUSE_INTERVAL: Duration = Duration::from_millis(250);
 
 impl MappedMemory {
@@ -79,9 +80,9 @@ impl MappedMemory {
         Ok(sum)
     }
 
-    /// Waits until the pager has shrunk its caches to fit the memory that is free now, less
-    /// `untouched_bytes` that a program has allocated and is about to use. Returns `false` if this
-    /// mapping uses no cache.
+    /// Asks the pager to shrink its caches to fit the machine's free memory, and waits until it
+    /// has. `untouched_bytes` is memory that a program has allocated but not touched yet, which the
+    /// pager should count as used. Returns `false` if this mapping doesn't go through a cache.
     ///
     /// # Errors
     /// - [`MapError::Ended`] if the memory has been revoked.
@@ -124,7 +125,8 @@ impl MappedMemory {
         for part in &self.parts {
             part.lock().are_stores_paused = false;
             let base = part.pages.base();
-            // This fails only if the agent thread has ended, and then so has the mapping.
+            // Sending fails only if our thread that talks to the pager has exited. The mapping is
+            // dead in that case, so there is nothing to resume.
             let _ = send(part, ProgramMessage::ResumeStores { base });
         }
     }
@@ -140,8 +142,9 @@ impl MappedMemory {
                 Err(error) => return Err(error),
             }
         }
-        // Drop the pages that are already writable. Write-protecting them instead would allocate
-        // page tables for the entire mapping, even where it has never been used.
+        // The pager now makes no more pages writable, but some already are. Remove all pages from
+        // the page table, so that the next access faults. Write-protecting them instead would
+        // allocate page tables for the entire mapping, even where it has never been used.
         part.pages.hide().map_err(MapError::io("pause stores"))
     }
 

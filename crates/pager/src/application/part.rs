@@ -67,7 +67,8 @@ pub(crate) struct PartState {
     pub(crate) is_dropped: bool,
     /// Set when the mapping's destructor can stop waiting for the pager to confirm the unmap.
     pub(crate) is_released: bool,
-    /// Whether the program wants the part's stores paused.
+    /// Whether the program has asked to block all writes to this part of the mapping, with
+    /// `MappedMemory::pause_stores`.
     pub(crate) are_stores_paused: bool,
     pub(crate) syncs_begun: u64,
     pub(crate) syncs_done: u64,

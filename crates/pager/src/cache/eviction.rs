@@ -6,10 +6,11 @@
 //! also suits repeated scans: if the data is 1.125 times the cache size, each pass refetches about
 //! a fifth of it, whereas FIFO would refetch everything.
 //!
-//! The kernel can't reclaim the caches as it does the page cache, and none of its notifications
-//! (cgroup v1 thresholds, `memory.events`, pressure stall triggers) holds up the process that is
-//! allocating. So we poll, more often as free memory runs out. A program can still allocate faster
-//! than we write back, which is why programs under `mcomp run` also wait for us in `malloc` (see
+//! The kernel can't reclaim our caches as it does the page cache, and none of its low-memory
+//! notifications (cgroup v1 thresholds, `memory.events`, pressure stall triggers) blocks the
+//! process that is allocating. So we poll the amount of free memory, more often as it runs out. A
+//! program can still allocate faster than we can write back and evict, which is why programs under
+//! `mcomp run` also wait for us in `malloc` (see
 //! [`MappedMemory::make_room`](crate::MappedMemory::make_room)).
 
 use std::collections::{HashMap, HashSet, VecDeque};
@@ -25,12 +26,13 @@ use parking_lot::{Mutex, MutexGuard};
 use crate::areas::{AREA_BLOCKS, areas_of, blocks_of};
 use crate::event::Waker;
 
-/// We reread the amount of free memory before a program that touches `BYTES_PER_MS` of new memory
-/// could have used it all up, within these bounds.
+/// The bounds of the interval at which we poll the amount of free memory. The interval is the time
+/// that a program would need to use up all free memory, if it consumed `BYTES_PER_MS`.
 const READ_INTERVAL_MIN: Duration = Duration::from_millis(20);
 const READ_INTERVAL_MAX: Duration = Duration::from_secs(1);
 const BYTES_PER_MS: u64 = 4 << 20;
-/// How long memory that a program has allocated but not touched counts as used.
+/// When a program reports memory that it has allocated but not touched yet, we count that memory as
+/// used for this long. The kernel counts it only once it is touched.
 const EXPECTATION_TIME: Duration = Duration::from_secs(1);
 /// The minimum cache capacity, in blocks. Read-ahead needs room for a few areas.
 const BLOCKS_MIN: u64 = 4 * AREA_BLOCKS;
@@ -59,7 +61,8 @@ struct SizesState {
     max_blocks: u64,
     /// When to recompute `max_blocks`. `None` means immediately.
     read_due: Option<Instant>,
-    /// The bytes that programs are about to touch, each with the time until which we expect that.
+    /// Memory that programs have allocated and are about to touch, as (bytes, expiry time). We
+    /// count each entry as used memory until it expires.
     expected: Vec<(u64, Instant)>,
 }
 
@@ -69,8 +72,8 @@ struct SizesState {
 pub(crate) struct Excess {
     blocks: u64,
     is_largest: bool,
-    /// When the cache must report again even if it is idle, because the capacity may have shrunk.
-    /// `None` if the caches are too small to give up anything.
+    /// When this cache must call `report` again even if it is idle, because free memory may have
+    /// dropped by then. `None` if the caches are already at or below their minimum size.
     pub(crate) recheck_at: Option<Instant>,
 }
 
@@ -123,8 +126,8 @@ impl CacheSizes {
         }
     }
 
-    /// Notes that a program has allocated memory, of which it hasn't touched `untouched_bytes` yet.
-    /// The next report uses a newly computed capacity.
+    /// Records that a program has allocated `untouched_bytes` that it is about to touch, so that we
+    /// count them as used. Also forces the next call of `report` to recompute the cache capacity.
     pub(crate) fn expect_growth(&self, untouched_bytes: u64) {
         let mut state = self.state.lock();
         let end = Instant::now() + EXPECTATION_TIME;
@@ -150,7 +153,8 @@ impl CacheSizes {
             state.read_due = Some(now + READ_INTERVAL_MIN);
             let free_bytes = MutexGuard::unlocked(&mut state, mcomp_shm::free_memory);
             let lasts = Duration::from_millis(free_bytes.unwrap_or(u64::MAX) / BYTES_PER_MS);
-            // Another thread may have called `expect_growth` since we read the free memory.
+            // While the lock was released, another thread may have called `expect_growth`, which
+            // sets `read_due` to `None` to force a new reading. Don't overwrite that.
             if let Some(due) = &mut state.read_due {
                 *due = now + lasts.clamp(READ_INTERVAL_MIN, READ_INTERVAL_MAX);
             }
@@ -173,7 +177,8 @@ impl SizesState {
         self.caches.values().map(|(blocks, _)| blocks).sum()
     }
 
-    /// Returns how much memory would stay free if the caches were empty.
+    /// Returns how many blocks of memory would be free if the caches were empty and programs had
+    /// touched all the memory that they have announced.
     fn available_blocks(&self, free_bytes: u64) -> u64 {
         let mut blocks = free_bytes / BLOCK_SIZE + self.blocks();
         for (bytes, _) in &self.expected {

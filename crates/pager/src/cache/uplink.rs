@@ -56,7 +56,8 @@ const LARGE_CACHE_BLOCKS: u64 = 16_384;
 /// Time budget for discarding blocks per iteration of the main loop. Freeing a large cache takes
 /// seconds, and must not delay heartbeats.
 const DISCARD_TIME: Duration = Duration::from_millis(20);
-/// While a program waits for memory, how often we check whether another uplink has evicted enough.
+/// While a program is waiting for the caches to shrink, how often we check whether they have. We
+/// poll because the eviction may happen on the thread of another server's cache.
 const ROOM_INTERVAL: Duration = Duration::from_millis(2);
 /// How long it can take for a running thread to show up in its process's CPU time: two scheduler
 /// ticks at the slowest tick rate (100 Hz).
@@ -156,7 +157,8 @@ pub(crate) struct Uplink {
     fresh: Vec<(u64, Instant)>,
     flushes: VecDeque<Flush>,
     discards: VecDeque<Discard>,
-    /// The `MakeRoom` requests that wait for the caches to shrink, each with its call ID.
+    /// The pending `MakeRoom` requests, which we answer once the caches have shrunk. Each entry
+    /// holds the requesting mapping and the call ID for the reply.
     room_calls: Vec<(Arc<PageTable>, u64)>,
     departures: Vec<Departure>,
     /// Programs that have left, but whose connections we hold open. If no mappings remain, this

@@ -153,8 +153,9 @@ pub fn capacities() -> Vec<Capacity> {
     capacities
 }
 
-/// Returns how many more bytes this process can allocate before the machine starts swapping or a
-/// cgroup reaches its limit. That includes `memory.high`, above which cgroup v2 throttles it.
+/// Returns how many more bytes this process can allocate before the machine starts swapping or one
+/// of our cgroups reaches its limit. We also count `memory.high` as a limit, because cgroup v2
+/// throttles processes above it.
 pub fn free_memory() -> Option<u64> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let of_machine = number_after(&meminfo, "MemAvailable:").map(|kib| kib.saturating_mul(1024));

@@ -608,7 +608,8 @@ impl Link {
                 && !part.pages.is_read_only()
                 && part.check().is_ok()
         };
-        // A pager that has never welcomed us has not mapped any page either.
+        // The pager's welcome message sets `flush_timeout`. If we never received it, the pager
+        // hasn't mapped any page for us, so there can be no unsent stores to warn about.
         let is_welcomed = !self.flush_timeout.is_zero();
         if let Some(id) = self.backing.cache()
             && is_welcomed

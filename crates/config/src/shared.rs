@@ -24,7 +24,7 @@ const BACKUP: &str = "snapshot.backup";
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Scope {
     /// The setting decides what happens to the data, so it must be the same everywhere. We report a
-    /// different value even if it comes from an override.
+    /// mismatch even if it comes from an environment variable or a flag.
     Policy,
     /// The setting may be tuned per machine. If a process overrides it with an environment variable
     /// or a flag, we leave that process's value out of the comparison between machines.

@@ -51,7 +51,7 @@ const TIMEOUT: Timespec = Timespec {
 /// local memory. Relaxed ordering suffices, because the flag is set while the child has only one
 /// thread.
 static HAS_BEGUN: AtomicBool = AtomicBool::new(false);
-/// Set when copying the heap has ended: true if the copy is complete, and false if it was
+/// Unset while the heap is being copied. Then true if the copy is complete, and false if it was
 /// abandoned. Our own children inherit this value along with the memory.
 static IS_COMPLETE: OnceLock<bool> = OnceLock::new();
 

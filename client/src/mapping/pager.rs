@@ -8,7 +8,7 @@
 //!
 //! A pager's socket name depends on the cluster's unique ID, and not on the servers' current
 //! addresses. So a program finds the same pager after servers have moved. It also never finds the
-//! pager of an earlier cluster with the same name, which can keep running for minutes while it
+//! pager of an earlier cluster with the same name, which can keep running for a day while it
 //! tries to deliver dirty pages.
 
 mod job;

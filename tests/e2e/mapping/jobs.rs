@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use mcomp_net::auth::Keyring;
 use mcomp_net::own_user;
-use rustix::process::Signal;
+use rustix::process::{Pid, Signal, kill_process};
 use uuid::Uuid;
 
 use super::machines::Machines;
@@ -223,19 +223,43 @@ fn the_service_saves_the_stores_of_a_killed_job() {
 fn the_pager_of_a_dead_cluster_blocks_no_new_cluster() {
     let secret = || Keyring::random().expect("keys");
     let mut cluster = serving(Setup::new(1, "1MiB").secret(&secret()).with(PATIENT));
-    let mut old_programs = Vec::new();
-    for (n, k) in [(1, "2MiB"), (1, "2MiB"), (2, "2MiB")] {
-        let mut program = Program::start(&mut remote(&cluster));
+    let lines = format!("echo $$ >> starts && exec {MCOMP} \"$@\"");
+    let counted = script(&cluster, "counted", &lines);
+    let _pagers = KillOnDrop(cluster.dir.path().join("starts"));
+    let map_first_word = |cluster: &Cluster| {
+        let mut command = remote(cluster);
+        command.current_dir(cluster.dir.path());
+        let mut program = Program::start(command.env("MCOMP_PROGRAM", &counted));
         program.ok("map-range 0 4096");
         assert_eq!(program.ask("load 0"), "0");
+        program
+    };
+    let mut old_programs = Vec::new();
+    for (n, k) in [(1, "2MiB"), (1, "2MiB"), (2, "2MiB")] {
+        let mut program = map_first_word(&cluster);
         program.ok("add 0 1 1");
         old_programs.push(program);
         cluster.reset(Setup::new(n, k).secret(&secret()).with(PATIENT));
         cluster.start_all_servers();
     }
-    let mut program = Program::start(&mut remote(&cluster));
-    program.ok("map-range 0 4096");
-    assert_eq!(program.ask("load 0"), "0");
+    map_first_word(&cluster);
+}
+
+/// Kills the pagers whose process IDs are in a file. With unsent stores, they would outlive a test.
+struct KillOnDrop(PathBuf);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        for pid in fs::read_to_string(&self.0).unwrap_or_default().lines() {
+            // A pager might have exited, and another process might have its ID by now.
+            let variables = fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+            let folder = self.0.parent().expect("a folder").to_string_lossy();
+            if String::from_utf8_lossy(&variables).contains(&*folder) {
+                let pid = Pid::from_raw(pid.parse().expect("a number")).expect("a process ID");
+                let _ = kill_process(pid, Signal::KILL);
+            }
+        }
+    }
 }
 
 /// The first program keeps its pager running, and that pager has no way to learn the new address.

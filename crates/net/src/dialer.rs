@@ -94,8 +94,27 @@ impl<'a> Dialer<'a> {
 
     /// Connects to `address` and performs the handshake.
     pub fn open(&self, address: &PeerAddress) -> Result<Connection, ConnectError> {
+        let deadline = Instant::now() + self.timeouts.connect;
+        loop {
+            match self.open_once(address, deadline) {
+                // A server that starts to reload sends STOPPING right behind its WELCOME. If we
+                // have just agreed to drop TLS, that plaintext frame can end up in our TLS
+                // layer (see `Stream::stop_encrypting`). We haven't sent a request yet, and the
+                // server keeps listening during a reload, so we simply connect again.
+                Err(ConnectError::Unreachable { source, .. })
+                    if source.kind() == ErrorKind::ConnectionAborted
+                        && Instant::now() < deadline => {}
+                opened => return opened,
+            }
+        }
+    }
+
+    fn open_once(
+        &self,
+        address: &PeerAddress,
+        mut deadline: Instant,
+    ) -> Result<Connection, ConnectError> {
         let began = Instant::now();
-        let mut deadline = began + self.timeouts.connect;
         // Resolve the address up front only the first time, to learn whether it is local. After
         // that, connecting over the Unix socket needs no DNS lookup.
         let mut found = None;

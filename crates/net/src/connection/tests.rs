@@ -3,11 +3,13 @@
 use std::sync::Arc;
 
 use mcomp_test_support::stranger::{Grip, try_hold_name};
+use rustix::net::sockopt::set_tcp_cork;
 
 use super::*;
+use crate::auth::Keyring;
 use crate::{
-    Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, finish_frame,
-    unix_name,
+    Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, Tls, begin_frame, error_frame,
+    finish_frame, unix_name,
 };
 
 /// Receives one frame.
@@ -28,7 +30,13 @@ fn receive(input: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
 fn accept_one(listener: &Listener) -> Header {
     let mut stream = listener.accept().unwrap();
     let mut input = ReceiveBuffer::new(limits::MAX_BODY);
-    let frame = receive(&mut input, &mut stream);
+    send_welcome(&mut input, &mut stream);
+    receive(&mut input, &mut stream).header
+}
+
+/// Receives a HELLO, and grants all features that it requests.
+fn send_welcome(input: &mut ReceiveBuffer, stream: &mut Stream) {
+    let frame = receive(input, stream);
     let Hello {
         server, features, ..
     } = control::decode(input.body(&frame)).unwrap();
@@ -59,7 +67,6 @@ fn accept_one(listener: &Listener) -> Header {
         false,
     );
     stream.write_all(&reply).unwrap();
-    receive(&mut input, &mut stream).header
 }
 
 const TIMEOUTS: Timeouts = Timeouts {
@@ -129,6 +136,37 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
     drop(unix);
     let _flooded = try_hold_name(&unix_name("demo", 0, address.as_str()), Grip::Full);
     check(Sockets::UnixIfLocal, &tcp);
+}
+
+#[test]
+fn a_dialer_connects_again_if_plaintext_arrives_with_the_last_tls_record() {
+    let listener = Listener::bind(&Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
+    let address = PeerAddress::new(listener.tcp_address().unwrap().to_string());
+    let keyring = Keyring::random().unwrap();
+    let server_tls = Tls::new(&keyring, false);
+    // The thread is not scoped, because it waits forever if the dialer gives up.
+    let server = std::thread::spawn(move || {
+        for is_stopping in [true, false] {
+            let mut stream = listener.accept().unwrap();
+            stream.accept_tls(&server_tls).unwrap();
+            // Hold the WELCOME back until the socket closes, so that both frames arrive together.
+            set_tcp_cork(&stream, true).unwrap();
+            send_welcome(&mut ReceiveBuffer::new(limits::MAX_BODY), &mut stream);
+            stream.stop_encrypting().unwrap();
+            if is_stopping {
+                let mut frame = Vec::new();
+                error_frame(&mut frame, Kind::Error as u8, 0, Status::Stopping, "");
+                stream.write_all(&frame).unwrap();
+            }
+        }
+    });
+    let credentials = Credentials {
+        tls: Some(&Tls::new(&keyring, false)),
+        server_users: &[],
+    };
+    let dialer = Dialer::new(hello(0), credentials, TIMEOUTS);
+    assert!(!dialer.open(&address).unwrap().stream().is_encrypted());
+    server.join().unwrap();
 }
 
 /// The message of a connection without a secret whose HELLO is rejected with `status` and `body`.

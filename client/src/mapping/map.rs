@@ -524,7 +524,11 @@ impl Cluster {
                 owner,
                 path: segment_path(&options.cluster, id.server),
             },
-            _ => Backing::Cache(vec![pagers.service.clone(), pagers.job.clone()], id),
+            _ => Backing::Cache {
+                id,
+                pagers: vec![pagers.service.clone(), pagers.job.clone()],
+                address: self.list().records().last_address(id.server).to_owned(),
+            },
         }
     }
 
@@ -556,7 +560,7 @@ impl Cluster {
     ) -> Result<MappedMemory, Error> {
         let needs_pager = sources
             .iter()
-            .any(|source| matches!(source.backing, Backing::Cache(..)));
+            .any(|source| matches!(source.backing, Backing::Cache { .. }));
         let mut start = PagerStart::new(self, job_pager);
         loop {
             match map(sources) {

@@ -107,6 +107,8 @@ impl Cluster {
         let cluster = self.clone();
         let connect = move |server, timeout| Ok(cluster.connect_pager(server, timeout)?);
         let cluster = self.clone();
+        let suggest_address = move |address| cluster.suggest_addresses(vec![address]);
+        let cluster = self.clone();
         let close_session = move |id| cluster.close_exited_session(Uuid::from_u128(id));
         MachinePager::bind(PagerSettings {
             name,
@@ -114,6 +116,7 @@ impl Cluster {
             k_bytes: options.space.k(),
             cache_bytes: options.cache_bytes,
             connect: Box::new(connect),
+            suggest_address: Box::new(suggest_address),
             close_session: Box::new(close_session),
         })
     }

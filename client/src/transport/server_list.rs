@@ -65,7 +65,7 @@ pub(crate) struct ServerList {
     /// Acquire ensure that the next thread sees the result.
     is_refreshing: AtomicBool,
     /// When the last refresh started or, if no server sent a list, when it finished. Relaxed is
-    /// enough, because this is only accessed while holding `is_refreshing`.
+    /// enough, because a stale value only makes one refresh earlier or later.
     refreshed_at_us: AtomicU64,
 }
 
@@ -155,7 +155,12 @@ impl ServerList {
 
     /// Stores fallback addresses, from which we request the server list if no known server replies.
     pub(crate) fn suggest(&self, addresses: Vec<String>) {
-        self.suggested.store(Arc::new(addresses));
+        let addresses = Arc::new(addresses);
+        let before = self.suggested.swap(Arc::clone(&addresses));
+        // Let the next failure try the new addresses, even if a refresh has only just failed.
+        if before != addresses {
+            self.refreshed_at_us.store(0, Relaxed);
+        }
     }
 
     /// Releases our commitment to the current cluster ID, so that the client can accept a cluster

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 /// The protocol version. It is part of the socket names, so incompatible programs and pagers never
 /// connect to each other.
-const VERSION: u32 = 8;
+const VERSION: u32 = 9;
 
 /// Identifies the server memory that a program wants to map, whether directly or through a pager's
 /// cache.
@@ -34,6 +34,15 @@ pub struct CacheId {
     pub server: u32,
     /// The ID of the server's segment, which lets us detect that its memory was replaced.
     pub segment_id: [u8; 16],
+}
+
+/// The server whose memory a program wants to map through one connection to its pager.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct WantedServer {
+    pub(crate) id: CacheId,
+    /// The `host:port` at which the program has reached the server. It is `None` if the program
+    /// maps the server's segment directly.
+    pub(crate) address: Option<String>,
 }
 
 /// The description of a mapping that a program sends when it asks the pager to serve its page
@@ -71,7 +80,7 @@ pub(crate) enum ProgramMessage {
     Hello {
         pid: u32,
         userfault_level: UserfaultLevel,
-        cache: Option<CacheId>,
+        server: WantedServer,
     },
     /// Asks for the file through which the program can map these blocks.
     Open { base: u64, blocks: Range<u64> },

@@ -22,7 +22,7 @@ use rustix::event::{PollFd, PollFlags};
 use crate::channel::Channel;
 use crate::error::Rejection;
 use crate::event;
-use crate::message::{CacheId, PagerMessage, ProgramMessage, Registration, Traffic};
+use crate::message::{PagerMessage, ProgramMessage, Registration, Traffic, WantedServer};
 use crate::pins::Pins;
 use crate::userfault::{Fault, Userfault};
 
@@ -110,9 +110,9 @@ pub(crate) struct PageTable {
 pub(crate) struct Mappings(BTreeMap<u64, Arc<PageTable>>);
 
 impl Program {
-    /// Waits for the `Hello` message on a new connection. Returns the program, and the server
-    /// memory that it wants to map if it named any.
-    pub(crate) fn greet(stream: UnixStream) -> io::Result<(Program, Option<CacheId>)> {
+    /// Waits for the `Hello` message on a new connection. Returns the program, and the server whose
+    /// memory it wants to map.
+    pub(crate) fn greet(stream: UnixStream) -> io::Result<(Program, WantedServer)> {
         let local_pid = getsockopt(&stream, PeerCredentials)
             .ok()
             .map(|peer| peer.pid())
@@ -125,7 +125,7 @@ impl Program {
         let ProgramMessage::Hello {
             pid,
             userfault_level,
-            cache,
+            server,
         } = message
         else {
             return Err(message.out_of_order());
@@ -151,7 +151,7 @@ impl Program {
             pinged_at: Mutex::new(None),
             has_overrun: Mutex::new(false),
         };
-        Ok((program, cache))
+        Ok((program, server))
     }
 
     pub(crate) fn is_plain(&self) -> bool {

@@ -12,7 +12,7 @@ use mcomp_net::own_user;
 use rustix::process::{Pid, Signal, kill_process};
 use uuid::Uuid;
 
-use super::machines::Machines;
+use super::machines::{Machines, start_pager};
 use super::program::{CONFIG, Program};
 use super::{K, report, setup};
 use crate::harness::{
@@ -262,6 +262,17 @@ impl Drop for KillOnDrop {
     }
 }
 
+/// Restarts the cluster's only server at another address, which only the returned file lists.
+fn restart_elsewhere(cluster: &mut Cluster) -> PathBuf {
+    let [old, new] = [0, 1].map(|id| cluster.address(id).to_string());
+    let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+    let moved = cluster.dir.path().join("moved.cfg");
+    fs::write(&moved, text.replace(&old, &new)).expect("a file");
+    cluster.stop_server(0);
+    cluster.start_server_elsewhere(0, &moved, &[]);
+    moved
+}
+
 /// The first program keeps its pager running, and that pager has no way to learn the new address.
 #[test]
 fn a_pager_with_an_outdated_address_blocks_no_program_with_the_new_one() {
@@ -269,16 +280,33 @@ fn a_pager_with_an_outdated_address_blocks_no_program_with_the_new_one() {
     let mut old_program = Program::start(&mut remote(&cluster));
     old_program.ok("map-range 0 4096");
 
-    let [old, new] = [0, 1].map(|id| cluster.address(id).to_string());
-    let text = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
-    let moved = cluster.dir.path().join("moved.cfg");
-    fs::write(&moved, text.replace(&old, &new)).expect("a file");
-    cluster.stop_server(0);
-    cluster.start_server_elsewhere(0, &moved, &[]);
-
+    let moved = restart_elsewhere(&mut cluster);
     let mut program = Program::start(remote(&cluster).env(CONFIG, &moved));
     program.ok("map-range 0 4096");
     assert_eq!(program.ask("load 0"), "0");
+}
+
+#[test]
+fn the_service_learns_a_new_address_from_its_programs() {
+    for has_old_program in [false, true] {
+        let mut cluster = serving(Setup::new(1, "1MiB"));
+        let _service = start_pager(cluster.command(&["pager"]).env("MCOMP_PAGER", "far"));
+        let mut old_program = Program::start(&mut remote(&cluster));
+        if has_old_program {
+            old_program.ok("map-range 0 4096");
+            old_program.ok("add 0 1 1");
+        }
+
+        let moved = restart_elsewhere(&mut cluster);
+        let mut command = remote(&cluster);
+        command.env(CONFIG, &moved).env("MCOMP_PROGRAM", "/nowhere");
+        let mut program = Program::start(&mut command);
+        program.ok("map-range 0 4096");
+        program.ok("add 0 1 1");
+        program.ok("sync");
+        let sum = 1 + u64::from(has_old_program);
+        assert_eq!(program.ask("load 0"), sum.to_string());
+    }
 }
 
 #[test]

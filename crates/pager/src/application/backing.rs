@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::channel::Channel;
 use crate::error::MapError;
-use crate::message::{self, CacheId};
+use crate::message::{self, CacheId, WantedServer};
 
 /// Describes the portion of a mapping that is stored on one server.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -40,9 +40,16 @@ pub enum Backing {
         /// replaced.
         path: PathBuf,
     },
-    /// A cache file that belongs to a [`MachinePager`](crate::MachinePager). We try the listed
-    /// pager names in order, and use the first pager that is running.
-    Cache(Vec<String>, CacheId),
+    /// A cache file that belongs to a [`MachinePager`](crate::MachinePager).
+    Cache {
+        /// The server's ID and the segment's ID.
+        id: CacheId,
+        /// We try these pager names in order, and use the first pager that is running.
+        pagers: Vec<String>,
+        /// The `host:port` at which the program has reached the server. We pass it on to the pager,
+        /// whose own configuration might be outdated.
+        address: String,
+    },
 }
 
 #[derive(Serialize, Deserialize)]
@@ -54,7 +61,7 @@ struct FileIdFields {
 
 impl Backing {
     pub(crate) fn cache(&self) -> Option<CacheId> {
-        if let Backing::Cache(_, id) = self {
+        if let Backing::Cache { id, .. } = self {
             Some(*id)
         } else {
             None
@@ -63,8 +70,20 @@ impl Backing {
 
     /// Identifies the server and the shared memory segment that are mapped.
     pub fn id(&self) -> CacheId {
-        let (Backing::Segment { id, .. } | Backing::Cache(_, id)) = self;
+        let (Backing::Segment { id, .. } | Backing::Cache { id, .. }) = self;
         *id
+    }
+
+    /// Describes the server to the pager, in our first message.
+    pub(crate) fn wanted(&self) -> WantedServer {
+        let address = match self {
+            Backing::Segment { .. } => None,
+            Backing::Cache { address, .. } => Some(address.clone()),
+        };
+        WantedServer {
+            id: self.id(),
+            address,
+        }
     }
 
     /// Connects to the pager that serves this file, without blocking.
@@ -73,9 +92,9 @@ impl Backing {
             Backing::Segment { file, owner, .. } => {
                 connect_to_user(&message::server_socket(*file), *owner)
             }
-            Backing::Cache(names, _) => {
+            Backing::Cache { pagers, .. } => {
                 let mut connected = Err(MapError::NoPager(ErrorKind::NotFound.into()));
-                for name in names {
+                for name in pagers {
                     connected =
                         connect_to_user(&message::pager_socket(name), mcomp_net::own_user());
                     if connected.is_ok() {

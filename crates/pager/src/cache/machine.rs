@@ -205,16 +205,14 @@ impl MachinePager {
     /// Reads a new program's greeting, and hands the program to the uplink thread for the server
     /// that it wants to map.
     fn admit<'a>(&'a self, scope: &'a Scope<'a, '_>, stream: UnixStream) -> io::Result<()> {
-        let (program, cache) = Program::greet(stream)?;
-        let id = match cache {
-            Some(id) if !program.is_plain() => id,
-            _ => {
-                return Err(io::Error::other(
-                    "the program sent no cache ID or no userfaultfd",
-                ));
-            }
-        };
-        match self.uplink_handle(scope, id) {
+        let (program, server) = Program::greet(stream)?;
+        if program.is_plain() {
+            return Err(io::Error::other("the program sent no userfaultfd"));
+        }
+        if let Some(address) = server.address {
+            (self.uplinks.settings.suggest_address)(address);
+        }
+        match self.uplink_handle(scope, server.id) {
             Ok(uplink_handle) => {
                 // The uplink thread may have stopped accepting programs in the meantime. We then
                 // drop the program, which closes its connection.

@@ -80,6 +80,9 @@ pub struct PagerSettings {
     pub cache_bytes: Option<u64>,
     /// Opens connections to the servers.
     pub connect: Connector,
+    /// Receives the `host:port` at which a new program has reached its server, for `connect` to
+    /// fall back on. A pager can outlive every address that it was configured with.
+    pub suggest_address: Box<dyn Fn(String) + Send + Sync>,
     /// Closes a metadata session on behalf of a program that has exited or is exiting. It runs on a
     /// separate thread and is allowed to block, but the program's exit waits for it.
     pub close_session: Box<dyn Fn(u128) + Send + Sync>,

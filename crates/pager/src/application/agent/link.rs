@@ -182,7 +182,7 @@ impl Link {
             let hello = ProgramMessage::Hello {
                 pid: std::process::id(),
                 userfault_level: self.userfault_level,
-                cache: Some(self.backing.id()),
+                server: self.backing.wanted(),
             };
             channel.send_with(&hello, &files);
             self.channel = Some(channel);

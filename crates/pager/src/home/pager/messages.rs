@@ -39,7 +39,7 @@ impl Context {
         let (program, wanted) = Program::greet(stream)?;
         let local = LocalProgram::new(program)?;
         let program = &local.program;
-        if wanted.is_some_and(|wanted| wanted.segment_id != self.segment.segment_id()) {
+        if wanted.id.segment_id != self.segment.segment_id() {
             program.end("the memory of its server was replaced");
             return Ok(());
         }

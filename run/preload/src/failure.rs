@@ -132,3 +132,12 @@ pub(crate) fn set_errno(errno: c_int) {
     // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() = errno };
 }
+
+/// Terminates a program that can't run safely, before its `main`. The exit code is the one that
+/// `mcomp run` uses for a configuration error.
+pub(crate) fn fail_start(message: impl Display) -> ! {
+    const EXIT_CONFIG: c_int = 78;
+    warn(message);
+    // SAFETY: `_exit` has no preconditions.
+    unsafe { libc::_exit(EXIT_CONFIG) }
+}

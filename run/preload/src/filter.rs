@@ -15,7 +15,7 @@
 //! a fallback for those. Calls that only *read* from pinned pages, such as direct writes to a file,
 //! vmsplice(2) and process_vm_readv(2), are safe, because an evicted page keeps its contents.
 
-use std::ffi::{c_int, c_long, c_uint, c_void};
+use std::ffi::{c_int, c_long, c_uint, c_ulong, c_void};
 use std::mem::offset_of;
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
 use std::sync::atomic::AtomicBool;
@@ -29,36 +29,47 @@ use libc::{
 use rustix::fs::{Mode, OFlags};
 use rustix::io::{Errno, FdFlags};
 
-use crate::failure::{CallGuard, Failure, errno, reject, warn};
+use crate::failure::{CallGuard, Failure, errno, fail_start, reject, warn};
 
 /// A seccomp rule: the system call number, the conditions on its arguments that must all hold for
 /// us to reject the call, and the error that it then returns.
 struct Rule(c_long, &'static [Condition], Errno);
 
-/// A test on one argument of a system call. It holds if `args[argument] & mask == value`.
+/// A test on one argument of a system call. It holds if `args[argument] & mask == value`, or, if it
+/// is negated, if the two differ.
 struct Condition {
     argument: usize,
     mask: u32,
     value: u32,
+    is_negated: bool,
 }
 
-/// An ioctl(2) request number contains a type byte that identifies the driver. These are the type
-/// bytes of RDMA verbs, and of VFIO and iommufd.
-const RDMA_REQUESTS: u8 = 0x1b;
-const VFIO_REQUESTS: u8 = b';';
-/// The ioctl(2) type bytes of NVMe devices, GPUs (NVIDIA, DRM and AMD's KFD), and cameras
-/// (Video4Linux).
-const NVME_REQUESTS: u8 = b'N';
-const NVIDIA_REQUESTS: u8 = b'F';
-const DRM_REQUESTS: u8 = b'd';
-const KFD_REQUESTS: u8 = b'K';
-const CAMERA_REQUESTS: u8 = b'V';
-/// Matches ioctl(2) requests that pass a struct to the kernel (the `_IOC_WRITE` bit). This keeps us
-/// from blocking legacy console and frame buffer requests, which share type bytes with the GPU
-/// drivers but don't set this bit.
-const PASSES_STRUCT: Condition = has(1, 1 << 30);
-/// The ioctl(2) request that passes a command and its buffer straight to a SCSI device.
-const SG_IO: c_int = 0x2285;
+impl Condition {
+    fn holds_for(&self, argument: u32) -> bool {
+        (argument & self.mask == self.value) != self.is_negated
+    }
+}
+
+/// Matches the ioctl(2) requests that we reject. Many drivers pin the caller's pages, among them
+/// those for GPUs, RDMA, VFIO, NVMe and cameras. They are too many to list, so we instead list the
+/// request types that are safe (see ioctl-number.rst in the kernel's documentation).
+const IS_DRIVER_REQUEST: &[Condition] = &[
+    // Terminals, and generic requests such as `FIONREAD` and `FIONBIO`.
+    is_not_of_type(b'T'),
+    // Sockets and epoll.
+    is_not_of_type(0x89),
+    is_not_of_type(0x8a),
+    // File flags, extents and reflinks, and the geometry of block devices.
+    is_not_of_type(b'f'),
+    is_not_of_type(b'X'),
+    is_not_of_type(0x94),
+    is_not_of_type(0x12),
+    // userfaultfd, perf events, namespaces and pidfds.
+    is_not_of_type(0xaa),
+    is_not_of_type(b'$'),
+    is_not_of_type(0xb7),
+    is_not_of_type(0xff),
+];
 /// The socket option that makes the kernel decrypt TLS records directly into the reader's buffer.
 const SOL_TLS: c_int = 282;
 const TLS_RX: c_int = 2;
@@ -86,10 +97,7 @@ const RULES: &[Rule] = &[
         &[equals(1, libc::F_SETFL), has(2, libc::O_DIRECT)],
         Errno::INVAL,
     ),
-    ioctl_rule(&[is_request_of(RDMA_REQUESTS)]),
-    ioctl_rule(&[is_request_of(VFIO_REQUESTS)]),
-    ioctl_rule(&[equals(1, SG_IO)]),
-    ioctl_rule(&[is_request_of(NVME_REQUESTS), PASSES_STRUCT]),
+    Rule(libc::SYS_ioctl, IS_DRIVER_REQUEST, Errno::PERM),
     Rule(
         libc::SYS_socket,
         &[equals(0, libc::AF_ALG)],
@@ -106,21 +114,11 @@ const RULES: &[Rule] = &[
         Errno::NOPROTOOPT,
     ),
 ];
-/// Additional rules for `mcomp run --heap`. In that mode `malloc` can return cluster memory, so a
-/// program might unknowingly pass such memory to a GPU or camera driver, which would pin it.
-const HEAP_RULES: &[Rule] = &[
-    ioctl_rule(&[is_request_of(NVIDIA_REQUESTS), PASSES_STRUCT]),
-    ioctl_rule(&[is_request_of(DRM_REQUESTS), PASSES_STRUCT]),
-    ioctl_rule(&[is_request_of(KFD_REQUESTS), PASSES_STRUCT]),
-    ioctl_rule(&[is_request_of(CAMERA_REQUESTS), PASSES_STRUCT]),
-];
 /// This architecture's `AUDIT_ARCH_*` value from linux/audit.h.
 #[cfg(target_arch = "x86_64")]
 const ARCHITECTURE: u32 = 0xc000_003e;
 #[cfg(target_arch = "aarch64")]
 const ARCHITECTURE: u32 = 0xc000_00b7;
-/// The exit code for a configuration error, the same that `mcomp run` uses.
-const EXIT_CONFIG: c_int = 78;
 const NO_DIRECT_READS: &str =
     "a read with O_DIRECT could lose bytes of cluster memory: open the file without O_DIRECT";
 
@@ -135,6 +133,12 @@ replace! {
     fn [process_vm_writev](
         pid: c_int, local: usize, local_count: usize, remote: usize, count: usize, flags: usize
     ) -> isize = |real| reject_foreign_write().unwrap_or_else(real);
+
+    fn [ioctl](file: c_int, request: c_ulong, argument: usize) -> c_int = |real| {
+        // The kernel ignores the upper half of the request.
+        explain_ioctl(request as u32);
+        real()
+    };
 
     // A process that isn't under our seccomp filter could open a file with `O_DIRECT` and pass us
     // the descriptor over a Unix socket, so we check all received descriptors.
@@ -158,15 +162,12 @@ replace! {
     };
 }
 
-const fn ioctl_rule(conditions: &'static [Condition]) -> Rule {
-    Rule(libc::SYS_ioctl, conditions, Errno::PERM)
-}
-
 const fn equals(argument: usize, value: c_int) -> Condition {
     Condition {
         argument,
         mask: u32::MAX,
         value: value.cast_unsigned(),
+        is_negated: false,
     }
 }
 
@@ -185,18 +186,18 @@ const fn reads_directly(argument: usize) -> Condition {
     }
 }
 
-/// Matches all ioctl(2) requests that have this type byte.
-const fn is_request_of(kind: u8) -> Condition {
+/// Matches all ioctl(2) requests except those with this type byte, which identifies the driver.
+const fn is_not_of_type(kind: u8) -> Condition {
     Condition {
         argument: 1,
         mask: 0xff00,
         value: (kind as u32) << 8,
+        is_negated: true,
     }
 }
 
 fn is_direct_reader(flags: c_int) -> bool {
-    let Condition { mask, value, .. } = reads_directly(0);
-    flags.cast_unsigned() & mask == value
+    reads_directly(0).holds_for(flags.cast_unsigned())
 }
 
 /// If the filter is active, prints `message` and fails with `errno`, as the filter would.
@@ -216,6 +217,23 @@ pub(crate) fn reject_foreign_write<T: Failure>() -> Option<T> {
     explain(Errno::PERM, message)
 }
 
+/// Explains why the filter is about to reject this ioctl(2) request, if it is. We do so only once,
+/// because libraries probe for many devices. The flag guards no other data, so Relaxed suffices.
+fn explain_ioctl(request: u32) {
+    static HAS_EXPLAINED: AtomicBool = AtomicBool::new(false);
+    let is_rejected = IS_INSTALLED.load(Relaxed)
+        && IS_DRIVER_REQUEST
+            .iter()
+            .all(|condition| condition.holds_for(request));
+    if is_rejected && !HAS_EXPLAINED.swap(true, Relaxed) {
+        let _guard = CallGuard::begin();
+        warn(format_args!(
+            "a device such as a GPU could lose bytes of cluster memory, so its ioctl {request:#x} \
+             fails here: run the program without `mcomp run`, and use mcomp's own library"
+        ));
+    }
+}
+
 pub(crate) fn reject_direct_open(flags: c_int) -> Option<c_int> {
     if !is_direct_reader(flags) {
         return None;
@@ -231,20 +249,18 @@ pub(crate) fn reject_direct_fcntl(command: c_int, flags: usize) -> Option<c_int>
 }
 
 /// Installs the seccomp filter, unless we have inherited it. Terminates the program if that fails.
-pub(crate) fn forbid_pinning_calls(has_heap: bool) {
+pub(crate) fn forbid_pinning_calls() {
     // Probe for an inherited filter: it would fail this call with `EINVAL`, whereas the kernel
     // itself returns `EBADF`.
     // SAFETY: the descriptor is invalid, so the call has no effect.
     unsafe { libc::syscall(libc::SYS_fcntl, -1, libc::F_SETFL, libc::O_DIRECT) };
     if errno() != libc::EINVAL
-        && let Err(error) = install(has_heap).and_then(|()| check_inherited())
+        && let Err(error) = install().and_then(|()| check_inherited())
     {
-        warn(format_args!(
+        fail_start(format_args!(
             "cannot forbid io_uring and direct reads ({error}): allow the system call seccomp, and \
              mount /proc"
         ));
-        // SAFETY: `_exit` has no preconditions.
-        unsafe { libc::_exit(EXIT_CONFIG) };
     }
     IS_INSTALLED.store(true, Relaxed);
 }
@@ -311,9 +327,8 @@ fn disable_if_direct(number: RawFd) {
     }
 }
 
-fn install(has_heap: bool) -> io::Result<()> {
-    let heap_rules = if has_heap { HEAP_RULES } else { &[] };
-    let mut steps = compile(RULES.iter().chain(heap_rules));
+fn install() -> io::Result<()> {
+    let mut steps = compile(RULES);
     let program = libc::sock_fprog {
         len: steps.len() as u16,
         filter: steps.as_mut_ptr(),
@@ -338,7 +353,7 @@ fn install(has_heap: bool) -> io::Result<()> {
 }
 
 /// Translates `rules` to classic BPF.
-fn compile(rules: impl Iterator<Item = &'static Rule>) -> Vec<sock_filter> {
+fn compile(rules: &[Rule]) -> Vec<sock_filter> {
     let step = |code: u32, k: u32| sock_filter {
         code: code as u16,
         jt: 0,
@@ -357,7 +372,11 @@ fn compile(rules: impl Iterator<Item = &'static Rule>) -> Vec<sock_filter> {
         let result = libc::SECCOMP_RET_ERRNO | errno.raw_os_error().cast_unsigned();
         steps.push(step(BPF_RET | BPF_K, result));
         for condition in *conditions {
-            steps.push(skip_unless(condition.value, steps.len() - rule_end));
+            let mut jump = skip_unless(condition.value, steps.len() - rule_end);
+            if condition.is_negated {
+                std::mem::swap(&mut jump.jt, &mut jump.jf);
+            }
+            steps.push(jump);
             steps.push(step(BPF_ALU | BPF_AND | BPF_K, condition.mask));
             // This loads 32 bits of the 64-bit argument. They are the low half, because all
             // supported architectures are little-endian.

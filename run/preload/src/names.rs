@@ -16,7 +16,7 @@ use crate::failure::{CallGuard, Failure, or_errno, reject};
 use crate::pages::pointer;
 use crate::real::CStrPtr;
 use crate::start::start;
-use crate::{filter, link, reads, settings, state, views};
+use crate::{filter, link, settings, state, views};
 
 /// The prefixes that turn an object's name into the name of its cluster allocation.
 const MEMORY: &str = "shm/";
@@ -68,9 +68,9 @@ replace! {
     fn [__openat_2, __openat64_2](folder: c_int, path: CStrPtr, flags: c_int) -> c_int =
         |real| reject_open(folder, path, flags).unwrap_or_else(real);
     fn [fopen, fopen64](path: CStrPtr, mode: CStrPtr) -> *mut FILE =
-        |real| reject_path(HERE, path).unwrap_or_else(|| reads::check_opened(real()));
+        |real| reject_path(HERE, path).unwrap_or_else(real);
     fn [freopen, freopen64](path: CStrPtr, mode: CStrPtr, stream: *mut FILE) -> *mut FILE =
-        |real| reject_path(HERE, path).unwrap_or_else(|| reads::check_opened(real()));
+        |real| reject_path(HERE, path).unwrap_or_else(real);
 }
 
 /// Rejects an open(2) call that names a cluster shared-memory object by its file path, or that

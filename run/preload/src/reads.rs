@@ -2,36 +2,46 @@
 //! pin the destination pages. Writes to pinned pages bypass the page table, so our pager would not
 //! notice them, and the data could be lost (see `filter`).
 //!
-//! Some file systems pin pages even without `O_DIRECT`, such as FUSE with `direct_io`, 9p and CIFS.
-//! A seccomp filter can't tell their reads from any others, so we interpose libc's read functions.
+//! Some file systems pin pages even without `O_DIRECT`, such as FUSE with `direct_io`, 9p, CIFS and
+//! Lustre, and so do some device drivers. A seccomp filter can't tell their reads from any others,
+//! so we interpose libc's read functions. We use the bounce buffer unless we know that the source
+//! is safe, so that an unknown file system costs a copy instead of data.
 
-use std::ffi::{c_char, c_int, c_void};
+use std::ffi::{c_int, c_void};
 use std::io::IoSliceMut;
+use std::ops::Range;
 use std::os::fd::BorrowedFd;
 use std::{ptr, slice};
 
 use libc::{FILE, aiocb, iovec};
-use rustix::fs::{FileType, OFlags};
+use mcomp_keeper::KeeperError;
+use rustix::fs::{FileType, SeekFrom, Stat, fstat, seek};
 use rustix::io::{Errno, ReadWriteFlags};
 use rustix::mm::MapFlags;
 
-use crate::failure::{CallGuard, errno, or_errno, reject, set_errno};
-use crate::pages::{self, READ_WRITE, covering, pointer};
-use crate::{files, heap, malloc, state, views};
+use crate::failure::{or_errno, reject};
+use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
+use crate::real::RealFn;
+use crate::{files, heap, views};
 
-const BOUNCE_BYTES_MAX: usize = 256 << 10;
-/// The statfs(2) magic numbers of the file systems that can pin a read's destination pages even
-/// without `O_DIRECT`: FUSE, 9p, CIFS and SMB2.
-const PINNING_TYPES: [u32; 4] = [0x6573_5546, 0x0102_1997, 0xff53_4d42, 0xfe53_4d42];
+/// We read a large file in chunks of this size, so that the bounce buffer takes little memory.
+const CHUNK_BYTES: usize = 256 << 10;
+/// The most that one call reads from a source that we can't read in chunks, such as a device.
+const UNCHUNKED_BYTES_MAX: usize = 64 << 20;
+/// The statfs(2) magic numbers of disk file systems that pin pages only for `O_DIRECT`: ext2 to
+/// ext4, XFS and F2FS.
+const BUFFERED_TYPES: [u32; 3] = [0xef53, 0x5846_5342, 0xf2f5_2010];
+/// The major numbers of character devices that never pin pages: /dev/zero and its relatives,
+/// terminals, and pseudoterminals (see devices.txt in the kernel's documentation).
+const COPYING_DEVICES: [Range<u32>; 3] = [1..2, 4..6, 136..144];
 /// The offset that makes preadv2(2) use and advance the file's own position.
 const CURRENT: i64 = -1;
+/// The index of `__read` in glibc's `struct _IO_jump_t` (libio/libioP.h).
+const STDIO_READ_INDEX: usize = 14;
 
-unsafe extern "C" {
-    static stdin: *mut FILE;
-    fn flockfile(stream: *mut FILE);
-    fn funlockfile(stream: *mut FILE);
-    fn __fbufsize(stream: *mut FILE) -> usize;
-}
+/// The glibc function with which stdio makes all its read(2) calls.
+static REAL_STDIO_READ: RealFn = RealFn::new("_IO_file_read\0");
+type StdioRead = unsafe extern "C-unwind" fn(*mut FILE, *mut c_void, isize) -> isize;
 
 replace! {
     fn [read](file: c_int, buffer: *mut c_void, len: usize) -> isize =
@@ -53,30 +63,6 @@ replace! {
     fn [preadv2, preadv64v2](
         file: c_int, buffers: Buffers, count: c_int, offset: i64, flags: c_int
     ) -> isize = |real| read_vectored_or(file, buffers.get(count), explicit(offset), flags, real);
-
-    // For a large read, stdio passes the caller's buffer straight to the kernel without calling our
-    // `read`, so we have to interpose `fread` too.
-    fn [fread, fread_unlocked](
-        buffer: *mut c_void, each: usize, count: usize, stream: Stream
-    ) -> usize = |real| stream.read(buffer, each, count).unwrap_or_else(real);
-    fn [__fread_chk, __fread_unlocked_chk](
-        buffer: *mut c_void, room: usize, each: usize, count: usize, stream: Stream
-    ) -> usize = |real| {
-        if each.saturating_mul(count) > room {
-            return real();
-        }
-        stream.read(buffer, each, count).unwrap_or_else(real)
-    };
-    fn [setvbuf](stream: Stream, buffer: *mut c_char, mode: c_int, len: usize) -> c_int =
-        |real| stream.use_own_buffer(buffer, mode, len).unwrap_or_else(real);
-    fn [setbuffer](stream: Stream, buffer: *mut c_char, len: usize) -> () =
-        |real| stream.use_own_buffer(buffer, libc::_IOFBF, len).map_or_else(real, drop);
-    fn [setbuf](stream: Stream, buffer: *mut c_char) -> () = |real| {
-        let len = libc::BUFSIZ as usize;
-        stream.use_own_buffer(buffer, libc::_IOFBF, len).map_or_else(real, drop)
-    };
-    fn [fdopen](file: c_int, mode: *const c_char) -> *mut FILE =
-        |real| reject_stream(file).unwrap_or_else(real);
 
     // glibc implements POSIX AIO with threads whose reads bypass our interposed functions. We can't
     // give them a bounce buffer, so we reject requests that would need one.
@@ -117,109 +103,74 @@ impl Buffers {
     }
 }
 
-/// An open stdio stream of the program.
-#[derive(Clone, Copy)]
-#[repr(transparent)]
-struct Stream(*mut FILE);
-
-impl Stream {
-    /// Returns the stream's descriptor, or -1 if it has none.
-    fn file(self) -> c_int {
-        let _guard = CallGuard::begin();
-        // SAFETY: the stream is open.
-        unsafe { libc::fileno(self.0) }
-    }
-
-    /// Implements fread(3) through a local bounce buffer. Returns `None` if the call needs no
-    /// bounce buffer, in which case the caller should use the real `fread`.
-    #[inline]
-    fn read(self, buffer: *mut c_void, each: usize, count: usize) -> Option<usize> {
-        let len = each.checked_mul(count)?;
-        // stdio serves a read that is smaller than the stream's own buffer by copying from that
-        // buffer, so the kernel never sees the caller's memory.
-        if !is_in_cluster(buffer, len) || len < self.buffer_len() || !may_pin(self.file()) {
-            return None;
+/// Makes stdio call [`read_for_stdio`] for all its reads, and returns whether that has worked.
+///
+/// stdio doesn't call our `read`, and its destination can be cluster memory in several ways: a large
+/// fread(3) reads straight into the caller's buffer, setvbuf(3) takes any buffer, and an allocator
+/// such as jemalloc puts stdio's own buffers in the heap. All of these go through one entry in
+/// glibc's two tables of stream operations, so we replace that entry.
+pub(crate) fn intercept_stdio() -> bool {
+    let replacement: StdioRead = read_for_stdio;
+    for name in ["_IO_file_jumps\0", "_IO_wfile_jumps\0"] {
+        let table = RealFn::new(name).get().cast::<*mut c_void>();
+        if table.is_null() {
+            return false;
         }
-        let guard = CallGuard::begin();
-        let mut done = 0;
-        // SAFETY: the stream is open, and `fread` requires `buffer` to have room for `len` bytes.
-        let code = unsafe {
-            flockfile(self.0);
-            let result = bounce(buffer, len, &mut done, |chunk, _| {
-                Ok(libc::fread(
-                    chunk.as_mut_ptr().cast(),
-                    1,
-                    chunk.len(),
-                    self.0,
-                ))
-            });
-            funlockfile(self.0);
-            result.map_or_else(Errno::raw_os_error, |()| errno())
-        };
-        drop(guard);
-        set_errno(code);
-        Some(done / each)
-    }
-
-    /// Implements setvbuf(3) if the program's `buffer` lies in cluster memory and the kernel might
-    /// pin it. C allows the stream to allocate its own buffer instead. Otherwise returns `None`.
-    fn use_own_buffer(self, buffer: *mut c_char, mode: c_int, len: usize) -> Option<c_int> {
-        if !is_in_cluster(buffer.cast(), len) || !may_pin(self.file()) {
-            return None;
+        // SAFETY: the layout of the tables is part of glibc's ABI. We still check that the entry
+        // holds the function that we expect, and our replacement has the same contract.
+        unsafe {
+            let entry = table.add(STDIO_READ_INDEX);
+            if entry.read() != REAL_STDIO_READ.get()
+                || overwrite(entry, replacement as *mut c_void).is_err()
+            {
+                return false;
+            }
         }
-        // SAFETY: the stream is open.
-        Some(unsafe { libc::setvbuf(self.0, ptr::null_mut(), mode, len) })
     }
-
-    fn buffer_len(self) -> usize {
-        // SAFETY: the stream is open.
-        unsafe { __fbufsize(self.0) }
-    }
+    true
 }
 
-/// Makes stdio allocate the buffer for stdin now, if reading stdin might pin that buffer. Call this
-/// before the cluster heap is enabled, because a third-party allocator could afterwards place the
-/// buffer in cluster memory.
-pub(crate) fn allocate_input_buffer() {
-    if may_pin(libc::STDIN_FILENO) {
-        // SAFETY: the stream is open, and the program hasn't run yet.
-        unsafe { libc::setvbuf(stdin, ptr::null_mut(), libc::_IOFBF, 0) };
-    }
-}
-
-/// Checks a stream that was just opened, and normally returns it. If its buffer could end up in
-/// cluster memory and its file system pins the pages of reads, we close it and fail instead.
-pub(crate) fn check_opened(stream: *mut FILE) -> *mut FILE {
-    if stream.is_null() || !may_buffer_in_heap() {
-        return stream;
-    }
-    let Some(failure) = reject_stream(Stream(stream).file()) else {
-        return stream;
+/// Stores `value` to `entry`, even if the dynamic linker has made its page read-only.
+///
+/// # Safety
+/// `entry` must be an aligned pointer into a library's data, where `value` is valid.
+unsafe fn overwrite(entry: *mut *mut c_void, value: *mut c_void) -> Result<(), Errno> {
+    let start = entry.addr() / PAGE * PAGE;
+    let page = start..start + PAGE;
+    // In some versions of glibc the page also holds variables, and must stay writable.
+    // SAFETY: this advice changes no data. It fails if the page is read-only.
+    let was_writable = unsafe {
+        rustix::mm::madvise(pointer(start), PAGE, rustix::mm::Advice::LinuxPopulateWrite).is_ok()
     };
-    let _guard = CallGuard::begin();
-    // SAFETY: the stream is open, and the program doesn't get it.
-    unsafe { libc::fclose(stream) };
-    failure
+    pages::protect(&page, READ_WRITE)?;
+    // SAFETY: the page is writable now, and the caller vouches for the value.
+    unsafe { entry.write_volatile(value) };
+    if !was_writable {
+        pages::protect(&page, libc::PROT_READ)?;
+    }
+    Ok(())
 }
 
-fn may_buffer_in_heap() -> bool {
-    state::uses_heap() && !malloc::is_glibc()
-}
-
-fn reject_stream(file: c_int) -> Option<*mut FILE> {
-    let is_readable = |flags: OFlags| !flags.contains(OFlags::WRONLY);
-    let could_lose_bytes = may_buffer_in_heap()
-        && is_known_to_pin(file)
-        && rustix::fs::fcntl_getfl(borrow(file)?).is_ok_and(is_readable);
-    let message = "with this program's allocator, stdio could lose bytes of a file on FUSE, 9p or \
-                   CIFS: copy the file to a local disk";
-    could_lose_bytes.then(|| reject(Errno::NOTSUP, message))
+/// Replaces glibc's `_IO_file_read`, which reads up to `len` bytes from the stream's descriptor.
+unsafe extern "C-unwind" fn read_for_stdio(
+    stream: *mut FILE,
+    buffer: *mut c_void,
+    len: isize,
+) -> isize {
+    // SAFETY: `intercept_stdio` found this function in our place, and we pass on stdio's arguments.
+    let real = || unsafe {
+        std::mem::transmute::<*mut c_void, StdioRead>(REAL_STDIO_READ.get())(stream, buffer, len)
+    };
+    // SAFETY: the stream is open.
+    let file = unsafe { libc::fileno(stream) };
+    read_or(file, buffer, len.cast_unsigned(), None, real)
 }
 
 fn reject_request(request: &aiocb) -> Option<c_int> {
-    let could_lose_bytes =
-        is_in_cluster(request.aio_buf, request.aio_nbytes) && is_known_to_pin(request.aio_fildes);
-    let message = "POSIX AIO could lose bytes of a file on FUSE, 9p or CIFS: use read";
+    let could_lose_bytes = is_in_cluster(request.aio_buf, request.aio_nbytes)
+        && pinning_source(request.aio_fildes).is_some();
+    let message = "POSIX AIO could lose bytes of cluster memory, unless the file is on ext4, XFS, \
+                   F2FS or tmpfs: use read";
     could_lose_bytes.then(|| reject(Errno::INVAL, message))
 }
 
@@ -250,73 +201,138 @@ pub(crate) fn read_vectored_or(
     flags: c_int,
     real: impl FnOnce() -> isize,
 ) -> isize {
-    let needs_bounce = buffers
+    let reaches_cluster = buffers
         .iter()
-        .any(|buffer| is_in_cluster(buffer.iov_base, buffer.iov_len))
+        .any(|buffer| is_in_cluster(buffer.iov_base, buffer.iov_len));
+    // We leave a negative offset to the real call, which rejects it.
+    if reaches_cluster
         && offset.is_none_or(|offset| offset >= 0)
-        && may_pin(file);
-    let Some(source) = borrow(file).filter(|_| needs_bounce) else {
-        return files::explain(file, real(), "read");
-    };
-    let read_chunk = |chunk: &mut [u8], done: usize| {
-        let position = offset.map_or(CURRENT, |offset| offset.saturating_add(done as i64));
-        let flags = ReadWriteFlags::from_bits_retain(flags.cast_unsigned());
-        let chunks = &mut [IoSliceMut::new(chunk)];
-        rustix::io::preadv2(source, chunks, position.cast_unsigned(), flags)
-    };
-    or_errno(|| {
-        let mut done = 0;
-        for buffer in buffers {
-            let end = done + buffer.iov_len;
-            // SAFETY: the program has passed this buffer for the kernel to fill.
-            match unsafe { bounce(buffer.iov_base, buffer.iov_len, &mut done, read_chunk) } {
-                Err(errno) if done == 0 => return Err(errno.into()),
-                Ok(()) if done == end => {}
-                // Stop after a short read or an error. Like the kernel, we return the number of
-                // bytes read so far instead of the error.
-                _ => break,
-            }
-        }
-        Ok(done.cast_signed())
-    })
+        && let Some((file, status)) = pinning_source(file)
+    {
+        let read = BouncedRead {
+            file,
+            buffers,
+            flags: ReadWriteFlags::from_bits_retain(flags.cast_unsigned()),
+        };
+        return or_errno(|| Ok(read.run(offset, &status)?.cast_signed()));
+    }
+    files::explain(file, real(), "read")
 }
 
-/// Reads up to `len` bytes into `buffer` through a temporary local buffer, and stops early after a
-/// short read. `read_chunk` performs each read, and is given the current value of `done`, the
-/// running total of bytes read. The temporary buffer comes from `mmap` rather than `malloc`,
-/// because read(2) can be called in a signal handler.
-///
-/// # Safety
-/// `buffer` must be valid for writes of `len` bytes.
-unsafe fn bounce(
-    buffer: *mut c_void,
-    len: usize,
-    done: &mut usize,
-    read_chunk: impl Fn(&mut [u8], usize) -> Result<usize, Errno>,
-) -> Result<(), Errno> {
-    // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
-    let local = unsafe { pages::reserve(0, BOUNCE_BYTES_MAX, MapFlags::empty()) }?;
-    let mut copy = || {
-        pages::protect(&local, READ_WRITE)?;
-        for start in (0..len).step_by(local.len()) {
-            let chunk_len = local.len().min(len - start);
-            // SAFETY: we have just mapped these pages, and nothing else refers to them.
-            let chunk =
-                unsafe { slice::from_raw_parts_mut(pointer(local.start).cast(), chunk_len) };
-            let count = read_chunk(chunk, *done)?;
-            // SAFETY: `start + count` is at most `len`.
-            unsafe { buffer.add(start).copy_from(chunk.as_ptr().cast(), count) };
-            *done += count;
-            if count < chunk_len {
+/// One read call of the program that goes through a bounce buffer.
+struct BouncedRead<'a> {
+    file: BorrowedFd<'a>,
+    /// The buffers that the program has passed for the kernel to fill.
+    buffers: &'a [iovec],
+    flags: ReadWriteFlags,
+}
+
+impl BouncedRead<'_> {
+    /// Reads at `offset`, or at the file's position, and returns the number of bytes read.
+    ///
+    /// POSIX makes a read atomic with respect to the file position, which threads and forked
+    /// processes can share. So we never advance the position with more than one call.
+    fn run(&self, offset: Option<i64>, status: &Stat) -> Result<usize, KeeperError> {
+        let mut len: usize = 0;
+        for buffer in self.buffers {
+            len = len.saturating_add(buffer.iov_len);
+        }
+        let signed_len = i64::try_from(len).map_err(|_| Errno::INVAL)?;
+        // Devices and the files in /proc report a small size, and might not support offsets.
+        if len > CHUNK_BYTES && status.st_size > CHUNK_BYTES as i64 {
+            if let Some(offset) = offset {
+                return Ok(self.copy(offset, len, CHUNK_BYTES)?);
+            }
+            if let Ok(end) = seek(self.file, SeekFrom::Current(signed_len))
+                && let Some(start) = end.checked_sub(len as u64)
+            {
+                return self.read_claimed(start, len);
+            }
+        }
+        let len = len.min(UNCHUNKED_BYTES_MAX);
+        Ok(self.copy(offset.unwrap_or(CURRENT), len, len)?)
+    }
+
+    /// Reads the `len` bytes at `start`, which we have claimed by moving the file position past
+    /// them. If the read is short, moves the position back by the difference.
+    fn read_claimed(&self, start: u64, len: usize) -> Result<usize, KeeperError> {
+        let result = self.copy(start.cast_signed(), len, CHUNK_BYTES);
+        let done = result.unwrap_or(0);
+        if done < len {
+            let position = seek(self.file, SeekFrom::Current(-((len - done) as i64)))?;
+            // If another reader has moved the position meanwhile, it has skipped the bytes that we
+            // didn't read. That is harmless only if the file ends here.
+            let end = start + done as u64;
+            if position != end && fstat(self.file)?.st_size.cast_unsigned() > end {
+                let message = "a large read was cut short while another reader used the same file \
+                               position: use pread";
+                return Err(KeeperError::new(Errno::IO, message));
+            }
+        }
+        Ok(result?)
+    }
+
+    /// Reads up to `len` bytes at `offset`, with calls of at most `chunk_bytes`, and copies them to
+    /// the program's buffers. Like the kernel, we stop at a short read, and report an error only if
+    /// nothing has been read.
+    fn copy(&self, offset: i64, len: usize, chunk_bytes: usize) -> Result<usize, Errno> {
+        let mut local = BounceBuffer::new(chunk_bytes)?;
+        let mut done = 0;
+        while done < len {
+            let chunk = &mut local.bytes()[..chunk_bytes.min(len - done)];
+            let position = offset.saturating_add(done as i64).cast_unsigned();
+            let parts = &mut [IoSliceMut::new(chunk)];
+            let count = match rustix::io::preadv2(self.file, parts, position, self.flags) {
+                Ok(count) => count,
+                Err(errno) if done == 0 => return Err(errno),
+                Err(_) => break,
+            };
+            self.scatter(done, &chunk[..count]);
+            done += count;
+            if count < chunk.len() {
                 break;
             }
         }
-        Ok(())
-    };
-    let result = copy();
-    // SAFETY: no slice of the pages is left.
-    unsafe { pages::release(&local) };
-    result
+        Ok(done)
+    }
+
+    /// Copies `bytes` to the program's buffers, after skipping the first `skip` bytes of them.
+    fn scatter(&self, mut skip: usize, mut bytes: &[u8]) {
+        for buffer in self.buffers {
+            let start = skip.min(buffer.iov_len);
+            skip -= start;
+            let (part, rest) = bytes.split_at(bytes.len().min(buffer.iov_len - start));
+            let destination = buffer.iov_base.cast::<u8>();
+            // SAFETY: `part` fits into the buffer, which the program has passed to be filled.
+            unsafe { ptr::copy(part.as_ptr(), destination.add(start), part.len()) };
+            bytes = rest;
+        }
+    }
+}
+
+/// Temporary local memory. It comes from `mmap` rather than `malloc`, because read(2) can be called
+/// in a signal handler.
+struct BounceBuffer(Range<usize>);
+
+impl BounceBuffer {
+    fn new(len: usize) -> Result<BounceBuffer, Errno> {
+        // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
+        let buffer = BounceBuffer(unsafe { pages::reserve(0, len, MapFlags::empty()) }?);
+        pages::protect(&buffer.0, READ_WRITE)?;
+        Ok(buffer)
+    }
+
+    fn bytes(&mut self) -> &mut [u8] {
+        // SAFETY: we own these pages, and they are readable and writable.
+        unsafe { slice::from_raw_parts_mut(pointer(self.0.start).cast(), self.0.len()) }
+    }
+}
+
+impl Drop for BounceBuffer {
+    fn drop(&mut self) {
+        // SAFETY: no slice of the pages outlives the buffer.
+        unsafe { pages::release(&self.0) };
+    }
 }
 
 #[inline]
@@ -325,30 +341,39 @@ fn is_in_cluster(buffer: *mut c_void, len: usize) -> bool {
     len > 0 && (heap::overlaps(&pages) || views::overlapping(&pages).is_some())
 }
 
-/// Whether a read from `file` might make the kernel pin the destination pages. To be safe, we
-/// assume so for any regular file that isn't backed by a block device. Checking the file system
-/// type alone isn't enough: 9p can report the type of the file system on its server, and overlayfs
-/// hides the types of its underlying layers.
-fn may_pin(file: c_int) -> bool {
-    let Some(Ok(status)) = borrow(file).map(rustix::fs::fstat) else {
-        return is_known_to_pin(file);
-    };
-    let has_no_disk = rustix::fs::major(status.st_dev) == 0;
-    // For a shm_open(3) object in cluster memory, we give the program a descriptor of an empty
-    // memfd, which looks like an empty, deleted file. Reads from it must bypass the bounce buffer
-    // and take the normal path, which explains to the user why they fail.
-    let is_empty_and_deleted = status.st_nlink == 0 && status.st_size == 0;
-    FileType::from_raw_mode(status.st_mode).is_file()
-        && !is_empty_and_deleted
-        && (has_no_disk || is_known_to_pin(file))
-}
-
-fn is_known_to_pin(file: c_int) -> bool {
-    let status = borrow(file).and_then(|file| rustix::fs::fstatfs(file).ok());
-    status.is_some_and(|status| PINNING_TYPES.contains(&(status.f_type as u32)))
-}
-
-fn borrow(file: c_int) -> Option<BorrowedFd<'static>> {
+/// Returns `file` and its status if a read from it might make the kernel pin the destination pages.
+fn pinning_source(file: c_int) -> Option<(BorrowedFd<'static>, Stat)> {
+    if file < 0 {
+        return None;
+    }
     // SAFETY: the kernel validates the descriptor, and we use it only during the program's call.
-    (file >= 0).then(|| unsafe { BorrowedFd::borrow_raw(file) })
+    let file = unsafe { BorrowedFd::borrow_raw(file) };
+    let status = match fstat(file) {
+        Ok(status) => status,
+        Err(Errno::BADF) => return None,
+        // A network file system can fail to report the status, and still serve the read.
+        // SAFETY: `Stat` consists of integers.
+        Err(_) => return Some((file, unsafe { std::mem::zeroed() })),
+    };
+    let may_pin = match FileType::from_raw_mode(status.st_mode) {
+        FileType::RegularFile => !is_buffered(file, &status),
+        FileType::CharacterDevice => {
+            let driver = rustix::fs::major(status.st_rdev);
+            !COPYING_DEVICES.iter().any(|safe| safe.contains(&driver))
+        }
+        _ => false,
+    };
+    may_pin.then_some((file, status))
+}
+
+/// Whether we are sure that reads from this regular file copy from the page cache.
+///
+/// The file system's type alone doesn't prove that, because 9p reports the type of the file system
+/// on its server. So we also require a block device. tmpfs and memfds have none, but we recognize
+/// them because they support seals (see memfd_create(2)).
+fn is_buffered(file: BorrowedFd<'_>, status: &Stat) -> bool {
+    if rustix::fs::major(status.st_dev) == 0 {
+        return rustix::fs::fcntl_get_seals(file).is_ok();
+    }
+    rustix::fs::fstatfs(file).is_ok_and(|system| BUFFERED_TYPES.contains(&(system.f_type as u32)))
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use mcomp_keeper::Request;
 
-use crate::failure::CallGuard;
+use crate::failure::{CallGuard, fail_start};
 use crate::{children, escapes, filter, fork, link, malloc, reads, real, settings, state, threads};
 
 /// The library's constructor. The dynamic linker runs it before `main`, but after the constructors
@@ -36,14 +36,17 @@ pub(crate) extern "C" fn start() {
     state::note_process();
     threads::register_main_thread();
     link::tell(&Request::Hello);
-    filter::forbid_pinning_calls(settings.has_heap);
+    filter::forbid_pinning_calls();
+    if !reads::intercept_stdio() {
+        fail_start(format_args!(
+            "cannot intercept the reads of stdio in this C library, so they could lose bytes of \
+             cluster memory: use another version of glibc"
+        ));
+    }
     if let Some(library) = real::own_library() {
         children::start(settings, library);
         escapes::start(library);
     }
     fork::register();
-    malloc::start(settings.has_heap, || {
-        fork::allocate_name_service_state();
-        reads::allocate_input_buffer();
-    });
+    malloc::start(settings.has_heap, fork::allocate_name_service_state);
 }

@@ -76,6 +76,8 @@ fn the_child_of_a_fork_gets_an_exact_copy_or_a_message() {
     for machine in [0, 1] {
         start(&site, machine, COPY, "fork_with_a_copy").succeeds();
         site.await_empty();
+        start(&site, machine, &[], "fork_in_many_threads").succeeds();
+        site.await_empty();
         for flags in [&[], COPY] {
             start(&site, machine, flags, "fork_beside_a_storing_thread").succeeds();
             site.await_empty();
@@ -211,9 +213,9 @@ fn a_file_system_that_pins_pages_loses_no_bytes() {
     assert_eq!(run.stderr().matches("POSIX AIO").count(), 2);
 
     let Some(library) = jemalloc() else { return };
-    let mut command = site.command(1, &["--heap", "48MiB"], &[&program, "jemalloc"]);
+    let mut command = site.command(1, &["--heap", "48MiB"], &[&program]);
     command.env("LD_PRELOAD", library);
-    site.spawn(command).exits(0).says("stdio");
+    site.spawn(command).exits(0);
 }
 
 #[test]

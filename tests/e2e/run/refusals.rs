@@ -107,6 +107,7 @@ fn locks_that_need_one_kernel_are_refused() {
 fn transfers_that_bypass_page_faults_are_refused() {
     let cases = [
         ("set_up_a_ring", "io_uring"),
+        ("use_a_device", "GPU"),
         ("open_for_direct_reads", "O_DIRECT"),
         ("switch_to_direct_reads", "O_DIRECT"),
         ("write_to_a_process", "process_vm_writev"),

@@ -92,6 +92,11 @@ static inline int is_in_cluster(const void *address) {
 }
 #define CHECK_IN_CLUSTER(address) CHECK(getenv("WITHOUT_MCOMP") || is_in_cluster(address))
 
+// jemalloc starts out with some local memory. Once that is used up, even glibc's own small blocks lie in the heap.
+static inline void use_up_local_memory(void) {
+    for (size_t i = 0; i < 20000; i++) CHECK(malloc(16 + i % 700) != NULL);
+}
+
 // Creates an object, and returns its descriptor.
 static inline int create(const char *name, size_t size) {
     int object = shm_open(name, O_RDWR | O_CREAT | O_EXCL, 0600);

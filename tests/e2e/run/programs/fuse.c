@@ -4,17 +4,23 @@
 #include <aio.h>
 #include <linux/fuse.h>
 #include <sched.h>
+#include <stdatomic.h>
 #include <sys/mount.h>
 #include <sys/param.h>
 #include <sys/prctl.h>
 #include <sys/uio.h>
+#include <wchar.h>
 
 // More than the library reads at once.
 #define SIZE (300 * KIB)
 // More than the pager's cache holds.
 #define BALLAST (10 * MIB)
 
+// In the end, the file consists of records of SIZE bytes. All bytes of a record are equal to its number.
+#define RECORDS 64
+
 static char contents[SIZE];
+static atomic_int *serves_records;
 static int file;
 
 static void reply(int device, uint64_t request, int error, void *data, size_t len) {
@@ -35,9 +41,14 @@ static void serve(int device) {
         if (header->opcode == FUSE_INIT) {
             reply(device, header->unique, 0, &version, sizeof version);
         } else if (header->opcode == FUSE_GETATTR) {
+            status.attr.size = *serves_records ? RECORDS * SIZE : SIZE;
             reply(device, header->unique, 0, &status, sizeof status);
         } else if (header->opcode == FUSE_OPEN) {
             reply(device, header->unique, 0, &opened, sizeof opened);
+        } else if (header->opcode == FUSE_READ && *serves_records) {
+            size_t len = MIN(wanted->size, RECORDS * SIZE - MIN(wanted->offset, RECORDS * SIZE));
+            for (size_t i = 0; i < len; i++) contents[i] = (wanted->offset + i) / SIZE;
+            reply(device, header->unique, 0, contents, len);
         } else if (header->opcode == FUSE_READ) {
             if (wanted->offset == 0) memset(ballast, 1, BALLAST);
             size_t start = MIN(wanted->offset, SIZE);
@@ -74,23 +85,52 @@ static ssize_t with_preadv2(char *block) { return preadv2(file, &(struct iovec){
 static ssize_t with_syscall(char *block) { return syscall(SYS_read, file, block, 2 * SIZE); }
 static ssize_t with_fread(char *block) { return 8 * fread(block, 8, SIZE / 4, fdopen(file, "r")); }
 
-static ssize_t with_a_stream_buffer(char *block) {
-    FILE *stream = fdopen(file, "r");
-    OK(setvbuf(stream, calloc(1, SIZE), _IOFBF, SIZE));
+static ssize_t read_bytewise(FILE *stream, char *block) {
     size_t len = 0;
     for (int byte; (byte = getc(stream)) != EOF;) block[len++] = byte;
     return len;
 }
 
-// With an argument, the test has preloaded an allocator that puts stdio's buffers in the heap.
-int main(int count, char **arguments) {
+static ssize_t with_a_stream_buffer(char *block) {
+    FILE *stream = fdopen(file, "r");
+    OK(setvbuf(stream, calloc(1, SIZE), _IOFBF, SIZE));
+    return read_bytewise(stream, block);
+}
+
+// With an allocator such as jemalloc, stdio's own buffer lies in the heap.
+static ssize_t with_getc(char *block) { return read_bytewise(fdopen(file, "r"), block); }
+
+// A wide stream uses another table of functions. Its first read fills the whole buffer.
+static ssize_t with_a_wide_stream(char *block) {
+    FILE *stream = fdopen(file, "r");
+    OK(setvbuf(stream, block, _IOFBF, SIZE));
+    getwc(stream);
+    return SIZE;
+}
+
+static atomic_int times_read[RECORDS];
+
+// Reads whole records from the shared file position, until the file ends.
+static void *read_records(void *number) {
+    char *record = malloc(SIZE);
+    struct iovec halves[] = {{record, SIZE / 2}, {record + SIZE / 2, SIZE / 2}};
+    for (;;) {
+        ssize_t len = (uintptr_t)number % 2 ? read(file, record, SIZE) : readv(file, halves, 2);
+        if (len == 0) return NULL;
+        CHECK(len == SIZE && memcmp(record, record + 1, SIZE - 1) == 0);
+        times_read[(int)record[0]]++;
+    }
+}
+
+int main(void) {
     ssize_t (*const ways[])(char *) = {
-        with_read, with_pread, with_readv, with_preadv, with_preadv2, with_syscall, with_fread, with_a_stream_buffer,
+        with_read,  with_pread,           with_readv, with_preadv,        with_preadv2, with_syscall,
+        with_fread, with_a_stream_buffer, with_getc,  with_a_wide_stream,
     };
-    (void)arguments;
     fill(contents, SIZE, 1);
+    serves_records = mmap(NULL, PAGE, READ_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
     mount_file();
-    if (count > 1) return CHECK(!fopen("direct", "r") && errno == ENOTSUP), 0;
+    use_up_local_memory();
     char *block = malloc(2 * SIZE);
     CHECK_IN_CLUSTER(block);
     for (size_t way = 0; way < COUNT(ways); way++) {
@@ -102,4 +142,12 @@ int main(int count, char **arguments) {
     struct aiocb request = {.aio_fildes = file, .aio_buf = block, .aio_nbytes = SIZE, .aio_lio_opcode = LIO_READ};
     FAILS(aio_read(&request), EINVAL);
     FAILS(lio_listio(LIO_WAIT, (struct aiocb *[]){NULL, &request}, 2, NULL), EINVAL);
+    request.aio_fildes = memfd_create("safe", 0);
+    OK(lio_listio(LIO_WAIT, (struct aiocb *[]){&request}, 1, NULL));
+
+    *serves_records = 1;
+    file = open("direct", O_RDONLY);
+    in_threads(8, read_records);
+    for (int record = 0; record < RECORDS; record++) CHECK(times_read[record] == 1);
+    CHECK(lseek(file, 0, SEEK_CUR) == RECORDS * SIZE);
 }

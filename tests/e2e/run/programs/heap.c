@@ -5,7 +5,6 @@
 #include <sched.h>
 #include <spawn.h>
 #include <stdatomic.h>
-#include <sys/ioctl.h>
 #include <sys/prctl.h>
 #include <sys/ptrace.h>
 
@@ -152,14 +151,6 @@ static pid_t spawn_case(char *name) {
 static void other_processes_have_no_access(void) {
     free(filled_block(MIB, 41));
     CHECK(getenv("WITHOUT_MCOMP") || prctl(PR_GET_DUMPABLE) == 0);
-}
-
-static void devices_that_pin_pages_are_refused(void) {
-    // These are the requests of NVMe, NVIDIA, DRM, KFD and Video4Linux.
-    for (const char *type = "NFdKV"; *type; type++) {
-        FAILS(ioctl(-1, _IOWR(*type, 1, long), NULL), getenv("WITHOUT_MCOMP") ? EBADF : EPERM);
-        FAILS(ioctl(-1, _IO(*type, 1), NULL), EBADF);
-    }
 }
 
 static void use_a_block(void) { CHECK(is_filled(filled_block(MIB, 18), MIB, 18)); }
@@ -316,11 +307,7 @@ static void fork_beside_a_debugger(void) {
     OK(kill(child, SIGKILL));
 }
 
-// This case and the next one need jemalloc. Once its local memory is used up, glibc's own blocks lie in the heap.
-static void use_up_local_memory(void) {
-    for (size_t i = 0; i < 20000; i++) CHECK(malloc(16 + i % 700) != NULL);
-}
-
+// This case and the next one need jemalloc.
 static void fork_after_a_lookup(void) {
     use_up_local_memory();
     CHECK(getpwuid(0) != NULL);
@@ -490,6 +477,22 @@ static void fork_beside_a_storing_thread(void) {
     join(thread);
 }
 
+// Each thread changes its block, forks, and expects the child to see exactly that change.
+static void *change_and_fork(void *number) {
+    char *block = malloc(256 * KIB);
+    for (uint64_t round = 0; round < 3; round++) {
+        uint64_t seed = 10 * (uintptr_t)number + round;
+        fill(block, 256 * KIB, seed);
+        pid_t child = checked_fork();
+        if (child == 0) _exit(!is_filled(block, 256 * KIB, seed));
+        memset(block, 0, 256 * KIB);
+        OK(status_of(child));
+    }
+    return NULL;
+}
+
+static void fork_in_many_threads(void) { in_threads(8, change_and_fork); }
+
 static void fork_with_a_copy(void) {
     char *block = filled_block(MIB, 26), *area = filled_area(MIB, 27), byte;
     int parent_has_stored[2];
@@ -522,7 +525,6 @@ int main(int count, char **arguments) {
         CASE(a_child_sees_no_zeros_in_an_unreadable_page),
         CASE(a_child_has_a_private_copy),
         CASE(other_processes_have_no_access),
-        CASE(devices_that_pin_pages_are_refused),
         CASE(mremap_keeps_the_bytes),
         CASE(realloc_keeps_the_bytes),
         CASE(other_programs_can_be_started),
@@ -540,6 +542,7 @@ int main(int count, char **arguments) {
         ON_REQUEST(touch_each_small_block_at_once),
         ON_REQUEST(touch_all_small_blocks_later),
         ON_REQUEST(fork_beside_a_storing_thread),
+        ON_REQUEST(fork_in_many_threads),
         ON_REQUEST(fork_beside_a_stack_in_the_heap),
         ON_REQUEST(fork_beside_a_debugger),
         ON_REQUEST(fork_after_a_lookup),

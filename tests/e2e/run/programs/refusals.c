@@ -86,6 +86,16 @@ static void pin_pages_without_libc(void) {
     RETURNS(raw_error(SYS_ioctl, file, TIOCGWINSZ, 0), ENOTTY);
 }
 
+static void use_a_device(void) {
+    // These are the request types of NVMe, NVIDIA, DRM, KFD, Video4Linux and KVM.
+    for (const char *type = "NFdKV\xae"; *type; type++) {
+        FAILS(ioctl(-1, _IOWR((unsigned char)*type, 1, long), NULL), EPERM);
+        FAILS(ioctl(-1, _IO((unsigned char)*type, 1), NULL), EPERM);
+    }
+    FAILS(ioctl(-1, FIONREAD, NULL), EBADF);
+    FAILS(ioctl(-1, SIOCGIFCONF, NULL), EBADF);
+}
+
 static void open_for_direct_reads(void) { FAILS(open("/proc/self/exe", O_RDONLY | O_DIRECT), EINVAL); }
 static void switch_to_direct_reads(void) { FAILS(fcntl(open("/proc/self/exe", O_RDONLY), F_SETFL, O_DIRECT), EINVAL); }
 
@@ -147,6 +157,7 @@ int main(int count, char **arguments) {
         ON_REQUEST(inherit_priority),
         ON_REQUEST(set_up_a_ring),
         ON_REQUEST(pin_pages_without_libc),
+        ON_REQUEST(use_a_device),
         ON_REQUEST(open_for_direct_reads),
         ON_REQUEST(switch_to_direct_reads),
         ON_REQUEST(write_to_a_process),

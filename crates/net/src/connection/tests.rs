@@ -7,8 +7,9 @@ use rustix::net::sockopt::set_tcp_cork;
 
 use super::*;
 use crate::auth::Keyring;
+use crate::tls::Tls;
 use crate::{
-    Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, Tls, begin_frame, error_frame,
+    Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, error_frame,
     finish_frame, unix_name,
 };
 

@@ -14,6 +14,10 @@
 //! too. We return the errors that systems without the feature return, because programs tend to have
 //! a fallback for those. Calls that only *read* from pinned pages, such as direct writes to a file,
 //! vmsplice(2) and process_vm_readv(2), are safe, because an evicted page keeps its contents.
+//!
+//! The filter can't be complete. It sees neither what a descriptor refers to nor processes outside
+//! the run, so `reads` handles ordinary reads that pin pages, and `heap` keeps other processes out.
+//! A read that bypasses libc, and a write by root from outside, escape all three.
 
 use std::ffi::{c_int, c_long, c_uint, c_ulong, c_void};
 use std::mem::offset_of;

@@ -68,12 +68,19 @@ const IS_DRIVER_REQUEST: &[Condition] = &[
     is_not_of_type(b'X'),
     is_not_of_type(0x94),
     is_not_of_type(0x12),
+    // These file requests share their types with drivers, so we allow them one by one.
+    is_not_request(FIBMAP),
+    is_not_request(FIGETBSZ),
+    is_not_request(libc::FS_IOC_GETVERSION as c_int),
     // userfaultfd, perf events, namespaces and pidfds.
     is_not_of_type(0xaa),
     is_not_of_type(b'$'),
     is_not_of_type(0xb7),
     is_not_of_type(0xff),
 ];
+/// The ioctl(2) requests for a file's block numbers and block size, from linux/fs.h.
+const FIBMAP: c_int = 1;
+const FIGETBSZ: c_int = 2;
 /// The socket option that makes the kernel decrypt TLS records directly into the reader's buffer.
 const SOL_TLS: c_int = 282;
 const TLS_RX: c_int = 2;
@@ -190,13 +197,19 @@ const fn reads_directly(argument: usize) -> Condition {
     }
 }
 
+/// Matches all ioctl(2) requests except this one.
+const fn is_not_request(request: c_int) -> Condition {
+    Condition {
+        is_negated: true,
+        ..equals(1, request)
+    }
+}
+
 /// Matches all ioctl(2) requests except those with this type byte, which identifies the driver.
 const fn is_not_of_type(kind: u8) -> Condition {
     Condition {
-        argument: 1,
         mask: 0xff00,
-        value: (kind as u32) << 8,
-        is_negated: true,
+        ..is_not_request((kind as c_int) << 8)
     }
 }
 

@@ -1,5 +1,6 @@
 // refusals CASE: one call that `mcomp run` refuses. The object keeps its bytes.
 #include "common.h"
+#include <linux/fs.h>
 #include <linux/futex.h>
 #include <linux/io_uring.h>
 #include <linux/tls.h>
@@ -92,8 +93,8 @@ static void use_a_device(void) {
         FAILS(ioctl(-1, _IOWR((unsigned char)*type, 1, long), NULL), EPERM);
         FAILS(ioctl(-1, _IO((unsigned char)*type, 1), NULL), EPERM);
     }
-    FAILS(ioctl(-1, FIONREAD, NULL), EBADF);
-    FAILS(ioctl(-1, SIOCGIFCONF, NULL), EBADF);
+    const unsigned long allowed[] = {FIONREAD, SIOCGIFCONF, FICLONE, FIGETBSZ, FS_IOC_GETVERSION};
+    for (size_t i = 0; i < COUNT(allowed); i++) FAILS(ioctl(-1, allowed[i], NULL), EBADF);
 }
 
 static void open_for_direct_reads(void) { FAILS(open("/proc/self/exe", O_RDONLY | O_DIRECT), EINVAL); }

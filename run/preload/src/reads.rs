@@ -8,20 +8,20 @@
 //! is safe, so that an unknown file system costs a copy instead of data.
 
 use std::ffi::{c_int, c_void};
-use std::io::IoSliceMut;
 use std::ops::Range;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsRawFd, BorrowedFd};
 use std::{ptr, slice};
 
 use libc::{FILE, aiocb, iovec};
 use mcomp_keeper::KeeperError;
 use rustix::fs::{FileType, SeekFrom, Stat, fstat, seek};
-use rustix::io::{Errno, ReadWriteFlags};
+use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
-use crate::failure::{or_errno, reject};
+use crate::failure::{CallGuard, errno, or_errno, reject};
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
 use crate::real::RealFn;
+use crate::sync::wait::with_cleanup;
 use crate::{files, heap, views};
 
 /// We read a large file in chunks of this size, so that the bounce buffer takes little memory.
@@ -42,6 +42,12 @@ const STDIO_READ_INDEX: usize = 14;
 /// The glibc function with which stdio makes all its read(2) calls.
 static REAL_STDIO_READ: RealFn = RealFn::new("_IO_file_read\0");
 type StdioRead = unsafe extern "C-unwind" fn(*mut FILE, *mut c_void, isize) -> isize;
+
+unsafe extern "C-unwind" {
+    /// This resolves to our own replacement below, which passes reads into local memory on to libc.
+    /// Unlike a raw system call, it lets pthread_cancel(3) end a thread that waits for a device.
+    fn preadv2(file: c_int, buffers: Buffers, count: c_int, offset: i64, flags: c_int) -> isize;
+}
 
 replace! {
     fn [read](file: c_int, buffer: *mut c_void, len: usize) -> isize =
@@ -105,10 +111,10 @@ impl Buffers {
 
 /// Makes stdio call [`read_for_stdio`] for all its reads, and returns whether that has worked.
 ///
-/// stdio doesn't call our `read`, and its destination can be cluster memory in several ways: a large
-/// fread(3) reads straight into the caller's buffer, setvbuf(3) takes any buffer, and an allocator
-/// such as jemalloc puts stdio's own buffers in the heap. All of these go through one entry in
-/// glibc's two tables of stream operations, so we replace that entry.
+/// stdio doesn't call our `read`, and its destination can be cluster memory in several ways: a
+/// large fread(3) reads straight into the caller's buffer, setvbuf(3) takes any buffer, and an
+/// allocator such as jemalloc puts stdio's own buffers in the heap. All of these go through one
+/// entry in glibc's two tables of stream operations, so we replace that entry.
 pub(crate) fn intercept_stdio() -> bool {
     let replacement: StdioRead = read_for_stdio;
     for name in ["_IO_file_jumps\0", "_IO_wfile_jumps\0"] {
@@ -212,9 +218,11 @@ pub(crate) fn read_vectored_or(
         let read = BouncedRead {
             file,
             buffers,
-            flags: ReadWriteFlags::from_bits_retain(flags.cast_unsigned()),
+            flags,
         };
-        return or_errno(|| Ok(read.run(offset, &status)?.cast_signed()));
+        // This stays outside `or_errno`, which would disable thread cancellation.
+        let result = read.run(offset, &status);
+        return or_errno(|| Ok(result?.cast_signed()));
     }
     files::explain(file, real(), "read")
 }
@@ -224,7 +232,7 @@ struct BouncedRead<'a> {
     file: BorrowedFd<'a>,
     /// The buffers that the program has passed for the kernel to fill.
     buffers: &'a [iovec],
-    flags: ReadWriteFlags,
+    flags: c_int,
 }
 
 impl BouncedRead<'_> {
@@ -243,6 +251,8 @@ impl BouncedRead<'_> {
             if let Some(offset) = offset {
                 return Ok(self.copy(offset, len, CHUNK_BYTES)?);
             }
+            // A cancelled thread would never read the bytes that it has claimed.
+            let _guard = CallGuard::begin();
             if let Ok(end) = seek(self.file, SeekFrom::Current(signed_len))
                 && let Some(start) = end.checked_sub(len as u64)
             {
@@ -272,17 +282,32 @@ impl BouncedRead<'_> {
         Ok(result?)
     }
 
-    /// Reads up to `len` bytes at `offset`, with calls of at most `chunk_bytes`, and copies them to
-    /// the program's buffers. Like the kernel, we stop at a short read, and report an error only if
-    /// nothing has been read.
+    /// Reads up to `len` bytes at `offset`, through a new bounce buffer of `chunk_bytes`. We get it
+    /// from `mmap` rather than `malloc`, because read(2) can be called in a signal handler.
     fn copy(&self, offset: i64, len: usize, chunk_bytes: usize) -> Result<usize, Errno> {
-        let mut local = BounceBuffer::new(chunk_bytes)?;
+        // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
+        let local = unsafe { pages::reserve(0, chunk_bytes, MapFlags::empty()) }?;
+        // SAFETY: this runs once, after the last use of the pages.
+        let release = || unsafe { pages::release(&local) };
+        let result = with_cleanup(&release, || {
+            pages::protect(&local, READ_WRITE)?;
+            // SAFETY: we own these pages, and they are readable and writable.
+            let bytes =
+                unsafe { slice::from_raw_parts_mut(pointer(local.start).cast(), local.len()) };
+            self.copy_through(bytes, offset, len)
+        });
+        release();
+        result
+    }
+
+    /// Repeatedly reads into `local` and copies it to the program's buffers. Like the kernel, we
+    /// stop at a short read, and report an error only if nothing has been read.
+    fn copy_through(&self, local: &mut [u8], offset: i64, len: usize) -> Result<usize, Errno> {
         let mut done = 0;
         while done < len {
-            let chunk = &mut local.bytes()[..chunk_bytes.min(len - done)];
-            let position = offset.saturating_add(done as i64).cast_unsigned();
-            let parts = &mut [IoSliceMut::new(chunk)];
-            let count = match rustix::io::preadv2(self.file, parts, position, self.flags) {
+            let chunk_bytes = local.len().min(len - done);
+            let chunk = &mut local[..chunk_bytes];
+            let count = match self.read_chunk(chunk, offset.saturating_add(done as i64)) {
                 Ok(count) => count,
                 Err(errno) if done == 0 => return Err(errno),
                 Err(_) => break,
@@ -296,6 +321,18 @@ impl BouncedRead<'_> {
         Ok(done)
     }
 
+    fn read_chunk(&self, chunk: &mut [u8], offset: i64) -> Result<usize, Errno> {
+        let buffer = iovec {
+            iov_base: chunk.as_mut_ptr().cast(),
+            iov_len: chunk.len(),
+        };
+        let file = self.file.as_raw_fd();
+        // SAFETY: the kernel writes only to `chunk`. If cancellation is enabled, none of our
+        // callers holds a value with a destructor.
+        let count = unsafe { preadv2(file, Buffers(&raw const buffer), 1, offset, self.flags) };
+        usize::try_from(count).map_err(|_| Errno::from_raw_os_error(errno()))
+    }
+
     /// Copies `bytes` to the program's buffers, after skipping the first `skip` bytes of them.
     fn scatter(&self, mut skip: usize, mut bytes: &[u8]) {
         for buffer in self.buffers {
@@ -307,31 +344,6 @@ impl BouncedRead<'_> {
             unsafe { ptr::copy(part.as_ptr(), destination.add(start), part.len()) };
             bytes = rest;
         }
-    }
-}
-
-/// Temporary local memory. It comes from `mmap` rather than `malloc`, because read(2) can be called
-/// in a signal handler.
-struct BounceBuffer(Range<usize>);
-
-impl BounceBuffer {
-    fn new(len: usize) -> Result<BounceBuffer, Errno> {
-        // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
-        let buffer = BounceBuffer(unsafe { pages::reserve(0, len, MapFlags::empty()) }?);
-        pages::protect(&buffer.0, READ_WRITE)?;
-        Ok(buffer)
-    }
-
-    fn bytes(&mut self) -> &mut [u8] {
-        // SAFETY: we own these pages, and they are readable and writable.
-        unsafe { slice::from_raw_parts_mut(pointer(self.0.start).cast(), self.0.len()) }
-    }
-}
-
-impl Drop for BounceBuffer {
-    fn drop(&mut self) {
-        // SAFETY: no slice of the pages outlives the buffer.
-        unsafe { pages::release(&self.0) };
     }
 }
 

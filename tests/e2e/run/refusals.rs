@@ -83,6 +83,7 @@ fn objects_and_mappings_keep_their_shape() {
 fn an_object_is_no_file() {
     let cases = [
         ("read_descriptor", "descriptor"),
+        ("read_descriptor_into_mapping", "descriptor"),
         ("write_descriptor", "descriptor"),
         ("lock_with_flock", "descriptor"),
         ("lock_with_fcntl", "descriptor"),

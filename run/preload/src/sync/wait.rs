@@ -244,20 +244,27 @@ impl Wait {
 
 /// Acts as a cancellation point: if the program has called pthread_cancel(3) on this thread, the
 /// thread exits here. `cleanup` then runs before the program's own cleanup handlers.
-pub(crate) fn allow_cancellation(mut cleanup: &dyn Fn()) {
+pub(crate) fn allow_cancellation(cleanup: &dyn Fn()) {
+    // SAFETY: cancellation unwinds through our callers, none of which holds a value with a
+    // destructor.
+    with_cleanup(cleanup, || unsafe { pthread_testcancel() });
+}
+
+/// Runs `work`. If the thread is cancelled meanwhile, `cleanup` runs before the program's own
+/// cleanup handlers. We need this because Rust doesn't promise to run destructors in that case.
+pub(crate) fn with_cleanup<T>(mut cleanup: &dyn Fn(), work: impl FnOnce() -> T) -> T {
     extern "C" fn run(cleanup: *mut c_void) {
         // SAFETY: the pointer refers to `cleanup` in the enclosing function, whose stack frame
         // still exists while cleanup handlers run.
         unsafe { (*cleanup.cast::<&dyn Fn()>())() }
     }
     let mut buffer = CleanupBuffer::uninit();
-    // SAFETY: `buffer` and `cleanup` outlive their registration. Cancellation unwinds through our
-    // callers, none of which holds a value with a destructor.
-    unsafe {
-        _pthread_cleanup_push(&raw mut buffer, run, (&raw mut cleanup).cast());
-        pthread_testcancel();
-        _pthread_cleanup_pop(&raw mut buffer, 0);
-    }
+    // SAFETY: `buffer` and `cleanup` outlive their registration.
+    unsafe { _pthread_cleanup_push(&raw mut buffer, run, (&raw mut cleanup).cast()) };
+    let result = work();
+    // SAFETY: `buffer` is this thread's latest registration.
+    unsafe { _pthread_cleanup_pop(&raw mut buffer, 0) };
+    result
 }
 
 /// Changes this thread's signal mask, and returns the previous mask.

@@ -108,6 +108,11 @@ static ssize_t with_a_wide_stream(char *block) {
     return SIZE;
 }
 
+static void *read_after_cancellation(void *block) {
+    OK(pthread_cancel(pthread_self()));
+    return (void *)pread(file, block, 8, 0);
+}
+
 static atomic_int times_read[RECORDS];
 
 // Reads whole records from the shared file position, until the file ends.
@@ -139,6 +144,7 @@ int main(void) {
         CHECK(ways[way](block) == SIZE);
         CHECK(is_filled(block, SIZE, 1));
     }
+    CHECK(join(start_thread(read_after_cancellation, block)) == PTHREAD_CANCELED);
     struct aiocb request = {.aio_fildes = file, .aio_buf = block, .aio_nbytes = SIZE, .aio_lio_opcode = LIO_READ};
     FAILS(aio_read(&request), EINVAL);
     FAILS(lio_listio(LIO_WAIT, (struct aiocb *[]){NULL, &request}, 2, NULL), EINVAL);

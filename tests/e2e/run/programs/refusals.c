@@ -26,6 +26,7 @@ static void remap(void) { FAILS(mremap(memory, SIZE, 2 * SIZE, MREMAP_MAYMOVE), 
 static void unmap_a_part(void) { FAILS(munmap(memory, PAGE), EINVAL); }
 static void map_privately(void) { FAILS(mmap(NULL, SIZE, READ_WRITE, MAP_PRIVATE, object, 0), ENODEV); }
 static void read_descriptor(void) { FAILS(read(object, (char[8]){0}, 8), EBADF); }
+static void read_descriptor_into_mapping(void) { FAILS(read(object, memory, 8), EBADF); }
 static void write_descriptor(void) { FAILS(write(object, "12345678", 8), EBADF); }
 static void lock_with_flock(void) { FAILS(flock(object, LOCK_EX), EBADF); }
 static void lock_with_fcntl(void) { FAILS(fcntl(object, F_SETLK, &(struct flock){.l_type = F_WRLCK}), EBADF); }
@@ -146,6 +147,7 @@ int main(int count, char **arguments) {
         ON_REQUEST(unmap_a_part),
         ON_REQUEST(map_privately),
         ON_REQUEST(read_descriptor),
+        ON_REQUEST(read_descriptor_into_mapping),
         ON_REQUEST(write_descriptor),
         ON_REQUEST(lock_with_flock),
         ON_REQUEST(lock_with_fcntl),

@@ -209,11 +209,12 @@ fn a_file_system_that_pins_pages_loses_no_bytes() {
     }
     let site = Site::with(Setup::new(1, "64MiB").with(SMALL_CACHE));
     let program = c_program("fuse");
-    let run = site.start(1, HEAP, &[&program]).exits(0);
+    let run = site.start(1, SHARE_AND_HEAP, &[&program]).exits(0);
     assert_eq!(run.stderr().matches("POSIX AIO").count(), 2);
 
     let Some(library) = jemalloc() else { return };
-    let mut command = site.command(1, &["--heap", "48MiB"], &[&program]);
+    site.await_empty();
+    let mut command = site.command(1, &["--share", "t-*", "--heap", "48MiB"], &[&program]);
     command.env("LD_PRELOAD", library);
     site.spawn(command).exits(0);
 }

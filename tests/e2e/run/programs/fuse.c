@@ -16,7 +16,7 @@
 // More than the pager's cache holds.
 #define BALLAST (10 * MIB)
 
-// In the end, the file consists of records of SIZE bytes. All bytes of a record are equal to its number.
+// For the last check, the file consists of this many records of SIZE bytes. Each record is filled with its number.
 #define RECORDS 64
 
 static char contents[SIZE];
@@ -35,8 +35,8 @@ static void serve(int device) {
     struct fuse_init_out version = {.major = FUSE_KERNEL_VERSION, .minor = FUSE_KERNEL_MINOR_VERSION};
     struct fuse_attr_out status = {.attr = {.ino = 1, .mode = S_IFREG | 0444, .nlink = 1, .size = SIZE}};
     struct fuse_open_out opened = {.open_flags = FOPEN_DIRECT_IO};
-    char *ballast = malloc(BALLAST);
-    CHECK(ballast != NULL);
+    // `malloc` won't do: if our parent already has a heap, as with jemalloc, our copy of it is local memory.
+    char *ballast = map(create_unlinked(BALLAST), BALLAST);
     while (read(device, message, sizeof message) > 0) {
         if (header->opcode == FUSE_INIT) {
             reply(device, header->unique, 0, &version, sizeof version);

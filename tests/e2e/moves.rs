@@ -5,6 +5,7 @@
 mod faults;
 
 use std::fs;
+use std::sync::Barrier;
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{AccumulateOp, Cluster as Client, ElementType};
@@ -385,6 +386,36 @@ fn the_only_server_moves_away_and_back() {
     });
     assert_eq!(kept.read_vec(0, 8).expect("a read"), b"Precious");
     target.await_end();
+}
+
+/// No server is left at an address that the client knows, so one thread has to reread mcomp.cfg.
+#[test]
+fn all_threads_of_an_idle_client_follow_its_updated_file() {
+    const THREADS: u64 = 64;
+    let mut cluster = setup(1)
+        .with("[limits]\nretry_window = \"1s\"")
+        .start_servers();
+    let Some(mut target) = Target::new(&cluster, 0) else {
+        return;
+    };
+    cluster.ok(&["alloc", "8", "--name", "count"]);
+    let count = cluster.remote_client().open("count").expect("a handle");
+    count.fetch_add(0, 1).expect("an addition");
+    target.start();
+    target.take_over(&cluster);
+    cluster.await_end_of_server(0);
+    fs::copy(&target.config, cluster.config_path()).expect("a copy");
+
+    let barrier = Barrier::new(THREADS as usize);
+    std::thread::scope(|scope| {
+        for _ in 0..THREADS {
+            scope.spawn(|| {
+                barrier.wait();
+                count.fetch_add(0, 1).expect("an addition");
+            });
+        }
+    });
+    assert_eq!(count.fetch_add(0, 0).expect("the sum"), 1 + THREADS);
 }
 
 #[test]

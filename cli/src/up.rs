@@ -37,7 +37,9 @@ pub(crate) use control::ControlRequest;
 pub(crate) use embedded::run_servers;
 pub(crate) use events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent, stop_signals};
 pub(crate) use local_processes::LocalProcesses;
-pub(crate) use server_line::{MovedLine, OrphanedLine, ReadyLine, RemovedLine, SegmentOrigin};
+pub(crate) use server_line::{
+    MovedLine, OrphanedLine, ReadyLine, RemovedLine, SavingLine, SegmentOrigin,
+};
 pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
 pub(crate) use wait_ready::{NotReady, wait_for_servers};
 

@@ -216,8 +216,8 @@ impl Snapshotter {
 
     /// Takes a final snapshot before shutdown, so that it can be restored automatically after a
     /// reboot. Does nothing unless this process is the master, `restore_on_loss` is set, and the
-    /// memory is unreplicated. Errors are only logged.
-    pub fn save_for_reboot(&self) {
+    /// memory is unreplicated. Otherwise we call `on_start` first. Errors are only logged.
+    pub fn save_for_reboot(&self, on_start: impl FnOnce()) {
         let Service {
             config,
             master,
@@ -226,6 +226,7 @@ impl Snapshotter {
             ..
         } = &*self.shared.service;
         if self.restores_on_loss() && config.replicas() == 1 && self.shared.is_member() {
+            on_start();
             let Ok(created) = master.create(SnapshotRequest::Scheduled, stats, &mut |_| {}) else {
                 return;
             };

@@ -457,6 +457,21 @@ fn memory_survives_ctrl_c_and_sigterm_until_a_purge() {
 }
 
 #[test]
+fn up_waits_for_the_final_snapshot_even_of_a_server_that_it_froze() {
+    let settings = "[snapshot]\nrestore_on_loss = true\nhold_max = '5s'";
+    let cluster = Setup::new(1, "64KiB").with(settings).prepare();
+    let (up, _) = Up::start(&cluster);
+    cluster.ok(&["freeze", "0"]);
+    up.signal(Signal::INT);
+    wait_until("up says what it waits for", || {
+        up.log().contains("final snapshot: waiting up to 10min")
+    });
+    assert!(up.ended().success());
+    let listed = cluster.ok(&["snapshot", "ls"]);
+    assert!(String::from_utf8_lossy(&listed).contains(".mcs"));
+}
+
+#[test]
 fn children_die_when_up_is_killed() {
     let cluster = setup().prepare();
     let (up, ready) = Up::start(&cluster);

@@ -12,7 +12,7 @@ use crate::exit::Exit;
 use crate::exposed::check_reachable;
 use crate::flags::SnapshotterArgs;
 use crate::globals::Globals;
-use crate::up::OrphanedLine;
+use crate::up::{OrphanedLine, SavingLine};
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
     // Each snapshot runs on new threads that allocate large buffers. With several malloc arenas,
@@ -68,7 +68,8 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         if let Wakeup::Stop { may_linger } = wakeup
             && (may_linger || is_only_child)
         {
-            snapshotter.save_for_reboot();
+            let text = SavingLine { id }.to_string();
+            snapshotter.save_for_reboot(|| print_status(globals, &text, &json!({"saving": id})));
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());
         if !snapshotter.stop() {

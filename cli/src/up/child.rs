@@ -27,7 +27,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
-use super::server_line::Departure;
+use super::server_line::{Departure, SavingLine};
 use crate::exit::{CliError, Exit};
 use crate::output::LossyStderr;
 
@@ -116,7 +116,7 @@ pub(crate) enum Messages {
 }
 
 impl Messages {
-    fn add(&self, role: Role, line: &[u8]) {
+    pub(super) fn add(&self, role: Role, line: &[u8]) {
         let line = format!("[{role}] {}", String::from_utf8_lossy(line));
         match self {
             Messages::Shown => drop(LossyStderr.write_all(format!("{line}\n").as_bytes())),
@@ -249,8 +249,8 @@ pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
 }
 
 /// Reads a child's stdout to the end, so that the child never blocks on a full pipe. The first line
-/// is reported as a `Ready` event. If a later line announces that the server was removed or has
-/// moved, that reason is returned.
+/// is reported as a `Ready` event, and a [`SavingLine`] as a `Saving` event. If a line announces
+/// that the server was removed or has moved, that reason is returned.
 fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> Option<Departure> {
     let mut stdout = BufReader::new(stdout);
     let mut next_line = || {
@@ -267,6 +267,9 @@ fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> 
     }
     let mut departure = None;
     while let Some(line) = next_line() {
+        if SavingLine::matches(&line) {
+            let _ = events.send(ProcessEvent::Saving { pid });
+        }
         departure = Departure::parse(&line).or(departure);
     }
     departure

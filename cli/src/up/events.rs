@@ -38,6 +38,8 @@ pub(crate) fn stop_signals() -> Vec<i32> {
 pub(crate) enum ProcessEvent {
     /// A child has printed its first line on stdout, which means that it has started up.
     Ready { pid: u32, line: String },
+    /// A stopping snapshot process has begun its final snapshot.
+    Saving { pid: u32 },
     /// A child has exited and been reaped.
     Exited {
         pid: u32,

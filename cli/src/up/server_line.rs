@@ -7,6 +7,7 @@ use std::fmt;
 const REMOVED: &str = "was removed from the cluster";
 const MOVED: &str = "was replaced: it has moved to";
 const ORPHANED: &str = "ends: its server was removed or has moved";
+const SAVING: &str = "takes a final snapshot";
 
 /// The first line that a server prints on stdout. It says that the server is ready, or why it isn't
 /// yet.
@@ -45,6 +46,12 @@ pub(crate) struct MovedLine<'a> {
 /// moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct OrphanedLine {
+    pub(crate) id: u32,
+}
+
+/// The line that a stopping snapshot process prints when it begins its final snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct SavingLine {
     pub(crate) id: u32,
 }
 
@@ -122,6 +129,18 @@ impl fmt::Display for MovedLine<'_> {
 impl fmt::Display for OrphanedLine {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "mcomp snapshotter {} {ORPHANED}", self.id)
+    }
+}
+
+impl fmt::Display for SavingLine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "mcomp snapshotter {} {SAVING}", self.id)
+    }
+}
+
+impl SavingLine {
+    pub(super) fn matches(line: &str) -> bool {
+        line.trim_end().ends_with(SAVING)
     }
 }
 

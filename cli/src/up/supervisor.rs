@@ -3,7 +3,7 @@
 //! - Servers start before the snapshot processes, which map their memory, and stop after them.
 //! - If any child fails to become ready, all children are stopped.
 //! - If a stopping server has to copy its memory to a new file, we wait for as long as the copy
-//!   makes progress.
+//!   makes progress. We also wait for the snapshot master's final snapshot.
 //! - Dropping a [`Supervisor`] kills its children, even during a panic.
 //!
 //! We never restart a child automatically. A dead server's memory is preserved, and a person should
@@ -18,6 +18,7 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 
+use mcomp_config::format_duration;
 use mcomp_shm::SavedMemory;
 
 use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
@@ -30,6 +31,9 @@ pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long we wait for signs of progress from a stopping server that is saving its memory to disk.
 /// This is generous, because syncing a busy disk can be slow.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long we wait for the snapshot master's final snapshot and its backup copy. The systemd units
+/// allow the same time.
+const FINAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The settings with which child processes are started.
 #[derive(Debug)]
@@ -158,6 +162,8 @@ pub(super) enum ChildState {
     Ready,
     /// We have paused the child with SIGSTOP, on request (see `faults.rs`).
     Frozen,
+    /// The child is taking a final snapshot, and will exit afterwards.
+    Saving,
     Gone,
 }
 
@@ -261,9 +267,9 @@ impl<'e> Supervisor<'e> {
     /// in time. If we receive another signal while waiting, we kill the children that we are
     /// waiting for immediately.
     pub(crate) fn stop(&mut self) {
+        self.thaw_all();
         for kind in ChildKind::STOP_ORDER {
             self.signal(kind, self.launch.stop_signal());
-            self.thaw_all(kind);
             if !self.wait_gone(kind) {
                 let left = self.running().filter(|(role, _)| role.kind() == kind);
                 let left: Vec<(Role, u32)> = left.collect();
@@ -343,6 +349,17 @@ impl<'e> Supervisor<'e> {
                 self.ready_lines.push((role, line));
                 None
             }
+            ProcessEvent::Saving { pid } => {
+                let (child, state) = self.living(pid)?;
+                *state = ChildState::Saving;
+                let role = child.role();
+                let text = format!(
+                    "taking a final snapshot: waiting up to {} for it, or until the next Ctrl-C",
+                    format_duration(FINAL_SNAPSHOT_TIMEOUT)
+                );
+                self.launch.messages.add(role, text.as_bytes());
+                None
+            }
             ProcessEvent::Exited {
                 pid,
                 status,
@@ -374,11 +391,11 @@ impl<'e> Supervisor<'e> {
         }
     }
 
-    /// Resumes the children that we froze, so that they can handle SIGTERM. Children that another
-    /// program froze stay frozen, and are killed after the timeout.
-    fn thaw_all(&self, kind: ChildKind) {
+    /// Resumes the children that we froze, so that they can handle SIGTERM and take part in a final
+    /// snapshot. Children that another program froze stay frozen, and are killed after the timeout.
+    fn thaw_all(&self) {
         for (child, state) in &self.children {
-            if *state == ChildState::Frozen && child.role().kind() == kind {
+            if *state == ChildState::Frozen {
                 child.signal(Signal::CONT);
             }
         }
@@ -388,13 +405,23 @@ impl<'e> Supervisor<'e> {
         self.running().any(|(role, _)| role.kind() == kind)
     }
 
+    /// Whether a final snapshot is in progress and can finish. It needs the server as well as the
+    /// snapshot process, so it can't finish while any child is frozen.
+    fn is_saving(&self) -> bool {
+        let mut states = self.children.iter().map(|(_, state)| *state);
+        states.any(|state| state == ChildState::Saving)
+            && !self.running().any(|(_, pid)| self.is_frozen(pid))
+    }
+
     /// Waits until all children of this kind have exited. Returns false on a timeout, or if we
     /// receive a signal.
     fn wait_gone(&mut self, kind: ChildKind) -> bool {
+        let began = Instant::now();
         let mut deadline = StopDeadline::new(&self.launch);
         while self.is_any_running(kind) {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}
+                None if self.is_saving() && began.elapsed() < FINAL_SNAPSHOT_TIMEOUT => {}
                 // We drop control requests unanswered, which sends an error to their client.
                 Some(SupervisorEvent::Exited(_) | SupervisorEvent::Control(_)) => {}
                 Some(SupervisorEvent::Signal { .. }) | None => return false,

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use super::*;
+use crate::up::SavingLine;
 
 /// Longer than any test needs.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -158,6 +159,33 @@ fn a_server_is_not_killed_while_its_segment_grows() {
     supervisor.stop();
     std::fs::remove_file(file).unwrap();
     assert!(supervisor.killed().is_empty());
+}
+
+/// Stops a snapshot process that runs the shell command `snapshot` as its final snapshot. Returns
+/// whether the supervisor killed it.
+fn is_killed_during(snapshot: &str) -> bool {
+    let line = SavingLine { id: 0 };
+    let script = format!(
+        "trap 'echo {line}; {snapshot}; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
+    );
+    let events = events();
+    let mut supervisor = supervisor(&events, &[(Role::Snapshotter(0), &script)]);
+    supervisor.wait_ready(TIMEOUT).unwrap();
+    let began = Instant::now();
+    supervisor.stop();
+    assert!(began.elapsed() < FINAL_SNAPSHOT_TIMEOUT);
+    !supervisor.killed().is_empty()
+}
+
+#[test]
+fn a_slow_final_snapshot_finishes() {
+    let seconds = STOP_TIMEOUT.as_secs() + 1;
+    assert!(!is_killed_during(&format!("sleep {seconds}")));
+}
+
+#[test]
+fn a_frozen_final_snapshot_is_killed() {
+    assert!(is_killed_during("kill -STOP $$"));
 }
 
 #[test]

@@ -128,6 +128,29 @@ fn a_signal_ends_the_wait() {
 }
 
 #[test]
+fn a_reload_corrects_the_name_during_the_wait() {
+    let Some(pod) = Pod::new() else { return };
+    let processes = ROLES.map(|role| Running::spawn(pod.command(&[role, "--id", "0"])));
+    for running in &processes {
+        running.await_log("waiting up to 120s for the DNS");
+    }
+    let path = pod.cluster.config_path();
+    let text = fs::read_to_string(path).expect("mcomp.cfg");
+    fs::write(path, "[broken").expect("mcomp.cfg");
+    for running in &processes {
+        send_signal(running.process.0.id(), Signal::HUP);
+        running.await_log("reload rejected");
+    }
+    fs::write(path, text.replace("pod.test", &pod.ip)).expect("mcomp.cfg");
+    for running in &processes {
+        send_signal(running.process.0.id(), Signal::HUP);
+        let line = running.stdout.recv_timeout(TIMEOUT).expect("it starts");
+        assert!(line.contains(&format!("ready on {}:", pod.ip)), "{line}");
+    }
+    pod.cluster.ok(&["snapshot", "create"]);
+}
+
+#[test]
 fn a_wrong_name_fails_at_once_under_up_and_systemd() {
     let Some(pod) = Pod::new() else { return };
     let mut commands = vec![pod.command(&["up"])];

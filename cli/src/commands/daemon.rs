@@ -115,6 +115,27 @@ impl Daemon {
         self.settings.check_roles(Role::ALL)
     }
 
+    /// Reloads the settings of server `id` or of its snapshot process before the service has ever
+    /// started. Nothing depends on the old settings yet, so every key can change, including the
+    /// addresses.
+    pub(super) fn reload_before_start(&mut self, id: u32) {
+        let load = || -> anyhow::Result<Settings> {
+            let config = self.globals.config()?;
+            config.server(id)?;
+            let settings = Settings::load(config)?;
+            settings.check_roles(Role::ALL)?;
+            Ok(settings)
+        };
+        match load() {
+            Ok(settings) => {
+                logging::set_level(settings.config.log_level());
+                self.settings = settings;
+                tracing::warn!("reloaded before the start; applied: everything");
+            }
+            Err(error) => self.reject(&error),
+        }
+    }
+
     /// Starts the service by calling `start`. If a reload is pending, we try its settings first,
     /// and fall back to the current settings if the service fails to start with them.
     pub(crate) fn start<S>(

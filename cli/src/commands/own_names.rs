@@ -13,13 +13,13 @@ use std::io;
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use mcomp_config::{Config, HostPort};
+use mcomp_config::{Config, HostPort, ServerEntry};
 use mcomp_net::is_local;
 use mcomp_server::StartError;
 use mcomp_snapshot::SnapshotError;
 
 use super::daemon::Daemon;
-use super::process::StopSignals;
+use super::process::{StopSignals, Wakeup};
 use crate::exit::CliError;
 
 /// How long we wait for our host names to resolve to this machine. This is four times the default
@@ -27,28 +27,39 @@ use crate::exit::CliError;
 /// more time than this.
 const TIME_LIMIT: Duration = Duration::from_secs(120);
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
-/// While we wait for DNS, how often we check whether a signal such as SIGTERM has asked us to exit.
+/// While we wait for DNS, how often we check whether a signal has asked us to exit or to reload.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Calls `start` as soon as the host names among `addresses` resolve to this machine. Returns
-/// `None` if a stop signal arrives first. If the time limit expires, we call `start` anyway, so
-/// that it fails with its usual error.
+/// Calls `start` as soon as our host names resolve to this machine. `addresses_of` picks our
+/// addresses from the entry of server `id`, which SIGHUP can change while we wait. Returns `None`
+/// if a stop signal arrives first. If the time limit expires, we call `start` anyway, so that it
+/// fails with its usual error.
 ///
 /// We don't wait when running under `mcomp up` or systemd. The user may not be watching our log
 /// there, and would only notice a wrong name if the start fails.
 pub(super) fn start_when_resolved<S>(
     daemon: &mut Daemon,
-    addresses: [Option<HostPort>; 2],
+    id: u32,
+    addresses_of: impl Fn(&ServerEntry) -> [Option<HostPort>; 2],
     start: impl Fn(&Config) -> anyhow::Result<S>,
 ) -> anyhow::Result<Option<S>> {
-    let mut names: Vec<HostPort> = addresses.into_iter().flatten().collect();
-    names.retain(|address| address.ip().is_none());
     let has_systemd = std::env::var_os("NOTIFY_SOCKET").is_some();
-    if names.is_empty() || daemon.signals.is_supervised() || has_systemd {
-        return daemon.start(start).map(Some);
-    }
     let deadline = Instant::now() + TIME_LIMIT;
-    while wait_for_names(&names, deadline, &mut daemon.signals)? {
+    loop {
+        let addresses = addresses_of(daemon.config().server(id)?);
+        let mut names: Vec<HostPort> = addresses.into_iter().flatten().collect();
+        names.retain(|address| address.ip().is_none());
+        if names.is_empty() || daemon.signals.is_supervised() || has_systemd {
+            return daemon.start(start).map(Some);
+        }
+        match wait_for_names(&names, deadline, &mut daemon.signals)? {
+            Some(Wakeup::Stop { .. }) => return Ok(None),
+            Some(Wakeup::Reload) => {
+                daemon.reload_before_start(id);
+                continue;
+            }
+            Some(Wakeup::Woken) | None => {}
+        }
         match daemon.start(&start) {
             // `start` resolves the names again, and may have reached a different DNS server whose
             // cache is still stale. Retry in that case.
@@ -59,16 +70,15 @@ pub(super) fn start_when_resolved<S>(
             started => return started.map(Some),
         }
     }
-    Ok(None)
 }
 
-/// Waits until all `names` resolve to this machine, or until the deadline. Returns false if a stop
-/// signal arrives first.
+/// Waits until all `names` resolve to this machine, or until the deadline. If a signal ends the
+/// wait first, returns what it asks for.
 fn wait_for_names(
     names: &[HostPort],
     deadline: Instant,
     signals: &mut StopSignals,
-) -> anyhow::Result<bool> {
+) -> anyhow::Result<Option<Wakeup>> {
     // A lookup blocks for many seconds if the DNS server is down, and signals don't interrupt it,
     // so it needs its own thread.
     let (sender, problems) = channel();
@@ -88,8 +98,8 @@ fn wait_for_names(
 
     let mut logged = String::new();
     while Instant::now() < deadline {
-        if signals.is_stop_requested() {
-            return Ok(false);
+        if let Some(wakeup) = signals.next(Some(Duration::ZERO)) {
+            return Ok(Some(wakeup));
         }
         match problems.recv_timeout(POLL_INTERVAL) {
             Ok(problem) if problem != logged => {
@@ -101,7 +111,7 @@ fn wait_for_names(
             Err(RecvTimeoutError::Disconnected) => break,
         }
     }
-    Ok(true)
+    Ok(None)
 }
 
 /// Whether this startup error means that one of `names` didn't resolve to this machine.

@@ -11,7 +11,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use mcomp_config::{Config, format_size};
+use mcomp_config::{Config, ServerEntry, format_size};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
 use mcomp_server::{OnInvited, OnMoved, OnRemoved, OnResized, ReadyWait, Server, ServerOptions};
@@ -51,9 +51,8 @@ const NEEDS_HELP: [ProblemKind; 5] = [
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> {
-    let mut daemon = Daemon::new(globals, args.parent)?;
+    let daemon = Daemon::new(globals, args.parent)?;
     let id = own_id(daemon.config(), args.id)?;
-    daemon.address = Some(daemon.config().server(id)?.address.clone());
     raise_open_files();
     let mut process = ServerProcess {
         globals,
@@ -180,15 +179,17 @@ impl ServerProcess<'_> {
             return daemon.start(|config| start(config, &options)).map(Some);
         }
         self.has_started = true;
-        let entry = daemon.config().server(self.id)?.clone();
         // With `--listen`, the address in mcomp.cfg doesn't have to belong to this machine.
-        let address = options.listen.is_none().then_some(entry.address);
-        start_when_resolved(daemon, [address.clone(), entry.http], |config| {
-            if let Some(address) = &address {
-                check_reachable(config, address)?;
+        let own = |entry: &ServerEntry| options.listen.is_none().then(|| entry.address.clone());
+        let addresses_of = |entry: &ServerEntry| [own(entry), entry.http.clone()];
+        let server = start_when_resolved(daemon, options.id, addresses_of, |config| {
+            if let Some(address) = own(config.server(options.id)?) {
+                check_reachable(config, &address)?;
             }
             start(config, &options)
-        })
+        })?;
+        daemon.address = Some(daemon.config().server(self.id)?.address.clone());
+        Ok(server)
     }
 
     /// Spawns a thread that prints the ready line, unless we have printed it before. The thread

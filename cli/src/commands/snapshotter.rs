@@ -1,6 +1,7 @@
 //! `mcomp snapshotter`: runs a server's snapshot process until it is stopped by a signal, or until
 //! that server is removed or moves to another machine.
 
+use mcomp_config::ServerEntry;
 use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
 use serde_json::json;
@@ -21,13 +22,12 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     let mut daemon = Daemon::new(globals, args.parent)?;
     daemon.check_whole_secret()?;
     let id = own_id(daemon.config(), args.id)?;
-    let entry = daemon.config().server(id)?.clone();
-    daemon.address = entry.snapshot.clone();
     // With `--listen`, the address in mcomp.cfg doesn't have to belong to this machine.
-    let own = entry.snapshot.clone().filter(|_| args.listen.is_none());
-    let started = start_when_resolved(&mut daemon, [own.clone(), entry.snapshot_http], |config| {
-        if let Some(address) = &own {
-            check_reachable(config, address)?;
+    let own = |entry: &ServerEntry| entry.snapshot.clone().filter(|_| args.listen.is_none());
+    let addresses_of = |entry: &ServerEntry| [own(entry), entry.snapshot_http.clone()];
+    let started = start_when_resolved(&mut daemon, id, addresses_of, |config| {
+        if let Some(address) = own(config.server(id)?) {
+            check_reachable(config, &address)?;
         }
         let kept = KeptListeners::default();
         Ok(Snapshotter::start_on(config, id, args.listen, &kept)?)
@@ -35,8 +35,9 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     let Some(mut snapshotter) = started else {
         return Ok(Exit::DONE);
     };
-    let address = entry
-        .snapshot
+    daemon.address = daemon.config().server(id)?.snapshot.clone();
+    let address = daemon
+        .address
         .as_ref()
         .map(ToString::to_string)
         .unwrap_or_default();

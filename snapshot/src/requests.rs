@@ -1,7 +1,7 @@
 //! Client requests to snapshot processes: create a snapshot, list snapshots, and get a process's
 //! status.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
@@ -14,6 +14,7 @@ use mcomp_wire::{Kind, Role};
 use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
 use crate::members::{Members, is_down, order};
+use crate::s3::is_in_object_store;
 
 /// Asks the master to create a snapshot, and waits until it is done. If the master doesn't respond,
 /// we ask the next snapshot process instead.
@@ -22,7 +23,7 @@ use crate::members::{Members, is_down, order};
 ///
 /// [`SnapshotError::NotRunning`] or [`SnapshotError::Unavailable`] if no snapshot process responds,
 /// and [`SnapshotError::Rejected`] with the reason if the snapshot fails. The servers keep running
-/// in either case. It is also an error if `config` has a backup, and the snapshot got no copy.
+/// in either case. It is also an error if `config` has a backup that got no copy of the snapshot.
 pub fn create(
     config: &Config,
     incremental: bool,
@@ -104,13 +105,13 @@ fn request_snapshot(
     let current = Members::new(config, Role::Admin, cancellation).current_config();
     let (name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
-    // Check whether the snapshot process has a backup configured too. If it doesn't, it will report
-    // success without copying the snapshot to the backup that we expect.
-    let mut lacks_backup = false;
+    // Check whether the snapshot process has the same backup configured. If it doesn't, it will
+    // report success without copying the snapshot to the backup that we expect.
+    let mut mismatch = None;
     if config.snapshot().backup.is_some() {
         let status: SnapshotterStatus =
             connection.call(Kind::SnapshotStatus, &()).map_err(failed)?;
-        lacks_backup = status.backup.is_none();
+        mismatch = backup_mismatch(config, &status);
     }
     // Allow twice the time limit, because our snapshot may be queued behind another one.
     let timeout = config.snapshot().time_limit * 2;
@@ -133,8 +134,8 @@ fn request_snapshot(
             }
             Some(Kind::SnapshotCreate) => {
                 let created = control::decode(body).map_err(|error| failed(error.into()))?;
-                if lacks_backup {
-                    return Err(not_copied(config, &name, &created));
+                if let Some(mismatch) = mismatch {
+                    return Err(not_copied(&name, &mismatch, &created));
                 }
                 return Ok((name, created));
             }
@@ -148,15 +149,41 @@ fn request_snapshot(
     }
 }
 
-/// Returns the error for a snapshot that was created but not copied to the backup, because the
-/// snapshot process doesn't have the `snapshot.backup` setting that our `config` has.
-fn not_copied(config: &Config, process: &str, created: &SnapshotCreated) -> SnapshotError {
+/// Describes how the backup of the snapshot process with this `status` differs from the one in
+/// `config`, if it does. We compare the same values as `mcomp health`, which leave out a folder or
+/// an endpoint that a variable sets for one machine.
+fn backup_mismatch(config: &Config, status: &SnapshotterStatus) -> Option<String> {
+    let file = config.path().display();
+    if status.backup.is_none() {
+        return Some(format!("runs without the snapshot.backup of {file}"));
+    }
+    let mut keys = vec!["snapshot.backup"];
+    let snapshot = config.snapshot();
+    if snapshot.backup.as_deref().is_some_and(is_in_object_store) && snapshot.s3_endpoint.is_some()
+    {
+        keys.push("snapshot.s3_endpoint");
+    }
+    let settings = config.snapshotter_settings();
+    for key in keys {
+        // Compare the values as paths, so that a trailing slash makes no difference.
+        if let Some(ours) = settings.get(key)
+            && let Some(theirs) = status.settings.values.get(key)
+            && Path::new(ours) != Path::new(theirs)
+        {
+            return Some(format!("runs with {key} = {theirs}, but {file} has {ours}"));
+        }
+    }
+    None
+}
+
+/// Returns the error for a snapshot that was created but not copied to the backup that we expect.
+/// `mismatch` comes from [`backup_mismatch`].
+fn not_copied(process: &str, mismatch: &str, created: &SnapshotCreated) -> SnapshotError {
     SnapshotError::Unavailable {
         name: "the backup".to_owned(),
         reason: format!(
-            "{process} runs without the snapshot.backup of {}, so the snapshot is only in {}: \
-             install these settings on its machine, and restart that process",
-            config.path().display(),
+            "{process} {mismatch}, so the snapshot {} was not copied there: install the same \
+             settings on both machines, and restart that process",
             created.path
         ),
     }

@@ -99,6 +99,24 @@ fn a_second_folder_is_a_backup() {
 }
 
 #[test]
+fn a_copy_in_another_backup_is_an_error() {
+    let cluster = setup("backup").start();
+    let original = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+    let set_backup = |backup: &str| {
+        let changed = original.replace("'backup'", backup);
+        fs::write(cluster.config_path(), changed).expect("mcomp.cfg");
+    };
+    set_backup("'other'");
+    let error = text(cluster.exits(69, &["snapshot", "create"]).stderr);
+    assert!(
+        error.contains("runs with snapshot.backup = backup") && error.contains("has other"),
+        "{error}"
+    );
+    set_backup("'backup/'");
+    cluster.ok(&["snapshot", "create"]);
+}
+
+#[test]
 fn a_failed_backup_is_reported_and_catches_up() {
     let cluster = setup("backup").start();
     let blocker = cluster.dir.path().join("backup");

@@ -106,6 +106,13 @@ fn parse_and_run() -> Exit {
                     the flag";
         return report::finish(&globals, Err(exit::CliError::usage(text).into()));
     }
+    // Nearly every command needs threads, and would otherwise fail with a misleading message.
+    if !matches!(command, Command::Completion(_) | Command::Man(_))
+        && let Err(error) = mcomp_process::thread::check_permitted()
+    {
+        let error = exit::CliError::new(Exit::NOT_PERMITTED, "denied", error.to_string());
+        return report::finish(&globals, Err(error.into()));
+    }
     let guard = commands::interrupted::guard(&globals, &command);
     let result = execute(&globals, command);
     drop(guard);

@@ -2,6 +2,7 @@
 
 A seccomp filter rejects the newer system calls, flags and options with that kernel's errors.
 With $OLD_PROFILE set, new calls fail with EPERM, as under the profile of an old container runtime.
+That includes clone3 only if the variable's value is `clone3`.
 """
 
 import ctypes
@@ -39,7 +40,7 @@ NEW_SOCKET_OPTION = [argument(1, EQUALS, socket.SOL_SOCKET), argument(2, AT_LEAS
 # Each rule is an error, and the conditions on `struct seccomp_data` that must all hold for it.
 RULES = [
     # clone3. With any other error, glibc can't start threads.
-    (errno.ENOSYS, [(0, EQUALS, 435)]),
+    (errno.EPERM if os.getenv("OLD_PROFILE") == "clone3" else errno.ENOSYS, [(0, EQUALS, 435)]),
     # Since Linux 5.1, all architectures number their new system calls from 424.
     (errno.EPERM if "OLD_PROFILE" in os.environ else errno.ENOSYS, [(0, AT_LEAST, 424)]),
     # MADV_COLD and all later advice, including MADV_POPULATE_WRITE and MADV_DONTNEED_LOCKED.

@@ -92,6 +92,19 @@ def test_the_command_runs_a_cluster_and_names_what_needs_a_newer_kernel(tmp_path
     assert up.returncode == 0
 
 
+def test_a_profile_that_forbids_threads_is_named():
+    profile = os.environ | {"OLD_PROFILE": "clone3", "OPENBLAS_NUM_THREADS": "1"}
+    options = {"env": profile, "capture_output": True, "check": False, "timeout": TIMEOUT}
+    start_thread = [*OLD_PYTHON, "-c", "import threading; threading.Thread().start()"]
+    ended = subprocess.run([*OLD_MCOMP, "status"], **options)
+    # Before version 2.34, glibc doesn't use clone3.
+    if subprocess.run(start_thread, **options).returncode == 0:
+        assert ended.returncode == 0
+    else:
+        assert ended.returncode == 77
+        assert b"allow the system call clone3" in ended.stderr
+
+
 def test_a_killed_scratch_command_ends_its_job():
     job = 'echo "$MCOMP_CONFIG"; exec cat'
     line = [*OLD_MCOMP, "scratch", "--servers=1", "--size=1MiB", "--", "sh", "-c", job]

@@ -201,7 +201,7 @@ const MODULES: &[(&str, &str)] = &[
     ("crates/mutant", ""),
     (
         "crates/process",
-        "arenas per_process signals | descriptor detached thread | descriptor_table",
+        "arenas per_process signals | descriptor thread | descriptor_table detached",
     ),
     (
         "crates/shm",

@@ -16,9 +16,10 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::ffi::OsStrExt;
 use std::{io, ptr};
 
+use rustix::fs::{Mode, OFlags, RawDir, open};
 use rustix::io::fcntl_dupfd_cloexec;
 
-use crate::signals;
+use crate::{signals, thread};
 
 /// Stack size of the short-lived intermediate process that spawns the helper.
 const STACK_BYTES: usize = 256 << 10;
@@ -100,7 +101,11 @@ fn run_intermediate(spawn_args: Box<SpawnArgs>) -> io::Result<()> {
     }
     match libc::WEXITSTATUS(status) {
         0 => Ok(()),
-        errno => Err(io::Error::from_raw_os_error(errno)),
+        errno => {
+            // posix_spawnp(3) needs the same system call as a new thread does.
+            thread::check_permitted()?;
+            Err(io::Error::from_raw_os_error(errno))
+        }
     }
 }
 
@@ -140,8 +145,29 @@ fn detach(streams: c_int) -> io::Result<()> {
         check(unsafe { libc::dup2(streams, number) })?;
     }
     // SAFETY: this closes descriptors only in this process's own copy of the table.
-    check(unsafe { libc::syscall(libc::SYS_close_range, FIRST_NON_STDIO, u32::MAX, 0) } as c_int)
-        .map(drop)
+    if unsafe { libc::syscall(libc::SYS_close_range, FIRST_NON_STDIO, u32::MAX, 0) } == 0 {
+        return Ok(());
+    }
+    close_listed_descriptors()
+}
+
+/// Closes all descriptors above stderr one by one, without allocating. This replaces close_range(2)
+/// before Linux 5.9, and under the seccomp profiles of old container runtimes.
+fn close_listed_descriptors() -> io::Result<()> {
+    let folder = open(c"/proc/self/fd", OFlags::DIRECTORY, Mode::empty())?;
+    let mut buffer = [MaybeUninit::uninit(); 1024];
+    let mut entries = RawDir::new(&folder, &mut buffer);
+    while let Some(entry) = entries.next() {
+        if let Ok(name) = entry?.file_name().to_str()
+            && let Ok(number) = name.parse::<c_int>()
+            && number >= FIRST_NON_STDIO
+            && number != folder.as_raw_fd()
+        {
+            // SAFETY: this closes a descriptor only in this process's own copy of the table.
+            unsafe { libc::close(number) };
+        }
+    }
+    Ok(())
 }
 
 fn check(result: c_int) -> io::Result<c_int> {
@@ -179,6 +205,57 @@ mod tests {
             output_of("sh", &[c"-c", &script.unwrap()]).unwrap(),
             "closed\n"
         );
+    }
+
+    /// Runs `test` on a thread on which the system call `number` fails with EPERM.
+    fn with_forbidden(number: libc::c_long, test: fn()) {
+        let instruction = |code: u32, jf, k| libc::sock_filter {
+            code: code as u16,
+            jt: 0,
+            jf,
+            k,
+        };
+        let mut filter = [
+            instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0),
+            instruction(libc::BPF_JMP | libc::BPF_JEQ, 1, number as u32),
+            instruction(
+                libc::BPF_RET,
+                0,
+                libc::SECCOMP_RET_ERRNO | libc::EPERM as u32,
+            ),
+            instruction(libc::BPF_RET, 0, libc::SECCOMP_RET_ALLOW),
+        ];
+        let run = move || {
+            let program = libc::sock_fprog {
+                len: filter.len() as u16,
+                filter: filter.as_mut_ptr(),
+            };
+            rustix::thread::set_no_new_privs(true).unwrap();
+            let mode = libc::c_ulong::from(libc::SECCOMP_MODE_FILTER);
+            // SAFETY: `program` and `filter` outlive the call, which copies them.
+            check(unsafe { libc::prctl(libc::PR_SET_SECCOMP, mode, &raw const program) }).unwrap();
+            test();
+        };
+        std::thread::spawn(run).join().unwrap();
+    }
+
+    #[test]
+    fn close_range_is_not_needed() {
+        with_forbidden(libc::SYS_close_range, a_process_gets_only_its_streams);
+    }
+
+    #[test]
+    fn a_forbidden_clone3_is_named() {
+        with_forbidden(libc::SYS_clone3, || {
+            // Both succeed with a C library that doesn't use clone3.
+            let errors = [
+                output_of("true", &[]).err(),
+                thread::spawn(c"test", || {}).err(),
+            ];
+            for error in errors.into_iter().flatten() {
+                assert!(error.to_string().contains("clone3"), "{error}");
+            }
+        });
     }
 
     #[test]

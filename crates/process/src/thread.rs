@@ -58,6 +58,36 @@ pub fn spawn(name: &'static CStr, main: impl FnOnce() + Send + 'static) -> io::R
     }
 }
 
+/// Checks that no seccomp filter keeps this process from starting threads.
+///
+/// Since version 2.34, glibc starts threads and processes with clone3(2), and falls back to
+/// clone(2) only after ENOSYS. The profiles of old container runtimes answer EPERM instead.
+///
+/// # Errors
+///
+/// Fails with an explanation if pthread_create(3) returns EPERM. Other errors may be temporary, so
+/// we ignore them.
+pub fn check_permitted() -> io::Result<()> {
+    // This thread must not allocate or free memory, because that would create a malloc arena.
+    extern "C" fn do_nothing(_: *mut c_void) -> *mut c_void {
+        ptr::null_mut()
+    }
+    let mut id = MaybeUninit::uninit();
+    // SAFETY: the thread accesses no memory, and we join it only if `id` was initialized.
+    let code = signals::blocked(|| unsafe {
+        let code = libc::pthread_create(id.as_mut_ptr(), ptr::null(), do_nothing, ptr::null_mut());
+        if code == 0 {
+            libc::pthread_join(id.assume_init(), ptr::null_mut());
+        }
+        code
+    });
+    if code == libc::EPERM {
+        check(code)
+    } else {
+        Ok(())
+    }
+}
+
 /// Runs `body` and then joins all threads that it spawned, even if it panics. This is the
 /// equivalent of [`std::thread::scope`].
 ///
@@ -191,10 +221,14 @@ extern "C" fn run(start: *mut c_void) -> *mut c_void {
 }
 
 fn check(code: c_int) -> io::Result<()> {
-    if code == 0 {
-        Ok(())
-    } else {
-        Err(io::Error::from_raw_os_error(code))
+    match code {
+        0 => Ok(()),
+        libc::EPERM => Err(io::Error::new(
+            io::ErrorKind::PermissionDenied,
+            "a seccomp profile forbids new threads: make it allow the system call clone3 or answer \
+             it with ENOSYS, as Docker does since version 20.10.10",
+        )),
+        _ => Err(io::Error::from_raw_os_error(code)),
     }
 }
 

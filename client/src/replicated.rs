@@ -102,14 +102,14 @@ impl Cluster {
     }
 
     /// Whether to try another replica after failing to connect to one. `denials` counts the
-    /// replicas that have denied us access in this round.
+    /// replicas that have [turned us away](is_stranger) in this round.
     ///
-    /// A single server that rejects our key is treated like a dead one. It may have missed a key
-    /// rotation, or it may belong to another cluster and have taken over our server's IP address,
-    /// as happens in Kubernetes. If a majority denies access, our own key is wrong, and retrying
+    /// A single such server is treated like a dead one. It may have missed a key rotation, or it
+    /// may belong to another cluster and have taken over our server's IP address, as happens in
+    /// Kubernetes. If a majority turns us away, our own key or configuration is wrong, and retrying
     /// won't help.
     fn can_fail_over(&self, error: &Error, denials: &mut u32) -> bool {
-        if matches!(error, Error::Denied(_)) {
+        if is_stranger(error) {
             *denials += 1;
             return *denials <= self.replicas() / 2;
         }
@@ -246,6 +246,12 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Whether this failure to connect means that the server rejects our key or belongs to another
+/// cluster.
+fn is_stranger(error: &Error) -> bool {
+    matches!(error, Error::Denied(_) | Error::WrongCluster(_))
 }
 
 /// Returns whether the server answers a one-byte read of `addr` on a connection of its own.
@@ -480,7 +486,7 @@ impl Cluster {
                         // Prefer to report "busy", because it tells the caller that a retry might
                         // succeed. A denial might come from another cluster's server that has taken
                         // over a replica's address, so it must not hide another replica's outage.
-                        let hides_outage = failed.is_some() && matches!(error, Error::Denied(_));
+                        let hides_outage = failed.is_some() && is_stranger(&error);
                         if !matches!(failed, Some(Error::Busy(_))) && !hides_outage {
                             failed = Some(error);
                         }

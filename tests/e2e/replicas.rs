@@ -27,6 +27,9 @@ mod large;
 /// Servers that are replaced by others.
 mod replaced_servers;
 
+/// Servers of another cluster at the address of a replica.
+mod strangers;
+
 /// Requests with retry ids that are made by hand.
 mod retry_ids;
 

@@ -194,9 +194,16 @@ impl ServerList {
         }
         address.set_incarnation(welcome.incarnation);
         let cluster_id = welcome.cluster_id();
-        // A server whose list matches ours must belong to the cluster that the program wants, so
-        // adopt its cluster ID.
+        // A server whose list matches ours normally belongs to the cluster that the program wants,
+        // so adopt its cluster ID. It could also be left over from an earlier cluster at the same
+        // addresses, though, and with replicas we can do without it.
         if checksum == self.records().checksum {
+            if self.options().replicas > 1
+                && self.is_bound.load(Relaxed)
+                && !self.could_be_ours(&self.records(), cluster_id)
+            {
+                return self.change_cluster(server, cluster_id);
+            }
             self.bind(cluster_id);
             return Ok(());
         }
@@ -508,6 +515,13 @@ impl ServerList {
                 .any(|reply| reply.seed.address == *address && reply.cluster_id.is_some())
         };
         if !self.options().servers.iter().all(confirms) {
+            // A minority of the replicas doesn't prove that our memory is lost, because our own
+            // servers may just have been too slow to reply.
+            let replicas = self.options().replicas as usize;
+            if replicas > 1 && replies.len() <= replicas / 2 {
+                let reason = "it belongs to a different cluster with the same name";
+                return Err(self.label(server).unavailable(reason));
+            }
             return Err(self.label(server).stale_epoch());
         }
         self.bind(cluster_id);

@@ -196,11 +196,13 @@ impl ServerList {
         let cluster_id = welcome.cluster_id();
         // A server whose list matches ours normally belongs to the cluster that the program wants,
         // so adopt its cluster ID. It could also be left over from an earlier cluster at the same
-        // addresses, though, and with replicas we can do without it.
+        // addresses, though, and with replicas we can do without it. The majority decides, because
+        // our own cluster ID might have come from such a leftover.
         if checksum == self.records().checksum {
             if self.options().replicas > 1
                 && self.is_bound.load(Relaxed)
                 && !self.could_be_ours(&self.records(), cluster_id)
+                && !self.has_majority(cluster_id)?
             {
                 return self.change_cluster(server, cluster_id);
             }
@@ -528,6 +530,16 @@ impl ServerList {
         self.adopt(replies)
             .map(drop)
             .map_err(FetchError::into_error)
+    }
+
+    /// Asks the listed servers, and returns whether more than half of them report `cluster_id`.
+    fn has_majority(&self, cluster_id: Option<u64>) -> Result<bool, Error> {
+        let seeds = self.listed_seeds(SeedOrder::Any);
+        let mut replies = self
+            .ask_group(&seeds, &mut None)
+            .map_err(FetchError::into_error)?;
+        replies.retain(|reply| reply.cluster_id == cluster_id);
+        Ok(replies.len() > seeds.len() / 2)
     }
 
     /// Whether a server that reports `cluster_id` could belong to our cluster. A server without a

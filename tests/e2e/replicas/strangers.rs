@@ -4,8 +4,8 @@
 use std::fs;
 use std::process::Stdio;
 
-use mcomp_client::Cluster as Client;
 use mcomp_client::meta::AllocationSpec;
+use mcomp_client::{Cluster as Client, Error};
 
 use super::{BLOCK, SERVERS, setup};
 use crate::harness::{Cluster, Process, mcomp, private_mounts, wait_until, with_prefix};
@@ -96,4 +96,14 @@ fn a_server_of_an_earlier_cluster_is_avoided() {
     }
     cluster.start_server(0);
     check_calls(&clients);
+
+    // A new client that happens to reach the stranger first must not blame the other servers.
+    let client = cluster.remote_client();
+    client.status(0).expect("the stranger replies");
+    let statuses = client.statuses();
+    let errors: Vec<_> = statuses.into_iter().map(Result::err).collect();
+    assert!(
+        matches!(errors[..], [Some(Error::WrongCluster(_)), None, None]),
+        "{errors:?}"
+    );
 }

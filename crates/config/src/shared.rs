@@ -97,11 +97,12 @@ impl Config {
             if is_folder && let Some(Ok(written)) = self.file_values.get(key).map(Scalar::text) {
                 // A relative backup path resolves to a different absolute path on each machine, so
                 // we compare the path as the operator wrote it. That means removing `DATA_FOLDER`,
-                // which `mcomp join` may have prepended.
-                let path = Path::new(written);
+                // which `mcomp join` may have prepended. Joining the two first also makes
+                // `./copies/` equal to `copies`.
+                let path = Path::new(DATA_FOLDER).join(written);
                 value = path
                     .strip_prefix(DATA_FOLDER)
-                    .unwrap_or(path)
+                    .unwrap_or(&path)
                     .display()
                     .to_string();
             } else if shown.value == Value::Null {
@@ -146,7 +147,7 @@ mod tests {
     fn spelling_and_local_paths_make_no_difference() {
         let operator = settings(
             "/grid",
-            "snapshot = { backup = 'copies', every = '60s' }",
+            "snapshot = { backup = './copies/', every = '60s' }",
             &[],
         );
         let installed =

@@ -112,7 +112,7 @@ fn a_copy_in_another_backup_is_an_error() {
         error.contains("runs with snapshot.backup = backup") && error.contains("has other"),
         "{error}"
     );
-    set_backup("'backup/'");
+    set_backup("'./backup/'");
     cluster.ok(&["snapshot", "create"]);
 }
 

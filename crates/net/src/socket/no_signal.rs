@@ -13,9 +13,11 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::time::{Duration, Instant};
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::{Errno, readv, retry_on_intr};
+use rustix::io::{Errno, retry_on_intr};
 use rustix::net::sockopt::{Timeout, socket_timeout};
-use rustix::net::{RecvFlags, SendAncillaryBuffer, SendFlags, recv, send, sendmsg};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvFlags, SendAncillaryBuffer, SendFlags, recv, recvmsg, send, sendmsg,
+};
 
 /// Maximum number of buffers in one vectored system call (`IOV_MAX` in `limits.h`).
 pub(crate) const MAX_PARTS: usize = 1024;
@@ -34,7 +36,16 @@ impl<S: AsFd> Read for NoSignal<S> {
 
     #[inline]
     fn read_vectored(&mut self, buffers: &mut [IoSliceMut<'_>]) -> io::Result<usize> {
-        readv(&self.0, buffers).map_err(|errno| receive_error(&self.0, errno))
+        let count = buffers.len().min(MAX_PARTS);
+        // readv(2) would do, but `mcomp run` rejects it unless it is called through libc.
+        let received = recvmsg(
+            &self.0,
+            &mut buffers[..count],
+            &mut RecvAncillaryBuffer::default(),
+            RecvFlags::empty(),
+        );
+        let received = received.map_err(|errno| receive_error(&self.0, errno))?;
+        Ok(received.bytes)
     }
 }
 

@@ -260,8 +260,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "run/preload",
-        "failure own_allocator settings views | real | children escapes filter link threads | \
-         pages | heap local_copy reclaim shared | state | areas files malloc sync | fork reads | \
+        "failure own_allocator settings views | real | children escapes link threads | pages | \
+         filter | heap local_copy reclaim shared | state | areas files malloc sync | fork reads | \
          syscall | start | names",
     ),
     (

@@ -12,6 +12,7 @@ use rustix::io::Errno;
 use rustix::mm::{Advice, MapFlags, madvise};
 
 use crate::failure::{CallGuard, errno, or_errno, reject, try_or_errno};
+use crate::filter::raw_calls;
 use crate::heap::{self, BLOCK_BYTES_MIN};
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
 use crate::shared::Placement;
@@ -47,7 +48,8 @@ replace! {
         unsafe { remap(start, len, new_len, flags, target) }.unwrap_or_else(real)
     };
     fn [madvise](start: *mut c_void, len: usize, advice: c_int) -> c_int =
-        |real| advise(&covering(start, len), advice).unwrap_or_else(real);
+        // SAFETY: we forward the program's arguments, and the program upholds madvise's contract.
+        |real| unsafe { advise(start, len, advice, real) };
 }
 
 /// The arguments of mmap(2).
@@ -167,7 +169,25 @@ pub(crate) unsafe fn remap(
     }))
 }
 
-pub(crate) fn advise(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
+/// Implements madvise(2). Unless the advice needs special handling for cluster memory, it calls
+/// `real`, which performs the original call.
+///
+/// # Safety
+/// The same requirements as for madvise(2).
+pub(crate) unsafe fn advise(
+    start: *mut c_void,
+    len: usize,
+    advice: c_int,
+    real: impl FnOnce() -> c_int,
+) -> c_int {
+    if let Some(result) = advise_cluster_memory(&covering(start, len), advice) {
+        return result;
+    }
+    // SAFETY: these are the arguments of the real call.
+    unsafe { raw_calls::retry_advice(real(), start.addr(), len, advice) }
+}
+
+fn advise_cluster_memory(pages: &Range<usize>, advice: c_int) -> Option<c_int> {
     let is_heap = heap::overlaps(pages);
     if !is_valid(pages) || (!is_heap && views::overlapping(pages).is_none()) {
         return None;

@@ -15,9 +15,11 @@
 //! a fallback for those. Calls that only *read* from pinned pages, such as direct writes to a file,
 //! vmsplice(2) and process_vm_readv(2), are safe, because an evicted page keeps its contents.
 //!
-//! The filter can't be complete. It sees neither what a descriptor refers to nor processes outside
-//! the run, so `reads` handles ordinary reads that pin pages, and `heap` keeps other processes out.
-//! A read that bypasses libc, and a write by root from outside, escape all three.
+//! This filter doesn't see what a descriptor refers to, so `reads` and `raw_calls` handle the
+//! ordinary reads that pin pages. Nor does it apply to processes outside the run. `heap` keeps
+//! those out, unless they run as root.
+
+pub(crate) mod raw_calls;
 
 use std::ffi::{c_int, c_long, c_uint, c_ulong, c_void};
 use std::mem::offset_of;
@@ -272,7 +274,7 @@ pub(crate) fn forbid_pinning_calls() {
     // SAFETY: the descriptor is invalid, so the call has no effect.
     unsafe { libc::syscall(libc::SYS_fcntl, -1, libc::F_SETFL, libc::O_DIRECT) };
     if errno() != libc::EINVAL
-        && let Err(error) = install().and_then(|()| check_inherited())
+        && let Err(error) = install(&compile(RULES)).and_then(|()| check_inherited())
     {
         fail_start(format_args!(
             "cannot forbid io_uring and direct reads ({error}): allow the system call seccomp, and \
@@ -344,50 +346,49 @@ fn disable_if_direct(number: RawFd) {
     }
 }
 
-fn install() -> io::Result<()> {
-    let mut steps = compile(RULES);
+/// Installs a seccomp filter for all threads. The `rules` are classic BPF steps, which run only for
+/// calls of this architecture. A call that they don't decide is allowed.
+fn install(rules: &[sock_filter]) -> io::Result<()> {
+    let mut steps = vec![
+        load(offset_of!(seccomp_data, arch)),
+        jump(BPF_JEQ, ARCHITECTURE, 1, 0),
+        ALLOW,
+    ];
+    steps.extend(rules);
+    steps.push(ALLOW);
     let program = libc::sock_fprog {
         len: steps.len() as u16,
         filter: steps.as_mut_ptr(),
     };
     // Without `SPEC_ALLOW`, older kernels enable Spectre mitigations for any process with a filter,
     // which would slow the program down.
-    let flags = libc::SECCOMP_FILTER_FLAG_TSYNC | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
+    let flags = libc::SECCOMP_FILTER_FLAG_TSYNC
+        | libc::SECCOMP_FILTER_FLAG_TSYNC_ESRCH
+        | libc::SECCOMP_FILTER_FLAG_SPEC_ALLOW;
     let mode = libc::SECCOMP_SET_MODE_FILTER;
     // SAFETY: `program` points to valid BPF instructions, which the kernel copies during the call.
     let set = || unsafe { libc::syscall(libc::SYS_seccomp, mode, flags, ptr::from_ref(&program)) };
-    if set() == 0 {
-        return Ok(());
-    }
+    let mut result = set();
     // Without `CAP_SYS_ADMIN`, a process can install a filter only after it has set `no_new_privs`.
     // We set that only after the first attempt has failed, because it breaks setuid programs such
     // as sudo.
-    rustix::thread::set_no_new_privs(true)?;
-    if set() == 0 {
-        return Ok(());
+    if result != 0 && errno() == libc::EACCES {
+        rustix::thread::set_no_new_privs(true)?;
+        result = set();
     }
-    Err(io::Error::last_os_error())
+    if result != 0 {
+        return Err(io::Error::last_os_error());
+    }
+    Ok(())
 }
 
 /// Translates `rules` to classic BPF.
 fn compile(rules: &[Rule]) -> Vec<sock_filter> {
-    let step = |code: u32, k: u32| sock_filter {
-        code: code as u16,
-        jt: 0,
-        jf: 0,
-        k,
-    };
-    let load = |offset: usize| step(BPF_LD | BPF_W | BPF_ABS, offset as u32);
-    let skip_unless = |value: u32, skipped_steps: usize| sock_filter {
-        jf: u8::try_from(skipped_steps).expect("the filter is short"),
-        ..step(BPF_JMP | BPF_JEQ | BPF_K, value)
-    };
     // We build the program backwards, so that we know how many steps each jump has to skip.
     let mut steps = Vec::new();
     for Rule(call, conditions, errno) in rules {
         let rule_end = steps.len();
-        let result = libc::SECCOMP_RET_ERRNO | errno.raw_os_error().cast_unsigned();
-        steps.push(step(BPF_RET | BPF_K, result));
+        steps.push(fail_with(*errno));
         for condition in *conditions {
             let mut jump = skip_unless(condition.value, steps.len() - rule_end);
             if condition.is_negated {
@@ -395,17 +396,52 @@ fn compile(rules: &[Rule]) -> Vec<sock_filter> {
             }
             steps.push(jump);
             steps.push(step(BPF_ALU | BPF_AND | BPF_K, condition.mask));
-            // This loads 32 bits of the 64-bit argument. They are the low half, because all
-            // supported architectures are little-endian.
-            let offset = offset_of!(seccomp_data, args) + condition.argument * size_of::<u64>();
-            steps.push(load(offset));
+            steps.push(load(argument_offset(condition.argument)));
         }
         steps.push(skip_unless(*call as u32, steps.len() - rule_end));
         steps.push(load(offset_of!(seccomp_data, nr)));
     }
-    steps.push(skip_unless(ARCHITECTURE, steps.len()));
-    steps.push(load(offset_of!(seccomp_data, arch)));
     steps.reverse();
-    steps.push(step(BPF_RET | BPF_K, libc::SECCOMP_RET_ALLOW));
     steps
+}
+
+/// The BPF step that ends the filter and allows the call.
+const ALLOW: sock_filter = step(BPF_RET | BPF_K, libc::SECCOMP_RET_ALLOW);
+
+fn fail_with(errno: Errno) -> sock_filter {
+    let result = libc::SECCOMP_RET_ERRNO | errno.raw_os_error().cast_unsigned();
+    step(BPF_RET | BPF_K, result)
+}
+
+const fn step(code: u32, k: u32) -> sock_filter {
+    sock_filter {
+        code: code as u16,
+        jt: 0,
+        jf: 0,
+        k,
+    }
+}
+
+/// Loads the 32 bits at `offset` in the kernel's `struct seccomp_data`.
+fn load(offset: usize) -> sock_filter {
+    step(BPF_LD | BPF_W | BPF_ABS, offset as u32)
+}
+
+/// Returns the offset of a system call's 64-bit argument. Its lower half comes first, because all
+/// supported architectures are little-endian.
+fn argument_offset(argument: usize) -> usize {
+    offset_of!(seccomp_data, args) + argument * size_of::<u64>()
+}
+
+/// Compares the loaded value with `value`, and then skips `if_true` or `if_false` steps.
+fn jump(comparison: u32, value: u32, if_true: usize, if_false: usize) -> sock_filter {
+    sock_filter {
+        jt: u8::try_from(if_true).expect("the filter is short"),
+        jf: u8::try_from(if_false).expect("the filter is short"),
+        ..step(BPF_JMP | comparison | BPF_K, value)
+    }
+}
+
+fn skip_unless(value: u32, skipped_steps: usize) -> sock_filter {
+    jump(BPF_JEQ, value, 0, skipped_steps)
 }

@@ -19,6 +19,7 @@ use rustix::io::Errno;
 use rustix::mm::MapFlags;
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 
+use crate::filter::raw_calls;
 use crate::link::Link;
 use crate::pages::{self, MemoryRange, PAGE, READ_WRITE};
 
@@ -83,18 +84,15 @@ impl Heap {
     pub(crate) fn map(link: &Link) -> Result<Heap, KeeperError> {
         // Allocators merge adjacent mappings, so we put a guard page on each side to keep local
         // mappings from touching the heap.
+        let len = ENTIRE_HEAP.measure(link)? + 2 * PAGE;
         // SAFETY: without `MAP_FIXED`, no existing mapping is replaced.
-        let guarded =
-            unsafe { pages::reserve(0, ENTIRE_HEAP.measure(link)? + 2 * PAGE, MapFlags::empty()) };
-        let guarded = guarded.map_err(|errno| {
-            KeeperError::new(errno, "not enough address space: see `ulimit -v`")
-        })?;
+        let guarded = unsafe { raw_calls::reserve_filtered(0, len, MapFlags::empty()) }?;
         let pages = guarded.start + PAGE..guarded.end - PAGE;
         // SAFETY: we just reserved these pages for the heap, and the program can't know about them
         // yet.
         let memory = unsafe {
-            ENTIRE_HEAP
-                .map(link, &pages)
+            raw_calls::reject_zeroing(&pages)
+                .and_then(|()| ENTIRE_HEAP.map(link, &pages))
                 .inspect_err(|_| pages::release(&guarded))
         }?;
         // A process that wasn't started by `mcomp run` doesn't have our seccomp filter (see

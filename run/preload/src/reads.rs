@@ -5,7 +5,8 @@
 //! Some file systems pin pages even without `O_DIRECT`, such as FUSE with `direct_io`, 9p, CIFS and
 //! Lustre, and so do some device drivers. A seccomp filter can't tell their reads from any others,
 //! so we interpose libc's read functions. We use the bounce buffer unless we know that the source
-//! is safe, so that an unknown file system costs a copy instead of data.
+//! is safe, so that an unknown file system costs a copy instead of data. Reads that bypass libc are
+//! rejected (see `filter::raw_calls`).
 
 use std::ffi::{c_int, c_void};
 use std::ops::Range;
@@ -19,6 +20,7 @@ use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
 use crate::failure::{CallGuard, errno, or_errno, reject};
+use crate::filter::raw_calls;
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
 use crate::real::RealFn;
 use crate::sync::wait::with_cleanup;
@@ -63,12 +65,12 @@ replace! {
     ) -> isize =
         |real| if len > room { real() } else { read_or(file, buffer, len, Some(offset), real) };
     fn [readv](file: c_int, buffers: Buffers, count: c_int) -> isize =
-        |real| read_vectored_or(file, buffers.get(count), None, 0, real);
+        |real| read_vectored_or(file, buffers, count, None, 0, real);
     fn [preadv, preadv64](file: c_int, buffers: Buffers, count: c_int, offset: i64) -> isize =
-        |real| read_vectored_or(file, buffers.get(count), Some(offset), 0, real);
+        |real| read_vectored_or(file, buffers, count, Some(offset), 0, real);
     fn [preadv2, preadv64v2](
         file: c_int, buffers: Buffers, count: c_int, offset: i64, flags: c_int
-    ) -> isize = |real| read_vectored_or(file, buffers.get(count), explicit(offset), flags, real);
+    ) -> isize = |real| read_vectored_or(file, buffers, count, explicit(offset), flags, real);
 
     // glibc implements POSIX AIO with threads whose reads bypass our interposed functions. We can't
     // give them a bounce buffer, so we reject requests that would need one.
@@ -100,7 +102,7 @@ pub(crate) struct Buffers(pub(crate) *const iovec);
 impl Buffers {
     /// Returns the `count` buffers as a slice. The slice is empty if the pointer is null or `count`
     /// is out of range.
-    pub(crate) fn get(&self, count: c_int) -> &[iovec] {
+    fn get(&self, count: c_int) -> &[iovec] {
         if self.0.is_null() || !(0..=libc::UIO_MAXIOV).contains(&count) {
             return &[];
         }
@@ -195,18 +197,21 @@ pub(crate) fn read_or(
     offset: Option<i64>,
     real: impl FnOnce() -> isize,
 ) -> isize {
-    read_vectored_or(file, &[iovec { iov_base, iov_len }], offset, 0, real)
+    let buffer = iovec { iov_base, iov_len };
+    read_vectored_or(file, Buffers(&raw const buffer), 1, offset, 0, real)
 }
 
 /// Implements preadv2(2) if the call needs a bounce buffer, and otherwise makes the `real` call.
 #[inline]
 pub(crate) fn read_vectored_or(
     file: c_int,
-    buffers: &[iovec],
+    list: Buffers,
+    count: c_int,
     offset: Option<i64>,
     flags: c_int,
     real: impl FnOnce() -> isize,
 ) -> isize {
+    let buffers = list.get(count);
     let reaches_cluster = buffers
         .iter()
         .any(|buffer| is_in_cluster(buffer.iov_base, buffer.iov_len));
@@ -224,7 +229,9 @@ pub(crate) fn read_vectored_or(
         let result = read.run(offset, &status);
         return or_errno(|| Ok(result?.cast_signed()));
     }
-    files::explain(file, real(), "read")
+    // SAFETY: these are the arguments of the real call.
+    let result = unsafe { raw_calls::retry_read(real(), file, list.0, count, offset, flags) };
+    files::explain(file, result, "read")
 }
 
 /// One read call of the program that goes through a bounce buffer.

@@ -11,6 +11,7 @@ use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
 use crate::failure::warn;
+use crate::filter::raw_calls;
 use crate::link::Link;
 use crate::pages::{self, MemoryRange, PAGE};
 use crate::views::{self, VIEWS_MAX, View};
@@ -90,7 +91,7 @@ impl Shared {
         };
         range_of(&view).measure(link)?;
         // SAFETY: our caller guarantees that `MAP_FIXED` replaces only unused pages.
-        let pages = unsafe { pages::reserve(pages.start, pages.len(), flags) }?;
+        let pages = unsafe { raw_calls::reserve_filtered(pages.start, pages.len(), flags) }?;
         let view = View { pages, ..view };
         // SAFETY: we just reserved these pages for this mapping.
         let memory = unsafe { range_of(&view).map(link, &view.pages) };

@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use mcomp_keeper::Request;
 
 use crate::failure::{CallGuard, fail_start};
+use crate::filter::raw_calls;
 use crate::{children, escapes, filter, fork, link, malloc, reads, real, settings, state, threads};
 
 /// The library's constructor. The dynamic linker runs it before `main`, but after the constructors
@@ -26,6 +27,10 @@ pub(crate) extern "C" fn start() {
         return;
     }
     let _guard = CallGuard::begin();
+    // Even a process that has been taken out of the run can have inherited seccomp filters, so its
+    // reads have to go through us (see `raw_calls`).
+    raw_calls::start();
+    let intercepts_stdio = reads::intercept_stdio();
     let Some(settings) = settings::load() else {
         return;
     };
@@ -37,7 +42,7 @@ pub(crate) extern "C" fn start() {
     threads::register_main_thread();
     link::tell(&Request::Hello);
     filter::forbid_pinning_calls();
-    if !reads::intercept_stdio() {
+    if !intercepts_stdio {
         fail_start(format_args!(
             "cannot intercept the reads of stdio in this C library, so they could lose bytes of \
              cluster memory: use another version of glibc"

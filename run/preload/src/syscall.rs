@@ -95,7 +95,10 @@ unsafe fn catch(
             // SAFETY: the program upholds the contract of mremap(2).
             unsafe { areas::remap(pointer(a), b, c, d as c_int, pointer(e)) }.map(address)
         }
-        libc::SYS_madvise => areas::advise(&covering(pointer(a), b), c as c_int).map(c_long::from),
+        libc::SYS_madvise => {
+            // SAFETY: the program upholds the contract of madvise(2).
+            Some(unsafe { areas::advise(pointer(a), b, c as c_int, || real() as c_int) }.into())
+        }
         #[cfg(target_arch = "x86_64")]
         libc::SYS_fork => start_child(0, real),
         libc::SYS_clone => start_child(a as u64, real),
@@ -115,9 +118,11 @@ unsafe fn catch(
                 _ => (reads::explicit(d as i64), f as c_int),
             };
             let buffers = Buffers(pointer(b).cast());
-            let buffers = buffers.get(c as c_int);
             let real = || real() as isize;
-            Some(reads::read_vectored_or(a as c_int, buffers, offset, flags, real) as c_long)
+            Some(
+                reads::read_vectored_or(a as c_int, buffers, c as c_int, offset, flags, real)
+                    as c_long,
+            )
         }
         libc::SYS_io_uring_setup | libc::SYS_io_setup => filter::reject_ring(),
         libc::SYS_process_vm_writev => filter::reject_foreign_write(),

@@ -220,6 +220,23 @@ fn a_file_system_that_pins_pages_loses_no_bytes() {
 }
 
 #[test]
+fn raw_system_calls_fail_on_cluster_memory_and_spare_the_c_library() {
+    let Some(site) = site() else { return };
+    let program = c_program("raw");
+    for case in [
+        "heap",
+        "shared_object",
+        "addresses_of_the_program",
+        "calls_inside_libc",
+        "many_threads",
+        "after_exec",
+    ] {
+        site.start(1, SHARE_AND_HEAP, &[&program, case]).succeeds();
+        site.await_empty();
+    }
+}
+
+#[test]
 fn the_areas_of_jemalloc_lie_in_the_heap() {
     let Some(site) = site() else { return };
     let Some(library) = jemalloc() else { return };

@@ -97,6 +97,21 @@ static inline void use_up_local_memory(void) {
     for (size_t i = 0; i < 20000; i++) CHECK(malloc(16 + i % 700) != NULL);
 }
 
+// Makes a system call without the C library, as liburing and rustix do. Returns its error number, or 0.
+// Any further arguments of the call are zero.
+static inline long raw_error(long call, long a, long b, long c) {
+#if defined(__x86_64__)
+    long result;
+    register long d __asm__("r10") = 0, e __asm__("r8") = 0, f __asm__("r9") = 0;
+    __asm__ volatile("syscall" : "=a"(result) : "a"(call), "D"(a), "S"(b), "d"(c), "r"(d), "r"(e), "r"(f) : "rcx", "r11", "memory");
+#else
+    register long number __asm__("x8") = call, result __asm__("x0") = a, second __asm__("x1") = b, third __asm__("x2") = c;
+    register long d __asm__("x3") = 0, e __asm__("x4") = 0, f __asm__("x5") = 0;
+    __asm__ volatile("svc 0" : "+r"(result) : "r"(number), "r"(second), "r"(third), "r"(d), "r"(e), "r"(f) : "memory");
+#endif
+    return result < 0 ? -result : 0;
+}
+
 // Creates an object, and returns its descriptor.
 static inline int create(const char *name, size_t size) {
     int object = shm_open(name, O_RDWR | O_CREAT | O_EXCL, 0600);

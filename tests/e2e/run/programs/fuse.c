@@ -144,6 +144,7 @@ int main(void) {
         CHECK(ways[way](block) == SIZE);
         CHECK(is_filled(block, SIZE, 1));
     }
+    RETURNS(raw_error(SYS_pread64, file, (long)block, SIZE), ENOTSUP);
     CHECK(join(start_thread(read_after_cancellation, block)) == PTHREAD_CANCELED);
     struct aiocb request = {.aio_fildes = file, .aio_buf = block, .aio_nbytes = SIZE, .aio_lio_opcode = LIO_READ};
     FAILS(aio_read(&request), EINVAL);

@@ -56,18 +56,6 @@ static struct io_uring_params ring;
 
 static void set_up_a_ring(void) { FAILS(syscall(SYS_io_uring_setup, 1, &ring), ENOSYS); }
 
-// Makes a system call as liburing does, without the C library. Returns its error number.
-static long raw_error(long call, long a, long b, long c) {
-#if defined(__x86_64__)
-    long result;
-    __asm__ volatile("syscall" : "=a"(result) : "a"(call), "D"(a), "S"(b), "d"(c) : "rcx", "r11", "memory");
-#else
-    register long number __asm__("x8") = call, result __asm__("x0") = a, second __asm__("x1") = b, third __asm__("x2") = c;
-    __asm__ volatile("svc 0" : "+r"(result) : "r"(number), "r"(second), "r"(third) : "memory");
-#endif
-    return result < 0 ? -result : 0;
-}
-
 static void pin_pages_without_libc(void) {
     long path = (long)"/proc/self/exe", file = open("/proc/self/exe", O_RDONLY);
     RETURNS(raw_error(SYS_io_uring_setup, 1, (long)&ring, 0), ENOSYS);

@@ -1,0 +1,405 @@
+//! Rejects system calls on cluster memory that bypass the C library, and therefore also bypass our
+//! replacements for its functions. Inline assembly makes such *raw calls*, and so does the rustix
+//! crate. A raw read can lose data (see `reads`), and a raw madvise(2) would leave old bytes where
+//! the program expects zeros.
+//!
+//! Before we map cluster memory, we install a seccomp(2) filter for its address range. The filter
+//! lets calls from the C library, the dynamic linker and this library pass. From any other code,
+//! it fails `read`, `pread` and harmful `madvise` calls on that range. It fails the vectored reads
+//! on any memory, because seccomp can't follow the pointer to their list of buffers.
+//!
+//! A filter can't be removed, and it survives exec, after which its addresses are meaningless. We
+//! limit the effect on the new program in two ways:
+//!
+//! - Unless the program asks for an address, we put cluster memory in a *window* of the address
+//!   space that the kernel doesn't normally use. One filter covers the whole window, and each
+//!   generation of programs takes a different window.
+//! - If an inherited filter rejects a call that one of our replacements has already checked, we
+//!   retry it with a marker that all the filters accept.
+
+use std::ffi::{c_int, c_long, c_void};
+use std::mem::{offset_of, transmute};
+use std::ops::Range;
+use std::sync::{Mutex, OnceLock, PoisonError};
+use std::{ptr, slice};
+
+use libc::{
+    BPF_ADD, BPF_ALU, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_K, BPF_LDX, BPF_LSH, BPF_MEM, BPF_MISC,
+    BPF_RSH, BPF_ST, BPF_TAX, BPF_X, dl_phdr_info, iovec, seccomp_data, sock_filter,
+};
+use mcomp_keeper::KeeperError;
+use rustix::io::Errno;
+use rustix::mm::MapFlags;
+
+use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless, step};
+use crate::failure::errno;
+use crate::pages::{self, PAGE, pointer};
+use crate::real::RealFn;
+
+/// The error of a rejected call. `ENOSYS` won't do, because glibc's `preadv2` translates it.
+const REJECTED: Errno = Errno::NOTSUP;
+/// The marker that exempts a call from the filters. We pass it in the upper half of an argument of
+/// type `int`, where the kernel ignores it.
+const MARKER: u32 = u32::from_be_bytes(*b"mcmp");
+/// The filters compare addresses in units of 16 MiB, which fit into a 32-bit BPF register.
+const UNIT_BITS: u32 = 24;
+const UNIT: usize = 1 << UNIT_BITS;
+/// We divide the address space into `PARTS` equal parts, and use those in `WINDOWS`. On x86-64,
+/// they are the addresses from 24 to 40 TiB. The kernel places mappings near the top by default,
+/// below 22 TiB with `ulimit -s unlimited`, and above 42 TiB in its legacy layout.
+const PARTS: usize = 128;
+const WINDOWS: Range<usize> = 24..40;
+/// How many random addresses in the window we try before we let the kernel choose one.
+const PLACEMENT_ATTEMPTS: usize = 16;
+/// The madvise(2) advice that would destroy cluster memory or leak it to a child (see `areas`).
+const HARMFUL_ADVICE: [c_int; 2] = [libc::MADV_REMOVE, libc::MADV_DOFORK];
+const PTHREAD_CANCEL_ASYNCHRONOUS: c_int = 1;
+
+/// A filtered system call, with the indices of the arguments that the filter looks at.
+struct Call {
+    number: c_long,
+    /// The argument that can carry [`MARKER`].
+    marker: usize,
+    /// The address of the affected memory, whose length is the next argument. `None` if the call
+    /// takes a list of buffers.
+    address: Option<usize>,
+}
+
+const CALLS: [Call; 6] = [
+    Call::new(libc::SYS_read, 0, Some(1)),
+    Call::new(libc::SYS_pread64, 0, Some(1)),
+    Call::new(libc::SYS_readv, 0, None),
+    Call::new(libc::SYS_preadv, 0, None),
+    Call::new(libc::SYS_preadv2, 0, None),
+    MADVISE,
+];
+const MADVISE: Call = Call::new(libc::SYS_madvise, 2, Some(0));
+
+impl Call {
+    const fn new(number: c_long, marker: usize, address: Option<usize>) -> Call {
+        Call {
+            number,
+            marker,
+            address,
+        }
+    }
+}
+
+static REAL_SYSCALL: RealFn = RealFn::new("syscall\0");
+/// The addresses of the code whose system calls pass our filters.
+static TRUSTED_CODE: OnceLock<Vec<Range<usize>>> = OnceLock::new();
+static WINDOW: OnceLock<Range<usize>> = OnceLock::new();
+/// The addresses for which this program has installed filters. We take this lock only while we hold
+/// the global state lock, so fork(2) can't copy it in a locked state.
+static FILTERED: Mutex<Vec<Range<usize>>> = Mutex::new(Vec::new());
+
+unsafe extern "C-unwind" {
+    fn pthread_setcanceltype(kind: c_int, earlier: *mut c_int) -> c_int;
+}
+
+/// Does everything that needs the dynamic linker's locks, because taking them later could deadlock.
+pub(crate) fn start() {
+    REAL_SYSCALL.get();
+    TRUSTED_CODE.get_or_init(|| {
+        // One function each from the C library, the dynamic linker and this library.
+        let functions = [
+            RealFn::new("gnu_get_libc_version\0").get().addr(),
+            RealFn::new("__tls_get_addr\0").get().addr(),
+            (start as *const ()).addr(),
+        ];
+        let mut segments = loaded_segments();
+        segments.retain(|segment| functions.iter().any(|address| segment.contains(address)));
+        segments
+    });
+}
+
+/// Returns the address ranges of all ELF segments that the dynamic linker has loaded.
+fn loaded_segments() -> Vec<Range<usize>> {
+    unsafe extern "C" fn collect(library: *mut dl_phdr_info, _: usize, list: *mut c_void) -> c_int {
+        // SAFETY: `dl_iterate_phdr` passes a valid description of a library, and our own vector.
+        let (library, segments) = unsafe { (&*library, &mut *list.cast::<Vec<Range<usize>>>()) };
+        // SAFETY: the library has this many program headers.
+        let headers =
+            unsafe { slice::from_raw_parts(library.dlpi_phdr, library.dlpi_phnum.into()) };
+        for header in headers {
+            if header.p_type == libc::PT_LOAD {
+                let start = library.dlpi_addr.wrapping_add(header.p_vaddr) as usize;
+                segments.push(start..start + header.p_memsz as usize);
+            }
+        }
+        0
+    }
+    let mut segments: Vec<Range<usize>> = Vec::new();
+    // SAFETY: `collect` expects a pointer to such a vector.
+    unsafe { libc::dl_iterate_phdr(Some(collect), (&raw mut segments).cast()) };
+    segments
+}
+
+/// Reserves an address range for cluster memory, and makes raw calls on it fail. The arguments are
+/// those of [`pages::reserve`]. The caller must hold the global state lock.
+///
+/// # Safety
+/// With `MAP_FIXED`, the program must no longer be using the pages in that range.
+pub(crate) unsafe fn reserve_filtered(
+    start: usize,
+    len: usize,
+    flags: MapFlags,
+) -> Result<Range<usize>, KeeperError> {
+    let window = WINDOW.get_or_init(find_window);
+    let mut pages = None;
+    if start == 0 && flags.is_empty() {
+        pages = reserve_within(window, len);
+    }
+    let pages = match pages {
+        Some(pages) => pages,
+        // SAFETY: the caller guarantees that `MAP_FIXED` replaces no pages that are in use.
+        None => unsafe { pages::reserve(start, len, flags) }.map_err(explain_no_addresses)?,
+    };
+    let mut filtered = FILTERED.lock().unwrap_or_else(PoisonError::into_inner);
+    let covers = |range: &Range<usize>| range.start <= pages.start && pages.end <= range.end;
+    if filtered.iter().any(covers) {
+        return Ok(pages);
+    }
+    let mut range = round_to_units(&pages);
+    if window.contains(&pages.start) {
+        range = window.start..range.end.max(window.end);
+    }
+    let installed = install_filter(&CALLS, &range, &HARMFUL_ADVICE);
+    // SAFETY: we have just reserved the pages, and nobody uses them.
+    installed.inspect_err(|_| unsafe { pages::release(&pages) })?;
+    filtered.push(range);
+    Ok(pages)
+}
+
+/// Makes raw madvise(2) calls fail that are supposed to zero the heap at `pages`, but wouldn't.
+///
+/// This is a separate filter because it must not cover shared objects. After exec, the next program
+/// might map an object at the same address, and `mcomp_pager` drops page table entries that way.
+pub(crate) fn reject_zeroing(pages: &Range<usize>) -> Result<(), KeeperError> {
+    let advice = [libc::MADV_DONTNEED, libc::MADV_DONTNEED_LOCKED];
+    install_filter(&[MADVISE], &round_to_units(pages), &advice)
+}
+
+fn round_to_units(pages: &Range<usize>) -> Range<usize> {
+    pages.start / UNIT * UNIT..pages.end.next_multiple_of(UNIT)
+}
+
+fn install_filter(
+    calls: &[Call],
+    range: &Range<usize>,
+    advice: &[c_int],
+) -> Result<(), KeeperError> {
+    install(&compile(calls, range, advice)).map_err(|error| {
+        let message = format!(
+            "cannot install the seccomp filter that protects cluster memory ({error}): allow the \
+             system call seccomp, and let mmap choose the addresses"
+        );
+        KeeperError::new(Errno::NOMEM, message)
+    })
+}
+
+fn explain_no_addresses(errno: Errno) -> KeeperError {
+    if errno == Errno::NOMEM {
+        KeeperError::new(errno, "not enough address space: see `ulimit -v`")
+    } else {
+        errno.into()
+    }
+}
+
+/// Returns the first window that no inherited filter covers, or the last window if all are covered.
+fn find_window() -> Range<usize> {
+    // The kernel puts the `AT_RANDOM` bytes on the main stack, at the top of the address space.
+    // SAFETY: `getauxval` has no preconditions.
+    let stack = unsafe { libc::getauxval(libc::AT_RANDOM) } as usize;
+    let size = stack.next_power_of_two() / PARTS;
+    let is_free = |part: &usize| {
+        let middle = pointer(part * size + size / 2);
+        // SAFETY: an empty slice needs no memory behind it.
+        let nothing: &mut [u8] = unsafe { slice::from_raw_parts_mut(middle.cast(), 0) };
+        // Without a filter, this fails with `EBADF`, because `CWD` isn't a real descriptor.
+        rustix::io::read(rustix::fs::CWD, nothing) != Err(REJECTED)
+    };
+    let part = WINDOWS.into_iter().find(is_free).unwrap_or(WINDOWS.end - 1);
+    part * size..(part + 1) * size
+}
+
+/// Reserves `len` bytes at a random address in `window`, or at its start if they don't fit.
+fn reserve_within(window: &Range<usize>, len: usize) -> Option<Range<usize>> {
+    let choices = window.len().saturating_sub(len) / PAGE + 1;
+    for _ in 0..PLACEMENT_ATTEMPTS {
+        let start = window.start + getrandom::u64().ok()? as usize % choices * PAGE;
+        // SAFETY: with `FIXED_NOREPLACE`, no existing mapping is replaced.
+        if let Ok(pages) = unsafe { pages::reserve(start, len, MapFlags::FIXED_NOREPLACE) } {
+            return Some(pages);
+        }
+    }
+    None
+}
+
+/// Builds the classic BPF program that rejects raw `calls` on `range`. It rejects
+/// madvise(2) only with the given `advice`.
+fn compile(calls: &[Call], range: &Range<usize>, advice: &[c_int]) -> Vec<sock_filter> {
+    // We look at the call's number first. The kernel then knows that the result for other calls
+    // doesn't depend on their arguments, and doesn't run the filter for them.
+    let mut steps = vec![load(offset_of!(seccomp_data, nr))];
+    let numbers: Vec<c_int> = calls.iter().map(|call| call.number as c_int).collect();
+    steps.extend(allow_unless_one_of(&numbers));
+    for code in TRUSTED_CODE.get().into_iter().flatten() {
+        steps.extend(allow_calls_from(code));
+    }
+    for call in calls {
+        let mut checks = vec![
+            load(argument_offset(call.marker) + size_of::<u32>()),
+            skip_unless(MARKER, 1),
+            ALLOW,
+        ];
+        if call.number == libc::SYS_madvise {
+            checks.push(load(argument_offset(2)));
+            checks.extend(allow_unless_one_of(advice));
+        }
+        if let Some(address) = call.address {
+            checks.extend(allow_memory_outside(range, address));
+        }
+        checks.push(fail_with(REJECTED));
+        steps.push(load(offset_of!(seccomp_data, nr)));
+        steps.push(skip_unless(call.number as u32, checks.len()));
+        steps.extend(checks);
+    }
+    steps
+}
+
+/// Returns BPF steps that allow the call unless the loaded value is one of `values`.
+fn allow_unless_one_of(values: &[c_int]) -> Vec<sock_filter> {
+    let mut steps = Vec::new();
+    for (index, value) in values.iter().enumerate() {
+        steps.push(jump(
+            BPF_JEQ,
+            value.cast_unsigned(),
+            values.len() - index,
+            0,
+        ));
+    }
+    steps.push(ALLOW);
+    steps
+}
+
+/// Returns BPF steps that allow the call if its instruction pointer is in `code`. BPF compares 32
+/// bits at a time, so we repeat the steps for each upper half that the addresses have.
+fn allow_calls_from(code: &Range<usize>) -> Vec<sock_filter> {
+    let offset = offset_of!(seccomp_data, instruction_pointer);
+    let mut steps = Vec::new();
+    for upper in code.start >> 32..=code.end >> 32 {
+        let first = code.start.max(upper << 32);
+        let last = code.end.min(((upper + 1) << 32) - 1);
+        steps.extend([
+            load(offset + size_of::<u32>()),
+            skip_unless(upper as u32, 4),
+            load(offset),
+            jump(BPF_JGE, first as u32, 0, 2),
+            jump(BPF_JGT, last as u32, 1, 0),
+            ALLOW,
+        ]);
+    }
+    steps
+}
+
+/// Returns BPF steps that allow the call if its memory is outside `range`. Because we compute in
+/// units, they can also withhold that from memory that ends shortly before the range.
+fn allow_memory_outside(range: &Range<usize>, address_argument: usize) -> Vec<sock_filter> {
+    let first_unit = (range.start / UNIT) as u32;
+    let end_unit = (range.end / UNIT) as u32;
+    let mut steps = Vec::new();
+    steps.extend(load_in_units(address_argument));
+    steps.extend([jump(BPF_JGE, end_unit, 0, 1), ALLOW, step(BPF_ST, 0)]);
+    steps.extend(load_in_units(address_argument + 1));
+    steps.extend([
+        step(BPF_LDX | BPF_MEM, 0),
+        step(BPF_ALU | BPF_ADD | BPF_X, 0),
+        // The address and the length were both rounded down, so their sum can be one unit short.
+        step(BPF_ALU | BPF_ADD | BPF_K, 1),
+        jump(BPF_JGE, first_unit, 1, 0),
+        ALLOW,
+    ]);
+    steps
+}
+
+/// Returns BPF steps that load a 64-bit argument, divided by [`UNIT`]. That drops the top byte,
+/// which on AArch64 can hold a pointer tag.
+fn load_in_units(argument: usize) -> [sock_filter; 6] {
+    [
+        load(argument_offset(argument)),
+        step(BPF_ALU | BPF_RSH | BPF_K, UNIT_BITS),
+        step(BPF_MISC | BPF_TAX, 0),
+        load(argument_offset(argument) + size_of::<u32>()),
+        step(BPF_ALU | BPF_LSH | BPF_K, u32::BITS - UNIT_BITS),
+        step(BPF_ALU | BPF_ADD | BPF_X, 0),
+    ]
+}
+
+/// Passes on the `result` of a read, unless an inherited filter has rejected it. In that case, we
+/// retry it as a marked preadv2(2).
+///
+/// # Safety
+/// The arguments must describe the rejected read.
+#[inline]
+pub(crate) unsafe fn retry_read(
+    result: isize,
+    file: c_int,
+    buffers: *const iovec,
+    count: c_int,
+    offset: Option<i64>,
+    flags: c_int,
+) -> isize {
+    if result != -1 || errno() != REJECTED.raw_os_error() {
+        return result;
+    }
+    let offset = match offset {
+        None => -1,
+        // preadv2(2) would take -1 for the file position, but rejects other negative offsets.
+        Some(-1) => i64::MIN,
+        Some(offset) => offset,
+    };
+    let arguments = [
+        marked(file),
+        buffers.expose_provenance(),
+        count as usize,
+        offset as usize,
+        0,
+        flags as usize,
+    ];
+    let mut cancel_type = 0;
+    // SAFETY: the caller vouches for the arguments. A read is a cancellation point, so like glibc
+    // before 2.41, we allow asynchronous cancellation while the thread is in the system call.
+    unsafe {
+        pthread_setcanceltype(PTHREAD_CANCEL_ASYNCHRONOUS, &raw mut cancel_type);
+        let result = real_syscall(libc::SYS_preadv2, arguments);
+        pthread_setcanceltype(cancel_type, ptr::null_mut());
+        result as isize
+    }
+}
+
+/// Like [`retry_read`], for madvise(2).
+///
+/// # Safety
+/// The arguments must be those of the rejected call.
+pub(crate) unsafe fn retry_advice(result: c_int, start: usize, len: usize, advice: c_int) -> c_int {
+    if result != -1 || errno() != REJECTED.raw_os_error() {
+        return result;
+    }
+    // SAFETY: the caller vouches for the arguments.
+    unsafe { real_syscall(libc::SYS_madvise, [start, len, marked(advice), 0, 0, 0]) as c_int }
+}
+
+fn marked(argument: c_int) -> usize {
+    ((MARKER as usize) << 32) | argument.cast_unsigned() as usize
+}
+
+/// Calls the C library's syscall(2) rather than our replacement for it.
+///
+/// # Safety
+/// The arguments must be valid for system call `number`.
+unsafe fn real_syscall(number: c_long, [a, b, c, d, e, f]: [usize; 6]) -> c_long {
+    type Syscall = unsafe extern "C-unwind" fn(c_long, ...) -> c_long;
+    // SAFETY: every version of glibc defines `syscall`, with this signature.
+    unsafe { transmute::<*mut c_void, Syscall>(REAL_SYSCALL.get())(number, a, b, c, d, e, f) }
+}

@@ -52,10 +52,12 @@ unsafe extern "C-unwind" {
 }
 
 replace! {
-    fn [read](file: c_int, buffer: *mut c_void, len: usize) -> isize =
+    // glibc also exports these two functions under names that begin with underscores.
+    fn [read, __read](file: c_int, buffer: *mut c_void, len: usize) -> isize =
         |real| read_or(file, buffer, len, None, real);
-    fn [pread, pread64](file: c_int, buffer: *mut c_void, len: usize, offset: i64) -> isize =
-        |real| read_or(file, buffer, len, Some(offset), real);
+    fn [pread, pread64, __pread64](
+        file: c_int, buffer: *mut c_void, len: usize, offset: i64
+    ) -> isize = |real| read_or(file, buffer, len, Some(offset), real);
     // These are the `_FORTIFY_SOURCE` variants, where `room` is the buffer's real size. If `len`
     // exceeds it, we call glibc's function, which aborts the program.
     fn [__read_chk](file: c_int, buffer: *mut c_void, len: usize, room: usize) -> isize =

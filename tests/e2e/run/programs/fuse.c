@@ -76,9 +76,14 @@ static void mount_file(void) {
     OK(close(device));
 }
 
+// No header declares these aliases, but glibc exports them.
+ssize_t __read(int, void *, size_t), __pread64(int, void *, size_t, off_t);
+
 // Each of these asks for more bytes than the file has.
 static ssize_t with_read(char *block) { return read(file, block, 2 * SIZE); }
 static ssize_t with_pread(char *block) { return pread(file, block, 2 * SIZE, 0); }
+static ssize_t with_read_alias(char *block) { return __read(file, block, 2 * SIZE); }
+static ssize_t with_pread_alias(char *block) { return __pread64(file, block, 2 * SIZE, 0); }
 static ssize_t with_readv(char *block) { return readv(file, (struct iovec[]){{block, 5}, {block + 5, SIZE}}, 2); }
 static ssize_t with_preadv(char *block) { return preadv(file, (struct iovec[]){{block, 5}, {block + 5, SIZE}}, 2, 0); }
 static ssize_t with_preadv2(char *block) { return preadv2(file, &(struct iovec){block, 2 * SIZE}, 1, -1, 0); }
@@ -130,7 +135,7 @@ static void *read_records(void *number) {
 int main(void) {
     ssize_t (*const ways[])(char *) = {
         with_read,  with_pread,           with_readv, with_preadv,        with_preadv2, with_syscall,
-        with_fread, with_a_stream_buffer, with_getc,  with_a_wide_stream,
+        with_fread, with_a_stream_buffer, with_getc,  with_a_wide_stream, with_read_alias, with_pread_alias,
     };
     fill(contents, SIZE, 1);
     serves_records = mmap(NULL, PAGE, READ_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);

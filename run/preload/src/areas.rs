@@ -184,7 +184,7 @@ pub(crate) unsafe fn advise(
         return result;
     }
     // SAFETY: these are the arguments of the real call.
-    unsafe { raw_calls::retry_advice(real(), start.addr(), len, advice) }
+    unsafe { raw_calls::retry_advice(start.addr(), len, advice, real) }
 }
 
 fn advise_cluster_memory(pages: &Range<usize>, advice: c_int) -> Option<c_int> {

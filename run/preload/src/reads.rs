@@ -232,7 +232,7 @@ pub(crate) fn read_vectored_or(
         return or_errno(|| Ok(result?.cast_signed()));
     }
     // SAFETY: these are the arguments of the real call.
-    let result = unsafe { raw_calls::retry_read(real(), file, list.0, count, offset, flags) };
+    let result = unsafe { raw_calls::retry_read(file, list.0, count, offset, flags, real) };
     files::explain(file, result, "read")
 }
 

@@ -32,7 +32,7 @@ use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
 use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless, step};
-use crate::failure::errno;
+use crate::failure::{Failure, errno, set_errno};
 use crate::pages::{self, PAGE, pointer};
 use crate::real::RealFn;
 
@@ -336,21 +336,20 @@ fn load_in_units(argument: usize) -> [sock_filter; 6] {
     ]
 }
 
-/// Passes on the `result` of a read, unless an inherited filter has rejected it. In that case, we
-/// retry it as a marked preadv2(2).
+/// Makes the `real` read. If an inherited filter rejects it, we retry it as a marked preadv2(2).
 ///
 /// # Safety
-/// The arguments must describe the rejected read.
+/// The arguments must describe the same read as `real`.
 #[inline]
 pub(crate) unsafe fn retry_read(
-    result: isize,
     file: c_int,
     buffers: *const iovec,
     count: c_int,
     offset: Option<i64>,
     flags: c_int,
+    real: impl FnOnce() -> isize,
 ) -> isize {
-    if result != -1 || errno() != REJECTED.raw_os_error() {
+    if let Some(result) = unless_rejected(real) {
         return result;
     }
     let offset = match offset {
@@ -381,13 +380,31 @@ pub(crate) unsafe fn retry_read(
 /// Like [`retry_read`], for madvise(2).
 ///
 /// # Safety
-/// The arguments must be those of the rejected call.
-pub(crate) unsafe fn retry_advice(result: c_int, start: usize, len: usize, advice: c_int) -> c_int {
-    if result != -1 || errno() != REJECTED.raw_os_error() {
+/// The arguments must be those of the `real` call.
+pub(crate) unsafe fn retry_advice(
+    start: usize,
+    len: usize,
+    advice: c_int,
+    real: impl FnOnce() -> c_int,
+) -> c_int {
+    if let Some(result) = unless_rejected(real) {
         return result;
     }
     // SAFETY: the caller vouches for the arguments.
     unsafe { real_syscall(libc::SYS_madvise, [start, len, marked(advice), 0, 0, 0]) as c_int }
+}
+
+/// Returns the result of the `real` call, or `None` if a filter has rejected it. In that case we
+/// restore `errno`, so that a successful retry leaves it unchanged.
+#[inline]
+fn unless_rejected<T: Failure + PartialEq>(real: impl FnOnce() -> T) -> Option<T> {
+    let earlier_errno = errno();
+    let result = real();
+    if result != T::FAILED || errno() != REJECTED.raw_os_error() {
+        return Some(result);
+    }
+    set_errno(earlier_errno);
+    None
 }
 
 fn marked(argument: c_int) -> usize {

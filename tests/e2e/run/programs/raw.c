@@ -29,6 +29,8 @@ static void read_through_libc(char *memory) {
         CHECK(len == PAGE && is_filled(memory, PAGE, 1));
         CHECK(lseek(file, 0, SEEK_CUR) == (way == 1 || way == 3 ? 0 : PAGE));
     }
+    errno = 0;
+    CHECK(preadv(file, halves, 2, 0) == PAGE && errno == 0);
     FAILS(pread(file, memory, PAGE, -1), EINVAL);
     FAILS(preadv(file, halves, 2, -1), EINVAL);
     FAILS(readv(-1, halves, 2), EBADF);

@@ -101,10 +101,11 @@ unsafe extern "C-unwind" {
 pub(crate) fn start() {
     REAL_SYSCALL.get();
     TRUSTED_CODE.get_or_init(|| {
-        // One function each from the C library, the dynamic linker and this library.
+        // One function each from the C library, the dynamic linker and this library. They must be
+        // functions that no sanitizer overrides.
         let functions = [
             RealFn::new("gnu_get_libc_version\0").get().addr(),
-            RealFn::new("__tls_get_addr\0").get().addr(),
+            RealFn::new("_dl_debug_state\0").get().addr(),
             (start as *const ()).addr(),
         ];
         let mut segments = loaded_segments();

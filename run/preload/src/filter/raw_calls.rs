@@ -29,7 +29,7 @@ use libc::{
 };
 use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
-use rustix::mm::MapFlags;
+use rustix::mm::{Advice, MapFlags, madvise};
 
 use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless, step};
 use crate::failure::{Failure, errno, set_errno};
@@ -154,7 +154,7 @@ pub(crate) unsafe fn reserve_filtered(
     let pages = match pages {
         Some(pages) => pages,
         // SAFETY: the caller guarantees that `MAP_FIXED` replaces no pages that are in use.
-        None => unsafe { pages::reserve(start, len, flags) }.map_err(explain_no_addresses)?,
+        None => unsafe { reserve_usable(start, len, flags) }?,
     };
     let mut filtered = FILTERED.lock().unwrap_or_else(PoisonError::into_inner);
     let covers = |range: &Range<usize>| range.start <= pages.start && pages.end <= range.end;
@@ -172,10 +172,39 @@ pub(crate) unsafe fn reserve_filtered(
     Ok(pages)
 }
 
-/// Makes raw madvise(2) calls fail that are supposed to zero the heap at `pages`, but wouldn't.
+/// Like [`pages::reserve`], but fails if an ancestor had its heap at these addresses. The filter
+/// that we have inherited from it (see [`reject_zeroing`]) would keep `mcomp_pager` from dropping
+/// page table entries there, so the program could see stale pages after a restart of the pager.
+///
+/// # Safety
+/// With `MAP_FIXED`, the program must no longer be using the pages in that range.
+unsafe fn reserve_usable(
+    start: usize,
+    len: usize,
+    flags: MapFlags,
+) -> Result<Range<usize>, KeeperError> {
+    // SAFETY: the caller guarantees that `MAP_FIXED` replaces no pages that are in use.
+    let pages = unsafe { pages::reserve(start, len, flags) }.map_err(explain_no_addresses)?;
+    // SAFETY: we have just reserved the pages, so they have no contents to lose.
+    let probe = unsafe { madvise(pointer(pages.start), len, Advice::LinuxDontneedLocked) };
+    if probe != Err(REJECTED) {
+        return Ok(pages);
+    }
+    // SAFETY: nobody uses the pages yet.
+    unsafe { pages::release(&pages) };
+    let message = format!(
+        "cannot map cluster memory at {:#x}, where an ancestor of this program had its heap: \
+         let mmap choose the address",
+        pages.start
+    );
+    Err(KeeperError::new(Errno::NOMEM, message))
+}
+
+/// Rejects raw `MADV_DONTNEED` on the heap at `pages`. The program would expect zeros afterwards,
+/// but the kernel only drops the page table entries of such a shared mapping.
 ///
 /// This is a separate filter because it must not cover shared objects. After exec, the next program
-/// might map an object at the same address, and `mcomp_pager` drops page table entries that way.
+/// might map an object at the same address, and `mcomp_pager` needs this advice for it.
 pub(crate) fn reject_zeroing(pages: &Range<usize>) -> Result<(), KeeperError> {
     let advice = [libc::MADV_DONTNEED, libc::MADV_DONTNEED_LOCKED];
     install_filter(&[MADVISE], &round_to_units(pages), &advice)
@@ -230,7 +259,7 @@ fn reserve_within(window: &Range<usize>, len: usize) -> Option<Range<usize>> {
     for _ in 0..PLACEMENT_ATTEMPTS {
         let start = window.start + getrandom::u64().ok()? as usize % choices * PAGE;
         // SAFETY: with `FIXED_NOREPLACE`, no existing mapping is replaced.
-        if let Ok(pages) = unsafe { pages::reserve(start, len, MapFlags::FIXED_NOREPLACE) } {
+        if let Ok(pages) = unsafe { reserve_usable(start, len, MapFlags::FIXED_NOREPLACE) } {
             return Some(pages);
         }
     }

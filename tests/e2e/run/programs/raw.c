@@ -132,6 +132,11 @@ static void after_exec(void) {
     void *earlier_heap = NULL;
     if (inherited) {
         CHECK(sscanf(inherited, "%d %p", &generation, &earlier_heap) == 2);
+        if (generation == 1) {
+            // The inherited filter would keep the library from dropping stale pages at this address.
+            int object = create_unlinked(PAGE);
+            FAILS(mmap(earlier_heap, PAGE, READ_WRITE, MAP_SHARED | MAP_FIXED_NOREPLACE, object, 0), ENOMEM);
+        }
         char *memory = mmap(earlier_heap, PAGE, READ_WRITE, MAP_PRIVATE | MAP_ANONYMOUS | MAP_FIXED_NOREPLACE, -1, 0);
         CHECK(memory == earlier_heap);
         read_through_libc(memory);

@@ -80,6 +80,43 @@ pub(crate) fn is_library_thread() -> bool {
 
 /// Counts the program's live threads, excluding our own. Returns `None` if /proc can't be read.
 pub(crate) fn count() -> Option<usize> {
+    Some(list()?.len())
+}
+
+/// Whether one of the program's live threads has fewer seccomp filters than the calling thread.
+pub(crate) fn any_has_fewer_filters() -> bool {
+    let Some(own_count) = filter_count("/proc/thread-self/status") else {
+        return false;
+    };
+    for id in list().unwrap_or_default() {
+        let count = filter_count(&format!("/proc/self/task/{id}/status"));
+        // An exiting thread can lag behind, because the kernel gives it no new filters.
+        if count.is_some_and(|count| count < own_count) && is_running(id) == Some(true) {
+            return true;
+        }
+    }
+    false
+}
+
+/// Reads the number of seccomp filters from a thread's proc_pid_status(5) file.
+fn filter_count(path: &str) -> Option<u32> {
+    let status = std::fs::read(path).ok()?;
+    let status = String::from_utf8_lossy(&status);
+    let (_, rest) = status.split_once("\nSeccomp_filters:")?;
+    rest.split_whitespace().next()?.parse().ok()
+}
+
+/// Whether a thread hasn't begun to exit, according to its flags in proc_pid_stat(5).
+fn is_running(id: u32) -> Option<bool> {
+    let stat = std::fs::read(format!("/proc/self/task/{id}/stat")).ok()?;
+    let stat = String::from_utf8_lossy(&stat);
+    let (_, after_name) = stat.rsplit_once(')')?;
+    let flags: u32 = after_name.split_whitespace().nth(6)?.parse().ok()?;
+    Some(flags & libc::PF_EXITING.cast_unsigned() == 0)
+}
+
+/// Returns the IDs of the program's live threads, excluding our own.
+fn list() -> Option<Vec<u32>> {
     let tasks = rustix::fs::open(
         c"/proc/self/task",
         OFlags::DIRECTORY | OFlags::CLOEXEC,
@@ -101,7 +138,7 @@ pub(crate) fn count() -> Option<usize> {
         ids.filter(|id| {
             !std::fs::read(format!("/proc/self/task/{id}/status")).is_ok_and(is_exempt)
         })
-        .count(),
+        .collect(),
     )
 }
 

@@ -229,6 +229,7 @@ fn raw_system_calls_fail_on_cluster_memory_and_spare_the_c_library() {
         "addresses_of_the_program",
         "calls_inside_libc",
         "many_threads",
+        "sandboxed_thread",
         "after_exec",
     ] {
         site.start(1, SHARE_AND_HEAP, &[&program, case]).succeeds();

@@ -35,6 +35,7 @@ use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless,
 use crate::failure::{Failure, errno, set_errno};
 use crate::pages::{self, PAGE, pointer};
 use crate::real::RealFn;
+use crate::threads;
 
 /// The error of a rejected call. `ENOSYS` won't do, because glibc's `preadv2` translates it.
 const REJECTED: Errno = Errno::NOTSUP;
@@ -219,11 +220,25 @@ fn install_filter(
     range: &Range<usize>,
     advice: &[c_int],
 ) -> Result<(), KeeperError> {
-    install(&compile(calls, range, advice)).map_err(|error| {
-        let message = format!(
-            "cannot install the seccomp filter that protects cluster memory ({error}): allow the \
-             system call seccomp, and let mmap choose the addresses"
-        );
+    // The kernel gives the other threads all of this thread's filters along with the new one, so a
+    // sandbox that was meant for this thread would spread to them. We fail with the error that the
+    // kernel returns in the opposite case, where another thread has a filter that this one lacks.
+    let result = if threads::any_has_fewer_filters() {
+        Err(Errno::SRCH.into())
+    } else {
+        install(&compile(calls, range, advice))
+    };
+    result.map_err(|error| {
+        let reason = match Errno::from_io_error(&error) {
+            Some(Errno::SRCH) => "a thread has a filter of its own: install that one for all \
+                threads, or later"
+                .to_owned(),
+            Some(Errno::NOMEM) => "this process has too many filters: let mmap choose the \
+                addresses, and call exec less often"
+                .to_owned(),
+            _ => format!("{error}: allow the system call seccomp"),
+        };
+        let message = format!("cannot protect cluster memory with a seccomp filter: {reason}");
         KeeperError::new(Errno::NOMEM, message)
     })
 }

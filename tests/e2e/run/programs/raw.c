@@ -2,6 +2,9 @@
 #include "common.h"
 #include <aio.h>
 #include <dlfcn.h>
+#include <linux/filter.h>
+#include <linux/seccomp.h>
+#include <sys/prctl.h>
 #include <sys/uio.h>
 
 #define SIZE MIB
@@ -120,6 +123,16 @@ static void many_threads(void) {
     in_threads(8, check_after_barrier);
 }
 
+static void *map_in_sandbox(void *unused) {
+    struct sock_filter allow = BPF_STMT(BPF_RET | BPF_K, SECCOMP_RET_ALLOW);
+    OK(prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) || prctl(PR_SET_SECCOMP, SECCOMP_MODE_FILTER, &(struct sock_fprog){1, &allow}));
+    FAILS(mmap(NULL, PAGE, READ_WRITE, MAP_SHARED, create_unlinked(PAGE), 0), ENOMEM);
+    return unused;
+}
+
+// The mapping has to fail, because installing the library's filter would spread the thread's sandbox to the main thread.
+static void sandboxed_thread(void) { join(start_thread(map_in_sandbox, NULL)); }
+
 static void *read_for_ever(void *pipe) {
     return (void *)readv((intptr_t)pipe, &(struct iovec){local, 1}, 1);
 }
@@ -166,6 +179,7 @@ int main(int count, char **arguments) {
     const struct test_case cases[] = {
         ON_REQUEST(heap),         ON_REQUEST(shared_object), ON_REQUEST(addresses_of_the_program),
         ON_REQUEST(many_threads), ON_REQUEST(after_exec),    ON_REQUEST(calls_inside_libc),
+        ON_REQUEST(sandboxed_thread),
     };
     CHECK(count == 2);
     fill(local, PAGE, 1);

@@ -2,7 +2,7 @@
 //! and accepting connections from programs.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
@@ -44,7 +44,9 @@ impl Waker {
 
     pub(crate) fn reset(&self) {
         // The read can fail only if nobody has woken us, in which case there is nothing to reset.
-        let _ = rustix::io::read(&self.0, &mut [0; 8]);
+        // We call libc, because `mcomp run` can reject other reads into this thread's stack.
+        // SAFETY: the call writes only to the counter that we pass.
+        unsafe { libc::eventfd_read(self.as_fd().as_raw_fd(), &mut 0) };
     }
 }
 

@@ -99,8 +99,8 @@
 #![expect(unsafe_code)]
 // UNSAFETY: a shared mapping is raw memory by nature, and neither rustix nor nix wraps the
 // userfaultfd ioctls. The unsafe code is in `userfault` (ioctls), `pages` and `reservation` (mmap),
-// `agent` (exit and fork handlers), `program` (reading a CPU clock), and `mapping` and `view`
-// (access to the mapped bytes).
+// `agent` (exit and fork handlers), `program` (reading a CPU clock), `event` (reading an eventfd),
+// and `mapping` and `view` (access to the mapped bytes).
 
 mod application;
 mod areas;

@@ -229,10 +229,16 @@ fn raw_system_calls_fail_on_cluster_memory_and_spare_the_c_library() {
         "addresses_of_the_program",
         "calls_inside_libc",
         "many_threads",
-        "sandboxed_thread",
-        "after_exec",
     ] {
         site.start(1, SHARE_AND_HEAP, &[&program, case]).succeeds();
+        site.await_empty();
+    }
+    for (case, message) in [
+        ("sandboxed_thread", "a thread has a filter of its own"),
+        ("after_exec", "an ancestor of this program had its heap"),
+    ] {
+        let run = site.start(1, SHARE_AND_HEAP, &[&program, case]).exits(0);
+        run.says(message);
         site.await_empty();
     }
 }

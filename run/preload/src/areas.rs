@@ -183,8 +183,11 @@ pub(crate) unsafe fn advise(
     if let Some(result) = advise_cluster_memory(&covering(start, len), advice) {
         return result;
     }
+    let arguments = [start.addr(), len, advice as usize, 0, 0, 0];
     // SAFETY: these are the arguments of the real call.
-    unsafe { raw_calls::retry_advice(start.addr(), len, advice, real) }
+    unsafe {
+        raw_calls::retry_if_rejected(libc::SYS_madvise, arguments, || real() as isize) as c_int
+    }
 }
 
 fn advise_cluster_memory(pages: &Range<usize>, advice: c_int) -> Option<c_int> {

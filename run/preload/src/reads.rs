@@ -5,8 +5,8 @@
 //! Some file systems pin pages even without `O_DIRECT`, such as FUSE with `direct_io`, 9p, CIFS and
 //! Lustre, and so do some device drivers. A seccomp filter can't tell their reads from any others,
 //! so we interpose libc's read functions. We use the bounce buffer unless we know that the source
-//! is safe, so that an unknown file system costs a copy instead of data. Reads that bypass libc are
-//! rejected (see `filter::raw_calls`).
+//! is safe, so that an unknown file system costs a copy instead of data. Reads that bypass these functions
+//! are rejected (see `filter::raw_calls`).
 
 use std::ffi::{c_int, c_void};
 use std::ops::Range;
@@ -49,6 +49,8 @@ unsafe extern "C-unwind" {
     /// This resolves to our own replacement below, which passes reads into local memory on to libc.
     /// Unlike a raw system call, it lets pthread_cancel(3) end a thread that waits for a device.
     fn preadv2(file: c_int, buffers: Buffers, count: c_int, offset: i64, flags: c_int) -> isize;
+    /// This also resolves to our own replacement.
+    fn read(file: c_int, buffer: *mut c_void, len: usize) -> isize;
 }
 
 replace! {
@@ -66,6 +68,12 @@ replace! {
         file: c_int, buffer: *mut c_void, len: usize, offset: i64, room: usize
     ) -> isize =
         |real| if len > room { real() } else { read_or(file, buffer, len, Some(offset), real) };
+    fn [eventfd_read](file: c_int, value: *mut u64) -> c_int = |_| {
+        // glibc's version would bypass our `read`, and fail if `value` is in cluster memory.
+        // SAFETY: `eventfd_read` requires a pointer to eight writable bytes.
+        let len = unsafe { read(file, value.cast(), size_of::<u64>()) };
+        if len == size_of::<u64>() as isize { 0 } else { -1 }
+    };
     fn [readv](file: c_int, buffers: Buffers, count: c_int) -> isize =
         |real| read_vectored_or(file, buffers, count, None, 0, real);
     fn [preadv, preadv64](file: c_int, buffers: Buffers, count: c_int, offset: i64) -> isize =
@@ -75,7 +83,7 @@ replace! {
     ) -> isize = |real| read_vectored_or(file, buffers, count, explicit(offset), flags, real);
 
     // glibc implements POSIX AIO with threads whose reads bypass our interposed functions. We can't
-    // give them a bounce buffer, so we reject requests that would need one.
+    // give them a bounce buffer, so we reject requests for cluster memory.
     fn [aio_read, aio_read64](request: *const aiocb) -> c_int = |real| {
         // SAFETY: `aio_read` requires a valid request.
         reject_request(unsafe { &*request }).unwrap_or_else(real)
@@ -177,11 +185,8 @@ unsafe extern "C-unwind" fn read_for_stdio(
 }
 
 fn reject_request(request: &aiocb) -> Option<c_int> {
-    let could_lose_bytes = is_in_cluster(request.aio_buf, request.aio_nbytes)
-        && pinning_source(request.aio_fildes).is_some();
-    let message = "POSIX AIO could lose bytes of cluster memory, unless the file is on ext4, XFS, \
-                   F2FS or tmpfs: use read";
-    could_lose_bytes.then(|| reject(Errno::INVAL, message))
+    let message = "POSIX AIO could lose bytes of cluster memory, so it fails here: use read";
+    is_in_cluster(request.aio_buf, request.aio_nbytes).then(|| reject(Errno::INVAL, message))
 }
 
 /// Converts the `offset` argument of preadv2(2) to an `Option`. `None` stands for -1, which means
@@ -190,7 +195,8 @@ pub(crate) fn explicit(offset: i64) -> Option<i64> {
     (offset != CURRENT).then_some(offset)
 }
 
-/// Like [`read_vectored_or`], for a single buffer.
+/// Implements read(2), or pread(2) if there is an `offset`. Unless the call needs a bounce buffer,
+/// this makes the `real` call.
 #[inline]
 pub(crate) fn read_or(
     file: c_int,
@@ -199,21 +205,63 @@ pub(crate) fn read_or(
     offset: Option<i64>,
     real: impl FnOnce() -> isize,
 ) -> isize {
-    let buffer = iovec { iov_base, iov_len };
-    read_vectored_or(file, Buffers(&raw const buffer), 1, offset, 0, real)
+    let number = match offset {
+        None => libc::SYS_read,
+        Some(_) => libc::SYS_pread64,
+    };
+    let position = offset.unwrap_or(0) as usize;
+    let arguments = [
+        file as usize,
+        iov_base.expose_provenance(),
+        iov_len,
+        position,
+        0,
+        0,
+    ];
+    // SAFETY: these are the arguments of the real call.
+    let direct = || unsafe { raw_calls::retry_if_rejected(number, arguments, real) };
+    bounce_or(file, &[iovec { iov_base, iov_len }], offset, 0, direct)
 }
 
-/// Implements preadv2(2) if the call needs a bounce buffer, and otherwise makes the `real` call.
+/// Like [`read_or`], for readv(2), preadv(2) and preadv2(2).
 #[inline]
 pub(crate) fn read_vectored_or(
     file: c_int,
-    list: Buffers,
+    buffers: Buffers,
     count: c_int,
     offset: Option<i64>,
     flags: c_int,
     real: impl FnOnce() -> isize,
 ) -> isize {
-    let buffers = list.get(count);
+    let number = match (offset, flags) {
+        (None, 0) => libc::SYS_readv,
+        (Some(_), 0) => libc::SYS_preadv,
+        _ => libc::SYS_preadv2,
+    };
+    let list = buffers.0.expose_provenance();
+    let position = offset.unwrap_or(CURRENT) as usize;
+    let arguments = [
+        file as usize,
+        list,
+        count as usize,
+        position,
+        0,
+        flags as usize,
+    ];
+    // SAFETY: these arguments describe the real call.
+    let direct = || unsafe { raw_calls::retry_if_rejected(number, arguments, real) };
+    bounce_or(file, buffers.get(count), offset, flags, direct)
+}
+
+/// Reads through a bounce buffer if that is necessary, and otherwise makes the `direct` call.
+#[inline]
+fn bounce_or(
+    file: c_int,
+    buffers: &[iovec],
+    offset: Option<i64>,
+    flags: c_int,
+    direct: impl FnOnce() -> isize,
+) -> isize {
     let reaches_cluster = buffers
         .iter()
         .any(|buffer| is_in_cluster(buffer.iov_base, buffer.iov_len));
@@ -231,9 +279,7 @@ pub(crate) fn read_vectored_or(
         let result = read.run(offset, &status);
         return or_errno(|| Ok(result?.cast_signed()));
     }
-    // SAFETY: these are the arguments of the real call.
-    let result = unsafe { raw_calls::retry_read(file, list.0, count, offset, flags, real) };
-    files::explain(file, result, "read")
+    files::explain(file, direct(), "read")
 }
 
 /// One read call of the program that goes through a bounce buffer.

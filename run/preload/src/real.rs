@@ -4,6 +4,7 @@
 
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::mem::MaybeUninit;
+use std::ops::Range;
 use std::ptr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicPtr};
@@ -130,6 +131,13 @@ impl RealFn {
         } else {
             address
         }
+    }
+
+    /// Returns the address range of the real function's machine code, if the function exists.
+    pub(crate) fn code(&self) -> Option<Range<usize>> {
+        let start = self.get();
+        let (_, symbol) = describe(start)?;
+        Some(start.addr()..start.addr() + symbol?.st_size as usize)
     }
 
     #[cold]

@@ -15,6 +15,7 @@ use rustix::io::Errno;
 
 use crate::areas::{self, MapCall};
 use crate::failure::{fail, reject};
+use crate::filter::raw_calls;
 use crate::pages::{covering, pointer};
 use crate::reads::{self, Buffers};
 use crate::sync::wait::{SyncPtr, Time, Wait};
@@ -67,6 +68,9 @@ unsafe fn catch(
     real: impl FnOnce() -> c_long,
 ) -> Option<c_long> {
     let address = |pointer: *mut std::ffi::c_void| pointer.expose_provenance() as c_long;
+    // Our seccomp filters would reject the `real` call for some reads and advice (see `raw_calls`).
+    // SAFETY: the caller vouches for the arguments.
+    let marked = || unsafe { raw_calls::call_with_marker(number, [a, b, c, d, e, f]) };
     match number {
         libc::SYS_futex => futex(a, b as c_int, c as u32, Time(pointer(d).cast()), e),
         SYS_FUTEX_WAKE | SYS_FUTEX_WAIT => is_shared(a, d as c_int).then(reject_futex),
@@ -97,7 +101,7 @@ unsafe fn catch(
         }
         libc::SYS_madvise => {
             // SAFETY: the program upholds the contract of madvise(2).
-            Some(unsafe { areas::advise(pointer(a), b, c as c_int, || real() as c_int) }.into())
+            Some(unsafe { areas::advise(pointer(a), b, c as c_int, || marked() as c_int) }.into())
         }
         #[cfg(target_arch = "x86_64")]
         libc::SYS_fork => start_child(0, real),
@@ -109,7 +113,7 @@ unsafe fn catch(
         }
         libc::SYS_read | libc::SYS_pread64 => {
             let offset = (number == libc::SYS_pread64).then_some(d as i64);
-            Some(reads::read_or(a as c_int, pointer(b), c, offset, || real() as isize) as c_long)
+            Some(reads::read_or(a as c_int, pointer(b), c, offset, marked) as c_long)
         }
         libc::SYS_readv | libc::SYS_preadv | libc::SYS_preadv2 => {
             let (offset, flags) = match number {
@@ -118,9 +122,8 @@ unsafe fn catch(
                 _ => (reads::explicit(d as i64), f as c_int),
             };
             let buffers = Buffers(pointer(b).cast());
-            let real = || real() as isize;
             Some(
-                reads::read_vectored_or(a as c_int, buffers, c as c_int, offset, flags, real)
+                reads::read_vectored_or(a as c_int, buffers, c as c_int, offset, flags, marked)
                     as c_long,
             )
         }

@@ -1,21 +1,17 @@
-//! Rejects system calls on cluster memory that bypass the C library, and therefore also bypass our
-//! replacements for its functions. Inline assembly makes such *raw calls*, and so does the rustix
-//! crate. A raw read can lose data (see `reads`), and a raw madvise(2) would leave old bytes where
-//! the program expects zeros.
+//! Rejects system calls on cluster memory that bypass our replacements for the C library's
+//! functions. Inline assembly and the rustix crate make such *raw calls*, and so does code that
+//! finds the original functions with dlsym(3). A raw read can lose data (see `reads`), and a raw
+//! madvise(2) would leave old bytes where the program expects zeros.
 //!
-//! Before we map cluster memory, we install a seccomp(2) filter for its address range. The filter
-//! lets calls from the C library, the dynamic linker and this library pass. From any other code,
-//! it fails `read`, `pread` and harmful `madvise` calls on that range. It fails the vectored reads
-//! on any memory, because seccomp can't follow the pointer to their list of buffers.
+//! Before we map cluster memory, we install a seccomp(2) filter that fails `read`, `pread` and
+//! harmful `madvise` calls on its address range. It fails the vectored reads on any memory, because
+//! seccomp can't follow the pointer to their list of buffers. When the filter rejects a call that
+//! one of our replacements has checked, we repeat it with a *marker*, which lets it pass.
 //!
-//! A filter can't be removed, and it survives exec, after which its addresses are meaningless. We
-//! limit the effect on the new program in two ways:
-//!
-//! - Unless the program asks for an address, we put cluster memory in a *window* of the address
-//!   space that the kernel doesn't normally use. One filter covers the whole window, and each
-//!   generation of programs takes a different window.
-//! - If an inherited filter rejects a call that one of our replacements has already checked, we
-//!   retry it with a marker that all the filters accept.
+//! A filter can't be removed, and it survives exec, after which its addresses are meaningless. So
+//! unless the program asks for an address, we put cluster memory in a *window* of the address
+//! space that other programs don't normally use. One filter covers the whole window, and a program
+//! takes a different window than its ancestors.
 
 use std::ffi::{c_int, c_long, c_void};
 use std::mem::{offset_of, transmute};
@@ -25,14 +21,14 @@ use std::{ptr, slice};
 
 use libc::{
     BPF_ADD, BPF_ALU, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_K, BPF_LDX, BPF_LSH, BPF_MEM, BPF_MISC,
-    BPF_RSH, BPF_ST, BPF_TAX, BPF_X, dl_phdr_info, iovec, seccomp_data, sock_filter,
+    BPF_RSH, BPF_ST, BPF_TAX, BPF_X, dl_phdr_info, seccomp_data, sock_filter,
 };
 use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 use rustix::mm::{Advice, MapFlags, madvise};
 
 use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless, step};
-use crate::failure::{Failure, errno, set_errno};
+use crate::failure::{errno, set_errno};
 use crate::pages::{self, PAGE, pointer};
 use crate::real::RealFn;
 use crate::threads;
@@ -46,10 +42,10 @@ const MARKER: u32 = u32::from_be_bytes(*b"mcmp");
 const UNIT_BITS: u32 = 24;
 const UNIT: usize = 1 << UNIT_BITS;
 /// We divide the address space into `PARTS` equal parts, and use those in `WINDOWS`. On x86-64,
-/// they are the addresses from 24 to 40 TiB. The kernel places mappings near the top by default,
-/// below 22 TiB with `ulimit -s unlimited`, and above 42 TiB in its legacy layout.
+/// they are the addresses from 64 to 80 TiB. Go, V8 and mimalloc pick random addresses below that,
+/// and the kernel places executables and libraries above it, or far below it.
 const PARTS: usize = 128;
-const WINDOWS: Range<usize> = 24..40;
+const WINDOWS: Range<usize> = 64..80;
 /// How many random addresses in the window we try before we let the kernel choose one.
 const PLACEMENT_ATTEMPTS: usize = 16;
 /// The madvise(2) advice that would destroy cluster memory or leak it to a child (see `areas`).
@@ -87,7 +83,8 @@ impl Call {
 }
 
 static REAL_SYSCALL: RealFn = RealFn::new("syscall\0");
-/// The addresses of the code whose system calls pass our filters.
+/// The addresses of the code whose system calls pass our filters without a marker. It reads for its
+/// own purposes into the calling thread's stack, which the program might have put in the heap.
 static TRUSTED_CODE: OnceLock<Vec<Range<usize>>> = OnceLock::new();
 static WINDOW: OnceLock<Range<usize>> = OnceLock::new();
 /// The addresses for which this program has installed filters. We take this lock only while we hold
@@ -102,15 +99,15 @@ unsafe extern "C-unwind" {
 pub(crate) fn start() {
     REAL_SYSCALL.get();
     TRUSTED_CODE.get_or_init(|| {
-        // One function each from the C library, the dynamic linker and this library. They must be
-        // functions that no sanitizer overrides.
+        // One function each from the dynamic linker and this library.
         let functions = [
-            RealFn::new("gnu_get_libc_version\0").get().addr(),
             RealFn::new("_dl_debug_state\0").get().addr(),
             (start as *const ()).addr(),
         ];
         let mut segments = loaded_segments();
         segments.retain(|segment| functions.iter().any(|address| segment.contains(address)));
+        // glibc reads /proc and its own configuration with this private function.
+        segments.extend(RealFn::new("__read_nocancel\0").code());
         segments
     });
 }
@@ -381,87 +378,51 @@ fn load_in_units(argument: usize) -> [sock_filter; 6] {
     ]
 }
 
-/// Makes the `real` read. If an inherited filter rejects it, we retry it as a marked preadv2(2).
+/// Makes the `real` call. If a filter rejects it, we repeat it with the marker.
 ///
 /// # Safety
-/// The arguments must describe the same read as `real`.
+/// `number` and `arguments` must describe the same call as `real`, and it must be one of [`CALLS`].
 #[inline]
-pub(crate) unsafe fn retry_read(
-    file: c_int,
-    buffers: *const iovec,
-    count: c_int,
-    offset: Option<i64>,
-    flags: c_int,
+pub(crate) unsafe fn retry_if_rejected(
+    number: c_long,
+    arguments: [usize; 6],
     real: impl FnOnce() -> isize,
 ) -> isize {
-    if let Some(result) = unless_rejected(real) {
+    let earlier_errno = errno();
+    let result = real();
+    if result != -1 || errno() != REJECTED.raw_os_error() {
         return result;
     }
-    let offset = match offset {
-        None => -1,
-        // preadv2(2) would take -1 for the file position, but rejects other negative offsets.
-        Some(-1) => i64::MIN,
-        Some(offset) => offset,
-    };
-    let arguments = [
-        marked(file),
-        buffers.expose_provenance(),
-        count as usize,
-        offset as usize,
-        0,
-        flags as usize,
-    ];
+    set_errno(earlier_errno);
+    if number == libc::SYS_madvise {
+        // SAFETY: the caller vouches for the arguments.
+        return unsafe { call_with_marker(number, arguments) };
+    }
     let mut cancel_type = 0;
     // SAFETY: the caller vouches for the arguments. A read is a cancellation point, so like glibc
     // before 2.41, we allow asynchronous cancellation while the thread is in the system call.
     unsafe {
         pthread_setcanceltype(PTHREAD_CANCEL_ASYNCHRONOUS, &raw mut cancel_type);
-        let result = real_syscall(libc::SYS_preadv2, arguments);
+        let result = call_with_marker(number, arguments);
         pthread_setcanceltype(cancel_type, ptr::null_mut());
-        result as isize
+        result
     }
 }
 
-/// Like [`retry_read`], for madvise(2).
-///
-/// # Safety
-/// The arguments must be those of the `real` call.
-pub(crate) unsafe fn retry_advice(
-    start: usize,
-    len: usize,
-    advice: c_int,
-    real: impl FnOnce() -> c_int,
-) -> c_int {
-    if let Some(result) = unless_rejected(real) {
-        return result;
-    }
-    // SAFETY: the caller vouches for the arguments.
-    unsafe { real_syscall(libc::SYS_madvise, [start, len, marked(advice), 0, 0, 0]) as c_int }
-}
-
-/// Returns the result of the `real` call, or `None` if a filter has rejected it. In that case we
-/// restore `errno`, so that a successful retry leaves it unchanged.
-#[inline]
-fn unless_rejected<T: Failure + PartialEq>(real: impl FnOnce() -> T) -> Option<T> {
-    let earlier_errno = errno();
-    let result = real();
-    if result != T::FAILED || errno() != REJECTED.raw_os_error() {
-        return Some(result);
-    }
-    set_errno(earlier_errno);
-    None
-}
-
-fn marked(argument: c_int) -> usize {
-    ((MARKER as usize) << 32) | argument.cast_unsigned() as usize
-}
-
-/// Calls the C library's syscall(2) rather than our replacement for it.
+/// Makes a system call that our filters let pass. Like syscall(2), it returns -1 and sets `errno`
+/// on failure.
 ///
 /// # Safety
 /// The arguments must be valid for system call `number`.
-unsafe fn real_syscall(number: c_long, [a, b, c, d, e, f]: [usize; 6]) -> c_long {
-    type Syscall = unsafe extern "C-unwind" fn(c_long, ...) -> c_long;
+pub(crate) unsafe fn call_with_marker(number: c_long, mut arguments: [usize; 6]) -> isize {
+    type Syscall = unsafe extern "C-unwind" fn(c_long, ...) -> isize;
+    for call in &CALLS {
+        if call.number == number {
+            let value = arguments[call.marker] as u32;
+            arguments[call.marker] = ((MARKER as usize) << 32) | value as usize;
+        }
+    }
+    let [a, b, c, d, e, f] = arguments;
     // SAFETY: every version of glibc defines `syscall`, with this signature.
     unsafe { transmute::<*mut c_void, Syscall>(REAL_SYSCALL.get())(number, a, b, c, d, e, f) }
 }

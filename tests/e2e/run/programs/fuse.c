@@ -154,6 +154,7 @@ int main(void) {
     struct aiocb request = {.aio_fildes = file, .aio_buf = block, .aio_nbytes = SIZE, .aio_lio_opcode = LIO_READ};
     FAILS(aio_read(&request), EINVAL);
     FAILS(lio_listio(LIO_WAIT, (struct aiocb *[]){NULL, &request}, 2, NULL), EINVAL);
+    request.aio_buf = contents;
     request.aio_fildes = memfd_create("safe", 0);
     OK(lio_listio(LIO_WAIT, (struct aiocb *[]){&request}, 1, NULL));
 

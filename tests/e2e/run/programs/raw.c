@@ -1,9 +1,9 @@
 // raw CASE: system calls that bypass the C library. They fail on cluster memory, and all other calls keep working.
 #include "common.h"
-#include <aio.h>
 #include <dlfcn.h>
 #include <linux/filter.h>
 #include <linux/seccomp.h>
+#include <sys/eventfd.h>
 #include <sys/prctl.h>
 #include <sys/uio.h>
 
@@ -53,6 +53,10 @@ static void check_cluster_memory(char *memory, size_t len) {
     RETURNS(raw_error(SYS_preadv, file, parts, 1), ENOTSUP);
     RETURNS(raw_error(SYS_preadv2, file, parts, 1), ENOTSUP);
     RETURNS(raw_error(SYS_madvise, start, PAGE, MADV_REMOVE), ENOTSUP);
+    // Unlike dlsym, dlvsym skips the library's replacements.
+    ssize_t (*original)(int, const struct iovec *, int, off_t, int) = dlvsym(RTLD_DEFAULT, "preadv2", "GLIBC_2.26");
+    CHECK(original != preadv2);
+    FAILS(original(file, (struct iovec *)parts, 1, 0, 0), ENOTSUP);
     CHECK(is_filled(memory, PAGE, 2));
     RETURNS(raw_error(SYS_pread64, file, (long)local, PAGE), 0);
     read_through_libc(memory);
@@ -91,13 +95,15 @@ static void addresses_of_the_program(void) {
     }
 }
 
-static void *load_library(void *name) { return dlopen(name, RTLD_NOW); }
+static void *load_library(void *name) {
+    CHECK(getloadavg(&(double){0}, 1) == 1);
+    return dlopen(name, RTLD_NOW);
+}
 
-// POSIX AIO and the dynamic linker make system calls that the library can't intercept.
+// The C library and the dynamic linker make some reads of their own, into the caller's buffer or onto its stack.
 static void calls_inside_libc(void) {
-    struct aiocb request = {.aio_fildes = file, .aio_buf = allocate(), .aio_nbytes = PAGE, .aio_lio_opcode = LIO_READ};
-    OK(lio_listio(LIO_WAIT, (struct aiocb *[]){&request}, 1, NULL));
-    CHECK(aio_return(&request) == PAGE);
+    eventfd_t *counter = (eventfd_t *)allocate();
+    CHECK(eventfd_read(eventfd(7, 0), counter) == 0 && *counter == 7);
     pthread_attr_t attributes;
     pthread_t thread;
     OK(pthread_attr_init(&attributes) || pthread_attr_setstack(&attributes, allocate(), SIZE));

@@ -5,8 +5,8 @@
 //! Some file systems pin pages even without `O_DIRECT`, such as FUSE with `direct_io`, 9p, CIFS and
 //! Lustre, and so do some device drivers. A seccomp filter can't tell their reads from any others,
 //! so we interpose libc's read functions. We use the bounce buffer unless we know that the source
-//! is safe, so that an unknown file system costs a copy instead of data. Reads that bypass these functions
-//! are rejected (see `filter::raw_calls`).
+//! is safe, so that an unknown file system costs a copy instead of data. Reads that bypass these
+//! functions are rejected (see `filter::raw_calls`).
 
 use std::ffi::{c_int, c_void};
 use std::ops::Range;
@@ -22,7 +22,7 @@ use rustix::mm::MapFlags;
 use crate::failure::{CallGuard, errno, or_errno, reject};
 use crate::filter::raw_calls;
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
-use crate::real::RealFn;
+use crate::real::{self, RealFn};
 use crate::sync::wait::with_cleanup;
 use crate::{files, heap, views};
 
@@ -38,8 +38,6 @@ const BUFFERED_TYPES: [u32; 3] = [0xef53, 0x5846_5342, 0xf2f5_2010];
 const COPYING_DEVICES: [Range<u32>; 3] = [1..2, 4..6, 136..144];
 /// The offset that makes preadv2(2) use and advance the file's own position.
 const CURRENT: i64 = -1;
-/// The index of `__read` in glibc's `struct _IO_jump_t` (libio/libioP.h).
-const STDIO_READ_INDEX: usize = 14;
 
 /// The glibc function with which stdio makes all its read(2) calls.
 static REAL_STDIO_READ: RealFn = RealFn::new("_IO_file_read\0");
@@ -126,26 +124,32 @@ impl Buffers {
 /// stdio doesn't call our `read`, and its destination can be cluster memory in several ways: a
 /// large fread(3) reads straight into the caller's buffer, setvbuf(3) takes any buffer, and an
 /// allocator such as jemalloc puts stdio's own buffers in the heap. All of these go through one
-/// entry in glibc's two tables of stream operations, so we replace that entry.
+/// entry in glibc's tables of stream operations, so we replace that entry. Some of the tables have
+/// no symbol, such as the one for popen(3), so we search glibc's data for the entry's value.
 pub(crate) fn intercept_stdio() -> bool {
+    const WORD: usize = size_of::<usize>();
+    let original = REAL_STDIO_READ.get();
     let replacement: StdioRead = read_for_stdio;
-    for name in ["_IO_file_jumps\0", "_IO_wfile_jumps\0"] {
-        let table = RealFn::new(name).get().cast::<*mut c_void>();
-        if table.is_null() {
+    let Some(data) = real::segment_at(RealFn::new("_IO_file_jumps\0").get().addr()) else {
+        return false;
+    };
+    if original.is_null() {
+        return false;
+    }
+    let mut has_replaced = false;
+    for index in data.start.div_ceil(WORD)..data.end / WORD {
+        let entry = pointer(index * WORD).cast::<*mut c_void>();
+        // SAFETY: `entry` is an aligned word in a segment that is never unloaded.
+        if unsafe { entry.read_volatile() } != original {
+            continue;
+        }
+        // SAFETY: our replacement has the same contract as the function that the entry points to.
+        if unsafe { overwrite(entry, replacement as *mut c_void) }.is_err() {
             return false;
         }
-        // SAFETY: the layout of the tables is part of glibc's ABI. We still check that the entry
-        // holds the function that we expect, and our replacement has the same contract.
-        unsafe {
-            let entry = table.add(STDIO_READ_INDEX);
-            if entry.read() != REAL_STDIO_READ.get()
-                || overwrite(entry, replacement as *mut c_void).is_err()
-            {
-                return false;
-            }
-        }
+        has_replaced = true;
     }
-    true
+    has_replaced
 }
 
 /// Stores `value` to `entry`, even if the dynamic linker has made its page read-only.

@@ -5,9 +5,11 @@
 use std::ffi::{CStr, c_char, c_int, c_void};
 use std::mem::MaybeUninit;
 use std::ops::Range;
-use std::ptr;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicPtr};
+use std::{ptr, slice};
+
+use libc::dl_phdr_info;
 
 /// Overrides C library functions, defining one for each name in the brackets. The body receives a
 /// closure, usually named `real`, that calls the original function with the caller's arguments.
@@ -209,6 +211,28 @@ pub(crate) fn is_first(name: &CStr) -> bool {
 /// Whether the address is inside this library.
 pub(crate) fn is_in_this_library(address: *const c_void) -> bool {
     describe(address).is_some_and(|(library, _)| Some(library) == own_library())
+}
+
+/// Returns the address range of the loaded ELF segment that contains `address`.
+pub(crate) fn segment_at(address: usize) -> Option<Range<usize>> {
+    unsafe extern "C" fn collect(library: *mut dl_phdr_info, _: usize, list: *mut c_void) -> c_int {
+        // SAFETY: `dl_iterate_phdr` passes a valid description of a library, and our own vector.
+        let (library, segments) = unsafe { (&*library, &mut *list.cast::<Vec<Range<usize>>>()) };
+        // SAFETY: the library has this many program headers.
+        let headers =
+            unsafe { slice::from_raw_parts(library.dlpi_phdr, library.dlpi_phnum.into()) };
+        for header in headers {
+            if header.p_type == libc::PT_LOAD {
+                let start = library.dlpi_addr.wrapping_add(header.p_vaddr) as usize;
+                segments.push(start..start + header.p_memsz as usize);
+            }
+        }
+        0
+    }
+    let mut segments: Vec<Range<usize>> = Vec::new();
+    // SAFETY: `collect` expects a pointer to such a vector.
+    unsafe { libc::dl_iterate_phdr(Some(collect), (&raw mut segments).cast()) };
+    segments.into_iter().find(|range| range.contains(&address))
 }
 
 /// Returns the path of the library that contains `address`, and the symbol at that address if there

@@ -21,7 +21,7 @@ use std::{ptr, slice};
 
 use libc::{
     BPF_ADD, BPF_ALU, BPF_JEQ, BPF_JGE, BPF_JGT, BPF_K, BPF_LDX, BPF_LSH, BPF_MEM, BPF_MISC,
-    BPF_RSH, BPF_ST, BPF_TAX, BPF_X, dl_phdr_info, seccomp_data, sock_filter,
+    BPF_RSH, BPF_ST, BPF_TAX, BPF_X, seccomp_data, sock_filter,
 };
 use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
@@ -30,7 +30,7 @@ use rustix::mm::{Advice, MapFlags, madvise};
 use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless, step};
 use crate::failure::{errno, set_errno};
 use crate::pages::{self, PAGE, pointer};
-use crate::real::RealFn;
+use crate::real::{self, RealFn};
 use crate::threads;
 
 /// The error of a rejected call. `ENOSYS` won't do, because glibc's `preadv2` translates it.
@@ -99,39 +99,13 @@ unsafe extern "C-unwind" {
 pub(crate) fn start() {
     REAL_SYSCALL.get();
     TRUSTED_CODE.get_or_init(|| {
-        // One function each from the dynamic linker and this library.
-        let functions = [
-            RealFn::new("_dl_debug_state\0").get().addr(),
-            (start as *const ()).addr(),
-        ];
-        let mut segments = loaded_segments();
-        segments.retain(|segment| functions.iter().any(|address| segment.contains(address)));
+        let linker = real::segment_at(RealFn::new("_dl_debug_state\0").get().addr());
+        let this_library = real::segment_at((start as *const ()).addr());
         // glibc reads /proc and its own configuration with this private function.
-        segments.extend(RealFn::new("__read_nocancel\0").code());
-        segments
+        let private_read = RealFn::new("__read_nocancel\0").code();
+        let ranges = [linker, this_library, private_read];
+        ranges.into_iter().flatten().collect()
     });
-}
-
-/// Returns the address ranges of all ELF segments that the dynamic linker has loaded.
-fn loaded_segments() -> Vec<Range<usize>> {
-    unsafe extern "C" fn collect(library: *mut dl_phdr_info, _: usize, list: *mut c_void) -> c_int {
-        // SAFETY: `dl_iterate_phdr` passes a valid description of a library, and our own vector.
-        let (library, segments) = unsafe { (&*library, &mut *list.cast::<Vec<Range<usize>>>()) };
-        // SAFETY: the library has this many program headers.
-        let headers =
-            unsafe { slice::from_raw_parts(library.dlpi_phdr, library.dlpi_phnum.into()) };
-        for header in headers {
-            if header.p_type == libc::PT_LOAD {
-                let start = library.dlpi_addr.wrapping_add(header.p_vaddr) as usize;
-                segments.push(start..start + header.p_memsz as usize);
-            }
-        }
-        0
-    }
-    let mut segments: Vec<Range<usize>> = Vec::new();
-    // SAFETY: `collect` expects a pointer to such a vector.
-    unsafe { libc::dl_iterate_phdr(Some(collect), (&raw mut segments).cast()) };
-    segments
 }
 
 /// Reserves an address range for cluster memory, and makes raw calls on it fail. The arguments are

@@ -104,6 +104,11 @@ static void *load_library(void *name) {
 static void calls_inside_libc(void) {
     eventfd_t *counter = (eventfd_t *)allocate();
     CHECK(eventfd_read(eventfd(7, 0), counter) == 0 && *counter == 7);
+    // The streams of popen have their own table of functions. With jemalloc, their buffer is in the heap, as it is here.
+    FILE *command = popen("echo x", "r");
+    OK(setvbuf(command, allocate(), _IOFBF, SIZE));
+    CHECK(getc(command) == 'x');
+    OK(pclose(command));
     pthread_attr_t attributes;
     pthread_t thread;
     OK(pthread_attr_init(&attributes) || pthread_attr_setstack(&attributes, allocate(), SIZE));

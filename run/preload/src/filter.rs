@@ -20,6 +20,7 @@
 //! those out, unless they run as root.
 
 pub(crate) mod raw_calls;
+pub(crate) mod wrappers;
 
 use std::ffi::{c_int, c_long, c_uint, c_ulong, c_void};
 use std::mem::offset_of;

@@ -8,7 +8,7 @@
 //! is safe, so that an unknown file system costs a copy instead of data. Reads that bypass these
 //! functions are rejected (see `filter::raw_calls`).
 
-use std::ffi::{c_int, c_void};
+use std::ffi::{c_int, c_long, c_void};
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::{ptr, slice};
@@ -20,7 +20,7 @@ use rustix::io::Errno;
 use rustix::mm::MapFlags;
 
 use crate::failure::{CallGuard, errno, or_errno, reject};
-use crate::filter::raw_calls;
+use crate::filter::{raw_calls, wrappers};
 use crate::pages::{self, PAGE, READ_WRITE, covering, pointer};
 use crate::real::{self, RealFn};
 use crate::sync::wait::with_cleanup;
@@ -224,7 +224,8 @@ pub(crate) fn read_or(
     ];
     // SAFETY: these are the arguments of the real call.
     let direct = || unsafe { raw_calls::retry_if_rejected(number, arguments, real) };
-    bounce_or(file, &[iovec { iov_base, iov_len }], offset, 0, direct)
+    let buffers = [iovec { iov_base, iov_len }];
+    bounce_or(number, file, &buffers, offset, 0, direct)
 }
 
 /// Like [`read_or`], for readv(2), preadv(2) and preadv2(2).
@@ -254,12 +255,14 @@ pub(crate) fn read_vectored_or(
     ];
     // SAFETY: these arguments describe the real call.
     let direct = || unsafe { raw_calls::retry_if_rejected(number, arguments, real) };
-    bounce_or(file, buffers.get(count), offset, flags, direct)
+    bounce_or(number, file, buffers.get(count), offset, flags, direct)
 }
 
-/// Reads through a bounce buffer if that is necessary, and otherwise makes the `direct` call.
+/// Reads through a bounce buffer if that is necessary, and otherwise makes the `direct` call,
+/// which is system call `number`.
 #[inline]
 fn bounce_or(
+    number: c_long,
     file: c_int,
     buffers: &[iovec],
     offset: Option<i64>,
@@ -274,6 +277,9 @@ fn bounce_or(
         && offset.is_none_or(|offset| offset >= 0)
         && let Some((file, status)) = pinning_source(file)
     {
+        if let Some(failure) = wrappers::reject_if_wrapped(number) {
+            return failure;
+        }
         let read = BouncedRead {
             file,
             buffers,

@@ -142,6 +142,11 @@ impl RealFn {
         Some(start.addr()..start.addr() + symbol?.st_size as usize)
     }
 
+    /// Returns the path of the library that defines the real function.
+    pub(crate) fn library(&self) -> Option<&'static CStr> {
+        describe(self.get()).map(|(library, _)| library)
+    }
+
     #[cold]
     fn look_up(&self) -> *mut c_void {
         // Before glibc 2.34, `dlsym` calls `calloc`, which would recurse into this lookup. We fail

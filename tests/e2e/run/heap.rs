@@ -244,6 +244,16 @@ fn raw_system_calls_fail_on_cluster_memory_and_spare_the_c_library() {
 }
 
 #[test]
+fn a_read_fails_rather_than_skip_the_wrapper_of_another_library() {
+    let Some(site) = site() else { return };
+    let library = c_program_with("wrapper", &["-shared", "-fPIC"]);
+    let mut command = site.command(1, SHARE_AND_HEAP, &[&c_program("raw"), "wrapped_reads"]);
+    command.env("LD_PRELOAD", &library);
+    let run = site.spawn(command).exits(0);
+    assert_eq!(run.stderr().matches(&library).count(), 2);
+}
+
+#[test]
 fn the_areas_of_jemalloc_lie_in_the_heap() {
     let Some(site) = site() else { return };
     let Some(library) = jemalloc() else { return };

@@ -6,7 +6,8 @@
 //! Before we map cluster memory, we install a seccomp(2) filter that fails `read`, `pread` and
 //! harmful `madvise` calls on its address range. It fails the vectored reads on any memory, because
 //! seccomp can't follow the pointer to their list of buffers. When the filter rejects a call that
-//! one of our replacements has checked, we repeat it with a *marker*, which lets it pass.
+//! one of our replacements has checked, we repeat it with a *marker*, which lets it pass. We can't
+//! do that if another library wraps the call (see `wrappers`).
 //!
 //! A filter can't be removed, and it survives exec, after which its addresses are meaningless. So
 //! unless the program asks for an address, we put cluster memory in a *window* of the address
@@ -27,7 +28,7 @@ use mcomp_keeper::KeeperError;
 use rustix::io::Errno;
 use rustix::mm::{Advice, MapFlags, madvise};
 
-use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless, step};
+use super::{ALLOW, argument_offset, fail_with, install, jump, load, skip_unless, step, wrappers};
 use crate::failure::{errno, set_errno};
 use crate::pages::{self, PAGE, pointer};
 use crate::real::{self, RealFn};
@@ -98,6 +99,7 @@ unsafe extern "C-unwind" {
 /// Does everything that needs the dynamic linker's locks, because taking them later could deadlock.
 pub(crate) fn start() {
     REAL_SYSCALL.get();
+    wrappers::find();
     TRUSTED_CODE.get_or_init(|| {
         let linker = real::segment_at(RealFn::new("_dl_debug_state\0").get().addr());
         let this_library = real::segment_at((start as *const ()).addr());
@@ -366,6 +368,9 @@ pub(crate) unsafe fn retry_if_rejected(
     let result = real();
     if result != -1 || errno() != REJECTED.raw_os_error() {
         return result;
+    }
+    if let Some(failure) = wrappers::reject_if_wrapped(number) {
+        return failure;
     }
     set_errno(earlier_errno);
     if number == libc::SYS_madvise {

@@ -116,6 +116,16 @@ static void calls_inside_libc(void) {
     CHECK(join(thread) != NULL);
 }
 
+// Runs with wrapper.c preloaded. A pread that skipped the wrapper would find the end of the file.
+static void wrapped_reads(void) {
+    char *block = allocate();
+    CHECK(pread(file, local, PAGE, PAGE) == PAGE);
+    FAILS(pread(file, block, PAGE, PAGE), ENOTSUP);
+    // A file in /proc needs a bounce buffer.
+    FAILS(pread(open("/proc/version", O_RDONLY), block, PAGE, PAGE), ENOTSUP);
+    CHECK(preadv(file, &(struct iovec){block, PAGE}, 1, 0) == PAGE && is_filled(block, PAGE, 1));
+}
+
 static pthread_barrier_t is_mapped;
 
 static void *check_after_barrier(void *unused) {
@@ -190,7 +200,7 @@ int main(int count, char **arguments) {
     const struct test_case cases[] = {
         ON_REQUEST(heap),         ON_REQUEST(shared_object), ON_REQUEST(addresses_of_the_program),
         ON_REQUEST(many_threads), ON_REQUEST(after_exec),    ON_REQUEST(calls_inside_libc),
-        ON_REQUEST(sandboxed_thread),
+        ON_REQUEST(sandboxed_thread), ON_REQUEST(wrapped_reads),
     };
     CHECK(count == 2);
     fill(local, PAGE, 1);

@@ -148,7 +148,7 @@ pub(crate) unsafe fn reserve_filtered(
 
 /// Like [`pages::reserve`], but fails if an ancestor had its heap at these addresses. The filter
 /// that we have inherited from it (see [`reject_zeroing`]) would keep `mcomp_pager` from dropping
-/// page table entries there, so the program could see stale pages after a restart of the pager.
+/// page table entries there, which it must do to hide cached pages that might have become stale.
 ///
 /// # Safety
 /// With `MAP_FIXED`, the program must no longer be using the pages in that range.

@@ -17,7 +17,8 @@
 //!
 //! This filter doesn't see what a descriptor refers to, so `reads` and `raw_calls` handle the
 //! ordinary reads that pin pages. Nor does it apply to processes outside the run. `heap` keeps
-//! those out, unless they run as root.
+//! those out, unless they run as root. The filters guard against accidents and are no sandbox: a
+//! program could evade them with the system calls of a 32-bit ABI.
 
 pub(crate) mod raw_calls;
 pub(crate) mod wrappers;

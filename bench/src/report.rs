@@ -20,7 +20,7 @@ const HEAD: &str = "\
 
 Raw tables of one run. `scripts/bench-peers --markdown bench/measurements.md` replaces this file; \
                     do not edit it.
-[performance.md](../docs/performance.md) has the summary, \
+[performance.md](../docs/explanation/performance.md) has the summary, \
                     [performance-notes.md](../docs/internals/performance-notes.md) explains the \
                     cases.
 ";

@@ -2,7 +2,7 @@
 //! JSON replies.
 //!
 //! Sharing one reply type per operation guarantees that both interfaces print the same fields,
-//! which docs/shell.md documents.
+//! which docs/reference/shell.md documents.
 //!
 //! Reads, writes, fills and copies are not shared, because their subcommands also stream data and
 //! report interruptions.

@@ -1,5 +1,5 @@
 //! `mcomp shell`: a JSON-lines interface that lets programs in any language use the cluster.
-//! docs/shell.md describes the operations.
+//! docs/reference/shell.md describes the operations.
 //!
 //! Every input line gets exactly one reply line, which echoes the request's `id`. Replies come in
 //! request order and are never buffered. A malformed line gets an error reply, and the shell

@@ -92,7 +92,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} does not run, or its machine cannot be reached.
-          runbook: docs/metrics.md#problems
+          runbook: docs/reference/metrics.md#problems
 
       - alert: McompMostVotersGone
         expr: 2 * sum by (cluster) (mcomp_voter) <= max by (cluster) (mcomp_voters > 0)
@@ -147,7 +147,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshots have failed for an hour.
-          runbook: docs/metrics.md#problems
+          runbook: docs/reference/metrics.md#problems
 
       # The folder of any process may have the newest snapshot. Without the master, its age is unknown.
       - alert: McompSnapshotOverdue
@@ -190,7 +190,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The newest snapshot has {{ $value }} poisoned blocks, which a restore cannot bring back.
-          runbook: docs/snapshot.md#poisoned-blocks
+          runbook: docs/internals/snapshot-format.md#poisoned-blocks
 
       - alert: McompBackupFailing
         expr: mcomp_snapshotter_failing{cause="backup"} == 1
@@ -235,7 +235,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} has half-written or lost blocks, which cannot be read.
-          runbook: docs/metrics.md#problems
+          runbook: docs/reference/metrics.md#problems
 
       - alert: McompExpiredPager
         expr: sum by (cluster) (mcomp_poisoned_blocks) > 0

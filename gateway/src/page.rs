@@ -39,7 +39,7 @@ const POLICY: &str = "default-src 'self'; style-src 'self' 'unsafe-inline'; img-
                       base-uri 'none'; form-action 'none'; frame-ancestors 'none'";
 
 /// The backend of the web page, which supplies its data and executes its button presses. The data
-/// methods return serialized JSON, in the formats that docs/openapi.json describes.
+/// methods return serialized JSON, in the formats that docs/reference/openapi.json describes.
 pub trait Dashboard: Debug + Send + Sync {
     /// Returns the current state of the cluster. This is a long poll: if the state's version is
     /// still `seen`, it waits up to a second for a change.

@@ -1,5 +1,5 @@
 //! Maps a request's method and path to a route. A test checks that the routes match
-//! docs/openapi.json.
+//! docs/reference/openapi.json.
 
 /// The routing table, as (path template, allowed methods, constructor). A placeholder in braces
 /// matches one path segment, which is percent-decoded and passed to the constructor. HEAD is
@@ -187,7 +187,7 @@ mod tests {
     }
 
     fn description() -> Value {
-        serde_json::from_str(include_str!("../../docs/openapi.json")).expect("JSON")
+        serde_json::from_str(include_str!("../../docs/reference/openapi.json")).expect("JSON")
     }
 
     #[test]

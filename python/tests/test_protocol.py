@@ -1,4 +1,4 @@
-"""The Python client of docs/protocol.md, which uses no code of mcomp, works with a secret."""
+"""The Python client of docs/internals/protocol.md, which uses no code of mcomp, works with a secret."""
 
 import contextlib
 import hashlib
@@ -15,7 +15,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from support import ROOT, command, scratch, wait_until
 
-DOCUMENT = (ROOT / "docs/protocol.md").read_text()
+DOCUMENT = (ROOT / "docs/internals/protocol.md").read_text()
 
 
 def documented_client(secret_file=None):

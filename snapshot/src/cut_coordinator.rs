@@ -18,7 +18,7 @@
 //!
 //! With replication, servers hold back operations instead of replies. After the switch, a server
 //! starts no new operations and lets the running ones finish. The servers that will be copied then
-//! bring their replicas up to date, and the new epoch begins at the release. docs/replication.md
+//! bring their replicas up to date, and the new epoch begins at the release. docs/internals/replication.md
 //! explains why this is consistent.
 //!
 //! # Rules
@@ -35,7 +35,7 @@
 //! - Dropping a coordinator without calling [`CutCoordinator::end`] aborts the cut on every
 //!   reachable server.
 //!
-//! docs/protocol.md describes the messages. The server's side is in the `server` crate.
+//! docs/internals/protocol.md describes the messages. The server's side is in the `server` crate.
 
 use std::time::{Duration, Instant};
 

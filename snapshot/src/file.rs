@@ -1,5 +1,5 @@
 //! Reads, writes and manages snapshot files. Each file captures a cluster's memory at one instant,
-//! the *cut*. `docs/snapshot.md` specifies the format byte by byte.
+//! the *cut*. `docs/internals/snapshot-format.md` specifies the format byte by byte.
 //!
 //! A file stores memory in compressed *chunks* of at most 1 MiB, and ends with a *chunk table* that
 //! indexes them. A full snapshot is self-contained. An incremental snapshot contains only the

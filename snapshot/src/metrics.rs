@@ -1,4 +1,4 @@
-//! The snapshot process's HTTP endpoint, which serves `/metrics` and `/healthz`. docs/metrics.md
+//! The snapshot process's HTTP endpoint, which serves `/metrics` and `/healthz`. docs/reference/metrics.md
 //! lists the metrics.
 
 use std::io;

@@ -1,6 +1,6 @@
 //! Metrics and health checks of real servers, over plain sockets with requests written by hand.
 
-/// Compares docs/metrics.md with the exported metrics.
+/// Compares docs/reference/metrics.md with the exported metrics.
 mod document;
 
 /// Checks metrics, alerts and the board with promtool.

@@ -237,7 +237,7 @@ fn the_client_in_the_protocol_document_works() {
     let cluster = Setup::new(3, "64KiB").start_servers();
     cluster.wait_until_serving();
     let ip = cluster.address(0).replace(":7401", "");
-    let program = blocks(&read("docs/protocol.md"), "python")[0].replace("127.0.0.1", &ip);
+    let program = blocks(&read("docs/internals/protocol.md"), "python")[0].replace("127.0.0.1", &ip);
     let program = program
         .replace("demo", &cluster.name)
         .replace("64 << 20", "64 << 10");

@@ -1,5 +1,5 @@
 //! Renders the shell's operation table as reference text for `mcomp shell --help`. A test in this
-//! file generates docs/shell.md from the same table.
+//! file generates docs/reference/shell.md from the same table.
 
 use super::ops::{FieldType, OPERATIONS};
 
@@ -51,10 +51,10 @@ mod tests {
 
     use super::*;
 
-    /// The line of docs/shell.md after which the page is generated.
+    /// The line of docs/reference/shell.md after which the page is generated.
     const MARK: &str = "<!-- Generated from cli/src/shell/ops.rs, see cli/src/shell/help.rs -->\n";
 
-    /// The generated part of docs/shell.md.
+    /// The generated part of docs/reference/shell.md.
     fn page() -> String {
         let mut page = "\n## Types\n\n| type | value |\n|---|---|\n".to_owned();
         for kind in types() {
@@ -91,14 +91,14 @@ mod tests {
     /// `MCOMP_TEST_UPDATE=1` writes the page in place of comparing it.
     #[test]
     fn the_document_is_up_to_date() {
-        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/shell.md");
+        let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/shell.md");
         let text = fs::read_to_string(&path).unwrap();
         let (introduction, found) = text.split_once(MARK).expect("the mark is in the page");
         if std::env::var_os("MCOMP_TEST_UPDATE").is_some() {
             fs::write(&path, format!("{introduction}{MARK}{}", page())).unwrap();
             return;
         }
-        let advice = "docs/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo test -p \
+        let advice = "docs/reference/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo test -p \
                       mcomp-cli --lib document`";
         assert!(found == page(), "{advice}");
     }

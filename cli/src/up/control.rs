@@ -7,7 +7,7 @@
 //! must arrive in time. The main thread, which owns the children, executes the requests one at a
 //! time.
 //!
-//! docs/protocol.md specifies the messages.
+//! docs/internals/protocol.md specifies the messages.
 
 mod client;
 mod error;

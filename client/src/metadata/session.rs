@@ -471,7 +471,7 @@ impl Session {
         self.command(Command::Upgrade { version }).map(drop)
     }
 
-    /// Starts removing the server with the highest ID; docs/replication.md describes the steps.
+    /// Starts removing the server with the highest ID; docs/internals/replication.md describes the steps.
     /// Requires [`Role::Admin`].
     ///
     /// Data that programs have written to the server outside of allocations normally prevents the

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use mcomp_wire::{BLOCK_SIZE, limits};
 
 /// A server starts a request with at most this many ranges or batch items immediately, and might
-/// queue larger ones. The limit is specified in docs/protocol.md.
+/// queue larger ones. The limit is specified in docs/internals/protocol.md.
 const FEW_RANGES: usize = 8;
 /// The total number of blocks that this process's calls can have in flight for one server's address
 /// range. Concurrent calls split this budget equally, so that many threads can't push a replica's

@@ -60,7 +60,7 @@
 //! Only the leader is connected to every server; [`Node::links`] lists the connections that a node
 //! needs. With more than eight servers the learners are *lazy*: the leader sends them one batch of
 //! entries per tick, unless they must act on an entry or ask for it ([`Node::hurry`]).
-//! `docs/scale.md` has the details.
+//! `docs/internals/scale.md` has the details.
 
 mod clock;
 mod log;

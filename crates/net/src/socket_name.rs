@@ -3,7 +3,7 @@
 //! Any local user can bind any name in the abstract namespace. If a process finds its name taken,
 //! it listens on a *substitute* instead: a prefix derived from the name, followed by 128 random
 //! bits. A client that finds no trusted listener on the real name searches the kernel's socket
-//! table for substitutes. `docs/protocol.md` specifies their format.
+//! table for substitutes. `docs/internals/protocol.md` specifies their format.
 //!
 //! - We always use the real name if it is free.
 //! - A name also acts as a per-user lock: each user can have only one listener on the name and its

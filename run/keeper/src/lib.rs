@@ -45,7 +45,7 @@
 //! | `heap` | the heap (`--heap`) |
 //! | `keeper` | connections, request handling and shutdown |
 //!
-//! `docs/run.md` describes what programs can rely on.
+//! `docs/reference/run.md` describes what programs can rely on.
 
 mod blocker;
 mod channel;

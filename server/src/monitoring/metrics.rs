@@ -3,7 +3,7 @@
 //! Each scrape reads the server's own atomic counters, so no value is stored twice. It also briefly
 //! acquires a few locks that data requests use, mainly the pager's lock and the read lock on the
 //! replicas' membership. Every series exists from startup, even if nothing has been counted yet.
-//! The series are documented in docs/metrics.md, and a test checks that page against the
+//! The series are documented in docs/reference/metrics.md, and a test checks that page against the
 //! descriptions here.
 
 use mcomp_net::http::MetricsPage;

@@ -3,7 +3,7 @@
 //! An ID consists of a session and a number. The number is a Lamport clock that is seeded from the
 //! wall clock. Blocks remember only recent results, so an ID that is too old to look up has
 //! *expired*, and we reject it rather than risk executing it twice. See "Exactly once" in
-//! `docs/replication.md` for why this is safe.
+//! `docs/internals/replication.md` for why this is safe.
 
 use std::sync::atomic::Ordering;
 use std::time::SystemTime;

@@ -1,4 +1,4 @@
-//! Checks that docs/metrics.md lists exactly the metrics that servers and snapshot processes
+//! Checks that docs/reference/metrics.md lists exactly the metrics that servers and snapshot processes
 //! export.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +16,8 @@ fn documented() -> BTreeMap<String, (Shape, String)> {
     let path = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("the workspace")
-        .join("docs/metrics.md");
-    let text = fs::read_to_string(path).expect("docs/metrics.md");
+        .join("docs/reference/metrics.md");
+    let text = fs::read_to_string(path).expect("docs/reference/metrics.md");
     let row = |line: &str| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let ["", name, kind, labels, unit, meaning, ""] = cells[..] else {

@@ -1,7 +1,7 @@
 //! Clients and servers that pretend to have a key. They use rustls or `openssl` directly, because
 //! our own TLS configuration would never present a certificate with the wrong private key.
 //!
-//! `openssl` derives their keys as docs/protocol.md describes, so these tests don't depend on our
+//! `openssl` derives their keys as docs/internals/protocol.md describes, so these tests don't depend on our
 //! own derivation either.
 
 use std::fs::{self, File};

@@ -455,7 +455,7 @@ pub fn chunk(data: &[u8]) {
     );
 }
 
-/// Checks the form of a chunk against `docs/snapshot.md`.
+/// Checks the form of a chunk against `docs/internals/snapshot-format.md`.
 pub(crate) fn check_chunk(address: u64, length: u32, codec: Codec, stored: u32) {
     assert!(
         address.is_multiple_of(4096) && length.is_multiple_of(4096),

@@ -1,5 +1,5 @@
 //! Golden tests that pin the encoding of the metadata's commands, queries and results. These bytes
-//! are specified in `docs/protocol.md` and stored in existing logs on disk, so they must not
+//! are specified in `docs/internals/protocol.md` and stored in existing logs on disk, so they must not
 //! change.
 
 use std::fmt::Debug;
@@ -367,7 +367,7 @@ fn golden_commands() {
     );
 }
 
-/// Checks the example of an allocation request and its reply in `docs/protocol.md`.
+/// Checks the example of an allocation request and its reply in `docs/internals/protocol.md`.
 #[test]
 fn golden_example() {
     let command = Command::Allocate(AllocationSpec {

@@ -1,7 +1,7 @@
 //! The list of address ranges in a vectored request (READV, WRITEV or ACCUMULATE).
 //!
 //! The ranges can share a [`Pattern`], which makes them strided. The list can also end with the
-//! layout of a [`Source`], if the data that follows it is broadcast. `docs/protocol.md` specifies
+//! layout of a [`Source`], if the data that follows it is broadcast. `docs/internals/protocol.md` specifies
 //! the encoding.
 
 use super::FieldReader;

@@ -179,7 +179,7 @@ fn an_accumulation_is_checked() {
     assert!(BatchItems::parse(&items).unwrap().modifies());
 }
 
-/// Encodes a list with one entry as docs/protocol.md describes it, followed by `data`. `head` has
+/// Encodes a list with one entry as docs/internals/protocol.md describes it, followed by `data`. `head` has
 /// the form and the two numbers of axes.
 fn one_entry(head: [u8; 3], words: &[u64], data: &[u8]) -> Vec<u8> {
     let mut body = vec![1, 0, 0, 0, head[0], head[1], head[2], 0];
@@ -265,8 +265,8 @@ fn hostile_descriptors_are_rejected() {
 
 #[test]
 fn the_document_lists_all_data_requests() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/protocol.md");
-    let document = std::fs::read_to_string(path).expect("docs/protocol.md");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/protocol.md");
+    let document = std::fs::read_to_string(path).expect("docs/internals/protocol.md");
     for kind in Kind::ALL.iter().filter(|kind| kind.is_data()) {
         let row = format!("\n| {:#04x} {} | ", *kind as u8, kind.word().to_uppercase());
         assert!(document.contains(&row), "no row for {kind}");

@@ -1,7 +1,8 @@
 //! An HTTP/1.1 gateway that lets HTTP clients read and write a cluster's memory. It also serves a
 //! web page that shows the live state of the cluster.
 //!
-//! docs/reference/http.md describes the interface, and docs/reference/openapi.json lists all routes.
+//! docs/reference/http.md describes the interface, and docs/reference/openapi.json lists all
+//! routes.
 //!
 //! The gateway runs as a separate process and talks to the servers like any other client. This
 //! keeps the code that parses untrusted HTTP out of the processes that store the memory.

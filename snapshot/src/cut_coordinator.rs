@@ -18,8 +18,8 @@
 //!
 //! With replication, servers hold back operations instead of replies. After the switch, a server
 //! starts no new operations and lets the running ones finish. The servers that will be copied then
-//! bring their replicas up to date, and the new epoch begins at the release. docs/internals/replication.md
-//! explains why this is consistent.
+//! bring their replicas up to date, and the new epoch begins at the release.
+//! docs/internals/replication.md explains why this is consistent.
 //!
 //! # Rules
 //!

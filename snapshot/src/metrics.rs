@@ -1,5 +1,5 @@
-//! The snapshot process's HTTP endpoint, which serves `/metrics` and `/healthz`. docs/reference/metrics.md
-//! lists the metrics.
+//! The snapshot process's HTTP endpoint, which serves `/metrics` and `/healthz`.
+//! docs/reference/metrics.md lists the metrics.
 
 use std::io;
 use std::sync::Arc;

@@ -1,6 +1,6 @@
-//! The failures of servers in docs/operations.md, in real clusters. The data of the web page must
-//! show each of them. The metrics of all processes then go to promtool, where they must fire the
-//! alert of the failure and no other.
+//! The failures of servers in docs/operate/runbook.md, in real clusters. The data of the web page
+//! must show each of them. The metrics of all processes then go to promtool, where they must fire
+//! the alert of the failure and no other.
 //!
 //! With `--nocapture`, each test prints the time until its failure was shown.
 
@@ -14,8 +14,8 @@ use serde_json::{Value, json};
 
 use crate::disk_full::limit_file_size;
 use crate::gateway::Gateway;
-use crate::harness::{Cluster, Rule, Setup, TIMEOUT, wait_at_most};
-use crate::metrics::promtool::{deployed, is_installed_or_skip, promtool};
+use crate::harness::{Cluster, Rule, Setup, TIMEOUT, has_or_skip, wait_at_most};
+use crate::metrics::promtool::{deployed, promtool};
 use crate::metrics::{http, snapshot_http, with_http};
 
 /// As in deploy/prometheus/prometheus.yml.
@@ -73,7 +73,7 @@ fn shows(gateway: &Gateway, health: &str, state: &str, words: &str) {
 /// Waits until exactly these alerts would fire, once each, if the metrics kept their values for
 /// five minutes.
 fn fires(cluster: &Cluster, alerts: &[&str]) {
-    if !is_installed_or_skip() {
+    if !has_or_skip(&["promtool"]) {
         return;
     }
     let expected: Vec<Value> = alerts

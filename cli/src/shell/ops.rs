@@ -2,7 +2,8 @@
 //! example.
 //!
 //! The parser validates requests against this table. The `help` operation, `mcomp shell --help` and
-//! docs/reference/shell.md are generated from it too, so the documentation cannot drift from the parser.
+//! docs/reference/shell.md are generated from it too, so the documentation cannot drift from the
+//! parser.
 
 use serde::Serialize;
 

@@ -418,8 +418,8 @@ impl Session {
     /// Announces that a server is moving to another address. Passing `None` or the current address
     /// cancels a move.
     ///
-    /// The process at the new address takes over once it starts; see docs/operations.md. Requires
-    /// [`Role::Admin`].
+    /// The process at the new address takes over once it starts; see docs/operate/resize.md.
+    /// Requires [`Role::Admin`].
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn move_server(&self, server: u32, address: Option<&str>) -> Result<(), Error> {
@@ -471,8 +471,8 @@ impl Session {
         self.command(Command::Upgrade { version }).map(drop)
     }
 
-    /// Starts removing the server with the highest ID; docs/internals/replication.md describes the steps.
-    /// Requires [`Role::Admin`].
+    /// Starts removing the server with the highest ID; docs/internals/replication.md describes the
+    /// steps. Requires [`Role::Admin`].
     ///
     /// Data that programs have written to the server outside of allocations normally prevents the
     /// removal. With `discard`, that data is lost instead. `replicas` and `epoch` are as for

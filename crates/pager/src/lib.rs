@@ -20,7 +20,8 @@
 //! code, only faults from user code, or none. A process with no userfaultfd can only make *plain*
 //! mappings, which are in place and whose stores the server can neither see nor stop.
 //!
-//! Replicated blocks can't be mapped. `docs/reference/mappings.md` lists the guarantees that programs get.
+//! Replicated blocks can't be mapped. `docs/reference/mappings.md` lists the guarantees that
+//! programs get.
 //!
 //! # Example
 //!

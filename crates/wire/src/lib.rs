@@ -1,7 +1,7 @@
 //! Defines every message that mcomp's processes exchange, and the limits on those messages. This
 //! crate only encodes, decodes and validates. The `net` crate adds sockets and deadlines, and the
-//! `server` and `snapshot` crates execute the requests. `docs/internals/protocol.md` specifies the same bytes
-//! for implementers in other languages.
+//! `server` and `snapshot` crates execute the requests. `docs/internals/protocol.md` specifies the
+//! same bytes for implementers in other languages.
 //!
 //! A connection carries *frames*, each a 48-byte [`Header`] followed by a body. The header's
 //! [`Kind`] says what the body contains, and a reply's [`Status`] says whether the request

@@ -1,8 +1,8 @@
 //! The protocol's limits on sizes, counts and durations.
 //!
 //! A server checks a request against these limits before it allocates, loops or copies on its
-//! behalf, and clients split large operations to stay within them. `docs/internals/protocol.md` lists the
-//! same values.
+//! behalf, and clients split large operations to stay within them. `docs/internals/protocol.md`
+//! lists the same values.
 
 /// The size in bytes of a staging buffer, the shared memory through which a local client passes
 /// large writes. The extra page lets the largest write start at the same page offset as its

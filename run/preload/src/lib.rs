@@ -35,8 +35,8 @@
 //! | `sync`, `syscall` | locks and futexes that work across machines |
 //! | `children`, `filter`, `reads`, `escapes` | child programs, I/O through pinned pages, and other ways to bypass this library |
 //!
-//! `docs/reference/run.md` describes what programs can rely on. The library requires glibc on a 64-bit
-//! machine.
+//! `docs/reference/run.md` describes what programs can rely on. The library requires glibc on a
+//! 64-bit machine.
 #![expect(unsafe_code)]
 // UNSAFETY: this library defines C library functions and works with their callers' raw pointers.
 // Each replacement relies on the program to uphold the contract in the function's man page. We

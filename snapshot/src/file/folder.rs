@@ -176,8 +176,8 @@ impl Folder {
     /// `keep`.
     ///
     /// We only delete snapshots that the newest one descends from, and only after fully verifying
-    /// that newest snapshot and the files it builds on. docs/internals/snapshot-format.md lists the other snapshots
-    /// that are always kept. Broken files are reported, but not deleted.
+    /// that newest snapshot and the files it builds on. docs/internals/snapshot-format.md lists the
+    /// other snapshots that are always kept. Broken files are reported, but not deleted.
     ///
     /// # Errors
     ///

@@ -1,5 +1,5 @@
-//! Checks that docs/reference/metrics.md lists exactly the metrics that servers and snapshot processes
-//! export.
+//! Checks that docs/reference/metrics.md lists exactly the metrics that servers and snapshot
+//! processes export.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -1,8 +1,8 @@
 //! Clients and servers that pretend to have a key. They use rustls or `openssl` directly, because
 //! our own TLS configuration would never present a certificate with the wrong private key.
 //!
-//! `openssl` derives their keys as docs/internals/protocol.md describes, so these tests don't depend on our
-//! own derivation either.
+//! `openssl` derives their keys as docs/internals/protocol.md describes, so these tests don't
+//! depend on our own derivation either.
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
@@ -22,18 +22,10 @@ use rustls::{
 };
 
 use super::*;
-use crate::harness::{skip, wait_for_exit};
+use crate::harness::{has_or_skip, wait_for_exit};
 
 /// The PKCS #8 encoding of an Ed25519 private key, up to its 32-byte seed.
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
-
-fn has_openssl() -> bool {
-    let is_installed = Command::new("openssl").arg("version").output().is_ok();
-    if !is_installed {
-        skip("openssl is not installed");
-    }
-    is_installed
-}
 
 /// An `openssl` command that runs in the cluster's folder.
 fn openssl(cluster: &Cluster, args: &str) -> Command {
@@ -136,7 +128,7 @@ fn first_frame_to(cluster: &Cluster, identity: &Identity, client: &mut Command) 
 
 #[test]
 fn a_client_needs_the_private_key_for_its_role() {
-    if !has_openssl() {
+    if !has_or_skip(&["openssl"]) {
         return;
     }
     let cluster = with_secret(1, "64KiB").start_servers();
@@ -158,7 +150,7 @@ fn a_client_needs_the_private_key_for_its_role() {
 
 #[test]
 fn a_server_needs_the_private_server_key() {
-    if !has_openssl() {
+    if !has_or_skip(&["openssl"]) {
         return;
     }
     let cluster = with_secret(1, "64KiB").prepare();
@@ -181,7 +173,7 @@ fn a_server_needs_the_private_server_key() {
 /// Otherwise, the two tests above would pass without that check.
 #[test]
 fn a_missing_signature_check_is_detected() {
-    if !has_openssl() {
+    if !has_or_skip(&["openssl"]) {
         return;
     }
     let setup = with_secret(1, "64KiB").env("MCOMP_MUTANT", "no-signature");
@@ -198,7 +190,7 @@ fn a_missing_signature_check_is_detected() {
 
 #[test]
 fn openssl_is_refused_without_a_key_or_with_tls_1_2() {
-    if !has_openssl() {
+    if !has_or_skip(&["openssl"]) {
         return;
     }
     let cluster = with_secret(1, "64KiB").start_servers();

@@ -1,6 +1,6 @@
 //! Golden tests that pin the encoding of the metadata's commands, queries and results. These bytes
-//! are specified in `docs/internals/protocol.md` and stored in existing logs on disk, so they must not
-//! change.
+//! are specified in `docs/internals/protocol.md` and stored in existing logs on disk, so they must
+//! not change.
 
 use std::fmt::Debug;
 

@@ -1,8 +1,8 @@
 //! The list of address ranges in a vectored request (READV, WRITEV or ACCUMULATE).
 //!
 //! The ranges can share a [`Pattern`], which makes them strided. The list can also end with the
-//! layout of a [`Source`], if the data that follows it is broadcast. `docs/internals/protocol.md` specifies
-//! the encoding.
+//! layout of a [`Source`], if the data that follows it is broadcast. `docs/internals/protocol.md`
+//! specifies the encoding.
 
 use super::FieldReader;
 use crate::{BLOCK_SIZE, InvalidPattern, Malformed, Pattern, Source, StridedRange, limits};

@@ -179,8 +179,8 @@ fn an_accumulation_is_checked() {
     assert!(BatchItems::parse(&items).unwrap().modifies());
 }
 
-/// Encodes a list with one entry as docs/internals/protocol.md describes it, followed by `data`. `head` has
-/// the form and the two numbers of axes.
+/// Encodes a list with one entry as docs/internals/protocol.md describes it, followed by `data`.
+/// `head` has the form and the two numbers of axes.
 fn one_entry(head: [u8; 3], words: &[u64], data: &[u8]) -> Vec<u8> {
     let mut body = vec![1, 0, 0, 0, head[0], head[1], head[2], 0];
     body.extend(words.iter().flat_map(|word| word.to_le_bytes()));

@@ -1,9 +1,9 @@
 //! The on-disk layout of the fixed-size structures in a snapshot file.
 //!
 //! All fields are little-endian and unaligned, so the layout is the same on every machine.
-//! Compile-time assertions check the sizes and offsets that `docs/internals/snapshot-format.md` specifies. The
-//! values of the fields are validated by the modules that parse them: `header`, `allocation_table`,
-//! `chunk`, `poison` and `footer`.
+//! Compile-time assertions check the sizes and offsets that `docs/internals/snapshot-format.md`
+//! specifies. The values of the fields are validated by the modules that parse them: `header`,
+//! `allocation_table`, `chunk`, `poison` and `footer`.
 
 use std::mem::{offset_of, size_of};
 

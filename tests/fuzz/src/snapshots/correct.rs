@@ -1,8 +1,8 @@
 //! Corrects the checksums of a mutated snapshot file, so that the mutation reaches the later
 //! checks.
 //!
-//! Written from `docs/internals/snapshot-format.md`, independently of the code under test. Parts outside the file
-//! are ignored.
+//! Written from `docs/internals/snapshot-format.md`, independently of the code under test. Parts
+//! outside the file are ignored.
 
 const HEADER: usize = 512;
 const SERVER: usize = 32;

@@ -5,7 +5,7 @@ use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-use mcomp_test_support::skip::is_root_or_skip;
+use mcomp_test_support::skip::has_private_networks_or_skip;
 
 /// A lab that runs a shell script. The lab ends after a minute, so no test can hang.
 fn lab(script: &str) -> Option<Command> {
@@ -21,7 +21,7 @@ fn lab(script: &str) -> Option<Command> {
         "-ec",
         script,
     ]);
-    is_root_or_skip("a lab needs root").then_some(command)
+    has_private_networks_or_skip().then_some(command)
 }
 
 #[test]

@@ -16,7 +16,8 @@
 //! - A random test takes its length from [`scaled`], and its seed from [`seed`].
 //! - Threads that poll a flag are ended by a [`StopOnDrop`], so that a panic cannot make the test
 //!   hang.
-//! - A test that cannot run on every machine calls [`skip`].
+//! - A test that cannot run on every machine calls [`skip`]. One that needs an external program
+//!   calls [`has_or_skip`].
 
 /// A cluster, its configuration, and its servers and snapshot processes.
 mod cluster;
@@ -39,7 +40,9 @@ pub(crate) use cluster::{Cluster, ReplacedServer, Setup};
 pub(crate) use job::Job;
 pub(crate) use mcomp_test_support::scale::scaled;
 pub(crate) use mcomp_test_support::scratch::config_at;
-pub(crate) use mcomp_test_support::skip::{is_root_or_skip, skip};
+pub(crate) use mcomp_test_support::skip::{
+    has_or_skip, has_private_networks_or_skip, is_root_or_skip, skip,
+};
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{

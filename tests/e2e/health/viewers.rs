@@ -10,7 +10,9 @@ use rustix::process::Signal;
 use serde_json::Value;
 
 use crate::gateway::Gateway;
-use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, wait_until};
+use crate::harness::{
+    Cluster, MCOMP, Setup, copy_program, has_or_skip, is_root_or_skip, wait_until,
+};
 
 fn setup(n: u32) -> Setup {
     Setup::new(n, "64KiB").with("[snapshot]\nevery = \"1h\"")
@@ -109,6 +111,9 @@ fn doctor_of_another_user_sees_only_the_cluster() {
 
 #[test]
 fn the_page_follows_a_reload_of_the_gateway() {
+    if !has_or_skip(&["curl"]) {
+        return;
+    }
     let keys = Keyring::random().expect("random numbers");
     let mut cluster = setup(1).secret(&keys).start();
     let gateway = Gateway::start(&cluster, &[]);

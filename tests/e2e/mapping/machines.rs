@@ -10,7 +10,7 @@ use rustix::thread::move_into_link_name_space;
 
 use super::program::Program;
 use crate::harness::{
-    Cluster, Process, Setup, TIMEOUT, is_root_or_skip, lines_of, skip, with_prefix,
+    Cluster, Process, Setup, TIMEOUT, has_private_networks_or_skip, lines_of, with_prefix,
 };
 
 /// Address of machine `n` in the namespaces is this with `n + 1`. RFC 5737 reserves them.
@@ -155,14 +155,7 @@ struct Namespaces {
 
 impl Namespaces {
     fn new() -> Option<Namespaces> {
-        if !is_root_or_skip("network namespaces need root") {
-            return None;
-        }
-        let probe = Command::new("unshare")
-            .args(["--net", "ip", "link", "add", "type", "veth"])
-            .output();
-        if !probe.is_ok_and(|output| output.status.success()) {
-            skip("`unshare --net ip link add type veth` fails (iproute2)");
+        if !has_private_networks_or_skip() {
             return None;
         }
         let hold = |_| {

@@ -14,7 +14,7 @@ use mcomp_client::{Cluster as Client, Session, Status};
 use mcomp_wire::{Kind, Request, Role};
 
 use super::leader::one_leader;
-use crate::harness::{Cluster, Setup, skip, wait_until};
+use crate::harness::{Cluster, Setup, has_or_skip, wait_until};
 use crate::raw::{self, Peer};
 
 const K: u64 = 64 << 10;
@@ -26,23 +26,11 @@ const JUMPS: [&str; 3] = ["+7200", "-7200", "+0"];
 
 /// The path of libfaketime. Skips the test if it is not installed.
 fn libfaketime() -> Option<PathBuf> {
-    let folders = fs::read_dir("/usr/lib")
-        .into_iter()
-        .flatten()
-        .flatten()
-        .map(|entry| entry.path());
-    let folders = folders.chain([
-        "/usr/lib64".into(),
-        "/usr/lib".into(),
-        "/usr/local/lib".into(),
-    ]);
-    let found = folders
-        .map(|folder| folder.join("faketime/libfaketime.so.1"))
-        .find(|path| path.exists());
-    if found.is_none() {
-        skip("libfaketime is not installed");
-    }
-    found
+    let path = format!(
+        "/usr/lib/{}-linux-gnu/faketime/libfaketime.so.1",
+        std::env::consts::ARCH
+    );
+    has_or_skip(&["libfaketime"]).then(|| path.into())
 }
 
 /// The file from which libfaketime reads the offset of a server's clock.

@@ -7,19 +7,12 @@ use std::process::{Command, Stdio};
 use serde_json::{Value, json};
 
 use super::{http, request, snapshot_http, with_http};
-use crate::harness::{Setup, skip};
+use crate::harness::{Setup, has_or_skip};
 
 pub(crate) fn deployed(file: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../deploy")
         .join(file)
-}
-
-pub(crate) fn is_installed_or_skip() -> bool {
-    let found = Command::new("promtool").arg("--version").output();
-    found
-        .inspect_err(|_| skip("promtool is not installed"))
-        .is_ok()
 }
 
 /// Runs a command such as `check rules` for a file. The error is its output.
@@ -41,7 +34,7 @@ pub(crate) fn promtool(words: &str, file: &Path) -> Result<(), String> {
 
 #[test]
 fn the_alerts_pass_their_tests() {
-    if is_installed_or_skip() {
+    if has_or_skip(&["promtool"]) {
         assert_eq!(
             promtool("check config", &deployed("prometheus/prometheus.yml")),
             Ok(())
@@ -83,7 +76,7 @@ fn each_failure_names_the_alerts_that_link_to_it() {
 
 #[test]
 fn metrics_are_valid_and_have_all_that_alerts_and_board_use() {
-    if !is_installed_or_skip() {
+    if !has_or_skip(&["promtool"]) {
         return;
     }
     let mut cluster = with_http(Setup::new(1, "64KiB"));

@@ -5,27 +5,21 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use crate::harness::{MCOMP, is_root_or_skip, skip};
+use crate::harness::{MCOMP, has_or_skip, has_private_networks_or_skip};
 use crate::readme::{examples, has_examples};
 
 fn in_repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
-fn has_systemd() -> bool {
-    let is_installed = Command::new("systemd-analyze")
-        .arg("--version")
-        .output()
-        .is_ok();
-    if !is_installed {
-        skip("systemd is not installed");
-    }
-    is_installed
+fn can_boot_hosts_or_skip() -> bool {
+    let has_programs = has_or_skip(&["systemd", "curl", "jq", "pgrep"]);
+    has_private_networks_or_skip() && has_programs
 }
 
 #[test]
 fn each_unit_has_an_exposure_below_2_5() {
-    if !has_systemd() {
+    if !has_or_skip(&["systemd"]) {
         return;
     }
     for unit in fs::read_dir(in_repository("deploy/systemd")).expect("the units") {
@@ -64,7 +58,7 @@ fn each_template_is_its_plain_unit_with_an_id() {
 
 #[test]
 fn the_steps_for_several_machines_work_under_systemd() {
-    if !(is_root_or_skip("only root can boot hosts") && has_systemd() && has_examples()) {
+    if !can_boot_hosts_or_skip() || !has_examples() {
         return;
     }
     run_on_hosts("hosts.sh", &examples().join("sieve"));
@@ -72,14 +66,13 @@ fn the_steps_for_several_machines_work_under_systemd() {
 
 #[test]
 fn the_runbook_recovers_from_the_loss_of_all_machines() {
-    if !(is_root_or_skip("only root can boot hosts") && has_systemd()) {
+    let has_minio = has_or_skip(&["minio"]);
+    if !can_boot_hosts_or_skip() || !has_minio {
         return;
     }
     let folders = std::env::var_os("PATH").unwrap_or_default();
     let mut candidates = std::env::split_paths(&folders).map(|folder| folder.join("minio"));
-    let Some(minio) = candidates.find(|path| path.is_file()) else {
-        return skip("MinIO (minio) is not installed");
-    };
+    let minio = candidates.find(|path| path.is_file()).expect("MinIO");
     run_on_hosts("disaster.sh", &minio);
 }
 

@@ -12,7 +12,7 @@ use rustix::process::{Pid, Signal, geteuid, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::harness::{TIMEOUT, skip};
+use crate::harness::{TIMEOUT, has_or_skip};
 
 /// The protocol uses the file descriptors 3 and 4. The browser ends when they are closed, and
 /// resolves no host name.
@@ -43,8 +43,7 @@ pub(super) struct Browser {
 
 impl Browser {
     pub(super) fn start_or_skip() -> Option<Browser> {
-        if Command::new("chromium").arg("--version").output().is_err() {
-            skip("chromium is not installed");
+        if !has_or_skip(&["chromium"]) {
             return None;
         }
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use super::{await_remedy, setup};
-use crate::harness::{Cluster, MCOMP, Process, is_root_or_skip, skip, wait_until};
+use crate::harness::{Cluster, MCOMP, Process, has_or_skip, is_root_or_skip, skip, wait_until};
 
 const SYSTEMD: &str = "/lib/systemd/systemd";
 
@@ -42,10 +42,8 @@ impl Machine {
             .into_iter()
             .find(|root| Path::new(root).join("cgroup.controllers").exists());
         let group = root.map(|root| PathBuf::from(format!("{root}{own}/{}", cluster.name)));
-        let Some(group) =
-            group.filter(|group| Path::new(SYSTEMD).exists() && fs::create_dir(group).is_ok())
-        else {
-            skip("this machine has no systemd, or no writable control groups of version 2");
+        let Some(group) = group.filter(|group| fs::create_dir(group).is_ok()) else {
+            skip("this machine has no writable control groups of version 2");
             return None;
         };
         write_units(cluster);
@@ -143,7 +141,7 @@ fn write_units(cluster: &Cluster) {
 
 #[test]
 fn under_systemd_the_remedies_name_the_units() {
-    if !is_root_or_skip("only root can run systemd") {
+    if !is_root_or_skip("only root can run systemd") || !has_or_skip(&["systemd"]) {
         return;
     }
     let cluster = setup(1).prepare();

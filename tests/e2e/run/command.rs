@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::SHARE;
 use super::programs::{PYTHON, c_program, c_program_with, source};
 use super::site::{LIBRARY, Site, library};
-use crate::harness::{MCOMP, copy_program, send_signal, with_prefix};
+use crate::harness::{MCOMP, copy_program, has_or_skip, send_signal, with_prefix};
 
 /// A prefix for signals that the caller of the tests may ignore.
 const DEFAULT_SIGNALS: &[&str] = &["env", "--default-signal"];
@@ -54,6 +54,9 @@ fn the_flags_end_at_the_program() {
 /// Ctrl-C makes one signal, and Ctrl-Z stops the job until the shell continues it.
 #[test]
 fn the_program_has_the_terminal() {
+    if !has_or_skip(&["python3"]) {
+        return;
+    }
     let site = Site::new();
     let command = site.command(1, SHARE, &[PYTHON, &source("terminal.py")]);
     site.spawn(with_prefix(
@@ -174,6 +177,9 @@ fn the_library_is_found_or_its_build_is_explained() {
 
 #[test]
 fn no_child_and_no_library_leaves_the_run_in_silence() {
+    if !has_or_skip(&["python3"]) {
+        return;
+    }
     let site = Site::new();
     let script = r#"
 import ctypes, os, subprocess, sys

@@ -7,7 +7,9 @@ use rustix::process::Signal;
 use super::programs::{PYTHON, c_program, c_program_with, source};
 use super::site::{Run, Site, allows_heap_or_skip};
 use super::{HEAP, SHARE_AND_HEAP};
-use crate::harness::{Job, Setup, freeze, is_root_or_skip, send_signal, skip, wait_at_most};
+use crate::harness::{
+    Job, Setup, freeze, has_or_skip, is_root_or_skip, send_signal, skip, wait_at_most,
+};
 
 const COPY: &[&str] = &["--heap-fork", "copy"];
 const SMALL_CACHE: &str =
@@ -87,6 +89,9 @@ fn the_child_of_a_fork_gets_an_exact_copy_or_a_message() {
 
 #[test]
 fn python_starts_programs_where_it_forks() {
+    if !has_or_skip(&["python3"]) {
+        return;
+    }
     let Some(site) = site() else { return };
     let script = source("forks.py");
     assert_eq!(
@@ -169,11 +174,7 @@ fn jemalloc() -> Option<String> {
         "/usr/lib/{}-linux-gnu/libjemalloc.so.2",
         std::env::consts::ARCH
     );
-    if !std::path::Path::new(&library).exists() {
-        skip("jemalloc is not installed");
-        return None;
-    }
-    Some(library)
+    has_or_skip(&["jemalloc"]).then_some(library)
 }
 
 #[test]
@@ -255,6 +256,9 @@ fn a_read_fails_rather_than_skip_the_wrapper_of_another_library() {
 
 #[test]
 fn the_areas_of_jemalloc_lie_in_the_heap() {
+    if !has_or_skip(&["python3"]) {
+        return;
+    }
     let Some(site) = site() else { return };
     let Some(library) = jemalloc() else { return };
     let script = "blocks = [bytes([n % 256]) * 4000 for n in range(1000)]; print(sum(block[-1] \

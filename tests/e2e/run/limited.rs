@@ -11,9 +11,9 @@ use std::time::Duration;
 
 use rustix::process::Signal;
 
-use super::programs::{PYTHON, has_module_or_skip, source, works_or_skip};
+use super::programs::{PYTHON, source};
 use super::site::{RUN_TIMEOUT, Run, Site};
-use crate::harness::{Job, Setup, wait_at_most};
+use crate::harness::{Job, Setup, has_or_skip, wait_at_most};
 
 /// Half of the memory that each program needs.
 const LIMIT_BYTES: u64 = 52 << 20;
@@ -120,7 +120,7 @@ impl Feeder {
 
 #[test]
 fn programs_outgrow_their_limit_through_two_outages() {
-    if !has_module_or_skip("numpy") || !works_or_skip(&["xz", "--version"]) {
+    if !has_or_skip(&["numpy", "xz"]) {
         return;
     }
     let mut site = Site::with(Setup::new(1, "768MiB"));

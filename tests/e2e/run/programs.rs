@@ -6,7 +6,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::Path;
 use std::process::Command;
 
-use crate::harness::skip;
+use crate::harness::has_or_skip;
 
 /// The interpreter of the system, for which Debian has NumPy and the tests of CPython.
 pub(super) const PYTHON: &str = "/usr/bin/python3";
@@ -37,40 +37,7 @@ pub(super) fn c_program_with(name: &str, flags: &[&str]) -> String {
 
 /// Path of the program with Boost. Skips the test if Boost is missing.
 pub(super) fn boost_program() -> Option<String> {
-    let probe = [
-        "c++",
-        "-E",
-        "-x",
-        "c++",
-        "-include",
-        "boost/version.hpp",
-        "/dev/null",
-    ];
-    works_or_skip(&probe).then(|| compile("c++", "boost.cpp", &["-O0"]))
-}
-
-/// Whether [`PYTHON`] has a module. Otherwise skips the test.
-pub(super) fn has_module_or_skip(module: &str) -> bool {
-    works_or_skip(&[
-        PYTHON,
-        "-c",
-        &format!("import importlib.util; assert importlib.util.find_spec('{module}')"),
-    ])
-}
-
-/// Whether a command succeeds. Otherwise skips the test.
-pub(super) fn works_or_skip(words: &[&str]) -> bool {
-    let works = Command::new(words[0])
-        .args(&words[1..])
-        .output()
-        .is_ok_and(|output| output.status.success());
-    if !works {
-        skip(&format!(
-            "`{}` fails; CONTRIBUTING.md lists the packages",
-            words.join(" ")
-        ));
-    }
-    works
+    has_or_skip(&["boost"]).then(|| compile("c++", "boost.cpp", &["-O0"]))
 }
 
 fn compile(compiler: &str, file: &str, flags: &[&str]) -> String {

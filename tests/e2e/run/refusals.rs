@@ -8,7 +8,7 @@ use rustix::process::geteuid;
 use super::SHARE;
 use super::programs::{PYTHON, c_program, c_program_with, source};
 use super::site::{Run, Site};
-use crate::harness::{Setup, copy_program, with_prefix};
+use crate::harness::{Setup, copy_program, has_or_skip, with_prefix};
 
 /// Arguments with which `launch.c` shows that it has started.
 const ECHO: [&str; 3] = ["plainly", "echo", "started"];
@@ -125,6 +125,9 @@ fn transfers_that_bypass_page_faults_are_refused() {
 
 #[test]
 fn a_file_that_was_opened_for_direct_reads_outside_the_run_is_disabled() {
+    if !has_or_skip(&["python3"]) {
+        return;
+    }
     let site = Site::new();
     let program = c_program("refusals");
     let script = source("pass_direct_file.py");

@@ -2,10 +2,10 @@
 
 use rustix::process::Signal;
 
-use super::programs::{PYTHON, boost_program, c_program, has_module_or_skip, source};
+use super::programs::{PYTHON, boost_program, c_program, source};
 use super::site::{Site, allows_heap_or_skip};
 use super::{SHARE, SHARE_AND_HEAP};
-use crate::harness::{freeze, send_signal};
+use crate::harness::{freeze, has_or_skip, send_signal};
 
 #[test]
 fn objects_behave_as_in_the_c_library() {
@@ -76,7 +76,7 @@ fn many_threads_on_two_machines_get_no_error() {
 
 #[test]
 fn python_shares_a_numpy_array_between_machines() {
-    if !has_module_or_skip("numpy") {
+    if !has_or_skip(&["numpy"]) {
         return;
     }
     let (site, script) = (Site::isolated(), source("shared_array.py"));
@@ -91,7 +91,7 @@ fn python_shares_a_numpy_array_between_machines() {
 
 #[test]
 fn the_tests_of_cpython_for_shared_memory_pass() {
-    if !has_module_or_skip("test._test_multiprocessing") {
+    if !has_or_skip(&["cpython-tests"]) {
         return;
     }
     let site = Site::new();

@@ -11,7 +11,7 @@ use rustix::net::sockopt::set_socket_recv_buffer_size_force;
 use rustix::net::{AddressFamily, RecvFlags, SocketFlags, SocketType, eth, recv, socket_with};
 
 use super::record_len;
-use crate::harness::{is_root_or_skip, with_prefix};
+use crate::harness::{has_private_networks_or_skip, with_prefix};
 
 /// Set in the process that runs a test inside the namespace.
 const IS_INSIDE: &str = "MCOMP_TEST_PRIVATE_NETWORK";
@@ -31,7 +31,7 @@ pub(super) fn in_private_network(variables: &[(&str, &str)], test: impl FnOnce()
     if std::env::var_os(IS_INSIDE).is_some() {
         return test();
     }
-    if !is_root_or_skip("network namespaces and packet sockets need root") {
+    if !has_private_networks_or_skip() {
         return;
     }
     let mut command = Command::new(std::env::current_exe().expect("the test binary"));

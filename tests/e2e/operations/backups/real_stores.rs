@@ -11,7 +11,7 @@ use serde_json::json;
 
 use super::faulty_store::FaultyStore;
 use super::{copies, doctor, setup, survives_the_loss_of_the_master};
-use crate::harness::{Cluster, Setup, TIMEOUT, skip, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, has_or_skip, wait_until};
 use crate::operations::signals::edit;
 use crate::operations::text;
 
@@ -157,8 +157,8 @@ impl Drop for ObjectStore {
 
 #[test]
 fn an_object_store_is_a_backup() {
-    if Command::new("weed").arg("version").output().is_err() {
-        return skip("SeaweedFS (weed) is not installed");
+    if !has_or_skip(&["weed", "curl", "openssl"]) {
+        return;
     }
     let machine = Setup::new(1, "4KiB").prepare();
     let (store, url) = ObjectStore::seaweedfs(&machine);
@@ -200,8 +200,8 @@ fn an_object_store_is_a_backup() {
 
 #[test]
 fn a_locked_and_encrypted_bucket_is_a_backup() {
-    if Command::new("minio").arg("--version").output().is_err() {
-        return skip("MinIO (minio) is not installed");
+    if !has_or_skip(&["minio", "curl"]) {
+        return;
     }
     let machine = Setup::new(1, "4KiB").prepare();
     let (_store, url) = ObjectStore::minio(&machine);
@@ -228,8 +228,8 @@ fn a_locked_and_encrypted_bucket_is_a_backup() {
 /// be reading or pruning. We do the same inside the test, so that the order of events is certain.
 #[test]
 fn an_open_backup_stays_in_its_store_after_a_reload() {
-    if Command::new("minio").arg("--version").output().is_err() {
-        return skip("MinIO (minio) is not installed");
+    if !has_or_skip(&["minio", "curl"]) {
+        return;
     }
     let machine = Setup::new(1, "4KiB").prepare();
     let (_store, url) = ObjectStore::minio(&machine);

@@ -1,3 +1,5 @@
+# Builds the files of a release from a tag, and leaves them in the artifact "release". It publishes
+# nothing: CONTRIBUTING.md has those commands. scripts/release runs the same steps on any machine.
 name: Release
 
 on:
@@ -8,62 +10,65 @@ permissions:
   contents: read
 
 jobs:
+  version:
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
+      - run: scripts/release "$GITHUB_REF_NAME" version
+
   check:
+    needs: version
     uses: ./.github/workflows/ci.yml
 
-  package:
+  build:
+    needs: version
     strategy:
       matrix:
-        # The C library of these machines is older than that of Debian 12.
-        machine: [ubuntu-22.04, ubuntu-22.04-arm]
+        include:
+          - { part: python, machine: ubuntu-24.04 }
+          - { part: python, machine: ubuntu-24.04-arm }
+          # The C library of these two machines is older than that of Debian 12.
+          - { part: debian, machine: ubuntu-22.04 }
+          - { part: debian, machine: ubuntu-22.04-arm }
+          - { part: image, machine: ubuntu-24.04 }
+          - { part: crates, machine: ubuntu-24.04 }
+          - { part: site, machine: ubuntu-24.04 }
     runs-on: ${{ matrix.machine }}
+    timeout-minutes: 90
     steps:
       - uses: actions/checkout@v5
-      - run: sudo apt-get update && sudo apt-get install -y debian-archive-keyring debootstrap systemd-container
-      - run: rustup default 1.95 && cargo install cargo-deb --locked
-      # The author of the released commit is the maintainer of the package.
-      - run: DEBFULLNAME=$(git log -1 --format=%an) DEBEMAIL=$(git log -1 --format=%ae) scripts/package
-      - run: test "$(target/release/mcomp --version)" = "mcomp ${GITHUB_REF_NAME#v}"
-      - run: sudo systemd-run --scope --property Delegate=yes scripts/test-package target/debian/*.deb
-      - uses: actions/upload-artifact@v4
-        with:
-          name: ${{ matrix.machine }}
-          path: target/debian/*.deb
-
-  wheel:
-    strategy:
-      matrix:
-        machine: [ubuntu-24.04, ubuntu-24.04-arm]
-    runs-on: ${{ matrix.machine }}
-    steps:
-      - uses: actions/checkout@v5
-      - run: rustup default 1.95
-      - run: scripts/wheel
-      - uses: actions/upload-artifact@v4
-        with:
-          name: wheel-${{ matrix.machine }}
-          path: target/wheels/*.whl
-
-  publish:
-    needs: [check, package, wheel]
-    runs-on: ubuntu-24.04
-    permissions:
-      contents: write
-      packages: write
-    env:
-      GH_TOKEN: ${{ github.token }}
-    steps:
-      - uses: actions/checkout@v5
-      - name: Publish the image
+      - run: rustup default 1.95 && sudo apt-get update
+      - if: matrix.part == 'debian'
         run: |
-          image="ghcr.io/${GITHUB_REPOSITORY,,}:${GITHUB_REF_NAME#v}"
-          docker build -f deploy/container/Dockerfile -t "$image" .
-          docker login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
-          docker push "$image"
+          sudo apt-get install -y debian-archive-keyring debootstrap systemd-container
+          cargo install cargo-deb --locked
+          # The author of the released commit is the maintainer of the package.
+          git log -1 --format='DEBFULLNAME=%an%nDEBEMAIL=%ae' >>"$GITHUB_ENV"
+      - if: matrix.part == 'image'
+        uses: mamba-org/setup-micromamba@v2
+      - if: matrix.part == 'site'
+        run: sudo apt-get install -y doxygen
+      - run: scripts/release "$GITHUB_REF_NAME" ${{ matrix.part }}
+      - if: matrix.part == 'debian'
+        run: sudo systemd-run --scope --property Delegate=yes scripts/test-package target/dist/*.deb
+      - uses: actions/upload-artifact@v4
+        with:
+          name: part-${{ matrix.part }}-${{ matrix.machine }}
+          path: target/dist
+          if-no-files-found: error
+
+  collect:
+    needs: [check, build]
+    runs-on: ubuntu-24.04
+    steps:
+      - uses: actions/checkout@v5
       - uses: actions/download-artifact@v5
         with:
+          pattern: part-*
           merge-multiple: true
-      - name: Publish the packages
-        run: |
-          sha256sum ./*.deb ./*.whl >SHA256SUMS
-          gh release create "$GITHUB_REF_NAME" --notes-file CHANGELOG.md ./*.deb ./*.whl SHA256SUMS
+          path: target/dist
+      - run: scripts/release "$GITHUB_REF_NAME" checksums
+      - uses: actions/upload-artifact@v4
+        with:
+          name: release
+          path: target/dist

@@ -139,7 +139,7 @@ mod limits;
 /// Large writes through a buffer that client and server share.
 mod staging;
 
-/// Every command in README.md and docs/guide.md, and the examples of the client.
+/// The documented examples that need a Rust build.
 mod readme;
 
 /// Exit codes, output and flags of all commands.
@@ -175,7 +175,7 @@ mod metrics;
 /// Problems that servers report, and rolling reboots that wait for `/readyz`.
 mod health;
 
-/// Signals, backups, reboots and key rotation, as docs/operations.md describes them.
+/// Signals, backups, reboots and key rotation, as the pages in docs/operate describe them.
 mod operations;
 
 /// The HTTP gateway.

@@ -1,22 +1,14 @@
-//! Runs what README.md, docs/guide.md and docs/operations.md show: every command of their `console`
-//! blocks, in order, in one folder, and compares the output. `…` stands for any text in a line.
-//! Also runs the programs of `client/examples`.
+//! Tests of the documented examples that need Cargo's build: the client in the protocol's
+//! specification, the shipped configurations, and the programs of `client/examples`.
+//! `python/tests/test_docs.py` runs the other examples of the manual.
 
 use std::fs;
-use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use mcomp_config::{Config, Overrides};
-use rustix::process::{Pid, Signal, kill_process};
 
-use crate::harness::{Cluster, MCOMP, Setup, mcomp, skip, wait_until};
-
-/// A command of a document and its expected output.
-struct Step {
-    command: String,
-    expected: Vec<String>,
-}
+use crate::harness::{Cluster, MCOMP, Setup, skip, wait_until};
 
 /// A file of the repository.
 fn read(path: &str) -> String {
@@ -36,106 +28,14 @@ fn blocks<'a>(document: &'a str, language: &str) -> Vec<&'a str> {
         .collect()
 }
 
-fn steps(document: &str) -> Vec<Step> {
-    let mut steps: Vec<Step> = Vec::new();
-    for line in blocks(document, "console").into_iter().flat_map(str::lines) {
-        match line.strip_prefix("$ ") {
-            Some(command) => steps.push(Step {
-                command: command.to_owned(),
-                expected: Vec::new(),
-            }),
-            None => steps
-                .last_mut()
-                .expect("a command first")
-                .expected
-                .push(line.to_owned()),
-        }
-    }
-    steps
-}
-
-/// Whether `line` is `expected`, in which `…` stands for any text.
-fn matches(expected: &str, line: &str) -> bool {
-    let mut parts = expected.split('…');
-    let first = parts.next().expect("split gives one part");
-    let Some(mut rest) = line.strip_prefix(first) else {
-        return false;
-    };
-    let mut last = None;
-    for part in parts {
-        match rest.find(part) {
-            Some(at) => rest = &rest[at + part.len()..],
-            None => return false,
-        }
-        last = Some(part);
-    }
-    // After a `…` at the end of the line, any text may follow. Otherwise the line must end with the
-    // last part.
-    rest.is_empty() || last == Some("") || last.is_some_and(|part| line.ends_with(part))
-}
-
-/// `mcomp up` or `mcomp gateway`, stopped by Ctrl-C at the end of the document.
+/// A process that is killed when this is dropped.
 struct Running(Child);
-
-impl Running {
-    fn start(folder: &Path, args: &[&str]) -> (Running, String) {
-        let mut command = mcomp(args);
-        let mut child = command
-            .current_dir(folder)
-            .stdout(Stdio::piped())
-            .spawn()
-            .expect("mcomp starts");
-        let mut ready = String::new();
-        BufReader::new(child.stdout.take().expect("piped"))
-            .read_line(&mut ready)
-            .expect("a ready line");
-        (Running(child), ready)
-    }
-
-    fn stop(mut self) {
-        let pid = Pid::from_raw(self.0.id().cast_signed()).expect("a pid");
-        kill_process(pid, Signal::INT).expect("it runs");
-        assert!(
-            self.0.wait().expect("it ends").success(),
-            "Ctrl-C ends it with exit code 0"
-        );
-    }
-}
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // Kills its children, too. Has no effect after `stop`.
         let _ = self.0.kill();
         let _ = self.0.wait();
     }
-}
-
-fn run(step: &Step, folder: &Path) {
-    let bin = Path::new(MCOMP)
-        .parent()
-        .expect("a folder")
-        .display()
-        .to_string();
-    let path = std::env::var("PATH").unwrap_or_default();
-    // Some commands are loops that wait for an event.
-    let mut command = Command::new("timeout");
-    command.args(["300", "bash"]);
-    // The group sends stderr to the same place as stdout.
-    command
-        .args(["-c", &format!("{{ {}\n}} 2>&1", step.command)])
-        .current_dir(folder)
-        .stdin(Stdio::null());
-    command.env("PATH", format!("{bin}:{path}"));
-    remove_variables(&mut command);
-    let output = command.output().expect("bash runs");
-    let found = String::from_utf8(output.stdout).expect("text");
-    compare(step, &found);
-    assert!(
-        output.status.success(),
-        "{}: {:?}\n{found}",
-        step.command,
-        output.status
-    );
 }
 
 /// Removes the variables that would change what mcomp does.
@@ -147,97 +47,14 @@ fn remove_variables(command: &mut Command) {
     }
 }
 
-fn compare(step: &Step, found: &str) {
-    let expected: Vec<&str> = step.expected.iter().map(|line| line.trim_end()).collect();
-    let found: Vec<&str> = found.lines().map(str::trim_end).collect();
-    let same = expected.len() == found.len()
-        && expected
-            .iter()
-            .zip(&found)
-            .all(|(expected, line)| matches(expected, line));
-    assert!(
-        same,
-        "$ {}\nexpected:\n{}\nfound:\n{}",
-        step.command,
-        expected.join("\n"),
-        found.join("\n")
-    );
-}
-
-/// Runs all commands of a document. The cluster has its own name and loopback address, because
-/// other tests run at the same time.
-fn run_document(document: &str) {
-    let cluster = Setup::new(3, "64MiB").prepare();
-    fs::remove_file(cluster.config_path()).expect("the document writes its own");
-    let ip = cluster
-        .address(0)
-        .split(':')
-        .next()
-        .expect("an address")
-        .to_owned();
-    let document = read(document)
-        .replace("127.0.0.1", &ip)
-        .replace("cluster demo-…", &format!("cluster {}", cluster.name));
-    let folder = cluster.dir.path();
-
-    let has_curl = Command::new("curl")
-        .arg("--version")
-        .stdout(Stdio::null())
-        .status()
-        .is_ok();
-    if !has_curl {
-        skip("curl is not installed");
-    }
-    let listen = format!("{ip}:8080");
-    let mut running = Vec::new();
-    for step in steps(&document) {
-        let args: &[&str] = match step.command.as_str() {
-            "mcomp up" => &["up"],
-            "mcomp gateway" => &["gateway", "--listen", &listen],
-            command if command.starts_with("curl ") && !has_curl => continue,
-            command => {
-                run(&step, folder);
-                if command == "mcomp config init" {
-                    let sample =
-                        fs::read_to_string(cluster.config_path()).expect("the new mcomp.cfg");
-                    let name = sample
-                        .lines()
-                        .find(|line| line.starts_with("name = "))
-                        .expect("the cluster has a name");
-                    let adapted = sample.replace(name, &format!("name = \"{}\"", cluster.name));
-                    let adapted = adapted.replace("127.0.0.1", &ip);
-                    fs::write(cluster.config_path(), adapted).expect("mcomp.cfg is written");
-                }
-                continue;
-            }
-        };
-        let (started, ready) = Running::start(folder, args);
-        compare(&step, &ready);
-        running.push(started);
-    }
-    for process in running.into_iter().rev() {
-        process.stop();
-    }
-    cluster.ok(&["purge"]);
-}
-
-#[test]
-fn every_command_of_the_readme_works() {
-    run_document("README.md");
-}
-
-#[test]
-fn every_command_of_the_guide_works() {
-    run_document("docs/guide.md");
-}
-
 /// The program uses no code of mcomp, so it shows that the document is enough to write a client.
 #[test]
 fn the_client_in_the_protocol_document_works() {
     let cluster = Setup::new(3, "64KiB").start_servers();
     cluster.wait_until_serving();
     let ip = cluster.address(0).replace(":7401", "");
-    let program = blocks(&read("docs/internals/protocol.md"), "python")[0].replace("127.0.0.1", &ip);
+    let program =
+        blocks(&read("docs/internals/protocol.md"), "python")[0].replace("127.0.0.1", &ip);
     let program = program
         .replace("demo", &cluster.name)
         .replace("64 << 20", "64 << 10");
@@ -246,14 +63,6 @@ fn the_client_in_the_protocol_document_works() {
     };
     assert_eq!(output.stdout, b"b'hello'\n", "{output:?}");
     assert_eq!(cluster.ok(&["read", "0", "5"]), b"hello");
-}
-
-#[test]
-fn every_command_of_the_operations_page_works() {
-    match Command::new("jq").arg("--version").output() {
-        Ok(_) => run_document("docs/operations.md"),
-        Err(_) => skip("jq is not installed"),
-    }
 }
 
 #[test]
@@ -291,20 +100,20 @@ fn the_readme_names_the_commands_that_ci_runs() {
 }
 
 #[test]
-fn the_program_of_the_guide_is_an_example() {
-    let guide = read("docs/guide.md");
-    let [program] = blocks(&guide, "rust")[..] else {
-        panic!("the guide has one program")
+fn the_program_of_the_rust_page_is_an_example() {
+    let page = read("docs/reference/rust.md");
+    let [program] = blocks(&page, "rust")[..] else {
+        panic!("the page has one program")
     };
     assert!(
         read("client/examples/counter.rs").ends_with(&format!("\n\n{program}")),
         "counter.rs differs"
     );
 
-    let dependencies = blocks(&guide, "toml")
+    let dependencies = blocks(&page, "toml")
         .into_iter()
         .find_map(|text| text.strip_prefix("[dependencies]\n"));
-    for line in dependencies.expect("the guide has a Cargo.toml").lines() {
+    for line in dependencies.expect("the page has a Cargo.toml").lines() {
         let (package, rest) = line
             .split_once(" = { path = \"../mcomp/")
             .expect("a path beside the new project");
@@ -316,21 +125,6 @@ fn the_program_of_the_guide_is_an_example() {
             manifest.contains(&format!("name = \"{package}\"")),
             "{line}"
         );
-    }
-}
-
-#[test]
-fn the_configuration_of_the_guide_is_valid() {
-    for text in blocks(&read("docs/guide.md"), "toml")
-        .into_iter()
-        .filter(|text| !text.starts_with("[dependencies]"))
-    {
-        Config::parse(
-            text,
-            Path::new("/etc/mcomp/mcomp.cfg"),
-            &Overrides::default(),
-        )
-        .expect("a valid configuration");
     }
 }
 

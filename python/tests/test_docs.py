@@ -1,0 +1,107 @@
+"""Every example of the manual works as shown, and every page stays within its word budget."""
+
+import re
+import subprocess
+import sys
+from pathlib import PurePath
+
+import pages
+import pytest
+from support import ROOT
+
+PAGES = sorted(
+    str(path.relative_to(ROOT))
+    for pattern in ("*.md", "python/README.md", "docs/*.md", "docs/[a-z]*/*.md")
+    for path in ROOT.glob(pattern)
+)
+
+# The most words of prose that a page may have. The first matching pattern applies.
+BUDGETS = {
+    "README.md": 600,
+    "docs/installation.md": 200,
+    "docs/tutorials/*": 700,
+    "docs/how-to/*": 500,
+    "docs/operate/runbook.md": 2300,
+    "docs/operate/*": 700,
+    "docs/explanation/*": 800,
+}
+TOTAL_BUDGET = 20_000
+
+
+def read(page):
+    return (ROOT / page).read_text()
+
+
+def budget(page):
+    for pattern, words in BUDGETS.items():
+        if PurePath("/", page).match("/" + pattern):
+            return words
+    return None
+
+
+def prose_words(page):
+    """Counts the words outside fenced blocks, comments and link targets. Tables count as prose."""
+    text = pages.BLOCK.sub("", read(page))
+    text = re.sub(r"<!--.*?-->|(?<=\])\(.*?\)", "", text)
+    return sum(1 for word in text.split() if re.search(r"\w", word))
+
+
+def runs_here(page):
+    """Whether the page has examples that need nothing beyond this test's environment."""
+    if read(page).startswith("<!-- tested by "):
+        return False
+    for block in pages.blocks(read(page)):
+        if block.language in ("pycon", "console") and not block.tester:
+            return True
+    return False
+
+
+@pytest.mark.parametrize("page", filter(runs_here, PAGES))
+def test_examples_print_what_the_page_shows(page):
+    subprocess.run([sys.executable, pages.__file__, ROOT / page], check=True)
+
+
+@pytest.mark.parametrize("page", PAGES)
+def test_every_block_has_a_test(page):
+    for tester in re.findall(r"^ *<!-- tested by (\S+) -->$", read(page), re.MULTILINE):
+        assert (ROOT / tester).is_file()
+
+    outside_blocks = pages.BLOCK.sub("", read(page))
+    blocks = pages.blocks(read(page))
+    for block in blocks:
+        is_directive = block.language.startswith("{")
+        if is_directive or block.tester or block.language in ("pycon", "console", "text"):
+            continue
+        assert block.file_name, f"nothing runs the block at {page}:{block.line}"
+        users = [other.code for other in blocks if other is not block]
+        stem = PurePath(block.file_name).stem
+        assert stem in "".join(users), f"no example uses {block.file_name}"
+    assert not re.search(r"^ *```", outside_blocks, re.MULTILINE), "a block is not closed"
+
+
+@pytest.mark.parametrize("page", filter(budget, PAGES))
+def test_a_page_stays_within_its_budget(page):
+    assert prose_words(page) <= budget(page)
+    for block in pages.blocks(read(page)):
+        for line in block.code.splitlines():
+            assert len(line) <= 79, "the site would cut this line off"
+
+
+def test_the_manual_stays_within_its_budget():
+    assert sum(prose_words(page) for page in filter(budget, PAGES)) <= TOTAL_BUDGET
+
+
+@pytest.mark.parametrize(
+    "block",
+    [
+        "```pycon\n>>> 1 + 1\n3\n```",
+        "```console\n$ echo one\ntwo\n```",
+        "```console\n$ echo unexpected\n```",
+        "```console\n$ false\n```",
+    ],
+)
+def test_a_wrong_example_fails(block, tmp_path):
+    page = tmp_path / "page.md"
+    page.write_text(block)
+    result = subprocess.run([sys.executable, pages.__file__, page], capture_output=True, text=True)
+    assert "AssertionError" in result.stderr

@@ -8,6 +8,7 @@ data. Each case checks its results. A missed target is no failure of the run.
 import contextlib
 import operator
 import socket
+import subprocess
 import sys
 import time
 
@@ -358,7 +359,10 @@ def submit_tasks(size_mib, count):
 
         ours = typical(lambda number: submit_all(shared, number), count)
         theirs = typical(lambda number: submit_all("argument", number), count)
-    return compared(f"100 submits with {size_mib} MiB", ours, "a string", theirs, at_most=1.2)
+    row = compared(f"100 submits with {size_mib} MiB", ours, "a string", theirs, at_most=1.2)
+    # The chart only has comparisons with other systems.
+    row.chart = ""
+    return row
 
 
 def traffic():
@@ -460,9 +464,8 @@ def read_saved(size_mib):
         assert np.array_equal(mcomp.open_snapshot(path)["table"][ids[number]], table[ids[number]])
 
     ten = typical(read, 5)
-    export = typical(
-        lambda _: lab.command(0, "snapshot", "export", path, "-o", lab.FOLDER / "image"), 1
-    )
+    command = [*lab.MCOMP, "snapshot", "export", path, "-o", lab.FOLDER / "image"]
+    export = typical(lambda _: subprocess.check_output(command), 1)
     title = f"ten rows of a snapshot of {size_mib} MiB: per cent of an export"
     return Row(
         title,

@@ -283,7 +283,7 @@ def main(description, cases, machines):
 
         chart.draw(
             {row.chart: row.value for row in table if row.chart},
-            options.round_trip_us,
+            f"{options.round_trip_us} µs per round trip",
             options.chart,
         )
     return int(has_failed)

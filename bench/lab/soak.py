@@ -268,8 +268,8 @@ class Soak:
 
     @contextlib.contextmanager
     def move(self, server):
-        """Moves a server as docs/operations.md describes. The block runs while the old processes
-        redirect their clients, and afterwards we wait for them to end by themselves.
+        """Moves a server as docs/operate/resize.md describes. The block runs while the old
+        processes redirect their clients, and afterwards we wait for them to end by themselves.
         """
         source = self.machine_of[server]
         old = [self.daemons.pop((role, server)) for role in ROLES]

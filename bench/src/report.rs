@@ -20,8 +20,8 @@ const HEAD: &str = "\
 
 Raw tables of one run. `scripts/bench-peers --markdown bench/measurements.md` replaces this file; \
                     do not edit it.
-[performance.md](../docs/explanation/performance.md) has the summary, \
-                    [performance-notes.md](../docs/internals/performance-notes.md) explains the \
+[Performance](../docs/explanation/performance.md) has the summary, \
+                    [the notes](../docs/internals/performance-notes.md) explain the \
                     cases.
 ";
 

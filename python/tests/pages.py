@@ -165,6 +165,8 @@ def run(page, cleanup):
     os.chdir(folder)
     os.environ["DASK_TEMPORARY_DIRECTORY"] = folder
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    # Another program may be using the port of Dask's dashboard.
+    os.environ["PYTHONWARNINGS"] = "ignore:Port 8787"
     # The reader has no cluster yet.
     for name in ("MCOMP_CONFIG", "MCOMP_SEEDS"):
         os.environ.pop(name, None)

@@ -1,4 +1,4 @@
-"""The Python client of docs/internals/protocol.md, which uses no code of mcomp, works with a secret."""
+"""The Python programs in the specifications of the protocol and of snapshot files work."""
 
 import contextlib
 import hashlib
@@ -11,6 +11,9 @@ import struct
 import tomllib
 from pathlib import Path
 
+import mcomp
+import numpy as np
+import pages
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from support import ROOT, command, scratch, wait_until
@@ -135,3 +138,16 @@ def test_the_test_vector(tmp_path):
     # Roles can't share a key, and the server's key is derived from that of the node.
     secret.write_text(f"client {'08' * 32}\nnode {key.hex()}\n")
     assert keys(export(secret, tmp_path / "client"), "server") == [vector["server.public"]]
+
+
+@pytest.mark.parametrize("compress", [True, False])
+def test_the_parser_of_snapshot_files(compress):
+    specification = (ROOT / "docs/internals/snapshot-format.md").read_text()
+    parser = {}
+    exec(pages.blocks(specification)[-1].code, parser)
+
+    with mcomp.scratch(2, "1MiB", compress=compress) as cluster:
+        mcomp.put("numbers", np.arange(200_000), split=True)
+        path = mcomp.snapshot().path
+        [node_key] = keys(Path(cluster.config).with_name("mcomp.secret"), "node")
+        assert parser["read_full"](path, bytes.fromhex(node_key)) == mcomp.raw.read(0, 2 << 20)

@@ -10,7 +10,7 @@ import mcomp.xarray
 import mcomp.zarr
 import numpy as np
 import pytest
-from mcomp._batch import Batch, RawBatch
+from mcomp._batch import RawBatch
 from mcomp._cluster import Raw
 
 
@@ -18,7 +18,7 @@ def public_api():
     """Map the qualified name of each public module, function, class and member to the object."""
     objects = [getattr(mcomp, name) for name in mcomp.__all__]
     objects += [mcomp.shared_memory.SharedMemory, mcomp.shared_memory.ShareableList]
-    objects += [mcomp.zarr.Store, mcomp.raw.Allocation, Batch, Raw, RawBatch]
+    objects += [mcomp.zarr.Store, mcomp.raw.Allocation, Raw, RawBatch]
     modules = mcomp, mcomp.errors, mcomp.raw, mcomp.xarray, mcomp.zarr
     api = {module.__name__: module for module in modules}
     api.update({f"xarray.{name}": getattr(mcomp.xarray, name) for name in mcomp.xarray.__all__})
@@ -60,6 +60,8 @@ def test_example(name):
     variables = {"asyncio": asyncio, "mcomp": mcomp, "np": np}
     text = inspect.cleandoc(API[name].__doc__)
     example = doctest.DocTestParser().get_doctest(text, variables, name, None, 0)
+    for line in text[text.index(">>>") :].splitlines():
+        assert len(line) <= 79, "the site would cut this line off"
     failed, attempted = doctest.DocTestRunner(verbose=False).run(example)
     assert attempted > 0
     assert failed == 0

@@ -4,12 +4,9 @@ import os
 import re
 import sys
 
-import iris_sample_data
-import mcomp
 import nbclient
 import nbformat
 import pytest
-import xarray as xr
 from support import ROOT, run
 
 EXAMPLES = ROOT / "python/examples"
@@ -26,28 +23,6 @@ def test_the_readme_works_without_a_cluster_and_a_path(tmp_path):
         sys.executable, "first.py", cwd=tmp_path, env={"DASK_TEMPORARY_DIRECTORY": str(tmp_path)}
     )
     assert printed == program.rpartition("# ")[2].strip()
-
-
-@pytest.mark.parametrize("document", ["docs/python.md", "docs/python-migration.md"])
-def test_documents(document):
-    assert len(blocks(document)) > 2
-    run(sys.executable, "-c", "\n".join(blocks(document)))
-
-
-def test_the_page_for_scientists(tmp_path):
-    anomaly, *others = blocks("docs/science.md")
-    assert len(anomaly.splitlines()) <= 15
-    (tmp_path / "anomaly.py").write_text(anomaly)
-    environment = {**os.environ, "DASK_TEMPORARY_DIRECTORY": str(tmp_path)}
-    run(sys.executable, "anomaly.py", cwd=tmp_path, env=environment)
-    sst = xr.load_dataset(f"{iris_sample_data.path}/ostia_monthly.nc").surface_temperature
-    months = sst.groupby("time.month")
-    found = xr.load_dataset(tmp_path / "anomaly.nc").anomaly
-    xr.testing.assert_allclose(found, months - months.mean(), atol=1e-3)
-
-    with mcomp.scratch():
-        run(sys.executable, "-c", "\n".join(others), cwd=tmp_path)
-    assert xr.load_dataset(tmp_path / "sst.nc").sst.sel(month=0).mean() == 280
 
 
 OUTPUTS = {

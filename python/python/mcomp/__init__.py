@@ -1,19 +1,19 @@
 """NumPy arrays that processes on many machines share by name.
 
-The module-level functions are the methods of a default `Cluster`, which is opened on first use. It
-takes its configuration from `$MCOMP_SEEDS`, from the file in `$MCOMP_CONFIG`, from `./mcomp.cfg`,
-or from the mcomp.cfg that is installed for this user (for example by `mcomp join`) or for this
-machine. Use `connect` to reach a different cluster, or `scratch` to start a temporary one.
+The module-level functions are the methods of a default `Cluster`, which is opened on first use.
+`connect` explains how its configuration is found, and reaches other clusters. If you have no
+cluster yet, `scratch` starts a temporary one.
 
 `mcomp.raw` has the calls for raw bytes, and `mcomp.errors` has the exceptions and warnings.
 
 Examples
 --------
->>> import mcomp, numpy as np
+>>> import mcomp
+>>> import numpy as np
 >>> temps = mcomp.put("temps", np.zeros((100, 4), "f4"))
 >>> temps[3] = [1, 2, 3, 4]  # visible to everyone once the statement returns
 
-Any process on any machine can now attach to the array. Indexing returns a private copy:
+Any process on any machine can now attach to the array, and read from it:
 
 >>> mcomp.attach("temps")[3, ::2]
 array([1., 3.], dtype=float32)
@@ -29,6 +29,7 @@ from typing import TYPE_CHECKING, Any
 from mcomp import _cluster, _mappings, _resident  # noqa: F401 (the native module calls _resident)
 from mcomp import errors as errors
 from mcomp import raw as raw
+from mcomp._batch import Batch
 from mcomp._cluster import Cluster
 from mcomp._errors import Error
 from mcomp._mappings import pin, sync
@@ -66,17 +67,17 @@ def connect(
     ----------
     config : str or path-like, optional
         Path to mcomp.cfg, or to a bundle (a configuration packed with credentials). By default,
-        search as the module-level functions do.
+        search as described in the notes.
     seeds : str or sequence of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
         Seconds that a request can go without progress before it fails. Defaults to the
-        `client.timeout` setting.
+        ``client.timeout`` setting.
 
     Returns
     -------
     Cluster
-        A client with the same methods as this module. Use it in a `with` block, or `close` it.
+        A client with the same methods as this module. Use it in a ``with`` block, or close it.
 
     Raises
     ------
@@ -85,10 +86,18 @@ def connect(
     ConnectionError
         If none of the seeds can be reached.
 
+    Notes
+    -----
+    Without `config` and `seeds`, this call and the module-level functions use the servers in
+    ``$MCOMP_SEEDS``, or else the file in ``$MCOMP_CONFIG``. If neither is set, they look for
+    mcomp.cfg in the current folder, in ``~/.config/mcomp`` and in ``/etc/mcomp``. A file in the
+    current folder that another user controls is skipped with a warning.
+
     Examples
     --------
-    >>> with mcomp.scratch(1, "1MiB") as running, mcomp.connect(running.config) as cluster:
-    ...     cluster.create("grid", (2, 3)).shape
+    >>> with mcomp.scratch(1, "1MiB") as running:
+    ...     with mcomp.connect(running.config) as cluster:
+    ...         cluster.create("grid", (2, 3)).shape
     (2, 3)
     """
     return Cluster(config, seeds=seeds, timeout=timeout)
@@ -112,8 +121,8 @@ def scratch(
 
     The module-level functions then use this cluster, in this process, in the processes that it
     starts, and in the Dask or Ray workers given by `on` or `workers`, also those that arrive later.
-    The cluster and its memory disappear when the `with` block exits, on `close`, or when this
-    process exits or is killed. The cluster gets its own secret, so other users cannot connect.
+    The cluster and its memory disappear when the ``with`` block exits, when you close it, or when
+    this process exits or is killed. It gets its own secret, so other users cannot connect.
 
     In a notebook or REPL, a second call with the same arguments returns the running cluster, so
     running a cell again keeps the arrays.
@@ -123,8 +132,9 @@ def scratch(
     servers : int, optional
         Total number of servers. Defaults to one per machine, or to three if `on` is None.
     size : str or int, optional
-        Memory per server, in bytes or as a string with a unit. Defaults to 64 MiB, or to less if
-        /dev/shm is small, or to more if `resume` needs it.
+        Memory per server, as a string with a unit, or as a number of bytes, which is rounded up to
+        a multiple of 4 KiB. Defaults to 64 MiB, or to less if /dev/shm is small, or to more if
+        `resume` needs it.
     replicas : {1, 3, 5}, default 1
         Number of copies of each block.
     on : distributed.Client, "ray", "slurm" or list of str, optional
@@ -144,10 +154,10 @@ def scratch(
         if that snapshot fails. By default, snapshots go to a temporary folder that is deleted with
         the cluster.
     resume : str or path-like, optional
-        A folder of snapshots to start from, or one file in it. This implies `snapshots`. We choose
-        the newest snapshot that a program took, or else the newest one that was saved at a job's
-        end. If the folder is empty or missing, the cluster starts empty. If `snapshots` names
-        another folder that already has snapshots, we resume from that folder instead.
+        A folder of snapshots to start from, or one file in it. This implies `snapshots`. The
+        cluster loads the newest snapshot that a program took, or else the newest one that was saved
+        at a job's end. If the folder is empty or missing, it starts empty. If `snapshots` names
+        another folder that already has snapshots, it resumes from that folder instead.
     compress : bool, default True
         Whether to compress snapshots. Random rows are several times faster to read from an
         uncompressed one.
@@ -170,12 +180,17 @@ def scratch(
     ConnectionError
         If the cluster fails to start. The message names the machine.
 
+    Notes
+    -----
+    To look at the cluster from a second terminal, print the result's `Cluster.config`, and set
+    ``MCOMP_CONFIG`` to that path there. The ``mcomp`` command and Python programs of the same user
+    then find this cluster.
+
     Examples
     --------
     >>> with mcomp.scratch(servers=2, size="1MiB"):
     ...     len(mcomp.status())
     2
-    >>> cluster = mcomp.scratch(on=["node1", "node2"], size="8GiB")  # doctest: +SKIP
     """
     from mcomp._jobs import _scratch
 
@@ -212,9 +227,9 @@ local_server = _default.local_server
 reconnect = _default.reconnect
 
 __all__ = [
-    "Array", "Cluster", "Error", "Shard", "Snapshot", "attach", "barrier", "batch", "connect",
-    "create", "get", "local_server", "lock", "ls", "open_snapshot", "pin", "put", "reconnect",
-    "remove", "scratch", "snapshot", "status", "sync",
+    "Array", "Batch", "Cluster", "Error", "Shard", "Snapshot", "attach", "barrier", "batch",
+    "connect", "create", "get", "local_server", "lock", "ls", "open_snapshot", "pin", "put",
+    "reconnect", "remove", "scratch", "snapshot", "status", "sync",
 ]  # fmt: skip
 
 # We import these on first use, so that `import mcomp` is fast and does not require NumPy.

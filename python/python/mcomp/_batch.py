@@ -24,23 +24,18 @@ class _Cluster(Protocol):
     def _core(self) -> _core.Cluster: ...
 
 
-class Batch:
+class Batch:  # numpydoc ignore=PR01
     """Operations that are queued during a `with` block and sent together when it exits.
 
-    Create one with `Cluster.batch`. A batch saves round trips, but it is not a transaction: each
+    Create one with `mcomp.batch`. A batch saves round trips, but it is not a transaction: each
     operation succeeds or fails on its own. If the `with` block raises, nothing is sent. Queuing an
     operation after the block has ended raises `ValueError`.
-
-    Parameters
-    ----------
-    cluster : Cluster
-        The cluster that receives the operations.
 
     Attributes
     ----------
     results : list
         After the `with` block, one entry per operation: the elements for `get`, bytes for
-        `raw.read`, the previous value for `raw.add`, None for the other operations, or the
+        ``raw.read``, the previous value for ``raw.add``, None for the other operations, or the
         `mcomp.Error` with which the operation failed.
 
     Raises
@@ -103,7 +98,11 @@ class Batch:
 
     @property
     def raw(self) -> RawBatch:
-        """The operations on raw bytes, which ignore the dtype of an array, as in `mcomp.raw`."""
+        """The operations on raw bytes, which ignore the dtype of an array.
+
+        ``batch.raw.read``, ``batch.raw.write`` and ``batch.raw.add`` take the same arguments as
+        `mcomp.raw.read`, `mcomp.raw.write` and `mcomp.raw.add`, and queue that operation.
+        """
         return RawBatch(self)
 
     def get(self, array: Array, index: Any) -> None:

@@ -35,7 +35,7 @@ class Cluster:
     default cluster. A client can be shared between threads, and keeps working after a fork.
 
     Besides the errors that each method lists, any call that needs a server can raise
-    `ConnectionError`, `TimeoutError` or another subclass of `mcomp.Error`.
+    `ConnectionError`, `TimeoutError` or another `mcomp.Error`. See :doc:`/docs/reference/errors`.
 
     Parameters
     ----------
@@ -105,7 +105,7 @@ class Cluster:
 
     @property
     def config(self) -> str:
-        """The path to the cluster's mcomp.cfg, or "seeds:" followed by the `seeds` argument."""
+        """The path to the cluster's mcomp.cfg, or "seeds:" followed by the seeds' addresses."""
         return str(self._core.config)
 
     @property
@@ -146,8 +146,9 @@ class Cluster:
     def reconnect(self) -> None:
         """Resume work after the cluster's memory was restored from a snapshot.
 
-        After a restore, calls raise `RestoredError` so that a program cannot overlook that its data
-        went back in time. This call acknowledges the restore. Attach your arrays again afterwards.
+        After a restore, calls raise `mcomp.errors.RestoredError` so that a program cannot overlook
+        that its data went back in time. This call acknowledges the restore. Attach your arrays
+        again afterwards.
 
         Examples
         --------
@@ -251,8 +252,8 @@ class Cluster:
         attrs : dict, optional
             Attributes such as units, which cannot be changed later. The keys are strings, and the
             values are strings, numbers, None, or lists and dicts of these. NumPy values become
-            lists and numbers, and bytes are decoded as UTF-8. As JSON, they must fit in 4 KiB. See
-            `Array.attrs`.
+            lists and numbers, and bytes are decoded as UTF-8, so you can pass the ``attrs`` of an
+            h5py dataset. See `Array.attrs`.
         fill_value : scalar, default 0
             The initial value of every element, which `dtype` must be able to hold; floats are
             rounded. The name only appears once the array is filled. With 0 or None, the elements
@@ -260,7 +261,8 @@ class Cluster:
         maxshape : int or tuple of int, optional
             Let the array grow up to this shape, with `Array.append` and `Array.resize`. It can
             differ from `shape` only in axis 0, and requires order "C". All its memory is reserved
-            at once.
+            at once. `split` divides the rows of `maxshape`, so the first rows all lie on one
+            server.
         replace : bool, default False
             Atomically replace an existing value with this name, as in `put`.
         order : {"C", "F"}, default "C"
@@ -270,11 +272,12 @@ class Cluster:
             when this client is closed, or 10 seconds after this process is killed or stopped.
         align_rows : bool, default False
             Pad each row to a power of two in bytes, so that no row crosses a block boundary and
-            `Array.read` never returns a half-written row. Requires order "C" and rows of at most 4
-            KiB.
+            `Array.read` never returns a half-written row. Requires order "C" and rows of at most
+            4 KiB. The padding is part of the bytes that `mcomp.raw.read` returns.
         server : int, optional
             ID of the server that must hold the whole array. By default, the cluster chooses, and
-            splits the array if no single free range is large enough.
+            splits the array if no single free range is large enough. With replicas, this is the
+            first of the servers that store a copy.
         split : bool or iterable of int, default False
             Divide axis 0, or in order "F" the last axis, evenly among all servers (True), or among
             the listed server IDs. With True, other servers take what a full server has no room
@@ -295,7 +298,8 @@ class Cluster:
         TypeError
             If the dtype cannot be shared, or an attribute cannot be stored.
         ValueError
-            If the arguments are invalid or contradict each other.
+            If the arguments are invalid or contradict each other, or if the name, the dtype or the
+            attributes exceed the :doc:`/docs/reference/limits`.
 
         Examples
         --------
@@ -303,7 +307,12 @@ class Cluster:
         >>> grid[0] = 7
         >>> grid[...].tolist()
         [[7, 7, 7], [0, 0, 0]]
-        >>> sst = mcomp.create("sst", 2, dims=("time",), attrs={"units": "K"}, fill_value=np.nan)
+
+        Dimension names and attributes stay with the array, also in snapshots:
+
+        >>> sst = mcomp.create(
+        ...     "sst", 2, dims=("time",), attrs={"units": "K"}, fill_value=np.nan
+        ... )
         >>> sst.dims, sst.attrs["units"], sst[:].tolist()
         (('time',), 'K', [nan, nan])
         """
@@ -377,8 +386,7 @@ class Cluster:
         an immutable object, which you load with `get`.
 
         Arrays of h5py, zarr, netCDF4, Dask and xarray are copied piece by piece, so they need not
-        fit in this process's memory. Their missing (masked) floats become NaN. For a whole
-        `xarray.Dataset`, use `mcomp.xarray.put`.
+        fit in this process's memory. For a whole `xarray.Dataset`, use `mcomp.xarray.put`.
 
         Parameters
         ----------
@@ -392,12 +400,15 @@ class Cluster:
             names of `value`, if it has a name for every axis.
         attrs : dict, optional
             As in `create`, with the same restriction as `dims`. Defaults to the attributes of an
-            `Array` or an `xarray.DataArray`. Those of h5py, zarr and netCDF4 are not copied.
+            `Array` or an `xarray.DataArray`. Those of h5py, zarr and netCDF4 are not copied,
+            because some, such as "scale_factor", describe the file's packed values.
         replace : bool, default False
             Atomically replace an existing value with this name. The cluster briefly needs room for
             both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.
         allow_pickle : bool, default False
-            Pickle a value of any other type instead of rejecting it.
+            Pickle a value of any other type instead of rejecting it. `get` then needs
+            `allow_pickle` too. The ndarrays inside are still shared, an `Array` inside stays a
+            handle, and a mapped array is copied.
         align_rows : bool, default False
             As in `create`. Only valid if the value becomes an `Array`.
         server : int, optional
@@ -417,10 +428,34 @@ class Cluster:
         MemoryError
             If there is not enough free memory.
         TypeError
-            If `get` could not return the value unchanged, and `allow_pickle` is false.
+            If `get` could not return the value unchanged, and `allow_pickle` is false. The message
+            names the offending part, such as ``value['run']['args']``. See
+            :doc:`/docs/reference/limits`.
         ValueError
             If an array of integers has missing elements, if `dims` or `attrs` are invalid, or if a
             string or path is given with `split` or `dims`.
+
+        Notes
+        -----
+        **Files.** Pass the library's array itself. Calling `numpy.asarray` on it first would load
+        all of it, and turn netCDF's missing values into numbers such as 1e20. The file is read in
+        slabs of 8 MiB that consist of whole chunks, so copying an HDF5 dataset needs less than
+        64 MiB, unless a single compressed chunk is larger. To convert such a dataset on the way,
+        pass its ``astype("f4")`` or ``fields("x")``.
+
+        Packed netCDF variables are unpacked. Missing floats become NaN, missing times NaT, and
+        missing strings empty. For integers with missing values, `create` an array of floats, and
+        assign to it. A `xarray.DataArray` loses its coordinates.
+
+        **Dask arrays** are computed once, and the workers write their chunks directly to the
+        cluster. Through the client that `lock` yields, Dask keeps the whole result instead, and
+        this process copies it.
+
+        **Objects** come back exactly, including their dict keys, NaN, large integers, tied tensors
+        and bfloat16. A PyTorch checkpoint can hold the state dicts of the model, optimizer,
+        scheduler and ``GradScaler``, the states of random generators, and values such as a
+        ``torch.Size``, a dtype or a device. A DataFrame or Series keeps its dtypes, labels,
+        frequency, ``attrs`` and flags.
 
         Examples
         --------
@@ -472,12 +507,25 @@ class Cluster:
         MemoryError
             If the value keeps being replaced, and the cluster has no room to keep an old version.
         ValueError
-            If the value is damaged, or if it is a pickle and `allow_pickle` is false.
+            If the value is damaged, or if it is a pickle and `allow_pickle` is false. Also if a
+            column has an Arrow extension type whose package you have not imported yet.
 
         Warns
         -----
         CopyWarning
-            If the object had to be copied into this process instead of being shared.
+            If the object had to be copied into this process instead of being shared. That happens
+            if /dev/shm is too small, or if the process that fills the shared copy stalls for 5
+            seconds.
+
+        Notes
+        -----
+        The shared copy is a file in /dev/shm, even on a machine that runs a server. The first call
+        fills it, and later calls only look up the name. Files that no process uses any more are
+        removed by the next `get`, when a process exits, and by ``mcomp purge``.
+
+        If a value is replaced often, leave room in the cluster for two versions, plus one for each
+        slow reader. A reader never makes a writer fail: the writer takes the memory back, and the
+        reader gets `MemoryError`.
 
         Examples
         --------
@@ -512,6 +560,11 @@ class Cluster:
             If the name does not exist after `wait` seconds.
         ValueError
             If the name refers to an object or to raw memory rather than an array.
+
+        Notes
+        -----
+        Looking up a name needs a majority of all servers, as do `create`, `remove` and `Array.map`.
+        Once attached, an array needs only the servers that hold it.
 
         Examples
         --------
@@ -552,7 +605,8 @@ class Cluster:
         >>> _ = mcomp.create("grid", 3)
         >>> mcomp.remove("grid")
         >>> mcomp.remove("grid", missing_ok=True)
-        >>> _ = mcomp.create("run/u", 3), mcomp.create("run/v", 3), mcomp.create("run2", 3)
+        >>> for name in ("run/u", "run/v", "run2"):
+        ...     _ = mcomp.create(name, 3)
         >>> mcomp.remove("run", recursive=True)
         >>> mcomp.ls()
         ['run2']
@@ -603,15 +657,18 @@ class Cluster:
     def snapshot(self) -> Snapshot:
         """Save all of the cluster's memory to a file, while writers keep running.
 
-        The file shows the memory as of a single instant, the *cut*. The cluster's leading snapshot
-        process (the *master*) writes it to its own snapshot folder, where it stays until it is
-        deleted.
+        The file shows the memory as of a single instant. That instant can fall in the middle of a
+        step of your program, so take a checkpoint while the writers wait at a barrier.
+
+        The file is written to the snapshot folder on the machine that ``snapshot.master`` names in
+        mcomp.cfg, and stays there until it is deleted. A `mcomp.scratch` cluster deletes its
+        snapshots when it stops, unless you gave it a folder for them.
 
         Returns
         -------
         Snapshot
-            The new snapshot. If this process cannot read the master's folder, the call still
-            succeeds, but every use of the result except `path` raises.
+            The new snapshot. If this process cannot read the snapshot folder, the call still
+            succeeds, but every use of the result except `Snapshot.path` raises.
 
         Raises
         ------
@@ -622,7 +679,7 @@ class Cluster:
         -----
         RuntimeWarning
             If the file is incomplete. For example, it contains no value for a name that was created
-            or replaced so close to the cut that the order of the two is unknown.
+            or replaced just as the snapshot was taken.
 
         Examples
         --------
@@ -648,9 +705,9 @@ class Cluster:
         path : str or path-like
             A .mcs file on this machine.
         unsigned : bool, default False
-            Accept a file that our secret did not sign, such as one from another cluster. In a
-            `scratch` cluster, a file that your ``mcomp.snapshot-key`` next to it signed is
-            accepted anyway.
+            Accept a file that this cluster's secret did not sign, such as one from another cluster.
+            A `mcomp.scratch` cluster doesn't need this for a file that was signed with the
+            ``mcomp.snapshot-key`` in the same folder, if that key belongs to you.
 
         Returns
         -------
@@ -662,7 +719,7 @@ class Cluster:
         FileNotFoundError
             If the file does not exist.
         PermissionError
-            If our secret did not sign the file and `unsigned` is false.
+            If this cluster's secret did not sign the file and `unsigned` is false.
         mcomp.errors.FileError
             If the file is damaged, or its signature is wrong (even with `unsigned`).
 
@@ -688,6 +745,9 @@ class Cluster:
         fencing token, so the servers reject its writes to any memory block that a later holder has
         accessed through its own client. The token does not fence operations on names, so `remove`
         still succeeds after the lock was lost.
+
+        An array from `mcomp.attach` has no token, even inside the block, so its late write would
+        overwrite the work of the next holder. Every holder must attach through the yielded client.
 
         Parameters
         ----------
@@ -963,8 +1023,10 @@ class Raw:
         Examples
         --------
         >>> _ = mcomp.raw.alloc(8, "owner")
-        >>> mcomp.raw.compare_exchange("owner", 0, 7), mcomp.raw.compare_exchange("owner", 0, 8)
-        (True, False)
+        >>> mcomp.raw.compare_exchange("owner", 0, 7)
+        True
+        >>> mcomp.raw.compare_exchange("owner", 0, 8)
+        False
         """
         handle, addr, _ = locate(self._cluster._core, place, 8)
         swapped, _ = handle.compare_exchange(addr, expected, new)

@@ -11,7 +11,8 @@ class Error(Exception):
     Attributes
     ----------
     kind : str
-        A stable identifier for the failure, the same as in the JSON output of the `mcomp` command.
+        A stable identifier for the failure, the same as in the JSON output of the ``mcomp``
+        command. See :doc:`/docs/reference/errors`.
     outcome : {"fail", "unknown"}
         "fail" if the operation had no effect. "unknown" if it might have had one, in which case you
         should check the memory before retrying.
@@ -89,7 +90,7 @@ class FileError(Error, OSError, ValueError):
 
 
 class RestoredError(Error, ConnectionResetError):
-    """The cluster's memory was restored from a snapshot. Call `Cluster.reconnect` to continue."""
+    """The cluster's memory was restored from a snapshot. Call `mcomp.reconnect` to continue."""
 
 
 class UnknownOutcomeError(Error, OSError):
@@ -105,7 +106,7 @@ class CacheWarning(RuntimeWarning):
 
 
 class CopyWarning(RuntimeWarning):
-    """`get` made a private copy of an object, because it could not share one between processes."""
+    """`mcomp.get` made a private copy of an object, because it could not share one."""
 
 
 class OverlapWarning(RuntimeWarning):
@@ -119,7 +120,6 @@ _CLASSES = {
     "out_of_range": RangeError,
     "unaligned": UsageError,
     "too_large": UsageError,
-    "invalid": UsageError,
     "usage": UsageError,
     "config": UsageError,
     "unavailable": UnavailableError,

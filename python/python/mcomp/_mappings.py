@@ -63,8 +63,8 @@ def sync(memory: Any) -> None:
     Parameters
     ----------
     memory : ndarray or memoryview
-        A mapped array, the buffer of a `SharedMemory`, or a view of either. The whole mapping is
-        flushed, not only this view.
+        A mapped array, the buffer of a `mcomp.shared_memory.SharedMemory`, or a view of either. The
+        whole mapping is flushed, not only this view.
 
     Raises
     ------
@@ -90,7 +90,7 @@ def pin(memory: Any) -> Iterator[None]:
 
     Without a pin, a system call on mapped memory can fail with EFAULT. Anyone else who needs the
     pinned pages has to wait, so a pin expires after 1.5 seconds, or after two fifths of the
-    `mapping.lease` setting if that is shorter.
+    ``mapping.lease`` setting if that is shorter. ``O_DIRECT`` and io_uring always need a pin.
 
     Parameters
     ----------

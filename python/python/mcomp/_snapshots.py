@@ -78,7 +78,14 @@ class Snapshot:  # numpydoc ignore=PR01
     or if a failure had left the memory half-written or lost.
 
     The file stays open while this object or any of its arrays exists, so deleting the file in the
-    meantime is harmless.
+    meantime is harmless. A pickle of a snapshot or of its arrays contains the path, so Dask and Ray
+    workers need the same file at that path.
+
+    Notes
+    -----
+    Each random row costs the decompression of 32 KiB. If you read many, as for shuffled training
+    data, pass ``compress=False`` to `mcomp.scratch`, or set ``snapshot.level`` to 0 in mcomp.cfg. A
+    row then costs a read of 8 KiB, which is several times faster.
 
     Examples
     --------
@@ -245,9 +252,13 @@ class Snapshot:  # numpydoc ignore=PR01
         MemoryError
             If the cluster has no room for both versions.
         ValueError
-            If there are too many names for one atomic step. The names and their metadata (dtype,
-            shape, `dims` and `attrs`) must fit in 64 KiB, which is enough for about 700 arrays
-            without attributes. Nothing has changed then, so restore longer prefixes one by one.
+            If there are too many names for one atomic step (see :doc:`/docs/reference/limits`).
+            Nothing has changed then, so restore longer prefixes one by one.
+        PermissionError
+            If this cluster's secret did not sign the file, and it was not opened with
+            ``unsigned=True``.
+        mcomp.errors.MemoryLostError
+            If the snapshot lacks one of the values, or some of its bytes.
 
         Examples
         --------

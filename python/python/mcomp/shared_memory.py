@@ -2,6 +2,9 @@
 
 Processes on any machine can attach to this memory, and snapshots include it. Unlike in the standard
 library, it is never freed when a process exits, only by `SharedMemory.unlink`.
+
+Both classes attach as soon as they are unpickled, as in the standard library. That would also
+happen in Dask's scheduler, so pass only their name to a Dask task.
 """
 
 from __future__ import annotations
@@ -17,6 +20,8 @@ from mcomp import _core, _mappings, _pickles, _values
 from mcomp._cluster import Cluster, _unpickle, default_cluster
 from mcomp._errors import Error, ExistsError
 from mcomp._places import find
+
+__all__ = ["ShareableList", "SharedMemory"]
 
 
 def _make_filename() -> str:
@@ -63,6 +68,9 @@ class SharedMemory:
         If `create` is true and the name is taken.
     FileNotFoundError
         If `create` is false and the name does not exist.
+    MemoryError
+        If the cluster has too little free memory. The standard library would instead crash with
+        SIGBUS at a later store.
     ValueError
         If `size` is negative, or zero when creating, or if `name` is missing when attaching.
     mcomp.errors.MapError

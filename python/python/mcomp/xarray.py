@@ -7,7 +7,7 @@ lists its variables and coordinates. Delete all of them with ``mcomp.remove(NAME
 Examples
 --------
 >>> import xarray as xr
->>> weather = xr.Dataset({"rain": ("day", [0.0, 2.5], {"units": "mm"})}, {"day": [1, 2]})
+>>> weather = xr.Dataset({"rain": ("day", [0.0, 2.5])}, {"day": [1, 2]})
 >>> mcomp.xarray.put("weather", weather)
 >>> mcomp.ls("weather")
 ['weather', 'weather/day', 'weather/rain']
@@ -80,8 +80,9 @@ def put(
     names appear in one atomic step. The arrays hold the decoded values, such as kelvins instead of
     a file's packed integers. cftime dates are stored as integers with the attributes "units" and
     "calendar". Python strings are stored in a fixed-width string dtype that fits the longest one.
-    Missing strings come back as NaN. A variable's `encoding` keeps the format of its times, but not
-    its compression, chunks or packing.
+    A missing string is stored as the value of the attribute "mcomp_missing_string", and comes back
+    as NaN. A variable's ``encoding`` keeps the format of its times, but not its compression, chunks
+    or packing.
 
     Parameters
     ----------
@@ -107,8 +108,8 @@ def put(
     TypeError
         If a variable's values or attributes cannot be stored.
     ValueError
-        If a variable's attributes exceed 4 KiB, or the names and attributes of all variables exceed
-        64 KiB. Nothing has been copied in that case.
+        If the variables' names and attributes exceed the :doc:`/docs/reference/limits`. Nothing has
+        been copied in that case.
 
     Examples
     --------

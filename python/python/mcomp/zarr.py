@@ -1,13 +1,14 @@
 """A zarr store in cluster memory, which processes on many machines can use concurrently.
 
 Each key is stored as an allocation named PREFIX/KEY. zarr rewrites a whole chunk (or shard) for
-every change, so each chunk must have only one writer at a time.
+every change, so two writers of one chunk lose data even if they change different elements. Give
+each chunk one writer at a time, or use a `mcomp.Array`, which writes only the selected elements.
 
 Examples
 --------
->>> import mcomp.zarr, zarr
+>>> import zarr
 >>> store = mcomp.zarr.Store("weather")
->>> rain = zarr.create_array(store, shape=(100, 100), chunks=(10, 10), dtype="f4")
+>>> rain = zarr.create_array(store, shape=(8, 8), chunks=(4, 4), dtype="f4")
 >>> rain[0, :3] = 1.5
 >>> zarr.open_array(store)[0, :4].tolist()
 [1.5, 1.5, 1.5, 0.0]
@@ -32,6 +33,8 @@ from mcomp import _pickles, _values
 from mcomp._array import _JOBLIB_PROTOCOL
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import ExistsError, NotFoundError
+
+__all__ = ["Store"]
 
 
 class _Index(NamedTuple):
@@ -90,7 +93,8 @@ class Store(_Store):
     Examples
     --------
     >>> import zarr
-    >>> _ = zarr.create_array(mcomp.zarr.Store("weather"), shape=(10,), dtype="f4")
+    >>> store = mcomp.zarr.Store("weather")
+    >>> _ = zarr.create_array(store, shape=(10,), dtype="f4")
     >>> mcomp.ls("weather/")
     ['weather/zarr.json']
     """
@@ -286,7 +290,7 @@ class Store(_Store):
         prototype : BufferPrototype
             Determines the type of the buffers.
         **_
-            zarr's options for merging and scheduling reads, which we ignore.
+            zarr's options for merging and scheduling reads, which are ignored.
 
         Yields
         ------
@@ -306,10 +310,12 @@ class Store(_Store):
         >>> store = mcomp.zarr.Store("demo")
         >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
         >>> async def main():
-        ...     async for batch in store.get_ranges("a/b", [None], prototype=cpu.buffer_prototype):
-        ...         print([(position, part.to_bytes()) for position, part in batch])
+        ...     prototype = cpu.buffer_prototype
+        ...     batches = store.get_ranges("a/b", [None], prototype=prototype)
+        ...     async for [(position, part)] in batches:
+        ...         print(position, part.to_bytes())
         >>> asyncio.run(main())
-        [(0, b'hello')]
+        0 b'hello'
         """
         try:
             found = await asyncio.to_thread(
@@ -332,8 +338,8 @@ class Store(_Store):
     ) -> Sequence[tuple[int, Buffer | None]]:
         """Read several parts from a single version of a value, in the calling thread.
 
-        If the previous read in this task might have been the index of the same shard, we use the
-        version that this index came from.
+        If the previous read in this task might have been the index of the same shard, the parts
+        come from the same version as that index.
 
         Parameters
         ----------
@@ -344,7 +350,7 @@ class Store(_Store):
         prototype : BufferPrototype
             Determines the type of the buffers.
         **_
-            zarr's options for merging reads, which we ignore.
+            zarr's options for merging reads, which are ignored.
 
         Returns
         -------
@@ -363,7 +369,8 @@ class Store(_Store):
         >>> from zarr.core.buffer import cpu
         >>> store = mcomp.zarr.Store("demo")
         >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
-        >>> [(_, part)] = store.get_ranges_sync("a/b", [None], prototype=cpu.buffer_prototype)
+        >>> prototype = cpu.buffer_prototype
+        >>> [(_, part)] = store.get_ranges_sync("a/b", [None], prototype=prototype)
         >>> part.to_bytes()
         b'hello'
         """
@@ -407,7 +414,8 @@ class Store(_Store):
         >>> store = mcomp.zarr.Store("demo")
         >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
         >>> wanted = [("a/b", None), ("missing", None)]
-        >>> found, missing = asyncio.run(store.get_partial_values(cpu.buffer_prototype, wanted))
+        >>> reading = store.get_partial_values(cpu.buffer_prototype, wanted)
+        >>> found, missing = asyncio.run(reading)
         >>> found.to_bytes(), missing
         (b'hello', None)
         """
@@ -476,7 +484,8 @@ class Store(_Store):
         Examples
         --------
         >>> from zarr.core.buffer import cpu
-        >>> asyncio.run(mcomp.zarr.Store("demo").set("a/b", cpu.Buffer.from_bytes(b"hello")))
+        >>> store = mcomp.zarr.Store("demo")
+        >>> asyncio.run(store.set("a/b", cpu.Buffer.from_bytes(b"hello")))
         >>> mcomp.get("demo/a/b")
         b'hello'
         """
@@ -533,7 +542,8 @@ class Store(_Store):
         >>> from zarr.core.buffer import cpu
         >>> store = mcomp.zarr.Store("demo")
         >>> store.set_sync("a/b", cpu.Buffer.from_bytes(b"hello"))
-        >>> asyncio.run(store.set_if_not_exists("a/b", cpu.Buffer.from_bytes(b"ignored")))
+        >>> ignored = cpu.Buffer.from_bytes(b"ignored")
+        >>> asyncio.run(store.set_if_not_exists("a/b", ignored))
         >>> store.get_sync("a/b").to_bytes()
         b'hello'
         """

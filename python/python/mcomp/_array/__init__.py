@@ -66,22 +66,31 @@ class Array(Operators):  # numpydoc ignore=PR01
     Get one from `mcomp.create`, `mcomp.put` or `mcomp.attach`.
 
     ``a[i]`` reads elements into a private ndarray, and ``a[i] = v`` writes them. Both accept any
-    NumPy index, and if an assignment repeats an index, the last value wins. ``a[i] += 1`` is a read
-    followed by a write, so it can lose concurrent updates; use `add_at` instead.
+    NumPy index; `read` and `write` have the details. Because ``a[i]`` is a copy, ``a[i][j] = v``
+    changes nothing in the cluster: write ``a[i, j] = v``. And ``a[i] += 1`` is a read followed by a
+    write, so it can lose concurrent updates: use `add_at`.
 
-    The value can also be an array of h5py, zarr, netCDF4, Dask or xarray, which is copied piece by
-    piece. Masked elements become NaN, NaT or empty strings, and raise `ValueError` in other dtypes.
+    There are no operators, so ``a + 1`` and ``a == 0`` raise `TypeError`. Compute on a copy,
+    ``a[...]``, or on the shared memory itself with `map`. See :doc:`/docs/reference/numpy`.
 
-    These reads and writes are atomic within each block of 4 KiB. In order "C", a row whose size is
-    a power of two up to 4 KiB is therefore never seen half-written. See `align_rows` in
-    `mcomp.create` for other sizes.
+    Notes
+    -----
+    Once the array has been removed or replaced, every access raises `FileNotFoundError`, in all
+    processes. The servers check each request, so even a process that was paused for a long time
+    never touches another array that has reused the memory.
 
-    There are no operators: ``a + 1`` and ``a == 0`` raise `TypeError`. Compute on a copy,
-    ``a[...]``, or on the shared memory itself with `map`.
+    A pickle contains a reference to the array, about 200 bytes, instead of its elements. You can
+    therefore pass an array to `multiprocessing`, joblib, Dask or Ray, and the task works on the
+    same memory. Unpickling never fails, because the result only connects at its first use, and
+    tries again at the next use if that fails. It uses the sender's path of mcomp.cfg if that file
+    describes the same cluster, and otherwise its default cluster if that has the same name.
 
-    A pickle contains a reference to the array, not its elements. Unpickling never fails, because
-    the result only connects at its first use. Once the array has been removed or replaced, every
-    access raises `FileNotFoundError`.
+    Caches never return stale results for an array. Dask gets a new token each time that it asks,
+    and ``joblib.hash`` includes a CRC-32 of the contents, which the servers compute for each hash.
+
+    An array is also a dataset for PyTorch's ``DataLoader``, which fetches each batch with one call.
+    ``torch.from_dlpack(a)`` and ``np.from_dlpack(a)`` map the array as `mapped` does. If it cannot
+    be mapped, they raise `BufferError` unless you pass ``copy=True``.
 
     Examples
     --------
@@ -291,14 +300,25 @@ class Array(Operators):  # numpydoc ignore=PR01
     def shards(self) -> tuple[_shards.Shard, ...]:
         """The rows that each server holds, as a tuple of `Shard` in row order.
 
-        A row that straddles two servers is assigned to the server that holds its first byte. An
-        array in order "F" is divided along its last axis instead, so a matrix into columns.
+        Every array has shards, also one that is not split, and they remain correct after a restore
+        onto other servers. An array in order "F" is divided along its last axis instead, so a
+        matrix is divided into columns.
+
+        Notes
+        -----
+        Servers divide memory in blocks of 4 KiB, so shards can differ in size: `mcomp.create` moves
+        a boundary by up to an eighth of a shard to reach a row that starts a block. If there is no
+        such row, one row straddles two servers, and belongs to the shard that holds its first byte.
+        With fewer rows or blocks than servers, the last servers get no shard.
 
         Examples
         --------
         >>> table = mcomp.create("table", (6, 1024), "f4", split=True)
-        >>> [(shard.server, shard.rows.start, shard.rows.stop) for shard in table.shards]
-        [(0, 0, 2), (1, 2, 4), (2, 4, 6)]
+        >>> for shard in table.shards:
+        ...     print(shard.server, shard.rows)
+        0 slice(0, 2, None)
+        1 slice(2, 4, None)
+        2 slice(4, 6, None)
         """
         array = self._frozen()
         axis = _shards.split_axis(array._whole, self._order)
@@ -311,8 +331,14 @@ class Array(Operators):  # numpydoc ignore=PR01
     def local(self) -> Array:
         """The rows held by servers on this machine, as an `Array` that shares their memory.
 
-        The result can be empty. If the local rows are not adjacent, this raises `ValueError`. In
-        order "F", the result is a range along the last axis instead.
+        The result counts its rows from 0, and can be empty. If the local rows are not adjacent,
+        this raises `ValueError`. In order "F", the result is a range along the last axis instead.
+
+        Notes
+        -----
+        Mapping the result, or a `Shard.array`, gives a view of the whole array's mapping. If the
+        whole array cannot be mapped, because another server is down or userfaultfd is unavailable,
+        only the local rows are mapped.
 
         Examples
         --------
@@ -328,8 +354,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
         """Wrap this array in a Dask array, which reads the elements when it is computed.
 
-        If a `distributed.Client` is active, each chunk is preferably read on the machine that holds
-        it. Any Dask scheduler can compute the result. A single slice of it, made of integers and
+        Any Dask scheduler can compute the result. A single slice of it, made of integers and
         forward ranges, reads only those elements; for other indices, Dask reads whole chunks.
         Every call creates new task keys, so Dask never reuses stale results from an earlier call.
 
@@ -337,8 +362,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         ----------
         chunks : int, tuple, str or dict, default "auto"
             As in `dask.array.from_array`. If Dask chooses the chunks along `Shard.axis`, as with
-            "auto" or "64MiB", they are also cut at every shard boundary. A dict maps dimension
-            names or axis numbers to chunk lengths, and the axes that it omits are not divided.
+            "auto" or "64MiB", they also end at every shard boundary, so their lengths can differ.
+            Lengths that you specify stay as given. A dict maps dimension names or axis numbers to
+            chunk lengths, and the axes that it omits are not divided.
 
         Returns
         -------
@@ -349,6 +375,18 @@ class Array(Operators):  # numpydoc ignore=PR01
         ------
         ValueError
             If `chunks` names an unknown dimension.
+
+        Notes
+        -----
+        **Writing back.** ``dask.array.store(lazy, a, lock=False)`` needs no lock and no aligned
+        chunks, because each task writes only its own elements. But never store into an array that
+        the graph reads: ``dask.array.store(a.to_dask().T, a)`` corrupts ``a``, because some chunks
+        are read after they have been overwritten. Write ``a[...] = a.to_dask().T`` instead.
+
+        **Placement.** If a `distributed.Client` is active during this call, each chunk is
+        preferably read on the machine that holds it, for which mcomp registers a small plugin with
+        the scheduler. This is only a preference, so the graph still runs after workers have come or
+        gone. Its price is that some graphs read too far ahead: see :doc:`/docs/reference/limits`.
 
         Examples
         --------
@@ -364,14 +402,17 @@ class Array(Operators):  # numpydoc ignore=PR01
     def to_xarray(self, chunks: Any = "auto") -> xarray.DataArray:
         """Wrap this array in a lazy `xarray.DataArray`, with its name, `dims` and `attrs`.
 
-        The name is cut after its last slash, because netCDF and zarr take a slash for a group.
+        Only the part of the name after its last slash is used, because a slash would denote a group
+        in netCDF and zarr.
+
         The data is that of `to_dask`, so assigning to the result changes nothing in the cluster.
         An array has no coordinates; `mcomp.xarray.attach` returns them along with a dataset.
 
         Parameters
         ----------
         chunks : int, tuple, str or dict, default "auto"
-            As in `to_dask`.
+            As in `to_dask`. Specify chunks if you call ``to_zarr`` on the result, because zarr
+            needs chunks of equal length.
 
         Returns
         -------
@@ -581,6 +622,30 @@ class Array(Operators):  # numpydoc ignore=PR01
         ValueError
             If `out` has the wrong shape or dtype.
 
+        Notes
+        -----
+        These notes also apply to ``a[index]``, and to writes.
+
+        **Atomicity.** Each block of 4 KiB is read atomically, but the selection as a whole is not.
+        In order "C", a row whose size is a power of two up to 4 KiB is therefore never seen
+        half-written. For other sizes, pass ``align_rows=True`` to `mcomp.create`, or use
+        `mcomp.lock`. To read a whole array at one instant, read it from `mcomp.snapshot`.
+
+        **Slices.** Only the selected elements cross the network, even for a column or every second
+        element, because the servers receive the counts and strides.
+
+        **Index arrays and masks.** All servers are asked at once, so a call takes one round trip
+        for up to 8,192 indices and 64 MiB, or for up to a million rows of at least 128 bytes. With
+        replicas, a round trip covers at most 1,024 blocks per server. Larger calls work in pieces,
+        and need little memory besides their result. A mask needs 8 bytes for each selected position
+        and dimension.
+
+        **Local reads.** From a server on this machine, the elements are copied directly out of its
+        memory. A sequential read leaves about 16 MiB of it resident in this process. Pages that you
+        read repeatedly or at random all stay resident, although they are shared and not copied.
+
+        A long transfer shows a progress bar in terminals and notebooks, if tqdm is installed.
+
         Examples
         --------
         >>> ramp = mcomp.put("ramp", np.arange(5.0))
@@ -613,7 +678,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         index : array_like, slice or tuple
             Any NumPy index. If it repeats an element, the last value wins.
         values : array_like
-            Broadcast to the selection, and cast as in a NumPy assignment.
+            Broadcast to the selection, and cast as in a NumPy assignment. This can also be an array
+            of h5py, zarr, netCDF4, Dask or xarray. Masked elements become NaN, NaT or empty
+            strings.
         signal : tuple of (Array, index), optional
             One int64 or uint64 element that is incremented, exactly once, after the write. A
             process that sees the new count also sees all the values, and an incomplete write never
@@ -624,15 +691,32 @@ class Array(Operators):  # numpydoc ignore=PR01
         IndexError
             If an index is invalid or out of bounds.
         ValueError
-            If either array is read-only, the values cannot be broadcast, or `signal` does not
-            select exactly one 64-bit integer.
+            If either array is read-only, or `signal` does not select exactly one 64-bit integer.
+            Also if the values cannot be broadcast, have masked elements that the dtype cannot
+            represent, or have the array's dimension names in a different order.
 
         Notes
         -----
-        A signaled write takes one round trip if it covers at most 1 MiB and 4,096 positions of
-        index arrays, the elements and the counter are on the same server, and the cluster has no
-        replicas. Both arrays must also have been attached under the same lock, or under none.
-        Otherwise the increment costs an extra round trip.
+        When the call returns, the values are visible to every process. An invalid index, or an
+        ndarray that does not fit the selection, raises before anything is written. `read` describes
+        atomicity and round trips. A scalar or a broadcast row is sent once per request, however
+        large the selection is. Replicas exchange each changed block as a whole, though, so with
+        replicas, lay out an array so that you mostly write contiguous parts.
+
+        **Arrays of other libraries** are copied piece by piece, as in `mcomp.put`, so a failure
+        halfway leaves the pieces that were already written. The whole value is loaded at once if
+        you pass `signal`, if the index contains an array or a mask, or if an axis of length 1 is
+        broadcast.
+
+        If a Dask array reads the array that you assign it to, it is first computed into a temporary
+        array in the cluster. mcomp detects this from Dask's graph, so it misses a task that
+        attaches the array by name or imports it from a module.
+
+        **A signal** needs no round trip of its own if the write covers at most 1 MiB and 4,096
+        positions of index arrays, the elements and the counter are on the same server, and the
+        cluster has no replicas. Both arrays must also have been attached under the same lock, or
+        under none. A counter says how many writes are complete but not which ones, so give each
+        sender a counter of its own.
 
         Examples
         --------
@@ -747,6 +831,24 @@ class Array(Operators):  # numpydoc ignore=PR01
             If a server failed at the last step, so that the rows may or may not have been added.
             After any other `mcomp.Error`, they were not.
 
+        Notes
+        -----
+        Appenders take turns through a lock, which costs five round trips per call, so append small
+        rows several at a time. Readers never wait.
+
+        Ctrl-C leaves the outcome open, just as `mcomp.errors.UnknownOutcomeError` does. To settle
+        it, append nothing with ``a.append(a[:0])``. Once that has succeeded, the earlier call can
+        no longer take effect, and you can look for its rows.
+
+        Every call on an array that can grow first reads its length, including ``len(a)`` and
+        `shape`, which costs a round trip from another machine. A `mcomp.Batch` reads it only once
+        for rows that you select by a non-negative integer. The length is stored after the last row
+        of `maxshape`, so every call needs the server that holds that row.
+
+        Other processes, and pickles of the array, see the new rows without attaching again. But a
+        ``for`` loop, `map`, `shards`, `local` and `to_dask` keep the rows that existed when you
+        called them. The command ``mcomp ls`` shows `maxshape` instead of the current length.
+
         Examples
         --------
         >>> track = mcomp.create("track", (0, 2), "i4", maxshape=(100, 2))
@@ -824,8 +926,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     ) -> Iterator[NDArray[Any]]:
         """Map the array for a `with` block, and flush the stores to the servers at its end.
 
-        This is `mapped` followed by `mcomp.sync`. If the `with` block raises, we do not wait for
-        the flush, but stores already made are not undone.
+        This is `mapped` followed by `mcomp.sync`. If the `with` block raises, the call does not
+        wait for the flush, but stores already made are not undone.
 
         Parameters
         ----------
@@ -861,10 +963,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     def mapped(self, mode: Literal["r+", "r"] = "r+", *, prefetch: bool = False) -> NDArray[Any]:
         """Map the array into this process, and return the shared memory as an ndarray.
 
-        The memory stays mapped for as long as any view of it exists, even if the array is removed.
-        Call `mcomp.sync` to wait until your stores have reached the servers. If the cluster's
-        memory is restored from a snapshot, the next access kills the process, as with a truncated
-        memory-mapped file.
+        The memory stays mapped for as long as any view of it exists. Call `mcomp.sync` to wait
+        until your stores have reached the servers.
 
         Parameters
         ----------
@@ -895,6 +995,22 @@ class Array(Operators):  # numpydoc ignore=PR01
             If the part of the array that other machines hold does not fit in this machine's cache.
         OverlapWarning
             If the same elements are also mapped at another address, and one mapping is writable.
+            NumPy then cannot see that ``writer[1:] = reader[:-1]`` overlaps, so copy the source.
+
+        Notes
+        -----
+        A load or store cannot raise an exception. It waits while a server is down, and it kills the
+        process if the memory is gone, for example after a restore of the whole cluster. If the
+        array is removed or replaced, the mapping keeps the old memory, so later stores no longer
+        reach the array of that name. See :doc:`/docs/reference/mappings`.
+
+        ``memory[i] += 1`` is not atomic, and a load can see half of another process's write.
+
+        System calls on the memory, as in ``file.readinto`` or `numpy.save`, can fail with EFAULT.
+        Use `mcomp.pin`, or a copy. mcomp's own calls need neither.
+
+        With ``align_rows=True``, the result is not contiguous, because the rows are padded.
+        ``np.asarray(memory)`` is the same memory as a plain ndarray, which is pickled by value.
 
         Examples
         --------
@@ -956,12 +1072,14 @@ class Array(Operators):  # numpydoc ignore=PR01
         replicas. It needs twice the array's size in local memory.
 
         Changes are found by comparison, so storing the value that an element already had writes
-        nothing back. If the `with` block raises, nothing is written back.
+        nothing back. If the `with` block raises, nothing is written back. If two processes add to
+        the same element, one addition is lost, because each adds to its own copy: use `add_at`.
 
         Yields
         ------
         ndarray
-            A copy of the whole array. It becomes read-only when the `with` block exits.
+            A copy of the whole array. It becomes read-only when the `with` block exits. Views that
+            you took from it stay writable, but later stores to them are lost.
 
         Raises
         ------
@@ -1019,6 +1137,13 @@ class Array(Operators):  # numpydoc ignore=PR01
             be cast to it.
         ValueError
             If the array is read-only, or the elements are an unaligned field of a record.
+        mcomp.errors.UnknownOutcomeError
+            If the call failed, but some elements might have changed.
+
+        Notes
+        -----
+        A sum of floats can differ in its last digits from run to run, because the rounding depends
+        on the order in which the additions arrive. NaN propagates.
 
         Examples
         --------
@@ -1184,7 +1309,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Block until one 64-bit integer differs from `seen`, like a futex.
 
         Any mcomp call that changes the element wakes the waiters. A store through a mapping does
-        not, so follow it with `notify`; otherwise waiters take up to a second to notice it.
+        not, so follow it with `notify`; otherwise waiters take up to a second to notice it. The
+        wait costs one round trip per second, and Ctrl-C interrupts it.
 
         Parameters
         ----------
@@ -1254,8 +1380,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Block until `parties` callers have arrived, using one 64-bit integer as a barrier.
 
         The element counts the arrivals of all rounds, so it must be zero before the first round. A
-        caller that is killed while it waits still counts, so reset the element before you restart a
-        job. A call takes up to two round trips, plus one for each further second of waiting.
+        caller that is killed while it waits still counts, and so does one that was waiting when a
+        snapshot was taken. The next round would then open too early, so reset the element before
+        you restart a job. A call takes up to two round trips, plus one for each further second of
+        waiting.
 
         Parameters
         ----------
@@ -1274,7 +1402,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         Raises
         ------
         TimeoutError
-            If too few parties arrive in time. Our arrival is withdrawn, so the call can be retried.
+            If too few parties arrive in time. The arrival is withdrawn, so the call can be retried.
         ValueError
             If the index does not select exactly one 64-bit integer, the array is read-only, or
             `parties` is less than 1.
@@ -1283,9 +1411,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         --------
         >>> from concurrent.futures import ThreadPoolExecutor
         >>> arrivals = mcomp.create("arrivals", 1, "i8")
-        >>> with ThreadPoolExecutor(2) as pool:
-        ...     list(pool.map(lambda _: arrivals.barrier(0, parties=2, timeout=60), range(2)))
-        [1, 1]
+        >>> with ThreadPoolExecutor() as pool:
+        ...     other = pool.submit(arrivals.barrier, 0, parties=2, timeout=60)
+        ...     arrivals.barrier(0, parties=2, timeout=60), other.result()
+        (1, 1)
         """
         handle, offset = self._counter(index)
         return handle.barrier_at(offset, _signals.parties_of(parties), timeout)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import atexit
 import contextlib
 import dataclasses
+import math
+import numbers
 import operator
 import os
 import sys
@@ -17,6 +19,8 @@ from mcomp._errors import Error, make
 from mcomp._jobs._controller import Controller
 from mcomp._jobs._discovery import import_ray
 from mcomp._jobs._launchers import Launcher, LaunchSpec
+
+_BLOCK_BYTES = 4096
 
 _SECTIONS = ""
 """Extra sections for the cluster's mcomp.cfg. Only tests set this."""
@@ -49,6 +53,9 @@ class Settings:
             )
         if isinstance(self.size, float) and self.size.is_integer():
             self.size = int(self.size)
+        # A computed size, such as `2 * data.nbytes`, is rarely a whole number of blocks.
+        if isinstance(self.size, numbers.Integral) and self.size > 0:
+            self.size = math.ceil(self.size / _BLOCK_BYTES) * _BLOCK_BYTES
         for name in ("launcher", "interface", "snapshots", "resume"):
             value = getattr(self, name)
             if not (value is None or isinstance(value, (str, bytes, os.PathLike))):

@@ -473,28 +473,6 @@ fn join_leaves_other_clusters_and_linked_files_alone() {
     site.rejects("operator/client.bundle", 78, "keys of a server");
 }
 
-/// Earlier versions installed `tls_*` keys, and a client's secret without the servers' public key.
-#[test]
-fn join_upgrades_an_installation_with_certificates() {
-    let site = Site::with_servers("1");
-    site.join("operator/client.bundle", "host");
-    let config = site.read("host/mcomp.cfg");
-    let secret = site.read("host/mcomp.secret");
-    let old_config = config.replace("[security]\n", "[security]\ntls_ca = \"ca.pem\"\n");
-    fs::write(site.path("host/mcomp.cfg"), old_config).expect("mcomp.cfg");
-    let old_secret = secret.replace("\nserver", "\n# server");
-    fs::write(site.path("host/mcomp.secret"), old_secret).expect("a secret");
-
-    let joined = site.join("operator/client.bundle", "host");
-    assert_eq!(
-        joined["changed"].as_array().map(Vec::len),
-        Some(2),
-        "{joined}"
-    );
-    assert_eq!(site.read("host/mcomp.cfg"), config);
-    assert_eq!(site.read("host/mcomp.secret"), secret);
-}
-
 #[test]
 fn a_later_bundle_replaces_the_files_and_an_older_does_not() {
     let site = Site::with_servers("1");

@@ -9,7 +9,7 @@ mod cut_off;
 /// The units of the package, and the steps for several machines on three hosts with systemd.
 mod hosts;
 
-/// Configurations, bundles and exported secrets of earlier versions.
+/// An exported secret without the servers' public key.
 mod outdated_files;
 
 /// Rolling reboots, and memory that comes back by itself.

@@ -104,15 +104,6 @@ impl ConfigKey {
 /// The key that names the secret file. A bundle embeds that file in the configuration itself.
 pub const SECRET_FILE_KEY: &str = "security.secret_file";
 
-/// The keys of `[security]` with which earlier versions named certificate files. We recognize them
-/// only to explain the upgrade.
-const CERTIFICATE_KEYS: [&str; 3] = ["tls_ca", "tls_cert", "tls_key"];
-const CERTIFICATE_ADVICE: &str = "is no longer supported: remove it, because connections are now \
-                                  encrypted with keys derived from the secret; if \
-                                  security.secret_file isn't set, run `mcomp secret create` and \
-                                  set it; see \"Upgrading from certificates\" in \
-                                  docs/operations.md";
-
 /// The keys that a `[[server]]` entry accepts.
 pub(crate) const SERVER_KEYS: [&str; 5] = ["address", "snapshot", "http", "snapshot_http", "zone"];
 
@@ -131,9 +122,6 @@ pub(crate) fn find(section: &str, name: &str) -> Option<&'static ConfigKey> {
 /// Returns the error message for an unknown key. It suggests a similarly spelled key in this
 /// section, or another section that has the key.
 pub(crate) fn unknown_key(section: &str, name: &str) -> String {
-    if section == "security" && CERTIFICATE_KEYS.contains(&name) {
-        return CERTIFICATE_ADVICE.into();
-    }
     let siblings = || KEYS.iter().filter(|key| key.section() == section);
     let elsewhere = || KEYS.iter().find(|key| key.name() == name);
     if let Some(sibling) = nearest(name, siblings().map(ConfigKey::name)) {
@@ -198,8 +186,6 @@ pub(crate) enum VariableError {
     ServerKey,
     #[error("sets no key: unset it, or see `mcomp config show` for the keys")]
     UnknownKey,
-    #[error("{CERTIFICATE_ADVICE}")]
-    CertificateKey,
 }
 
 /// Returns the key that an environment variable overrides, or an error if the name looks like a
@@ -256,9 +242,6 @@ fn unknown_variable(name: &str, rest: &str) -> VariableError {
         .split_once('_')
         .map_or("", |(_, name)| name)
         .to_lowercase();
-    if rest.starts_with("SECURITY_") && CERTIFICATE_KEYS.contains(&key_name.as_str()) {
-        return VariableError::CertificateKey;
-    }
     let same_name = KEYS
         .iter()
         .find(|key| key.name() == key_name)

@@ -14,8 +14,6 @@ use crate::search::Overrides;
 /// How a bundle starts. A bundle is a configuration file with an embedded secret;
 /// `mcomp_net::bundle` defines the format.
 const BUNDLE_HEAD: &str = "# mcomp bundle 2:";
-/// How a bundle of an earlier version starts, which held certificates.
-const OUTDATED_BUNDLE_HEAD: &str = "# mcomp bundle 1:";
 
 /// The merged configuration values, before validation.
 ///
@@ -55,24 +53,12 @@ pub(crate) struct RawServer {
 
 impl RawConfig {
     /// Merges all sources of values. Flags override environment variables, which override the file,
-    /// which overrides the defaults. Fails if `text` isn't valid TOML, or is an outdated bundle.
+    /// which overrides the defaults. Fails if `text` isn't valid TOML.
     pub(crate) fn new(
         text: &str,
         path: &Path,
         overrides: &Overrides,
     ) -> Result<Self, ConfigProblem> {
-        if text.starts_with(OUTDATED_BUNDLE_HEAD) {
-            return Err(ConfigProblem {
-                place: SourceLocation::File {
-                    path: path.into(),
-                    line: None,
-                },
-                key: String::new(),
-                text: "is a bundle of an earlier version of mcomp: make it again with `mcomp \
-                       bundle`, in the folder of `mcomp init`"
-                    .into(),
-            });
-        }
         let mut raw = Self {
             path: path.into(),
             is_bundle: text.starts_with(BUNDLE_HEAD),

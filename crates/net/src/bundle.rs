@@ -25,8 +25,6 @@ pub const MAX_BYTES: u64 = 512 << 10;
 
 /// The start of a bundle's first line. `mcomp_config` recognizes bundles by the same prefix.
 const HEAD: &str = "# mcomp bundle 2:";
-/// The start of a bundle from the time when bundles contained TLS certificates.
-const OUTDATED_HEAD: &str = "# mcomp bundle 1:";
 /// The prefix of the lines that a bundle adds after the `mcomp.cfg` text. TOML treats them as
 /// comments.
 const MARK: &str = "#:";
@@ -52,12 +50,6 @@ pub enum BadBundle {
     /// The file doesn't start with the header line of a bundle that this version understands.
     #[error("it is not a bundle of this version: use a file that `mcomp init` has written")]
     Foreign,
-    /// The bundle was made by an older version, and lacks the server's public key.
-    #[error(
-        "it was made by an older version of mcomp: run `mcomp bundle` where the cluster's \
-         mcomp.cfg and secret are, and copy the new bundle here"
-    )]
-    Outdated,
     /// The checksum is missing or wrong.
     #[error(
         "it is incomplete, or was changed: copy it again, or edit mcomp.cfg and run `mcomp bundle`"
@@ -77,9 +69,6 @@ pub(crate) enum Part {
 impl Bundle {
     /// Verifies the bundle's header line and checksum, and extracts the files in it.
     pub fn parse(bytes: &[u8]) -> Result<Bundle, BadBundle> {
-        if bytes.starts_with(OUTDATED_HEAD.as_bytes()) {
-            return Err(BadBundle::Outdated);
-        }
         if !is_bundle(bytes) {
             return Err(BadBundle::Foreign);
         }
@@ -160,7 +149,7 @@ impl Part {
 }
 
 pub(crate) fn is_bundle(file: &[u8]) -> bool {
-    file.starts_with(HEAD.as_bytes()) || file.starts_with(OUTDATED_HEAD.as_bytes())
+    file.starts_with(HEAD.as_bytes())
 }
 
 fn sum_line(before: &str) -> String {
@@ -194,12 +183,6 @@ mod tests {
             assert_eq!(secret_of(read.to_string()), b"other\n");
         }
         assert_eq!(secret_of("#:secret plain".to_owned()), b"#:secret plain");
-    }
-
-    #[test]
-    fn a_bundle_with_certificates_is_outdated() {
-        let old = bundle(None).to_string().replace(HEAD, OUTDATED_HEAD);
-        assert!(Bundle::parse(old.as_bytes()) == Err(BadBundle::Outdated));
     }
 
     #[test]

@@ -2,11 +2,10 @@
 //! files already installed, and the ports in use.
 
 use std::net::SocketAddr;
-use std::path::Path;
 
 use anyhow::Context;
-use mcomp_config::{Config, ConfigError, HostPort, Overrides};
-use mcomp_net::auth::{BadSecret, Keyring, SecretProblem};
+use mcomp_config::{Config, HostPort, Overrides};
+use mcomp_net::auth::Keyring;
 use mcomp_net::{SocketEntry, is_local, tcp_sockets};
 use mcomp_wire::Role;
 
@@ -51,7 +50,7 @@ pub(super) fn check_files(
     };
     let installed = folder
         .read(CONFIG_FILE)?
-        .map(|file| parse_installed_config(&file.text, contents.config.path()))
+        .map(|file| Config::parse(&file.text, contents.config.path(), &Overrides::default()))
         .transpose();
     let installed = installed.map_err(|_| occupied("has an invalid mcomp.cfg"))?;
     if let Some(installed) = &installed
@@ -60,8 +59,7 @@ pub(super) fn check_files(
         return Err(occupied(&reason));
     }
     if let Some(file) = folder.read(secret_file::NAME)? {
-        let keyring =
-            parse_installed_secret(&file.text).map_err(|_| occupied("has an invalid secret"))?;
+        let keyring = Keyring::parse(&file.text).map_err(|_| occupied("has an invalid secret"))?;
         if !keyring.shares_key_with(&contents.keyring, Role::Client) {
             return Err(unrelated_keys(folder));
         }
@@ -144,27 +142,6 @@ pub(super) fn check_move(contents: &Contents, installed: &Config) -> Result<(), 
         }
     }
     Ok(())
-}
-
-/// Parses the installed mcomp.cfg. We skip the `tls_*` keys that an earlier version of `mcomp join`
-/// wrote, because installing a new bundle is how the operator gets rid of them.
-fn parse_installed_config(text: &str, path: &Path) -> Result<Config, ConfigError> {
-    let lines: Vec<&str> = text
-        .lines()
-        .filter(|line| !line.starts_with("tls_"))
-        .collect();
-    Config::parse(&lines.join("\n"), path, &Overrides::default())
-}
-
-/// Parses the installed secret. A client's secret from an earlier version lacks the servers' public
-/// key. We only compare the keys of roles, so a placeholder lets us check such a file too.
-fn parse_installed_secret(text: &str) -> Result<Keyring, BadSecret> {
-    match Keyring::parse(text) {
-        Err(error) if error.what == SecretProblem::NoServerKey => {
-            Keyring::parse(&format!("{text}\nserver {}", "0".repeat(64)))
-        }
-        parsed => parsed,
-    }
 }
 
 /// The error for a bundle that shares no client key with the installed secret. The keys don't tell

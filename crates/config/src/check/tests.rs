@@ -448,33 +448,7 @@ fn encryption_can_be_turned_off_and_a_reload_applies_it() {
 }
 
 #[test]
-fn certificate_keys_of_earlier_versions_explain_the_upgrade() {
-    let advice = "is no longer supported: remove it";
-    for name in ["tls_ca", "tls_cert", "tls_key"] {
-        let key = format!("security.{name}");
-        assert_rejected(
-            parse_rest(&format!("[security]\n{name} = \"a.pem\"")),
-            &format!("{key}: {advice}"),
-        );
-
-        let variable = format!("MCOMP_SECURITY_{}", name.to_uppercase());
-        let overrides = Overrides {
-            environment: vec![(variable.clone().into(), "a.pem".into())],
-            flags: vec![(key.clone(), "a.pem".into())],
-            base_dir: None,
-        };
-        let overridden = || Config::parse(SAMPLE, Path::new("mcomp.cfg"), &overrides);
-        assert_rejected(overridden(), &format!("${variable}: {advice}"));
-        assert_rejected(overridden(), &format!("flag: {key}: {advice}"));
-    }
-}
-
-#[test]
-fn a_bundle_is_its_own_secret_file_unless_it_is_outdated() {
+fn a_bundle_is_its_own_secret_file() {
     let bundle = parse(&format!("# mcomp bundle 2:\n{SAMPLE}")).unwrap();
     assert_eq!(bundle.secret_file(), Some(bundle.path()));
-    assert_rejected(
-        parse(&format!("# mcomp bundle 1:\n{SAMPLE}")),
-        "make it again with `mcomp bundle`",
-    );
 }

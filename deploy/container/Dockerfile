@@ -1,5 +1,5 @@
 # Build from the root of the repository: docker build -f deploy/container/Dockerfile -t mcomp .
-# Run: docker run --shm-size 1g -v mcomp:/var/lib/mcomp mcomp
+# docs/operate/containers.md shows how to run the image.
 # The default is one server on loopback, for `docker exec`. For a cluster, mount its files at /etc/mcomp.
 # scripts/test-image builds and runs this file.
 FROM rust:1.95-bookworm AS build

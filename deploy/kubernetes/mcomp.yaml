@@ -1,15 +1,11 @@
-# Three servers with three copies of each block, for Kubernetes 1.28 or newer:
+# Three servers with three copies of each block, for Kubernetes 1.28 or newer.
+# docs/operate/containers.md shows how to create the secret and apply this file.
 #
-#   mcomp secret create mcomp.secret
-#   kubectl create secret generic mcomp --from-file mcomp.secret
-#   sed "s|image: mcomp:.*|image: $IMAGE|" mcomp.yaml | kubectl apply -f -
+# A new pod starts with empty memory, and copies its blocks from the others. /readyz fails on all
+# pods until that is done, so rolling updates and evictions wait.
 #
-# $IMAGE is the name under which your registry has the image of deploy/container/Dockerfile.
-#
-# A new pod has new memory, which the others rebuild. /readyz fails on all pods until that is done, so rolling updates and
-# evictions wait.
-#
-# scripts/test-kubernetes runs this file on one node. docs/operations.md says what that leaves untested.
+# scripts/test-kubernetes runs this file on one node. docs/reference/limits.md says what that
+# leaves untested.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -135,7 +131,7 @@ spec:
             httpGet: {path: /readyz, port: http}
             periodSeconds: 1
             failureThreshold: 1
-          # /dev/shm counts as memory of this container: see "Sizing" in docs/operations.md.
+          # /dev/shm counts as memory of this container: see "Sizing" in docs/reference/clusters.md.
           resources:
             requests: {cpu: "1", memory: 2560Mi}
             limits: {memory: 2560Mi}

@@ -387,7 +387,7 @@ tests:
           - exp_labels: {instance: a, severity: warning}
             exp_annotations:
               summary: Lost memory was restored from a snapshot with an age of 1m 34s. Later writes are lost.
-              runbook: docs/operations.md#rollback
+              runbook: docs/operate/runbook.md#rollback
 
   - name: Overdue snapshot
     interval: 1m

@@ -1,6 +1,8 @@
-# Alerts name causes: each of the first nine fires for one failure of docs/operations.md, and not for the effects of
-# another. They need the jobs and the label `cluster` of prometheus.yml. Test: promtool test rules alerts.test.yml
-# Each `runbook` is a section of the documents. The Debian package has them in /usr/share/doc/mcomp.
+# These alerts name causes, and try not to fire for the effects of another failure. They depend on
+# the job names and the label `cluster` in prometheus.yml. Each `runbook` is a section of the
+# manual, which the Debian package installs in /usr/share/doc/mcomp.
+#
+# Test: promtool test rules alerts.test.yml
 groups:
   - name: mcomp
     rules:
@@ -20,7 +22,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} runs, but reaches no leader of the metadata.
-          runbook: docs/operations.md#cut-off-from-its-peers
+          runbook: docs/operate/runbook.md#cut-off-from-its-peers
 
       - alert: McompOtherSecret
         expr: mcomp:isolated and mcomp_peers_denied > 0
@@ -28,7 +30,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} and its peers have different secrets.
-          runbook: docs/operations.md#other-secret
+          runbook: docs/operate/runbook.md#other-secret
 
       - alert: McompMetadataDiskFull
         expr: mcomp_problem{kind="log_failed"} == 1
@@ -36,7 +38,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} cannot write or read its metadata log.
-          runbook: docs/operations.md#full-metadata-disk
+          runbook: docs/operate/runbook.md#full-metadata-disk
 
       - alert: McompMemoryLost
         expr: mcomp_problem{kind="memory_lost"} == 1 and ignoring (kind) mcomp_replicas == 1
@@ -44,7 +46,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} has lost its memory, which has no other copy.
-          runbook: docs/operations.md#lost-memory
+          runbook: docs/operate/runbook.md#lost-memory
 
       - alert: McompRebuilding
         expr: mcomp_problem{kind="rebuilding"} == 1 unless on (cluster) mcomp:most_copies_gone
@@ -52,7 +54,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Server {{ $labels.instance }} is rebuilding its blocks. Keep all other servers running.
-          runbook: docs/operations.md#rebuilding
+          runbook: docs/operate/runbook.md#rebuilding
 
       - alert: McompMostCopiesGone
         expr: mcomp:most_copies_gone
@@ -60,7 +62,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Some memory cannot be used, because most of its copies are gone.
-          runbook: docs/operations.md#most-copies-gone
+          runbook: docs/operate/runbook.md#most-copies-gone
 
       - alert: McompSnapshotDiskFull
         expr: mcomp_snapshotter_failing{cause="disk"} == 1
@@ -68,7 +70,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshot process {{ $labels.instance }} cannot write to its folder.
-          runbook: docs/operations.md#snapshot-disk-full
+          runbook: docs/operate/runbook.md#snapshot-disk-full
 
       - alert: McompSnapshotMasterDead
         expr: count by (cluster) (up{job="mcomp-snapshotter"}) unless on (cluster) mcomp_snapshotter_master == 1
@@ -76,7 +78,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The snapshot master does not reply.
-          runbook: docs/operations.md#dead-snapshot-master
+          runbook: docs/operate/runbook.md#dead-snapshot-master
 
       - alert: McompServerFrozen
         expr: up{job="mcomp"} == 0 and scrape_duration_seconds >= 4
@@ -84,7 +86,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Requests to server {{ $labels.instance }} time out. Its process or its machine is frozen.
-          runbook: docs/operations.md#frozen-server
+          runbook: docs/operate/runbook.md#frozen-server
 
       - alert: McompServerDown
         expr: up{job="mcomp"} == 0 and scrape_duration_seconds < 4
@@ -92,7 +94,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} does not run, or its machine cannot be reached.
-          runbook: docs/reference/metrics.md#problems
+          runbook: docs/operate/runbook.md#server-down
 
       - alert: McompMostVotersGone
         expr: 2 * sum by (cluster) (mcomp_voter) <= max by (cluster) (mcomp_voters > 0)
@@ -100,7 +102,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Allocations, leases and locks cannot be used, because half of the voters or more are gone.
-          runbook: docs/operations.md#too-few-voters
+          runbook: docs/operate/runbook.md#too-few-voters
 
       # The leader replaces an unresponsive voter after 30 s. So this fires only if it has no learner for that.
       - alert: McompTooFewVoters
@@ -111,8 +113,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: The metadata have only {{ $value }} fit voters. Keep all of them running.
-          runbook: docs/operations.md#too-few-voters
+          summary: The metadata has only {{ $value }} healthy voters. Keep all of them running.
+          runbook: docs/operate/runbook.md#too-few-voters
 
       - alert: McompZoneMajority
         expr: count by (cluster) (mcomp_problem{kind="zones"} == 1)
@@ -120,7 +122,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: One zone has a majority of the voters, or of the copies of some memory. `mcomp health` names it.
-          runbook: docs/operations.md#zone-with-a-majority
+          runbook: docs/operate/runbook.md#zone-with-a-majority
 
       # A copy that repeats changed blocks without an end stalls at 100 %.
       - alert: McompChangeStalled
@@ -131,7 +133,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A change of the servers ({{ $labels.kind }}) makes no progress.
-          runbook: docs/operations.md#stalled-change
+          runbook: docs/operate/runbook.md#stalled-change
 
       - alert: McompMixedVersions
         expr: count by (cluster) (count by (cluster, version) (mcomp_build_info or mcomp_snapshotter_build_info)) > 1
@@ -139,7 +141,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The processes have run {{ $value }} different releases for an hour.
-          runbook: docs/operations.md#mixed-versions
+          runbook: docs/operate/runbook.md#mixed-versions
 
       - alert: McompSnapshotsMissing
         expr: count by (cluster) (mcomp_problem{kind="snapshots"} == 1)
@@ -147,7 +149,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshots have failed for an hour.
-          runbook: docs/reference/metrics.md#problems
+          runbook: docs/operate/runbook.md#failing-snapshots
 
       # The folder of any process may have the newest snapshot. Without the master, its age is unknown.
       - alert: McompSnapshotOverdue
@@ -159,7 +161,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: There was no snapshot for {{ $value | humanizeDuration }}.
-          runbook: docs/operations.md#overdue-snapshot
+          runbook: docs/operate/runbook.md#failing-snapshots
 
       - alert: McompSnapshotUnreadable
         expr: mcomp_snapshotter_unreadable == 1
@@ -167,14 +169,14 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshot process {{ $labels.instance }} cannot read a snapshot file, so it removes no old ones.
-          runbook: docs/operations.md#unreadable-snapshot
+          runbook: docs/operate/runbook.md#unreadable-snapshot
 
       - alert: McompSegmentRemoved
         expr: mcomp_problem{kind=~"segment_unlinked|segment_stranded"} == 1
         labels: {severity: critical}
         annotations:
           summary: The segment of server {{ $labels.instance }} has lost its file. Do not kill the server.
-          runbook: docs/operations.md#removed-segment
+          runbook: docs/operate/runbook.md#removed-segment
 
       - alert: McompNearlyFull
         expr: count by (cluster) (mcomp_problem{kind="nearly_full"} == 1)
@@ -182,7 +184,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Allocations take 90 % of the memory or more.
-          runbook: docs/operations.md#nearly-full
+          runbook: docs/operate/runbook.md#nearly-full
 
       - alert: McompSnapshotPoisoned
         expr: mcomp_snapshotter_last_poisoned_blocks > 0 and mcomp_snapshotter_master == 1
@@ -190,7 +192,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The newest snapshot has {{ $value }} poisoned blocks, which a restore cannot bring back.
-          runbook: docs/internals/snapshot-format.md#poisoned-blocks
+          runbook: docs/operate/runbook.md#poisoned-snapshot
 
       - alert: McompBackupFailing
         expr: mcomp_snapshotter_failing{cause="backup"} == 1
@@ -198,7 +200,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Snapshot process {{ $labels.instance }} cannot copy its snapshots to the backup.
-          runbook: docs/operations.md#backup-and-restore
+          runbook: docs/operate/runbook.md#failing-backup
 
       - alert: McompBackupOld
         expr: |
@@ -209,7 +211,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The newest verified copy in the backup is {{ $value | humanizeDuration }} old, or there is none.
-          runbook: docs/operations.md#backup-and-restore
+          runbook: docs/operate/runbook.md#failing-backup
 
       - alert: McompRestoreWaits
         expr: mcomp_snapshotter_restore_waiting == 1
@@ -217,7 +219,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Lost memory is not restored yet. `mcomp health` says for what the restore waits.
-          runbook: docs/operations.md#waiting-restore
+          runbook: docs/operate/runbook.md#waiting-restore
 
       - alert: McompRolledBack
         expr: |
@@ -227,7 +229,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Lost memory was restored from a snapshot with an age of {{ $value | humanizeDuration }}. Later writes are lost.
-          runbook: docs/operations.md#rollback
+          runbook: docs/operate/runbook.md#rollback
 
       - alert: McompTornBlocks
         expr: mcomp_torn_blocks > 0
@@ -235,7 +237,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Server {{ $labels.instance }} has half-written or lost blocks, which cannot be read.
-          runbook: docs/reference/metrics.md#problems
+          runbook: docs/operate/runbook.md#torn-blocks
 
       - alert: McompExpiredPager
         expr: sum by (cluster) (mcomp_poisoned_blocks) > 0
@@ -243,7 +245,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: Expired pagers hold {{ $value }} blocks, whose last stores are lost after mapping.give_up.
-          runbook: docs/operations.md#expired-pager
+          runbook: docs/operate/runbook.md#expired-pager
 
       - alert: McompSlowWriteBack
         expr: mcomp_problem{kind="slow_write_back"} == 1
@@ -251,7 +253,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: A pager has not sent stores to server {{ $labels.instance }} for more than 5 minutes.
-          runbook: docs/operations.md#slow-write-back
+          runbook: docs/operate/runbook.md#slow-write-back
 
       - alert: McompReloadRejected
         expr: mcomp_problem{kind="reload_rejected"} == 1
@@ -259,4 +261,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: Server {{ $labels.instance }} has rejected a reload. A restart would use the rejected files.
-          runbook: docs/operations.md#rejected-reload
+          runbook: docs/operate/runbook.md#rejected-reload

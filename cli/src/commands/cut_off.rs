@@ -31,7 +31,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The advice that we append to the error when we reject a new secret.
 const ADVICE: &str = "restore the previous files, and change them step by step as \
-                      docs/operations.md describes; or restart all processes with the new ones";
+                      docs/operate/secure.md describes; or restart all processes with the new ones";
 
 /// A parsed mcomp.cfg, together with the secret that it refers to.
 pub(super) struct Settings {

@@ -25,7 +25,8 @@ use crate::peers::backoff::interval_factor;
 
 /// The remedy if we can't connect to a server because our secrets differ.
 const SHARE_SECRET: Remedy = Remedy::Plain(
-    "give all servers the same secret, and reload them; see \"Other secret\" in docs/operations.md",
+    "give all servers the same secret, and reload them; see \"Other secret\" in \
+     docs/operate/runbook.md",
 );
 
 /// How often a server that isn't ready re-checks its health. This also limits how often a server
@@ -157,7 +158,7 @@ impl ServerContext {
             let mut remedy = Remedy::Plain(
                 "start the other servers, because a majority must run, and check the network \
                  between them; if their machines are lost, see \"Lost metadata\" in \
-                 docs/operations.md",
+                 docs/operate/runbook.md",
             );
             if let Some(denied) = self.metadata.peers.denied().first() {
                 text += &format!(", and server {denied} has another secret");

@@ -1,5 +1,6 @@
 //! Checks of the metrics and of the files in `deploy` by promtool, the tool of Prometheus.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -47,31 +48,28 @@ fn the_alerts_pass_their_tests() {
 }
 
 #[test]
-fn each_failure_names_the_alerts_that_link_to_it() {
-    let [alerts, guide] = ["prometheus/alerts.yml", "../docs/operations.md"]
+fn each_alert_links_to_the_runbook_entry_that_names_it() {
+    let [alerts, runbook] = ["prometheus/alerts.yml", "../docs/operate/runbook.md"]
         .map(|file| fs::read_to_string(deployed(file)).expect(file));
     let first_line = |text: &str| text.lines().next().expect("a line").to_owned();
-    let failures: Vec<&str> = guide
-        .split("\n### ")
-        .filter(|section| section.contains("**Alert.**"))
-        .collect();
-    assert!(failures.len() >= 10);
-    for failure in failures {
-        let link = format!(
-            "/operations.md#{}\n",
-            first_line(failure).to_lowercase().replace(' ', "-")
-        );
-        let linked: Vec<String> = alerts
-            .split("- alert: ")
-            .filter(|alert| alert.contains(&link))
-            .map(first_line)
-            .collect();
-        let named: Vec<&str> = failure
-            .split('`')
-            .filter(|word| word.starts_with("Mcomp"))
-            .collect();
-        assert_eq!(linked, named, "{link}");
+
+    let mut linked = BTreeSet::new();
+    for alert in alerts.split("- alert: ").skip(1) {
+        let (_, link) = alert.split_once("runbook: ").expect("a runbook link");
+        linked.insert((first_line(alert), first_line(link)));
     }
+    let mut named = BTreeSet::new();
+    for entry in runbook.split("\n### ") {
+        let anchor = first_line(entry).to_lowercase().replace(' ', "-");
+        for alert in entry.split('`').filter(|word| word.starts_with("Mcomp")) {
+            named.insert((
+                alert.to_owned(),
+                format!("docs/operate/runbook.md#{anchor}"),
+            ));
+        }
+    }
+    assert!(!linked.is_empty());
+    assert_eq!(linked, named);
 }
 
 #[test]

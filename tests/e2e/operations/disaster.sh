@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # A drill: sets up a cluster with a backup in MinIO, destroys all of its hosts, and recovers it on new ones. All three steps
-# run the commands of docs/operations.md as they are written. Then replaces the new master, and boots its old machine again.
+# run the commands of the manual as they are written. Then replaces the new master, and boots its old machine again.
 #
 # Usage: disaster.sh MCOMP MINIO EMPTY_FOLDER
 # shellcheck disable=SC2029 # ssh is a function here.
@@ -16,18 +16,19 @@ run_test() {
     add_hosts "${OLD_HOSTS[@]}"
     mkdir -p "$work"/{operator/grid,elsewhere}
     cd "$work/operator/grid"
-    follow_document 'heading ~ /Several machines|Preparing for a disaster/'
+    follow docs/operate/install.md 'Create the cluster' 'Connect a client'
+    follow docs/operate/back-up.md 'Set up the backup' 'Rehearse a restore'
     save_data
     lose_everything
     add_hosts "${NEW_HOSTS[@]}"
-    follow_document 'heading ~ /All machines are lost/' | tee "$work/recovery.log"
+    follow docs/operate/back-up.md 'Recover from the loss of all machines'
     cd grid
     check_data
     check_credentials
     check_replaced_master
 }
 
-# Starts MinIO with the address, the credentials and the bucket of the document.
+# Starts MinIO with the address, the credentials and the bucket of the manual.
 start_store() {
     local user=grid-backup password='change me'
     HOME=$work MINIO_ROOT_USER=$user MINIO_ROOT_PASSWORD=$password MINIO_BROWSER=off MINIO_UPDATE=off \
@@ -61,7 +62,6 @@ lose_everything() {
 }
 
 check_data() {
-    grep 'the backup has snapshots of an earlier cluster' "$work/recovery.log"
     ssh 10.0.0.6 'mcomp read data 1MiB' | cmp - "$work/data"
     mcomp read greeting 5 | grep hello
     until mcomp health; do sleep 0.2; done

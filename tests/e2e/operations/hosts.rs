@@ -65,7 +65,7 @@ fn the_steps_for_several_machines_work_under_systemd() {
 }
 
 #[test]
-fn the_runbook_recovers_from_the_loss_of_all_machines() {
+fn the_manual_recovers_from_the_loss_of_all_machines() {
     let has_minio = has_or_skip(&["minio"]);
     if !can_boot_hosts_or_skip() || !has_minio {
         return;

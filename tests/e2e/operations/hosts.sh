@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Boots three hosts with the real systemd, and runs the `bash` blocks of docs/operations.md, except those of disaster.sh.
-# Then checks that the restrictions of the units hold, and break nothing.
+# Boots hosts with the real systemd, and runs the operator's commands from the pages in docs/operate.
+# Also checks that the restrictions of the units hold, and break nothing.
 #
 # Usage: hosts.sh MCOMP SIEVE EMPTY_FOLDER
 # shellcheck disable=SC2029 # ssh is a function here.
@@ -14,10 +14,16 @@ run_test() {
     add_hosts "${HOSTS[@]}"
     mkdir "$work/operator"
     cd "$work/operator"
-    follow_document 'heading !~ /Preparing for a disaster|All machines are lost/'
+    follow docs/operate/install.md 'Create the cluster' 'Connect a client' 'Change a setting'
+    follow docs/operate/monitor.md 'Check the health' 'Export metrics'
+    follow docs/operate/secure.md 'Hand out keys' 'Rotate the keys'
     check_join
     check_gateway
+    follow docs/operate/upgrade.md 'Reboot with replicas'
     check_reboot
+    add_hosts 10.0.0.4 10.0.0.5
+    follow docs/operate/resize.md 'Add a server' 'Move a server' 'Remove a server' 'Retire the old host'
+    mcomp read greeting 5 | grep hello
     found_other_cluster
     check_addition
     check_mapped_memory
@@ -41,9 +47,9 @@ check_join() {
     ssh 10.0.0.3 'mcomp join' <10.0.0.3.bundle
     until mcomp health; do sleep 0.2; done
     # A new entry needs a restart.
-    sed -i '/^address = "10.0.0.3:/a zone = "rack3"\nsnapshot_http = "127.0.0.1:9501"' mcomp.cfg
+    sed -i '/^address = "10.0.0.3:/a zone = "rack3"' mcomp.cfg
     mcomp bundle 10.0.0.3
-    ssh 10.0.0.3 'mcomp join; curl -fs -o /dev/null http://127.0.0.1:9501/healthz' <10.0.0.3.bundle
+    ssh 10.0.0.3 mcomp join <10.0.0.3.bundle
     until mcomp health | grep '^OK.*rack3'; do sleep 0.2; done
 }
 

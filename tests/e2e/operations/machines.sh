@@ -125,7 +125,7 @@ become_systemd() {
         /usr/lib/systemd/systemd --unit=multi-user.target --log-target=journal 3<&-
 }
 
-# Stands in for the real command, also in the document.
+# Stands in for the real command, also in the manual.
 ssh() {
     nsenter --all --target "$(cat "$work/${1#root@}/pid")" timeout 60 bash -eo pipefail -c "${*:2}"
 }
@@ -136,15 +136,10 @@ configure_package() {
     ssh "$1" 'test ! -e /etc/mcomp; if pgrep mcomp; then exit 1; fi'
 }
 
-# Runs the `bash` blocks of docs/operations.md in the current folder. $1 is an awk condition that selects them by `heading`.
-follow_document() {
-    local steps
-    steps=$(awk '
-        /^```/ { is_code = !is_code; is_step = /`bash$/; next }
-        /^#/ && !is_code { heading = $0 }
-        is_step && ('"$1"')' "$repository/docs/operations.md")
-    test -n "$steps"
-    bash -euxo pipefail -c "$steps"
+# Runs the commands under some headings of a page, in the current folder.
+# Usage: follow PAGE HEADING...
+follow() {
+    "$repository/scripts/follow-page" "$repository/$1" "${@:2}"
 }
 
 print_journals() {

@@ -25,7 +25,7 @@
 //! cluster's processes ignore that signal, so that the job can still save its work (`batch.rs`).
 //!
 //! A scratch cluster gets no new servers, and node daemons are not restarted. Workers that arrive
-//! later join as clients (`client_node.rs`). docs/jobs.md is the user's guide.
+//! later join as clients (`client_node.rs`). See also docs/reference/scratch-clusters.md.
 
 mod addresses;
 mod batch;

@@ -1,19 +1,11 @@
 """An array is a dataset for the DataLoader of PyTorch."""
 
-import sys
-
 import mcomp._array._transfer
 import numpy as np
 import pytest
 import torch
-from support import ROOT, TIMEOUT, run
+from support import TIMEOUT
 from torch.utils.data import DataLoader, Subset
-
-
-def test_the_example():
-    assert (
-        run(sys.executable, ROOT / "python/examples/dataloader.py") == "weights: [2.0, -1.0, 0.5]"
-    )
 
 
 @pytest.mark.parametrize("start", ["fork", "spawn"])

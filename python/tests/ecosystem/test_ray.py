@@ -5,7 +5,6 @@ store.
 import contextlib
 import ctypes
 import os
-import runpy
 import signal
 import tempfile
 import uuid
@@ -14,15 +13,13 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
-from support import ROOT, TIMEOUT, wait_until
+from support import TIMEOUT, wait_until
 
 # Ray reads some of them when it is imported. Without the first one, it listens on all addresses of
 # the machine.
 os.environ |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 import ray  # noqa: E402
-from ray._private.node import Node  # noqa: E402
-from ray._private.parameter import RayParams  # noqa: E402
 
 PR_SET_CHILD_SUBREAPER = 36
 # The rows of the two actors meet within a block.
@@ -153,28 +150,3 @@ def test_an_actor_outlives_the_other(name, is_remote, leaver, end):
     end_actor(actors, survivor, end)
     assert (array[leaver] == 2).all()
     assert (array[survivor] == 4).all()
-
-
-def test_tasks_run_on_the_node_of_their_shard(name):
-    example = runpy.run_path(ROOT / "python/examples/ray_shards.py")
-    table = mcomp.create(name, (3000, 128), "f4", split=True)
-
-    def used_nodes():
-        table[...] = 0
-        used = set(result(list(example["start_beside_shards"](example["number_rows"], table))))
-        assert (table[...] == np.arange(3000)[:, None]).all()
-        return used
-
-    # The servers have a loopback address of their own. At first, no node has it.
-    [head] = used_nodes()
-    gcs, host = ray.get_runtime_context().gcs_address, table.shards[0].host
-    # `ray start` joins only a cluster that listens on a public address.
-    options = RayParams(
-        gcs_address=gcs, node_ip_address=host, num_cpus=1, num_gpus=0, object_store_memory=80 << 20
-    )
-    node = Node(options, shutdown_at_exit=False, spawn_reaper=False)
-    try:
-        wait_until(lambda: len(ray.nodes()) == 2)
-        assert used_nodes() == {each["NodeID"] for each in ray.nodes()} - {head}
-    finally:
-        node.kill_all_processes(check_alive=False, allow_graceful=True, wait=True)

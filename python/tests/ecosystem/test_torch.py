@@ -122,7 +122,7 @@ def test_a_rejected_checkpoint_names_the_key(name):
 
 
 def test_torch_multiprocessing_moves_a_tensor_out_of_the_cluster(name):
-    """docs/python.md warns of this. PyTorch installs its picklers in the standard module too."""
+    """docs/reference/limits.md warns of this. PyTorch also patches the standard module."""
     array = mcomp.create(name, 2, "i8")
     tensor = torch.from_dlpack(array)
     tensor[0] = 1

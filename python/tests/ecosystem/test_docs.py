@@ -1,0 +1,55 @@
+"""The pages of the manual that need PyTorch, Ray, Slurm or sshd work as they are written."""
+
+import subprocess
+import sys
+from pathlib import Path
+
+sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
+import schedulers  # noqa: E402
+from schedulers import as_user, remains, run_in_lab  # noqa: E402
+from support import ROOT, wait_until  # noqa: E402
+
+pytestmark = schedulers.MARKS
+
+
+def follow(page, machine):
+    """Runs the examples of a page as an ordinary user, and checks that they leave nothing."""
+    runner = [sys.executable, ROOT / "python/tests/pages.py", ROOT / "docs/how-to" / page]
+    with schedulers.logs_on_failure():
+        subprocess.check_call(as_user(machine, *runner), stdin=subprocess.DEVNULL)
+        wait_until(lambda: not remains(), interval=0.1)
+
+
+def follow_dataloader():
+    schedulers.create_user()
+    follow("dataloader.md", machine=0)
+
+
+def test_dataloader():
+    run_in_lab(follow_dataloader, machines=1)
+
+
+def follow_dask_and_ray():
+    schedulers.create_user()
+    # The page's `ray.init()` finds these two nodes, so a task can run on the wrong one.
+    schedulers.start_ray()
+    follow("dask-and-ray.md", machine=0)
+
+
+def test_dask_and_ray():
+    run_in_lab(follow_dask_and_ray, machines=2)
+
+
+def follow_slurm_and_ssh():
+    schedulers.create_user()
+    schedulers.start_slurm_daemons(nodes=2)
+    schedulers.start_ssh()
+    with open(schedulers.HOME / ".ssh/config", "a") as config:
+        config.write("Host node1\nHostName m0\nHost node2\nHostName m1\n")
+    # The page shows the output of ssh, and the greeting is not part of it.
+    (schedulers.HOME / ".ssh/rc").unlink()
+    follow("slurm-and-ssh.md", machine=2)
+
+
+def test_slurm_and_ssh():
+    run_in_lab(follow_slurm_and_ssh, machines=3)

@@ -151,6 +151,14 @@ def purge(folder):
     subprocess.run(["mcomp", "purge", "--yes"], cwd=folder, check=True, stdout=subprocess.DEVNULL)
 
 
+def install_c_library(home):
+    """Does what `capi/install ~/.local` does for the reader, with libraries that are built."""
+    repository = Path(__file__).resolve().parents[2]
+    built = os.environ.get("MCOMP_TEST_LIBRARIES", repository / "target/debug")
+    subprocess.run([repository / "capi/install", f"{home}/.local", built], check=True)
+    os.environ["HOME"] = home
+
+
 def run_doctest(block, page, namespace):
     test = doctest.DocTestParser().get_doctest(block.code, {}, page.name, str(page), block.line)
     test.globs = namespace
@@ -177,6 +185,9 @@ def run(page, cleanup):
     if "$ mcomp config init" in text:
         address = "127." + ".".join(str(byte) for byte in (os.getpid() + 0x800000).to_bytes(3))
         text = text.replace("127.0.0.1", address)
+
+    if "$(pkg-config " in text:
+        install_c_library(folder)
 
     # As in an interactive session, examples run in a `__main__` module that has no file.
     session = types.ModuleType("__main__")

@@ -297,24 +297,3 @@ def test_c_rejects_invalid_growing_arrays(build):
             mcomp.raw.write(("rows", 4096), length.to_bytes(8, "little"))
         assert words in run(program, input="\n", timeout=TIMEOUT)
         mcomp.remove("rows")
-
-
-def test_python_watches_a_simulation_and_reads_its_checkpoints(build):
-    program = build("cc", ROOT / "python/examples/simulation.c")
-    output = run(
-        sys.executable, ROOT / "python/examples/simulation.py", program, timeout=2 * TIMEOUT
-    )
-    plate, expected = np.zeros((64, 64)), {}
-    plate[0] = 100
-    for step in range(1, 201):
-        plate[1:-1, 1:-1] = (
-            plate[:-2, 1:-1] + plate[2:, 1:-1] + plate[1:-1, :-2] + plate[1:-1, 2:]
-        ) / 4
-        expected[step] = f"{plate[8, 32]:.2f} degrees"
-    assert output.splitlines() == [
-        *(f"step {step}: the probe has {expected[step]}" for step in (100, 200)),
-        *(
-            f"checkpoint of step {step}: (64, 64) cells, {expected[step]} at the probe"
-            for step in (100, 200)
-        ),
-    ]

@@ -1,12 +1,10 @@
 """The examples of the documents and of python/examples work as they are."""
 
-import os
 import re
 import sys
 
 import nbclient
 import nbformat
-import pytest
 from support import ROOT, run
 
 EXAMPLES = ROOT / "python/examples"
@@ -23,20 +21,6 @@ def test_the_readme_works_without_a_cluster_and_a_path(tmp_path):
         sys.executable, "first.py", cwd=tmp_path, env={"DASK_TEMPORARY_DIRECTORY": str(tmp_path)}
     )
     assert printed == program.rpartition("# ")[2].strip()
-
-
-OUTPUTS = {
-    "process_pool.py": "area: 1.6",
-    "dask_cluster.py": "[-499500.0, -166500.0, 166500.0, 499500.0]",
-    "histogram.py": "in the cluster: 400000\nin the file: 400000",
-    "embeddings.py": "error: 0.62 before, 0.00 after",
-}
-
-
-@pytest.mark.parametrize("file", OUTPUTS)
-def test_programs(file, tmp_path):
-    environment = {**os.environ, "DASK_TEMPORARY_DIRECTORY": str(tmp_path)}
-    assert run(sys.executable, EXAMPLES / file, cwd=tmp_path, env=environment) == OUTPUTS[file]
 
 
 def test_the_notebook(tmp_path, monkeypatch):

@@ -129,6 +129,11 @@ def test_a_failed_start_says_why(arguments, error, text, cluster):
     assert processes_with(f"--owner={os.getpid()}\0") == controllers
 
 
+def test_a_size_in_bytes_is_rounded_up_to_whole_blocks():
+    with mcomp.scratch(1, 1_000_000):
+        assert mcomp.status()[0]["k"] == 245 * 4096
+
+
 def relay_until_exit(process, listener, address):
     """Forwards the listener's connections to `address`, and returns the bytes that they carried."""
     host, _, port = address.rpartition(":")

@@ -14,7 +14,7 @@ ERRORS_PAGE = (ROOT / "docs/reference/errors.md").read_text()
 # For each error kind on that page: the names in its Python column, and its codes.
 KINDS = {}
 for kind, python, codes in re.findall(r"^\| `(\w+)` \|(.*?)\| ([\d, ]+) \|", ERRORS_PAGE, re.M):
-    KINDS[kind] = re.findall(r"\w+", python), {int(code) for code in codes.split(",")}
+    KINDS[kind] = re.findall(r"(\w+)`", python), {int(code) for code in codes.split(",")}
 
 
 def test_the_python_page_lists_every_public_name():

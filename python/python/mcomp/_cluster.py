@@ -445,7 +445,7 @@ class Cluster:
 
         Packed netCDF variables are unpacked. Missing floats become NaN, missing times NaT, and
         missing strings empty. For integers with missing values, `create` an array of floats, and
-        assign to it. A `xarray.DataArray` loses its coordinates.
+        assign to it. An `xarray.DataArray` loses its coordinates.
 
         **Dask arrays** are computed once, and the workers write their chunks directly to the
         cluster. Through the client that `lock` yields, Dask keeps the whole result instead, and

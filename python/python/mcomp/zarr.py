@@ -2,7 +2,7 @@
 
 Each key is stored as an allocation named PREFIX/KEY. zarr rewrites a whole chunk (or shard) for
 every change, so two writers of one chunk lose data even if they change different elements. Give
-each chunk one writer at a time, or use a `mcomp.Array`, which writes only the selected elements.
+each chunk one writer at a time, or use an `mcomp.Array`, which writes only the selected elements.
 
 Examples
 --------
@@ -80,6 +80,8 @@ class Store(_Store):
     a shard is replaced while zarr reads a part of it, that read can raise `FileNotFoundError`. For
     the next minute, the cluster then keeps the version of each shard that this process reads from
     the store, so a retry succeeds unless a writer needs that memory.
+
+    The ``joblib.hash`` of a zarr array in this store changes with each write.
 
     Parameters
     ----------

@@ -85,8 +85,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     tries again at the next use if that fails. It uses the sender's path of mcomp.cfg if that file
     describes the same cluster, and otherwise its default cluster if that has the same name.
 
-    Caches never return stale results for an array. Dask gets a new token each time that it asks,
-    and ``joblib.hash`` includes a CRC-32 of the contents, which the servers compute for each hash.
+    Because the contents can change, an array gives Dask a new token each time that it asks. For the
+    same reason, ``joblib.hash`` includes a CRC-32 of the contents, which the servers compute for
+    each hash. Arrays in a `Snapshot` never change, so their tokens and hashes are stable.
 
     An array is also a dataset for PyTorch's ``DataLoader``, which fetches each batch with one call.
     ``torch.from_dlpack(a)`` and ``np.from_dlpack(a)`` map the array as `mapped` does. If it cannot
@@ -300,7 +301,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     def shards(self) -> tuple[_shards.Shard, ...]:
         """The rows that each server holds, as a tuple of `Shard` in row order.
 
-        Every array has shards, also one that is not split, and they remain correct after a restore
+        Every array has shards, even if it is not split, and they remain correct after a restore
         onto other servers. An array in order "F" is divided along its last axis instead, so a
         matrix is divided into columns.
 
@@ -841,7 +842,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         no longer take effect, and you can look for its rows.
 
         Every call on an array that can grow first reads its length, including ``len(a)`` and
-        `shape`, which costs a round trip from another machine. A `mcomp.Batch` reads it only once
+        `shape`, which costs a round trip from another machine. A `Batch` reads it only once
         for rows that you select by a non-negative integer. The length is stored after the last row
         of `maxshape`, so every call needs the server that holds that row.
 

@@ -32,7 +32,13 @@ extensions = [
 root_doc = "README"
 include_patterns = ["*.md", "docs/**", "bench/measurements.md"]
 exclude_patterns = [".git", "target", "docs/_site"]
-templates_path = ["templates"]
+# The path is absolute, because autosummary would resolve it against the source folder.
+templates_path = [str(HERE / "templates")]
+# These pages would collide with those of `batch` and `snapshot` on a case-insensitive file system.
+autosummary_filename_map = {
+    "mcomp.Batch": "mcomp.Batch-class",
+    "mcomp.Snapshot": "mcomp.Snapshot-class",
+}
 
 myst_heading_anchors = 4
 default_role = "py:obj"

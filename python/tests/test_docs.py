@@ -56,7 +56,7 @@ def runs_here(page):
     return False
 
 
-@pytest.mark.parametrize("page", filter(runs_here, PAGES))
+@pytest.mark.parametrize("page", [page for page in PAGES if runs_here(page)])
 def test_examples_print_what_the_page_shows(page):
     subprocess.run([sys.executable, pages.__file__, ROOT / page], check=True)
 
@@ -79,7 +79,7 @@ def test_every_block_has_a_test(page):
     assert not re.search(r"^ *```", outside_blocks, re.MULTILINE), "a block is not closed"
 
 
-@pytest.mark.parametrize("page", filter(budget, PAGES))
+@pytest.mark.parametrize("page", [page for page in PAGES if budget(page)])
 def test_a_page_stays_within_its_budget(page):
     assert prose_words(page) <= budget(page)
     for block in pages.blocks(read(page)):

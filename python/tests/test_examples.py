@@ -1,26 +1,23 @@
-"""The examples of the documents and of python/examples work as they are."""
+"""The notebook works, and the package needs neither a $PATH nor other packages."""
 
 import re
 import sys
 
 import nbclient
 import nbformat
+import pages
 from support import ROOT, run
 
 EXAMPLES = ROOT / "python/examples"
 
 
-def blocks(document):
-    return re.findall(r"```python\n(.*?)```", (ROOT / document).read_text(), re.DOTALL)
-
-
 def test_the_readme_works_without_a_cluster_and_a_path(tmp_path):
-    [program] = blocks("README.md")
-    (tmp_path / "first.py").write_text(program)
+    program = pages.blocks((ROOT / "README.md").read_text())[0]
+    (tmp_path / "first.py").write_text(program.code)
     printed = run(
         sys.executable, "first.py", cwd=tmp_path, env={"DASK_TEMPORARY_DIRECTORY": str(tmp_path)}
     )
-    assert printed == program.rpartition("# ")[2].strip()
+    assert printed == "[8 9] 1000000"
 
 
 def test_the_notebook(tmp_path, monkeypatch):

@@ -1,32 +1,34 @@
 /* mcomp: shared memory for processes on many machines.
  *
- * Compile and link with `pkg-config --cflags --libs mcomp`.
+ * Compile and link with `pkg-config --cflags --libs mcomp`. */
+
+/** @file
  *
- * Errors. A function that returns int returns MCOMP_OK or one of the error codes below, which are
- * also the exit codes of the `mcomp` command. mcomp_error and mcomp_error_kind then describe the
- * failure. After MCOMP_UNKNOWN or MCOMP_BUG, the call might have taken effect. After any other
+ * **Errors.** A function whose result is an `int` returns MCOMP_OK or an error code. The codes are
+ * also the exit codes of the `mcomp` command. mcomp_error() and mcomp_error_kind() then describe
+ * the failure. After MCOMP_UNKNOWN or MCOMP_BUG, the call might have taken effect. After any other
  * error, it had no effect on the cluster's memory.
  *
- * Arguments. Addresses, offsets and lengths are in bytes, and timeouts are in milliseconds. Strings
- * are NUL-terminated, and the library doesn't keep strings or buffers after a call has returned.
- * Pass NULL for an output that you don't need, unless the output is a new object.
+ * **Arguments.** Addresses, offsets and lengths are in bytes, and timeouts are in milliseconds.
+ * Strings are NUL-terminated, and the library doesn't keep strings or buffers after a call has
+ * returned. Pass NULL for an output that you don't need, unless the output is a new object.
  *
- * Ownership. You own the objects that the library returns. Free an `mcomp` with mcomp_close, an
- * `mcomp_mapping` with mcomp_unmap, and an `mcomp_pinned` with mcomp_unpin. A call that fails
- * creates no object, so there is nothing to free.
+ * **Ownership.** You own the objects that the library returns. Free an `mcomp` with mcomp_close(),
+ * an `mcomp_mapping` with mcomp_unmap(), and an `mcomp_pinned` with mcomp_unpin(). A call that
+ * fails creates no object, so there is nothing to free.
  *
- * Threads. Any number of threads can use an object at once, as long as none of them frees it. After
- * a fork, both processes can keep using an `mcomp`. A read or write that stays within one aligned
- * block of 4 KiB is atomic.
+ * **Threads.** Any number of threads can use an object at once, as long as none of them frees it.
+ * After a fork, both processes can keep using an `mcomp`. A read or write that stays within one
+ * aligned block of 4 KiB is atomic.
  *
- * Signals and unloading. The library installs no signal handlers and never raises SIGPIPE. Its
+ * **Signals and unloading.** The library installs no signal handlers and never raises SIGPIPE. Its
  * threads block all signals except those caused by their own faults. It stays loaded after
  * dlclose(3), because its threads might still be running. For the same reason, use `-z nodelete`
  * when you link libmcomp.a into a shared library.
  *
- * File descriptors. Don't close the library's descriptors. The library only verifies the descriptor
- * of a connection that has been idle for 0.1 s, so it could send a request to whichever file has
- * reused the number.
+ * **File descriptors.** Don't close the library's descriptors. The library only verifies the
+ * descriptor of a connection that has been idle for 0.1 s, so it could send a request to whichever
+ * file has reused the number.
  *
  * The exception is a forked child that hasn't called exec, where the library verifies descriptors
  * on every call. Such a child can close all descriptors between calls, as a daemon does with
@@ -41,61 +43,80 @@
 extern "C" {
 #endif
 
-#define MCOMP_ABI_VERSION 1
-#define MCOMP_FOREVER UINT64_MAX /* a timeout that never expires */
-#define MCOMP_MAX_DIMS 32        /* the maximum number of dimensions of an array */
+/* --- Errors --- */
 
+/** The codes that functions return. */
 enum {
+    /** The call succeeded. */
     MCOMP_OK = 0,
-    MCOMP_NO = 1,             /* the allocation doesn't exist, or its name is already taken */
-    MCOMP_UNKNOWN = 2,        /* the call might have taken effect: read the memory before a retry */
-    MCOMP_USAGE = 64,         /* an argument is invalid, or a range is out of bounds */
-    MCOMP_BAD_DATA = 65,      /* a block is half written, or a checksum doesn't match */
-    MCOMP_UNAVAILABLE = 69,   /* a server is unreachable, or has lost its memory */
-    MCOMP_BUG = 70,           /* an internal error in mcomp: please report it */
-    MCOMP_FULL = 73,          /* there isn't enough free memory */
-    MCOMP_LOCAL_IO = 74,      /* a file or system call failed on this machine */
-    MCOMP_TRY_AGAIN = 75,     /* e.g. a server is busy, or the memory was restored */
-    MCOMP_PROTOCOL = 76,      /* the server has another version, or belongs to another cluster */
-    MCOMP_NOT_PERMITTED = 77, /* authentication failed, or the operation isn't allowed */
-    MCOMP_CONFIGURATION = 78, /* the configuration is missing or invalid */
-    MCOMP_TIMED_OUT = 124,    /* a server didn't reply in time, or a wait timed out */
-    MCOMP_CANCELLED = 130     /* mcomp_cancel interrupted the call */
+    /** The allocation doesn't exist, or its name is already taken. */
+    MCOMP_NO = 1,
+    /** The call might have taken effect. Read the memory before you retry it. */
+    MCOMP_UNKNOWN = 2,
+    /** An argument is invalid, or a range is out of bounds. */
+    MCOMP_USAGE = 64,
+    /** A block is half written, or a checksum doesn't match. */
+    MCOMP_BAD_DATA = 65,
+    /** A server is unreachable, or has lost its memory. */
+    MCOMP_UNAVAILABLE = 69,
+    /** An internal error occurred. Please report it. */
+    MCOMP_BUG = 70,
+    /** There isn't enough free memory. */
+    MCOMP_FULL = 73,
+    /** A file operation or system call failed on this machine. */
+    MCOMP_LOCAL_IO = 74,
+    /** A later call might succeed. For example, a server is busy, or the memory was restored. */
+    MCOMP_TRY_AGAIN = 75,
+    /** The server has an incompatible version, or belongs to another cluster. */
+    MCOMP_PROTOCOL = 76,
+    /** Authentication failed, or the operation isn't allowed. */
+    MCOMP_NOT_PERMITTED = 77,
+    /** The configuration is missing or invalid. */
+    MCOMP_CONFIGURATION = 78,
+    /** A server didn't reply in time, or a wait timed out. */
+    MCOMP_TIMED_OUT = 124,
+    /** mcomp_cancel() interrupted the call. */
+    MCOMP_CANCELLED = 130
 };
 
-/* A client for the whole cluster (mcomp_connect), or a handle for one allocation (mcomp_open). */
-typedef struct mcomp mcomp;
-/* Cluster memory that is mapped into this process (mcomp_map). */
-typedef struct mcomp_mapping mcomp_mapping;
-/* Mapped pages that are temporarily kept in this process for a system call (mcomp_pin). */
-typedef struct mcomp_pinned mcomp_pinned;
-
-/* Returns the MCOMP_ABI_VERSION that the library was built with. The version changes only when
- * existing programs would break. */
-uint32_t mcomp_abi_version(void);
-
-/* Return the calling thread's last error, as a message for the user and as a stable identifier such
- * as "not_found". Both strings are empty before the first error. They belong to the library, and
- * stay valid until the thread's next error or its exit. */
+/** Returns the calling thread's last error as a message for the user, or an empty string before the
+ * first error. The string belongs to the library, and stays valid until the thread's next error or
+ * its exit. */
 const char *mcomp_error(void);
+
+/** Like mcomp_error(), but returns a stable identifier that programs can compare, such as
+ * "not_found". */
 const char *mcomp_error_kind(void);
 
-/* Makes `message` the calling thread's last error, and returns MCOMP_USAGE. With this, a binding
+/** Makes `message` the calling thread's last error, and returns MCOMP_USAGE. With this, a binding
  * for another language, such as mcomp.f90, reports the mistakes that only it can detect. */
 int mcomp_usage_error(const char *message);
 
-/* Creates a client from the configuration file or bundle at the path `config`. If `config` is NULL,
- * the library tries $MCOMP_CONFIG, ./mcomp.cfg, and the configuration that `mcomp join` has
+/* --- Clients and handles --- */
+
+/** The version of the binary interface that this header describes. It changes only when existing
+ * programs would break. */
+#define MCOMP_ABI_VERSION 1
+
+/** Returns the MCOMP_ABI_VERSION that the library was built with. */
+uint32_t mcomp_abi_version(void);
+
+/** A client for the whole cluster, from mcomp_connect(), or a handle for one allocation, from
+ * mcomp_open(). */
+typedef struct mcomp mcomp;
+
+/** Creates a client from the configuration file or bundle at the path `config`. If `config` is
+ * NULL, the library tries `$MCOMP_CONFIG`, ./mcomp.cfg, and the configuration that `mcomp join` has
  * installed. Connections are opened lazily, by the first call that needs each server. */
 int mcomp_connect(const char *config, mcomp **cluster);
 
-/* Creates a client without a configuration file, by asking a server about its cluster. `seeds` is
- * "HOST:PORT", or a comma-separated list of such addresses. mcomp_connect(NULL, ...) does the same
- * if $MCOMP_SEEDS is set. Other settings come from environment variables such as
- * $MCOMP_SECURITY_SECRET_FILE. */
+/** Creates a client without a configuration file, by asking a server about its cluster. `seeds` is
+ * "HOST:PORT", or a comma-separated list of such addresses. `mcomp_connect(NULL, ...)` does the
+ * same if `$MCOMP_SEEDS` is set. Other settings come from environment variables such as
+ * `$MCOMP_SECURITY_SECRET_FILE`. */
 int mcomp_connect_seeds(const char *seeds, mcomp **cluster);
 
-/* Opens a handle for the allocation `name`. Returns MCOMP_NO if there is no such allocation.
+/** Opens a handle for the allocation `name`. Returns MCOMP_NO if there is no such allocation.
  *
  * You can pass the handle to any function in place of `cluster`. Addresses are then offsets into
  * the allocation, and a call can never reach other memory. It fails with the error kind
@@ -103,71 +124,81 @@ int mcomp_connect_seeds(const char *seeds, mcomp **cluster);
  * freed, replaced, moved or shrunk. Functions that take a name still apply to the whole cluster. */
 int mcomp_open(const mcomp *cluster, const char *name, mcomp **handle);
 
-/* Returns the size in bytes of a handle's allocation, or of the whole cluster's memory. In the
+/** Returns the size in bytes of a handle's allocation, or of the whole cluster's memory. In the
  * second case it asks the servers, and returns the last known size if none replies. Returns 0 for
  * NULL. */
 uint64_t mcomp_size(const mcomp *cluster);
 
-/* Frees a client or a handle. NULL is allowed. This doesn't free any allocation, and mappings and
+/** Frees a client or a handle. NULL is allowed. This doesn't free any allocation, and mappings and
  * other handles remain valid. */
 void mcomp_close(mcomp *cluster);
 
-/* After the cluster has been restored from a snapshot, calls fail with the error kind
+/** After the cluster has been restored from a snapshot, calls fail with the error kind
  * "stale_epoch". Call this function to accept the restored memory, and then open your handles
  * again. */
 int mcomp_reconnect(const mcomp *cluster);
 
-/* mcomp_cancel(1) makes all blocked calls in this process fail within 200 ms, with MCOMP_CANCELLED
- * or MCOMP_UNKNOWN. This also applies to later calls, until mcomp_cancel(0). The function is
- * async-signal-safe.
+/** Cancels calls. `mcomp_cancel(1)` makes all blocked calls in this process fail within 200 ms,
+ * with MCOMP_CANCELLED or MCOMP_UNKNOWN. This also applies to later calls, until `mcomp_cancel(0)`.
+ * The function is async-signal-safe.
  *
- * Two things can't be cancelled: mcomp_unmap still writes back dirty pages, and an access to mapped
- * memory still waits for its page, even if a library call makes the access. */
+ * Two things can't be cancelled: mcomp_unmap() still writes back dirty pages, and an access to
+ * mapped memory still waits for its page, even if a library call makes the access. */
 void mcomp_cancel(int is_cancelled);
 
-/* Allocates `size` bytes of zeroed memory under `name`. The allocation outlives this process, until
- * someone calls mcomp_free. Returns MCOMP_NO if the name is taken, and MCOMP_FULL if there isn't
- * enough space.
+/* --- Allocations --- */
+
+/** Allocates `size` bytes of zeroed memory under `name`. The allocation outlives this process,
+ * until someone calls mcomp_free(). Returns MCOMP_NO if the name is taken, and MCOMP_FULL if there
+ * isn't enough space.
  *
- * *addr receives a plain address in the whole cluster. Calls with plain addresses are unchecked:
- * once the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open, and
+ * `*addr` receives a plain address in the whole cluster. Calls with plain addresses are unchecked:
+ * once the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open(), and
  * pass NULL for `addr`: the allocation is then split if no single free range is large enough. */
 int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);
 
-/* Looks up the plain address and the size of the allocation `name`. Returns MCOMP_NO if there is no
- * such allocation. */
+/** Looks up the plain address and the size of the allocation `name`. Returns MCOMP_NO if there is
+ * no such allocation. */
 int mcomp_find(const mcomp *cluster, const char *name, uint64_t *addr, uint64_t *size);
 
-/* Frees the allocation `name`. If `name` is NULL, `cluster` must be a handle, and its own
+/** Frees the allocation `name`. If `name` is NULL, `cluster` must be a handle, and its own
  * allocation is freed; you still have to close the handle. Fails with the error kind "fenced" if a
  * newer allocation has taken over the address. */
 int mcomp_free(const mcomp *cluster, const char *name);
 
-/* Like mcomp_alloc, but allocates `rows` rows of `row_bytes` bytes, and divides them evenly among
- * the `count` servers whose IDs are in `servers`, in that order. After MCOMP_FULL, the message
- * names the server that has no space. A count of 0 means all servers, and lets other servers take
- * what a full server has no room for.
+/** Like mcomp_alloc(), but allocates `rows` rows of `row_bytes` bytes, and divides them evenly
+ * among the `count` servers whose IDs are in `servers`, in that order. After MCOMP_FULL, the
+ * message names the server that has no space. A count of 0 means all servers, and lets other
+ * servers take what a full server has no room for.
  *
  * The boundary between two servers always falls on a multiple of 4 KiB, and also between two rows
  * if that is possible nearby. If there are fewer rows or 4 KiB blocks than servers, the last
  * servers get nothing.
  *
  * An allocation that is split over several servers has no plain address, so pass NULL as `addr` to
- * mcomp_find. Its handles and mappings work as usual. */
+ * mcomp_find(). Its handles and mappings work as usual. */
 int mcomp_alloc_on(const mcomp *cluster, const char *name, uint64_t rows, uint64_t row_bytes,
                    const uint32_t *servers, size_t count);
 
-/* Describe where a handle's bytes are stored. A shard is a contiguous range on one server: the *len
- * bytes starting at *offset are on *server. Shards are ordered by offset, and `index` must be less
- * than mcomp_shard_count. Neither function contacts a server. */
+/** Returns the number of shards of a handle's allocation, without contacting a server. A shard is a
+ * contiguous range of the allocation that is stored on one server. */
 size_t mcomp_shard_count(const mcomp *handle);
+
+/** Describes one shard, without contacting a server: the `*len` bytes starting at `*offset` are
+ * stored on `*server`. Shards are ordered by offset, and `index` must be less than
+ * mcomp_shard_count(). */
 int mcomp_shard(const mcomp *handle, size_t index, uint32_t *server, uint64_t *offset,
                 uint64_t *len);
 
-/* Finds the ID of the first server on this machine. Returns MCOMP_NO if there is none. */
+/** Finds the ID of the first server on this machine. Returns MCOMP_NO if there is none. */
 int mcomp_local_server(const mcomp *cluster, uint32_t *server);
 
-/* Allocates a zeroed array that Python can attach, and opens a handle for it. `shape` holds the
+/* --- Arrays --- */
+
+/** The maximum number of dimensions of an array. */
+#define MCOMP_MAX_DIMS 32
+
+/** Allocates a zeroed array that Python can attach, and opens a handle for it. `shape` holds the
  * lengths of the `ndim` dimensions, in elements. `order` is 'C' for row-major or 'F' for
  * column-major.
  *
@@ -178,57 +209,60 @@ int mcomp_local_server(const mcomp *cluster, uint32_t *server);
 int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order,
                        size_t ndim, const uint64_t *shape, mcomp **handle);
 
-/* Like mcomp_create_array, but places the array on chosen servers, as mcomp_alloc_on does. With
- * several servers, the array is split along its first dimension in order 'C', and along its last
- * dimension in order 'F'. */
+/** Like mcomp_create_array(), but places the array on chosen servers, as mcomp_alloc_on() does.
+ * With several servers, the array is split along its first dimension in order 'C', and along its
+ * last dimension in order 'F'. */
 int mcomp_create_array_on(const mcomp *cluster, const char *name, const char *dtype, char order,
                           size_t ndim, const uint64_t *shape, const uint32_t *servers, size_t count,
                           mcomp **handle);
 
-/* Like mcomp_open, but for an array, whose `ndim` lengths are stored in `shape`. Returns
+/** Like mcomp_open(), but for an array, whose `ndim` lengths are stored in `shape`. Returns
  * MCOMP_USAGE unless the array has this dtype and number of dimensions, and its elements are
  * contiguous in this order.
  *
  * Python can append rows to an array that it has created with `maxshape`. For such a growing array,
- * this function and the array functions below first read the current length, which costs a round
- * trip. They report that length, and reject a patch that reaches beyond it. */
+ * this function, mcomp_describe_array() and the patch functions first read the current length,
+ * which costs a round trip. They report that length, and reject a patch that reaches beyond it. */
 int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, char order,
                      size_t ndim, uint64_t *shape, mcomp **handle);
 
-/* Describes an array of any of the types above, including one whose rows Python has padded with
- * `align_rows`. *dtype receives a static string such as "float64". `shape` and `strides` must each
- * have room for MCOMP_MAX_DIMS numbers. Strides are in bytes, so element (i, j) is at the offset
- * i * strides[0] + j * strides[1]. */
+/** Describes an array of any type that mcomp_create_array() accepts, including one whose rows
+ * Python has padded with `align_rows`. `*dtype` receives a static string such as "float64". `shape`
+ * and `strides` must each have room for MCOMP_MAX_DIMS numbers. Strides are in bytes, so element
+ * (i, j) is at the offset `i * strides[0] + j * strides[1]`. */
 int mcomp_describe_array(const mcomp *handle, const char **dtype, size_t *ndim, uint64_t *shape,
                          uint64_t *strides);
 
-/* Read, write or fill the `len` bytes starting at `addr`. The buffer can lie in a mapping, even one
- * that overlaps these bytes; the call then behaves like memmove(3). Reading into a read-only
+/* --- Reads and writes --- */
+
+/** Reads the `len` bytes starting at `addr` into a buffer. The buffer can lie in a mapping, even
+ * one that overlaps these bytes; the call then behaves like memmove(3). Reading into a read-only
  * mapping returns MCOMP_USAGE. */
 int mcomp_read(const mcomp *cluster, uint64_t addr, void *into, size_t len);
+
+/** Writes `len` bytes from `data` to the memory starting at `addr`. As with mcomp_read(), the
+ * buffer can lie in a mapping. */
 int mcomp_write(const mcomp *cluster, uint64_t addr, const void *data, size_t len);
+
+/** Sets each of the `len` bytes starting at `addr` to `byte`. */
 int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
 
-/* Read or write `len` bytes at each of `count` offsets. The buffer holds these ranges back to back,
- * count * len bytes in total, and can lie in a mapping.
+/** Reads `len` bytes at each of `count` offsets. The buffer receives these ranges back to back,
+ * `count * len` bytes in total, and can lie in a mapping.
  *
  * All offsets are checked before anything is sent. Up to 4,096 ranges and 1 MiB per server take a
- * single round trip. The part of a range that lies within one 4 KiB block is accessed atomically.
- * If written ranges overlap, the last one wins. */
+ * single round trip. The part of a range that lies within one 4 KiB block is accessed
+ * atomically. */
 int mcomp_gather(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len,
                  void *into);
+
+/** Like mcomp_gather(), but writes the ranges from `data`. If they overlap, the last one wins. */
 int mcomp_scatter(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len,
                   const void *data);
 
-/* The operations and element types for mcomp_accumulate. */
-enum { MCOMP_ADD = 1, MCOMP_MIN, MCOMP_MAX };
-enum {
-    MCOMP_INT8 = 1, MCOMP_INT16, MCOMP_INT32, MCOMP_INT64,
-    MCOMP_UINT8, MCOMP_UINT16, MCOMP_UINT32, MCOMP_UINT64,
-    MCOMP_FLOAT32, MCOMP_FLOAT64
-};
+/* --- Accumulation --- */
 
-/* Like mcomp_scatter, but instead of overwriting each element, the servers combine it with the
+/** Like mcomp_scatter(), but instead of overwriting each element, the servers combine it with the
  * corresponding element of `data`, using `op`. The offsets and `len` must be multiples of the
  * element size. Repeated offsets accumulate, integers wrap around, and NaN propagates.
  *
@@ -238,14 +272,50 @@ enum {
 int mcomp_accumulate(const mcomp *cluster, int op, int element, const uint64_t *offsets,
                      size_t count, size_t len, const void *data);
 
-/* Copy a patch, which is a rectangular section of an array, to or from a buffer. The patch has
- * count[d] elements in dimension d, beginning at the index start[d]. It can be empty.
+/** The operations for mcomp_accumulate() and mcomp_accumulate_patch(). */
+enum {
+    /** Adds the operand to the element. */
+    MCOMP_ADD = 1,
+    /** Keeps the smaller of the element and the operand. */
+    MCOMP_MIN,
+    /** Keeps the larger of the element and the operand. */
+    MCOMP_MAX
+};
+
+/** The element types for mcomp_accumulate(). */
+enum {
+    /** The elements are `int8_t`. */
+    MCOMP_INT8 = 1,
+    /** The elements are `int16_t`. */
+    MCOMP_INT16,
+    /** The elements are `int32_t`. */
+    MCOMP_INT32,
+    /** The elements are `int64_t`. */
+    MCOMP_INT64,
+    /** The elements are `uint8_t`. */
+    MCOMP_UINT8,
+    /** The elements are `uint16_t`. */
+    MCOMP_UINT16,
+    /** The elements are `uint32_t`. */
+    MCOMP_UINT32,
+    /** The elements are `uint64_t`. */
+    MCOMP_UINT64,
+    /** The elements are `float`. */
+    MCOMP_FLOAT32,
+    /** The elements are `double`. */
+    MCOMP_FLOAT64
+};
+
+/* --- Patches --- */
+
+/** Copies a patch, which is a rectangular section of an array, into a buffer. The patch has
+ * `count[d]` elements in dimension d, beginning at the index `start[d]`. It can be empty.
  *
  * `dtype`, `order` and `ld` describe the buffer. `dtype` and `ndim` must be those of the array.
  * `order` is 'C' or 'F', and the elements are transposed if the array has the other order.
  *
  * `ld` is NULL if the buffer has exactly the shape of the patch. Otherwise it holds the buffer's
- * ndim - 1 leading dimensions, in elements, as in Global Arrays: all its lengths except the first
+ * `ndim - 1` leading dimensions, in elements, as in Global Arrays: all its lengths except the first
  * in order 'C', or except the last in order 'F'. The rest of the buffer is not accessed. So this
  * reads rows 100 to 109 and columns 40 to 44 of a matrix into the middle of `double tile[16][8]`:
  *
@@ -253,38 +323,48 @@ int mcomp_accumulate(const mcomp *cluster, int op, int element, const uint64_t *
  *     mcomp_get_patch(matrix, "float64", 'C', 2, start, count, &tile[3][1], ld);
  *
  * The servers expand the patch, so only its own bytes cross the network, in one round trip. Each
- * element is accessed atomically, but the call as a whole is not atomic. When a put returns, every
- * process sees its elements. */
+ * element is accessed atomically, but the call as a whole is not atomic. */
 int mcomp_get_patch(const mcomp *array, const char *dtype, char order, size_t ndim,
                     const uint64_t *start, const uint64_t *count, void *into, const uint64_t *ld);
+
+/** Like mcomp_get_patch(), but copies the buffer into the patch. When the call returns, every
+ * process sees the new elements. */
 int mcomp_put_patch(const mcomp *array, const char *dtype, char order, size_t ndim,
                     const uint64_t *start, const uint64_t *count, const void *data,
                     const uint64_t *ld);
 
-/* Like mcomp_put_patch, but combines the elements with those of the array, as mcomp_accumulate
+/** Like mcomp_put_patch(), but combines the elements with those of the array, as mcomp_accumulate()
  * does. Complex numbers only support MCOMP_ADD, and bool and float16 support no operation. */
 int mcomp_accumulate_patch(const mcomp *array, int op, const char *dtype, char order, size_t ndim,
                            const uint64_t *start, const uint64_t *count, const void *data,
                            const uint64_t *ld);
 
-/* Find the patch of an array that the servers on this machine hold, or that one server holds.
- * `start` and `count` each receive `ndim` numbers. The patch is a range of the dimension along
- * which the array is split (see mcomp_create_array_on), and its count there can be 0. A row or
- * column that spans two servers belongs to the server with its first byte.
+/** Finds the patch of an array that the servers on this machine hold. `start` and `count` each
+ * receive `ndim` numbers. The patch is a range of the dimension along which the array is split (see
+ * mcomp_create_array_on()), and its count there can be 0. A row or column that spans two servers
+ * belongs to the server with its first byte.
  *
- * Return MCOMP_USAGE if these servers hold several ranges that are not adjacent. */
+ * Returns MCOMP_USAGE if these servers hold several ranges that are not adjacent. */
 int mcomp_local_patch(const mcomp *array, size_t ndim, uint64_t *start, uint64_t *count);
+
+/** Like mcomp_local_patch(), but finds the patch that the server with the ID `server` holds. */
 int mcomp_server_patch(const mcomp *array, uint32_t server, size_t ndim, uint64_t *start,
                        uint64_t *count);
 
-/* Atomic operations on the 64-bit word at `addr`, which must be a multiple of 8. *previous receives
- * the word's old value. A compare-exchange returns MCOMP_OK even if the comparison fails; it has
- * stored `desired` if *previous == expected. */
+/* --- Atomics, signals and barriers --- */
+
+/** Atomically adds `delta` to the 64-bit word at `addr`, which must be a multiple of 8. `*previous`
+ * receives the word's old value. */
 int mcomp_fetch_add(const mcomp *cluster, uint64_t addr, uint64_t delta, uint64_t *previous);
+
+/** Atomically stores `desired` in the 64-bit word at `addr` if the word equals `expected`. `addr`
+ * must be a multiple of 8, and `*previous` receives the word's old value. The call returns MCOMP_OK
+ * even if the comparison fails, so compare `*previous` with `expected` to see whether it has stored
+ * anything. */
 int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expected, uint64_t desired,
                            uint64_t *previous);
 
-/* Writes like mcomp_write, and then increments the 64-bit word at the address `counter` in
+/** Writes like mcomp_write(), and then increments the 64-bit word at the address `counter` in
  * `counters`, which can be a different handle. The counter is incremented only after a complete
  * write, so whoever sees the new count also sees the data.
  *
@@ -293,75 +373,89 @@ int mcomp_compare_exchange(const mcomp *cluster, uint64_t addr, uint64_t expecte
 int mcomp_write_signal(const mcomp *cluster, uint64_t addr, const void *data, size_t len,
                        const mcomp *counters, uint64_t counter);
 
-/* Sleep until the 64-bit word at `addr` differs from `seen`, or is at least `minimum`, and store it
- * in *value. Return MCOMP_TIMED_OUT after `timeout_ms`, which can be MCOMP_FOREVER. Any call that
- * modifies the word wakes its waiters. */
+/** A timeout that never expires. */
+#define MCOMP_FOREVER UINT64_MAX
+
+/** Sleeps until the 64-bit word at `addr` differs from `seen`, and stores the word in `*value`.
+ * Returns MCOMP_TIMED_OUT after `timeout_ms`, which can be MCOMP_FOREVER. Any call that modifies
+ * the word wakes its waiters. */
 int mcomp_wait(const mcomp *cluster, uint64_t addr, uint64_t seen, uint64_t timeout_ms,
                uint64_t *value);
+
+/** Like mcomp_wait(), but sleeps until the word is at least `minimum`. */
 int mcomp_wait_at_least(const mcomp *cluster, uint64_t addr, uint64_t minimum, uint64_t timeout_ms,
                         uint64_t *value);
 
-/* Wakes the waiters on the word at `addr`. Call this after storing to the word through a mapping.
+/** Wakes the waiters on the word at `addr`. Call this after storing to the word through a mapping.
  * Otherwise the waiters can take up to a second to notice the store. */
 int mcomp_notify(const mcomp *cluster, uint64_t addr);
 
-/* Waits until `parties` callers have arrived at the barrier, which takes two round trips. The
+/** Waits until `parties` callers have arrived at the barrier, which takes two round trips. The
  * barrier lives in the 64-bit word at `addr`, which must be zero before its first use, and it can
  * be reused for any number of rounds. After MCOMP_TIMED_OUT, the caller's arrival has been
  * withdrawn, so the call can be retried. */
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
 
-/* Maps memory into this process. `place` is "NAME", or "NAME[FROM:TO]" for a byte range. If `place`
- * is NULL, `cluster` must be a handle, and its whole allocation is mapped. *data and *len receive
- * the memory's address and size, which are valid until mcomp_unmap. Replicated memory can't be
- * mapped.
+/* --- Mappings --- */
+
+/** Cluster memory that mcomp_map() has mapped into this process. */
+typedef struct mcomp_mapping mcomp_mapping;
+
+/** Maps memory into this process. `place` is "NAME", or "NAME[FROM:TO]" for a byte range. If
+ * `place` is NULL, `cluster` must be a handle, and its whole allocation is mapped. `*data` and
+ * `*len` receive the memory's address and size, which are valid until mcomp_unmap(). Replicated
+ * memory can't be mapped.
  *
- * While a server is unresponsive, accesses to its memory block, for at most `mapping.wait_max` (see
+ * While a server is unresponsive, accesses to its memory wait, for at most `mapping.wait_max` (see
  * mcomp.cfg). They raise SIGBUS after that time, or if the memory was restored or lost. A forked
- * child must call mcomp_renew_after_fork before it accesses the memory. */
+ * child must call mcomp_renew_after_fork() before it accesses the memory. */
 int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data,
               size_t *len);
 
-/* Like mcomp_map, but read-only. Any store to the memory raises SIGSEGV. */
+/** Like mcomp_map(), but read-only. Any store to the memory raises SIGSEGV. */
 int mcomp_map_read_only(const mcomp *cluster, const char *place, mcomp_mapping **mapping,
                         const void **data, size_t *len);
 
-/* Like mcomp_map, but places the first page at `start`, which must be a multiple of 4096. Programs
- * that choose the same `start` can store raw pointers in the shared memory. Fails if any of the
- * pages is already in use. The addresses around 0x600000000000 are usually free. */
+/** Like mcomp_map(), but places the first page at `start`, which must be a multiple of 4096.
+ * Programs that choose the same `start` can store raw pointers in the shared memory. Fails if any
+ * of the pages is already in use. The addresses around 0x600000000000 are usually free. */
 int mcomp_map_at(const mcomp *cluster, const char *place, void *start, mcomp_mapping **mapping,
                  void **data, size_t *len);
 
-/* Maps the parent's memory again in a forked child, at the same address. Until then, any access in
+/** Maps the parent's memory again in a forked child, at the same address. Until then, any access in
  * the child raises SIGSEGV. No other thread is allowed to use `mapping` during this call. In a
  * process that already has the memory, this does nothing. */
 int mcomp_renew_after_fork(mcomp_mapping *mapping);
 
-/* Fetches the `len` bytes starting at `offset` in the mapping, in large sequential transfers. This
+/** Fetches the `len` bytes starting at `offset` in the mapping, in large sequential transfers. This
  * saves round trips if you are about to access them in a random order. */
 int mcomp_prefetch(const mcomp_mapping *mapping, size_t offset, size_t len);
 
-/* Keeps the pages of the `len` bytes starting at `offset` in this process, so that read(2),
+/** Mapped pages that mcomp_pin() keeps in this process for the duration of a system call. */
+typedef struct mcomp_pinned mcomp_pinned;
+
+/** Keeps the pages of the `len` bytes starting at `offset` in this process, so that read(2),
  * O_DIRECT and io_uring can use them as a buffer. Anyone else who needs the pages waits in the
- * meantime. The mapping must be writable.
+ * meantime. The mapping must be writable. mcomp_read() and mcomp_write() need no pin.
  *
  * A pin expires after 1.5 s, or after two fifths of `mapping.lease` (see mcomp.cfg) if that is
  * shorter. */
 int mcomp_pin(const mcomp_mapping *mapping, size_t offset, size_t len, mcomp_pinned **pinned);
 
-/* Releases the pin and frees `pinned`, even if the call fails. If the pin had already expired, this
- * fails with the error kind "map", and you must repeat the IO that used the pages. */
+/** Releases the pin and frees `pinned`, even if the call fails. If the pin had already expired,
+ * this fails with the error kind "map", and you must repeat the IO that used the pages. */
 int mcomp_unpin(mcomp_pinned *pinned);
 
-/* Waits until this thread's earlier stores to the mapping have reached the servers. If a server is
+/** Waits until this thread's earlier stores to the mapping have reached the servers. If a server is
  * down, this keeps waiting for it. */
 int mcomp_sync(const mcomp_mapping *mapping);
 
-/* Unmaps the memory and frees `mapping`. NULL is allowed.
+/** Unmaps the memory and frees `mapping`. NULL is allowed.
  *
  * This waits until the stores have reached the servers, but gives up after four fifths of
- * `mapping.lease` (see mcomp.cfg) without progress. The remaining stores then stay with the `mcomp
- * pager` process that caches them on this machine. exit(3) does the same for all mappings. */
+ * `mapping.lease` (see mcomp.cfg) without progress. The remaining stores then stay with the
+ * `mcomp pager` process that caches them on this machine. exit(3) does the same for all
+ * mappings. */
 void mcomp_unmap(mcomp_mapping *mapping);
 
 #ifdef __cplusplus

@@ -1,4 +1,4 @@
-//! Counts in shared memory how often it has been run. This is the program from the guide.
+//! Counts in shared memory how often it has been run. The manual shows this program.
 //!
 //! To run it, start `mcomp up` in the root of the repository, and then in a second terminal:
 //!
@@ -15,7 +15,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let cluster = Cluster::connect(&config)?;
     cluster.write_at(0, b"hello from Rust")?;
     println!("{}", String::from_utf8(cluster.read_vec(0, 15)?)?);
-    // The client resends a request when its connection breaks. The servers still add only once.
+    // The servers add only once, even if the client has to resend the request.
     let runs = cluster.fetch_add(8192, 1)?;
     println!("runs before this one: {runs}");
     Ok(())

@@ -145,7 +145,7 @@ Prints the lease ID. Any program that knows the ID can read and write the memory
 release the lease.
 
 Examples:
-  mcomp lease 4096 5s                 prints the id
+  mcomp lease 4096 5s    # prints the ID
   mcomp lease set ID hello
   mcomp lease get ID
   mcomp lease renew ID 10s

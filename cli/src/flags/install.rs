@@ -148,11 +148,15 @@ fn with_first_port(host: &str) -> Option<HostPort> {
 
 /// Arguments of `mcomp man`.
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  mcomp man ~/.local/share/man/man1 && man mcomp-snapshot-create"
-)]
+#[command(after_help = "\
+Examples:
+  mcomp man ~/.local/share/man/man1 && man mcomp-snapshot-create
+  mcomp man --markdown > commands.md")]
 pub(crate) struct ManArgs {
     /// Folder for the pages
-    #[arg(value_name = "DIR")]
-    pub(crate) dir: PathBuf,
+    #[arg(value_name = "DIR", required_unless_present = "markdown")]
+    pub(crate) dir: Option<PathBuf>,
+    /// Print all pages as one Markdown document instead
+    #[arg(long, conflicts_with_all = ["dir", "json"])]
+    pub(crate) markdown: bool,
 }

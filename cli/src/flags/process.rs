@@ -96,7 +96,7 @@ with the code of the first failure.
 Examples:
   mcomp repl
   mcomp repl < commands.txt
-  printf 'm 64KiB --name results\nw results 5 hello\nd results\n' | mcomp repl";
+  printf 'm 64KiB --name notes\\nw notes 5 hello\\nd notes\\n' | mcomp repl";
 
 /// Arguments of `mcomp demo`.
 #[derive(Args, Debug)]
@@ -131,7 +131,9 @@ server says so and waits for up to 2 minutes. Under `mcomp up` or systemd, it fa
 
 --op-log, or op_log in [trace] of mcomp.cfg, logs one line for each data request, including \
 rejected ones:
+
   1700000000.123456 conn=7 op=write addr=4096 len=5 status=ok us=12
+
 The fields are the time in seconds since 1970, connection ID, operation, start address (the \
 destination of a copy, or - if there is none), number of bytes, status, and duration in \
 microseconds.

@@ -83,6 +83,7 @@ mod tests {
                     field.name, field.kind, field.meaning
                 );
             }
+            page += "\n<!-- tested by tests/e2e/shell/ops.rs -->";
             page += &format!("\n```json\n{}\n```\n", operation.example);
         }
         page
@@ -98,8 +99,8 @@ mod tests {
             fs::write(&path, format!("{introduction}{MARK}{}", page())).unwrap();
             return;
         }
-        let advice = "docs/reference/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo test -p \
-                      mcomp-cli --lib document`";
+        let advice = "docs/reference/shell.md is out of date: run `MCOMP_TEST_UPDATE=1 cargo \
+                      test -p mcomp-cli --lib document`";
         assert!(found == page(), "{advice}");
     }
 }

@@ -51,6 +51,7 @@ toc_object_entries_show_parents = "hide"
 
 html_theme = "furo"
 html_title = f"mcomp {release}"
+pygments_dark_style = "github-dark"
 html_static_path = ["static"]
 html_css_files = ["site.css"]
 html_show_copyright = False

@@ -563,8 +563,9 @@ class Cluster:
 
         Notes
         -----
-        Looking up a name needs a majority of all servers, as do `create`, `remove` and `Array.map`.
-        Once attached, an array needs only the servers that hold it.
+        Looking up a name needs a majority of the voting servers, of which there are up to five. So
+        do `create`, `remove` and `Array.map`. Once attached, an array needs only the servers that
+        hold it.
 
         Examples
         --------

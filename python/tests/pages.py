@@ -29,7 +29,9 @@ import textwrap
 import types
 from pathlib import Path
 
-TIMEOUT_S = 170
+# pytest kills us after 180 s, and we need time to clean up before that.
+TIMEOUT_S = 150
+CLEANUP_STEP_TIMEOUT_S = 10
 
 BLOCK = re.compile(
     r"^(?: *<!-- tested by (?P<tester>\S+) -->\n+)?"
@@ -124,7 +126,7 @@ class Terminal:
     def run_in_background(self, command, expected):
         """Starts a command that the reader leaves running in another terminal."""
         process = self.start(shlex.split(command))
-        self.cleanup.callback(process.send_signal, signal.SIGINT)
+        self.cleanup.callback(interrupt, process)
         compare(command, expected, process.stdout.readline())
 
     def run_in_shell(self, command, expected):
@@ -144,6 +146,16 @@ class Terminal:
             name, _, value = variable.partition("=")
             os.environ[name] = value
         os.chdir(os.environ["PWD"])
+
+
+def interrupt(process):
+    """Presses Ctrl-C, and checks that the command ends without an error."""
+    process.send_signal(signal.SIGINT)
+    try:
+        status = process.wait()
+    finally:
+        process.kill()
+    assert status == 0, f"$ {shlex.join(process.args)}\nexit code {status}"
 
 
 def purge(folder):
@@ -175,9 +187,10 @@ def run(page, cleanup):
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     # Another program may be using the port of Dask's dashboard.
     os.environ["PYTHONWARNINGS"] = "ignore:Port 8787"
-    # The reader has no cluster yet.
-    for name in ("MCOMP_CONFIG", "MCOMP_SEEDS"):
-        os.environ.pop(name, None)
+    # The reader has no cluster yet. An inherited variable could make us purge a real one.
+    for name in list(os.environ):
+        if name.startswith("MCOMP_") and not name.startswith("MCOMP_TEST_"):
+            del os.environ[name]
 
     # Other clusters may be using the default ports, so we move the page to an address of its own.
     text = page.read_text()
@@ -209,12 +222,15 @@ def run(page, cleanup):
 
 
 def time_out(_signal, _frame):
-    raise TimeoutError(f"the page has not finished after {TIMEOUT_S} s")
+    # An example could catch an ordinary exception and carry on.
+    raise KeyboardInterrupt(f"the page has not finished after {TIMEOUT_S} s")
 
 
 if __name__ == "__main__":
     signal.signal(signal.SIGINT, signal.default_int_handler)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     signal.signal(signal.SIGALRM, time_out)
-    signal.alarm(TIMEOUT_S)
+    # The timer repeats, because the cleanup and Python's wait for threads at exit can hang too.
+    signal.setitimer(signal.ITIMER_REAL, TIMEOUT_S, CLEANUP_STEP_TIMEOUT_S)
     with contextlib.ExitStack() as stack:
         run(Path(sys.argv[1]).resolve(), stack)

@@ -65,6 +65,9 @@ def test_examples_print_what_the_page_shows(page):
 def test_every_block_has_a_test(page):
     for tester in re.findall(r"^ *<!-- tested by (\S+) -->$", read(page), re.MULTILINE):
         assert (ROOT / tester).is_file()
+        # The shell's page is generated from its `help`, and its test runs the examples from there.
+        if page != "docs/reference/shell.md":
+            assert PurePath(page).name in read(tester), f"{tester} doesn't read {page}"
 
     outside_blocks = pages.BLOCK.sub("", read(page))
     blocks = pages.blocks(read(page))
@@ -98,10 +101,12 @@ def test_the_manual_stays_within_its_budget():
         "```console\n$ echo one\ntwo\n```",
         "```console\n$ echo unexpected\n```",
         "```console\n$ false\n```",
+        "```console\n$ mcomp gateway --no-such-flag\n```",
     ],
 )
 def test_a_wrong_example_fails(block, tmp_path):
     page = tmp_path / "page.md"
     page.write_text(block)
     result = subprocess.run([sys.executable, pages.__file__, page], capture_output=True, text=True)
+    assert result.returncode == 1
     assert "AssertionError" in result.stderr

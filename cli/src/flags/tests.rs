@@ -136,9 +136,9 @@ fn each_subcommand_has_examples() {
     check(&Cli::command());
 }
 
-/// A wrapped example would be pasted as two commands.
-#[test]
-fn examples_fit_into_80_columns() {
+/// The example lines in the help of all commands.
+fn examples() -> Vec<String> {
+    let mut lines = Vec::new();
     let mut commands = vec![Cli::command()];
     while let Some(command) = commands.pop() {
         let help = command
@@ -149,10 +149,47 @@ fn examples_fit_into_80_columns() {
             .split_once("Examples:")
             .expect("every command has some");
         for line in examples.lines().filter(|line| line.starts_with("  ")) {
-            assert!(line.len() <= 80, "{}: {line}", command.get_name());
+            lines.push(line.to_owned());
         }
         commands.extend(command.get_subcommands().cloned());
     }
+    lines
+}
+
+/// A wrapped example would be pasted as two commands.
+#[test]
+fn examples_fit_into_80_columns() {
+    for line in examples() {
+        assert!(line.len() <= 80, "{line}");
+    }
+}
+
+/// The manual's command reference shows these examples too. Many of them need other hosts or the
+/// reader's own files, so we only check that their arguments are valid.
+#[test]
+fn examples_are_valid_command_lines() {
+    let mut checked = 0;
+    for line in examples() {
+        // A quoted argument becomes one word, and the placeholder ID becomes a number.
+        let mut parts: Vec<String> = line.split('\'').map(str::to_owned).collect();
+        for quoted in parts.iter_mut().skip(1).step_by(2) {
+            quoted.retain(char::is_alphanumeric);
+        }
+        let unquoted = parts.concat().replace(" ID", " 1");
+        // A gap of several spaces introduces a description.
+        let unquoted = unquoted.trim().split("  ").next().unwrap_or_default();
+        let unquoted = format!(" {unquoted}");
+
+        for command in unquoted.split(['|', '&', ';', '<', '>', '#']) {
+            if let Some((_, arguments)) = command.split_once(" mcomp ") {
+                if let Err(error) = parse(arguments) {
+                    panic!("{line}\n{error}");
+                }
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 100, "found only {checked} examples");
 }
 
 /// Lines that are wrapped by hand look bad in a narrow terminal.

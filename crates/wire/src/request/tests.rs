@@ -265,7 +265,10 @@ fn hostile_descriptors_are_rejected() {
 
 #[test]
 fn the_document_lists_all_data_requests() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/protocol.md");
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../../docs/internals/protocol.md"
+    );
     let document = std::fs::read_to_string(path).expect("docs/internals/protocol.md");
     for kind in Kind::ALL.iter().filter(|kind| kind.is_data()) {
         let row = format!("\n| {:#04x} {} | ", *kind as u8, kind.word().to_uppercase());

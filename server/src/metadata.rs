@@ -276,11 +276,6 @@ impl OpenLog {
         // committed, so we replay it without waiting for a leader.
         let applied = applied.max(segment.ended_index(log_id)).min(last);
         recovered.was_applied_up_to(applied);
-        if config.metadata().has_quarantine {
-            tracing::warn!(
-                "metadata.quarantine has no effect, because servers check each request: remove it"
-            );
-        }
         let node_config = NodeConfig {
             id,
             space,

@@ -167,9 +167,6 @@ pub(crate) struct ExportArgs {
     /// File for the image; - is stdout
     #[arg(short, long, value_name = "OUT")]
     pub(crate) out: PathBuf,
-    /// Ignored; older versions needed it to replace OUT
-    #[arg(long = "force", hide = true)]
-    _force: bool,
     #[command(flatten)]
     pub(crate) poison: AcceptLossFlag,
     #[command(flatten)]

@@ -31,7 +31,6 @@ const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::f
 const EVERY: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
 const SPIN: RangeInclusive<Duration> = Duration::from_micros(1)..=Duration::from_millis(1);
-const QUARANTINE: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
 const CACHE_BYTES_MIN: u64 = 4 << 20;
 const PAGER_LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(3600);
 const GIVE_UP: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
@@ -298,11 +297,9 @@ impl Checker {
 
     fn metadata(&mut self) -> Option<MetadataConfig> {
         let dir = self.path("metadata.dir");
-        let quarantine = self.duration_or_off("metadata.quarantine", QUARANTINE);
         let placement = self.read("metadata.placement", placement);
         Some(MetadataConfig {
             dir: dir?,
-            has_quarantine: quarantine?.is_some(),
             placement: placement?,
         })
     }

@@ -130,9 +130,6 @@ impl SnapshotConfig {
 pub struct MetadataConfig {
     /// Absolute path of the folder for the Raft log, which might not exist yet.
     pub dir: PathBuf,
-    /// Whether the obsolete key `metadata.quarantine` is set to a duration. This only causes a
-    /// warning.
-    pub has_quarantine: bool,
     /// Where new allocations are placed.
     pub placement: AllocationPolicy,
 }

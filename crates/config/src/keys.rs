@@ -26,7 +26,7 @@ pub(crate) enum Fallback {
 use Fallback::{Absent, Required, Text};
 
 /// All keys, in the order that `mcomp config show` prints them.
-pub(crate) const KEYS: [ConfigKey; 47] = [
+pub(crate) const KEYS: [ConfigKey; 46] = [
     key("cluster.name", Required),
     key("cluster.k", Required),
     key("cluster.n", Required),
@@ -45,7 +45,6 @@ pub(crate) const KEYS: [ConfigKey; 47] = [
     key("snapshot.restore_on_loss", Text("false")),
     key("snapshot.key_file", Absent),
     key("metadata.dir", Text("metadata")),
-    key("metadata.quarantine", Text("off")),
     key("metadata.placement", Text("pack")),
     key("limits.max_connections", Text("4096")),
     key("limits.max_connections_per_address", Text("off")),

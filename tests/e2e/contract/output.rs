@@ -170,10 +170,7 @@ fn commands(path: &str) -> Vec<(Vec<&str>, &'static str)> {
         (vec!["snapshot", "ls"], "snapshots"),
         (vec!["snapshot", "show", name], "state"),
         (vec!["snapshot", "verify", name], "valid"),
-        (
-            vec!["snapshot", "export", path, "-o", "image", "--force"],
-            "bytes",
-        ),
+        (vec!["snapshot", "export", path, "-o", "image"], "bytes"),
         (vec!["snapshot", "prune", "--keep", "9"], "removed"),
         (vec!["restore", name, "--dry-run"], "plan"),
         (vec!["restore", path], "restore_epoch"),

@@ -66,8 +66,8 @@ pub enum SecretProblem {
     NoKey,
     /// The text has neither a node key nor the servers' public key.
     #[error(
-        "it lacks the servers' public key, probably because an older version exported it: run \
-         `mcomp secret export` or `mcomp bundle` again where the whole secret is"
+        "it lacks the servers' public key: run `mcomp secret export` or `mcomp bundle` again \
+         where the whole secret is"
     )]
     NoServerKey,
     /// The first word of the line is neither a role nor `server`.

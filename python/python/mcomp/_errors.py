@@ -144,7 +144,8 @@ _REMEDIES = {
         "Free memory with remove() (ls() lists the names), or pass a larger size to scratch()"
     ),
     "unavailable": (
-        "Check the servers with status(), and start them with `mcomp up`. "
+        "Check the servers with status(). `mcomp start ID` restarts one that has died, and "
+        "`mcomp up` starts a stopped cluster. "
         "A scratch() cluster stops when its `with` block exits"
     ),
     "stale_epoch": (
@@ -170,7 +171,10 @@ def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     """Build the exception for an error from the Rust client. Called by python/src/error.rs."""
     if kind == "full" and "exceed the cluster's total size" in message:
         # Removing values cannot help. The protocol has no separate status for this case.
-        message = f"{message}. With scratch(), pass a larger size= or more servers"
+        message = (
+            f"{message}. With scratch(), pass a larger size= or more servers. "
+            "In mcomp.cfg, k is each server's memory, which is fixed at the first start"
+        )
     elif kind in _REMEDIES:
         message = f"{message}. {_REMEDIES[kind]}"
     return make(kind, message, is_unknown)

@@ -63,7 +63,7 @@ def put(
         raise make(
             "usage",
             f"put() does not open files, and would store {value!r:.80} itself: pass an array of "
-            "h5py, zarr or netCDF4, or pass the result of xarray.open_dataset() to "
+            "np.load(), h5py, zarr or netCDF4, or pass the result of xarray.open_dataset() to "
             "mcomp.xarray.put()",
         )
     if dims is not None or attrs is not None:

@@ -90,7 +90,9 @@ def decode(allocation: Allocation) -> Layout:
         )
     if OBJECT in labels:
         raise make(
-            "usage", f"{allocation.name!r} is an immutable object, not an array: load it with get()"
+            "usage",
+            f"{allocation.name!r} is an immutable object, not an array: load it with get(). To "
+            "store a mutable array, put() an ndarray, such as tensor.detach().numpy()",
         )
     if text is None:
         raise make("usage", f"{allocation.name!r} is not an array: use read() to get its bytes")

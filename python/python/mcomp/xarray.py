@@ -123,8 +123,9 @@ def put(
     _values.check_name(name)
     if not isinstance(dataset, xr.Dataset):
         raise TypeError(
-            f"expected an xarray.Dataset, not a {type(dataset).__name__}: use mcomp.put(), or "
-            "to_dataset() to keep the coordinates of a DataArray"
+            f"expected an xarray.Dataset, not a {type(dataset).__name__}: open a file with "
+            "xarray.open_dataset(), convert a DataArray with to_dataset(), or use mcomp.put() for "
+            "other values"
         )
     cluster = cluster or default_cluster
     divided = Placement.of(None, split)

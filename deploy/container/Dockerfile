@@ -5,13 +5,14 @@
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked -p mcomp-cli -p mcomp-preload
+RUN cargo build --release --locked -p mcomp-cli -p mcomp-preload && scripts/licenses >target/LICENSES.txt
 
 FROM debian:bookworm-slim
 RUN useradd --uid 7401 --user-group mcomp && install -d -o mcomp -g mcomp /var/lib/mcomp
 COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
 COPY --from=build /src/target/release/mcomp /usr/bin/
 COPY --from=build /src/target/release/libmcomp_preload.so /usr/lib/mcomp/
+COPY --from=build /src/target/LICENSES.txt /usr/share/doc/mcomp/
 COPY deploy/container/mcomp.cfg /etc/mcomp/
 USER 7401:7401
 VOLUME /var/lib/mcomp

@@ -1,7 +1,7 @@
 """The build backend: maturin, plus the preload library that `mcomp run` needs.
 
 Maturin puts only one library into a wheel, so we build the second one and add it afterwards. To add
-a library that is already built, run this file as a script: ``mcomp_build.py WHEEL LIBRARY``.
+files that already exist, run this file as a script: ``mcomp_build.py WHEEL FILE...``.
 """
 
 import json
@@ -24,7 +24,7 @@ def __getattr__(hook):
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
     """Build the wheel with maturin, add the preload library, and return the wheel's file name."""
     name = maturin.build_wheel(wheel_directory, config_settings, metadata_directory)
-    add_library(Path(wheel_directory, name), build_library())
+    add_files(Path(wheel_directory, name), build_library())
     return name
 
 
@@ -46,17 +46,18 @@ def build_library():
     return next(file for file in files if LIBRARY in file)
 
 
-def add_library(wheel, library):
-    """Repack a wheel in place, with the library added to its `mcomp` package."""
+def add_files(wheel, *files):
+    """Repack a wheel in place, with the files added to its `mcomp` package."""
     tool = [sys.executable, "-m", "wheel"]
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([*tool, "unpack", "--dest", folder, wheel], check=True)
         (contents,) = Path(folder).iterdir()
-        shutil.copy(library, contents / "mcomp" / LIBRARY)
+        for file in files:
+            shutil.copy(file, contents / "mcomp")
         subprocess.run([*tool, "pack", "--dest-dir", folder, contents], check=True)
         (packed,) = Path(folder).glob("*.whl")
         shutil.move(packed, wheel)
 
 
 if __name__ == "__main__":
-    add_library(*sys.argv[1:])
+    add_files(*sys.argv[1:])

@@ -58,7 +58,10 @@ html_show_copyright = False
 html_copy_source = False
 
 # The copy button leaves out prompts and output, so that the reader can paste what it copies.
-copybutton_exclude = ".linenos, .gp, .go"
+copybutton_prompt_text = r">>> |\.\.\. |\.\.\.$|\$ "
+copybutton_prompt_is_regexp = True
+copybutton_line_continuation_character = "\\"
+copybutton_here_doc_delimiter = "END"
 
 PUBLIC_MODULES = ["", ".errors", ".raw", ".shared_memory", ".xarray", ".zarr"]
 

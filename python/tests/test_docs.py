@@ -90,6 +90,13 @@ def test_a_page_stays_within_its_budget(page):
             assert len(line) <= 79, "the site would cut this line off"
 
 
+@pytest.mark.parametrize("page", PAGES)
+def test_examples_can_be_pasted_into_the_interpreter(page):
+    """Before Python 3.13, the interpreter needs an empty line after an indented block."""
+    unfinished = r"^>>> (?:@|(?:class|def|for|if|try|while|with)\b).*\n(?:\.\.\. .*\n)++(?!\.\.\.$)"
+    assert re.findall(unfinished, read(page), re.MULTILINE) == []
+
+
 def test_the_manual_stays_within_its_budget():
     assert sum(prose_words(page) for page in filter(budget, PAGES)) <= TOTAL_BUDGET
 

@@ -98,6 +98,7 @@ def connect(
     >>> with mcomp.scratch(1, "1MiB") as running:
     ...     with mcomp.connect(running.config) as cluster:
     ...         cluster.create("grid", (2, 3)).shape
+    ...
     (2, 3)
     """
     return Cluster(config, seeds=seeds, timeout=timeout)
@@ -190,6 +191,7 @@ def scratch(
     --------
     >>> with mcomp.scratch(servers=2, size="1MiB"):
     ...     len(mcomp.status())
+    ...
     2
     """
     from mcomp._jobs import _scratch

@@ -52,6 +52,7 @@ class Batch:  # numpydoc ignore=PR01
     ...     batch.add_at(items, [7, 7], 1)
     ...     batch.get(users, [2, 0])
     ...     batch.get(items, 7)
+    ...
     >>> _, user_rows, item_row = batch.results
     >>> user_rows.tolist(), item_row.tolist()
     ([[4, 5], [0, 1]], [2, 2])
@@ -129,6 +130,7 @@ class Batch:  # numpydoc ignore=PR01
         >>> with mcomp.batch() as batch:
         ...     for table in tables:
         ...         batch.get(table, [9, 1])
+        ...
         >>> batch.results
         [array([9, 1]), array([18,  2])]
         """
@@ -174,6 +176,7 @@ class Batch:  # numpydoc ignore=PR01
         >>> with mcomp.batch() as batch:
         ...     for i in range(2):
         ...         batch.set(grid, (i, i), 1)
+        ...
         >>> grid[...].tolist()
         [[1, 0], [0, 1]]
         """
@@ -222,6 +225,7 @@ class Batch:  # numpydoc ignore=PR01
         >>> with mcomp.batch() as batch:
         ...     batch.add_at(sums, [0, 2, 2], [0.5, 1, 2])
         ...     batch.add_at(counts, [0, 2, 2], 1)
+        ...
         >>> sums[:].tolist(), counts[:].tolist()
         ([0.5, 0.0, 3.0], [1, 0, 2])
         """
@@ -292,6 +296,7 @@ class RawBatch:
     --------
     >>> with mcomp.batch() as batch:
     ...     batch.raw.read(mcomp.raw.alloc(2))
+    ...
     >>> batch.results[0].hex()
     '0000'
     """
@@ -322,6 +327,7 @@ class RawBatch:
         >>> with mcomp.batch() as batch:
         ...     batch.raw.read("text", 2)
         ...     batch.raw.read(("text", 3))
+        ...
         >>> batch.results
         [b'he', b'lo']
         """
@@ -349,6 +355,7 @@ class RawBatch:
         >>> text = mcomp.raw.alloc(2)
         >>> with mcomp.batch() as batch:
         ...     batch.raw.write(text, b"hi")
+        ...
         >>> mcomp.raw.read(text)
         b'hi'
         """
@@ -378,6 +385,7 @@ class RawBatch:
         >>> counter = mcomp.raw.alloc(8)
         >>> with mcomp.batch() as batch:
         ...     batch.raw.add(counter, 5)
+        ...
         >>> batch.results
         [0]
         """

@@ -56,6 +56,7 @@ class Cluster:
     --------
     >>> with mcomp.Cluster() as cluster:
     ...     cluster.create("grid", (2, 3)).shape
+    ...
     (2, 3)
     """
 
@@ -158,6 +159,7 @@ class Cluster:
         ... except mcomp.errors.RestoredError:
         ...     mcomp.reconnect()
         ...     grid = mcomp.attach("grid")
+        ...
         """
         self._core.reconnect()
         forget_handles()
@@ -213,6 +215,7 @@ class Cluster:
         >>> with mcomp.batch() as batch:
         ...     for i in range(4):
         ...         batch.set(squares, i, i * i)
+        ...
         >>> squares[:].tolist()
         [0, 1, 4, 9]
         """
@@ -608,6 +611,7 @@ class Cluster:
         >>> mcomp.remove("grid", missing_ok=True)
         >>> for name in ("run/u", "run/v", "run2"):
         ...     _ = mcomp.create(name, 3)
+        ...
         >>> mcomp.remove("run", recursive=True)
         >>> mcomp.ls()
         ['run2']
@@ -644,6 +648,7 @@ class Cluster:
         --------
         >>> for name in ("sim/v", "sim/u", "other"):
         ...     _ = mcomp.create(name, 3)
+        ...
         >>> mcomp.ls("sim/")
         ['sim/u', 'sim/v']
         """
@@ -776,6 +781,7 @@ class Cluster:
         >>> _ = mcomp.create("total", 1, "i4")
         >>> with mcomp.lock("total", timeout=5) as held:
         ...     held.attach("total")[0] += 1
+        ...
         """
         lock = acquire_lock(self._core, name, timeout)
         try:
@@ -813,6 +819,7 @@ class Cluster:
         >>> from concurrent.futures import ThreadPoolExecutor
         >>> with ThreadPoolExecutor(2) as pool:
         ...     first, second = pool.map(mcomp.barrier, ["step", "step"], [2, 2])
+        ...
         >>> first == second
         True
         """
@@ -831,6 +838,7 @@ class Raw:
     --------
     >>> with mcomp.connect() as cluster:
     ...     cluster.raw.read(cluster.raw.alloc(2)).hex()
+    ...
     '0000'
     """
 
@@ -1095,6 +1103,7 @@ class Raw:
         --------
         >>> with mcomp.create("flag", 1, "u8").map() as memory:
         ...     memory[0] = 1
+        ...
         >>> mcomp.raw.notify("flag")
         False
         """

@@ -23,6 +23,7 @@ class Error(Exception):
     ...     mcomp.attach("missing")
     ... except mcomp.Error as error:
     ...     print(error.kind, error.outcome, isinstance(error, FileNotFoundError))
+    ...
     not_found fail True
     """
 

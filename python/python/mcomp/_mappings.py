@@ -109,6 +109,7 @@ def pin(memory: Any) -> Iterator[None]:
     >>> row = mcomp.create("grid", (4, 512), "u1").mapped()[2]
     >>> with open("/dev/zero", "rb", buffering=0) as file, mcomp.pin(row):
     ...     file.readinto(row)
+    ...
     512
     """
     memory = _pickles.unwrap(memory)

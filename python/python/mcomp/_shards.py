@@ -46,6 +46,7 @@ class Shard:
     >>> table = mcomp.create("table", (3, 1024), "i4", split=True)
     >>> for shard in table.shards:
     ...     shard.array[...] = shard.server
+    ...
     >>> table[:, 0].tolist()
     [0, 1, 2]
     """

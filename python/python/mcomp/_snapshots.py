@@ -162,6 +162,7 @@ class Snapshot:  # numpydoc ignore=PR01
         --------
         >>> for name in ("sim/u", "other"):
         ...     _ = mcomp.create(name, 3)
+        ...
         >>> mcomp.snapshot().ls("sim/")
         ['sim/u']
         """

@@ -9,6 +9,7 @@ Examples
 ...     mcomp.attach("missing")
 ... except mcomp.errors.NotFoundError as error:
 ...     isinstance(error, FileNotFoundError)
+...
 True
 """
 

@@ -317,6 +317,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> table = mcomp.create("table", (6, 1024), "f4", split=True)
         >>> for shard in table.shards:
         ...     print(shard.server, shard.rows)
+        ...
         0 slice(0, 2, None)
         1 slice(2, 4, None)
         2 slice(4, 6, None)
@@ -346,6 +347,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> table = mcomp.create("table", (6, 1024), "f4", split=True)
         >>> with table.local.map() as rows:
         ...     rows += 1
+        ...
         """
         array = self._frozen()
         return array._with_rows(
@@ -954,6 +956,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> ramp = mcomp.put("ramp", np.arange(4))
         >>> with ramp.map() as memory:
         ...     memory *= 2
+        ...
         >>> ramp[:].tolist()
         [0, 2, 4, 6]
         """
@@ -1094,6 +1097,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> grid = mcomp.create("grid", (2, 2), "i4")
         >>> with grid.map_release() as copy:
         ...     copy[:, 1] = 7
+        ...
         >>> grid[...].tolist()
         [[0, 7], [0, 7]]
         """
@@ -1372,6 +1376,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> flag = mcomp.create("flag", 1, "i8")
         >>> with flag.map() as memory:
         ...     memory[0] = 1
+        ...
         >>> flag.notify(0)
         False
         """
@@ -1415,6 +1420,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> with ThreadPoolExecutor() as pool:
         ...     other = pool.submit(arrivals.barrier, 0, parties=2, timeout=60)
         ...     arrivals.barrier(0, parties=2, timeout=60), other.result()
+        ...
         (1, 1)
         """
         handle, offset = self._counter(index)

@@ -338,7 +338,9 @@ its subject and the result. The fix follows on the next line. -q hides lines tha
 and -v adds the segments of other clusters.
 
 Run this command as the user that runs the servers. Any other user, or one with only a client \
-key, gets only the cluster-wide checks.
+key, gets only the cluster-wide checks. With the systemd units, use \
+`runuser -u mcomp -- mcomp doctor`, and then run it as root to test a backup in S3, because only \
+root can read the credentials.
 
 Exits with 0 if nothing will fail, with 1 if something will, and with 78 if the configuration is \
 invalid. A cluster that is DOWN counts as a failure, unless this machine's servers have yet to be \

@@ -209,7 +209,7 @@ export function snapshots(live) {
     return html`<tr title="${snapshot.name}" class="${(!snapshot.complete || poisoned) && 'trouble'}">${cells(values)}</tr>`
   }
   const copy = live.backup?.verified_us
-  const age = copy ? `${time(ageOf(live, { created_us: copy }))} ago` : 'none'
+  const age = copy ? `${time(ageOf(live, { created_us: copy }))} ago` : 'none known'
   const backup = live.backup && html`<p>Newest verified copy in the backup: ${age}</p>`
   return [backup, table(['Taken', 'Kind', 'Size'], live.snapshots.map(row), !live.snapshots.length && 'None known.')]
 }

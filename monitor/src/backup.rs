@@ -18,7 +18,8 @@ use crate::process::ProcessStatus;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct BackupSummary {
     /// Creation time of the newest snapshot whose backup copy has been verified, in microseconds
-    /// since the Unix epoch. `None` if no copy has been verified yet.
+    /// since the Unix epoch. `None` if no process that replied has verified a copy. The backup may
+    /// still have copies from other processes.
     pub verified_us: Option<i64>,
     /// Whether any snapshot still lacks a verified copy in the backup. That is normal while copying
     /// is in progress, so we report it as a problem only once a copy has failed.
@@ -94,7 +95,8 @@ impl BackupSummary {
     /// Returns a line of text that gives the age of the newest verified backup copy.
     pub fn line(&self) -> String {
         let Some(verified_us) = self.verified_us else {
-            return "the backup has no verified copy yet".to_owned();
+            return "the running snapshot processes know of no verified copy in the backup"
+                .to_owned();
         };
         let age_us = Timestamp::now()
             .as_microsecond()

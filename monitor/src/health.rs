@@ -220,7 +220,7 @@ impl ClusterHealth {
     }
 
     /// If memory is lost or being restored, adds a problem for each thing that is blocking the
-    /// automatic restore from a snapshot.
+    /// automatic restore from a snapshot. If nothing blocks it, we advise waiting for it.
     pub(crate) fn add_blockers(
         &mut self,
         config: &Config,
@@ -228,16 +228,24 @@ impl ClusterHealth {
     ) {
         if self.has(ProblemKind::MemoryLost) || self.has(ProblemKind::Restoring) {
             let blockers = blockers(config, snapshotters);
-            if blockers.iter().any(|(_, blocker)| blocker.is_waiting) {
-                // The automatic restore is waiting for a reply, so the usual remedies for lost
-                // memory are bad advice. A manual restore would fail for the same reason, and
-                // accepting the loss would cancel the automatic restore.
-                for lost in self
-                    .problems
-                    .iter_mut()
-                    .filter(|problem| problem.kind == ProblemKind::MemoryLost.word())
-                {
+            let is_waiting = blockers.iter().any(|(_, blocker)| blocker.is_waiting);
+            let is_automatic = config.snapshot().restore_on_loss && blockers.is_empty();
+            for lost in self
+                .problems
+                .iter_mut()
+                .filter(|problem| problem.kind == ProblemKind::MemoryLost.word())
+            {
+                if is_waiting {
+                    // The automatic restore is waiting for a reply, so the usual remedies for lost
+                    // memory are bad advice. A manual restore would fail for the same reason, and
+                    // accepting the loss would cancel the automatic restore.
                     lost.remedy = format!("see {RESTORE_WAITS}");
+                } else if is_automatic {
+                    lost.remedy = format!(
+                        "wait: once all servers run, the cluster restores the newest snapshot by \
+                         itself. If it does not, {}",
+                        lost.remedy
+                    );
                 }
             }
             let problem = |(server, RestoreBlocker { text, remedy, .. })| ClusterProblem {

@@ -134,9 +134,16 @@ impl Installation {
 
     /// Applies [`Installation::command`] to every command in backticks in `text`. `server` is the
     /// ID of the server or snapshot process that the text is about. If a command needs admin rights
-    /// that we lack here, we append advice to run it on a server's machine.
+    /// that we lack here, we append advice to run it on a server's machine. We do the same
+    /// for a restore that needs the backup.
     pub fn adapt(&self, text: &str, server: u32) -> String {
         let adapted = map_commands(text, |command| self.command(command, server));
+        if text.contains("`mcomp restore") && self.lacks_backup_access(server) {
+            return format!(
+                "{adapted}; run the restore as root on a server's machine, which can read the \
+                 backup"
+            );
+        }
         let needs_admin = ADMIN_SUBCOMMANDS
             .iter()
             .any(|subcommand| text.contains(&format!("`mcomp {subcommand}")));
@@ -153,7 +160,8 @@ impl Installation {
             return self.with_sudo_if_needed(command);
         };
         let needs_server_setup = has_subcommand(arguments, &MACHINE_SUBCOMMANDS)
-            || (has_subcommand(arguments, &ADMIN_SUBCOMMANDS) && !self.is_admin());
+            || (has_subcommand(arguments, &ADMIN_SUBCOMMANDS) && !self.is_admin())
+            || (has_subcommand(arguments, &["restore"]) && self.lacks_backup_access(server));
         if !needs_server_setup {
             return format!("{command} {}", self.flags());
         }
@@ -236,6 +244,14 @@ impl Installation {
             }
             None => own_user() == ROOT || self.other_user().is_none(),
         }
+    }
+
+    /// Whether the cluster has a backup, and we are in the operator's folder on another machine
+    /// than `server`. The backup's credentials, or its disk, are on the servers' machines.
+    fn lacks_backup_access(&self, server: u32) -> bool {
+        self.config.snapshot().backup.is_some()
+            && is_operator_config(&self.config)
+            && !self.is_local_server(server)
     }
 
     /// Whether the current process's mcomp.cfg is meant for servers, and has all the keys that they

@@ -129,7 +129,7 @@ pub use prefix_restore::PrefixRestore;
 pub use requests::{create, create_cancellable, create_exit_snapshot, list, snapshotter_status};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{
-    SnapshotPath, has_store_credentials, is_in_object_store, use_variables_of_units,
-    wait_for_object_store,
+    SnapshotPath, has_store_credentials, is_in_object_store, unreadable_credentials,
+    use_variables_of_units, wait_for_object_store,
 };
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};

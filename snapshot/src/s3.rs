@@ -37,7 +37,7 @@ pub use signature::has_store_credentials;
 pub use store::wait_for_object_store;
 pub(crate) use store::{Backoff, Store};
 use store::{Call, RetryPolicy};
-pub use variables::use_variables_of_units;
+pub use variables::{unreadable_credentials, use_variables_of_units};
 
 const SCHEME: &str = "s3://";
 /// Limits for a whole listing, across all its pages. A page holds up to 1,000 names, and each name

@@ -171,7 +171,10 @@ fn the_age_of_the_newest_verified_copy_is_shown() {
         .start();
     let gateway = Gateway::start(&cluster, &[]);
     browser.open(&url(&gateway));
-    browser.wait_for_text("#snapshots", "Newest verified copy in the backup: none");
+    browser.wait_for_text(
+        "#snapshots",
+        "Newest verified copy in the backup: none known",
+    );
     cluster.ok(&["snapshot", "create"]);
     browser.wait("/Newest verified copy in the backup: \\d.* ago/.test($('#snapshots').innerText)");
 }

@@ -29,7 +29,7 @@ use crate::report;
 
 /// Given in place of a file name, this selects the newest snapshot across all snapshot folders and
 /// the backup.
-const LATEST: &str = "latest";
+pub(super) const LATEST: &str = "latest";
 
 /// Verifies the snapshot, prints what would be restored, and then restores it unless `--dry-run` is
 /// given.

@@ -25,6 +25,7 @@ use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
 use mcomp_wire::printable;
 use serde_json::json;
 
+use super::restore::LATEST;
 use crate::exit::{CliError, Exit};
 use crate::flags::{
     CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, SnapshotArgs, SnapshotCommand,
@@ -344,8 +345,24 @@ fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result
     Ok(Exit::DONE)
 }
 
+/// Returns the newest file in the snapshot folder or the backup, even if it is damaged. A file
+/// without a readable header could be the newest, so it counts as that.
+fn newest_file(globals: &Globals, which: FolderFlag) -> anyhow::Result<Option<PathBuf>> {
+    let Some(folder) = folder(&globals.config()?, which)? else {
+        return Ok(None);
+    };
+    let created =
+        |entry: &SnapshotEntry| entry.meta.as_ref().map_or(i64::MAX, |meta| meta.created_us);
+    let newest = folder.list()?.into_iter().max_by_key(created);
+    Ok(newest.map(|entry| entry.path))
+}
+
 fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Result<Exit> {
-    let path = locate(globals, which, &args.file)?;
+    let mut file = args.file.clone();
+    if file.as_os_str() == LATEST {
+        file = newest_file(globals, which)?.unwrap_or(file);
+    }
+    let path = locate(globals, which, &file)?;
     let chain = Chain::open(path.clone())?;
     let mac = origin::weakest(&origin::authenticate(globals, &chain, args.unsigned)?);
     let mut bar = progress::bar("Verifying", globals);

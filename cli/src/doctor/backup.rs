@@ -5,7 +5,9 @@
 use std::path::Path;
 
 use mcomp_snapshot::file::FileError;
-use mcomp_snapshot::{had_copies, has_store_credentials, is_in_object_store, probe_backup};
+use mcomp_snapshot::{
+    had_copies, has_store_credentials, is_in_object_store, probe_backup, unreadable_credentials,
+};
 use rustix::process::geteuid;
 
 use super::environment::Environment;
@@ -35,6 +37,11 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
             backup.display(),
             "no snapshot process on this machine runs as this user",
         )
+    } else if is_in_object_store(backup)
+        && let Some(reason) = unreadable_credentials()
+    {
+        // systemd reads the credentials on behalf of the servers' user, so the backup may work.
+        Finding::skipped(BACKUP, backup.display(), reason)
     } else if is_in_object_store(backup) || backup.symlink_metadata().is_ok() {
         existing(environment, backup)
     } else if had_copies(&environment.config, backup) {

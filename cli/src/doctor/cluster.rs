@@ -106,7 +106,7 @@ fn local_servers(environment: &Environment) -> Finding {
                 .copied()
                 .unwrap_or(0);
             let doctor = environment.installation.adapt("`mcomp doctor`", server);
-            Finding::ok(
+            Finding::skipped(
                 SERVERS,
                 subject,
                 format!(

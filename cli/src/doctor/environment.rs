@@ -2,11 +2,14 @@
 //! state of this machine and the cluster.
 
 use std::net::SocketAddr;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use mcomp_client::Cluster;
 use mcomp_config::{Config, HostPort, ServerEntry};
 use mcomp_monitor::{ClusterStatus, Installation};
 use mcomp_net::auth::{Keyring, SecretError};
+use mcomp_net::own_user;
 use mcomp_server::segment_spec;
 use mcomp_shm::{SegmentInfo, SegmentProbe, ShmError, Sizes, list, probe};
 use mcomp_snapshot::file::{FileError, Folder, SnapshotEntry};
@@ -115,7 +118,13 @@ impl Environment {
             .iter()
             .flatten()
             .any(|keyring| keyring.of(Role::Node).next().is_none());
-        let is_guest = runs_here && (is_client || installation.other_user().is_some());
+        let is_guest = if runs_here {
+            is_client || installation.other_user().is_some()
+        } else {
+            local_ids
+                .iter()
+                .any(|id| has_run_as_other_user(&config, *id))
+        };
         if is_guest {
             local_ids.clear();
         }
@@ -203,4 +212,14 @@ impl Environment {
     pub(super) fn is_scheduled(&self) -> bool {
         self.config.snapshot().every.is_some()
     }
+}
+
+/// Whether a stopped server last ran as another user, judging by the owner of its metadata file.
+/// That user must own the folder too, because otherwise the file could have been planted.
+fn has_run_as_other_user(config: &Config, id: u32) -> bool {
+    let owner = |path: &Path| Some(path.metadata().ok()?.uid());
+    let Some(user) = owner(&config.metadata_file(id)) else {
+        return false;
+    };
+    user != own_user() && owner(&config.metadata().dir) == Some(user)
 }

@@ -27,6 +27,9 @@ const FOLDER: &str = "/dev/shm";
 const MIB: u64 = 1 << 20;
 
 pub(super) fn check(environment: &Environment) -> Vec<Finding> {
+    if environment.is_guest {
+        return vec![Finding::skipped(SHM, FOLDER, NO_LOCAL_SERVER)];
+    }
     let need = MemoryNeed::of(environment);
     let mut findings: Vec<Finding> = folder_problem().into_iter().collect();
     let capacities = capacities();

@@ -119,7 +119,7 @@ pub(crate) struct FileArgs {
 /// Arguments of `mcomp snapshot verify`.
 #[derive(Args, Debug)]
 pub(crate) struct VerifyArgs {
-    /// Path, or name in the snapshot folder
+    /// Path, name in the snapshot folder, or `latest` for the newest file there
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
     #[command(flatten)]

@@ -83,7 +83,10 @@ pub enum FileError {
         target: &'static str,
     },
     /// No snapshot with this name exists.
-    #[error("there is no snapshot {name} in {folder}; `mcomp snapshot ls` lists the existing ones")]
+    #[error(
+        "there is no snapshot {name} in {folder}; `mcomp snapshot ls` lists the snapshot folder, \
+         and `mcomp snapshot ls --backup` the backup"
+    )]
     NotFound {
         /// The name that the caller asked for.
         name: String,

@@ -82,7 +82,7 @@ pub(super) fn variable(name: &str) -> Option<String> {
 /// Returns an error message if this process has no credentials in its own environment, and couldn't
 /// read the systemd units' environment file either. That file may also set the endpoint, so the
 /// caller should not send any request.
-pub(super) fn unreadable_credentials() -> Option<String> {
+pub fn unreadable_credentials() -> Option<String> {
     match &*OF_UNITS.lock() {
         Some(Err(error)) if !has_key(&of_process) => Some(format!(
             "cannot read the credentials in {UNIT_FILE}: {error}: run this command as root, or \

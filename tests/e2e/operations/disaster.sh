@@ -21,10 +21,13 @@ run_test() {
     save_data
     lose_everything
     add_hosts "${NEW_HOSTS[@]}"
-    follow docs/operate/back-up.md 'Recover from the loss of all machines'
+    follow docs/operate/back-up.md 'Recover from the loss of all machines' | tee "$work/recovery"
+    grep 'restore latest --config /etc/mcomp/mcomp.cfg.* as root on a server' "$work/recovery"
     cd grid
+    cmp mcomp.cfg ../saved/mcomp.cfg
     check_data
     check_credentials
+    check_doctor
     check_replaced_master
 }
 
@@ -80,7 +83,8 @@ check_credentials() {
     local copy
     copy=$(mcomp snapshot create --backup)
     ssh 10.0.0.4 "mcomp snapshot verify $copy; mcomp restore --dry-run $copy; mcomp snapshot prune --backup"
-    ssh 10.0.0.4 '{ mcomp doctor || true; } | grep "written, read, listed and removed"'
+    ssh 10.0.0.4 'mcomp snapshot verify --backup latest' | grep '^s3://.* is valid'
+    fails_with 'mcomp snapshot ls --backup' 'mcomp snapshot verify --backup missing'
     # A command uses the proxy of the units, and not that of the shell.
     ssh 10.0.0.4 'HTTPS_PROXY=127.0.0.1:1 NO_PROXY= no_proxy= mcomp snapshot ls --backup'
     ssh 10.0.0.4 'echo HTTPS_PROXY=127.0.0.1:2 >>/etc/mcomp/environment'
@@ -94,8 +98,22 @@ check_credentials() {
     fails_with 'cannot read the credentials in /etc/mcomp/environment' 'runuser -u mcomp -- mcomp restore latest'
 }
 
+# Root and the servers' user each skip what only the other can check, and neither reports a failure.
+check_doctor() {
+    ssh 10.0.0.4 'mcomp doctor | grep "written, read, listed and removed"'
+    ssh 10.0.0.4 'runuser -u mcomp -- mcomp doctor | grep "^skipped *backup .* as root"'
+    ssh 10.0.0.5 '
+        systemctl stop mcomp-server
+        mcomp doctor | grep "^skipped *servers .*runuser -u mcomp -- mcomp doctor"
+        runuser -u mcomp -- mcomp doctor | grep "^ok *metadata"
+        systemctl start mcomp-server'
+    until mcomp health; do sleep 0.2; done
+}
+
 check_replaced_master() {
     power_off 10.0.0.4
+    # Only the master has verified copies, which doesn't mean that there are none.
+    { mcomp health || true; } | grep -E 'know of no verified copy|newest verified copy'
     add_hosts 10.0.0.7
     mcomp member replace 0 10.0.0.7 &
     until [ -e 10.0.0.7.bundle ]; do kill -0 $!; sleep 0.05; done

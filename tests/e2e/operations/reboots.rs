@@ -142,6 +142,22 @@ fn memory_without_replicas_comes_back() {
 }
 
 #[test]
+fn health_advises_waiting_for_the_automatic_restore() {
+    let mut cluster = setup(3, 1).start();
+    cluster.wait_until_ready();
+    cluster.ok(&["alloc", "64"]);
+    cluster.ok(&["snapshot", "create"]);
+    // The restore needs all servers, so it can't begin before we have seen the advice.
+    cluster.kill_server(2);
+    reboot(&mut cluster, &[1]);
+    wait_until("health announces the restore", || {
+        text(cluster.run(&["health"]).stdout).contains("restores the newest snapshot by itself")
+    });
+    cluster.start_server(2);
+    wait_for_restores(&cluster, 1);
+}
+
+#[test]
 fn memory_comes_back_after_the_loss_of_all_replicas() {
     comes_back(3, 3, &[0, 1, 2]);
 }
@@ -220,6 +236,7 @@ fn the_newest_valid_snapshot_is_restored_and_never_zeros() {
     ] {
         let bytes = fs::read(&damaged).expect("a snapshot");
         fs::write(damaged, &bytes[..bytes.len() - 1]).expect("a file");
+        cluster.exits(65, &["snapshot", "verify", "latest"]);
         reboot(&mut cluster, &[0]);
         wait_for_restores(&cluster, count);
         assert_eq!(cluster.ok(&["read", "0", "3"]), word);

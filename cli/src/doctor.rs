@@ -11,8 +11,8 @@
 //! - Every warning and failure comes with a fix: a command or an edit that the user can copy.
 //! - No fix deletes memory that a server could still use, or takes a file away from the user that
 //!   the servers run as.
-//! - The exit code is 0 if nothing will fail, 1 if something will or the cluster is down, and 78 if
-//!   mcomp.cfg is invalid.
+//! - The exit code is 0 if no check failed, even if some were skipped. It is 1 if a check failed or
+//!   the cluster is down, and 78 if mcomp.cfg is invalid.
 //!
 //! We don't check the speed of disks or networks, or account for resources that other programs may
 //! need later.

@@ -342,9 +342,9 @@ key, gets only the cluster-wide checks. With the systemd units, use \
 `runuser -u mcomp -- mcomp doctor`, and then run it as root to test a backup in S3, because only \
 root can read the credentials.
 
-Exits with 0 if nothing will fail, with 1 if something will, and with 78 if the configuration is \
-invalid. A cluster that is DOWN counts as a failure, unless this machine's servers have yet to be \
-started.
+Exits with 0 if no check failed, even if some were skipped, with 1 if one failed, and with 78 if \
+the configuration is invalid. A cluster that is DOWN counts as a failure, unless this machine's \
+servers have yet to be started.
 
 Examples:
   mcomp doctor

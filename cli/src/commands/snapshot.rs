@@ -6,6 +6,7 @@
 mod describe;
 pub(crate) mod origin;
 
+use std::collections::BTreeMap;
 use std::io::IsTerminal;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -353,7 +354,13 @@ fn newest_file(globals: &Globals, which: FolderFlag) -> anyhow::Result<Option<Pa
     };
     let created =
         |entry: &SnapshotEntry| entry.meta.as_ref().map_or(i64::MAX, |meta| meta.created_us);
-    let newest = folder.list()?.into_iter().max_by_key(created);
+    // The list has each cluster's snapshots in their true order, even if a clock was wrong. So we
+    // compare times only between clusters.
+    let mut by_cluster = BTreeMap::new();
+    for entry in folder.list()? {
+        by_cluster.insert(entry.meta.as_ref().map(|meta| meta.cluster_id), entry);
+    }
+    let newest = by_cluster.into_values().max_by_key(created);
     Ok(newest.map(|entry| entry.path))
 }
 

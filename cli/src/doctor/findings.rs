@@ -192,7 +192,7 @@ impl DoctorReport {
                 .count()
         };
         let result = match number(Level::Fail) {
-            0 => "nothing will fail".to_owned(),
+            0 => "no check failed".to_owned(),
             failures => format!("{} will fail", count(failures, "thing")),
         };
         let warnings = count(number(Level::Warn), "warning");
@@ -223,7 +223,7 @@ ok       shm    /dev/shm: 8 GiB free
 warn     clock  a\\u{1b}[2J: it is wrong
          fix: date -s now
 skipped  reach  other machines: there are none
-nothing will fail: 1 warning, 1 ok, 1 skipped";
+no check failed: 1 warning, 1 ok, 1 skipped";
         assert_eq!(report().text(false), text);
         assert_eq!(
             report().text(true).lines().count(),

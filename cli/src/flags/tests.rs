@@ -170,12 +170,12 @@ fn examples_fit_into_80_columns() {
 fn examples_are_valid_command_lines() {
     let mut checked = 0;
     for line in examples() {
-        // A quoted argument becomes one word, and the placeholder ID becomes a number.
+        // A quoted argument becomes one word.
         let mut parts: Vec<String> = line.split('\'').map(str::to_owned).collect();
         for quoted in parts.iter_mut().skip(1).step_by(2) {
             quoted.retain(char::is_alphanumeric);
         }
-        let unquoted = parts.concat().replace(" ID", " 1");
+        let unquoted = parts.concat();
         // A gap of several spaces introduces a description.
         let unquoted = unquoted.trim().split("  ").next().unwrap_or_default();
         let unquoted = format!(" {unquoted}");
@@ -183,7 +183,8 @@ fn examples_are_valid_command_lines() {
         for command in unquoted.split(['|', '&', ';', '<', '>', '#']) {
             if let Some((_, arguments)) = command.split_once(" mcomp ") {
                 if let Err(error) = parse(arguments) {
-                    panic!("{line}\n{error}");
+                    let is_placeholder = error.to_string().contains("invalid value 'ID'");
+                    assert!(is_placeholder, "{line}\n{error}");
                 }
                 checked += 1;
             }

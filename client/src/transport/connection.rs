@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{CallError, Connection, ReceivedFrame, SocketState, WriteProgress, begin_frame};
+use mcomp_pager::mapped_address;
 use mcomp_shm::Staging;
 use mcomp_wire::control::{self, Welcome, features};
 use mcomp_wire::meta::Fence;
@@ -483,7 +484,9 @@ impl SessionConnection {
         deadline: Instant,
         sink: &mut impl ReplySink,
     ) -> Result<Option<ReceivedFrame>, CallError> {
-        let Some(target) = sink.buffer_for(request.tag, request.reply_len()) else {
+        // A system call can fail with EFAULT on mapped memory, so such a buffer gets a copy.
+        let target = sink.buffer_for(request.tag, request.reply_len());
+        let Some(target) = target.filter(|target| mapped_address(target.as_ptr()).is_none()) else {
             return self.receive(id, request.kind, deadline).map(Some);
         };
         self.set_socket_timeout(deadline.saturating_duration_since(Instant::now()))?;

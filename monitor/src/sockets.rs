@@ -73,22 +73,31 @@ pub fn abstract_names() -> HashMap<String, u64> {
 }
 
 /// Finds the process that has the socket with this inode open. If there are several, we pick the
-/// lowest PID, since that is usually the parent from which the others inherited the socket.
+/// oldest, since that is usually the parent from which the others inherited the socket. The lowest
+/// PID wouldn't do, because PIDs wrap around.
 pub fn holder_of(inode: u64) -> Option<Holder> {
     let link = link_to(inode);
     let processes = fs::read_dir("/proc").ok()?.flatten();
-    let mut pids: Vec<u32> = processes
+    let (_, pid) = processes
         .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .collect();
-    pids.sort_unstable();
-    let pid = pids
-        .into_iter()
-        .find(|pid| open_files(*pid).any(|file| file == link))?;
+        .filter(|pid| open_files(*pid).any(|file| file == link))
+        .filter_map(|pid| Some((start_time(pid)?, pid)))
+        .min()?;
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     Some(Holder {
         pid,
         name: name.trim_end().to_owned(),
     })
+}
+
+/// Returns when a process started, in clock ticks since boot, or `None` if it has exited.
+fn start_time(pid: u32) -> Option<u64> {
+    let stat = fs::read(format!("/proc/{pid}/stat")).ok()?;
+    // This is field 22 in proc_pid_stat(5). We count from the end of field 2, the command name,
+    // which can contain any bytes.
+    let stat = String::from_utf8_lossy(&stat);
+    let (_, fields) = stat.rsplit_once(')')?;
+    fields.split_whitespace().nth(19)?.parse().ok()
 }
 
 /// Returns whether all threads of a process are stopped, by a signal or a debugger.

@@ -246,8 +246,9 @@ impl Installation {
         }
     }
 
-    /// Whether the cluster has a backup, and we are in the operator's folder on another machine
-    /// than `server`. The backup's credentials, or its disk, are on the servers' machines.
+    /// Whether the cluster has a backup that a command run here might not reach. The backup's
+    /// credentials or disk are on the servers' machines, so that is the case if we use the
+    /// configuration that `mcomp init` wrote for the operator, and `server` runs elsewhere.
     fn lacks_backup_access(&self, server: u32) -> bool {
         self.config.snapshot().backup.is_some()
             && is_operator_config(&self.config)

@@ -11,7 +11,7 @@ from support import ROOT
 
 ERRORS_PAGE = (ROOT / "docs/reference/errors.md").read_text()
 
-# For each error kind on that page: the names in its Python column, and its codes.
+# Maps each error kind in the tables of errors.md to its Python class names and its exit codes.
 KINDS = {}
 for kind, python, codes in re.findall(r"^\| `(\w+)` \|(.*?)\| ([\d, ]+) \|", ERRORS_PAGE, re.M):
     KINDS[kind] = re.findall(r"(\w+)`", python), {int(code) for code in codes.split(",")}

@@ -4,6 +4,7 @@
 //! - `handshake` authenticates the peer and negotiates features.
 //! - `data` executes *data requests*, which read or modify the memory.
 //! - `wait` sleeps until a word of memory meets a condition.
+//! - `settle` makes sure that requests on which a client has given up can't take effect later.
 //! - `pager` serves the pagers, which cache mapped memory on other machines.
 //! - `control` executes all other requests.
 //! - `deferred_write` and `pipelined_write` speed up small and large writes to replicated memory.
@@ -44,6 +45,7 @@ mod deferred_write;
 mod handshake;
 mod pager;
 mod pipelined_write;
+mod settle;
 mod wait;
 mod zero_copy;
 
@@ -81,7 +83,7 @@ pub(crate) struct ServedConnection {
     share: BudgetShare,
     session_id: Option<Uuid>,
     replies: ReplyCache,
-    /// Index of the session's progress record, where the segment tracks how much of an ACCUMULATE
+    /// Index of the session's progress record, where the segment tracks how much of a modifying
     /// request has been applied.
     progress_record: Option<u32>,
     said_goodbye: bool,
@@ -356,6 +358,7 @@ impl ServedConnection {
             }
             Kind::Stage => self.stage(frame)?,
             Kind::Wait => self.wait(frame)?,
+            Kind::Settle => self.settle(frame),
             Kind::PagerExchange => self.exchange(frame)?,
             Kind::Peer | Kind::Replicas | Kind::Identify if self.role != Role::Node => {
                 let message = format!("{kind} is for the role node, and this is a {}", self.role);

@@ -4,11 +4,15 @@
 //! all checked before any byte is modified, so a request that doesn't fit is rejected as a whole.
 //! Each block is updated atomically, but a request that spans several blocks is not atomic. The
 //! items of a batch succeed or fail individually.
+//!
+//! If the session has a progress record, a modifying request is *resumable*: when the client
+//! resends it after a restart, we apply only the blocks that our predecessor didn't.
 
 use std::sync::Arc;
 
 use mcomp_shm::{
-    BlockError, Progress, Resumption, Segment, SegmentWriter, Selection, Span, Staging, Torn,
+    BlockError, Execution, NotResumable, Progress, Segment, SegmentWriter, Selection, Span,
+    Staging, Torn,
 };
 use mcomp_wire::{
     Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, DecodedRanges,
@@ -27,15 +31,15 @@ pub(crate) struct Memory {
 }
 
 /// The per-connection shared memory that a request can use: the staging buffer for large writes,
-/// and the record that tracks how much of an accumulation has been applied.
+/// and the record that tracks how much of a modifying request has been applied.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct ConnectionMemory<'a> {
     pub(crate) staging: Option<&'a Staging>,
     pub(crate) progress: Option<Progress>,
 }
 
-// An accumulation is applied in parts of at most one block, and its progress record must be able to
-// count them all. Each range contributes its whole blocks and at most two partial ones.
+// A request is applied in parts of at most one block, and its progress record must be able to count
+// them all. Each range contributes its whole blocks and at most two partial ones.
 const _: () = assert!(
     2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_SPAN as usize / mcomp_shm::BLOCK_BYTES
         <= Progress::MAX_PARTS
@@ -131,51 +135,89 @@ impl Memory {
         counters: &mut ConnectionCounters,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
-        match *request {
+        let execution = match own.progress {
+            Some(progress) => Some(self.begin_execution(progress)?),
+            None => None,
+        };
+        let resumable = execution.as_ref();
+        let executed = match *request {
             Request::Batch(batch) => {
-                self.batch(batch, check_item, counters, out);
+                self.batch(batch, resumable, check_item, counters, out)?;
+                if let Some(execution) = execution {
+                    execution.complete();
+                }
                 return Ok(());
             }
             Request::WriteStaged { addr, len, at } => {
-                self.write_staged(addr, len, at, own.staging)
-                    .map_err(|error| maybe_partial(error, request))?;
+                self.write_staged(addr, len, at, own.staging, resumable)
             }
-            Request::Accumulate(accumulation, ranges, operands) => {
-                if self.must_accumulate(own.progress)? {
-                    let accumulated = self.accumulate(accumulation, ranges, operands, own.progress);
-                    accumulated.map_err(|error| maybe_partial(error, request))?;
+            Request::Atomic { .. } | Request::Cas16 { .. } => {
+                match resumable {
+                    Some(execution) if execution.is_repeated() => {
+                        repeat_atomic_reply(request, execution, out)?
+                    }
+                    _ => self.execute_rare(request, resumable, out)?,
                 }
+                // We never mark an atomic as complete, so that its progress word keeps saying
+                // whether it has changed the memory. If it hasn't, we can simply execute it again.
+                count_item(request, counters);
+                return Ok(());
             }
-            _ => self
-                .execute_item(request, out)
-                .map_err(|error| maybe_partial(error, request))?,
+            _ => self.execute_item(request, resumable, out),
+        };
+        executed.map_err(|error| maybe_partial(error, request))?;
+        if let Some(execution) = execution {
+            execution.complete();
         }
         count_item(request, counters);
         Ok(())
     }
 
+    /// Starts or resumes a modifying request. Fails if the session's progress record doesn't allow
+    /// that.
+    #[inline]
+    fn begin_execution(&self, progress: Progress) -> Result<Execution<'_>, RequestError> {
+        if progress.request > limits::MAX_RESUMABLE_ID {
+            return Err(id_too_high(progress.request));
+        }
+        self.segment
+            .begin_execution(progress)
+            .map_err(not_resumable)
+    }
+
     /// Executes a request of any kind that is allowed inside a batch.
     #[inline(always)]
-    fn execute_item(&self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn execute_item(
+        &self,
+        request: &Request<'_>,
+        execution: Option<&Execution<'_>>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
         match *request {
             Request::Read { addr, len } => self.read(addr, len, out),
-            Request::Write { addr, data } => self.write(&mut None, addr, data),
-            _ => self.execute_rare(request, out),
+            Request::Write { addr, data } => self.write(&mut None, execution, addr, data),
+            _ => self.execute_rare(request, execution, out),
         }
     }
 
-    fn execute_rare(&self, request: &Request<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
+    fn execute_rare(
+        &self,
+        request: &Request<'_>,
+        execution: Option<&Execution<'_>>,
+        out: &mut Vec<u8>,
+    ) -> Result<(), RequestError> {
+        let writer = || self.segment.writer_for(execution);
         match *request {
             Request::Fill { addr, len, byte } => {
                 let span = self.span(addr, len)?;
-                self.segment
+                writer()
                     .fill(span, byte)
                     .map_err(|error| self.block_error(error))
             }
             Request::Copy { from, to, len, .. } => {
                 let from = self.span(from, len)?;
                 let to = self.span(to, len)?;
-                self.segment
+                writer()
                     .copy(from, to)
                     .map_err(|error| self.block_error(error))
             }
@@ -194,16 +236,19 @@ impl Memory {
                 op,
                 operand,
                 expected,
-            } => self.atomic(addr, |current| op.apply(current, operand, expected), out),
+            } => {
+                let apply = |current| op.apply(current, operand, expected);
+                self.atomic(&writer(), addr, apply, out)
+            }
             Request::Cas16 {
                 addr,
                 expected,
                 new,
-            } => self.cas16(addr, expected, new, out),
+            } => self.cas16(&writer(), addr, expected, new, out),
             Request::ReadV(ranges) => self.read_vectored(ranges, out),
-            Request::WriteV(ranges, data) => self.write_vectored(ranges, data),
+            Request::WriteV(ranges, data) => self.write_vectored(ranges, data, execution),
             Request::Accumulate(accumulation, ranges, operands) => {
-                self.accumulate(accumulation, ranges, operands, None)
+                self.accumulate(accumulation, ranges, operands, execution)
             }
             Request::Read { .. }
             | Request::Write { .. }
@@ -224,12 +269,14 @@ impl Memory {
         len: u64,
         at: u64,
         staging: Option<&Staging>,
+        execution: Option<&Execution<'_>>,
     ) -> Result<(), RequestError> {
         let malformed = |message: String| RequestError::new(Status::Malformed, message);
         let span = self.span(addr, len)?;
         let staging =
             staging.ok_or_else(|| malformed("this connection has no staging buffer".to_owned()))?;
-        match self.segment.write_staged(span, staging, at as usize) {
+        let writer = self.segment.writer_for(execution);
+        match writer.write_staged(span, staging, at as usize) {
             Ok(true) => Ok(()),
             Ok(false) => {
                 let size = staging.len_bytes();
@@ -255,11 +302,12 @@ impl Memory {
     fn write<'a>(
         &'a self,
         writer: &mut Option<SegmentWriter<'a>>,
+        execution: Option<&'a Execution<'a>>,
         addr: u64,
         data: &[u8],
     ) -> Result<(), RequestError> {
         let span = self.span(addr, data.len() as u64)?;
-        let writer = writer.get_or_insert_with(|| self.segment.writer());
+        let writer = writer.get_or_insert_with(|| self.segment.writer_for(execution));
         writer
             .write(span, data)
             .map_err(|error| self.block_error(error))
@@ -281,6 +329,7 @@ impl Memory {
 
     fn atomic(
         &self,
+        writer: &SegmentWriter<'_>,
         addr: u64,
         apply: impl Fn(u64) -> Option<u64>,
         out: &mut Vec<u8>,
@@ -291,8 +340,7 @@ impl Memory {
             .word8(offset)
             .ok_or_else(|| unaligned(addr, 8))?;
         let mut applied = false;
-        let previous = self
-            .segment
+        let previous = writer
             .update8(word, |current| {
                 let new = apply(current);
                 applied = new.is_some();
@@ -305,6 +353,7 @@ impl Memory {
 
     fn cas16(
         &self,
+        writer: &SegmentWriter<'_>,
         addr: u64,
         expected: u128,
         new: u128,
@@ -315,8 +364,7 @@ impl Memory {
             .segment
             .word16(offset)
             .ok_or_else(|| unaligned(addr, 16))?;
-        let previous = self
-            .segment
+        let previous = writer
             .update16(word, |current| (current == expected).then_some(new))
             .map_err(|error| self.block_error(error))?;
         out.extend_from_slice(
@@ -341,34 +389,38 @@ impl Memory {
     }
 
     #[inline(never)]
-    fn write_vectored(&self, ranges: Ranges<'_>, data: &[u8]) -> Result<(), RequestError> {
+    fn write_vectored(
+        &self,
+        ranges: Ranges<'_>,
+        data: &[u8],
+        execution: Option<&Execution<'_>>,
+    ) -> Result<(), RequestError> {
         let ranges = ranges.decode();
         let selections = self.selections(&ranges)?;
         self.reject_torn(&selections, true)?;
-        let writer = self.segment.writer();
+        let writer = self.segment.writer_for(execution);
         writer
             .write_selections(&selections, ranges.source(data))
             .map_err(|error| self.block_error(error))
     }
 
-    /// Combines the elements in `ranges` with `operands`, for example by adding them. If `progress`
-    /// shows that an earlier attempt was interrupted, the parts that it already applied are
-    /// skipped.
+    /// Combines the elements in `ranges` with `operands`, for example by adding them.
     #[inline(never)]
     fn accumulate(
         &self,
         accumulation: Accumulation,
         ranges: Ranges<'_>,
         operands: &[u8],
-        progress: Option<Progress>,
+        execution: Option<&Execution<'_>>,
     ) -> Result<(), RequestError> {
         let ranges = ranges.decode();
         let selections = self.selections(&ranges)?;
         check_elements(accumulation, &ranges)?;
         self.reject_torn(&selections, false)?;
         let combine = |elements: &mut [u8], operands: &[u8]| accumulation.apply(elements, operands);
-        self.segment
-            .accumulate(&selections, ranges.source(operands), progress, combine)
+        let writer = self.segment.writer_for(execution);
+        writer
+            .accumulate(&selections, ranges.source(operands), combine)
             .map_err(|error| self.block_error(error))
     }
 
@@ -398,74 +450,90 @@ impl Memory {
         Ok(())
     }
 
-    /// Returns whether an accumulation still has to be executed, which is false if an earlier
-    /// attempt has completed it. Fails if the session's progress record doesn't allow it to start.
-    fn must_accumulate(&self, progress: Option<Progress>) -> Result<bool, RequestError> {
-        let Some(progress) = progress else {
-            return Ok(true);
-        };
-        if progress.request > Progress::MAX_REQUEST {
-            let message = format!(
-                "request id {} is above {}: open a new session",
-                progress.request,
-                Progress::MAX_REQUEST
-            );
-            return Err(RequestError::new(Status::Malformed, message));
-        }
-        match self.segment.resumption(progress) {
-            Resumption::After(_) => Ok(true),
-            Resumption::Complete => Ok(false),
-            Resumption::Blocked => Err(RequestError::new(
-                Status::Busy,
-                "the accumulation that this one follows is incomplete: send them again in order",
-            )),
-            Resumption::Forgotten => Err(RequestError::new(
-                Status::ResultLost,
-                "a later accumulation of this session was executed",
-            )),
-        }
-    }
-
     /// Executes the items of a batch in order. We update the counters as we go, to avoid a second
     /// pass over the batch.
+    ///
+    /// Items normally fail on their own. But if a block is only unavailable for now, and the client
+    /// can resend the batch without losing anything, we stop there and reject it as a whole.
     #[inline(never)]
     fn batch(
         &self,
         batch: BatchItems<'_>,
+        execution: Option<&Execution<'_>>,
         check_item: impl CheckItem,
         counters: &mut ConnectionCounters,
         out: &mut Vec<u8>,
-    ) {
+    ) -> Result<(), RequestError> {
         let mut message_bytes = 0;
         let mut writer = None;
+        let mut can_resend = execution.is_some() || !Request::Batch(batch).modifies();
+        let mut interruption = None;
         counters.count(Kind::Batch, 0, 0);
-        for (generation, request) in batch.requests_with_generations() {
+        for (index, (generation, request)) in batch.requests_with_generations().enumerate() {
             count_item(&request, counters);
+            if let Some(execution) = execution {
+                execution.begin_item(index);
+            }
+            let is_repeated = || execution.is_some_and(Execution::is_repeated);
             let mut has_failed = false;
             emit_reply_item(request.kind(), out, |out| {
                 let body = out.len();
                 let result = if let Some(Err(error)) = generation.map(check_item) {
                     Err(error)
                 } else if let Request::Write { addr, data } = request {
-                    self.write(&mut writer, addr, data)
+                    self.write(&mut writer, execution, addr, data)
                 } else {
                     // Drop the writer first. It occupies one of the segment's redo log slots, this
                     // item might need one too, and a thread is only allowed to hold one at a time.
                     writer = None;
-                    self.execute_item(&request, out)
+                    if matches!(request, Request::Atomic { .. } | Request::Cas16 { .. }) {
+                        // The progress record has no room for the results of a batch's atomics.
+                        can_resend = false;
+                        if is_repeated() {
+                            return emit_item_result(
+                                Err(result_lost()),
+                                body,
+                                &mut message_bytes,
+                                out,
+                            );
+                        }
+                    }
+                    self.execute_item(&request, execution, out)
                 };
-                has_failed = result.is_err();
-                emit_item_result(
-                    result.map_err(|error| maybe_partial(error, &request)),
-                    body,
-                    &mut message_bytes,
-                    out,
-                )
+                let Err(error) = result else {
+                    return Status::Ok;
+                };
+                has_failed = true;
+                if error.status == Status::Busy && can_resend {
+                    interruption = Some(error);
+                    return Status::Busy;
+                }
+                can_resend = false;
+                let mut error = maybe_partial(error, &request);
+                if request.modifies() {
+                    if is_repeated() {
+                        error.status = Status::Unknown;
+                    }
+                    if let Some(execution) = execution {
+                        execution.reject_item();
+                    }
+                }
+                emit_item_result(Err(error), body, &mut message_bytes, out)
             });
-            if has_failed && batch.stops() {
-                return;
+            if !has_failed {
+                continue;
+            }
+            if let Some(mut error) = interruption {
+                if execution.is_some_and(Execution::has_modified) {
+                    error.status = Status::Unknown;
+                }
+                return Err(error);
+            }
+            if batch.stops() {
+                break;
             }
         }
+        Ok(())
     }
 
     /// Reads the 64-bit word at `addr`, bypassing the access checks that a request would go
@@ -557,6 +625,65 @@ impl Memory {
             mcomp_wire::BLOCK_SIZE
         );
         RequestError::new(Status::Torn, message)
+    }
+}
+
+/// Appends the reply to an atomic request that an earlier execution has applied.
+#[cold]
+fn repeat_atomic_reply(
+    request: &Request<'_>,
+    execution: &Execution<'_>,
+    out: &mut Vec<u8>,
+) -> Result<(), RequestError> {
+    let previous = execution.old_value().ok_or_else(result_lost)?;
+    match *request {
+        Request::Atomic {
+            op,
+            operand,
+            expected,
+            ..
+        } => {
+            let applied = op.apply(previous, operand, expected).is_some();
+            out.extend_from_slice(&AtomicReply { previous, applied }.emit());
+        }
+        // It has changed the memory, so it must have found the expected value.
+        Request::Cas16 { expected, .. } => {
+            let reply = Cas16Reply {
+                previous: expected,
+                applied: true,
+            };
+            out.extend_from_slice(&reply.emit());
+        }
+        _ => unreachable!("a {} is no atomic", request.kind()),
+    }
+    Ok(())
+}
+
+#[cold]
+fn result_lost() -> RequestError {
+    let message = "this atomic operation was executed before the server restarted, and its result \
+                   is lost";
+    RequestError::new(Status::ResultLost, message)
+}
+
+#[cold]
+fn id_too_high(id: u64) -> RequestError {
+    let max = limits::MAX_RESUMABLE_ID;
+    let message = format!("request id {id} is above {max}: open a new session");
+    RequestError::new(Status::Malformed, message)
+}
+
+#[cold]
+fn not_resumable(reason: NotResumable) -> RequestError {
+    match reason {
+        NotResumable::Blocked => RequestError::new(
+            Status::Busy,
+            "the request that this one follows is incomplete: send them again in order",
+        ),
+        NotResumable::Forgotten => RequestError::new(
+            Status::ResultLost,
+            "this request was begun before the server restarted, which cannot tell how far it got",
+        ),
     }
 }
 

@@ -10,7 +10,7 @@
 //! been descheduled. The writer's side of the protocol is in the module `change`.
 //!
 //! The lock order is one redo slot, then one block at a time, with no other semaphore in between.
-//! [`Segment::copy`] passes its bytes through the redo slot so that it never has to lock two
+//! [`SegmentWriter::copy`] passes its bytes through the redo slot so that it never has to lock two
 //! blocks.
 
 use std::marker::PhantomData;
@@ -21,6 +21,7 @@ use crate::error::{BlockError, Torn};
 use crate::export;
 use crate::layout::{BLOCK_BYTES, FLAG_TORN};
 use crate::map::Map;
+use crate::resume::{Execution, NotResumable, Progress};
 use crate::segment::Segment;
 use crate::slot::RedoSlot;
 use crate::span::{BlockSpan, Span, Word8, Word16};
@@ -82,66 +83,38 @@ impl Segment {
     /// would deadlock on its own slot.
     #[inline]
     pub fn writer(&self) -> SegmentWriter<'_> {
+        self.writer_for(None)
+    }
+
+    /// Starts to execute a request, or to resume it if it has been executed before.
+    ///
+    /// # Errors
+    /// Returns [`NotResumable`] without changing the progress record.
+    ///
+    /// # Panics
+    /// If the request ID exceeds [`mcomp_wire::limits::MAX_RESUMABLE_ID`].
+    #[inline]
+    pub fn begin_execution(&self, progress: Progress) -> Result<Execution<'_>, NotResumable> {
+        Execution::begin(self.map.progress(progress.record), progress)
+    }
+
+    /// Like [`Segment::writer`], for the writes of a resumable request. The writer skips the parts
+    /// that an earlier execution has applied, and records its own progress.
+    #[inline]
+    pub fn writer_for<'a>(&'a self, execution: Option<&'a Execution<'a>>) -> SegmentWriter<'a> {
         SegmentWriter {
             segment: self,
-            slot: RedoSlot::lock(&self.map),
+            slot: RedoSlot::lock_for(&self.map, execution),
             not_send: PhantomData,
         }
     }
 
-    /// Sets every byte of the span to `byte`. A torn (half-written or lost) block becomes readable
-    /// again if the span covers all of it.
+    /// Sets every byte of the span to `byte`. See [`SegmentWriter::fill`].
     ///
     /// # Errors
     /// The same as for [`Segment::write`].
     pub fn fill(&self, span: Span, byte: u8) -> Result<(), BlockError> {
-        self.reject_torn_edges(span)?;
-        let page = [byte; BLOCK_BYTES];
-        let slot = RedoSlot::lock(&self.map);
-        for part in span.block_spans() {
-            slot.record_fill(&part, byte);
-            // SAFETY: `page` is one block long, and no part is longer than that.
-            unsafe { self.write_part(&slot, part, page.as_ptr())? };
-        }
-        Ok(())
-    }
-
-    /// Copies one span to another of the same length. The spans may overlap: without concurrent
-    /// writes, the result is the same as with `memmove`.
-    ///
-    /// # Errors
-    /// - [`BlockError::Torn`] if a source block is torn, or if the target covers only part of a
-    ///   torn block. Nothing has been written.
-    /// - [`BlockError::Mapped`] if an unresponsive program can still store to a block. Some of the
-    ///   target may have been written.
-    ///
-    /// # Panics
-    /// If the spans differ in length, or if either was created for a larger segment.
-    pub fn copy(&self, from: Span, to: Span) -> Result<(), BlockError> {
-        assert_eq!(from.len_bytes(), to.len_bytes(), "lengths of a copy");
-        self.reject_torn(from)?;
-        self.reject_torn_edges(to)?;
-        let slot = RedoSlot::lock(&self.map);
-        let copy_part = |part: BlockSpan| {
-            let bytes = slot.page_at(&part);
-            // SAFETY: we hold the redo slot's lock, and its page has room for the part at `bytes`.
-            unsafe { self.read_to(from.part(part.skip_bytes, part.len_bytes), bytes)? };
-            slot.record_placed(&part);
-            // SAFETY: the read above initialised `bytes`, and we still hold the redo slot's lock.
-            unsafe { self.write_part(&slot, part, bytes) }
-        };
-        // Copy backwards when the target is at a higher address. Otherwise, overlapping spans would
-        // make us overwrite source bytes before we have read them.
-        if to.offset() > from.offset() {
-            for part in to.block_spans().rev() {
-                copy_part(part)?;
-            }
-        } else {
-            for part in to.block_spans() {
-                copy_part(part)?;
-            }
-        }
-        Ok(())
+        self.writer().fill(span, byte)
     }
 
     /// Compares the span with `bytes`, and returns the index of the first difference, if any.
@@ -185,77 +158,6 @@ impl Segment {
             visit(bounce.read(self, span.part(part.skip_bytes, part.len_bytes))?);
         }
         Ok(())
-    }
-
-    /// Atomically updates an 8-byte word and returns its previous value. `decide` receives the
-    /// current value and returns the new one, or `None` to leave the word unchanged.
-    ///
-    /// `decide` runs under the block's lock, so it must be quick and must not access the segment.
-    /// It is called again if a program changes the word concurrently through its own mapping.
-    ///
-    /// # Errors
-    /// Returns a [`BlockError`] without calling `decide` or changing the word.
-    #[inline]
-    pub fn update8(
-        &self,
-        word: Word8,
-        mut decide: impl FnMut(u64) -> Option<u64>,
-    ) -> Result<u64, BlockError> {
-        let part = part_of_word(word.span());
-        let slot = RedoSlot::lock(&self.map);
-        let mut guard = self.lock_block(part.block);
-        if guard.is_exported() {
-            let update = |word: &AtomicU64| {
-                word.fetch_update(SeqCst, SeqCst, &mut decide)
-                    .unwrap_or_else(|old| old)
-            };
-            if let Some(old) = self.in_exported_word(part, update) {
-                return Ok(old);
-            }
-            self.take_back(part.block, &mut guard)?;
-        }
-        self.reject_torn_block(part.block)?;
-        let target = self.map.word(part.block, part.within);
-        let mut old = target.load(Relaxed);
-        if let Some(new) = decide(old) {
-            slot.record(&part, &new.to_le_bytes());
-            self.change(part.block, &guard, &slot, false, || {
-                // A program that maps the block without userfaultfd can store to it despite our
-                // lock. Use a compare-and-swap, so that we don't overwrite such a store.
-                if target.compare_exchange(old, new, Relaxed, Relaxed).is_err() {
-                    old = target
-                        .fetch_update(SeqCst, SeqCst, &mut decide)
-                        .unwrap_or_else(|old| old);
-                }
-            });
-        }
-        Ok(old)
-    }
-
-    /// Atomically updates a 16-byte word, like [`Segment::update8`].
-    ///
-    /// # Errors
-    /// Returns a [`BlockError`] without changing the word.
-    #[inline]
-    pub fn update16(
-        &self,
-        word: Word16,
-        decide: impl FnOnce(u128) -> Option<u128>,
-    ) -> Result<u128, BlockError> {
-        let part = part_of_word(word.span());
-        let slot = RedoSlot::lock(&self.map);
-        let guard = self.lock_whole_block(part.block)?;
-        let low = self.map.word(part.block, part.within);
-        let high = self.map.word(part.block, part.within + 8);
-        let old = u128::from(low.load(Relaxed)) | (u128::from(high.load(Relaxed)) << 64);
-        if let Some(new) = decide(old) {
-            slot.record(&part, &new.to_le_bytes());
-            self.change(part.block, &guard, &slot, false, || {
-                low.store(new as u64, Relaxed);
-                high.store((new >> 64) as u64, Relaxed);
-            });
-        }
-        Ok(old)
     }
 
     /// Copies the span to `bytes`, one block at a time.
@@ -369,12 +271,166 @@ impl SegmentWriter<'_> {
         assert_eq!(span.len_bytes(), bytes.len(), "bytes of a write");
         self.segment.reject_torn_edges(span)?;
         for part in span.block_spans() {
+            if !self.slot.begin_part() {
+                continue;
+            }
             let bytes = &bytes[part.skip_bytes..][..part.len_bytes];
             self.slot.record(&part, bytes);
             // SAFETY: `bytes` is a borrowed slice that is exactly as long as the part.
             unsafe { self.segment.write_part(&self.slot, part, bytes.as_ptr())? };
         }
         Ok(())
+    }
+
+    /// Sets every byte of the span to `byte`. A torn (half-written or lost) block becomes readable
+    /// again if the span covers all of it.
+    ///
+    /// # Errors
+    /// The same as for [`Segment::write`].
+    pub fn fill(&self, span: Span, byte: u8) -> Result<(), BlockError> {
+        let SegmentWriter { segment, slot, .. } = self;
+        segment.reject_torn_edges(span)?;
+        let page = [byte; BLOCK_BYTES];
+        for part in span.block_spans() {
+            if !slot.begin_part() {
+                continue;
+            }
+            slot.record_fill(&part, byte);
+            // SAFETY: `page` is one block long, and no part is longer than that.
+            unsafe { segment.write_part(slot, part, page.as_ptr())? };
+        }
+        Ok(())
+    }
+
+    /// Copies one span to another of the same length. The spans may overlap: without concurrent
+    /// writes, the result is the same as with `memmove`.
+    ///
+    /// # Errors
+    /// - [`BlockError::Torn`] if a source block is torn, or if the target covers only part of a
+    ///   torn block. Nothing has been written.
+    /// - [`BlockError::Mapped`] if an unresponsive program can still store to a block. Some of the
+    ///   target may have been written.
+    ///
+    /// # Panics
+    /// If the spans differ in length, or if either was created for a larger segment.
+    pub fn copy(&self, from: Span, to: Span) -> Result<(), BlockError> {
+        let SegmentWriter { segment, slot, .. } = self;
+        assert_eq!(from.len_bytes(), to.len_bytes(), "lengths of a copy");
+        segment.reject_torn(from)?;
+        segment.reject_torn_edges(to)?;
+        let copy_part = |part: BlockSpan| {
+            if !slot.begin_part() {
+                return Ok(());
+            }
+            let bytes = slot.page_at(&part);
+            // SAFETY: we hold the redo slot's lock, and its page has room for the part at `bytes`.
+            unsafe { segment.read_to(from.part(part.skip_bytes, part.len_bytes), bytes)? };
+            slot.record_placed(&part);
+            // SAFETY: the read above initialised `bytes`, and we still hold the redo slot's lock.
+            unsafe { segment.write_part(slot, part, bytes) }
+        };
+        // Copy backwards when the target is at a higher address. Otherwise, overlapping spans would
+        // make us overwrite source bytes before we have read them.
+        if to.offset() > from.offset() {
+            for part in to.block_spans().rev() {
+                copy_part(part)?;
+            }
+        } else {
+            for part in to.block_spans() {
+                copy_part(part)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Atomically updates an 8-byte word and returns its previous value. `decide` receives the
+    /// current value and returns the new one, or `None` to leave the word unchanged.
+    ///
+    /// `decide` runs under the block's lock, so it must be quick and must not access the segment.
+    /// It is called again if a program changes the word concurrently through its own mapping.
+    ///
+    /// # Errors
+    /// Returns a [`BlockError`] without calling `decide` or changing the word.
+    ///
+    /// # Panics
+    /// If the request [is repeated](Execution::is_repeated).
+    #[inline]
+    pub fn update8(
+        &self,
+        word: Word8,
+        mut decide: impl FnMut(u64) -> Option<u64>,
+    ) -> Result<u64, BlockError> {
+        let SegmentWriter { segment, slot, .. } = self;
+        let part = part_of_word(word.span());
+        assert!(slot.begin_part(), "an atomic operation is applied twice");
+        let save = |old| {
+            if let Some(execution) = slot.execution() {
+                execution.save_old_value(old);
+            }
+        };
+        let mut guard = segment.lock_block(part.block);
+        if guard.is_exported() {
+            let update = |word: &AtomicU64| {
+                slot.without_redo(|| {
+                    let updated = word.fetch_update(SeqCst, SeqCst, &mut decide);
+                    let old = updated.unwrap_or_else(|old| old);
+                    save(old);
+                    old
+                })
+            };
+            if let Some(old) = segment.in_exported_word(part, update) {
+                return Ok(old);
+            }
+            segment.take_back(part.block, &mut guard)?;
+        }
+        segment.reject_torn_block(part.block)?;
+        let target = segment.map.word(part.block, part.within);
+        let mut old = target.load(Relaxed);
+        if let Some(new) = decide(old) {
+            save(old);
+            slot.record(&part, &new.to_le_bytes());
+            segment.change(part.block, &guard, slot, false, || {
+                // A program that maps the block without userfaultfd can store to it despite our
+                // lock. Use a compare-and-swap, so that we don't overwrite such a store.
+                if target.compare_exchange(old, new, Relaxed, Relaxed).is_err() {
+                    old = target
+                        .fetch_update(SeqCst, SeqCst, &mut decide)
+                        .unwrap_or_else(|old| old);
+                    save(old);
+                }
+            });
+        }
+        Ok(old)
+    }
+
+    /// Atomically updates a 16-byte word, like [`SegmentWriter::update8`].
+    ///
+    /// # Errors
+    /// Returns a [`BlockError`] without changing the word.
+    ///
+    /// # Panics
+    /// If the request [is repeated](Execution::is_repeated).
+    #[inline]
+    pub fn update16(
+        &self,
+        word: Word16,
+        decide: impl FnOnce(u128) -> Option<u128>,
+    ) -> Result<u128, BlockError> {
+        let SegmentWriter { segment, slot, .. } = self;
+        let part = part_of_word(word.span());
+        assert!(slot.begin_part(), "an atomic operation is applied twice");
+        let guard = segment.lock_whole_block(part.block)?;
+        let low = segment.map.word(part.block, part.within);
+        let high = segment.map.word(part.block, part.within + 8);
+        let old = u128::from(low.load(Relaxed)) | (u128::from(high.load(Relaxed)) << 64);
+        if let Some(new) = decide(old) {
+            slot.record(&part, &new.to_le_bytes());
+            segment.change(part.block, &guard, slot, false, || {
+                low.store(new as u64, Relaxed);
+                high.store((new >> 64) as u64, Relaxed);
+            });
+        }
+        Ok(old)
     }
 }
 

@@ -69,7 +69,7 @@ impl Segment {
                 // SAFETY: this runs only if the part is exactly eight bytes long, and the caller
                 // guarantees that `from` is readable for that length.
                 let value = unsafe { from.cast::<u64>().read_unaligned() };
-                word.store(value, Relaxed);
+                slot.without_redo(|| word.store(value, Relaxed));
             };
             if self.in_exported_word(part, store).is_some() {
                 return Ok(());
@@ -143,6 +143,9 @@ impl Segment {
         let entry = self.map.entry(block);
         let seq = self.begin_change(block, guard.seq, slot.writer());
         store();
+        if let Some(execution) = slot.execution() {
+            execution.finish_part();
+        }
         // Clear the poison flags only after storing the bytes. As soon as the flags are clear, a
         // program can be given the page without anyone taking the block's lock.
         if is_whole && entry.flags.load(Relaxed) & FLAG_TORN != 0 {

@@ -60,7 +60,7 @@ pub(crate) const SLOT_RECORD_BYTES: usize = 192;
 /// connection limit.
 pub(crate) const PROGRESS_COUNT: u32 = 4096;
 
-/// The size of a progress record, which counts how much of a read-modify-write request has been
+/// The size of a progress record, which counts how much of a modifying request has been
 /// applied. It fills a cache line, because it is written for every block that the request touches.
 pub(crate) const PROGRESS_BYTES: usize = 64;
 
@@ -258,7 +258,7 @@ pub(crate) struct BlockEntry {
 #[repr(C, align(64))]
 pub(crate) struct RedoRecord {
     pub(crate) sem: AtomicU32,
-    /// The kind of write: `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_PROGRESS`. It
+    /// The kind of write: `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_STRIDED`. It
     /// is 0 if the slot was never used.
     pub(crate) kind: AtomicU32,
     pub(crate) block: AtomicU64,
@@ -268,12 +268,12 @@ pub(crate) struct RedoRecord {
     pub(crate) len_bytes: AtomicU32,
     /// The value to fill with, if `kind` is `SLOT_FILL`.
     pub(crate) byte: AtomicU32,
-    /// If `kind` is `SLOT_PROGRESS`: the index of the progress record to update. `progress_word` is
-    /// the value to store there.
+    /// The index + 1 of the progress record to update along with the bytes, or 0 for none.
+    /// `progress_word` is the value to store there.
     pub(crate) progress_record: AtomicU32,
     pub(crate) progress_word: AtomicU64,
-    /// If `kind` has the flag `SLOT_STRIDED`: the position of the write's first byte in the pattern
-    /// that the next three fields describe.
+    /// If `kind` is `SLOT_STRIDED`: the position of the write's first byte in the pattern that
+    /// the next three fields describe.
     pub(crate) skip: AtomicU64,
     pub(crate) run: AtomicU64,
     pub(crate) axis_count: AtomicU64,
@@ -281,9 +281,8 @@ pub(crate) struct RedoRecord {
     pub(crate) axes: [[AtomicU64; 2]; MAX_AXES],
 }
 
-/// Tracks how much of a client session's last accumulation request has been applied, so that a
-/// retry can resume it. The module `accumulate` uses `word` and `chain_start`, and the module
-/// `progress` manages the other fields.
+/// Tracks how much of a client session's last modifying request has been applied, so that a retry
+/// can resume it. The module `progress` manages the first three fields, and `resume` the others.
 #[repr(C, align(64))]
 pub(crate) struct ProgressRecord {
     /// The ID of the session that owns the record, or 0 if the record is free.
@@ -291,9 +290,10 @@ pub(crate) struct ProgressRecord {
     pub(crate) origin: [AtomicU64; 2],
     pub(crate) left_at: AtomicU64,
     pub(crate) word: AtomicU64,
-    /// The ID of the first request in the current chain of pipelined accumulations.
+    /// The ID of the first request in the current chain of pipelined requests.
     pub(crate) chain_start: AtomicU64,
-    reserved: AtomicU64,
+    /// The result of the last atomic operation on an 8-byte word.
+    pub(crate) old_value: AtomicU64,
 }
 
 /// A [`RedoRecord`] for an ordinary write, whose new bytes are in the slot's page.
@@ -302,11 +302,9 @@ pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;
 /// A [`RedoRecord`] for replacing a whole replicated block together with its Paxos state.
 pub(crate) const SLOT_REGISTER: u32 = 3;
-/// A [`RedoRecord`] for an ordinary write that also updates a [`ProgressRecord`].
-pub(crate) const SLOT_PROGRESS: u32 = 4;
-/// A flag for `SLOT_BYTES_OF_PAGE` and `SLOT_PROGRESS`: the write has gaps. Its new bytes lie back
-/// to back in the slot's page, and `len_bytes` counts only those.
-pub(crate) const SLOT_STRIDED: u32 = 8;
+/// A [`RedoRecord`] for a write with gaps. Its new bytes lie back to back in the slot's page, and
+/// `len_bytes` counts only those.
+pub(crate) const SLOT_STRIDED: u32 = 4;
 
 const _: () = assert!(size_of::<ProgressRecord>() == PROGRESS_BYTES);
 const _: () = assert!(size_of::<RedoRecord>() == SLOT_RECORD_BYTES);

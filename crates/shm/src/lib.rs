@@ -21,6 +21,8 @@
 //!   in a *redo slot*, a write-ahead log with a single entry. If the server is killed, the next one
 //!   replays the slot of every block that was left half-written. If that slot is damaged, the block
 //!   is *torn*: it is poisoned, so that reads fail until the whole block is overwritten.
+//! - **Exactly once** (`resume`). The redo slot also logs how far the client's request has got. So
+//!   if the client resends a request to the next server, that one applies only the missing blocks.
 //! - **Snapshots** (`cut`, `cut_read`). A snapshot captures the memory at one instant, the *cut*,
 //!   which starts a new epoch. From then on, the first writer of each block saves the old contents
 //!   in the block's *shadow page* (copy-on-write). Until every server has made the cut, replies to
@@ -98,6 +100,7 @@ mod recovery;
 mod register;
 mod replica;
 mod resident;
+mod resume;
 mod segment;
 mod semaphore;
 mod send;
@@ -112,7 +115,6 @@ mod written;
 #[cfg(test)]
 mod tests;
 
-pub use accumulate::{Progress, Resumption};
 pub use background::{STEP_BYTES, in_background, lower_priority};
 pub use block::SegmentWriter;
 pub use copy::{from_shared, to_shared};
@@ -143,6 +145,7 @@ pub use register::ReplicaState;
 pub use replica::replica_layout::ReplicaLayout;
 pub use replica::replica_read::Accepted;
 pub use resident::{BoundedReader, set_resident_limit};
+pub use resume::{Execution, NotResumable, Progress};
 pub use segment::{Opened, Segment};
 pub use span::{Selection, Span, Word8, Word16};
 pub use staging::Staging;

@@ -21,7 +21,7 @@ pub enum Mutant {
     RedoEven,
     /// Writers don't log their changes in redo slots.
     NoRecord,
-    /// Recovery replays part of a read-modify-write request without recording that progress, so the
+    /// Recovery replays part of a resumable request without recording that progress, so the
     /// client's retry applies that part twice.
     NoProgress,
     /// Snapshots copy replicated blocks without first reconciling them with the other replicas.
@@ -35,6 +35,9 @@ pub enum Mutant {
     /// A delayed Paxos coordinator reads replicated blocks that have since been given to a new
     /// owner. This bug is implemented in another crate.
     LateRead,
+    /// The server acknowledges a SETTLE request without doing anything, so an abandoned request can
+    /// still take effect later. This bug is implemented in another crate.
+    IgnoredSettle,
 }
 
 /// Returns the bug that `MCOMP_MUTANT` names in kebab case, such as `naive-copy`. The variable is
@@ -53,6 +56,7 @@ pub fn active() -> Mutant {
         Ok("uncorrected") => Mutant::Uncorrected,
         Ok("unchecked-generation") => Mutant::UncheckedGeneration,
         Ok("late-read") => Mutant::LateRead,
+        Ok("ignored-settle") => Mutant::IgnoredSettle,
         _ => Mutant::None,
     })
 }

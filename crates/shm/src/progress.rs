@@ -1,5 +1,5 @@
 //! Tracks which client session owns each progress record. A progress record counts how much of the
-//! session's last accumulation has been applied (see the module `accumulate`). The server decides
+//! session's last modifying request has been applied (see the module `resume`). The server decides
 //! how records are assigned.
 //!
 //! When we reassign a record, we remove the old session before resetting the counter, and add the

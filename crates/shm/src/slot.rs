@@ -12,6 +12,8 @@
 //!   none after it. So, as with a signal handler, only program order matters, and compiler fences
 //!   are enough. We overwrite a record only after its previous block is even again, and we make a
 //!   block odd only after its record is complete.
+//! - **Progress.** The record can also hold a word for the session's progress record, which
+//!   recovery stores together with the bytes (see the module `resume`).
 //! - **Lock order.** A thread locks one slot, before it locks any block. It unlocks the slot after
 //!   finishing the last block of its write, or of a series of writes.
 
@@ -22,11 +24,12 @@ use crate::copy;
 use crate::export;
 use crate::layout::{
     BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, RedoRecord, SLOT_BYTES_OF_PAGE, SLOT_FILL,
-    SLOT_PROGRESS, SLOT_REGISTER, SLOT_STRIDED,
+    SLOT_REGISTER, SLOT_STRIDED,
 };
 use crate::map::Map;
 use crate::mutant;
 use crate::register;
+use crate::resume::Execution;
 use crate::semaphore::{self, SemaphoreGuard};
 use crate::span::{BlockSpan, SelectedPart};
 use crate::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
@@ -38,6 +41,9 @@ use crate::sync::thread_number;
 pub(crate) struct RedoSlot<'a> {
     map: &'a Map,
     index: u32,
+    record: &'a RedoRecord,
+    /// The resumable request that the writes belong to, if any.
+    execution: Option<&'a Execution<'a>>,
     _guard: SemaphoreGuard<'a>,
 }
 
@@ -46,11 +52,57 @@ impl<'a> RedoSlot<'a> {
     /// is uncontended until more threads have written than there are slots.
     #[inline]
     pub(crate) fn lock(map: &'a Map) -> RedoSlot<'a> {
+        RedoSlot::lock_for(map, None)
+    }
+
+    /// Like [`RedoSlot::lock`], for the writes of a resumable request. The caller must precede each
+    /// of them with [`RedoSlot::begin_part`].
+    #[inline]
+    pub(crate) fn lock_for(map: &'a Map, execution: Option<&'a Execution<'a>>) -> RedoSlot<'a> {
         let index = thread_number() % map.regions().slot_count;
+        let record = map.slot(index);
+        let guard = semaphore::lock(&record.sem);
+        let progress_record = execution.map_or(0, |execution| execution.record_index() + 1);
+        record.progress_record.store(progress_record, Relaxed);
         RedoSlot {
             map,
             index,
-            _guard: semaphore::lock(&map.slot(index).sem),
+            record,
+            execution,
+            _guard: guard,
+        }
+    }
+
+    /// Returns the resumable request that the writes belong to, if any.
+    #[inline]
+    pub(crate) fn execution(&self) -> Option<&'a Execution<'a>> {
+        self.execution
+    }
+
+    /// Advances to the request's next per-block part, and logs its progress word. Returns `false`
+    /// if the caller must skip the part, because an earlier execution of the request has applied
+    /// it.
+    #[inline]
+    pub(crate) fn begin_part(&self) -> bool {
+        let Some(execution) = self.execution else {
+            return true;
+        };
+        let Some(word) = execution.next_part() else {
+            return false;
+        };
+        // Recovery needs the previous word until our previous write is complete.
+        compiler_fence(SeqCst);
+        self.record.progress_word.store(word, Relaxed);
+        true
+    }
+
+    /// Applies the current part with `change` instead of logging it. See
+    /// [`Execution::without_redo`].
+    #[inline]
+    pub(crate) fn without_redo<T>(&self, change: impl FnOnce() -> T) -> T {
+        match self.execution {
+            Some(execution) => execution.without_redo(change),
+            None => change(),
         }
     }
 
@@ -81,15 +133,9 @@ impl<'a> RedoSlot<'a> {
         self.record_placed(part);
     }
 
-    /// Logs that `packed` is about to be written to the selected bytes of a block. `progress` can
-    /// give the index of a progress record, and a word to store there in the same atomic step.
+    /// Logs that `packed` is about to be written to the selected bytes of a block.
     #[inline]
-    pub(crate) fn record_selected(
-        &self,
-        part: SelectedPart<'_>,
-        packed: &[u8],
-        progress: Option<(u32, u64)>,
-    ) {
+    pub(crate) fn record_selected(&self, part: SelectedPart<'_>, packed: &[u8]) {
         let range = part.range();
         let in_page = BlockSpan {
             block: part.block(),
@@ -98,13 +144,8 @@ impl<'a> RedoSlot<'a> {
             skip_bytes: 0,
         };
         self.place(&in_page, packed);
-        let record = self.map.slot(self.index);
+        let record = self.record;
         let mut kind = SLOT_BYTES_OF_PAGE;
-        if let Some((number, word)) = progress {
-            record.progress_record.store(number, Relaxed);
-            record.progress_word.store(word, Relaxed);
-            kind = SLOT_PROGRESS;
-        }
         if !range.pattern.is_contiguous() {
             let axes = range.pattern.axes();
             record.skip.store(range.skip, Relaxed);
@@ -114,7 +155,7 @@ impl<'a> RedoSlot<'a> {
                 fields[0].store(count, Relaxed);
                 fields[1].store(stride, Relaxed);
             }
-            kind |= SLOT_STRIDED;
+            kind = SLOT_STRIDED;
         }
         self.describe(&in_page, kind, 0);
     }
@@ -174,7 +215,7 @@ impl<'a> RedoSlot<'a> {
     fn describe(&self, part: &BlockSpan, kind: u32, byte: u8) {
         mutant!(NoRecord, return);
         compiler_fence(SeqCst);
-        let record = self.map.slot(self.index);
+        let record = self.record;
         record.kind.store(kind, Relaxed);
         record.block.store(part.block, Relaxed);
         record.within.store(part.within as u32, Relaxed);
@@ -248,12 +289,13 @@ struct CheckedRecord {
     /// The position of the write's first byte in `pattern`.
     skip: u64,
     from: RedoSource,
+    /// The index of a progress record, and the word to store there along with the bytes.
+    progress: Option<(u32, u64)>,
 }
 
 /// Where recovery finds the bytes of the write that it replays.
 enum RedoSource {
     Page { slot: u32 },
-    PageWithProgress { slot: u32, number: u32, word: u64 },
     Byte(u8),
     Register { slot: u32 },
 }
@@ -282,8 +324,8 @@ impl CheckedRecord {
         let mut kind = record.kind.load(Relaxed);
         let mut pattern = Pattern::CONTIGUOUS;
         let mut skip = 0;
-        if let SLOT_BYTES_OF_PAGE | SLOT_PROGRESS = kind ^ SLOT_STRIDED {
-            kind ^= SLOT_STRIDED;
+        if kind == SLOT_STRIDED {
+            kind = SLOT_BYTES_OF_PAGE;
             pattern = pattern_of(record)?;
             skip = record.skip.load(Relaxed);
         }
@@ -293,19 +335,16 @@ impl CheckedRecord {
         let fill_byte = u8::try_from(record.byte.load(Relaxed));
         let from = match (kind, fill_byte) {
             (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
-            (SLOT_PROGRESS, _) => {
-                let number = record.progress_record.load(Relaxed);
-                let word = record.progress_word.load(Relaxed);
-                if number >= map.regions().progress_count {
-                    return None;
-                }
-                RedoSource::PageWithProgress { slot, number, word }
-            }
             (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
             (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
                 RedoSource::Register { slot }
             }
             _ => return None,
+        };
+        let progress = match record.progress_record.load(Relaxed) {
+            0 => None,
+            number if number > map.regions().progress_count => return None,
+            number => Some((number - 1, record.progress_word.load(Relaxed))),
         };
         let checked = CheckedRecord {
             part: BlockSpan {
@@ -317,6 +356,7 @@ impl CheckedRecord {
             pattern,
             skip,
             from,
+            progress,
         };
         (checked.target().span() <= (BLOCK_BYTES - within) as u64).then_some(checked)
     }
@@ -344,7 +384,7 @@ impl CheckedRecord {
         match self.from {
             // SAFETY: `in_slot` has checked that the range lies within one block, and the slot's
             // page is one block long.
-            RedoSource::Page { slot } | RedoSource::PageWithProgress { slot, .. } => unsafe {
+            RedoSource::Page { slot } => unsafe {
                 copy::from_shared(
                     map.slot_page(slot).add(within),
                     bytes.as_mut_ptr(),
@@ -370,7 +410,7 @@ impl CheckedRecord {
         // SAFETY: `in_slot` has checked that the target lies inside its block, which is mapped
         // writably. `bytes` is exactly as long as the target.
         unsafe { copy::scatter(bytes.as_ptr(), map.block(block), self.target()) };
-        if let RedoSource::PageWithProgress { number, word, .. } = self.from {
+        if let Some((number, word)) = self.progress {
             mutant!(NoProgress, return);
             map.progress(number).word.store(word, Relaxed);
         }

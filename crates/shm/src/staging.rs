@@ -22,10 +22,9 @@ use rustix::fs::{
 use rustix::io::Errno;
 use rustix::mm::{self, MapFlags, ProtFlags};
 
+use crate::block::SegmentWriter;
 use crate::copy;
 use crate::error::BlockError;
-use crate::segment::Segment;
-use crate::slot::RedoSlot;
 use crate::span::Span;
 
 /// The memfd seals that permanently fix the file's size.
@@ -163,12 +162,12 @@ impl Drop for Staging {
     }
 }
 
-impl Segment {
+impl SegmentWriter<'_> {
     /// Writes to the span, taking the bytes from offset `at` of the client's staging buffer. Does
     /// nothing and returns `false` if the buffer is too short.
     ///
     /// # Errors
-    /// The same as for [`Segment::write`].
+    /// The same as for [`SegmentWriter::write`].
     pub fn write_staged(
         &self,
         span: Span,
@@ -178,16 +177,19 @@ impl Segment {
         let Some(from) = staging.address(at, span.len_bytes()) else {
             return Ok(false);
         };
-        self.reject_torn_edges(span)?;
-        let slot = RedoSlot::lock(&self.map);
+        let SegmentWriter { segment, slot, .. } = self;
+        segment.reject_torn_edges(span)?;
         for part in span.block_spans() {
+            if !slot.begin_part() {
+                continue;
+            }
             let bytes = slot.page_at(&part);
             // SAFETY: `from` is readable for the span's length, and the redo slot's page has room
             // for the part. No other thread uses that page while we hold the slot's lock.
             unsafe { copy::from_shared(from.add(part.skip_bytes), bytes, part.len_bytes) };
             slot.record_placed(&part);
             // SAFETY: the copy above initialised `bytes`, and we still hold the redo slot's lock.
-            unsafe { self.write_part(&slot, part, bytes)? };
+            unsafe { segment.write_part(slot, part, bytes)? };
         }
         Ok(true)
     }

@@ -74,9 +74,8 @@ impl Segment {
         Ok(())
     }
 
-    /// Stores `packed` in the selected bytes of a locked block, and then calls `also`. `slot` must
-    /// already hold the redo record for this change, which recovery replays if the server is killed
-    /// midway.
+    /// Stores `packed` in the selected bytes of a locked block. `slot` must already hold the redo
+    /// record for this change, which recovery replays if the server is killed midway.
     #[inline]
     pub(crate) fn change_part(
         &self,
@@ -84,7 +83,6 @@ impl Segment {
         packed: &[u8],
         guard: &BlockGuard<'_>,
         slot: &RedoSlot<'_>,
-        also: impl FnOnce(),
     ) {
         assert_eq!(packed.len(), part.packed().len(), "bytes of a part");
         self.change(part.block(), guard, slot, false, || {
@@ -97,7 +95,6 @@ impl Segment {
             };
             mutant::pause_in_copy(packed.len(), |half| scatter(part.prefix(half)));
             scatter(part);
-            also();
         });
     }
 }
@@ -127,10 +124,12 @@ impl SegmentWriter<'_> {
                 self.write(span, packed)?;
                 continue;
             }
-            self.slot.record_selected(part, packed, None);
+            if !self.slot.begin_part() {
+                continue;
+            }
+            self.slot.record_selected(part, packed);
             let guard = self.segment.lock_whole_block(part.block())?;
-            self.segment
-                .change_part(part, packed, &guard, &self.slot, || ());
+            self.segment.change_part(part, packed, &guard, &self.slot);
         }
         Ok(())
     }

@@ -54,12 +54,12 @@ pub mod features {
     /// `security.encrypt = false`.
     pub const PLAINTEXT: u32 = 1 << 4;
     /// The session has a *progress record* in the server's segment, which counts how much of its
-    /// last ACCUMULATE request has been applied. The client can then safely resend that request
+    /// last modifying request has been applied. The client can then safely resend that request
     /// even after the server has restarted.
     pub const PROGRESS: u32 = 1 << 5;
     /// Asks the server to create the session's progress record (see [`PROGRESS`]). The client must
     /// set this only in the session's first HELLO. A record created later would start from zero, so
-    /// a resent ACCUMULATE could be applied twice.
+    /// a resent request could be applied twice.
     pub const NEW_PROGRESS: u32 = 1 << 6;
     /// The client knows only the server's address, and asks for an
     /// [`Introduction`](super::Introduction) to the cluster. The server then doesn't check the
@@ -847,6 +847,22 @@ pub struct Notify {
     /// The generation (unique ID) of the word's allocation, if the server should check that it
     /// still exists.
     pub generation: Option<crate::Generation>,
+}
+
+/// Something on which a client has given up without learning its outcome. A frozen server or a
+/// proxy might still hold it. A SETTLE request lists at most [`crate::limits::MAX_SETTLED`] of
+/// these, and its empty reply promises that each has either taken effect or never will.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Abandoned {
+    /// Without replicas: all unanswered requests of the session with this [ID](Hello::session).
+    Session(Uuid),
+    /// With replicas: the change of one block by a request or a batch item.
+    Change {
+        /// The retry ID of the request or item.
+        retry_id: crate::replica::RetryId,
+        /// The block, counted over all servers.
+        block: u64,
+    },
 }
 
 /// One snapshot in a snapshot process's reply to SNAPSHOT_LIST.

@@ -44,7 +44,7 @@ pub mod flags {
     /// This data request is a retry, and some replica may already have executed it under the same
     /// retry ID. The server then searches its whole history of results for the first attempt.
     pub const REPEATED: u16 = 1 << 7;
-    /// This ACCUMULATE was sent before the reply to an earlier one arrived, and must only be
+    /// This modifying request was sent before the reply to an earlier one arrived, and must only be
     /// executed if that one is complete. The body is prefixed with the earlier request's ID, after
     /// all other prefixes.
     pub const FOLLOWS: u16 = 1 << 8;

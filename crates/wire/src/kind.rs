@@ -99,6 +99,9 @@ numbered! {
         /// Asks a server to wake the WAIT requests for an address, so that they check their word
         /// again. The body is a [`crate::control::Notify`].
         Notify = 0x25 "notify",
+        /// Makes sure that requests on which the client has given up have either taken effect or
+        /// never will. The body is a list of [`crate::control::Abandoned`].
+        Settle = 0x26 "settle",
         /// Sent by `mcomp top` and the web page to poll a server. The reply is a
         /// [`crate::control::Activity`]: the server's status, its request latencies, and which
         /// parts of its memory are being written.

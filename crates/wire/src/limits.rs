@@ -64,6 +64,13 @@ pub const MAX_MESSAGE: usize = 512;
 /// executing it again.
 pub const MAX_IN_FLIGHT: usize = 128;
 
+/// The highest ID of a modifying request in a session that has a progress record
+/// ([`crate::control::features::PROGRESS`]).
+pub const MAX_RESUMABLE_ID: u64 = (1 << 36) - 1;
+
+/// The maximum number of entries in one SETTLE request.
+pub const MAX_SETTLED: usize = 256;
+
 /// The longest time in milliseconds that a server lets one WAIT request sleep. A client that waits
 /// longer sends a new request, so its word is checked at least this often.
 pub const MAX_SLEEP_MS: u64 = 1000;

@@ -677,7 +677,7 @@ fn put(out: &mut Vec<u8>, number: u64) {
 /// Identifies an operation on replicated blocks, so that it is executed only once even if the
 /// client retries it at a different replica. It precedes the body of a data request that has the
 /// [`crate::flags::RETRY_ID`] flag.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Serialize, serde::Deserialize)]
 pub struct RetryId {
     /// A random ID that identifies the client.
     pub session: u64,

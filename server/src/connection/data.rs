@@ -1,8 +1,8 @@
 //! Executes data requests, which read or modify the memory.
 //!
 //! A request that modifies memory takes effect at most once, because a duplicate is answered from
-//! the session's reply cache. Replicated blocks instead deduplicate requests themselves, by retry
-//! ID.
+//! the session's reply cache, or after a restart resumed from its progress record. Replicated
+//! blocks instead deduplicate requests themselves, by retry ID.
 //!
 //! A request can carry a *generation*, which identifies its allocation, and a fencing token. Both
 //! are issued through the metadata log, so this server may have to catch up with the log before it
@@ -14,9 +14,7 @@ use mcomp_net::{ReceivedFrame, begin_frame};
 use mcomp_shm::Progress;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::{BlockFence, RetryId};
-use mcomp_wire::{
-    Generation, HEADER_LEN, Header, Kind, Malformed, Request, Role, Status, flags, limits,
-};
+use mcomp_wire::{Generation, HEADER_LEN, Header, Malformed, Request, Role, Status, flags, limits};
 
 use super::{ConnectionEnd, ServedConnection};
 use crate::connections::ConnectionGuard;
@@ -47,7 +45,7 @@ pub(super) struct Prefix {
     pub(super) fence: Option<Fence>,
     pub(super) generation: Option<Generation>,
     pub(super) retry_id: Option<Attempt>,
-    /// The ID of the accumulation that must be complete before this one starts.
+    /// The ID of the modifying request that must be complete before this one starts.
     pub(super) follows: Option<u64>,
 }
 
@@ -135,7 +133,8 @@ impl ServedConnection {
             return Ok(());
         }
         let started = self.context.oplog.is_some().then(Instant::now);
-        let progress = self.progress_record.map(|record| Progress {
+        let record = self.progress_record.filter(|_| is_cached);
+        let progress = record.map(|record| Progress {
             record,
             request: header.request_id,
             follows,
@@ -321,12 +320,14 @@ pub(super) fn execute(
             let executed = context
                 .memory
                 .execute(request, memory, check_item, counters, out);
-            // Two errors count as not executed, so that they aren't cached and the client can
+            // Some errors count as not executed, so that they aren't cached and the client can
             // resend the request. `Malformed` usually means that a write through the staging buffer
-            // failed, and can be resent with its bytes inline. `Busy` means that the request, for
-            // example an accumulation, found a block unavailable before it changed anything.
+            // failed, and can be resent with its bytes inline. `Busy` means that the request found
+            // a block unavailable before it changed anything. `Unknown` means that it found one
+            // later, so only a progress record makes resending safe.
             executed.map_err(|error| match error.status {
                 Status::Malformed | Status::Busy => DataError::NotExecuted(error),
+                Status::Unknown if memory.progress.is_some() => DataError::NotExecuted(error),
                 _ => DataError::Executed(error),
             })
         },
@@ -548,9 +549,6 @@ pub(super) fn parse<'a>(
         body = rest;
     }
     if header.flags & flags::FOLLOWS != 0 {
-        if header.kind != Kind::Accumulate as u8 {
-            return Err(Malformed::Reserved);
-        }
         let (id, rest) = body.split_first_chunk().ok_or(Malformed::Short)?;
         prefix.follows = Some(u64::from_le_bytes(*id));
         body = rest;

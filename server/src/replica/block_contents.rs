@@ -98,8 +98,10 @@ pub(super) enum Op {
         new: u128,
     },
     /// Changes no bytes, but records the request's fencing token so that earlier holders can no
-    /// longer write.
+    /// longer write. Under the retry ID of an abandoned operation, it takes that operation's place.
     Touch,
+    /// Changes no bytes, but forbids all operations with lower numbers that haven't been executed.
+    ExpireOlder,
     /// Prepares bytes for the owner that log entry `generation` assigned, and zeroes them unless
     /// the owner `keeps_contents`. Idempotent: does nothing if the block was already prepared for
     /// this entry or a later one.
@@ -293,14 +295,14 @@ impl Object for BlockContents {
     /// Handing memory to a new owner expires all older operations on that memory. Otherwise, a
     /// write from the previous owner could still arrive from a server that was frozen.
     fn expires_older(FencedOp { op, .. }: &FencedOp, reply: &BlockOpReply) -> bool {
-        matches!(op, Op::Zero { .. }) && reply.applied
+        matches!(op, Op::Zero { .. } | Op::ExpireOlder) && reply.applied
     }
 
     /// Returns the parts of the block that an operation touches. Small allocations can share a
     /// block, and reassigning one of them must not expire operations on the others.
     fn parts(FencedOp { op, .. }: &FencedOp) -> Parts {
         match op {
-            Op::Whole(_) | Op::Touch => Parts::ALL,
+            Op::Whole(_) | Op::Touch | Op::ExpireOlder => Parts::ALL,
             Op::Patch { within, bytes } => parts_of(*within, bytes.len()),
             Op::Vectored(op) => op.ranges().fold(Parts::NONE, |all, range| {
                 all | parts_of(range.addr as usize, range.span() as usize)
@@ -327,7 +329,7 @@ impl Object for BlockContents {
                 is_fenced: true,
             };
         }
-        if !matches!(op, Op::Touch | Op::Zero { .. }) {
+        if !matches!(op, Op::Touch | Op::ExpireOlder | Op::Zero { .. }) {
             self.was_allocated = *is_allocated;
         }
         if let Op::Whole(new) = op {
@@ -339,7 +341,7 @@ impl Object for BlockContents {
             Op::Whole(_) => {}
             Op::Patch { within, bytes: new } => bytes[*within..][..new.len()].copy_from_slice(new),
             Op::Vectored(op) => op.apply(bytes),
-            Op::Touch => {}
+            Op::Touch | Op::ExpireOlder => {}
             Op::Fill { within, len, byte } => bytes[*within..][..*len].fill(*byte),
             Op::Zero {
                 within,

@@ -3,13 +3,13 @@
 //! As without replicas, each block changes atomically but independently of the others. Operations
 //! that don't depend on each other run their Paxos rounds concurrently.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Range;
 use std::sync::Arc;
 use std::time::Instant;
 
 use mcomp_quorum::Replica;
-use mcomp_wire::replica::BLOCK_LEN;
+use mcomp_wire::replica::{BLOCK_LEN, RetryId};
 use mcomp_wire::{
     AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, Ranges,
     ReadReplicaReply, Request, Space, Status, StridedRange, emit_reply_item, limits,
@@ -249,6 +249,51 @@ impl Replicas {
             let touches = some.iter().map(|block| (*block, toucher.write(Op::Touch)));
             write_result(&self.run(touches, OP_TIMEOUT))?;
         }
+        Ok(())
+    }
+
+    /// Makes sure that each of these changes, given by its retry ID and block, has either been
+    /// executed or never will be.
+    ///
+    /// We execute a no-op under the same retry ID. Whichever of the two comes second is then
+    /// discarded as a duplicate. The no-op's Paxos round also decides any proposal for the block
+    /// that only a minority has accepted.
+    pub(crate) fn settle(
+        &self,
+        changes: &[(RetryId, u64)],
+        requester: Requester,
+    ) -> Result<(), RequestError> {
+        let mut no_ops = Vec::new();
+        for &(retry_id, block) in changes {
+            let addr = block.saturating_mul(BLOCK_SIZE);
+            self.parts(addr, 1)?;
+            self.check_retry_id(retry_id, &Request::Write { addr, data: &[0] })?;
+            let requester = Requester {
+                retry_id,
+                ..requester
+            };
+            no_ops.push((block, requester.write(Op::Touch)));
+        }
+        let mut too_old = BTreeSet::new();
+        for (result, (_, block)) in self.run(no_ops, OP_TIMEOUT).into_iter().zip(changes) {
+            match result {
+                BlockOpResult::Written(_) => {}
+                BlockOpResult::RetryExpired(_) => {
+                    too_old.insert(*block);
+                }
+                _ => return Err(unavailable()),
+            }
+        }
+        // Our history can't tell whether these changes were executed, but that of a frozen replica
+        // might find them to be new. So we forbid all older operations on their blocks. That is
+        // only the fallback, because it also hits other clients' retries that are under way.
+        let requester = Requester {
+            retry_id: self.new_retry_id(),
+            ..requester
+        };
+        let expire = |block| (block, requester.write(Op::ExpireOlder));
+        let results = self.run(too_old.into_iter().map(expire), OP_TIMEOUT);
+        write_result(&results).map_err(|_| unavailable())?;
         Ok(())
     }
 

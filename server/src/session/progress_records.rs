@@ -1,5 +1,5 @@
 //! Assigns *progress records* to client sessions. A record counts how many parts of the session's
-//! last ACCUMULATE request have been applied, so that a retry applies each part exactly once, even
+//! last modifying request have been applied, so that a retry applies each part exactly once, even
 //! if the server was killed in between.
 //!
 //! The records are stored in the segment, and therefore outlive the process. This module tracks
@@ -24,7 +24,7 @@ use mcomp_shm::{MoveStage, Segment};
 use parking_lot::Mutex;
 use uuid::Uuid;
 
-/// Tracks which client session owns each of the segment's progress records, which make ACCUMULATE
+/// Tracks which client session owns each of the segment's progress records, which make modifying
 /// requests safe to retry.
 #[derive(Debug)]
 pub(crate) struct ProgressRecords {
@@ -289,7 +289,7 @@ fn decode(bits: u128) -> PeerOrigin {
 
 #[cfg(test)]
 mod tests {
-    use mcomp_shm::{Progress, Resumption};
+    use mcomp_shm::Progress;
 
     use super::*;
     use crate::test_support::Scratch;
@@ -327,17 +327,9 @@ mod tests {
                 request: 2,
                 follows: None,
             };
-            assert_eq!(scratch.segment.resumption(progress), Resumption::After(0));
-            let span = scratch.segment.span(4095, 2).unwrap();
-            scratch
-                .segment
-                .accumulate(
-                    &[span.into()],
-                    [0; 2].as_slice().into(),
-                    Some(progress),
-                    |_, _| {},
-                )
-                .unwrap();
+            let execution = scratch.segment.begin_execution(progress).unwrap();
+            assert!(!execution.is_repeated());
+            execution.complete();
 
             let next = ProgressRecords::load(Arc::clone(&scratch.segment));
             assert_eq!(
@@ -346,7 +338,8 @@ mod tests {
                 "a copy is another client"
             );
             assert_eq!(next.take(SESSION, origin, false), Ok(Some(record)));
-            assert_eq!(scratch.segment.resumption(progress), Resumption::Complete);
+            let execution = scratch.segment.begin_execution(progress).unwrap();
+            assert!(execution.is_repeated());
             next.release(SESSION, true);
         }
     }

@@ -234,6 +234,34 @@ impl ReplyCaches {
         }
     }
 
+    /// Shuts down the connections that use one of these sessions, and waits until their threads
+    /// have finished, so that none of their requests can be executed afterwards. Returns `false` if
+    /// that takes too long.
+    ///
+    /// We ignore the sessions' origins, because the client's address might have changed during the
+    /// outage. Only the client itself can know the ID of its session.
+    pub(crate) fn disconnect(&self, ids: &[Uuid]) -> bool {
+        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let mut table = self.table.lock();
+        loop {
+            let mut is_served = false;
+            for ((_, id), slot) in table.iter() {
+                if let SessionSlot::Served(stream) = slot
+                    && ids.contains(id)
+                {
+                    stream.shutdown();
+                    is_served = true;
+                }
+            }
+            if !is_served {
+                return true;
+            }
+            if self.returned.wait_until(&mut table, deadline).timed_out() {
+                return false;
+            }
+        }
+    }
+
     /// Releases a session when its connection closes. We keep the replies for a reconnect, unless
     /// the client has `finished` the session by sending BYE.
     pub(crate) fn release(

@@ -6,7 +6,7 @@
 
 use std::time::{Duration, Instant};
 
-use mcomp_wire::control::{CutSync, encode};
+use mcomp_wire::control::{Abandoned, CutSync, encode};
 use mcomp_wire::meta::{
     AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Query,
 };
@@ -70,6 +70,7 @@ impl Attacker {
                 (Kind::RestorePoison, encode(&values.any::<RestorePoison>()))
             }
             5 => (Kind::RestoreEnd, encode(&values.any::<RestoreEnd>())),
+            6 if values.random.bool() => (Kind::Settle, encode(&values.any::<Vec<Abandoned>>())),
             6 => (Kind::ConfirmIdentity, encode(&values.any::<Uuid>())),
             7 | 8 => (Kind::Query, encode(&values.any::<Query>())),
             9..16 => {

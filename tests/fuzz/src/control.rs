@@ -5,14 +5,15 @@
 use std::fmt::Debug;
 
 use mcomp_wire::control::{
-    Activity, ByteCounters, Counters, CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease,
-    CutReleased, CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, RestoreAbort,
+    Abandoned, Activity, ByteCounters, Counters, CutEnd, CutLog, CutPrepare, CutPrepared,
+    CutRelease, CutReleased, CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, RestoreAbort,
     RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCollect, SnapshotCollected,
     SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison, SnapshotProgress,
     SnapshotRead, SnapshotterStatus, SocketUsers, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
+use mcomp_wire::replica::RetryId;
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -123,6 +124,7 @@ messages! {
     },
     "copy_request" CopyRequest = CopyRequest::Begin { attempt: 300, token: ID },
     "copy_part" CopyPart = CopyPart { scanned: 0..300, blocks: vec![CopiedBlock::default()], held: Vec::new() },
+    "settle" Vec<Abandoned> = vec![Abandoned::Session(ID), Abandoned::Change { retry_id: RetryId { session: 7, number: 300 }, block: 5 }],
 }
 
 const ID: Uuid = Uuid::from_u128(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);

@@ -191,6 +191,7 @@ impl Segment {
                 &record.left_at,
                 &record.word,
                 &record.chain_start,
+                &record.old_value,
             ])
         });
         let identity = epochs.into_iter().chain(&header.segment_id).chain(log);

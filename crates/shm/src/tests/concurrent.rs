@@ -59,12 +59,14 @@ fn no_update_is_lost() {
             scope.spawn(|| {
                 for _ in 0..ROUNDS {
                     segment
+                        .writer()
                         .update8(segment.word8(64).unwrap(), |old| Some(old + 1))
                         .unwrap();
                     // Both halves grow by one. If the update were not atomic, a thread would find
                     // them different.
                     let both = |old: u128| Some(old + ((1 << 64) | 1));
                     let old = segment
+                        .writer()
                         .update16(segment.word16(128).unwrap(), both)
                         .unwrap();
                     assert_eq!(old as u64, (old >> 64) as u64);
@@ -73,7 +75,9 @@ fn no_update_is_lost() {
         }
     });
     assert_eq!(
-        segment.update8(segment.word8(64).unwrap(), |_| None),
+        segment
+            .writer()
+            .update8(segment.word8(64).unwrap(), |_| None),
         Ok(8 * ROUNDS)
     );
 }

@@ -236,9 +236,13 @@ fn torn_block_is_rejected_until_it_is_overwritten() {
     assert_eq!(bytes, [1, 2, 3]);
     assert_eq!(segment.write(part, &[9; 10]), torn);
     assert_eq!(segment.fill(part, 9), torn);
-    assert_eq!(segment.copy(part, segment.span(0, 10).unwrap()), torn);
+    assert_eq!(
+        segment.writer().copy(part, segment.span(0, 10).unwrap()),
+        torn
+    );
     assert_eq!(
         segment
+            .writer()
             .update8(segment.word8(4096).unwrap(), |_| panic!(
                 "called for a torn block"
             ))
@@ -831,10 +835,10 @@ fn block_is_usable_after_a_panic_in_a_closure() {
     let segment = scratch.segment(1);
     let word = segment.word8(16).unwrap();
     let panicked = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-        let _ = segment.update8(word, |_| panic!("on purpose"));
+        let _ = segment.writer().update8(word, |_| panic!("on purpose"));
     }));
     assert!(panicked.is_err());
-    assert_eq!(segment.update8(word, |old| Some(old + 1)), Ok(0));
+    assert_eq!(segment.writer().update8(word, |old| Some(old + 1)), Ok(0));
     let mut bytes = [0; 8];
     segment.read_into(word.span(), &mut bytes).unwrap();
     assert_eq!(bytes, 1u64.to_le_bytes());

@@ -84,7 +84,10 @@ fn apply(segment: &Segment, model: &mut [u8], op: Op) {
             model[at..at + len].fill(byte);
         }
         Op::Copy(from, to, len) => {
-            segment.copy(span(from, len), span(to, len)).unwrap();
+            segment
+                .writer()
+                .copy(span(from, len), span(to, len))
+                .unwrap();
             model.copy_within(from..from + len, to);
         }
         Op::Read(at, len) => {
@@ -115,17 +118,19 @@ fn apply(segment: &Segment, model: &mut [u8], op: Op) {
             let word = segment.word8(at as u64).unwrap();
             assert_eq!(
                 segment
+                    .writer()
                     .update8(word, |old| Some(old.wrapping_add(delta)))
                     .unwrap(),
                 old
             );
-            assert_eq!(segment.update8(word, |_| None).unwrap(), new);
+            assert_eq!(segment.writer().update8(word, |_| None).unwrap(), new);
             model[at..at + 8].copy_from_slice(&new.to_le_bytes());
         }
         Op::Swap16(at, new) => {
             let old = u128::from_le_bytes(model[at..at + 16].try_into().unwrap());
             assert_eq!(
                 segment
+                    .writer()
                     .update16(segment.word16(at as u64).unwrap(), |_| Some(new))
                     .unwrap(),
                 old

@@ -68,14 +68,11 @@ fn a_copy_has_the_state_of_its_source_and_nothing_older() {
         request: 2,
         follows: None,
     };
-    source
-        .accumulate(
-            &[source.span(4096, 1).unwrap().into()],
-            [0].as_slice().into(),
-            Some(progress),
-            |_, _| {},
-        )
-        .unwrap();
+    let execution = source.begin_execution(progress).unwrap();
+    let word = source.word8(4096).unwrap();
+    let writer = source.writer_for(Some(&execution));
+    let old = writer.update8(word, Some).unwrap();
+    drop(writer);
 
     copy(&source, &target);
     let block_of = |segment: &Segment, block| {
@@ -109,10 +106,9 @@ fn a_copy_has_the_state_of_its_source_and_nothing_older() {
         ),
         (source.segment_id(), 5, 12)
     );
-    assert_eq!(
-        (target.pager_tokens().last(), target.resumption(progress)),
-        (Some(13), crate::Resumption::Complete)
-    );
+    assert_eq!(target.pager_tokens().last(), Some(13));
+    let execution = target.begin_execution(progress).unwrap();
+    assert_eq!(execution.old_value(), Some(old));
     assert!(target.incarnation() > source.incarnation());
 
     target.wipe();

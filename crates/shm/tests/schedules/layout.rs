@@ -24,8 +24,7 @@ pub(crate) const TORN_AT_CUT: u64 = 1 << 63;
 pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;
 pub(crate) const SLOT_REGISTER: u32 = 3;
-pub(crate) const SLOT_PROGRESS: u32 = 4;
-pub(crate) const SLOT_STRIDED: u32 = 8;
+pub(crate) const SLOT_STRIDED: u32 = 4;
 pub(crate) const REGISTER_BYTES: usize = 512;
 
 /// Epoch before the first cut.
@@ -120,6 +119,7 @@ pub(crate) struct RedoRecord {
 pub(crate) struct ProgressRecord {
     pub(crate) word: AtomicU64,
     pub(crate) chain_start: AtomicU64,
+    pub(crate) old_value: AtomicU64,
 }
 
 impl RedoRecord {

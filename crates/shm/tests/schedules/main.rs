@@ -45,6 +45,8 @@ mod gate;
 mod mutant;
 #[path = "../../src/recovery.rs"]
 mod recovery;
+#[path = "../../src/resume.rs"]
+mod resume;
 #[path = "../../src/semaphore.rs"]
 mod semaphore;
 #[path = "../../src/slot.rs"]
@@ -71,7 +73,6 @@ mod memory; // values that a load may return
 mod mistake; // deliberate mistakes of the machine
 
 // The tests.
-mod proof_accumulate; // a repeated accumulation counts once, wherever its servers die
 mod proof_blocks; // reads are never mixed, and no update is lost
 mod proof_cut; // cuts are exact, and shadow pages are freed after their last use
 mod proof_death; // recovery repairs the writes of a server that died at any access
@@ -79,4 +80,5 @@ mod proof_export; // stores of programs are neither lost nor mixed, and cuts of 
 mod proof_memory; // the memory allows exactly what the C++ memory model allows
 mod proof_orders; // the models find each weakened memory order and each known mistake
 mod proof_owners; // a client never accepts bytes of the next owner of its memory
+mod proof_resume; // a resent request takes effect once, wherever its servers die
 mod proof_semaphore; // a semaphore has one owner, and no wake is lost

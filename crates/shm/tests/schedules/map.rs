@@ -80,6 +80,7 @@ impl Map {
                 .map(|_| ProgressRecord {
                     word: AtomicU64::plain("progress", 0),
                     chain_start: AtomicU64::plain("chain_start", 0),
+                    old_value: AtomicU64::plain("old_value", 0),
                 })
                 .collect(),
             words,

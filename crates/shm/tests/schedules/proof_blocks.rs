@@ -94,15 +94,17 @@ pub(crate) fn adders_compete() {
     let segment = Segment::with_conflicts(1, 2);
     let adds = Arc::clone(&segment);
     let adder = start(move || {
-        adds.update8(adds.word8(8), |old| Some(old + 1))
+        adds.writer()
+            .update8(adds.word8(8), |old| Some(old + 1))
             .expect("not torn");
     });
     segment
+        .writer()
         .update8(segment.word8(8), |old| Some(old + 2))
         .expect("not torn");
     adder.join();
     assert_eq!(
-        segment.update8(segment.word8(8), |_| None),
+        segment.writer().update8(segment.word8(8), |_| None),
         Ok(3),
         "an add was lost"
     );

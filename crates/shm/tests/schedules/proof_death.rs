@@ -70,6 +70,7 @@ pub(crate) fn server_dies() {
         });
         progress.make(2, || {
             writes
+                .writer()
                 .update8(writes.word8(24), |old| Some(old + 1))
                 .expect("not torn");
         });

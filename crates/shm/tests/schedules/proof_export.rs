@@ -187,13 +187,14 @@ pub(crate) fn programs_and_requests_add() {
         })
     });
     segment
+        .writer()
         .update8(segment.word8(0), |old| Some(old + 1))
         .expect("not torn");
     for adder in added {
         adder.join();
     }
     assert_eq!(
-        segment.update8(segment.word8(0), |_| None),
+        segment.writer().update8(segment.word8(0), |_| None),
         Ok(3),
         "an add was lost"
     );

@@ -1,16 +1,17 @@
-//! Death of a server at any access of an accumulation, and of the next one at any access of its
-//! recovery or of the repeated request. Each operand counts exactly once. With each known mistake,
-//! one counts twice or not at all.
+//! Death of a server at any access of a request, and of the next one at any access of its recovery
+//! or of the repeated request. Each part is applied exactly once. With each known mistake, one is
+//! applied twice or not at all.
 
 use std::sync::Arc;
 
 use mcomp_wire::{Pattern, StridedRange};
 
-use crate::accumulate::{Progress, Resumption};
+use crate::block::SegmentWriter;
 use crate::explore::{self, choose, fails};
 use crate::machine::{self, start_mortal};
 use crate::mistake::{Mistake, mistaken};
 use crate::recovery::{end_old_cut, recover_blocks};
+use crate::resume::{NotResumable, Progress};
 use crate::segment::{Segment, words_of};
 use crate::span::Selection;
 use crate::sync::atomic::Ordering::Relaxed;
@@ -41,19 +42,26 @@ fn add(words: &mut [u8], operands: &[u8]) {
     }
 }
 
+/// Executes a request as a server does, unless the progress record forbids it.
+fn execute(segment: &Segment, progress: Progress, change: impl FnOnce(&SegmentWriter<'_>)) {
+    let Ok(execution) = segment.begin_execution(progress) else {
+        return;
+    };
+    change(&segment.writer_for(Some(&execution)));
+    execution.complete();
+}
+
 /// Adds [1, 102, 10, 0] to the words of two blocks. The first span has two parts, and the second
 /// one repeats a word.
 fn request(segment: &Segment, progress: Progress, combine: impl Fn(&mut [u8], &[u8])) {
     let spans = [segment.part(0, 0, 24), segment.part(0, 8, 8)].map(Selection::from);
     let operands = [1u64, 2, 10, 100].map(u64::to_le_bytes);
-    segment
-        .accumulate(
-            &spans,
-            operands.as_flattened().into(),
-            Some(progress),
-            combine,
-        )
-        .expect("not torn");
+    execute(segment, progress, |writer| {
+        let operands = operands.as_flattened().into();
+        writer
+            .accumulate(&spans, operands, combine)
+            .expect("not torn");
+    });
 }
 
 fn correct_request(segment: &Segment, progress: Progress) {
@@ -90,13 +98,16 @@ fn run_and_die(
     );
 }
 
-fn check_sums(segment: &Segment, requests: u64) {
+fn words(segment: &Segment) -> Vec<u64> {
     let mut bytes = [0; 32];
     segment
         .read_into(segment.part(0, 0, 32), &mut bytes)
         .expect("not torn");
-    let words: Vec<u64> = bytes.as_chunks().0.iter().flat_map(words_of).collect();
-    assert_eq!(words, [1, 102, 10, 0].map(|sum| sum * requests));
+    bytes.as_chunks().0.iter().flat_map(words_of).collect()
+}
+
+fn check_sums(segment: &Segment, requests: u64) {
+    assert_eq!(words(segment), [1, 102, 10, 0].map(|sum| sum * requests));
 }
 
 /// The second request of a session is interrupted, and so is the first recovery.
@@ -148,14 +159,12 @@ fn strided_request(segment: &Segment, progress: Progress) {
         segment.part(0, 8, 8).into(),
     ];
     let operands = [1u64, 10, 102].map(u64::to_le_bytes);
-    segment
-        .accumulate(
-            &selections,
-            operands.as_flattened().into(),
-            Some(progress),
-            add,
-        )
-        .expect("not torn");
+    execute(segment, progress, |writer| {
+        let operands = operands.as_flattened().into();
+        writer
+            .accumulate(&selections, operands, add)
+            .expect("not torn");
+    });
 }
 
 #[test]
@@ -189,10 +198,7 @@ fn deaths_in_a_chain_of_requests_change_no_sum() {
         });
         recover(&segment);
         for progress in [FIRST, follower] {
-            assert!(matches!(
-                segment.resumption(progress),
-                Resumption::After(_) | Resumption::Complete
-            ));
+            assert!(segment.begin_execution(progress).is_ok());
             correct_request(&segment, progress);
         }
         check_sums(&segment, 3);
@@ -200,7 +206,113 @@ fn deaths_in_a_chain_of_requests_change_no_sum() {
             request: 6,
             ..FIRST
         };
-        assert_eq!(segment.resumption(before_the_chain), Resumption::Forgotten);
+        let forgotten = segment.begin_execution(before_the_chain).err();
+        assert_eq!(forgotten, Some(NotResumable::Forgotten));
+    });
+}
+
+/// After the recovery, another client overwrites each word that it finds assigned. The repeated
+/// request must leave those words alone, and assign the others.
+#[test]
+fn a_repeated_assignment_overwrites_no_later_write() {
+    const ASSIGNED: u64 = u64::from_le_bytes([7; 8]);
+    let assignments: [fn(&Segment, &SegmentWriter<'_>); 2] = [
+        |segment, writer| {
+            writer
+                .write(segment.part(0, 0, 32), &[7; 32])
+                .expect("not torn")
+        },
+        |segment, writer| writer.fill(segment.part(0, 0, 32), 7).expect("not torn"),
+    ];
+    for assign in assignments {
+        let request =
+            move |segment: &Segment| execute(segment, FIRST, |writer| assign(segment, writer));
+        explore::all(0, move || {
+            let segment = Segment::without_conflicts(2);
+            run_and_die(&segment, REQUEST_ACCESSES, request);
+            recover(&segment);
+            let mut expected = [ASSIGNED; 4];
+            for (at, word) in words(&segment).into_iter().enumerate() {
+                if word == ASSIGNED {
+                    let span = segment.part(0, 8 * at as u64, 8);
+                    segment.write(span, &1u64.to_le_bytes()).expect("not torn");
+                    expected[at] = 1;
+                }
+            }
+            request(&segment);
+            assert_eq!(words(&segment), expected);
+        });
+    }
+}
+
+/// Starting again would read source bytes that the first execution has already overwritten.
+#[test]
+fn deaths_during_an_overlapping_copy_move_each_word_once() {
+    let request = |segment: &Segment| {
+        let from = segment.part(0, 0, 24);
+        let to = segment.part(0, 8, 24);
+        execute(segment, FIRST, |writer| {
+            writer.copy(from, to).expect("not torn")
+        });
+    };
+    explore::all(0, move || {
+        let segment = Segment::without_conflicts(2);
+        let before = [1u64, 2, 3, 4].map(u64::to_le_bytes);
+        let all = segment.part(0, 0, 32);
+        segment.write(all, before.as_flattened()).expect("not torn");
+        run_and_die(&segment, REQUEST_ACCESSES, request);
+        recover(&segment);
+        request(&segment);
+        assert_eq!(words(&segment), [1, 1, 2, 3]);
+    });
+}
+
+#[test]
+fn a_repeated_atomic_gets_its_original_result() {
+    let fetch_add = |segment: &Segment, progress| {
+        let execution = segment.begin_execution(progress).expect("resumable");
+        if execution.is_repeated() {
+            return execution.old_value().expect("the latest request");
+        }
+        let writer = segment.writer_for(Some(&execution));
+        let added = writer.update8(segment.word8(0), |old| Some(old + 5));
+        added.expect("not torn")
+    };
+    explore::all(0, move || {
+        let segment = Segment::without_conflicts(2);
+        assert_eq!(fetch_add(&segment, FIRST), 0);
+        run_and_die(&segment, REQUEST_ACCESSES, move |server| {
+            fetch_add(server, SECOND);
+        });
+        run_and_die(&segment, RECOVERY_ACCESSES, recover);
+        recover(&segment);
+        assert_eq!((fetch_add(&segment, SECOND), words(&segment)[0]), (5, 10));
+    });
+}
+
+/// The first item of a batch is rejected. If the second one was applied, a repetition must not take
+/// the first one for applied too.
+#[test]
+fn a_batch_with_a_rejected_item_is_not_resumed() {
+    explore::all(0, || {
+        let segment = Segment::without_conflicts(2);
+        run_and_die(&segment, REQUEST_ACCESSES, |server| {
+            let execution = server.begin_execution(FIRST).expect("new");
+            execution.begin_item(0);
+            execution.reject_item();
+            execution.begin_item(1);
+            let writer = server.writer_for(Some(&execution));
+            writer.fill(server.block(0), 7).expect("not torn");
+        });
+        recover(&segment);
+        let is_repeated = segment
+            .begin_execution(FIRST)
+            .map(|resumed| resumed.is_repeated());
+        if words(&segment)[0] == 0 {
+            assert_eq!(is_repeated, Ok(false));
+        } else {
+            assert_eq!(is_repeated, Err(NotResumable::Forgotten));
+        }
     });
 }
 
@@ -231,7 +343,7 @@ fn deaths_find_every_known_mistake() {
         (
             "a part is counted after its change",
             Mistake::Late {
-                file: "accumulate.rs",
+                file: "resume.rs",
                 what: "progress",
                 until: "seq",
             },
@@ -255,7 +367,7 @@ fn deaths_find_every_known_mistake() {
         (
             "a repetition skips no part",
             Mistake::Skipped {
-                file: "accumulate.rs",
+                file: "resume.rs",
                 what: "progress",
                 value: 0,
             },
@@ -275,15 +387,9 @@ fn deaths_find_every_known_mistake() {
 /// A wrong request that counts each part before `seq` is odd.
 fn counts_before_the_change(segment: &Segment, progress: Progress) {
     request(segment, progress, |words, operands| {
-        let Resumption::After(finished) = segment.resumption(progress) else {
-            panic!("the request is being executed");
-        };
-        let finished = finished as u64;
-        segment
-            .map
-            .progress(progress.record)
-            .word
-            .store((progress.request << 16) | (finished + 1), Relaxed);
+        let word = &segment.map.progress(progress.record).word;
+        let start = progress.request << 28;
+        word.store(word.load(Relaxed).max(start) + 1, Relaxed);
         add(words, operands);
     });
 }

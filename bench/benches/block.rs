@@ -118,6 +118,7 @@ fn fetch_add(bencher: Bencher) {
     bencher.bench_local(|| {
         scratch
             .segment()
+            .writer()
             .update8(black_box(word), |old| Some(old.wrapping_add(1)))
     });
 }

@@ -9,6 +9,10 @@
  * the failure. After MCOMP_UNKNOWN or MCOMP_BUG, the call might have taken effect. After any other
  * error, it had no effect on the cluster's memory.
  *
+ * **Outages.** If a server is away, a call waits for it for up to `client.timeout` (see mcomp.cfg).
+ * If the server returns in time, the call takes effect exactly once. A call that has failed can't
+ * take effect after the next successful call on the same memory.
+ *
  * **Arguments.** Addresses, offsets and lengths are in bytes, and timeouts are in milliseconds.
  * Strings are NUL-terminated, and the library doesn't keep strings or buffers after a call has
  * returned. Pass NULL for an output that you don't need, unless the output is a new object.
@@ -266,9 +270,7 @@ int mcomp_scatter(const mcomp *cluster, const uint64_t *offsets, size_t count, s
  * corresponding element of `data`, using `op`. The offsets and `len` must be multiples of the
  * element size. Repeated offsets accumulate, integers wrap around, and NaN propagates.
  *
- * Each element is updated atomically, but the call as a whole is not atomic. No operand is applied
- * twice: if a server restarts, the call waits for up to `client.timeout` (see mcomp.cfg) and then
- * resumes where it left off. */
+ * Each element is updated atomically, but the call as a whole is not atomic. */
 int mcomp_accumulate(const mcomp *cluster, int op, int element, const uint64_t *offsets,
                      size_t count, size_t len, const void *data);
 

@@ -215,7 +215,7 @@ impl Globals {
     /// Returns a client for the cluster in `config` that attaches the `--fence` token, if any, to
     /// its requests.
     pub(crate) fn cluster_of(&self, config: &Config) -> anyhow::Result<Cluster> {
-        let cluster = Cluster::connect(config)?;
+        let cluster = Cluster::for_command(config)?;
         Ok(match self.fence {
             Some(fence) => cluster.fenced(fence),
             None => cluster,

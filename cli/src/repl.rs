@@ -242,7 +242,7 @@ mod tests {
         let config =
             mcomp_config::Config::parse(config, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
         let session = Arc::new(RenewedSession::new(
-            mcomp_client::Cluster::connect(&config).unwrap(),
+            mcomp_client::Cluster::for_command(&config).unwrap(),
         ));
         let repl = Globals {
             repl: Some(session),

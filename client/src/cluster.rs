@@ -9,22 +9,23 @@
 //! [`Cluster::reconnect`]. Every call belongs to one epoch. Once a server reports a restore, the
 //! epoch is invalid, and all calls fail until the program reconnects.
 
+use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::time::Instant;
 
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_pager::mapped_address;
 use mcomp_process::PerProcess;
 use mcomp_wire::meta::{Allocation, Fence};
-use mcomp_wire::{Generation, Request, ServerRange, Space, Status, limits};
+use mcomp_wire::{Generation, Kind, Request, ServerRange, Space, Status, control, limits};
 
 use crate::handle::Handle;
 use crate::layout::{Layout, Located};
 use crate::transport::connection::RequestPrefix;
 use crate::transport::metadata_pool::MetadataPool;
-use crate::transport::pipeline::{Pipeline, pause};
+use crate::transport::outage::OutagePolicy;
+use crate::transport::pipeline::Pipeline;
 use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::reconnect_epoch::InvalidatedBy;
 use crate::transport::request::{OutgoingRequest, ReplySink};
@@ -104,6 +105,11 @@ impl Cluster {
         Cluster::with_options(Options::from_config(config))
     }
 
+    /// Like [`Cluster::connect`], with the [options of mcomp's own commands](Options::for_command).
+    pub fn for_command(config: &Config) -> Result<Cluster, Error> {
+        Cluster::with_options(Options::for_command(config))
+    }
+
     /// Creates a client from options. Connections are opened lazily, by the first call that needs
     /// each server.
     ///
@@ -166,19 +172,14 @@ impl Cluster {
         // First ask the server to which we send metadata requests. It told us about the allocation,
         // so it must know the allocation's servers.
         let order = SeedOrder::First(self.metadata_pool().preferred.load(Relaxed));
-        let deadline = Instant::now() + self.pool(0).timeout();
-        loop {
+        self.outages().retry_while(Error::is_transient, || {
             let refreshed = self.list().fetch(order, |records| server < records.n());
             if server < self.space().n() {
                 return Ok(());
             }
-            match refreshed {
-                Ok(()) => return Err(allocation_on_removed_server(server)),
-                Err(FetchError::NoReply(error))
-                    if error.is_transient() && pause(deadline, self.cancellation())? => {}
-                Err(error) => return Err(error.into_error()),
-            }
-        }
+            refreshed.map_err(FetchError::into_error)?;
+            Err(allocation_on_removed_server(server))
+        })
     }
 
     /// If this is a [handle](Cluster::open) for one allocation, returns that allocation as it was
@@ -260,6 +261,29 @@ impl Cluster {
         servers.list.unbind();
         for pool in servers.used_pools() {
             pool.advance_to(reconnect_epoch);
+        }
+    }
+
+    /// Makes all calls of this client and its clones fail as soon as they find a server down. Call
+    /// it when you shut the cluster down, so that they don't wait for servers that won't return.
+    pub fn stop_waiting(&self) {
+        self.outages().stop_waiting();
+    }
+
+    /// Applies this client's [rule for outages](crate#outages) to an operation that reaches the
+    /// cluster in another way, such as taking a snapshot. We repeat `operation` for as long as
+    /// `is_outage` accepts its error, for up to [`Options::timeout`] after the first one.
+    pub fn retry_during_outage<T, E: Display + From<Error>>(
+        &self,
+        is_outage: impl Fn(&E) -> bool,
+        mut operation: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let outages = self.outages();
+        let must_wait = |error: &E| outages.waits() && is_outage(error);
+        // The operation can take long, so the timeout only starts at its first failure.
+        match operation() {
+            Err(error) if must_wait(&error) => outages.retry_while(must_wait, operation),
+            result => result,
         }
     }
 
@@ -480,6 +504,10 @@ impl Cluster {
         self.pool(0).cancellation()
     }
 
+    pub(crate) fn outages(&self) -> &OutagePolicy {
+        &self.list().connector().outages
+    }
+
     pub(crate) fn metadata_pool(&self) -> &MetadataPool {
         &self.servers().metadata_pool
     }
@@ -590,22 +618,63 @@ impl Cluster {
     pub(crate) fn call_into(
         &self,
         server: u32,
-        mut request: OutgoingRequest<'_>,
+        request: OutgoingRequest<'_>,
         sink: &mut impl ReplySink,
     ) -> Result<(), Error> {
         if request.modifies {
             self.check_mutable()?;
         }
+        let pool = self.pool(server);
+        self.settle(pool)?;
+        self.call_without_settling(pool, request, sink)
+    }
+
+    #[inline(always)]
+    fn call_without_settling(
+        &self,
+        pool: &Pool,
+        mut request: OutgoingRequest<'_>,
+        sink: &mut impl ReplySink,
+    ) -> Result<(), Error> {
+        let server = pool.label().server;
         if self.replicas() > 1 {
             return self
                 .call_replicas(server, &mut request, false, sink)
                 .map(drop);
         }
         let reconnect_epoch = self.reconnect_epoch()?;
-        let result = self
-            .checkout(server, reconnect_epoch)
+        let result = pool
+            .outages()
+            .retry(|| self.checkout(server, reconnect_epoch))
             .and_then(|connection| run_single(connection, request, sink));
         self.note_result(reconnect_epoch, result)
+    }
+
+    /// Makes sure that the requests which this client has [abandoned](crate::transport::abandoned)
+    /// in the address range of `home` can't take effect any more. Every call must do this before it
+    /// accesses that range, and before it checks out any connection.
+    #[inline]
+    pub(crate) fn settle(&self, home: &Pool) -> Result<(), Error> {
+        if home.abandoned().is_empty() {
+            return Ok(());
+        }
+        self.settle_abandoned(home)
+    }
+
+    #[cold]
+    fn settle_abandoned(&self, home: &Pool) -> Result<(), Error> {
+        loop {
+            let abandoned = home.abandoned().oldest();
+            if abandoned.is_empty() {
+                return Ok(());
+            }
+            // The request is idempotent and changes no bytes, so we can retry it like a read.
+            let body = control::encode(&abandoned);
+            let request = OutgoingRequest::from_bytes(0, Kind::Settle, body, 0, false)
+                .with_ranges(abandoned.len());
+            self.call_without_settling(home, request, &mut |_, _, _: &[u8]| Ok(()))?;
+            home.abandoned().remove(&abandoned);
+        }
     }
 
     /// Splits a range into parts of at most `max_len` bytes and sends one request per part, to all
@@ -640,11 +709,22 @@ impl Cluster {
             return self.call_many_replicated(shares, sink);
         }
         let reconnect_epoch = self.reconnect_epoch()?;
+        let (servers, work): (Vec<u32>, Vec<W>) = shares.unzip();
+        for server in &servers {
+            self.settle(self.pool(*server))?;
+        }
         // Check out all connections first, so that we send nothing if one of the servers is down.
-        let pipelines: Result<Vec<_>, Error> = shares
-            .map(|(server, work)| Ok(Pipeline::new(self.checkout(server, reconnect_epoch)?, work)))
+        // We hold none of them while we wait for it, because other calls might need them.
+        let connections: Result<Vec<_>, Error> = self.outages().retry(|| {
+            let checkout = |server: &u32| self.checkout(*server, reconnect_epoch);
+            servers.iter().map(checkout).collect()
+        });
+        let connections = self.note_result(reconnect_epoch, connections)?;
+        let mut pipelines: Vec<_> = connections
+            .into_iter()
+            .zip(work)
+            .map(|(connection, work)| Pipeline::new(connection, work))
             .collect();
-        let mut pipelines = self.note_result(reconnect_epoch, pipelines)?;
         run_pipelines(&mut pipelines, OnFailure::StopAll, sink);
         self.note_failures(reconnect_epoch, &pipelines);
         combined_result(&pipelines).map_err(|error| self.explain_removal(error))

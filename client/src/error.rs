@@ -95,7 +95,8 @@ pub enum Error {
     #[error("server {} at {} timed out: {}", .0.server, .0.address, .0.message)]
     Timeout(Box<ServerError>),
     /// The call might have been executed completely, partly or not at all. Read the memory before
-    /// you retry.
+    /// you retry. Once a later call of the same client on that memory has succeeded, the failed
+    /// call can no longer take effect.
     ///
     /// Only this error and [`Error::Cancelled`] can have the outcome [`Outcome::Unknown`].
     #[error("outcome unknown at server {} at {}: {}", .0.server, .0.address, .0.message)]
@@ -283,10 +284,10 @@ impl Error {
     /// Whether the call had no effect and failed for a reason that might go away by itself, for
     /// example because the server is restarting.
     pub(crate) fn is_transient(&self) -> bool {
-        matches!(
-            self,
-            Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_)
-        )
+        match self {
+            Error::Unavailable(error) => error.cause != Cause::Removed,
+            error => matches!(error, Error::Busy(_) | Error::Timeout(_)),
+        }
     }
 
     /// Converts this error into one with an unknown outcome, because the call might already have
@@ -296,6 +297,16 @@ impl Error {
             Error::Cancelled(_) => Error::Cancelled(Outcome::Unknown),
             unknown @ Error::Unknown(_) => unknown,
             error => Error::Unknown(label.error_with(error.server_cause(), error.to_string())),
+        }
+    }
+
+    /// Converts the failure of a call into the error for one of its requests that can't have
+    /// modified memory, for example because it was never sent.
+    pub(crate) fn of_unsent_request(self) -> Error {
+        match self {
+            Error::Unknown(error) => Error::Unavailable(error),
+            Error::Cancelled(_) => Error::Cancelled(Outcome::Fail),
+            error => error,
         }
     }
 

@@ -56,6 +56,18 @@
 //!   the program was paused. Calls with plain addresses are not checked: they access the memory of
 //!   whoever owns that address now.
 //!
+//! # Outages
+//!
+//! If a server is away, a call waits for it for up to [`Options::timeout`], and then fails. If the
+//! server returns in time, even after being killed, the call takes effect exactly once. If the call
+//! fails with an unknown outcome, it can't take effect after the client's next successful call on
+//! the same memory. That covers all clones and handles of a [`Cluster`], but not mapped accesses.
+//!
+//! A wait of more than two seconds is logged as a `tracing` warning, or printed to stderr if no
+//! subscriber wants it. Calls fail at once if the client has never reached any server or has
+//! [`Options::fail_fast`], and so do requests for a server's status. Some items of a [`Batch`] can
+//! lose their results.
+//!
 //! # Servers come and go
 //!
 //! The addresses in the options are only seeds. The client fetches the current server list from any
@@ -116,11 +128,9 @@
 //! - [`Outcome::Fail`]: the call had no effect, and is safe to retry.
 //! - [`Outcome::Unknown`]: the call might have taken effect. Read the memory before you retry.
 //!
-//! The library retries by itself after a broken connection. It does not retry after a restore or
-//! after an unknown outcome, because only the program knows whether a retry makes sense. If a
-//! server is busy, metadata requests and requests for replicated memory try other servers, but a
-//! request for unreplicated memory fails. Match on an error's variant, [`Status`] or [`Cause`],
-//! never on its text.
+//! The library retries by itself during an [outage](#outages). It does not retry after a restore or
+//! after an unknown outcome, because only the program knows whether a retry makes sense. Match on
+//! an error's variant, [`Status`] or [`Cause`], never on its text.
 //!
 //! # Where to go next
 //!
@@ -173,8 +183,8 @@
 // has its own `Servers`. Together, this ensures that a forked child never blocks on a lock that one
 // of its parent's threads held.
 //
-// `Pool::thread_cache`, `Pool::segment` and `ServerList::records` are atomically swapped pointers,
-// and `ReconnectEpoch` is a single atomic word, so none of them needs a lock.
+// `Pool::thread_cache`, `Pool::segment`, `Pool::abandoned` and `ServerList::records` are atomically
+// swapped pointers, and `ReconnectEpoch` is a single atomic word, so none of them needs a lock.
 //
 // # Modules
 //

@@ -12,7 +12,7 @@ use std::time::Duration;
 #[derive(Debug, Default)]
 pub(crate) struct Mutex<T>(sync::Mutex<T>);
 
-/// The guard of a [`Mutex`]. The inner guard is `None` only while a [`Condvar`] is waiting with it.
+/// The guard of a [`Mutex`]. The inner guard is `None` only while the lock is released for a wait.
 #[derive(Debug)]
 pub(crate) struct MutexGuard<'a, T>(Option<sync::MutexGuard<'a, T>>);
 
@@ -33,6 +33,13 @@ impl<T> Mutex<T> {
     /// holder might not exist in the child.
     pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         self.0.try_lock().ok().map(|guard| MutexGuard(Some(guard)))
+    }
+
+    /// Releases the lock that `guard` holds while `action` runs.
+    pub(crate) fn unlocked<'a>(&'a self, guard: &mut MutexGuard<'a, T>, action: impl FnOnce()) {
+        guard.0 = None;
+        action();
+        *guard = self.lock();
     }
 
     pub(crate) fn get_mut(&mut self) -> &mut T {

@@ -202,7 +202,9 @@ pub fn ask_seeds(config: Config, cancellation: &Cancellation) -> Result<Config, 
         cancellation: cancellation.clone(),
         ..Options::from_config(&config)
     })?;
-    let replies = ask_for_introductions(&connector, config.seeds())?;
+    let replies = connector
+        .outages
+        .retry(|| ask_for_introductions(&connector, config.seeds()))?;
     check_one_cluster(&replies)?;
     let no_log = || {
         replies[0]

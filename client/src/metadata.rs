@@ -42,11 +42,24 @@ const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 /// Timeout for asking a server who the Raft leader is. It can be short, because that server has
 /// just replied to us.
 const LEADER_TIMEOUT: Duration = Duration::from_millis(100);
-/// How long we keep trying when no server is reachable at all. This is enough for a server to
-/// restart.
+/// How long we keep trying when no server is reachable at all, and the call doesn't wait for
+/// outages.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Range of the random backoff before we try the next server.
 const RETRY_DELAY_MS: std::ops::Range<u64> = 10..50;
+
+/// What a metadata request is for, which determines how it behaves during an outage.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Purpose {
+    /// A call of the program, which follows the [rule for outages](crate::transport::outage).
+    Call,
+    /// Like `Call`, but the request blocks on the servers, for example for a lock. So it is normal
+    /// that they have no answer yet.
+    Wait,
+    /// A heartbeat or a cleanup. It gives up early and silently if the cluster is down, because it
+    /// is repeated later or becomes unnecessary when the session expires.
+    Upkeep,
+}
 
 /// Why a metadata request failed, and whether it might have been executed.
 enum MetadataCallError {
@@ -176,7 +189,7 @@ impl Cluster {
         let Some(mut allocation) = self.query_allocation(query)? else {
             return Ok(None);
         };
-        match self.await_memory(&mut allocation, allocation::ReadyTimeout::Full) {
+        match self.await_memory(&mut allocation, allocation::ReadyTimeout::WhileUp) {
             // The only server that stores the memory is down, so nobody can read it anyway. The
             // caller still wants to know about the allocation.
             Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}
@@ -258,16 +271,21 @@ impl Cluster {
 
     fn query(&self, query: &Query) -> Result<QueryResult, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
-        self.call_metadata(Kind::Query, || control::encode(query), deadline)
-            .map_err(|error| match error {
-                MetadataCallError::Rejected(status, message)
-                | MetadataCallError::RejectedLate(status, message) => {
-                    Error::Metadata { status, message }
-                }
-                MetadataCallError::Unreachable(error) => error,
-                MetadataCallError::NoReply(error) => explain_timeout(error),
-                MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
-            })
+        self.call_metadata(
+            Kind::Query,
+            || control::encode(query),
+            deadline,
+            Purpose::Call,
+        )
+        .map_err(|error| match error {
+            MetadataCallError::Rejected(status, message)
+            | MetadataCallError::RejectedLate(status, message) => {
+                Error::Metadata { status, message }
+            }
+            MetadataCallError::Unreachable(error) => error,
+            MetadataCallError::NoReply(error) => explain_timeout(error),
+            MetadataCallError::Cancelled(_) => Error::Cancelled(Outcome::Fail),
+        })
     }
 
     pub(crate) fn unexpected_reply(&self) -> Error {
@@ -284,11 +302,14 @@ impl Cluster {
         kind: Kind,
         encode: impl Fn() -> Vec<u8>,
         deadline: Instant,
+        purpose: Purpose,
     ) -> Result<A, MetadataCallError> {
+        let outages = self.outages();
         let pool = self.metadata_pool();
         let first = pool.preferred.load(Relaxed);
         let mut failed: Option<MetadataCallError> = None;
         let began = Instant::now();
+        let mut last_contact = began;
         for attempt in 0.. {
             // Read the server count on every attempt, because a failure might have refreshed the
             // server list.
@@ -299,7 +320,8 @@ impl Cluster {
             // can't use all of it.
             let left = deadline.saturating_duration_since(Instant::now());
             let may_be_done = matches!(failed, Some(MetadataCallError::NoReply(_)));
-            match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried)) {
+            let error = match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried))
+            {
                 Ok(reply) => {
                     pool.preferred.store(server, Relaxed);
                     if failed.is_some() {
@@ -319,24 +341,39 @@ impl Cluster {
                 Err(cancelled @ MetadataCallError::Cancelled(_)) => {
                     return Err(after_failure(&failed, cancelled));
                 }
-                // Don't overwrite an earlier `NoReply`, because that attempt might have been
-                // executed.
-                Err(MetadataCallError::Unreachable(_)) if may_be_done => {}
-                Err(error) => failed = Some(error),
-            }
-            let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
-            let has_tried_all = untried == 1;
-            let is_unreachable = match &failed {
-                Some(MetadataCallError::Unreachable(Error::Busy(_))) => false,
-                Some(MetadataCallError::Unreachable(error)) => {
-                    error.server_cause() != Cause::Moving
+                Err(MetadataCallError::NoReply(error)) => {
+                    last_contact = Instant::now();
+                    failed = Some(MetadataCallError::NoReply(error.clone()));
+                    explain_timeout(error)
                 }
-                _ => false,
+                Err(MetadataCallError::Unreachable(error)) => {
+                    // Don't overwrite an earlier `NoReply`, because that attempt might have been
+                    // executed.
+                    if !may_be_done {
+                        failed = Some(MetadataCallError::Unreachable(error.clone()));
+                    }
+                    error
+                }
             };
-            let is_cluster_down =
-                has_tried_all && is_unreachable && began.elapsed() >= UNREACHABLE_TIMEOUT;
+            let is_under_way = matches!(failed, Some(MetadataCallError::NoReply(_)))
+                || matches!(error, Error::Busy(_))
+                || error.server_cause() == Cause::Moving;
+            let waits = purpose != Purpose::Upkeep && outages.waits_after(&error);
+            let max_silence = if is_under_way || waits {
+                self.pool(0).timeout()
+            } else {
+                UNREACHABLE_TIMEOUT
+            };
+            let has_tried_all = untried == 1;
+            let is_cluster_down = has_tried_all && last_contact.elapsed() >= max_silence;
+            let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
             if is_cluster_down || Instant::now() + pause >= deadline {
                 break;
+            }
+            match purpose {
+                Purpose::Call => outages.report(began.elapsed(), &error),
+                Purpose::Wait => outages.report(last_contact.elapsed(), &error),
+                Purpose::Upkeep => {}
             }
             if self.cancellation().sleep(pause).is_err() {
                 return Err(after_failure(

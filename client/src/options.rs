@@ -42,8 +42,13 @@ pub struct Options {
     /// Whether to use exactly the addresses in `servers` and never fetch the server list. This is
     /// for tools that inspect a process which might not be a member of the cluster. Default: false.
     pub has_fixed_servers: bool,
-    /// How long a request can go without progress before it times out. Default: 5 s.
+    /// How long a call waits for a server that is away, busy or makes no progress. A large transfer
+    /// can take longer in total. Default: 30 s, which covers a restart of the server.
     pub timeout: Duration,
+    /// Whether a call fails at once if its server is down or busy when it begins. This suits tools
+    /// that report the state of a cluster. A call still waits for up to `timeout` if it is under
+    /// way, or for a majority of replicas. Default: false.
+    pub fail_fast: bool,
     /// How long opening a connection can take. It is capped at `timeout`. Default: 2 s.
     pub connect_timeout: Duration,
     /// Maximum number of connections to one server. Further calls wait until one is free.
@@ -118,7 +123,8 @@ impl Options {
             seeds: Vec::new(),
             config_file: None,
             has_fixed_servers: false,
-            timeout: Duration::from_secs(5),
+            timeout: Duration::from_secs(30),
+            fail_fast: false,
             connect_timeout: Duration::from_secs(2),
             max_connections: 64,
             replicas: 1,
@@ -177,6 +183,16 @@ impl Options {
                     .iter()
                     .map(|server| server.address.to_string()),
             )
+        }
+    }
+
+    /// Creates the options of mcomp's own commands and processes from a parsed mcomp.cfg. They
+    /// [fail fast](Options::fail_fast), and their default timeout is 5 s.
+    pub fn for_command(config: &Config) -> Options {
+        Options {
+            timeout: config.client().command_timeout,
+            fail_fast: true,
+            ..Options::from_config(config)
         }
     }
 

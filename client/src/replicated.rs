@@ -6,7 +6,8 @@
 //! results, though, and report an ID as *expired* if it is too old for them to tell.
 //!
 //! A request fails without effect if no replica can have executed it. Its outcome is unknown if a
-//! replica might have executed it, or still might.
+//! replica might have executed it, or still might. It is then
+//! [abandoned](crate::transport::abandoned), so that the client's next call settles it.
 
 use std::time::{Duration, Instant};
 
@@ -22,7 +23,7 @@ use crate::transport::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::retry_ids::RetryIds;
 use crate::transport::transfer::{OnFailure, combined_result, deliver, run_pipelines};
-use crate::{Cluster, Error};
+use crate::{Cause, Cluster, Error, Outcome};
 
 /// Range of the random backoff after all replicas have failed, before we try them again.
 const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
@@ -113,7 +114,7 @@ impl Cluster {
             *denials += 1;
             return *denials <= self.replicas() / 2;
         }
-        error.is_transient()
+        error.is_transient() || error.server_cause() == Cause::Removed
     }
 
     /// Sends a request for the address range of the server `home` to one replica after another,
@@ -129,14 +130,35 @@ impl Cluster {
         &self,
         home: u32,
         request: &mut OutgoingRequest<'_>,
-        mut may_be_done: bool,
+        may_be_done: bool,
         sink: &mut impl ReplySink,
     ) -> Result<bool, Error> {
+        let pool = self.pool(home);
+        let mut may_be_done = may_be_done && request.modifies;
+        match self.try_replicas(home, request, &mut may_be_done, sink) {
+            Ok(()) => Ok(may_be_done),
+            Err(error) if may_be_done || error.outcome() == Outcome::Unknown => {
+                pool.abandoned().add_replicated(request);
+                Err(error.into_unknown(pool.label()))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// The retry loop of [`Cluster::call_replicas`]. It sets `may_be_done` once an attempt might
+    /// have modified memory.
+    fn try_replicas(
+        &self,
+        home: u32,
+        request: &mut OutgoingRequest<'_>,
+        may_be_done: &mut bool,
+        sink: &mut impl ReplySink,
+    ) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         let retry_ids = self.pool(home).retry_ids();
         let timeout = self.pool(home).timeout();
-        let deadline = Instant::now() + timeout;
-        may_be_done &= request.modifies;
+        let began = Instant::now();
+        let deadline = began + timeout;
         let mut unknown = None;
         let mut expired_rounds = 0;
         let mut rounds = 0;
@@ -146,22 +168,13 @@ impl Cluster {
             let mut has_expired = false;
             let mut expired_at = 0;
             let mut denials = 0;
-            let final_error = |error: Error, may_be_done| {
-                if may_be_done {
-                    error.into_unknown(self.pool(home).label())
-                } else {
-                    error
-                }
-            };
-            let replicas = self
-                .replicas_to_try(home)
-                .map_err(|error| final_error(error, may_be_done))?;
-            for server in replicas {
+            let mut is_alive = false;
+            for server in self.replicas_to_try(home)? {
                 let pool = self.pool(server);
                 let attempt = match self.checkout(server, reconnect_epoch) {
                     Ok(connection) => {
                         request.retry_id.get_or_insert_with(|| retry_ids.next());
-                        request.is_repeated = may_be_done;
+                        request.is_repeated = *may_be_done;
                         let now = Instant::now();
                         let usual = now + timeout.min(replica_timeout(request));
                         let was_slow = slow_servers.contains(&server);
@@ -179,13 +192,14 @@ impl Cluster {
                     }
                     Err(error) if self.can_fail_over(&error, &mut denials) => {
                         pool.health().record_failure();
+                        is_alive |= self.might_be_running(&error, began);
                         Attempt::NotDone(error)
                     }
                     Err(error) => Attempt::Rejected(error),
                 };
                 match attempt {
-                    Attempt::Done => return Ok(may_be_done),
-                    Attempt::Rejected(error) if may_be_done => {
+                    Attempt::Done => return Ok(()),
+                    Attempt::Rejected(error) if *may_be_done => {
                         return self
                             .note_result(reconnect_epoch, Err(error.into_unknown(pool.label())));
                     }
@@ -194,13 +208,13 @@ impl Cluster {
                     }
                     Attempt::NotDone(error) => last = Some(error),
                     Attempt::Unknown(error) => {
-                        may_be_done |= request.modifies;
+                        *may_be_done |= request.modifies;
                         unknown = Some(error);
                     }
                     // The request might already have been executed, so it must keep the retry ID by
                     // which replicas deduplicate it. Each replica has its own history of results,
                     // and another one might still remember this request.
-                    Attempt::RetryExpired(error) if may_be_done => {
+                    Attempt::RetryExpired(error) if *may_be_done => {
                         expired_at += 1;
                         if expired_at == self.replicas() {
                             expired_rounds += 1;
@@ -226,9 +240,7 @@ impl Cluster {
                 }
             }
             if !has_expired {
-                self.list()
-                    .refresh_while_down()
-                    .map_err(|error| final_error(error, may_be_done))?;
+                self.list().refresh_while_down()?;
             }
             // If the only problem was an outdated retry ID, the request now gets a new one, so we
             // can try again without a backoff.
@@ -236,15 +248,45 @@ impl Cluster {
                 continue;
             }
             let label = self.pool(home).label();
-            let pause = retry_delay(rounds);
-            if Instant::now() + pause >= deadline {
-                return Err(no_majority(label, last, unknown, may_be_done));
+            if !self.pause_after_round(home, rounds, began, is_alive)? {
+                return Err(no_majority(label, last, unknown, *may_be_done));
             }
             rounds += 1;
-            if let Err(cancelled) = self.pool(home).cancellation().sleep(pause) {
-                return Err(label.no_reply(cancelled.into(), may_be_done, timeout));
-            }
         }
+    }
+
+    /// Whether a replica to which a call has failed to connect since `began` might be running
+    /// anyway. We leave a slow replica early, so we believe a timeout only once each replica has
+    /// had the time that a single server would get.
+    fn might_be_running(&self, error: &Error, began: Instant) -> bool {
+        match error {
+            Error::Busy(_) => true,
+            Error::Timeout(_) => {
+                began.elapsed() < self.list().options().connect_timeout * self.replicas()
+            }
+            _ => false,
+        }
+    }
+
+    /// Backs off after all replicas of `home` have failed, as they did in `rounds` earlier rounds
+    /// since `began`. Returns `false` if the call must give up instead. A client that has never
+    /// reached a server only tries again if some replica `is_alive`.
+    ///
+    /// Even a client that [fails fast](crate::Options::fail_fast) keeps trying, because replicas
+    /// also reject requests briefly while their membership changes.
+    fn pause_after_round(
+        &self,
+        home: u32,
+        rounds: u32,
+        began: Instant,
+        is_alive: bool,
+    ) -> Result<bool, Error> {
+        let outages = self.outages();
+        if !is_alive && !outages.has_reached_server() {
+            return Ok(false);
+        }
+        let reason = format_args!("most replicas of server {home}'s memory are away or busy");
+        Ok(outages.pause_for(retry_delay(rounds), began, &reason)?)
     }
 }
 
@@ -387,6 +429,9 @@ impl Cluster {
             .enumerate()
             .map(|(index, (home, work))| ReplicaShare { index, home, work })
             .collect();
+        for share in &shares {
+            self.settle(self.pool(share.home))?;
+        }
         let mut is_partly_done = false;
         while let Some(ReplicaShare { home, .. }) = shares.first() {
             let label = self.pool(*home).label();
@@ -402,9 +447,9 @@ impl Cluster {
     /// Executes as many shares as we can concurrently, and returns the rest. A *share* consists of
     /// the call's requests for one server's address range.
     ///
-    /// A share is postponed if it would go to a replica that an earlier share already uses. While
-    /// we hold a connection to a server, waiting for a second one could deadlock if the pool is
-    /// exhausted.
+    /// To avoid deadlocks on exhausted pools, we check out connections in ascending order of server
+    /// ID. So a share is postponed if a failover leads it to a server that isn't above all those
+    /// that we already use.
     fn run_shares<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         &self,
         reconnect_epoch: u32,
@@ -416,12 +461,10 @@ impl Cluster {
         let mut pipelines = Vec::new();
         let mut postponed = Vec::new();
         for ReplicaShare { index, home, work } in shares {
-            let is_in_use = |server| {
-                pipelines
-                    .iter()
-                    .any(|pipeline: &Pipeline<'_, '_, W>| pipeline.pool().label().server == server)
-            };
-            match self.checkout_replica(home, reconnect_epoch, is_in_use)? {
+            let last_server = pipelines
+                .last()
+                .map(|pipeline: &Pipeline<'_, '_, W>| pipeline.pool().label().server);
+            match self.checkout_replica(home, reconnect_epoch, last_server)? {
                 Some(connection) => {
                     pipelines.push(Pipeline::new(connection, work));
                     started.push((index, home));
@@ -440,7 +483,7 @@ impl Cluster {
         );
         self.note_failures(reconnect_epoch, &pipelines);
         *is_partly_done |= pipelines.iter().any(Pipeline::may_have_changed_memory);
-        combined_result(&pipelines)?;
+        let mut result = combined_result(&pipelines);
         // Consume all pipelines first, so that their connections are back in the pools before the
         // retries below check out new ones.
         let unfinished: Vec<_> = pipelines
@@ -448,41 +491,48 @@ impl Cluster {
             .map(Pipeline::into_unfinished)
             .collect();
         for (unfinished, (index, home)) in unfinished.into_iter().zip(started) {
+            let mut sink = IndexedSink {
+                indexes: &[index],
+                sink: &mut *sink,
+            };
             for (mut request, may_be_done) in unfinished {
-                let modifies = request.modifies;
-                let mut sink = IndexedSink {
-                    indexes: &[index],
-                    sink: &mut *sink,
-                };
-                self.call_replicas(home, &mut request, may_be_done, &mut sink)?;
-                *is_partly_done |= modifies;
+                if result.is_ok() {
+                    let retried = self.call_replicas(home, &mut request, may_be_done, &mut sink);
+                    result = retried.map(drop);
+                    *is_partly_done |= result.is_ok() && request.modifies;
+                } else if may_be_done {
+                    self.pool(home).abandoned().add_replicated(&request);
+                }
             }
         }
+        result?;
         Ok(postponed)
     }
 
     /// Checks out a connection to the first reachable replica of the server `home`'s address range.
-    /// Returns `None` if this call already holds a connection to that replica.
+    /// Returns `None` unless that replica's ID is above `last_server`.
     ///
     /// We keep trying until the timeout, because all replicas might be restarting at the same time.
     fn checkout_replica(
         &self,
         home: u32,
         reconnect_epoch: u32,
-        is_in_use: impl Fn(u32) -> bool,
+        last_server: Option<u32>,
     ) -> Result<Option<PooledConnection<'_>>, Error> {
-        let deadline = Instant::now() + self.pool(home).timeout();
+        let began = Instant::now();
         let mut rounds = 0;
         loop {
             let mut failed = None;
             let mut denials = 0;
+            let mut is_alive = false;
             for server in self.replicas_to_try(home)? {
-                if is_in_use(server) {
+                if last_server.is_some_and(|last| server <= last) {
                     return Ok(None);
                 }
                 match self.checkout(server, reconnect_epoch) {
                     Err(error) if self.can_fail_over(&error, &mut denials) => {
                         self.pool(server).health().record_failure();
+                        is_alive |= self.might_be_running(&error, began);
                         // Prefer to report "busy", because it tells the caller that a retry might
                         // succeed. A denial might come from another cluster's server that has taken
                         // over a replica's address, so it must not hide another replica's outage.
@@ -495,12 +545,10 @@ impl Cluster {
                 }
             }
             let failed = failed.expect("a block has at least one replica");
-            let pause = retry_delay(rounds);
-            if Instant::now() + pause >= deadline {
+            if !self.pause_after_round(home, rounds, began, is_alive)? {
                 return Err(failed);
             }
             rounds += 1;
-            self.pool(home).cancellation().sleep(pause)?;
         }
     }
 }
@@ -553,6 +601,7 @@ impl Cluster {
         if len > limits::MAX_REPLICA_READ as u64 || self.has_fence() {
             return Ok(false);
         }
+        self.settle(self.pool(home))?;
         let reconnect_epoch = self.reconnect_epoch()?;
         let replicas = self.replicas_of(home)?;
         let mut servers: Vec<u32> = replicas

@@ -114,12 +114,10 @@ impl Cluster {
     pub fn is_mapped(&self, addr: u64, tag: u64) -> Result<bool, Error> {
         self.check_range(addr, 1)?;
         let server = self.home_server(addr);
-        self.call_outside_pool(
-            server,
-            Kind::IsMapped,
-            &control::encode(&tag),
-            self.listed_pool(server)?.timeout(),
-        )
+        let timeout = self.listed_pool(server)?.timeout();
+        let body = control::encode(&tag);
+        self.outages()
+            .retry(|| self.call_outside_pool(server, Kind::IsMapped, &body, timeout))
     }
 
     /// Sends an idempotent request without a body to one server, on a new connection outside the

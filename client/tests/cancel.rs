@@ -130,11 +130,11 @@ fn waiting_for_a_connection_can_be_cancelled() {
             std::thread::yield_now();
         }
         assert_eq!(program.cancel(|| cluster.write_at(0, b"x")), Outcome::Fail);
-        fake.script(|_| Act::Reject(Status::Busy));
+        fake.script(|_| Act::Reject(Status::Torn));
         fake.restart();
         assert_eq!(
             holder.join().unwrap().kind(),
-            "busy",
+            "torn",
             "the other thread was not cancelled"
         );
     });

@@ -45,7 +45,7 @@ fn reads_survive_broken_connections() {
 }
 
 #[test]
-fn a_write_interrupted_by_a_restart_is_unknown() {
+fn a_write_interrupted_by_a_restart_is_unknown_without_a_progress_record() {
     let fake = FakeServer::start(1);
     let cluster = fake.client();
     cluster.write_at(0, b"before").unwrap();
@@ -138,12 +138,19 @@ fn no_reply_is_a_timeout_for_reads_and_unknown_for_writes() {
         b"x",
         "failed connections are not reused"
     );
+    cluster.write_at(0, b"y").unwrap();
+    assert_eq!(
+        fake.state.settlements.load(Ordering::Relaxed),
+        1,
+        "only the abandoned write is settled, and only once"
+    );
 }
 
 #[test]
 fn rejections_keep_their_kind_and_their_connection() {
     let fake = FakeServer::start(1);
     let cluster = fake.client();
+    cluster.stop_waiting();
     for (status, kind) in [
         (Status::Busy, "busy"),
         (Status::Restoring, "restoring"),
@@ -157,6 +164,19 @@ fn rejections_keep_their_kind_and_their_connection() {
         assert_eq!(cluster.write_at(0, b"x").unwrap_err().kind(), kind);
     }
     assert_eq!(fake.state.handshakes.load(Ordering::Relaxed), 1);
+}
+
+#[test]
+fn a_call_waits_for_a_busy_server() {
+    let fake = FakeServer::start(1);
+    let cluster = fake.client();
+    fake.once(Act::Reject(Status::Busy));
+    assert_eq!(cluster.fetch_add(0, 1).unwrap(), 0);
+    fake.script(|_| Act::Reject(Status::Busy));
+    let error = cluster.fetch_add(0, 1).unwrap_err();
+    assert_eq!((error.kind(), error.outcome()), ("busy", Outcome::Fail));
+    fake.script(|_| Act::Serve);
+    assert_eq!(cluster.fetch_add(0, 0).unwrap(), 1);
 }
 
 #[test]
@@ -314,6 +334,7 @@ fn a_dead_server_fails_the_call_before_anything_is_sent() {
         [alive.options().servers[0].clone(), address.clone()],
     );
     options.unix = false;
+    options.timeout = Duration::from_millis(500);
     let cluster = Cluster::with_options(options).unwrap();
     let error = cluster.write_at(4090, &[1; 12]).unwrap_err();
     assert_eq!(
@@ -386,7 +407,7 @@ fn a_partly_failed_write_is_unknown() {
     fake.script(move |_| {
         count += 1;
         if count == 2 {
-            Act::Reject(Status::Busy)
+            Act::Reject(Status::Torn)
         } else {
             Act::Serve
         }
@@ -407,7 +428,7 @@ fn no_item_of_a_rejected_frame_succeeds() {
     fake.script(move |_| {
         count += 1;
         if count == 2 {
-            Act::Reject(Status::Busy)
+            Act::Reject(Status::Torn)
         } else {
             Act::Serve
         }
@@ -424,7 +445,7 @@ fn no_item_of_a_rejected_frame_succeeds() {
         results[..per_frame].iter().all(Result::is_ok),
         "the first frame succeeded"
     );
-    assert_eq!(results[per_frame].as_ref().unwrap_err().kind(), "busy");
+    assert_eq!(results[per_frame].as_ref().unwrap_err().kind(), "torn");
     let in_second = &results[per_frame..2 * per_frame];
     assert!(in_second.iter().all(|result| {
         result
@@ -437,7 +458,7 @@ fn no_item_of_a_rejected_frame_succeeds() {
 fn an_item_with_a_malformed_reply_is_unknown() {
     let fake = FakeServer::start(512);
     let cluster = fake.client();
-    let mut acts = [Act::Reject(Status::Busy), Act::Truncate].into_iter();
+    let mut acts = [Act::Reject(Status::Torn), Act::Truncate].into_iter();
     fake.script(move |_| acts.next().unwrap_or(Act::Serve));
     // So long that each frame holds five of them.
     let data = vec![5; 200 << 10];
@@ -487,7 +508,7 @@ fn a_partly_executed_item_is_unknown() {
     let mut options = Options::new("fake", space, addresses);
     options.unix = false;
     let cluster = Cluster::with_options(options).unwrap();
-    right.once(Act::Reject(Status::Busy));
+    right.once(Act::Reject(Status::Torn));
     let mut batch = cluster.batch();
     batch
         .write(4090, b"both of them".as_slice())

@@ -1,11 +1,11 @@
 //! Servers that are stopped and started again under load.
 //!
 //! A stopping server reports which requests it did not execute, and the client sends those to the
-//! next one. So no outcome is unknown, and memory contains exactly the acknowledged changes.
+//! next one. So no call fails, and memory contains exactly the acknowledged changes.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
-use mcomp_client::{AtomicOp, Cluster, Error, Options, Outcome};
+use mcomp_client::{AtomicOp, Cluster, Options};
 use mcomp_net::auth::Keyring;
 use mcomp_test_support::stop::StopOnDrop;
 
@@ -24,19 +24,11 @@ struct Counters {
     stop: AtomicBool,
 }
 
-/// Checks that an error has a known outcome: while no server runs, calls may fail.
-fn known<T>(result: Result<T, Error>) -> Option<T> {
-    result
-        .map_err(|error| assert_eq!(error.outcome(), Outcome::Fail, "{error}"))
-        .ok()
-}
-
 fn add(cluster: &Cluster, counters: &Counters) {
     let _stop = StopOnDrop(&counters.stop);
     while !counters.stop.load(Relaxed) {
-        if known(cluster.fetch_add(0, 1)).is_some() {
-            counters.adds.fetch_add(1, Relaxed);
-        }
+        cluster.fetch_add(0, 1).unwrap();
+        counters.adds.fetch_add(1, Relaxed);
     }
 }
 
@@ -47,8 +39,10 @@ fn add_in_batches(cluster: &Cluster, counters: &Counters) {
         for _ in 0..10 {
             batch.atomic(0, AtomicOp::Add, 1);
         }
-        let done = batch.run().into_iter().filter_map(known).count();
-        counters.adds.fetch_add(done as u64, Relaxed);
+        for result in batch.run() {
+            result.unwrap();
+            counters.adds.fetch_add(1, Relaxed);
+        }
     }
 }
 
@@ -56,31 +50,30 @@ fn write(cluster: &Cluster, addr: u64, counters: &Counters) {
     let _stop = StopOnDrop(&counters.stop);
     for count in 0u64.. {
         let bytes = vec![count as u8; LONG];
-        let written = known(cluster.write_at(addr, &bytes));
+        cluster.write_at(addr, &bytes).unwrap();
         if counters.stop.load(Relaxed) {
             return;
         }
-        if let (Some(()), Some(found)) = (written, known(cluster.read_vec(addr, LONG as u64))) {
-            assert!(found == bytes, "an acknowledged write is missing");
-            counters.writes.fetch_add(1, Relaxed);
-        }
+        let found = cluster.read_vec(addr, LONG as u64).unwrap();
+        assert!(found == bytes, "an acknowledged write is missing");
+        counters.writes.fetch_add(1, Relaxed);
     }
 }
 
 fn client(servers: &TestCluster, unix: bool) -> Cluster {
-    // Enough for a restart on a loaded machine.
-    let timeout = std::time::Duration::from_secs(30);
     let options = Options {
         unix,
-        timeout,
         segment: false,
         ..Options::from_config(&servers.config)
     };
-    Cluster::with_options(options).unwrap()
+    let cluster = Cluster::with_options(options).unwrap();
+    // A client that has never reached a server would not wait for it.
+    cluster.fetch_add(0, 0).unwrap();
+    cluster
 }
 
 #[test]
-fn a_restart_leaves_no_outcome_unknown() {
+fn no_call_fails_in_a_restart() {
     let mut servers = TestCluster::start(K, 1, "");
     let clients = [client(&servers, true), client(&servers, false)];
     let counters = Counters::default();

@@ -316,7 +316,7 @@ mod tests {
         let overrides = mcomp_config::Overrides::default();
         let config = Config::parse(text, std::path::Path::new("mcomp.cfg"), &overrides).unwrap();
         RequestHandler {
-            cluster: Cluster::connect(&config).unwrap(),
+            cluster: Cluster::for_command(&config).unwrap(),
             config,
             max_body: 10,
             timeout: Duration::from_secs(1),

@@ -120,7 +120,7 @@ impl Gateway {
             token.is_some(),
         )?);
         let limits = config.limits();
-        let timeout = config.client().timeout;
+        let timeout = config.client().command_timeout;
         let watchdog = Watchdog::start(WatchdogLimits {
             handshake: limits.handshake_timeout,
             frame: limits.frame_timeout,

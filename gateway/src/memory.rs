@@ -358,7 +358,7 @@ mod tests {
         let config =
             mcomp_config::Config::parse(text, "mcomp.cfg".as_ref(), &Default::default()).unwrap();
         let target = OpenPlace {
-            memory: Cluster::connect(&config).unwrap(),
+            memory: Cluster::for_command(&config).unwrap(),
             offset: 100,
             len: 10,
         };

@@ -28,7 +28,7 @@ impl CurrentMembers {
     /// Asks the servers in mcomp.cfg for the current member list. If none of them replies, we fall
     /// back to the servers in mcomp.cfg.
     pub fn find(config: &Config) -> Result<CurrentMembers, Error> {
-        let listed = CurrentMembers::listed(config, config.client().timeout)?;
+        let listed = CurrentMembers::listed(config, config.client().command_timeout)?;
         Ok(listed.refreshed().unwrap_or(listed))
     }
 
@@ -37,7 +37,7 @@ impl CurrentMembers {
     pub fn listed(config: &Config, timeout: Duration) -> Result<CurrentMembers, Error> {
         let cluster = Cluster::with_options(Options {
             timeout,
-            ..Options::from_config(config)
+            ..Options::for_command(config)
         })?;
         Ok(CurrentMembers::with_client(config, cluster))
     }

@@ -68,7 +68,7 @@ impl Monitor {
     /// Starts the polling threads. The cluster doesn't have to be running yet.
     pub fn start(config: Config) -> Result<Monitor, Error> {
         let members = CurrentMembers::listed(&config, POLL_TIMEOUT)?;
-        let results = Mutex::new(PollResults::new(members, Cluster::connect(&config)?));
+        let results = Mutex::new(PollResults::new(members, Cluster::for_command(&config)?));
         let context = Arc::new(MonitorContext {
             results,
             polled: Condvar::new(),
@@ -115,7 +115,7 @@ impl Monitor {
         loop {
             let known = self.0.members();
             let members = known.reloaded(config, POLL_TIMEOUT)?;
-            let cluster = Cluster::connect(members.config())?;
+            let cluster = Cluster::for_command(members.config())?;
             let mut results = self.0.results.lock();
             // If a polling thread has replaced the member list in the meantime, our clients were
             // built from a stale list, so we go around again.

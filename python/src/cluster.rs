@@ -719,6 +719,11 @@ impl Cluster {
         py.detach(|| self.client.reconnect());
     }
 
+    /// Makes later calls fail at once if a server is down, because the cluster has been stopped.
+    fn stop_waiting(&self) {
+        self.client.stop_waiting();
+    }
+
     /// Returns one pair per server: `(True, status as JSON)`, or `(False, error message)` if we
     /// couldn't get its status.
     fn status(&self, py: Python<'_>) -> PyResult<Vec<(bool, String)>> {

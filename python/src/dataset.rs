@@ -46,9 +46,12 @@ pub(crate) fn create_snapshot(
     progress: Py<PyAny>,
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
-        let config = cluster.client.current_config(&cluster.settings);
-        create_cancellable(&config, false, &cancellation(), &mut |at| {
-            report(&progress, at.done, at.total)
+        let client = &cluster.client;
+        client.retry_during_outage(SnapshotError::is_outage, || {
+            let config = client.current_config(&cluster.settings);
+            create_cancellable(&config, false, &cancellation(), &mut |at| {
+                report(&progress, at.done, at.total)
+            })
         })
     })?;
     Ok(Created {

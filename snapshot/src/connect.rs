@@ -200,8 +200,8 @@ pub(crate) fn tls(config: &Config) -> Result<Option<Tls>, SnapshotError> {
 fn timeouts(config: &Config) -> Timeouts {
     let client = config.client();
     Timeouts {
-        connect: client.connect_timeout.min(client.timeout),
-        request: client.timeout,
+        connect: client.connect_timeout.min(client.command_timeout),
+        request: client.command_timeout,
     }
 }
 
@@ -266,7 +266,7 @@ pub(crate) fn connect_cancellable(
             Err(SnapshotError::Rejected {
                 status: Status::Busy,
                 ..
-            }) if began.elapsed() < config.client().timeout => {
+            }) if began.elapsed() < config.client().command_timeout => {
                 std::thread::sleep(delay);
                 delay = MAX_BUSY_DELAY.min(2 * delay);
             }

@@ -117,7 +117,7 @@ impl CutCoordinator {
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<CutCoordinator, SnapshotError> {
         let servers = connect_all(config)?;
-        let timeout = config.client().timeout;
+        let timeout = config.client().command_timeout;
         let sources = Vec::new();
         let hold = Duration::ZERO;
         let mut cut = CutCoordinator {

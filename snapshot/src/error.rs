@@ -298,6 +298,19 @@ impl SnapshotError {
         }
     }
 
+    /// Whether a snapshot has failed because a server or a snapshot process is away, so that the
+    /// next attempt might succeed.
+    pub fn is_outage(&self) -> bool {
+        match self {
+            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => true,
+            SnapshotError::Rejected { status, .. } => matches!(
+                status,
+                Status::Unavailable | Status::Busy | Status::Stopping | Status::CutAborted
+            ),
+            _ => false,
+        }
+    }
+
     /// Whether the failed operation may have changed the cluster's memory.
     pub fn outcome_unknown(&self) -> bool {
         matches!(

@@ -82,7 +82,7 @@ impl Latest {
         let config = &current_config(config);
         let cluster = Cluster::with_options(Options {
             role: Role::Admin,
-            ..Options::from_config(config)
+            ..Options::for_command(config)
         })?;
         let trigger = if skips_unavailable {
             RestoreTrigger::SkipUnavailable

@@ -182,7 +182,7 @@ impl Master {
                 return Err(error);
             }
             let began = restart_began.get_or_insert_with(Instant::now);
-            if began.elapsed() >= attempt.config.client().timeout {
+            if began.elapsed() >= attempt.config.client().command_timeout {
                 return Err(error);
             }
             std::thread::sleep(RESTART_DELAY);
@@ -236,7 +236,7 @@ impl SnapshotAttempt<'_> {
             let options = Options {
                 role: Role::Node,
                 segment: false,
-                ..Options::from_config(&self.config)
+                ..Options::for_command(&self.config)
             };
             let metadata = Cluster::with_options(options)?;
             let (cut, table) = if self.request == SnapshotRequest::Exit {

@@ -31,7 +31,7 @@ impl Members {
         let options = Options {
             role,
             cancellation: cancellation.clone(),
-            ..Options::from_config(listed)
+            ..Options::for_command(listed)
         };
         Members {
             listed: listed.clone(),

@@ -177,7 +177,7 @@ impl<'a> Recovery<'a> {
             Some(cluster) => cluster,
             None => Cluster::with_options(Options {
                 role: Role::Admin,
-                ..Options::from_config(config)
+                ..Options::for_command(config)
             })?,
         };
         let statuses = cluster.statuses().into_iter().collect::<Result<_, _>>()?;

@@ -286,7 +286,7 @@ impl Restore {
         let options = Options {
             role: Role::Admin,
             has_fixed_servers: true,
-            ..Options::from_config(&self.config)
+            ..Options::for_command(&self.config)
         };
         let cluster = Cluster::with_options(options)?;
         let table = match self.table {
@@ -298,7 +298,8 @@ impl Restore {
             restore: Uuid::new_v4(),
         };
         // Connect to all servers first, so that we notice a dead one before closing any memory.
-        let connect = |id| connect_when_joined(&cluster, id, began + self.config.client().timeout);
+        let connect =
+            |id| connect_when_joined(&cluster, id, began + self.config.client().command_timeout);
         let links: Vec<DedicatedConnection> = (0..self.config.n())
             .map(connect)
             .collect::<Result<_, _>>()?;

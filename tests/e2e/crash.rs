@@ -156,18 +156,19 @@ fn an_idle_client_continues_after_a_restart() {
 #[test]
 fn changes_on_a_dead_server_fail() {
     let (mut cluster, noise) = full_of_noise();
-    let (used, unused) = (client(&cluster, false), client(&cluster, true));
-    assert!(
-        whole(&used) == noise,
-        "one client is connected when it happens"
-    );
+    let [used, unused] = [false, true].map(|unix| {
+        let options = Options {
+            unix,
+            timeout: Duration::from_secs(1),
+            ..Options::from_config(&cluster.config())
+        };
+        Client::with_options(options).expect("a client")
+    });
+    wait_until("one client is connected when it happens", || {
+        used.read_vec(0, used.size()).is_ok()
+    });
     cluster.kill_server(1);
-    let short = Options {
-        timeout: Duration::from_secs(1),
-        ..Options::from_config(&cluster.config())
-    };
-    let hasty = Client::with_options(short).expect("a client");
-    for (what, client) in [("used", used), ("unused", unused), ("hasty", hasty)] {
+    for (what, client) in [("used", used), ("unused", unused)] {
         for (request, error) in changes(&client, K) {
             let expected = ["unavailable", "unknown", "timeout"];
             assert!(

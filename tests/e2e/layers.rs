@@ -205,9 +205,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/shm",
-        "background copy error mutant sync | layout semaphore | file map span | change export \
+        "background copy error mutant sync | layout semaphore | file map resume span | change export \
          reader register segment shadow slot | applied_index block cut cut_read mapping progress \
-         recovery replica send staging | strided | accumulate client_read gate resident written | \
+         recovery replica send | staging strided | accumulate client_read gate resident written | \
          lifecycle | moves",
     ),
     (
@@ -217,7 +217,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/net",
         "bundle cancel clock copy_speed private | auth call_error socket | frame | tls | \
-         credentials in_effect stream | peer spinning | plaintext | connection origin \
+         credentials in_effect stream waits | peer spinning | plaintext | connection origin \
          socket_name | accept dialer probe | http",
     ),
     (
@@ -336,8 +336,9 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "client",
         "transport",
-        "credentials reconnect_epoch retry_ids scattered segment staging | connector request | \
-         connection seed | metadata_pool server_list | pool | pipeline servers | transfer",
+        "credentials outage reconnect_epoch retry_ids scattered segment staging | connector \
+         request | abandoned connection seed | metadata_pool server_list | pool | \
+         pipeline servers | transfer",
     ),
     (
         "snapshot",

@@ -309,7 +309,7 @@ fn probe_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) ->
 /// Whether the cluster is partitioned: a server that we can reach with `config` reports that it
 /// gets no messages from another server.
 fn is_partitioned(config: &Config) -> bool {
-    let statuses = Cluster::connect(config)
+    let statuses = Cluster::for_command(config)
         .map(|cluster| cluster.statuses())
         .unwrap_or_default();
     let mut problems = statuses

@@ -239,7 +239,7 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
 /// rejects our credentials, because we shouldn't report a cluster as down when it might be healthy.
 fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {
     let config = globals.config()?;
-    let cluster = Cluster::connect(&config)?;
+    let cluster = Cluster::for_command(&config)?;
     let status = ClusterStatus::request(&config, &cluster);
     let has_reply = status.servers.iter().any(|server| server.status.is_ok());
     let is_denied = |no_status: &NoStatus| no_status.kind == NoStatus::DENIED;

@@ -59,7 +59,7 @@ impl Survey {
     /// `missing`, unless none replies at all, which is an error.
     fn collect(globals: &Globals) -> anyhow::Result<Survey> {
         let config = globals.config()?;
-        let mut present = CurrentMembers::listed(&config, config.client().timeout)?;
+        let mut present = CurrentMembers::listed(&config, config.client().command_timeout)?;
         let servers = present.request_statuses();
         let cluster = present.cluster();
         let mut survey = Survey {
@@ -289,7 +289,7 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
 fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
     let cluster = Cluster::with_options(Options {
         role: Role::Admin,
-        ..Options::from_config(&globals.config()?)
+        ..Options::for_command(&globals.config()?)
     })?;
     let mut blocks = 0;
     let mut machines = BTreeSet::new();

@@ -80,7 +80,7 @@ fn connect(config: &Config) -> anyhow::Result<(Cluster, MembersReport)> {
 fn admin(config: &Config) -> Result<Cluster, Error> {
     Cluster::with_options(Options {
         role: Role::Admin,
-        ..Options::from_config(config)
+        ..Options::for_command(config)
     })
 }
 

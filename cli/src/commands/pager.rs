@@ -117,7 +117,7 @@ impl Service {
         let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
         loop {
             let config = globals.config()?;
-            let cluster = Cluster::connect(&config)?;
+            let cluster = Cluster::for_command(&config)?;
             match cluster.service_pager_name() {
                 Ok(socket_name) => {
                     return Ok(Some(Service {
@@ -210,7 +210,7 @@ impl Service {
             if config.encrypt() == self.config.encrypt() && self.cluster.renew_servers().is_ok() {
                 return Ok(self.cluster.service_pager_name()?);
             }
-            Ok(Cluster::connect(&config)?.service_pager_name()?)
+            Ok(Cluster::for_command(&config)?.service_pager_name()?)
         };
         name_for_new_programs().is_ok_and(|name| name != self.socket_name)
     }

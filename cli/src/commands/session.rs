@@ -15,7 +15,7 @@ pub(crate) fn run(globals: &Globals, args: &SessionArgs) -> anyhow::Result<Exit>
         SessionCommand::End { ids } => {
             let cluster = Cluster::with_options(Options {
                 role: Role::Admin,
-                ..Options::from_config(&globals.config()?)
+                ..Options::for_command(&globals.config()?)
             })?;
             for id in ids {
                 cluster.end_session(*id)?;

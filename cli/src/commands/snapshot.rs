@@ -412,7 +412,7 @@ pub(crate) fn known_cluster_id(cluster: &Cluster) -> Option<u64> {
 /// Like [`known_cluster_id`], but fails if no server answers. We need the ID to tell which files in
 /// the backup belong to this cluster.
 fn cluster_id(config: &Config) -> anyhow::Result<u64> {
-    let cluster = Cluster::connect(config)?;
+    let cluster = Cluster::for_command(config)?;
     let unknown = || {
         let text = "cannot tell which backups belong to this cluster, because no server reports \
                     its ID: start the cluster, and try again";

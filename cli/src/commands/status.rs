@@ -22,7 +22,7 @@ const START_MS: u64 = 5000;
 
 pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    let cluster = Cluster::connect(&config)?;
+    let cluster = Cluster::for_command(&config)?;
     let status = ClusterStatus::request(&config, &cluster);
     if globals.json {
         output::ok(&status)?;

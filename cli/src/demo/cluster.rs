@@ -75,7 +75,7 @@ impl<'e> DemoContext<'e> {
                 .collect();
             match supervisor.start(&roles, READY_TIMEOUT) {
                 Ok(()) => {
-                    let cluster = Cluster::connect(&config)?;
+                    let cluster = Cluster::for_command(&config)?;
                     return Ok(DemoCluster {
                         config,
                         cluster,

@@ -116,14 +116,14 @@ fn client(config: &Config, program: usize) -> Result<Cluster, mcomp_client::Erro
     Cluster::with_options(Options {
         pager,
         wait_max: Some(TIMEOUT),
-        ..Options::from_config(config)
+        ..Options::for_command(config)
     })
 }
 
 fn bind_pager(config: &Config, program: usize) -> anyhow::Result<MachinePager> {
     let options = Options {
         pager: Some(pager_name(program)),
-        ..Options::from_config(config)
+        ..Options::for_command(config)
     };
     Ok(Cluster::with_options(options)?
         .pager()

@@ -89,7 +89,7 @@ impl Environment {
         let mut current = config.clone();
         let status = match &secret {
             Ok(_) => {
-                let cluster = Cluster::connect(&config)?;
+                let cluster = Cluster::for_command(&config)?;
                 let status = ClusterStatus::request(&config, &cluster);
                 current = cluster.config_with_servers(&config);
                 status

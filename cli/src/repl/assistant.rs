@@ -282,7 +282,7 @@ mod tests {
                 .unwrap();
         Assistant {
             is_coloured: false,
-            ..Assistant::new(&Cluster::connect(&config).unwrap())
+            ..Assistant::new(&Cluster::for_command(&config).unwrap())
         }
     }
 

@@ -108,7 +108,7 @@ struct ServerRow {
 
 fn net(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    let mut present = CurrentMembers::listed(&config, config.client().timeout)?;
+    let mut present = CurrentMembers::listed(&config, config.client().command_timeout)?;
     let statuses = present.request_statuses();
     let servers: Vec<ServerRow> = statuses
         .into_iter()

@@ -198,6 +198,6 @@ fn client(config: &Config) -> Result<Cluster, Error> {
     Cluster::with_options(Options {
         timeout: REPLY_TIMEOUT,
         has_fixed_servers: true,
-        ..Options::from_config(config)
+        ..Options::for_command(config)
     })
 }

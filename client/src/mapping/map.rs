@@ -363,7 +363,9 @@ impl Cluster {
             });
             target.is_leased = allocation.lease.is_some();
         }
-        self.whole().map_with(target, MappedMemory::new)
+        let whole = self.whole();
+        self.outages()
+            .retry(|| whole.map_with(target.clone(), MappedMemory::new))
     }
 
     fn map_with(
@@ -460,11 +462,11 @@ impl Cluster {
         };
         let memory = match attempt(&sources) {
             Err(_) if self.follow_moves(&mut sources, &pagers) => attempt(&sources)?,
-            // One reason for the pager to reject a mapping is that it can't reach a server, but it
-            // only gives us a message string. So we contact the servers ourselves, in order to
-            // return the same typed error for an outage as other calls do. If they all reply, we
-            // retry.
-            Err(Error::Map(error)) if matches!(*error, MapError::Rejected(_)) => {
+            // A pager can fail because it can't reach a server, or because it is a server that has
+            // just been killed, but it only gives us a message string. So we contact the servers
+            // ourselves, in order to return the same typed error for an outage as other calls do.
+            // If they all reply, we retry.
+            Err(Error::Map(error)) if may_be_outage(&error) => {
                 for source in &sources {
                     self.status(source.backing.id().server)?;
                 }
@@ -575,6 +577,17 @@ impl Cluster {
                 mapped => return Ok(mapped?),
             }
         }
+    }
+}
+
+/// Whether a restart of a server can make a mapping attempt fail like this.
+fn may_be_outage(error: &MapError) -> bool {
+    match error {
+        MapError::Rejected(_) => true,
+        MapError::NoPager(error) => {
+            !matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut)
+        }
+        _ => false,
     }
 }
 

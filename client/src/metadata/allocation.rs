@@ -40,6 +40,8 @@ pub(super) enum ReadyTimeout {
     /// Wait for [`Options::timeout`](crate::Options::timeout), plus the time that the server needs
     /// to [revoke the memory from dead pagers](Cluster::revocation_time).
     Full,
+    /// Like `Full`, but give up as soon as the server turns out to be down.
+    WhileUp,
 }
 
 impl Session {
@@ -98,11 +100,13 @@ impl Session {
                 return Ok(allocation);
             };
             let error = self.undo_allocation(&allocation, server, error)?;
-            if matches!(error, Error::Timeout(_)) {
+            if matches!(error, Error::Timeout(_)) || self.cluster().outages().waits_after(&error) {
                 slow.push(server);
             }
             match error {
-                Error::Unavailable(_) | Error::Timeout(_) if !spec.avoid.contains(&server) => {
+                Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_)
+                    if !spec.avoid.contains(&server) =>
+                {
                     spec.avoid.push(server)
                 }
                 error => return Err(error),
@@ -474,14 +478,25 @@ impl Cluster {
             return Ok(());
         }
         let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
-        match ready {
-            // Keep waiting only if the server is slow. If it is unreachable, we have already
-            // retried for long enough.
-            Err(Error::Timeout(_)) if ready_timeout == ReadyTimeout::Full => {
-                self.await_revocations(server, index, left)
-            }
-            ready => ready,
+        let Err(error) = ready else {
+            return Ok(());
+        };
+        let is_slow = matches!(error, Error::Timeout(_));
+        let keeps_waiting = match ready_timeout {
+            ReadyTimeout::Short => false,
+            ReadyTimeout::WhileUp => is_slow,
+            ReadyTimeout::Full => is_slow || self.outages().waits_after(&error),
+        };
+        if !keeps_waiting {
+            return Err(error);
         }
+        if self.replicas() > 1 && !is_slow {
+            // Most replicas are away, and any of them might be the first to return.
+            return self
+                .outages()
+                .retry(|| self.await_server(allocation, server, ReadyTimeout::WhileUp));
+        }
+        self.await_revocations(server, index, left)
     }
 
     /// Like [`Cluster::await_applied`], but extends `timeout` by the time that the server might
@@ -575,7 +590,8 @@ impl Cluster {
                     self.cancellation().sleep(Duration::from_millis(10))?;
                     deadline = deadline.max(Instant::now() + SERVER_TIMEOUT);
                 }
-                Err(Error::Unavailable(_) | Error::Timeout(_)) if Instant::now() < deadline => {
+                Err(error) if error.is_transient() && Instant::now() < deadline => {
+                    self.outages().report(began.elapsed(), &error);
                     self.cancellation().sleep(Duration::from_millis(20))?;
                 }
                 result => return result,

@@ -65,12 +65,13 @@ impl RenewedSession {
         }
     }
 
-    /// Closes this process's session, like [`Session::close`]. If another thread is still using the
-    /// session, it is closed when that thread has finished with it.
+    /// Closes this process's session, like [`Session::close`], except that it doesn't wait for a
+    /// cluster that is down. If another thread is still using the session, it is closed when that
+    /// thread has finished with it.
     pub fn close(&self) -> Result<(), Error> {
         let session = self.lock().take();
         match session.and_then(Arc::into_inner) {
-            Some(session) => session.close(),
+            Some(session) => session.close_quickly(),
             None => Ok(()),
         }
     }

@@ -32,7 +32,7 @@ use mcomp_wire::meta::{
 use mcomp_wire::{Kind, Status, control, limits};
 use uuid::Uuid;
 
-use super::{MetadataCallError, explain_timeout};
+use super::{MetadataCallError, Purpose, explain_timeout};
 use crate::lock::{Condvar, Mutex};
 use crate::{Cluster, Error, Outcome};
 
@@ -46,6 +46,8 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// When a mapping is dropped, we tell the servers that they can reuse its memory. This is how long
 /// the drop waits for their reply before the heartbeat thread takes over.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The longest that dropping a session waits for servers that are running, but have no majority.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a command is allowed to wait for a lock or at a barrier.
 const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 
@@ -308,6 +310,7 @@ fn send_command(
         &request.command,
         || control::encode(request),
         deadline,
+        Purpose::Call,
     )
 }
 
@@ -317,10 +320,11 @@ fn send_encoded(
     command: &Command,
     encode: impl Fn() -> Vec<u8>,
     deadline: Instant,
+    purpose: Purpose,
 ) -> Result<CommandReply, Error> {
     let unknown = |message: String| cluster.pool(0).label().unknown(message);
     cluster
-        .call_metadata(Kind::Command, encode, deadline)
+        .call_metadata(Kind::Command, encode, deadline, purpose)
         .map_err(|error| match error {
             // The servers might discard the reply to a blocking command before we have received it.
             // We then can't tell whether the command succeeded.
@@ -513,23 +517,10 @@ impl Session {
     }
 
     /// Releases a mapping's reference to its allocation, so that the servers can reuse the memory.
-    /// `taken_by` is the number of the command that acquired the reference. We wait for at most
-    /// [`LEAVE_TIMEOUT`], or not at all if the servers already appear to be down, and then leave
-    /// the retries to the heartbeat thread.
+    /// `taken_by` is the number of the command that acquired the reference.
     pub(super) fn unretain(&self, taken_by: u64) {
-        if self.is_lost() {
-            return;
-        }
-        let inner = &self.inner;
-        let command = Command::Unretain { taken_by };
-        if inner.is_stalled() {
-            return inner.send_later(command);
-        }
-        match inner.command_until(command.clone(), Instant::now() + LEAVE_TIMEOUT) {
-            Ok(_) | Err(Error::Metadata { .. }) => {}
-            // `command_until` has already queued the command for the heartbeat thread.
-            Err(error) if error.outcome() == Outcome::Unknown => {}
-            Err(_) => inner.send_later(command),
+        if !self.is_lost() {
+            self.inner.release_quickly(Command::Unretain { taken_by });
         }
     }
 
@@ -632,10 +623,16 @@ impl Session {
     /// Closes the session and releases its locks. Its allocations without a lease then belong to
     /// the cluster, except that [ephemeral](crate::meta::EPHEMERAL) ones are freed.
     pub fn close(mut self) -> Result<(), Error> {
-        self.shut_down()
+        self.shut_down(Purpose::Call)
     }
 
-    fn shut_down(&mut self) -> Result<(), Error> {
+    /// Like [`Session::close`], but doesn't wait for a cluster that is down. That would only delay
+    /// the program's exit, because the session expires anyway.
+    pub(super) fn close_quickly(mut self) -> Result<(), Error> {
+        self.shut_down(Purpose::Upkeep)
+    }
+
+    fn shut_down(&mut self, purpose: Purpose) -> Result<(), Error> {
         if let Err(error) = self.inner.check_process() {
             // The heartbeat thread doesn't exist in a forked child, so we must not touch its
             // handle.
@@ -653,12 +650,24 @@ impl Session {
         // Wait for the heartbeat thread to exit. It might be in the middle of a heartbeat.
         helpers.receive(running.get_mut());
         thread.join();
-        match self.command(Command::CloseSession) {
+        let mut timeout = self.cluster().pool(0).timeout();
+        if purpose == Purpose::Upkeep {
+            timeout = timeout.min(CLOSE_TIMEOUT);
+        }
+        let deadline = Instant::now() + timeout;
+        match self
+            .inner
+            .command_until(Command::CloseSession, deadline, purpose)
+        {
+            Ok((_, reply)) => {
+                self.cluster().await_freed(&reply.ended_on, reply.index);
+                Ok(())
+            }
             Err(Error::Metadata {
                 status: Status::NoSession,
                 ..
             }) => Ok(()),
-            closed => closed.map(drop),
+            Err(error) => Err(error),
         }
     }
 
@@ -704,7 +713,7 @@ impl Session {
 impl Drop for Session {
     fn drop(&mut self) {
         // If closing fails, the session simply expires, because the heartbeats have stopped.
-        let _ = self.shut_down();
+        let _ = self.shut_down(Purpose::Upkeep);
     }
 }
 
@@ -724,10 +733,13 @@ impl SessionInner {
     /// command's number and the reply.
     fn command(&self, command: Command, wait: Duration) -> Result<(u64, CommandReply), Error> {
         self.check_process()?;
-        self.command_until(
-            command,
-            Instant::now() + self.cluster.pool(0).timeout() + wait,
-        )
+        let deadline = Instant::now() + self.cluster.pool(0).timeout() + wait;
+        let purpose = if command.may_wait() {
+            Purpose::Wait
+        } else {
+            Purpose::Call
+        };
+        self.command_until(command, deadline, purpose)
     }
 
     /// Executes a command, and returns its number and the reply. If the outcome is unknown, this
@@ -737,13 +749,14 @@ impl SessionInner {
         &self,
         command: Command,
         deadline: Instant,
+        purpose: Purpose,
     ) -> Result<(u64, CommandReply), Error> {
         // Give the command a brief chance even if the program has cancelled its calls. This lets a
         // cancelled call release what it has acquired, as long as the servers reply promptly.
         Cancellation::reset_thread();
         let number = self.next_number(command.may_wait(), deadline)?;
         let request = self.request(number, command);
-        let result = self.send(&request, deadline);
+        let result = self.send(&request, deadline, purpose);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
         if result
@@ -797,12 +810,28 @@ impl SessionInner {
             || self.time_since_contact() > self.ttl / 3 + LEAVE_TIMEOUT
     }
 
+    /// Sends a command that releases something, on behalf of a destructor. We wait for at most
+    /// [`LEAVE_TIMEOUT`], or not at all if the servers already appear to be down, and then leave
+    /// the retries to the heartbeat thread.
+    fn release_quickly(&self, command: Command) {
+        if self.is_stalled() {
+            return self.send_later(command);
+        }
+        let deadline = Instant::now() + LEAVE_TIMEOUT;
+        match self.command_until(command.clone(), deadline, Purpose::Upkeep) {
+            Ok(_) | Err(Error::Metadata { .. }) => {}
+            // `command_until` has already queued the command for the heartbeat thread.
+            Err(error) if error.outcome() == Outcome::Unknown => {}
+            Err(_) => self.send_later(command),
+        }
+    }
+
     /// Retries [`Command::CloseSession`] until the servers reply, or until the session would have
     /// expired anyway.
     fn close_until_expiry(&self) {
         let deadline = Instant::now() + self.ttl;
         while Instant::now() < deadline {
-            match self.command_until(Command::CloseSession, deadline) {
+            match self.command_until(Command::CloseSession, deadline, Purpose::Upkeep) {
                 Ok(_) | Err(Error::Metadata { .. }) => return,
                 Err(_) => std::thread::sleep(RETRY_DELAY),
             }
@@ -824,7 +853,12 @@ impl SessionInner {
 
     /// Sends a command and updates the session's state from the reply. Every command also counts as
     /// a heartbeat.
-    fn send(&self, request: &CommandRequest, deadline: Instant) -> Result<CommandReply, Error> {
+    fn send(
+        &self,
+        request: &CommandRequest,
+        deadline: Instant,
+        purpose: Purpose,
+    ) -> Result<CommandReply, Error> {
         // Don't rely on the servers to reject a lost session. We might have given it up because a
         // copy of this process in a cloned virtual machine uses it too. If our report of that
         // didn't arrive, the copy might be keeping the session alive.
@@ -845,7 +879,7 @@ impl SessionInner {
                 ..request.clone()
             })
         };
-        let result = send_encoded(&self.cluster, &request.command, encode, deadline);
+        let result = send_encoded(&self.cluster, &request.command, encode, deadline, purpose);
         match result {
             Ok(_) => {
                 let expiry_ms = (sent + self.ttl).as_millis() as u64;
@@ -959,11 +993,15 @@ impl SessionInner {
         drop(numbers);
         let Some(number) = next else {
             return self
-                .send(&self.request(0, Command::KeepAlive), deadline)
+                .send(
+                    &self.request(0, Command::KeepAlive),
+                    deadline,
+                    Purpose::Upkeep,
+                )
                 .map(drop);
         };
         let request = self.request(number, command);
-        let result = self.send(&request, deadline);
+        let result = self.send(&request, deadline, Purpose::Upkeep);
         let mut numbers = self.numbers.lock();
         numbers.close(number);
         // A queued cleanup command is also finished if the servers reject it. That just means that
@@ -1009,18 +1047,8 @@ impl Lock {
     /// Releases the lock. Fails if the session had already lost it. If the servers don't reply, the
     /// call fails too, but the session keeps retrying in the background.
     pub fn unlock(mut self) -> Result<(), Error> {
-        self.release()
-    }
-
-    fn release(&mut self) -> Result<(), Error> {
-        if !self.is_held {
-            return Ok(());
-        }
         self.is_held = false;
-        let unlock = Command::Unlock {
-            name: self.name.clone(),
-            taken_by: self.number,
-        };
+        let unlock = self.unlock_command();
         let result = self.session.command(unlock.clone(), Duration::ZERO);
         // If we couldn't reach any server, we still hold the lock, and the session can outlive the
         // outage. Nobody else would ever release it, so we leave that to the heartbeat thread. An
@@ -1034,12 +1062,21 @@ impl Lock {
         }
         result.map(drop)
     }
+
+    fn unlock_command(&self) -> Command {
+        Command::Unlock {
+            name: self.name.clone(),
+            taken_by: self.number,
+        }
+    }
 }
 
 impl Drop for Lock {
     fn drop(&mut self) {
         // If unlocking fails, the lock is released at the latest when the session is closed or
         // expires.
-        let _ = self.release();
+        if self.is_held && self.session.check_process().is_ok() {
+            self.session.release_quickly(self.unlock_command());
+        }
     }
 }

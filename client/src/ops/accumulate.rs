@@ -1,18 +1,9 @@
 //! Accumulation: element-wise sums, minima and maxima that the servers compute in place.
-//!
-//! An addition is not idempotent, so a server counts the finished parts of each accumulation in a
-//! *progress record*. The record lives in shared memory and survives a crash, which lets
-//! [`crate::transport::pipeline`] resend an interrupted request without applying any part twice.
-//!
-//! If a server is down when a call starts, we wait for it to come back.
-
-use std::time::Instant;
 
 use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Source};
 
 use crate::ops::plan::{Action, TransferPlan};
 use crate::ops::vectored::unmapped;
-use crate::transport::pipeline::pause;
 use crate::{Cluster, Error};
 
 impl Cluster {
@@ -27,9 +18,7 @@ impl Cluster {
     /// The call takes one round trip. With replication, a round trip with many ranges is limited to
     /// 16,384 of them, 1 MiB and 1,024 blocks per server.
     ///
-    /// No operand is ever applied twice. If a server restarts, even after being killed, the call
-    /// waits up to [`Options::timeout`](crate::Options::timeout) and then continues where it left
-    /// off.
+    /// No operand is ever applied twice, even if a server is killed during the call.
     ///
     /// ```no_run
     /// # use mcomp_client::{AccumulateOp, ElementType};
@@ -127,33 +116,8 @@ impl Cluster {
     ) -> Result<(), Error> {
         self.check_mutable()?;
         let pinned = self.pin_epoch()?;
-        let plan = pinned.retry_while_down(|| {
-            let mut plan = pinned.new_plan(action, pattern);
-            add_ranges(&mut plan, &pinned)?;
-            Ok(plan)
-        })?;
-        pinned.send_planned(plan, |shares| {
-            pinned.retry_while_down(|| pinned.send_changes(shares))
-        })
-    }
-
-    /// Retries `step` until the timeout, as long as it fails without any effect and for a temporary
-    /// reason, such as a server that is down or still starting.
-    fn retry_while_down<T>(&self, step: impl Fn() -> Result<T, Error>) -> Result<T, Error> {
-        self.retry_until(Instant::now() + self.pool(0).timeout(), step)
-    }
-
-    /// Like [`Cluster::retry_while_down`], for steps that share a deadline.
-    pub(crate) fn retry_until<T>(
-        &self,
-        deadline: Instant,
-        step: impl Fn() -> Result<T, Error>,
-    ) -> Result<T, Error> {
-        loop {
-            match step() {
-                Err(error) if error.is_transient() && pause(deadline, self.cancellation())? => {}
-                result => return result,
-            }
-        }
+        let mut plan = pinned.new_plan(action, pattern);
+        add_ranges(&mut plan, &pinned)?;
+        pinned.send_planned(plan, |shares| pinned.send_changes(shares))
     }
 }

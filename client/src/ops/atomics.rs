@@ -29,8 +29,8 @@ pub struct Exchanged16 {
 /// # Atomic operations
 ///
 /// These operations are linearizable. A successful call was executed exactly once, even if its
-/// request had to be resent after a broken connection. If we can't tell whether it was executed,
-/// the call fails with [`Error::Unknown`].
+/// request had to be resent after a broken connection or a restart of the server. If we can't tell
+/// whether it was executed, the call fails with [`Error::Unknown`].
 ///
 /// Integers are unsigned and little-endian. The address must be a multiple of the integer's size;
 /// otherwise the call fails with [`Error::Unaligned`].

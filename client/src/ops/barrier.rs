@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use mcomp_net::Cancellation;
 use mcomp_wire::control::Until;
 
+use crate::transport::outage::SharedTimeout;
 use crate::{Cluster, Error, Status};
 
 /// A barrier for a fixed number of threads (*parties*), which can run on any machines. It is
@@ -57,6 +58,7 @@ impl Barrier {
     /// the error's outcome is unknown.
     pub fn wait(&self, timeout: Duration) -> Result<u64, Error> {
         let cluster = self.cluster.pin_epoch()?;
+        let _timeout = SharedTimeout::begin();
         let began = Instant::now();
         let label = cluster.pool(self.home).label();
         let count = cluster.fetch_add(self.addr, 1)?.wrapping_add(1);

@@ -15,13 +15,15 @@ use mcomp_wire::{AtomicOp, Request, ServerRange, Status, limits};
 
 use crate::cluster::{MAX_PART, bytes_of, zeros};
 use crate::ops::atomics::aligned_word;
+use crate::transport::outage::SharedTimeout;
 use crate::transport::pipeline::Pipeline;
+use crate::transport::pool::PooledConnection;
 use crate::transport::request::ReplySink;
 use crate::transport::scattered::is_scattered;
 use crate::transport::transfer::{OnFailure, run_pipelines};
 use crate::{Cluster, Error, Exchanged, Exchanged16};
 
-use frame::{BatchFrame, Frames, LargeWrite, RetryPart, WriteData};
+use frame::{BatchFrame, Frames, LargeWrite, RetryPart, WriteData, fail_overwritten_reads};
 use handles::BatchHandles;
 use progress::BatchProgress;
 
@@ -42,8 +44,12 @@ const MAX_COPIED_WRITE: usize = 256;
 ///
 /// A batch is not a transaction: if one item fails, the others are still executed. Items for the
 /// same server are executed in the order in which they were added, but there is no order between
-/// servers. With replication, only items that access the same bytes keep their order. A read that
-/// is retried after a failure can see later modifications of the same batch.
+/// servers. With replication, only items that access the same bytes keep their order.
+///
+/// If a server is killed during the batch, each modification still takes effect exactly once, but
+/// two kinds of item can fail because their results are lost: an atomic operation, with an unknown
+/// outcome, and a read of bytes that a later item modifies. If that server had also rejected a
+/// modification of the batch, the outcome of its other items can be unknown too.
 ///
 /// If a server runs on this machine, reads that precede all modifications on that server access its
 /// memory directly, as [`Cluster::read_at`] does.
@@ -267,6 +273,7 @@ impl<'a> Batch<'a> {
             Ok(reconnect_epoch) => reconnect_epoch,
             Err(error) => return progress.fail_all(&error),
         };
+        let _timeout = SharedTimeout::begin();
         let mut frames = frames.by_server();
         if cluster.replicas() > 1 {
             run_replicated(&handles, &frames, &mut progress);
@@ -402,33 +409,24 @@ fn send(
     frames: &[BatchFrame<'_>],
     progress: &mut BatchProgress<'_>,
 ) {
-    let has_accumulations = frames.iter().any(BatchFrame::is_standalone);
-    if let [frame] = frames
-        && !has_accumulations
-    {
+    if let [frame] = frames {
         // Most batches fit into a single frame, which doesn't need a pipeline.
-        let result = cluster.call_into(
-            frame.server(),
-            frame.request(0),
-            &mut |_, _, body: &[u8]| {
-                frame.record_reply(body, progress, cluster.pool(frame.server()).label(), None)
-            },
-        );
-        if let Err(error) = result {
+        let mut recorder = ReplyRecorder {
+            cluster,
+            reconnect_epoch,
+            shares: &[frames],
+            progress,
+        };
+        if let Err(error) = cluster.call_into(frame.server(), frame.request(0), &mut recorder) {
             frame.fail(progress, &error);
         }
         return;
     }
+    let all: Vec<_> = frames.chunk_by(|a, b| a.server() == b.server()).collect();
+    let connections = checkout_all(cluster, reconnect_epoch, &all);
     let mut pipelines = Vec::new();
     let mut shares = Vec::new();
-    let deadline = Instant::now() + cluster.pool(0).timeout();
-    for share in frames.chunk_by(|a, b| a.server() == b.server()) {
-        let checkout = || cluster.checkout(share[0].server(), reconnect_epoch);
-        let connection = if has_accumulations {
-            cluster.retry_until(deadline, checkout)
-        } else {
-            checkout()
-        };
+    for (share, connection) in all.into_iter().zip(connections) {
         match cluster.note_result(reconnect_epoch, connection) {
             Ok(connection) => {
                 let requests = share.iter().zip(0..).map(|(frame, tag)| frame.request(tag));
@@ -459,6 +457,45 @@ fn send(
     }
 }
 
+/// Checks out a connection for each server's share of the frames. We wait for servers that are
+/// away, but after the timeout only their own items fail.
+fn checkout_all<'c>(
+    cluster: &'c Cluster,
+    reconnect_epoch: u32,
+    shares: &[&[BatchFrame<'_>]],
+) -> Vec<Result<PooledConnection<'c>, Error>> {
+    let outages = cluster.outages();
+    let servers = shares.iter().map(|share| share[0].server());
+    let settle = |server| cluster.settle(cluster.pool(server));
+    let settled: Vec<_> = servers.clone().map(settle).collect();
+    let checkout_each = || {
+        let mut connections = Vec::new();
+        for (server, settled) in servers.clone().zip(settled.iter().cloned()) {
+            connections.push(settled.and_then(|()| cluster.checkout(server, reconnect_epoch)));
+        }
+        connections
+    };
+    // We hold no connection while we wait, because other calls might need those that are up.
+    let waited = outages.retry(|| {
+        let connections = checkout_each();
+        let mut errors = connections
+            .iter()
+            .filter_map(|result| result.as_ref().err());
+        match errors.find(|error| outages.waits_after(error)) {
+            Some(outage) => Err(outage.clone()),
+            None => Ok(connections),
+        }
+    });
+    match waited {
+        Ok(connections) => connections,
+        Err(Error::Cancelled(outcome)) => shares
+            .iter()
+            .map(|_| Err(Error::Cancelled(outcome)))
+            .collect(),
+        Err(_) => checkout_each(),
+    }
+}
+
 /// Records the replies to a batch's frames. Each pipeline sends one share, and tags each request
 /// with the index of its frame.
 struct ReplyRecorder<'r, 'f, 'b> {
@@ -480,19 +517,34 @@ impl ReplySink for ReplyRecorder<'_, '_, '_> {
         self.shares[pipeline][tag as usize].fail(self.progress, &error);
         Ok(())
     }
+
+    fn note_repetition(&mut self, pipeline: usize) {
+        let frames = self.shares[pipeline];
+        let label = self.cluster.pool(frames[0].server()).label();
+        fail_overwritten_reads(frames, self.progress, label);
+    }
 }
 
 /// Executes a batch on replicated memory, one frame at a time.
+///
+/// If a frame fails, we also fail the later frames for the same server's address range. Otherwise,
+/// the call could wait for one timeout per frame.
 fn run_replicated(
     handles: &BatchHandles<'_>,
     frames: &[BatchFrame<'_>],
     progress: &mut BatchProgress<'_>,
 ) {
-    for frame in frames {
-        if is_scattered(frame.blocks()) {
-            send_in_slices(handles, frame, progress);
-        } else if let Err(error) = send_to_replicas(handles, frame, progress) {
-            frame.fail(progress, &error);
+    for share in frames.chunk_by(|a, b| a.server() == b.server()) {
+        let mut failure: Option<Error> = None;
+        for frame in share {
+            if let Some(error) = &failure {
+                frame.fail(progress, &error.clone().of_unsent_request());
+            } else if is_scattered(frame.blocks()) {
+                failure = send_in_slices(handles, frame, progress).err();
+            } else if let Err(error) = send_to_replicas(handles, frame, progress) {
+                frame.fail(progress, &error);
+                failure = Some(error);
+            }
         }
     }
 }
@@ -500,23 +552,24 @@ fn run_replicated(
 /// Sends a frame with many requests to replicated memory in several slices, to limit the number of
 /// blocks that the replicas work on at once (see [`crate::transport::scattered`]).
 ///
-/// If a slice fails, we also fail the rest of the frame. Otherwise, the call could wait for one
-/// timeout per slice.
+/// If a slice fails, we also fail the rest of the frame, and return the error.
 fn send_in_slices(
     handles: &BatchHandles<'_>,
     frame: &BatchFrame<'_>,
     progress: &mut BatchProgress<'_>,
-) {
+) -> Result<(), Error> {
     let call = handles.batch_cluster().scattered_calls().begin();
     let mut start = 0;
     let count = frame.part_count();
     while start < count {
         let end = frame.end_of_slice(start, call.max_blocks());
         if let Err(error) = send_to_replicas(handles, &frame.slice(start..end), progress) {
-            return frame.slice(start..count).fail(progress, &error);
+            frame.slice(start..count).fail(progress, &error);
+            return Err(error);
         }
         start = end;
     }
+    Ok(())
 }
 
 /// Sends a frame to one replica. Any requests in it that this replica couldn't complete are then
@@ -532,6 +585,7 @@ fn send_to_replicas(
     let cluster = handles.batch_cluster();
     let home = frame.server();
     let label = cluster.pool(frame.server()).label();
+    cluster.settle(cluster.pool(home))?;
     let mut whole = frame.request(0).with_ranges(frame.blocks());
     let mut retries = Vec::new();
     let may_be_done =
@@ -557,6 +611,7 @@ fn send_to_replicas(
         if let Some(blocker) = blocker {
             let error = label.unavailable(blocker);
             let error = if may_be_done && request.modifies {
+                cluster.pool(home).abandoned().add_replicated(&request);
                 error.into_unknown(label)
             } else {
                 error
@@ -573,6 +628,9 @@ fn send_to_replicas(
             });
         has_timed_out = result.is_err() && began.elapsed() >= cluster.pool(home).timeout() / 2;
         frame.finish_part(index, result.map(|_| reply), progress, label);
+    }
+    if may_be_done {
+        fail_overwritten_reads(std::slice::from_ref(frame), progress, label);
     }
     Ok(())
 }

@@ -165,7 +165,9 @@ fn result_of_batch(body: &[u8], label: &ServerLabel) -> Result<Result<(), Error>
     let mut results = replies
         .items()
         .map(|reply| match Status::from_wire(reply.status) {
-            Status::Ok => Ok(()),
+            // RESULT_LOST means that the increment was executed before the server restarted. We
+            // don't need its result.
+            Status::Ok | Status::ResultLost => Ok(()),
             status => Err(label.rejected(status, limits::decode_message(reply.body))),
         });
     match (results.next(), results.next(), results.next()) {

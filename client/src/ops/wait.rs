@@ -29,7 +29,8 @@ impl Cluster {
     /// This works like a futex across machines. Any call that changes the word wakes the waiters. A
     /// store through a mapping doesn't: follow it with [`Cluster::notify`], or the waiters can take
     /// up to a second to notice it. A waiter can miss a change that is quickly undone, so prefer
-    /// counters that only grow.
+    /// counters that only grow. If the server is away, the call [waits for it](crate#outages) even
+    /// beyond `timeout`, because only the server knows the answer.
     ///
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -42,8 +43,7 @@ impl Cluster {
     ///
     /// Waiting costs one round trip, plus one for each further second. Each waiting thread uses its
     /// own connection, which doesn't count towards
-    /// [`Options::max_connections`](crate::Options::max_connections). The wait survives a server
-    /// restart if the server is back within [`Options::timeout`](crate::Options::timeout).
+    /// [`Options::max_connections`](crate::Options::max_connections).
     pub fn wait(&self, addr: u64, seen: u64, timeout: Duration) -> Result<Option<u64>, Error> {
         let value = self.wait_until(addr, Until::Differs(seen), timeout)?;
         Ok((value != seen).then_some(value))
@@ -75,7 +75,7 @@ impl Cluster {
         let place = cluster.locate_atomic(addr, 8)?;
         let pool = cluster.pool(place.server);
         let began = Instant::now();
-        let mut down_since = None;
+        cluster.settle(pool)?;
         let left = || timeout.saturating_sub(began.elapsed());
         // Start with an ordinary read if the server is local, because that needs no message. We
         // also need one if this is our first contact with the server, to learn which memory the
@@ -84,16 +84,9 @@ impl Cluster {
         let mut has_failed = false;
         loop {
             if must_read {
-                match cluster.read_word(addr) {
-                    Ok(value) if until.is_met_by(value) || left().is_zero() => return Ok(value),
-                    Ok(_) => down_since = None,
-                    Err(error @ (Error::Unavailable(_) | Error::Busy(_))) => {
-                        let since = *down_since.get_or_insert_with(Instant::now);
-                        if left().is_zero() || since.elapsed() >= pool.timeout() {
-                            return Err(error);
-                        }
-                    }
-                    Err(error) => return Err(error),
+                let value = cluster.read_word(addr)?;
+                if until.is_met_by(value) || left().is_zero() {
+                    return Ok(value);
                 }
             }
             if has_failed {
@@ -104,7 +97,6 @@ impl Cluster {
                 Ok(_) => {
                     must_read = false;
                     has_failed = false;
-                    down_since = None;
                 }
                 Err(cancelled @ Error::Cancelled(_)) => return Err(cancelled),
                 Err(_) => {

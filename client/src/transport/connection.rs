@@ -103,15 +103,6 @@ impl RequestPrefix {
         prefix
     }
 
-    /// Returns this prefix for a request to another allocation.
-    fn with_generation(mut self, generation: Generation) -> RequestPrefix {
-        if self.flags & flags::OWNED != 0 {
-            self.len -= Generation::LEN as u8;
-        }
-        self.push(flags::OWNED, &generation.emit());
-        self
-    }
-
     fn push(&mut self, flag: u16, field: &[u8]) {
         self.bytes[self.len.into()..][..field.len()].copy_from_slice(field);
         self.len += field.len() as u8;
@@ -224,8 +215,8 @@ impl SessionConnection {
     }
 
     /// Whether the server has kept a progress record for this session since its first connection.
-    /// That record counts the finished parts of an accumulation (such as an in-place sum) and
-    /// survives a server restart, so the accumulation can be resent safely.
+    /// That record counts the finished parts of a modifying request and survives a server restart,
+    /// so the request can be resent safely.
     pub(crate) fn has_progress_record(&self) -> bool {
         self.welcome().features & features::PROGRESS != 0
     }
@@ -262,7 +253,9 @@ impl SessionConnection {
             };
             // Flush immediately, so that the server copies these bytes out of the staging buffer
             // while we copy the next write into it.
-            self.send_frame(id, &OutgoingRequest::new(request.tag, staged))?;
+            let mut staged = OutgoingRequest::new(request.tag, staged);
+            staged.follows = request.follows;
+            self.send_frame(id, &staged)?;
             return self.flush();
         }
         self.send_frame(id, request)
@@ -364,9 +357,6 @@ impl SessionConnection {
             return (header, RequestPrefix::default());
         }
         let mut prefix = self.prefix;
-        if let Some(generation) = request.generation {
-            prefix = prefix.with_generation(generation);
-        }
         if let Some(retry_id) = request.retry_id {
             prefix.push(flags::RETRY_ID, &retry_id.emit());
             if request.is_repeated {
@@ -586,7 +576,9 @@ impl SessionConnection {
 
     /// Whether the connection can go back into a pool, for later calls to use.
     pub(crate) fn is_reusable(&self) -> bool {
-        self.is_clean() && !self.is_resumed && !self.is_moved
+        // Half of the request IDs leaves more than any single call can use.
+        let has_ids_left = self.last_id < limits::MAX_RESUMABLE_ID / 2;
+        self.is_clean() && !self.is_resumed && !self.is_moved && has_ids_left
     }
 
     pub(crate) fn is_broken(&self) -> bool {
@@ -599,8 +591,12 @@ impl SessionConnection {
         self.closed_by_server
     }
 
-    /// Marks the connection as broken, so that it won't be reused.
+    /// Marks the connection as broken, so that it won't be reused. Any requests that haven't left
+    /// this machine yet are discarded when it closes.
     pub(crate) fn mark_broken(&mut self) {
+        if self.in_flight > 0 {
+            self.socket.stream().discard_on_close();
+        }
         self.broken = true;
         self.clear_send_buffer();
     }

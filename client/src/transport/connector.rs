@@ -1,6 +1,7 @@
 //! Opens authenticated connections. This module builds the client's HELLO (the first message of the
 //! handshake), and supplies the credentials.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
@@ -9,6 +10,7 @@ use mcomp_wire::Status;
 use mcomp_wire::control::{Hello, features};
 
 use crate::transport::credentials::{ClientCredentials, CredentialSet};
+use crate::transport::outage::OutagePolicy;
 use crate::{Checksum, Error, Options};
 
 /// Everything that is needed to open a connection: the client's options, and the keys from the
@@ -16,6 +18,7 @@ use crate::{Checksum, Error, Options};
 #[derive(Debug)]
 pub(crate) struct Connector {
     pub(crate) options: Options,
+    pub(crate) outages: Arc<OutagePolicy>,
     credentials: ClientCredentials,
 }
 
@@ -23,6 +26,7 @@ impl Connector {
     pub(crate) fn new(options: Options) -> Result<Connector, Error> {
         Ok(Connector {
             credentials: ClientCredentials::load(&options)?,
+            outages: Arc::new(OutagePolicy::new(&options)),
             options,
         })
     }
@@ -124,6 +128,7 @@ impl Connector {
             .inspect_err(|error| tracing::debug!(server, %error, "not connected"))?;
         tracing::debug!(server, endpoint = %connection.endpoint(), "connected");
         connection.set_spin(options.spin);
+        self.outages.record_handshake();
         Ok(connection)
     }
 }

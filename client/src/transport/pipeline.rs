@@ -4,21 +4,23 @@
 //! IDs. That is only safe for a request if one of these conditions holds:
 //! - It doesn't modify memory.
 //! - The server still has the session's cached replies, so it can detect a duplicate.
-//! - It is an accumulation, and the server still has the session's *progress record*, which counts
-//!   the finished parts and survives a restart.
+//! - The server still has the session's *progress record*, which counts the finished parts of the
+//!   latest modifying request and survives a restart.
 //! - The server told us, while shutting down, that it didn't execute the request.
 //!
 //! Otherwise the pipeline fails, with an unknown outcome if a modifying request had been sent. It
-//! also fails if it makes no progress for [`Options::timeout`](crate::Options::timeout).
+//! also fails if it makes no progress for [`Options::timeout`](crate::Options::timeout). The
+//! session is then [abandoned](crate::transport::abandoned).
 //!
 //! A server that is moving to another address replies MOVED, which guarantees that it never
 //! executed the request. We then collect the remaining replies, and resend to the new address.
 //! Without that guarantee, a request that might have been executed is only resent to the original
 //! address, unless a progress record covers it, because that record moves with the memory.
 //!
-//! A progress record only counts the parts of one accumulation. To have several in flight, we link
-//! each to its predecessor, so that the server completes them strictly in order. If it rejects one
-//! for a temporary reason, it therefore rejects the later ones too, and we resend them all.
+//! A progress record only counts the parts of one request. To have several in flight, we link each
+//! modifying request to its predecessor, so that the server completes them strictly in order. If it
+//! rejects one for a temporary reason, it therefore rejects the later ones too, and we resend them
+//! all.
 //!
 //! With replication, the pipeline never reconnects. It hands its unfinished requests back to the
 //! caller, which fails over to other replicas.
@@ -26,7 +28,8 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use mcomp_net::{CallError, Cancellation, Cancelled};
+use mcomp_net::CallError;
+use mcomp_wire::control::Abandoned;
 use mcomp_wire::{Kind, Status, limits};
 
 use crate::transport::pool::{OpenError, Pool, PooledConnection, REPLICA_TIMEOUT, Reopen};
@@ -39,6 +42,8 @@ const PART_OF_LONG_WRITE: usize = 256 << 10;
 /// The number of bytes that we send to one server before we move on to the next server of the same
 /// call.
 const MAX_TURN: usize = 512 << 10;
+/// How long we wait for a reply whose timeout has passed while we were busy with other servers.
+const MAX_GRACE: Duration = Duration::from_secs(1);
 /// The lowest throughput that we expect from a replica when it receives a request and forwards it
 /// to the others. We use it to scale the timeout with the request's size.
 const MIN_BYTES_PER_SECOND: u64 = 512 << 10;
@@ -63,8 +68,8 @@ pub(crate) const SLOW_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 ///   are sent before any new request.
 /// - `moved` holds the requests that were rejected because the server is moving, oldest first. Once
 ///   there are any, we send no new requests on the current connection.
-/// - `postponed` holds the accumulations that were rejected for a temporary reason and the reads
-///   that followed them, oldest first. We resend them once nothing is in flight, and nothing before
+/// - `postponed` holds the requests that were rejected for a temporary reason and the reads that
+///   followed them, oldest first. We resend them once nothing is in flight, and nothing before
 ///   that.
 #[derive(Debug)]
 pub(crate) struct Pipeline<'p, 'a, W> {
@@ -77,8 +82,6 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     postponed: Vec<InFlight<'a>>,
     /// Why the first request in `postponed` was rejected.
     postponed_for: Option<Error>,
-    /// Whether we have sent any accumulation to unreplicated memory.
-    has_accumulated: bool,
     window: SendWindow,
     /// Set when the send window fills up. We then pause until at most this many requests are in
     /// flight, so that small requests go out in large groups instead of one per reply.
@@ -87,6 +90,8 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     /// replies that arrived before it.
     send_error: Option<CallError>,
     failure: Option<Error>,
+    /// Whether we have repeated requests after later ones might have modified memory.
+    has_repeated: bool,
     /// Whether any request that modifies memory has succeeded.
     has_changed_memory: bool,
     /// The number of reconnect attempts since the last reply, not counting MOVED replies.
@@ -103,7 +108,7 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     unfinished: Vec<(OutgoingRequest<'a>, bool)>,
     /// With replication, whether we have given up on this replica because its connection failed.
     /// Nothing more is sent to it.
-    is_abandoned: bool,
+    has_left_replica: bool,
 }
 
 /// A request that has been assigned its ID and is waiting for a reply.
@@ -133,40 +138,41 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             moved: Vec::new(),
             postponed: Vec::new(),
             postponed_for: None,
-            has_accumulated: false,
             window: SendWindow::default(),
             paused_above: None,
             send_error: None,
             failure: None,
+            has_repeated: false,
             has_changed_memory: false,
             attempts: 0,
             last_progress: Instant::now(),
             broken_since: None,
             started: 0,
             unfinished: Vec::new(),
-            is_abandoned: false,
+            has_left_replica: false,
         }
     }
 
     /// Creates a pipeline that takes over a single request after its first attempt failed with
-    /// `error`, because the connection broke or the server is moving. `is_sent` says whether the
-    /// server might have received the request.
+    /// `error`. `is_sent` says whether the server might have received the request.
     pub(crate) fn resuming(
         connection: PooledConnection<'p>,
         work: W,
-        id: u64,
-        request: OutgoingRequest<'a>,
+        (id, request): (u64, OutgoingRequest<'a>),
         is_sent: bool,
         error: CallError,
+        sink: &mut impl ReplySink,
     ) -> Self {
         let mut pipeline = Pipeline::new(connection, work);
+        let (request_len, reply_len) = request.frame_lens();
+        pipeline.window.add(request_len, reply_len);
         pipeline.in_flight.push_back(InFlight {
             id,
             request,
             is_sent,
             may_be_done: false,
         });
-        pipeline.reconnect_and_resend(error);
+        pipeline.handle_error(error, 0, sink);
         pipeline
     }
 
@@ -191,16 +197,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .clone()
             .expect("a pipeline without a failure has all replies");
         match failure {
-            Error::Unknown(error) if index >= self.started || !modifies => {
-                Error::Unavailable(error)
-            }
-            Error::Cancelled(_) if index >= self.started || !modifies => {
-                Error::Cancelled(Outcome::Fail)
-            }
+            failure if index >= self.started || !modifies => failure.of_unsent_request(),
             // A reply arrived but couldn't be decoded, so the request might have been executed.
-            Error::Protocol(_) if index < self.started && modifies => {
-                self.pool().label().partly_done(failure)
-            }
+            Error::Protocol(_) => self.pool().label().partly_done(failure),
             failure => failure,
         }
     }
@@ -218,13 +217,18 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 .any(|(request, may_be_done)| request.modifies && *may_be_done)
     }
 
+    /// Whether a read might have been repeated after a later request had modified memory.
+    pub(crate) fn has_repeated(&self) -> bool {
+        self.has_repeated
+    }
+
     /// Stops starting new requests. We still receive the replies to the requests in flight.
     pub(crate) fn stop(&mut self) {
         self.next = None;
     }
 
     fn next_to_send(&self) -> Option<&OutgoingRequest<'a>> {
-        if self.is_abandoned || !self.postponed.is_empty() {
+        if self.has_left_replica || !self.postponed.is_empty() {
             return None;
         }
         if let Some(entry) = self.to_resend.front() {
@@ -305,9 +309,6 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         let is_too_deep = request.is_scattered
             && self.in_flight.len() >= PIPELINE_DEPTH
             && self.pool().is_replicated();
-        // The server might reject the accumulation for now, and a write would then overtake it.
-        let could_overtake =
-            request.modifies && !request.is_resumable() && self.last_accumulation().is_some();
         let max_bytes = if self.pool().is_replicated() {
             SMALL_WINDOW
         } else {
@@ -316,18 +317,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.window.admits(request_len, reply_len, max_bytes)
             && self.connection.has_space_for(request)
             && !is_too_deep
-            && !could_overtake
     }
 
-    /// Returns the ID of the newest accumulation in flight, unless the memory is replicated.
-    fn last_accumulation(&self) -> Option<u64> {
-        if !self.has_accumulated {
-            return None;
-        }
-        let last = self
-            .in_flight
-            .iter()
-            .rfind(|entry| entry.request.is_resumable());
+    /// Returns the ID of the newest modifying request in flight.
+    fn last_change(&self) -> Option<u64> {
+        let last = self.in_flight.iter().rfind(|entry| entry.request.modifies);
         last.map(|entry| entry.id)
     }
 
@@ -347,9 +341,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         let mut entry = self
             .take_next_to_send()
             .expect("the caller checked that there is one");
-        if entry.request.is_resumable() && !self.pool().is_replicated() {
-            entry.request.follows = self.last_accumulation();
-            self.has_accumulated = true;
+        if entry.request.modifies && self.connection.has_progress_record() {
+            entry.request.follows = self.last_change();
         }
         let could_deadlock = self.window.could_deadlock(request_len, reply_len);
         self.window.add(request_len, reply_len);
@@ -412,7 +405,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .connection
             .receive_into(first.id, &first.request, deadline, sink)
         {
-            // This read has overtaken an accumulation, so we discard its result and repeat it.
+            // This read has overtaken an earlier request, so we discard its result and repeat it.
             Ok(_) if !first.request.modifies && !self.postponed.is_empty() => {
                 self.postpone_oldest()
             }
@@ -420,6 +413,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 self.pool().health().record_reply();
                 let request = self.complete_oldest();
                 self.has_changed_memory |= request.modifies;
+                self.has_repeated |= !self.postponed.is_empty();
                 if !self.moved.is_empty() {
                     self.keep_order(&request);
                 }
@@ -429,43 +423,62 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                     self.fail_after_reply(error, request.modifies);
                 }
             }
-            Err(CallError::Rejected { status, .. })
-                if !self.connection.is_closed_by_server()
-                    && self.pool().is_replicated()
-                    && is_for_other_replica(status) =>
-            {
-                self.pool()
-                    .retry_ids()
-                    .advance_past(self.connection.block_clock());
-                let mut request = self.complete_oldest();
-                let may_be_done = status == Status::Unknown;
-                if status == Status::RetryExpired {
-                    request.retry_id = None;
-                }
-                self.unfinished.push((request, may_be_done));
+            Err(error) => self.handle_error(error, index, sink),
+        }
+    }
+
+    /// Handles the failure of the oldest request in flight, or of the whole connection.
+    fn handle_error(&mut self, error: CallError, index: usize, sink: &mut impl ReplySink) {
+        let (status, message) = match error {
+            CallError::Rejected { status, message } if !self.connection.is_closed_by_server() => {
+                (status, message)
             }
-            Err(CallError::Rejected {
-                status: Status::Moved,
-                ..
-            }) if !self.connection.is_closed_by_server() => {
-                let entry = self.pop_oldest();
-                self.moved.push(InFlight {
-                    is_sent: false,
-                    may_be_done: entry.has_parts_done(),
-                    ..entry
-                });
+            error => return self.reconnect_and_resend(error),
+        };
+        if self.pool().is_replicated() && is_for_other_replica(status) {
+            self.pool()
+                .retry_ids()
+                .advance_past(self.connection.block_clock());
+            let mut request = self.complete_oldest();
+            if status == Status::RetryExpired {
+                request.retry_id = None;
             }
-            Err(CallError::Rejected { status, message })
-                if !self.connection.is_closed_by_server() =>
-            {
-                let error = self.pool().label().rejected(status, message);
-                if first.request.is_resumable() {
-                    return self.handle_rejected_accumulation(error, index, sink);
-                }
-                self.complete_oldest();
-                self.fail(error);
-            }
-            Err(error) => self.reconnect_and_resend(error),
+            self.unfinished.push((request, status == Status::Unknown));
+            return;
+        }
+        let has_record = self.connection.has_progress_record();
+        let mut entry = self.pop_oldest();
+        entry.is_sent = false;
+        if status == Status::Moved {
+            // MOVED doesn't undo the parts that the server applied before it restarted.
+            entry.may_be_done &= has_record;
+            self.moved.push(entry);
+            return;
+        }
+        // With a progress record, UNKNOWN means that the request has stopped at a block that is
+        // unavailable for now, and that we can resume it there.
+        let is_interrupted = status == Status::Unknown && has_record;
+        entry.may_be_done |= is_interrupted;
+        self.has_repeated |= is_interrupted;
+        // Without a progress record, the server doesn't hold back the changes behind this one.
+        let would_reorder = entry.request.modifies && !has_record && self.last_change().is_some();
+        let error = self.pool().label().rejected(status, message);
+        if is_interrupted || (error.is_transient() && !would_reorder) {
+            self.postponed_for.get_or_insert(error);
+            self.postponed.push(entry);
+            return;
+        }
+        // This answer is final, so the requests behind it get a new timeout.
+        self.attempts = 0;
+        self.broken_since = None;
+        // The server might have applied part of the request before it restarted.
+        let error = if entry.may_have_modified() && has_record {
+            error.into_unknown(self.pool().label())
+        } else {
+            error
+        };
+        if let Err(error) = sink.reject(index, entry.request.tag, error) {
+            self.fail(error);
         }
     }
 
@@ -482,33 +495,6 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Handles the rejection of the oldest request in flight, which is an accumulation. If the
-    /// error is temporary, for example because the server has only just restarted, we will resend
-    /// it.
-    fn handle_rejected_accumulation(
-        &mut self,
-        error: Error,
-        index: usize,
-        sink: &mut impl ReplySink,
-    ) {
-        if error.is_transient() {
-            self.postponed_for.get_or_insert(error);
-            return self.postpone_oldest();
-        }
-        // This answer is final, so the requests behind it get a new timeout.
-        self.broken_since = None;
-        let entry = self.pop_oldest();
-        // The server might have applied part of the accumulation before it restarted.
-        let error = if entry.may_be_done {
-            error.into_unknown(self.pool().label())
-        } else {
-            error
-        };
-        if let Err(error) = sink.reject(index, entry.request.tag, error) {
-            self.fail(error);
-        }
-    }
-
     fn postpone_oldest(&mut self) {
         let entry = self.pop_oldest();
         self.postponed.push(InFlight {
@@ -518,16 +504,19 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     }
 
     /// Pauses, and then queues the postponed requests for resending. Fails with `error` instead if
-    /// the timeout has passed.
+    /// the client doesn't wait, or the timeout has passed.
     fn resend_postponed(&mut self, error: Error) {
-        let pool = self.pool();
+        let outages = self.pool().outages();
         let mut entries = std::mem::take(&mut self.postponed);
         entries.extend(self.to_resend.drain(..));
-        if self.failure.is_some() {
+        // A linked request might only have been rejected because its predecessor was.
+        let is_under_way =
+            entries[0].request.follows.is_some() || entries.iter().any(InFlight::may_have_modified);
+        if self.failure.is_some() || !(is_under_way || outages.waits_after(&error)) {
             return self.drop_and_fail(entries, error);
         }
-        let deadline = *self.broken_since.get_or_insert_with(Instant::now) + pool.timeout();
-        match pause(deadline, pool.cancellation()) {
+        let began = *self.broken_since.get_or_insert_with(Instant::now);
+        match outages.pause(began, &error) {
             Ok(true) => self.to_resend.extend(entries),
             Ok(false) => self.drop_and_fail(entries, error),
             Err(cancelled) => self.drop_and_fail(entries, cancelled.into()),
@@ -555,7 +544,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         {
             timeout = timeout.min(replica_timeout(&first.request));
         }
-        (self.last_progress + timeout).max(Instant::now() + timeout / 8)
+        (self.last_progress + timeout).max(Instant::now() + MAX_GRACE.min(timeout / 8))
     }
 
     /// Removes the oldest request in flight after its reply has arrived, and resets the reconnect
@@ -611,8 +600,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.window = SendWindow::default();
         self.paused_above = None;
         self.send_error = None;
-        if self.pool().is_replicated() && !matches!(error, CallError::Cancelled(_)) {
-            return self.abandon(&error);
+        if self.pool().is_replicated() {
+            return self.leave_replica(&error);
         }
         let is_unexecuted = is_leaving(&error);
         while let Some(mut entry) = self.in_flight.pop_back() {
@@ -629,33 +618,46 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             .make_contiguous()
             .sort_by_key(|entry| entry.id);
         if let Err(error) = self.reconnect(error) {
+            if self.to_resend.iter().any(InFlight::may_have_modified) {
+                // The server closes the session's connection when it settles it, so no other call
+                // must be using that one.
+                self.connection.mark_broken();
+                let session = Abandoned::Session(self.connection.session());
+                self.pool().abandoned().add(&[session]);
+            }
             self.to_resend.clear();
             self.fail(error);
         }
     }
 
-    /// Gives up on this replica after its connection has failed. All unanswered requests are set
-    /// aside, so that the caller can retry them on other replicas.
-    fn abandon(&mut self, error: &CallError) {
-        self.pool().health().record_failure();
-        self.is_abandoned = true;
+    /// Gives up on this replica after its connection has failed or the call was cancelled. All
+    /// unanswered requests are set aside, so that the caller can retry them on other replicas.
+    fn leave_replica(&mut self, error: &CallError) {
+        self.has_left_replica = true;
         let is_unexecuted = is_leaving(error);
-        let entries = self.in_flight.drain(..).chain(self.to_resend.drain(..));
-        self.unfinished
-            .extend(entries.map(|entry| (entry.request, entry.is_sent && !is_unexecuted)));
+        for entry in self.in_flight.drain(..) {
+            let may_be_done = entry.is_sent && !is_unexecuted;
+            self.unfinished.push((entry.request, may_be_done));
+        }
+        if matches!(error, CallError::Cancelled(_)) {
+            // `combined_result` makes the outcome unknown if any of these requests modifies memory.
+            self.fail(Error::Cancelled(Outcome::Fail));
+        } else {
+            self.pool().health().record_failure();
+        }
     }
 
     /// With replication, returns the requests that must be retried on another replica. Each comes
     /// with a flag that says whether this replica might have executed it.
     pub(crate) fn into_unfinished(mut self) -> impl Iterator<Item = (OutgoingRequest<'a>, bool)> {
-        let is_abandoned = self.is_abandoned;
+        let has_left_replica = self.has_left_replica;
         let has_failed = self.failure.is_some();
         let rest = self
             .next
             .take()
             .into_iter()
             .chain(self.work)
-            .filter(move |_| is_abandoned && !has_failed);
+            .filter(move |_| has_left_replica && !has_failed);
         self.unfinished
             .into_iter()
             .chain(rest.map(|request| (request, false)))
@@ -667,78 +669,86 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         let pool = self.pool();
         let timeout = self.pool().timeout();
         let may_be_done = self.to_resend.iter().any(InFlight::may_have_modified);
-        if !matches!(error, CallError::Lost(_)) && !is_leaving(&error) {
+        let is_temporary = match &error {
+            CallError::Lost(_) => true,
+            CallError::Rejected {
+                status: Status::Busy,
+                ..
+            } => pool.outages().waits(),
+            error => is_leaving(error),
+        };
+        if !is_temporary {
             return Err(pool.label().no_reply(error, may_be_done, timeout));
         }
-        let is_resumable = self
-            .to_resend
-            .iter()
-            .all(|entry| entry.request.is_resumable() || !entry.may_have_modified());
-        let needs_record = is_resumable && self.connection.has_progress_record();
+        let had_record = self.connection.has_progress_record();
         let is_moved = is_moved(&error);
-        let how = if may_be_done && !needs_record {
+        let how = if may_be_done && !had_record {
             Reopen::SameProcess
         } else if !may_be_done && is_moved {
             Reopen::NewSession
         } else {
             Reopen::SameSession
         };
-        let mut last = pool.label().no_reply(error, may_be_done, timeout);
-        // Measure the timeout from the first failure since the last reply. Otherwise, a server that
-        // keeps accepting connections and then dropping them would make us retry forever.
-        let deadline = *self.broken_since.get_or_insert_with(Instant::now) + timeout;
-        loop {
-            match self.prepare_attempt(is_moved, deadline) {
-                Ok(true) => {}
-                Ok(false) => return Err(last),
-                Err(error) if may_be_done => return Err(error.into_unknown(pool.label())),
-                Err(error) => return Err(error),
-            }
-            self.attempts += 1;
-            let error = match self.connection.reopen(how) {
-                Ok(_) if !may_be_done => return Ok(()),
-                Ok(_) if needs_record && self.connection.has_progress_record() => return Ok(()),
-                // The server still has the session's cached replies. For an accumulation whose
-                // progress record was lost, that isn't enough, because the replies don't cover
-                // parts that were applied before a server restart.
-                Ok(has_cached_replies) if has_cached_replies && !needs_record => return Ok(()),
-                Ok(_) => {
-                    return Err(pool.label().unknown(
-                        "the server was restarted before it replied, or this client has a new \
-                         address",
-                    ));
-                }
-                Err(OpenError::Permanent(error)) if !may_be_done => return Err(error),
-                Err(OpenError::NoListener(error)) if needs_record => error,
-                // The server process that knew our session has exited or won't accept us, so no
-                // further attempt could tell us the outcome.
-                Err(OpenError::Permanent(error) | OpenError::NoListener(error)) if may_be_done => {
-                    return Err(error.into_unknown(pool.label()));
-                }
-                Err(
-                    OpenError::Permanent(error)
-                    | OpenError::NoListener(error)
-                    | OpenError::TryLater(error),
-                ) => error,
-            };
-            last = if may_be_done {
-                pool.label().unknown(error.to_string())
+        let give_up = |error: Error| {
+            if may_be_done {
+                error.into_unknown(pool.label())
             } else {
                 error
+            }
+        };
+        let mut last = pool.label().no_reply(error, false, timeout);
+        // Measure the timeout from the first failure since the last reply. Otherwise, a server that
+        // keeps accepting connections and then dropping them would make us retry forever.
+        let began = *self.broken_since.get_or_insert_with(Instant::now);
+        let has_cached_replies = loop {
+            if !self
+                .prepare_attempt(is_moved, began, &last)
+                .map_err(give_up)?
+            {
+                return Err(give_up(last));
+            }
+            self.attempts += 1;
+            last = match self.connection.reopen(how) {
+                Ok(has_cached_replies) => break has_cached_replies,
+                Err(OpenError::Permanent(error)) => return Err(give_up(error)),
+                // The process with our cached replies has exited, so no further attempt could tell
+                // us the outcome.
+                Err(OpenError::NoListener(error)) if how == Reopen::SameProcess => {
+                    return Err(give_up(error));
+                }
+                Err(OpenError::NoListener(error) | OpenError::TryLater(error)) => error,
             };
+        };
+        if !may_be_done {
+            return Ok(());
         }
+        // If our progress record was lost, the cached replies aren't enough, because they don't
+        // cover parts that were applied before a restart.
+        let is_safe = if had_record {
+            self.connection.has_progress_record()
+        } else {
+            has_cached_replies
+        };
+        if !is_safe {
+            return Err(pool.label().unknown(
+                "the server no longer knows this client's session, or the client has a new address",
+            ));
+        }
+        let has_reads = self.to_resend.iter().any(|entry| !entry.request.modifies);
+        self.has_repeated |= has_reads || !has_cached_replies;
+        Ok(())
     }
 
     /// Backs off before a reconnect attempt, except the first one. If the server is moving, also
     /// refreshes the server list. Returns `false` if there is no time left for another attempt.
-    fn prepare_attempt(&self, is_moved: bool, deadline: Instant) -> Result<bool, Error> {
+    fn prepare_attempt(&self, is_moved: bool, began: Instant, last: &Error) -> Result<bool, Error> {
         let pool = self.pool();
         let is_in_time = match self.attempts {
             0 => true,
-            attempts if is_moved => {
-                pause_for(moved_delay(attempts), deadline, pool.cancellation())?
-            }
-            _ => pause(deadline, pool.cancellation())?,
+            attempts if is_moved => pool
+                .outages()
+                .pause_for(moved_delay(attempts), began, last)?,
+            _ => pool.outages().pause(began, last)?,
         };
         if is_in_time && is_moved {
             pool.refresh_after_moved(self.connection.address())?;
@@ -751,12 +761,6 @@ impl InFlight<'_> {
     /// Whether the request might have modified memory on an earlier connection.
     fn may_have_modified(&self) -> bool {
         self.may_be_done && self.request.modifies
-    }
-
-    /// Whether this is an accumulation that might have been partly applied before the server
-    /// restarted. A later MOVED reply doesn't undo those parts.
-    fn has_parts_done(&self) -> bool {
-        self.may_be_done && self.request.is_resumable()
     }
 }
 
@@ -793,28 +797,6 @@ fn moved_error() -> CallError {
 /// at a few milliseconds, because any delay here adds to the downtime that the program sees.
 fn moved_delay(attempts: u32) -> Duration {
     Duration::from_millis(fastrand::u64(2..=3) << attempts.min(4))
-}
-
-/// Sleeps for a random 10 to 100 ms before a retry, so that many clients don't all reconnect at the
-/// same instant. Returns `false` without sleeping if the pause would reach `deadline`.
-pub(crate) fn pause(deadline: Instant, cancellation: &Cancellation) -> Result<bool, Cancelled> {
-    pause_for(
-        Duration::from_millis(fastrand::u64(10..=100)),
-        deadline,
-        cancellation,
-    )
-}
-
-fn pause_for(
-    pause: Duration,
-    deadline: Instant,
-    cancellation: &Cancellation,
-) -> Result<bool, Cancelled> {
-    let is_in_time = Instant::now() + pause < deadline;
-    if is_in_time {
-        cancellation.sleep(pause)?;
-    }
-    Ok(is_in_time)
 }
 
 /// Checks that a reply's body has the length that the request calls for, and returns the body.

@@ -3,7 +3,7 @@
 //!
 //! An idle connection is either in the lock-free thread cache or in a list under the pool's lock
 //! (see `checkout.rs`). A call that needs several servers checks out their connections in order of
-//! server ID, so two calls can't deadlock.
+//! server ID, also after a failover, so two calls can't deadlock.
 //!
 //! The pool also makes sure that all its connections reach the same memory. It remembers the
 //! memory's identity from the first handshake, and rejects later connections if the memory has
@@ -28,7 +28,9 @@ use crate::error::ServerLabel;
 use crate::health::ServerHealth;
 use crate::lock::{Condvar, Mutex};
 use crate::records::ServerAddress;
+use crate::transport::abandoned::AbandonedRequests;
 use crate::transport::connection::SessionConnection;
+use crate::transport::outage::OutagePolicy;
 use crate::transport::request::OutgoingRequest;
 use crate::transport::retry_ids::RetryIds;
 use crate::transport::segment::{LocalRead, LocalSegment, SegmentOffer};
@@ -48,10 +50,12 @@ pub(crate) const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 pub(crate) struct Pool {
     label: ServerLabel,
     list: Arc<ServerList>,
-    /// This and the next two fields are copied from the options, because every request reads them.
+    /// This and the next three fields are copied from `list`, because every request reads them.
     timeout: Duration,
     is_replicated: bool,
     cancellation: Cancellation,
+    outages: Arc<OutagePolicy>,
+    abandoned: AbandonedRequests,
     retry_ids: RetryIds,
     health: ServerHealth,
     /// The identity of the server's memory, from the first handshake since the program last called
@@ -135,6 +139,8 @@ impl Pool {
             timeout: list.options().timeout,
             is_replicated: list.options().replicas > 1,
             cancellation: list.options().cancellation.clone(),
+            outages: Arc::clone(&list.connector().outages),
+            abandoned: AbandonedRequests::default(),
             list,
             retry_ids: RetryIds::new(),
             health: ServerHealth::default(),
@@ -151,10 +157,11 @@ impl Pool {
     }
 
     /// Initializes a forked child's new pool from its parent's pool. The child inherits the
-    /// identity of the server's memory, so that it also notices a restore, but none of the
-    /// connections.
+    /// identity of the server's memory, so that it also notices a restore, and the abandoned
+    /// requests, but none of the connections.
     pub(crate) fn inherit(&self, parents: &Pool) {
         parents.close_copies();
+        self.abandoned.inherit(&parents.abandoned);
         self.memory.store(parents.memory.load_full());
         self.state.lock().cluster_id = parents.state.try_lock().and_then(|state| state.cluster_id);
         self.reconnect_epoch.store(
@@ -188,6 +195,17 @@ impl Pool {
     /// these IDs to deduplicate requests.
     pub(crate) fn retry_ids(&self) -> &RetryIds {
         &self.retry_ids
+    }
+
+    #[inline]
+    pub(crate) fn outages(&self) -> &OutagePolicy {
+        &self.outages
+    }
+
+    /// Returns the requests for this server's address range on which the client has given up.
+    #[inline]
+    pub(crate) fn abandoned(&self) -> &AbandonedRequests {
+        &self.abandoned
     }
 
     pub(crate) fn health(&self) -> &ServerHealth {
@@ -302,6 +320,10 @@ impl Pool {
     /// [`LocalRead::Done`].
     #[inline(always)]
     pub(crate) fn read_local(&self, range: StridedRange<'_>, buffer: &mut [u8]) -> Option<u64> {
+        // An abandoned write could still change the bytes, and only a request can settle it.
+        if !self.abandoned.is_empty() {
+            return None;
+        }
         let segment = self.segment.load();
         let Some(segment) = &*segment else {
             return if self.has_offer.load(Ordering::Relaxed) {

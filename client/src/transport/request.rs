@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use mcomp_pager::mapped_address;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{Generation, HEADER_LEN, Kind, Request, limits};
+use mcomp_wire::{HEADER_LEN, Kind, Request, limits};
 
 use crate::Error;
 use crate::transport::scattered::is_scattered;
@@ -45,9 +45,7 @@ pub(crate) struct OutgoingRequest<'a> {
     /// Whether the request has so many ranges that a replica might queue it, in which case we allow
     /// more time. See [`crate::transport::scattered`].
     pub(crate) is_scattered: bool,
-    /// The allocation that the request accesses, if that differs from the rest of the call.
-    pub(crate) generation: Option<Generation>,
-    /// For an accumulation, the ID of an earlier one that was still unanswered when we sent it.
+    /// For a modifying request, the ID of an earlier one that was still unanswered when we sent it.
     pub(crate) follows: Option<u64>,
     reply_len: usize,
     body: RequestBody<'a>,
@@ -145,7 +143,6 @@ impl<'a> OutgoingRequest<'a> {
             retry_id: None,
             is_repeated: false,
             is_scattered: false,
-            generation: None,
             follows: None,
             reply_len,
             body,
@@ -170,12 +167,6 @@ impl<'a> OutgoingRequest<'a> {
             RequestBody::Request(request) => request.body_len(),
         };
         (HEADER_LEN + body, HEADER_LEN + self.reply_len)
-    }
-
-    /// Whether a restarted server can continue this request where its predecessor stopped. Only
-    /// accumulations can be resumed, because the server records their progress in shared memory.
-    pub(crate) fn is_resumable(&self) -> bool {
-        self.kind == Kind::Accumulate
     }
 
     /// Returns the expected length of the reply's body in bytes. For a batch, this assumes that no
@@ -263,11 +254,15 @@ pub(crate) trait ReplySink {
     /// Handles the body of one reply. Returning an error fails the pipeline.
     fn deliver(&mut self, pipeline: usize, tag: u64, body: &[u8]) -> Result<(), Error>;
 
-    /// Handles an accumulation that the server has rejected for good. Returning an error, as we do
-    /// by default, fails the pipeline.
+    /// Handles a request that the server has rejected for good. Returning an error, as we do by
+    /// default, fails the pipeline.
     fn reject(&mut self, _pipeline: usize, _tag: u64, error: Error) -> Result<(), Error> {
         Err(error)
     }
+
+    /// Notes that the pipeline had to repeat requests after later ones might have modified memory.
+    /// This only matters to a call that both reads and writes.
+    fn note_repetition(&mut self, _pipeline: usize) {}
 }
 
 impl<F: FnMut(usize, u64, &[u8]) -> Result<(), Error>> ReplySink for F {

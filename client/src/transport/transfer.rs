@@ -6,10 +6,8 @@
 
 use std::time::Instant;
 
-use mcomp_net::CallError;
-use mcomp_wire::Status;
-
 use crate::Error;
+use crate::transport::outage::SharedTimeout;
 use crate::transport::pipeline::{Pipeline, checked_body};
 use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::request::{OutgoingRequest, ReplySink};
@@ -32,9 +30,16 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     on_failure: OnFailure,
     sink: &mut impl ReplySink,
 ) {
+    let _timeout = SharedTimeout::begin();
     while pipelines.iter().any(Pipeline::is_open) {
+        let mut must_stop = false;
         for pipeline in pipelines.iter_mut() {
+            // If several servers are frozen, sending to each would block for a whole timeout.
+            if must_stop {
+                pipeline.stop();
+            }
             pipeline.send_turn();
+            must_stop |= on_failure == OnFailure::StopAll && pipeline.failure().is_some();
         }
         for (index, pipeline) in pipelines.iter_mut().enumerate() {
             if pipeline.should_receive() {
@@ -49,6 +54,11 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
             for pipeline in pipelines.iter_mut() {
                 pipeline.stop();
             }
+        }
+    }
+    for (index, pipeline) in pipelines.iter().enumerate() {
+        if pipeline.has_repeated() {
+            sink.note_repetition(index);
         }
     }
 }
@@ -91,8 +101,7 @@ pub(crate) fn deliver(
 /// Sends a single request and passes its reply to `sink`. This is the fast path for small calls,
 /// which avoids setting up a pipeline.
 ///
-/// If the connection breaks or the server moves, we fall back to a pipeline, which reconnects and
-/// resends.
+/// If the request fails, we fall back to a pipeline, which waits, reconnects and resends.
 pub(crate) fn run_single(
     mut connection: PooledConnection<'_>,
     request: OutgoingRequest<'_>,
@@ -120,19 +129,14 @@ pub(crate) fn run_single(
                 Err(error)
             }
         }
-        Err(CallError::Rejected { status, message })
-            if !connection.is_broken() && status != Status::Moved =>
-        {
-            Err(pool.label().rejected(status, message))
-        }
         Err(error) => {
             let mut pipelines = [Pipeline::resuming(
                 connection,
                 std::iter::empty(),
-                id,
-                request,
+                (id, request),
                 is_sent,
                 error,
+                sink,
             )];
             run_pipelines(&mut pipelines, OnFailure::StopAll, sink);
             combined_result(&pipelines)

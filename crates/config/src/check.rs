@@ -28,6 +28,8 @@ const COUNT_MAX: i64 = 1_000_000;
 const BUFFER_BUDGET_BYTES_MIN: u64 = 1 << 20;
 
 const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
+/// The default of [`ClientConfig::command_timeout`].
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const EVERY: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
 const SPIN: RangeInclusive<Duration> = Duration::from_micros(1)..=Duration::from_millis(1);
@@ -334,8 +336,15 @@ impl Checker {
         let unix = self.boolean("client.unix");
         let segment = self.boolean("client.segment");
         let checksum = self.read("client.checksum", checksum);
+        let entry = self.raw.entries.get("client.timeout");
+        let is_default = entry.is_some_and(|entry| entry.origin == Origin::Default);
         Some(ClientConfig {
             timeout: timeout?,
+            command_timeout: if is_default {
+                COMMAND_TIMEOUT
+            } else {
+                timeout?
+            },
             connect_timeout: connect_timeout?,
             max_connections: max_connections?,
             unix: unix?,

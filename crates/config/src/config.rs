@@ -169,8 +169,11 @@ pub struct LimitsConfig {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ClientConfig {
-    /// How long a request can go without making progress before it fails.
+    /// How long a program's call waits for a server that is away or makes no progress.
     pub timeout: Duration,
+    /// The same for mcomp's own commands and processes, which report an outage instead of sitting
+    /// it out. It equals `timeout` if that key is set, and has a shorter default.
+    pub command_timeout: Duration,
     /// Timeout for establishing a connection, including the handshake.
     pub connect_timeout: Duration,
     /// Maximum number of connections that one client opens to each server.

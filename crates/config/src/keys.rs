@@ -53,7 +53,7 @@ pub(crate) const KEYS: [ConfigKey; 46] = [
     key("limits.write_timeout", Text("10s")),
     key("limits.retry_window", Text("60s")),
     key("limits.buffer_budget", Text("256MiB")),
-    key("client.timeout", Text("5s")),
+    key("client.timeout", Text("30s")),
     key("client.connect_timeout", Text("2s")),
     key("client.max_connections", Text("64")),
     key("client.unix", Text("true")),

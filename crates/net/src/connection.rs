@@ -14,11 +14,12 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::call_error::{CallError, closed};
-use crate::cancel::{is_cancelled, is_timeout};
+use crate::cancel::is_cancelled;
 use crate::frame::{FillResult, ReceiveBuffer, ReceivedFrame, finish_frame};
 use crate::peer::check_server_user;
 use crate::plaintext::request_plaintext;
 use crate::tls::explain_tls_error;
+use crate::waits::Waits;
 use crate::{
     BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, WriteProgress,
 };
@@ -102,7 +103,7 @@ pub struct Connection {
     timeouts: Timeouts,
     spin: Duration,
     next_id: u64,
-    cancellation: Cancellation,
+    waits: Waits,
 }
 
 impl Connection {
@@ -160,7 +161,7 @@ impl Connection {
             timeouts,
             spin: Duration::ZERO,
             next_id: 0,
-            cancellation: cancellation.clone(),
+            waits: Waits::new(cancellation.clone()),
         };
         connection.set_request_timeout(timeouts.connect.saturating_sub(began.elapsed()))?;
         let mut welcome: Welcome = connection
@@ -193,9 +194,7 @@ impl Connection {
     pub fn set_request_timeout(&mut self, timeout: Duration) -> io::Result<()> {
         self.timeouts.request = timeout;
         self.stream.set_timeout(Some(
-            self.cancellation
-                .max_wait(timeout)
-                .max(Duration::from_millis(1)),
+            self.waits.max_wait(timeout).max(Duration::from_millis(1)),
         ))
     }
 
@@ -208,6 +207,16 @@ impl Connection {
     /// Sets how long to busy-poll for a reply before blocking. The default is zero.
     pub fn set_spin(&mut self, spin: Duration) {
         self.spin = spin;
+    }
+
+    /// Calls `report` several times a second while a send or a receive is blocked. Its argument is
+    /// the approximate time since that wait began.
+    pub fn on_long_wait(
+        &mut self,
+        report: impl Fn(Duration) + Send + Sync + 'static,
+    ) -> io::Result<()> {
+        self.waits.set_report(Box::new(report));
+        self.set_request_timeout(self.timeouts.request)
     }
 
     /// Serializes and sends a control request, then waits for the reply and deserializes it.
@@ -287,7 +296,7 @@ impl Connection {
             }
             write_all(
                 &mut self.stream,
-                &self.cancellation,
+                &mut self.waits,
                 self.timeouts.request,
                 &mut [IoSlice::new(&self.out)],
             )
@@ -297,7 +306,7 @@ impl Connection {
             slices.extend(parts.iter().map(|part| IoSlice::new(part)));
             write_all(
                 &mut self.stream,
-                &self.cancellation,
+                &mut self.waits,
                 self.timeouts.request,
                 &mut slices,
             )
@@ -308,7 +317,7 @@ impl Connection {
     pub fn send_frames(&mut self, frames: &[u8]) -> Result<(), CallError> {
         write_all(
             &mut self.stream,
-            &self.cancellation,
+            &mut self.waits,
             self.timeouts.request,
             &mut [IoSlice::new(frames)],
         )
@@ -326,7 +335,7 @@ impl Connection {
         IoSlice::advance_slices(&mut rest, sent);
         write_all(
             &mut self.stream,
-            &self.cancellation,
+            &mut self.waits,
             self.timeouts.request,
             rest,
         )
@@ -347,7 +356,7 @@ impl Connection {
 
     /// Waits until `deadline` for the next frame, and returns it regardless of its status.
     pub fn receive_any(&mut self, deadline: Instant) -> Result<ReceivedFrame, CallError> {
-        self.cancellation.check_if_already_cancelled()?;
+        self.waits.cancellation.check_if_already_cancelled()?;
         loop {
             if let Some(received) = self.take()? {
                 return Ok(received);
@@ -396,7 +405,7 @@ impl Connection {
         kind: Kind,
         target: &mut [u8],
     ) -> Result<Option<ReceivedFrame>, CallError> {
-        self.cancellation.check_if_already_cancelled()?;
+        self.waits.cancellation.check_if_already_cancelled()?;
         let corrects = self.handshake.welcome.features & features::CORRECTIONS != 0;
         let is_match = |header: &Header| {
             let status = Status::from_wire(header.status);
@@ -578,11 +587,12 @@ impl Connection {
 
     /// Handles a socket error, and returns `Ok` if the caller should keep waiting.
     ///
-    /// If the call can be cancelled, the socket's timeout is just one cancellation polling
-    /// interval. A socket timeout then doesn't mean that the request has timed out.
+    /// The socket's timeout can be just one step of a longer wait, so a socket timeout doesn't
+    /// always mean that the request has timed out.
     #[cold]
-    fn resume_after(&self, error: io::Error, deadline: Instant) -> Result<(), CallError> {
-        resume_after(error, &self.cancellation, self.timeouts.request, deadline)
+    fn resume_after(&mut self, error: io::Error, deadline: Instant) -> Result<(), CallError> {
+        self.waits
+            .resume_after(error, self.timeouts.request, deadline)
     }
 }
 
@@ -595,32 +605,11 @@ impl Drop for Connection {
     }
 }
 
-/// Handles a socket error, and returns `Ok` if the caller should keep waiting. That is the case
-/// only if the socket timed out after a cancellation polling interval, the call hasn't been
-/// cancelled, and `deadline` hasn't passed.
-fn resume_after(
-    error: io::Error,
-    cancellation: &Cancellation,
-    timeout: Duration,
-    deadline: Instant,
-) -> Result<(), CallError> {
-    if !is_timeout(&error) {
-        return Err(CallError::Lost(error));
-    }
-    cancellation.check()?;
-    let is_step = cancellation.max_wait(timeout) < timeout && Instant::now() < deadline;
-    if is_step {
-        Ok(())
-    } else {
-        Err(CallError::TimedOut(timeout))
-    }
-}
-
 /// Sends all of `parts`. `timeout` limits how long we wait without making progress, not the total
 /// time.
 fn write_all(
     stream: &mut Stream,
-    cancellation: &Cancellation,
+    waits: &mut Waits,
     timeout: Duration,
     mut parts: &mut [IoSlice<'_>],
 ) -> Result<(), CallError> {
@@ -642,7 +631,7 @@ fn write_all(
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
                 let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
-                resume_after(error, cancellation, timeout, deadline)?;
+                waits.resume_after(error, timeout, deadline)?;
             }
         }
     }

@@ -68,6 +68,7 @@ pub mod socket_name;
 mod spinning;
 mod stream;
 pub mod tls;
+mod waits;
 
 pub use accept::acceptor::{AcceptError, ConnectionHandler, accept};
 pub use accept::admission::admit;

@@ -171,6 +171,15 @@ impl Stream {
         }
     }
 
+    /// Makes closing a TCP socket reset the connection and discard any unsent data. Otherwise the
+    /// kernel would keep retransmitting that data, even after this process has exited.
+    pub fn discard_on_close(&self) {
+        if !self.is_unix && self.is_own() {
+            // If this fails, the connection is already gone, and so is its data.
+            let _ = self.socket.set_linger(Some(Duration::ZERO));
+        }
+    }
+
     /// Shuts down the sending direction, without blocking. The peer can read everything that we
     /// have sent, followed by end-of-file.
     pub fn finish_writing(&self) {

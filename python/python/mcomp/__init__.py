@@ -71,8 +71,8 @@ def connect(
     seeds : str or sequence of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
-        Seconds that a request can go without progress before it fails. Defaults to the
-        ``client.timeout`` setting.
+        Seconds that a call waits for a server that is away or silent. Defaults to the
+        ``client.timeout`` setting, which is 30 unless you change it.
 
     Returns
     -------

@@ -34,8 +34,9 @@ class Cluster:
     Its methods are also available as module-level functions, such as `mcomp.create`, which use the
     default cluster. A client can be shared between threads, and keeps working after a fork.
 
-    Besides the errors that each method lists, any call that needs a server can raise
-    `ConnectionError`, `TimeoutError` or another `mcomp.Error`. See :doc:`/docs/reference/errors`.
+    If a server restarts, a call waits for it and takes effect exactly once. Besides the errors that
+    each method lists, any call that needs a server can raise `ConnectionError`, `TimeoutError` or
+    another `mcomp.Error`. See :doc:`/docs/reference/errors`.
 
     Parameters
     ----------
@@ -45,7 +46,7 @@ class Cluster:
     seeds : str or iterable of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
-        Seconds that a request can go without progress before it fails.
+        Seconds that a call waits for a server that is away or silent.
 
     Raises
     ------

@@ -183,7 +183,7 @@ impl Resume {
         }
         let cluster = Cluster::with_options(Options {
             role: Role::Admin,
-            ..Options::from_config(config)
+            ..Options::for_command(config)
         })?;
         let is_same_size = config.n() as usize == self.meta.n() && config.k() == self.meta.k_bytes;
         let loaded = if !is_same_size

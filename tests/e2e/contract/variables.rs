@@ -24,7 +24,7 @@ fn a_flag_wins_over_a_variable_over_the_file_over_the_default() {
     let show = ["config", "show", "--json"];
     assert_eq!(
         timeout(plain.command(&show)),
-        (json!("5s"), json!("default"))
+        (json!("30s"), json!("default"))
     );
     let cluster = setup().with("[client]\ntimeout = \"7s\"").prepare();
     assert_eq!(

@@ -230,14 +230,23 @@ impl Cluster {
 impl Cluster {
     /// A new client.
     pub(crate) fn client(&self) -> Client {
-        Client::connect(&self.config()).expect("a client")
+        Client::with_options(self.client_options()).expect("a client")
     }
 
     /// A new client that uses TCP only, as if it were on another machine.
     pub(crate) fn remote_client(&self) -> Client {
-        let mut options = mcomp_client::Options::from_config(&self.config());
+        let mut options = self.client_options();
         (options.segment, options.unix) = (false, false);
         Client::with_options(options).expect("a client")
+    }
+
+    /// The options of a program, but with the shorter default timeout of commands, because many tests
+    /// wait for a call to fail.
+    fn client_options(&self) -> mcomp_client::Options {
+        mcomp_client::Options {
+            fail_fast: false,
+            ..mcomp_client::Options::for_command(&self.config())
+        }
     }
 
     /// An `mcomp` command for this cluster.

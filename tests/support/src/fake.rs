@@ -1,7 +1,7 @@
 //! A server whose faults the test scripts.
 //!
 //! It has plain memory and stores the replies of sessions. For each request for memory, the script
-//! decides what happens. Leaves out secrets, TLS and the Unix socket.
+//! decides what happens. Leaves out secrets, TLS, the Unix socket and progress records.
 
 use std::collections::HashMap;
 use std::io::Write;
@@ -83,6 +83,8 @@ pub struct FakeState {
     pub restore_epoch: AtomicU64,
     /// Number of accepted handshakes.
     pub handshakes: AtomicU64,
+    /// Number of SETTLE requests. They always succeed, because no request is ever delayed.
+    pub settlements: AtomicU64,
     handshake: Handshake,
     // No thread holds two of these locks.
     /// Retry ids of all requests, in order. They have no effect.
@@ -116,6 +118,7 @@ impl FakeServer {
             incarnation: AtomicU64::new(1),
             restore_epoch: AtomicU64::new(1),
             handshakes: AtomicU64::new(0),
+            settlements: AtomicU64::new(0),
             handshake,
             retry_ids: Mutex::default(),
             list: Mutex::default(),
@@ -204,6 +207,10 @@ impl FakeState {
                     }
                     Handshake::Send(bytes) => return send_last(stream, bytes),
                 },
+                Kind::Settle => {
+                    self.settlements.fetch_add(1, Ordering::Relaxed);
+                    self::frame(header, &[])
+                }
                 Kind::Query if self.list.lock().is_some() => self.send_list(header),
                 _ => match self.reply(header, body, session) {
                     Some(reply) => reply,
@@ -230,7 +237,7 @@ impl FakeState {
             restore_epoch: self.restore_epoch.load(Ordering::Relaxed),
             incarnation: self.incarnation.load(Ordering::Relaxed),
             segment: Uuid::nil(),
-            features: hello.features & !features::STAGING,
+            features: hello.features & !(features::STAGING | features::PROGRESS),
             resumed: self.sessions.lock().contains_key(session),
             cluster: self.name_cluster(&hello),
         };

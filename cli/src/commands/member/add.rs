@@ -105,7 +105,7 @@ fn connect_to_new_server(config: &Config, id: u32, address: &HostPort) -> anyhow
         space,
         servers,
         has_fixed_servers: true,
-        ..Options::from_config(config)
+        ..Options::for_command(config)
     })?)
 }
 

@@ -160,7 +160,7 @@ impl Process {
         };
         let timeouts = Timeouts {
             connect: config.client().connect_timeout,
-            request: config.client().timeout,
+            request: config.client().command_timeout,
         };
         let mut connection =
             Dialer::new(hello, credentials, timeouts).open(&PeerAddress::new(address))?;

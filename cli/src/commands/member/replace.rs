@@ -133,7 +133,7 @@ impl<'a> MoveWatcher<'a> {
         let mut options = Options {
             role: Role::Admin,
             has_fixed_servers: true,
-            ..Options::from_config(config)
+            ..Options::for_command(config)
         };
         options.servers[args.id as usize] = args.address.to_string();
         options.timeout = TARGET_TIMEOUT;

@@ -82,7 +82,7 @@ fn listen(globals: &Globals, args: &RunArgs, name: &str) -> anyhow::Result<Arc<K
     std::mem::forget(ignoring.map_err(|error| CliError::io("catch signals", &error))?);
     raise_open_files();
     let config = globals.config()?;
-    let mut client = Options::from_config(&config);
+    let mut client = Options::for_command(&config);
     if client.replicas > 1 {
         let replicas = client.replicas;
         return Err(setup_error(format!(

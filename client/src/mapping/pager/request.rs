@@ -92,6 +92,8 @@ impl PagerRequest {
             server_user,
             pager,
             cache_bytes,
+            // The pager has its own rules for outages, which follow from its lease.
+            fail_fast: true,
             ..defaults
         };
         Ok(PagerRequest { options, name })

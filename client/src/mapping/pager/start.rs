@@ -23,6 +23,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(5);
 /// How long a program waits before it spawns another pager. A pager that is exiting keeps its
 /// socket name until it has written back its dirty pages, so a new pager can't bind it right away.
 const RESTART_DELAY: Duration = Duration::from_millis(200);
+/// The longest that a program waits for its turn to spawn a pager.
+const TURN_TIMEOUT: Duration = Duration::from_millis(2500);
 /// Lower bound for a read timeout, because sockets don't accept a timeout of zero.
 const MIN_TIMEOUT: Duration = Duration::from_millis(1);
 /// How many bytes of a failed pager's output we keep for the error message.
@@ -66,9 +68,10 @@ impl<'a> PagerStart<'a> {
     pub(crate) fn step(&mut self) -> Result<(), MapError> {
         let now = Instant::now();
         let is_due = now >= self.next_start;
-        // The program whose turn it is to spawn the pager might be paused. So after half the
-        // timeout, we spawn one without waiting for our turn.
-        let is_late = now + self.options.timeout / 2 >= self.deadline;
+        // The program whose turn it is to spawn the pager might be paused. So after a while,
+        // we spawn one without waiting for our turn.
+        let turn_timeout = TURN_TIMEOUT.min(self.options.timeout / 2);
+        let is_late = now + self.options.timeout >= self.deadline + turn_timeout;
         if is_due && (self.turn.is_some() || is_late) {
             self.start()?;
             self.turn = None;

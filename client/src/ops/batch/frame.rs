@@ -2,9 +2,6 @@
 //!
 //! A frame is a single BATCH message to one server. Each request in it is called a *part*, because
 //! a long operation (*item*) of the batch is split into several requests.
-//!
-//! An accumulation on unreplicated memory is the exception. It gets a *standalone* frame, which we
-//! send as an ACCUMULATE message, because the server only tracks the progress of those.
 
 use std::borrow::Cow;
 use std::ops::Range;
@@ -13,9 +10,10 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{
-    BatchItems, Generation, ITEM_HEADER, Kind, Malformed, Request, Status, StridedRange, emit_item,
-    emit_item_generation, emit_write_head, limits,
+    Access, BatchItems, Generation, ITEM_HEADER, Kind, Malformed, Request, Status, StridedRange,
+    emit_item, emit_item_generation, emit_write_head, limits,
 };
+use rangemap::RangeSet;
 
 use super::handles::{BatchHandles, HandleIndex};
 use super::{BatchProgress, INITIAL_CAPACITY};
@@ -52,14 +50,6 @@ impl<'a> Frames<'a> {
         } else {
             self.begin(server)
         };
-        &mut self.frames[at]
-    }
-
-    /// Starts a standalone frame for one accumulation. The server's next request gets a new frame.
-    pub(super) fn standalone(&mut self, server: u32) -> &mut BatchFrame<'a> {
-        let at = self.begin(server);
-        self.newest[server as usize] = usize::MAX;
-        self.frames[at].is_standalone = true;
         &mut self.frames[at]
     }
 
@@ -191,7 +181,6 @@ pub(super) struct BatchFrame<'a> {
     reply_len: usize,
     touched_len: u64,
     modifies: bool,
-    is_standalone: bool,
     /// Set if we discarded a direct read from a local server's shared memory, because the server
     /// must first confirm that the allocation still exists. The value is the segment's `ended`
     /// word, which changes whenever memory is reassigned. It was loaded before sending this frame,
@@ -213,7 +202,6 @@ impl<'a> BatchFrame<'a> {
             reply_len: 0,
             touched_len: 0,
             modifies: false,
-            is_standalone: false,
             ended: None,
             is_finished: AtomicBool::new(false),
         }
@@ -226,11 +214,6 @@ impl<'a> BatchFrame<'a> {
     /// Returns the number of requests in the frame.
     pub(super) fn part_count(&self) -> usize {
         self.parts.len()
-    }
-
-    /// Whether the frame consists of one accumulation, and is sent without a BATCH around it.
-    pub(super) fn is_standalone(&self) -> bool {
-        self.is_standalone
     }
 
     /// Estimates the number of blocks that the frame's requests touch.
@@ -456,14 +439,6 @@ impl<'a> BatchFrame<'a> {
     /// Builds the BATCH request for this frame. The data of each large write is either copied into
     /// the body or borrowed, as [`is_copied`] decides.
     pub(super) fn request(&self, tag: u64) -> OutgoingRequest<'_> {
-        if self.is_standalone {
-            let items = BatchItems::parse(&self.body).expect("the request that was encoded");
-            let item = items.items().next().expect("one request");
-            let mut request =
-                OutgoingRequest::from_bytes(tag, Kind::Accumulate, item.body, 0, true);
-            request.generation = item.generation;
-            return request;
-        }
         if self.large.is_empty() {
             return OutgoingRequest::from_bytes(
                 tag,
@@ -509,11 +484,6 @@ impl<'a> BatchFrame<'a> {
         label: &ServerLabel,
         mut retries: Option<&mut Vec<RetryPart>>,
     ) -> Result<(), Error> {
-        if self.is_standalone {
-            self.finish_part(0, Ok(Vec::new()), progress, label);
-            self.is_finished.store(true, Relaxed);
-            return Ok(());
-        }
         let malformed = |error: Malformed| label.protocol(error.to_string());
         let replies = BatchItems::parse_reply(body).map_err(malformed)?;
         if replies.len() != self.parts.len() {
@@ -570,12 +540,13 @@ impl<'a> BatchFrame<'a> {
     }
 
     /// Whether a later request in the frame has already written to bytes that the request at
-    /// `index` writes. Retrying the earlier request would then reverse the order of the two writes.
+    /// `index` accesses. Retrying the earlier request would then reverse the order of the two.
     ///
     /// `retries` lists the requests that still need a retry, sorted by index. All others count as
     /// executed.
     pub(super) fn has_later_write(&self, index: usize, retries: &[RetryPart]) -> bool {
         let written = |index: usize| self.part(index).access().writes.iter();
+        let Access { reads, writes } = self.part(index).access();
         for later in index + 1..self.parts.len() {
             let is_retried = retries
                 .binary_search_by_key(&later, |retry| retry.index)
@@ -584,7 +555,8 @@ impl<'a> BatchFrame<'a> {
                 continue;
             }
             for (addr, len) in written(later) {
-                if written(index).any(|(own, own_len)| own < addr + len && addr < own + own_len) {
+                let mut accessed = reads.iter().chain(writes.iter());
+                if accessed.any(|(own, own_len)| own < addr + len && addr < own + own_len) {
                     return true;
                 }
             }
@@ -593,8 +565,8 @@ impl<'a> BatchFrame<'a> {
     }
 
     fn part(&self, index: usize) -> Request<'_> {
-        if let Some((_, write)) = self.large.iter().find(|(part, _)| *part == index) {
-            return write.request();
+        if let Ok(at) = self.large.binary_search_by_key(&index, |(part, _)| *part) {
+            return self.large[at].1.request();
         }
         let items = BatchItems::parse(&self.body[self.parts[index].at..self.end_of(index)]);
         items
@@ -629,6 +601,32 @@ impl<'a> BatchFrame<'a> {
             progress.fail(part, error.clone());
         }
         self.is_finished.store(true, Relaxed);
+    }
+}
+
+/// Fails each read whose bytes a later request modifies. Call this if one server's `frames` had to
+/// be repeated, because such a read might then have returned the new bytes instead of the old ones.
+#[cold]
+pub(super) fn fail_overwritten_reads(
+    frames: &[BatchFrame<'_>],
+    progress: &mut BatchProgress<'_>,
+    label: &ServerLabel,
+) {
+    let error = label.unavailable(
+        "the batch was interrupted, and a later item of it has already overwritten these bytes",
+    );
+    let mut written = RangeSet::new();
+    for frame in frames.iter().rev() {
+        for (index, part) in frame.parts.iter().enumerate().rev() {
+            let access = frame.part(index).access();
+            let mut reads = access.reads.iter();
+            if reads.any(|(addr, len)| written.overlaps(&(addr..addr + len))) {
+                progress.fail(part, error.clone());
+            }
+            for (addr, len) in access.writes.iter().filter(|(_, len)| *len > 0) {
+                written.insert(addr..addr + len);
+            }
+        }
     }
 }
 

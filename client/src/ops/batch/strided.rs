@@ -31,12 +31,6 @@ impl<'a> Batch<'a> {
     /// Adds an accumulation like
     /// [`Cluster::accumulate_strided`](crate::Cluster::accumulate_strided). The operands are copied
     /// now.
-    ///
-    /// Without replicas, up to 128 accumulations per server share one round trip.
-    ///
-    /// If the batch contains only reads and accumulations, it waits for a killed server to restart,
-    /// and still applies each operand exactly once. Without replicas, any other modification that
-    /// follows an accumulation on the same server costs an extra round trip.
     pub fn accumulate_strided(
         &mut self,
         op: AccumulateOp,
@@ -81,10 +75,7 @@ impl<'a> Batch<'a> {
                 let body = planned.body();
                 let request = Request::parse(action.kind() as u8, &body);
                 let request = request.expect("a plan keeps the protocol's limits");
-                let frame = match action {
-                    Action::Accumulate(..) if !is_replicated => self.frames.standalone(server),
-                    _ => self.frames.frame_for(server, &request),
-                };
+                let frame = self.frames.frame_for(server, &request);
                 let mut targets = 0;
                 if let Action::Read = action {
                     targets = self

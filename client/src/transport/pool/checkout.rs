@@ -21,6 +21,7 @@ use super::{OpenError, Pool, PoolState};
 use crate::Error;
 use crate::lock::MutexGuard;
 use crate::transport::connection::SessionConnection;
+use crate::transport::outage::NOTICE_AFTER;
 
 /// A connection that is checked out for one call. Dropping it returns the connection to the pool,
 /// or closes it if it can't be reused.
@@ -233,9 +234,9 @@ impl Pool {
 
     /// Claims an unreserved connection if there is one, and otherwise waits until a connection is
     /// reserved for us or the timeout expires.
-    fn permit_or_wait(
-        &self,
-        state: &mut MutexGuard<'_, PoolState>,
+    fn permit_or_wait<'s>(
+        &'s self,
+        state: &mut MutexGuard<'s, PoolState>,
         reconnect_epoch: u32,
     ) -> Result<Grant, Error> {
         let max = self.options().max_connections;
@@ -243,8 +244,17 @@ impl Pool {
             return Ok(state.take_available(max));
         }
         let timeout = self.timeout;
-        let reserved = self.cancellation().wait(Instant::now() + timeout, |time| {
-            self.reserved.wait_for(state, time);
+        let began = Instant::now();
+        let reserved = self.cancellation().wait(began + timeout, |time| {
+            self.reserved.wait_for(state, time.min(NOTICE_AFTER));
+            if began.elapsed() >= NOTICE_AFTER {
+                let reason = format!(
+                    "all {max} connections to server {} are in use",
+                    self.label.server
+                );
+                let report = || self.outages().report(began.elapsed(), &reason);
+                self.state.unlocked(state, report);
+            }
             if let Err(error) = self.check_reconnect_epoch(reconnect_epoch) {
                 return Some(Err(error));
             }

@@ -57,7 +57,7 @@ impl Pool {
     /// reveal that our server list is outdated. We then refresh the list and try the new address.
     ///
     /// `progress` holds the feature bits that create or resume the session's progress record, which
-    /// makes accumulations safe to resend. `timeout` applies to each address separately.
+    /// makes modifying requests safe to resend. `timeout` applies to each address separately.
     pub(super) fn connect(
         &self,
         session: Uuid,
@@ -114,7 +114,7 @@ impl Pool {
             session,
             ..connector.hello(server, progress)
         };
-        let connection = connector.open(&address.peer, &hello, timeout)?;
+        let mut connection = connector.open(&address.peer, &hello, timeout)?;
         let welcome = &connection.handshake().welcome;
         if welcome.server != server || u64::from(welcome.block_size) != BLOCK_SIZE {
             let message = format!(
@@ -126,8 +126,33 @@ impl Pool {
                 message,
             });
         }
+        // Only the connections of the pool ask for a progress record. The others wait on purpose,
+        // for example for a lock.
+        if progress != 0 && !self.is_replicated() {
+            self.report_long_waits(&mut connection)?;
+        }
         address.record_attempt(true);
         Ok(connection)
+    }
+
+    /// Makes a call say what it is waiting for if the server is frozen or the network is down.
+    fn report_long_waits(&self, connection: &mut Connection) -> Result<(), ConnectError> {
+        let outages = Arc::clone(&self.outages);
+        let label = self.label.clone();
+        let report = move |waited| {
+            let server = label.server;
+            let address = label.address();
+            outages.report(
+                waited,
+                &format_args!("server {server} at {address} does not reply"),
+            );
+        };
+        connection
+            .on_long_wait(report)
+            .map_err(|source| ConnectError::Unreachable {
+                endpoint: connection.endpoint().clone(),
+                source,
+            })
     }
 
     /// Refreshes the server list after a failure to connect, if the error suggests that the server

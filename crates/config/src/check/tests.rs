@@ -102,7 +102,8 @@ fn defaults_are_the_documented_ones() {
     assert_eq!(limits.write_timeout, Duration::from_secs(10));
     assert_eq!(limits.retry_window, Duration::from_secs(60));
     assert_eq!(limits.buffer_budget_bytes, 256 << 20);
-    assert_eq!(client.timeout, Duration::from_secs(5));
+    assert_eq!(client.timeout, Duration::from_secs(30));
+    assert_eq!(client.command_timeout, Duration::from_secs(5));
     assert_eq!(client.connect_timeout, Duration::from_secs(2));
     assert_eq!((client.max_connections, client.unix), (64, true));
     assert_eq!(client.checksum, Checksum::Auto);

@@ -218,6 +218,8 @@ class Scratch(Cluster):
                 atexit.unregister(self.close)
                 if self in _running:
                     _running.remove(self)
+                # Arrays that outlive the cluster must not wait for it to return.
+                self._core.stop_waiting()
                 self._end.close()
 
 

@@ -142,7 +142,9 @@ pub fn say(text: &str) {
     let copy = if is_open { None } else { copy_stderr().ok() };
     let stderr = copy.as_ref().map_or(own.as_fd(), AsFd::as_fd);
     let mut writable = [PollFd::new(&stderr, PollFlags::OUT)];
-    if poll(&mut writable, Some(&Timespec::default())) == Ok(1) {
+    // A pipe without a reader also reports an error, and writing to it would raise SIGPIPE.
+    let is_ready = poll(&mut writable, Some(&Timespec::default())) == Ok(1);
+    if is_ready && writable[0].revents() == PollFlags::OUT {
         let _ = rustix::io::write(
             stderr,
             format!("mcomp: {}\n", printable::line(text)).as_bytes(),

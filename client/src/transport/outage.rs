@@ -1,0 +1,190 @@
+//! The one rule for a server that is away: a call retries until [`Options::timeout`], and says what
+//! it is waiting for once that takes more than two seconds.
+//!
+//! A call that hasn't sent anything yet fails at once instead if the client has never reached any
+//! server, because the configuration is then probably wrong, or as [`Options::fail_fast`]
+//! describes.
+
+use std::cell::Cell;
+use std::fmt::Display;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
+use std::time::{Duration, Instant};
+
+use mcomp_net::{Cancellation, Cancelled};
+
+use crate::health::now_ms;
+use crate::{Error, Options};
+
+/// How long a call waits in silence.
+pub(crate) const NOTICE_AFTER: Duration = Duration::from_secs(2);
+
+thread_local! {
+    /// While this thread has a [`SharedTimeout`], whether one of its waits has timed out.
+    static HAS_TIMED_OUT: Cell<Option<bool>> = const { Cell::new(None) };
+}
+
+/// Limits a call that waits for several servers, one after another, to a single timeout. Once one
+/// of this thread's waits has timed out, the later ones give up after their first attempt, until
+/// this guard is dropped.
+pub(crate) struct SharedTimeout {
+    is_outermost: bool,
+}
+
+impl SharedTimeout {
+    #[inline]
+    pub(crate) fn begin() -> SharedTimeout {
+        let is_outermost = HAS_TIMED_OUT.get().is_none();
+        if is_outermost {
+            HAS_TIMED_OUT.set(Some(false));
+        }
+        SharedTimeout { is_outermost }
+    }
+}
+
+impl Drop for SharedTimeout {
+    #[inline]
+    fn drop(&mut self) {
+        if self.is_outermost {
+            HAS_TIMED_OUT.set(None);
+        }
+    }
+}
+
+/// Decides whether a client's calls wait for a server, and paces their attempts. A forked child
+/// shares it with the state that it has inherited.
+///
+/// All accesses are relaxed, because the fields guard no other data.
+#[derive(Debug)]
+pub(crate) struct OutagePolicy {
+    timeout: Duration,
+    cancellation: Cancellation,
+    fails_fast: bool,
+    /// Whether the program has told us that the servers won't return.
+    has_cluster_ended: AtomicBool,
+    /// Whether any server has completed a handshake with this client.
+    has_reached_server: AtomicBool,
+    /// When a thread last reported a wait, in milliseconds since boot.
+    reported_at_ms: AtomicU64,
+}
+
+impl OutagePolicy {
+    pub(crate) fn new(options: &Options) -> OutagePolicy {
+        OutagePolicy {
+            timeout: options.timeout,
+            cancellation: options.cancellation.clone(),
+            fails_fast: options.fail_fast,
+            has_cluster_ended: AtomicBool::new(false),
+            has_reached_server: AtomicBool::new(false),
+            reported_at_ms: AtomicU64::new(0),
+        }
+    }
+
+    pub(crate) fn record_handshake(&self) {
+        self.has_reached_server.store(true, Relaxed);
+    }
+
+    pub(crate) fn has_reached_server(&self) -> bool {
+        self.has_reached_server.load(Relaxed)
+    }
+
+    pub(crate) fn stop_waiting(&self) {
+        self.has_cluster_ended.store(true, Relaxed);
+    }
+
+    /// Whether calls wait for a server that is away.
+    pub(crate) fn waits(&self) -> bool {
+        !self.fails_fast && !self.has_cluster_ended.load(Relaxed) && self.has_reached_server()
+    }
+
+    /// Whether a call should wait and try again after `error`. A busy server is evidently running,
+    /// so even a new client waits for it.
+    pub(crate) fn waits_after(&self, error: &Error) -> bool {
+        match error {
+            Error::Busy(_) => !self.fails_fast,
+            error => error.is_transient() && self.waits(),
+        }
+    }
+
+    /// Retries `step` until the timeout, as long as it fails without any effect and
+    /// [`OutagePolicy::waits_after`] the error.
+    #[inline]
+    pub(crate) fn retry<T>(&self, step: impl FnMut() -> Result<T, Error>) -> Result<T, Error> {
+        self.retry_while(|error| self.waits_after(error), step)
+    }
+
+    /// Retries `step` until the timeout, as long as `is_outage` accepts its error.
+    #[inline]
+    pub(crate) fn retry_while<T, E: Display + From<Error>>(
+        &self,
+        is_outage: impl Fn(&E) -> bool,
+        mut step: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
+        // Every call passes through here, so we read the cheaper coarse clock.
+        let began_ms = now_ms();
+        loop {
+            match step() {
+                Err(error) if is_outage(&error) => {
+                    let began = Instant::now() - Duration::from_millis(now_ms() - began_ms);
+                    if !self.pause(began, &error).map_err(Error::from)? {
+                        return Err(error);
+                    }
+                }
+                result => return result,
+            }
+        }
+    }
+
+    /// Pauses before the next attempt of a call that has been failing since `began`, most recently
+    /// for `reason`. Returns `false` without pausing if the timeout would pass.
+    ///
+    /// The pause is a random 10 to 100 ms, so that many clients don't all reconnect at the same
+    /// instant.
+    #[cold]
+    pub(crate) fn pause(&self, began: Instant, reason: &dyn Display) -> Result<bool, Cancelled> {
+        let pause = Duration::from_millis(fastrand::u64(10..=100));
+        self.pause_for(pause, began, reason)
+    }
+
+    /// Like [`OutagePolicy::pause`], with a backoff of the caller's choice.
+    pub(crate) fn pause_for(
+        &self,
+        pause: Duration,
+        began: Instant,
+        reason: &dyn Display,
+    ) -> Result<bool, Cancelled> {
+        if began.elapsed() + pause >= self.timeout {
+            HAS_TIMED_OUT.set(HAS_TIMED_OUT.get().map(|_| true));
+            return Ok(false);
+        }
+        if HAS_TIMED_OUT.get() == Some(true) || self.has_cluster_ended.load(Relaxed) {
+            return Ok(false);
+        }
+        self.report(began.elapsed(), reason);
+        self.cancellation.sleep(pause)?;
+        Ok(true)
+    }
+
+    /// Says why a call has been waiting for this long, unless that is still normal. We skip the
+    /// message if any thread has printed one during this wait, so that each outage takes few lines.
+    pub(crate) fn report(&self, waited: Duration, reason: &dyn Display) {
+        if waited < NOTICE_AFTER || self.fails_fast {
+            return;
+        }
+        let now = now_ms();
+        let began_ms = now.saturating_sub(waited.as_millis() as u64);
+        let is_first = self
+            .reported_at_ms
+            .fetch_update(Relaxed, Relaxed, |at| (at < began_ms).then_some(now))
+            .is_ok();
+        if !is_first {
+            return;
+        }
+        let message = format!("waiting for up to {:?}, because {reason}", self.timeout);
+        if tracing::enabled!(tracing::Level::WARN) {
+            tracing::warn!("{message}");
+        } else {
+            mcomp_pager::say(&message);
+        }
+    }
+}

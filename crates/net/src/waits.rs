@@ -1,0 +1,82 @@
+//! Splits a connection's waits into short steps, between which we can check for cancellation and
+//! report that the peer is silent.
+
+use std::time::{Duration, Instant};
+use std::{fmt, io};
+
+use crate::Cancellation;
+use crate::call_error::CallError;
+use crate::cancel::is_timeout;
+
+/// The length of a step if we report long waits, but the call can't be cancelled.
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+
+type Report = Box<dyn Fn(Duration) + Send + Sync>;
+
+/// What a connection does while its socket is blocked.
+pub(crate) struct Waits {
+    pub(crate) cancellation: Cancellation,
+    report: Option<Report>,
+    /// When the latest wait began, and its deadline, by which we recognize its later steps.
+    latest: Option<(Instant, Instant)>,
+}
+
+impl Waits {
+    pub(crate) fn new(cancellation: Cancellation) -> Waits {
+        Waits {
+            cancellation,
+            report: None,
+            latest: None,
+        }
+    }
+
+    pub(crate) fn set_report(&mut self, report: Report) {
+        self.report = Some(report);
+    }
+
+    /// Returns how long one system call is allowed to block during a wait of up to `timeout`.
+    #[inline]
+    pub(crate) fn max_wait(&self, timeout: Duration) -> Duration {
+        let max_wait = self.cancellation.max_wait(timeout);
+        match self.report {
+            Some(_) => max_wait.min(REPORT_INTERVAL),
+            None => max_wait,
+        }
+    }
+
+    /// Handles a socket error, and returns `Ok` if the caller should keep waiting. That is the case
+    /// only if the socket timed out after one step, the call hasn't been cancelled, and `deadline`
+    /// hasn't passed.
+    pub(crate) fn resume_after(
+        &mut self,
+        error: io::Error,
+        timeout: Duration,
+        deadline: Instant,
+    ) -> Result<(), CallError> {
+        if !is_timeout(&error) {
+            return Err(CallError::Lost(error));
+        }
+        self.cancellation.check()?;
+        let now = Instant::now();
+        if self.max_wait(timeout) >= timeout || now >= deadline {
+            return Err(CallError::TimedOut(timeout));
+        }
+        let began = match self.latest {
+            Some((began, latest_deadline)) if latest_deadline == deadline => began,
+            _ => now,
+        };
+        self.latest = Some((began, deadline));
+        if let Some(report) = &self.report {
+            report(now - began);
+        }
+        Ok(())
+    }
+}
+
+impl fmt::Debug for Waits {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Waits")
+            .field("cancellation", &self.cancellation)
+            .finish_non_exhaustive()
+    }
+}

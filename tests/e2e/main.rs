@@ -62,6 +62,9 @@ mod release_mode;
 /// Accumulations are checked first, and each operand counts once.
 mod accumulate;
 
+/// A restart is a delay, and a failed call stays failed.
+mod outages;
+
 /// Concurrent writes never tear a block, and no add is lost.
 mod torn_blocks;
 

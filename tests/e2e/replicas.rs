@@ -546,6 +546,27 @@ fn operations_are_linearizable_under_random_faults() {
     }
 }
 
+/// Checks the histories of clients that give up on requests which a proxy delivers late.
+fn check_late_requests(setup: Setup, seed: u64) -> Result<(), String> {
+    let cluster = setup.start_servers();
+    cluster.wait_until_serving();
+    let histories = history::record_late_requests(&cluster, scaled(5).max(5), seed);
+    histories.iter().try_for_each(history::History::check)
+}
+
+#[test]
+fn an_abandoned_call_takes_effect_before_the_next_one_or_never() {
+    let seed = seed();
+    for replicas in [1, 3] {
+        let setup = || Setup::new(SERVERS, K).replicated(replicas);
+        check_late_requests(setup(), seed)
+            .unwrap_or_else(|error| panic!("{replicas} replicas, seed {seed}: {error}"));
+        let mutant = || setup().env("MCOMP_MUTANT", "ignored-settle");
+        let is_detected = (0..5).any(|run| check_late_requests(mutant(), seed + run).is_err());
+        assert!(is_detected, "{replicas} replicas, seed {seed}");
+    }
+}
+
 /// A frozen server does not know yet that the lock has another holder. In its socket is a write of
 /// the earlier holder.
 #[test]

@@ -7,7 +7,8 @@
 //! An encrypted connection is forwarded as TLS records, so the rules about kinds of messages don't
 //! apply to it. To use them with a secret, set `security.encrypt = false`.
 //!
-//! Clients connect to the servers directly, unless a test gives them the ports of a server.
+//! Clients connect to the servers directly, unless a test gives them the ports of a server or a
+//! network of their own.
 
 use std::io::{Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpListener, TcpStream};
@@ -15,6 +16,8 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use mcomp_client::Options;
+use mcomp_test_support::scratch::ScratchCluster;
 use mcomp_wire::{HEADER_LEN, Header, Kind, flags};
 
 /// What happens to messages from one server to another.
@@ -29,6 +32,9 @@ pub(crate) enum Rule {
     HoldKind(Kind),
     /// Data requests of a client wait until the rule changes, and other messages arrive.
     HoldData,
+    /// Those on connections from before this instant wait until the rule changes, as in a proxy that
+    /// is stuck. They arrive then, even if their sender has reset the connection.
+    HoldOpenedBefore(Instant),
     /// They are lost, and the connection stays open.
     Lose,
     /// Those about the metadata are lost, and others arrive.
@@ -97,6 +103,47 @@ impl Network {
             network.ports.push(ports);
         }
         network
+    }
+
+    /// A network between one client and the servers of a cluster. The client has the last ID.
+    pub(crate) fn before(cluster: &ScratchCluster) -> Network {
+        let servers = cluster.config().n();
+        // Nobody connects to the client, so any address will do for it.
+        Network::between(
+            (0..=servers)
+                .map(|id| cluster.address(id % servers))
+                .collect(),
+        )
+    }
+
+    /// Options of a client that sends everything through a network from [`Network::before`].
+    pub(crate) fn client_options(&self, cluster: &ScratchCluster) -> Options {
+        let client = self.client();
+        Options {
+            servers: (0..client).map(|to| self.address(client, to)).collect(),
+            has_fixed_servers: true,
+            unix: false,
+            segment: false,
+            ..Options::from_config(&cluster.config())
+        }
+    }
+
+    fn client(&self) -> u32 {
+        self.ports.len() as u32 - 1
+    }
+
+    /// Sets the rule for messages from the client of [`Network::before`].
+    pub(crate) fn set_rule_for_requests(&self, rule: Rule) {
+        for server in 0..self.client() {
+            self.set_rule(self.client(), server, rule);
+        }
+    }
+
+    /// Sets the rule for messages to the client of [`Network::before`].
+    pub(crate) fn set_rule_for_replies(&self, rule: Rule) {
+        for server in 0..self.client() {
+            self.set_rule(server, self.client(), rule);
+        }
     }
 
     fn listen(&mut self, from: usize, to: usize) -> SocketAddr {
@@ -256,9 +303,10 @@ impl NetworkShared {
     /// Forwards messages from `from` to `to` until one side closes. Closing the connection is
     /// subject to the rule too.
     fn forward(&self, from: usize, to: usize, mut frames: Frames<'_>, mut far: &TcpStream) {
+        let opened = Instant::now();
         let mut before: Option<Vec<u8>> = None;
         while let Some(frame) = frames.next() {
-            self.hold_by_kind(from, to, &frame);
+            self.hold_selected(from, to, &frame, opened);
             let is_lost = match self.lock().rules[from][to] {
                 Rule::LoseMetadata => has_kind(&frame, Kind::Peer),
                 Rule::LoseBlocks => has_kind(&frame, Kind::Replicas),
@@ -284,11 +332,13 @@ impl NetworkShared {
         }
     }
 
-    /// Waits while the rule holds the kind of this frame.
-    fn hold_by_kind(&self, from: usize, to: usize, frame: &[u8]) {
+    /// Waits while the rule holds this frame, because of its kind or because of when its connection
+    /// was `opened`.
+    fn hold_selected(&self, from: usize, to: usize, frame: &[u8], opened: Instant) {
         let is_held = |state: &mut NetworkState| match state.rules[from][to] {
             _ if state.stopped => false,
             Rule::HoldKind(kind) => has_kind(frame, kind),
+            Rule::HoldOpenedBefore(instant) => opened < instant,
             rule => rule == Rule::HoldData && is_data_request(frame),
         };
         let mut state = self.lock();
@@ -324,7 +374,7 @@ impl NetworkShared {
                 | Rule::Repeat
                 | Rule::LoseMetadata
                 | Rule::LoseBlocks => Duration::ZERO,
-                Rule::HoldKind(_) | Rule::HoldData => Duration::ZERO,
+                Rule::HoldKind(_) | Rule::HoldData | Rule::HoldOpenedBefore(_) => Duration::ZERO,
                 Rule::Hold | Rule::Lose => Duration::MAX,
                 Rule::Delay(delay) => delay.saturating_sub(begun.elapsed()),
             };

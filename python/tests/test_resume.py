@@ -6,6 +6,7 @@ import os
 import re
 import shutil
 import socket
+import ssl
 import sys
 import threading
 from pathlib import Path
@@ -124,11 +125,19 @@ def test_an_empty_replacement_for_a_server_is_not_saved(folder):
 
 def test_a_flood_of_failed_handshakes_does_not_prevent_the_exit_snapshot(tmp_path):
     stop = threading.Event()
+    # Only a ClientHello counts as a handshake.
+    sent = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        ssl.create_default_context().wrap_bio(ssl.MemoryBIO(), sent, False, "mcomp").do_handshake()
+    hello = sent.read()
 
     def connect_to_all(addresses):
         for host, port in addresses:
-            with contextlib.suppress(OSError):
-                socket.create_connection((host, int(port)), timeout=0.1).close()
+            with (
+                contextlib.suppress(OSError),
+                socket.create_connection((host, int(port)), timeout=0.1) as connection,
+            ):
+                connection.sendall(hello)
 
     def flood(addresses):
         while not stop.is_set():

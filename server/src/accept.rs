@@ -63,7 +63,7 @@ impl ConnectionHandler for ServerHandler {
             return Ok(());
         }
         if self.context.tls.is_some() {
-            self.context.handshakes.begin(permit.origin)?;
+            self.context.handshakes.check(permit.origin)?;
         }
         let context = Arc::clone(&self.context);
         // Construct the `ServedConnection` on its own thread. Dropping one shuts the socket down,

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    HandshakeLimiter, PeerOrigin, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
-    RejectionCounters, Stream, Watch, begin_frame, error_frame, finish_frame,
+    AcceptError, HandshakeLimiter, PeerOrigin, Phase, ReceiveBuffer, ReceivedFrame, Rejection,
+    RejectionCause, RejectionCounters, Stream, Watch, begin_frame, error_frame, finish_frame,
 };
 use mcomp_shm::{STEP_BYTES, in_background};
 use mcomp_wire::control::{
@@ -64,6 +64,16 @@ pub(crate) struct Service {
     pub(crate) master: Master,
     pub(crate) backups: Arc<Backups>,
     pub(crate) recovery: RecoveryReport,
+}
+
+impl Service {
+    /// Counts a connection that exceeds a limit, and returns the message to send to the peer.
+    pub(crate) fn reject_connection(&self, why: &AcceptError) -> String {
+        self.rejections.count_cause(why.cause());
+        // Log at debug level only, because unauthenticated peers could otherwise flood the log.
+        tracing::debug!(%why, "connection rejected");
+        why.to_string()
+    }
 }
 
 /// The state of one incoming connection, owned by the thread that serves it.

@@ -486,7 +486,7 @@ impl ConnectionHandler for SnapshotterContext {
             return Ok(());
         }
         if self.service.tls.is_some() {
-            self.service.handshakes.begin(permit.origin())?;
+            self.service.handshakes.check(permit.origin())?;
         }
         let service = Arc::clone(&self.service);
         let serve = move || {
@@ -497,10 +497,7 @@ impl ConnectionHandler for SnapshotterContext {
     }
 
     fn rejected(&self, why: &AcceptError) -> String {
-        self.service.rejections.count_cause(why.cause());
-        // Log at debug level only, because unauthenticated peers could otherwise flood the log.
-        tracing::debug!(%why, "connection rejected");
-        why.to_string()
+        self.service.reject_connection(why)
     }
 
     fn timed_out(&self) {

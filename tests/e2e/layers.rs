@@ -315,7 +315,11 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "socket",
         "dial local no_signal socket_table state unix_table",
     ),
-    ("crates/net", "tls", "session test_switches | keys"),
+    (
+        "crates/net",
+        "tls",
+        "session test_switches | keys | client_hello",
+    ),
     (
         "server",
         "monitoring",

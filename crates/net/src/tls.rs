@@ -25,18 +25,20 @@ use rustls::crypto::ring::{cipher_suite, kx_group};
 use rustls::pki_types::{CertificateDer, ServerName};
 use rustls::server::NoServerSessionStorage;
 use rustls::version::TLS13;
-use rustls::{AlertDescription, ClientConfig, ClientConnection, ServerConfig, ServerConnection};
+use rustls::{AlertDescription, ClientConfig, ClientConnection, ServerConfig};
 
 use crate::auth::{Keyring, PublicKey};
 use crate::call_error::{CallError, denied};
 use keys::{Identity, KeyPair};
 
+mod client_hello;
 mod keys;
 mod session;
 mod test_switches;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use client_hello::ClientHello;
 pub use session::BATCH_BYTES;
 pub(crate) use session::{HandshakeStep, TlsSession};
 
@@ -106,13 +108,7 @@ impl Tls {
         // rustls requires a server name, but we neither send nor verify it.
         let name = ServerName::try_from("mcomp").expect("a valid DNS name");
         let connection = ClientConnection::new(Arc::clone(config), name).map_err(io_error)?;
-        Ok(Some(TlsSession::new(connection.into())))
-    }
-
-    /// Creates the server side of a session.
-    pub(crate) fn server_session(&self) -> io::Result<TlsSession> {
-        let connection = ServerConnection::new(Arc::clone(&self.server)).map_err(io_error)?;
-        Ok(TlsSession::new(connection.into()))
+        Ok(Some(TlsSession::new(connection.into(), 0)))
     }
 
     /// Returns the role that the key in a client's certificate grants, or `None` if the key isn't

@@ -16,8 +16,12 @@ use crate::session::progress_records::InUse;
 impl ServedConnection {
     pub(super) fn shake_hands(&mut self) -> Result<(), ConnectionEnd> {
         if let Some(tls) = &self.context.tls {
-            self.stream.accept_tls(tls)?;
-            self.context.handshakes.succeeded(self.guard.origin);
+            self.context.handshakes.accept_tls(
+                &mut self.stream,
+                tls,
+                self.guard.origin,
+                |error| self.context.reject_connection(error),
+            )?;
         }
         let frame = self.handshake_frame()?;
         let request = frame.header;

@@ -15,8 +15,11 @@ impl PeerConnection {
     /// which closes the connection.
     pub(super) fn shake_hands(&mut self) -> io::Result<()> {
         if let Some(tls) = &self.service.tls {
-            self.stream.accept_tls(tls)?;
-            self.service.handshakes.succeeded(self.origin);
+            self.service
+                .handshakes
+                .accept_tls(&mut self.stream, tls, self.origin, |error| {
+                    self.service.reject_connection(error)
+                })?;
         }
         let frame = self.next_frame(false)?;
         let admitted = admit(&self.stream, &self.input, &frame);

@@ -1,12 +1,14 @@
 //! Peers without the secret get no data and change nothing, and a key grants only its own role.
 
 use std::fs::{self, Permissions};
-use std::io::Write;
+use std::io::{Read, Write};
+use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::process::CommandExt;
+use std::time::{Duration, Instant};
 
 use mcomp_client::Error;
-use mcomp_net::Stream;
+use mcomp_net::{Cancellation, Stream};
 use mcomp_wire::Status;
 use mcomp_wire::control::{CutPrepare, RestoreBegin};
 use uuid::Uuid;
@@ -195,32 +197,96 @@ fn another_user_of_the_machine_reads_through_the_socket() {
     }
 }
 
+/// Records the ClientHello of a stranger, which can be replayed any number of times.
+fn client_hello() -> Vec<u8> {
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let socket = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+    // The handshake then fails as soon as it has sent its first message.
+    socket.shutdown(Shutdown::Read).unwrap();
+    let tls = Tls::new(&Keyring::random().unwrap(), true);
+    Stream::from(socket)
+        .connect_tls(&tls, Role::Client, TIMEOUT, &Cancellation::default())
+        .unwrap_err();
+    let mut hello = Vec::new();
+    let (mut far, _) = listener.accept().unwrap();
+    far.read_to_end(&mut hello).unwrap();
+    assert_eq!(record_len(&hello), Some(hello.len()));
+    hello
+}
+
+fn connect_and_send(endpoint: &Endpoint, bytes: &[u8]) -> Stream {
+    let mut stream = Stream::connect(endpoint, TIMEOUT).unwrap();
+    stream.set_timeout(Some(TIMEOUT)).unwrap();
+    // The server might already have closed the connection.
+    let _ = stream.write_all(bytes);
+    stream
+}
+
+/// Whether the reply starts with a TLS handshake record, and thus with the server's key share.
+fn gets_key_exchange(stream: &mut Stream) -> bool {
+    let mut content_type = [0];
+    stream.read_exact(&mut content_type).is_ok() && content_type == [22]
+}
+
 #[test]
 fn failing_handshakes_are_throttled_for_their_origin_only() {
-    let cluster = with_secret(1, "64KiB").start_servers();
+    let setup = with_secret(1, "64KiB").with("[limits]\nhandshake_timeout = \"1h\"");
+    let cluster = setup.start_servers();
     let established = client_with(remote_options(&cluster));
     established.write_at(0, b"before").unwrap();
-    let wrong = Tls::new(&Keyring::random().unwrap(), true);
-    let credentials = Credentials {
-        tls: Some(&wrong),
-        ..Credentials::default()
-    };
-    let hello = hello(&cluster, 0, Role::Client);
-    let attempt = || match Connection::open(&tcp(&cluster, 0), &hello, TIMEOUTS, credentials) {
-        Err(ConnectError::Rejected { status, .. }) => status,
-        other => panic!("{other:?}"),
-    };
-    // An attempt without TLS also takes a token, and is fast enough to outpace the refill even on
-    // a loaded machine.
+    let endpoint = tcp(&cluster, 0);
+    let hello = client_hello();
+    // These connections are admitted before the flood, but ask for their key exchanges after it.
+    let mut early: Vec<Stream> = (0..200)
+        .map(|_| connect_and_send(&endpoint, &hello[..1]))
+        .collect();
+    let mut last_attempt = Instant::now();
     wait_until("the server rejects handshakes as busy", || {
-        for _ in 0..200 {
-            let mut stream = Stream::connect(&tcp(&cluster, 0), TIMEOUT).unwrap();
-            // The server might already have closed the connection.
-            let _ = stream.write_all(b"MCMP");
-        }
-        attempt() == Status::Busy
+        let mut flood: Vec<Stream> = (0..200)
+            .map(|_| connect_and_send(&endpoint, &hello))
+            .collect();
+        last_attempt = Instant::now();
+        flood.push(connect_and_send(&endpoint, &hello));
+        let answers: Vec<bool> = flood.iter_mut().map(gets_key_exchange).collect();
+        answers.last() == Some(&false)
     });
+    for stream in &mut early {
+        stream.write_all(&hello[1..]).unwrap();
+    }
+    let answered = early.iter_mut().map(gets_key_exchange).filter(|gets| *gets);
+    let answered = answered.count() as u32;
+    assert!(
+        answered * Duration::from_millis(10) <= last_attempt.elapsed() + Duration::from_millis(10),
+        "{answered} key exchanges exceed the rate of 100 per second"
+    );
     assert!(rejections(&cluster)["failed_handshakes"] > 0);
     established.write_at(0, b"during").unwrap();
     open(&cluster, &unix(&cluster, 0), true).expect("a Unix socket is another origin");
+}
+
+/// Other users of the stranger's machine share its address, and must still get in.
+#[test]
+fn connections_without_a_key_exchange_are_not_throttled() {
+    let cluster = with_secret(1, "64KiB").start();
+    let hello = client_hello();
+    let cheap: [&[u8]; 4] = [
+        &hello[..1],
+        &hello[..hello.len() - 1],
+        b"MCMP",
+        b"GET / HTTP/1.1\r\n\r\n",
+    ];
+    for endpoint in [tcp(&cluster, 0), Endpoint::Tcp(cluster.snapshot_address(0))] {
+        // This is about twice the number of handshakes that an address is allowed to fail.
+        for _ in 0..500 {
+            for mut stream in cheap.map(|bytes| connect_and_send(&endpoint, bytes)) {
+                // Wait for the peer to close, so that we stay below its limit on open connections.
+                stream.finish_writing();
+                let _ = stream.read_to_end(&mut Vec::new());
+            }
+        }
+        open(&cluster, &endpoint, true).expect("a client at the same address");
+    }
+    assert_eq!(rejections(&cluster).get("failed_handshakes"), None);
+    let snapshotter = mcomp_snapshot::snapshotter_status(&cluster.config(), 0).unwrap();
+    assert_eq!(snapshotter.rejected.get("failed_handshakes"), None);
 }

@@ -10,16 +10,16 @@
 
 use std::collections::VecDeque;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io;
 use std::time::{Duration, Instant};
 
-use mcomp_wire::{Kind, Status};
+use mcomp_wire::Status;
 use rustix::io::Errno;
 
 use crate::PeerOrigin;
 use crate::accept::connection_limit::LimitReached;
 use crate::accept::waiting_room::{Accepted, WaitingRoom};
-use crate::{Listener, RejectionCause, SocketState, Stream, error_frame};
+use crate::{Listener, RejectionCause, SocketState, Stream};
 
 /// Number of rejected sockets that we keep open so that their peers can read the rejection. Closing
 /// a socket that has unread input resets the connection, which can discard our reply.
@@ -279,11 +279,8 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     fn reject(&mut self, mut socket: Stream, why: &AcceptError) {
         self.note_unused();
         let message = self.handler.rejected(why);
-        let mut out = Vec::new();
-        error_frame(&mut out, Kind::Hello as u8, 0, Status::Busy, &message);
-        // This write doesn't block, because the frame fits in any socket buffer. It fails only if
-        // the peer has already disconnected.
-        let _ = socket.write_all(&out);
+        // This fails only if the peer has already disconnected.
+        let _ = socket.reject_in_plaintext(Status::Busy, &message);
         socket.finish_writing();
         self.lingering.push_back(socket);
         if self.lingering.len() > LINGERING {
@@ -302,8 +299,11 @@ fn spare() -> Option<File> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Write;
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicU32, Ordering};
+
+    use mcomp_wire::Kind;
 
     use super::*;
     use crate::{Endpoint, Phase, ReceiveBuffer, Watchdog, WatchdogLimits};

@@ -1,18 +1,24 @@
 //! Limits the CPU time that strangers can make us spend on TLS handshakes.
 //!
-//! Replaying a ClientHello costs an attacker almost nothing, but costs us a thread, a key exchange
-//! and a signature. Each *origin* (an IP address or a local user) therefore has a token bucket.
-//! Starting a handshake takes a token, and a peer that authenticates gets it back. Successful
-//! handshakes thus cost nothing, while failed ones are limited to the rate at which the bucket
-//! refills. We can't tell them apart in advance, so an origin with an empty bucket is rejected even
-//! if it knows the secret.
+//! Replaying a ClientHello costs an attacker almost nothing, but costs us a key exchange and a
+//! signature. Each *origin* (an IP address or a local user) therefore has a token bucket. Answering
+//! a ClientHello takes a token, and a peer that authenticates gets it back. Successful handshakes
+//! thus cost nothing, while failed ones are limited to the rate at which the bucket refills. We
+//! can't tell them apart in advance, so an origin with an empty bucket is rejected even if it knows
+//! the secret.
+//!
+//! All users of a remote machine share its bucket, as do all machines behind a NAT. A connection
+//! that never sends a ClientHello, such as that of a port scanner or of a client without a secret,
+//! therefore takes no token.
 
 use std::collections::HashMap;
+use std::io;
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-use crate::{AcceptError, PeerOrigin};
+use crate::tls::Tls;
+use crate::{AcceptError, PeerOrigin, Stream};
 
 /// The capacity of a bucket. This also limits how many handshakes one origin can start at once,
 /// so it must be enough for all processes of a large machine to connect at once.
@@ -31,11 +37,35 @@ pub struct HandshakeLimiter {
 }
 
 impl HandshakeLimiter {
-    /// Takes a token for a handshake with `origin`, or fails if it has none left.
-    pub fn begin(&self, origin: PeerOrigin) -> Result<(), AcceptError> {
-        self.begin_at(origin, Instant::now())
+    /// Fails if `origin` has no token left, but doesn't take one. This lets the accept loop reject
+    /// a flood of handshakes without starting a thread for each.
+    pub fn check(&self, origin: PeerOrigin) -> Result<(), AcceptError> {
+        match self.full_at.lock().get(&origin) {
+            Some(&full_at) if is_empty(full_at, Instant::now()) => {
+                Err(AcceptError::FailedHandshakes { origin })
+            }
+            _ => Ok(()),
+        }
     }
 
+    /// Like [`Stream::accept_tls`], but the key exchange takes one of `origin`'s tokens. If none is
+    /// left, we reject the peer with BUSY and the message that `rejected` returns.
+    pub fn accept_tls(
+        &self,
+        stream: &mut Stream,
+        tls: &Tls,
+        origin: PeerOrigin,
+        rejected: impl FnOnce(&AcceptError) -> String,
+    ) -> io::Result<()> {
+        stream.accept_tls_unless_busy(tls, || {
+            let error = self.begin_at(origin, Instant::now()).err()?;
+            Some(rejected(&error))
+        })?;
+        self.succeeded(origin);
+        Ok(())
+    }
+
+    /// Takes a token for a key exchange with `origin`, or fails if it has none left.
     fn begin_at(&self, origin: PeerOrigin, now: Instant) -> Result<(), AcceptError> {
         let mut origins = self.full_at.lock();
         // Forget full buckets before the map grows, so that it contains only recent origins.
@@ -43,20 +73,24 @@ impl HandshakeLimiter {
             origins.retain(|_, full_at| *full_at > now);
         }
         let full_at = origins.entry(origin).or_insert(now);
-        let next = now.max(*full_at) + REFILL_INTERVAL;
-        if next > now + BURST * REFILL_INTERVAL {
+        if is_empty(*full_at, now) {
             return Err(AcceptError::FailedHandshakes { origin });
         }
-        *full_at = next;
+        *full_at = now.max(*full_at) + REFILL_INTERVAL;
         Ok(())
     }
 
     /// Returns the token of a handshake in which the peer has authenticated.
-    pub fn succeeded(&self, origin: PeerOrigin) {
+    fn succeeded(&self, origin: PeerOrigin) {
         if let Some(full_at) = self.full_at.lock().get_mut(&origin) {
             *full_at -= REFILL_INTERVAL;
         }
     }
+}
+
+/// Whether a bucket that will be full at `full_at` has less than one token at `now`.
+fn is_empty(full_at: Instant, now: Instant) -> bool {
+    full_at + REFILL_INTERVAL > now + BURST * REFILL_INTERVAL
 }
 
 #[cfg(test)]

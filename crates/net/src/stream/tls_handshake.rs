@@ -12,7 +12,7 @@ use super::Stream;
 use crate::call_error::{closed, denied};
 use crate::cancel::is_timeout;
 use crate::frame::{ReceiveBuffer, error_frame};
-use crate::tls::{HandshakeStep, Tls, TlsSession, explain_tls_error, no_key};
+use crate::tls::{ClientHello, HandshakeStep, Tls, TlsSession, explain_tls_error, no_key};
 use crate::{CallError, Cancellation};
 
 impl Stream {
@@ -61,40 +61,56 @@ impl Stream {
     /// On failure, the connection must be closed. If the peer's key or protocol was wrong, we have
     /// tried to tell it.
     pub fn accept_tls(&mut self, tls: &Tls) -> io::Result<()> {
-        let mut session = tls.server_session()?;
-        if let Err(error) = self.await_client(&mut session) {
-            self.linger();
-            return Err(error);
-        }
+        self.accept_tls_unless_busy(tls, || None)
+    }
+
+    /// Like [`Stream::accept_tls`], but calls `busy_message` once the ClientHello has arrived. If
+    /// that returns a message, we reject the peer with BUSY instead of performing the key exchange.
+    pub(crate) fn accept_tls_unless_busy(
+        &mut self,
+        tls: &Tls,
+        busy_message: impl FnOnce() -> Option<String>,
+    ) -> io::Result<()> {
+        let session = self
+            .await_client(tls, busy_message)
+            .inspect_err(|_| self.linger())?;
         let certificate = session.peer_certificate().ok_or_else(no_key)?;
         self.peer_role = Some(tls.role_of(&certificate).ok_or_else(no_key)?);
         self.tls = Some(Box::new(session));
         Ok(())
     }
 
-    fn await_client(&mut self, session: &mut TlsSession) -> io::Result<()> {
+    fn await_client(
+        &mut self,
+        tls: &Tls,
+        busy_message: impl FnOnce() -> Option<String>,
+    ) -> io::Result<TlsSession> {
         let timeout = socket_timeout(&*self, Timeout::Recv)?;
-        let began = Instant::now();
-        while timeout.is_none_or(|timeout| began.elapsed() < timeout) {
-            match session.continue_handshake(self.as_fd())? {
-                HandshakeStep::Pending => {}
-                HandshakeStep::Done => return Ok(()),
-                HandshakeStep::Plaintext(_) => {
-                    // This client has no secret, and wouldn't understand a TLS alert.
-                    let mut reply = Vec::new();
-                    error_frame(
-                        &mut reply,
-                        Kind::Hello as u8,
-                        0,
-                        Status::Denied,
-                        SECRET_REQUIRED,
-                    );
-                    self.write_all(&reply)?;
-                    return Err(no_key());
-                }
+        let deadline = timeout.map(|timeout| Instant::now() + timeout);
+        let Some(hello) = ClientHello::read(self, deadline)? else {
+            // This client has no secret, and wouldn't understand a TLS alert.
+            self.reject_in_plaintext(Status::Denied, SECRET_REQUIRED)?;
+            return Err(no_key());
+        };
+        if let Some(message) = busy_message() {
+            self.reject_in_plaintext(Status::Busy, &message)?;
+            return Err(io::Error::other(message));
+        }
+        let mut session = hello.answer(tls, self)?;
+        while deadline.is_none_or(|deadline| Instant::now() < deadline) {
+            if let HandshakeStep::Done = session.continue_handshake(self.as_fd())? {
+                return Ok(session);
             }
         }
         Err(io::ErrorKind::TimedOut.into())
+    }
+
+    /// Sends an error reply to a peer with which we have no TLS session. The frame is neither
+    /// encrypted nor authenticated. This doesn't block, because it fits in any socket buffer.
+    pub(crate) fn reject_in_plaintext(&mut self, status: Status, message: &str) -> io::Result<()> {
+        let mut reply = Vec::new();
+        error_frame(&mut reply, Kind::Hello as u8, 0, status, message);
+        self.write_all(&reply)
     }
 
     /// Returns the role whose key the peer presented in [`Stream::accept_tls`], or `None` if we

@@ -96,12 +96,13 @@ pub(crate) enum HandshakeStep {
 }
 
 impl TlsSession {
-    pub(super) fn new(mut connection: Connection) -> TlsSession {
+    /// Wraps a connection that has received `handshake_bytes` of its handshake so far.
+    pub(super) fn new(mut connection: Connection, handshake_bytes: usize) -> TlsSession {
         connection.set_buffer_limit(Some(BATCH_BYTES));
         TlsSession {
             connection: Arc::new(Mutex::new(connection)),
             input: Input::default(),
-            handshake_bytes: 0,
+            handshake_bytes,
         }
     }
 
@@ -136,10 +137,7 @@ impl TlsSession {
             self.check_failure(socket)?;
             return Err(closed());
         }
-        if self.handshake_bytes > MAX_HANDSHAKE_BYTES {
-            let message = format!("the handshake exceeds {MAX_HANDSHAKE_BYTES} bytes");
-            return Err(io_error(rustls::Error::General(message)));
-        }
+        check_handshake_size(self.handshake_bytes)?;
         Ok(HandshakeStep::Pending)
     }
 
@@ -298,6 +296,15 @@ impl TlsSession {
         connection.send_close_notify();
         let _ = send_now(&mut connection, socket);
     }
+}
+
+/// Fails if the peer has sent too many bytes without finishing its handshake.
+pub(super) fn check_handshake_size(received_bytes: usize) -> io::Result<()> {
+    if received_bytes > MAX_HANDSHAKE_BYTES {
+        let message = format!("the handshake exceeds {MAX_HANDSHAKE_BYTES} bytes");
+        return Err(io_error(rustls::Error::General(message)));
+    }
+    Ok(())
 }
 
 /// Sends queued records without blocking.

@@ -73,7 +73,8 @@ pub struct Options {
     /// [`Role::Client`].
     pub role: Role,
     /// The file that contains the cluster's authentication keys. If it is set, the client refuses
-    /// servers that don't authenticate. Default: none.
+    /// servers that don't authenticate. The client follows changes of the file, so it needs no
+    /// restart when the keys are rotated. Default: none.
     pub secret_file: Option<PathBuf>,
     /// Whether to insist on encrypting TCP connections. If this is false and a server has
     /// `security.encrypt = false` too, only the handshake is protected, and anyone on the network

@@ -109,9 +109,9 @@ fn no_call_fails_in_a_restart() {
     );
 }
 
-/// All keys are replaced at once, so the server rejects those that the client has read.
+/// All keys are replaced at once, so the server would reject those that the client started with.
 #[test]
-fn a_rejected_client_reads_its_secret_again() {
+fn a_client_reads_its_secret_again() {
     let path = std::env::temp_dir().join(format!("mcomp-client-secret-{}", std::process::id()));
     let replace_keys = || Keyring::random().unwrap().store(&path, "", true).unwrap();
     replace_keys();
@@ -123,9 +123,7 @@ fn a_rejected_client_reads_its_secret_again() {
     servers.start_one(0);
     cluster.write_at(0, b"new").unwrap();
     std::fs::remove_file(&path).unwrap();
-    cluster
-        .write_at(0, b"the file is only read after a rejection")
-        .unwrap();
+    cluster.write_at(0, b"the keys outlast their file").unwrap();
 }
 
 #[test]

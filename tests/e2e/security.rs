@@ -20,13 +20,15 @@ mod load;
 mod plaintext;
 /// A man in the middle who can edit TLS records.
 mod relay;
+/// Impostors who hold the keys from before a rotation.
+mod retired_keys;
 /// What an eavesdropper sees.
 mod secrecy;
 /// Modified, replayed, reordered and truncated streams.
 mod tampering;
 
 use std::collections::BTreeMap;
-use std::process::Stdio;
+use std::process::{Command, Stdio};
 
 use mcomp_client::{Cluster as Client, Options};
 use mcomp_net::auth::Keyring;
@@ -140,7 +142,11 @@ fn assert_rejections(cluster: &Cluster, expected: &[(&str, u64)]) {
 
 /// Starts the pager of a machine with this name. It connects over TCP.
 fn start_pager(cluster: &Cluster, machine: &str, encrypt: bool) -> Process {
-    let mut command = cluster.command(&["pager"]);
+    start_pager_with(cluster.command(&["pager"]), machine, encrypt)
+}
+
+/// Like [`start_pager`], but with a prepared `mcomp pager` command.
+fn start_pager_with(mut command: Command, machine: &str, encrypt: bool) -> Process {
     command
         .env("MCOMP_PAGER", machine)
         .env("MCOMP_CLIENT_UNIX", "false")

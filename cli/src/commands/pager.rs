@@ -295,7 +295,7 @@ fn handle_job_signals(signals: &mut StopSignals, pager: &MachinePager) {
 }
 
 /// Waits for a stop signal or a wakeup, and returns `None` if the deadline passes first. We ignore
-/// SIGHUP here: a pager needs no reload, because it rereads its keys when a server rejects them.
+/// SIGHUP here: a pager needs no reload, because it follows its secret file like any client.
 fn next_wakeup(signals: &mut StopSignals, deadline: Option<Instant>) -> Option<Wakeup> {
     while deadline.is_none_or(|deadline| Instant::now() < deadline) {
         let timeout = deadline.map(|deadline| deadline.saturating_duration_since(Instant::now()));

@@ -152,6 +152,10 @@ fn retire(globals: &Globals, target: &SecretPath) -> anyhow::Result<Exit> {
             target.distribution()
         ));
         globals.note(
+            "also replace every client's bundle or export, and reload any gateways: until then, \
+             they take a holder of the old keys for a server",
+        );
+        globals.note(
             "snapshots from before the rotation now need --unsigned: run `mcomp snapshot create` \
              if there is no newer one",
         );

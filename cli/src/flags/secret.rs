@@ -44,7 +44,8 @@ Examples:
     /// Remove the keys that the last rotation replaced
     #[command(after_help = "\
 Run this command once all machines have the rotated file. Servers reject the old keys after their \
-next SIGHUP or restart.
+next SIGHUP or restart. Give the clients new bundles or exports too, because they accept a server \
+with the old keys for as long as their own file lists them.
 
 Examples:
   mcomp secret retire")]

@@ -6,10 +6,9 @@ use std::time::Duration;
 
 use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
 use mcomp_shm::segment_owner;
-use mcomp_wire::Status;
 use mcomp_wire::control::{Hello, features};
 
-use crate::transport::credentials::{ClientCredentials, CredentialSet};
+use crate::transport::credentials::ClientCredentials;
 use crate::transport::outage::OutagePolicy;
 use crate::{Checksum, Error, Options};
 
@@ -19,15 +18,20 @@ use crate::{Checksum, Error, Options};
 pub(crate) struct Connector {
     pub(crate) options: Options,
     pub(crate) outages: Arc<OutagePolicy>,
-    credentials: ClientCredentials,
+    /// `None` if the cluster has no secret.
+    credentials: Option<Arc<ClientCredentials>>,
 }
 
 impl Connector {
     pub(crate) fn new(options: Options) -> Result<Connector, Error> {
+        let credentials = match &options.secret_file {
+            Some(path) => Some(Arc::new(ClientCredentials::load(path, options.encrypt)?)),
+            None => None,
+        };
         Ok(Connector {
-            credentials: ClientCredentials::load(&options)?,
             outages: Arc::new(OutagePolicy::new(&options)),
             options,
+            credentials,
         })
     }
 
@@ -49,42 +53,18 @@ impl Connector {
     }
 
     /// Connects to `address` and performs the handshake, within `timeout`.
-    ///
-    /// If the server rejects our keys, they might have been rotated, so we reread the secret file
-    /// and try once more. We only keep the new keys if the server accepts them. That way, a bad
-    /// file can't lock us out of servers that still accept the old ones.
     pub(crate) fn open(
         &self,
         address: &PeerAddress,
         hello: &Hello,
         timeout: Duration,
     ) -> Result<Connection, ConnectError> {
-        let used = self.credentials.current();
-        let connected = self.open_with(&used, address, hello, timeout);
-        let is_denied = matches!(
-            connected,
-            Err(ConnectError::Rejected {
-                status: Status::Denied,
-                ..
-            })
-        );
-        if is_denied && let Some(new) = ClientCredentials::read_changed(&self.options, &used) {
-            let connection = self.open_with(&new, address, hello, timeout)?;
-            self.credentials.replace(new);
-            return Ok(connection);
-        }
-        connected
-    }
-
-    fn open_with(
-        &self,
-        credentials: &CredentialSet,
-        address: &PeerAddress,
-        hello: &Hello,
-        timeout: Duration,
-    ) -> Result<Connection, ConnectError> {
         let options = &self.options;
         let server = hello.server;
+        let tls = self
+            .credentials
+            .as_deref()
+            .map(ClientCredentials::current_tls);
         // A local server's shared memory segment and Unix socket are named after its cluster. A
         // client that starts from just an address doesn't know that name yet, so it can't look for
         // either.
@@ -98,7 +78,7 @@ impl Connector {
         // TLS detects corruption by itself, so `Auto` adds a checksum only without it.
         let checks_network = match options.checksum {
             Checksum::On => true,
-            Checksum::Auto => credentials.tls.is_none() || !options.encrypt,
+            Checksum::Auto => tls.is_none() || !options.encrypt,
             Checksum::Off => false,
         };
         let dialer = Dialer {
@@ -107,7 +87,7 @@ impl Connector {
                 ..hello.clone()
             },
             credentials: Credentials {
-                tls: credentials.tls.as_ref(),
+                tls: tls.as_ref(),
                 server_users: &server_users,
             },
             timeouts: Timeouts {
@@ -129,6 +109,9 @@ impl Connector {
         tracing::debug!(server, endpoint = %connection.endpoint(), "connected");
         connection.set_spin(options.spin);
         self.outages.record_handshake();
+        if let Some(credentials) = &self.credentials {
+            connection.keep_checking_server_key(credentials.clone());
+        }
         Ok(connection)
     }
 }

@@ -6,6 +6,7 @@
 
 use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::OwnedFd;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::{self, Hello, Welcome, features};
@@ -18,6 +19,7 @@ use crate::cancel::is_cancelled;
 use crate::frame::{FillResult, ReceiveBuffer, ReceivedFrame, finish_frame};
 use crate::peer::check_server_user;
 use crate::plaintext::request_plaintext;
+use crate::server_trust::{ServerKeyCheck, ServerTrust};
 use crate::tls::explain_tls_error;
 use crate::waits::Waits;
 use crate::{
@@ -104,6 +106,7 @@ pub struct Connection {
     spin: Duration,
     next_id: u64,
     waits: Waits,
+    server_key_check: Option<Box<ServerKeyCheck>>,
 }
 
 impl Connection {
@@ -162,6 +165,7 @@ impl Connection {
             spin: Duration::ZERO,
             next_id: 0,
             waits: Waits::new(cancellation.clone()),
+            server_key_check: None,
         };
         connection.set_request_timeout(timeouts.connect.saturating_sub(began.elapsed()))?;
         let mut welcome: Welcome = connection
@@ -217,6 +221,26 @@ impl Connection {
     ) -> io::Result<()> {
         self.waits.set_report(Box::new(report));
         self.set_request_timeout(self.timeouts.request)
+    }
+
+    /// Makes every send fail, starting at most a second after `trust` stops accepting the key with
+    /// which the server has authenticated.
+    ///
+    /// This does nothing if the connection has dropped TLS. The key then protects nothing anymore:
+    /// we rely on the kernel for a Unix socket, and on a trusted network for TCP.
+    pub fn keep_checking_server_key(&mut self, trust: Arc<dyn ServerTrust>) {
+        if let Some(key) = self.stream.peer_key() {
+            self.server_key_check = Some(Box::new(ServerKeyCheck::new(key, trust)));
+        }
+    }
+
+    /// Shuts the connection down and fails if we no longer accept the server's key.
+    #[inline]
+    fn check_server_key(&mut self) -> io::Result<()> {
+        match &mut self.server_key_check {
+            Some(check) => check.run_if_due().inspect_err(|_| self.stream.shutdown()),
+            None => Ok(()),
+        }
     }
 
     /// Serializes and sends a control request, then waits for the reply and deserializes it.
@@ -283,6 +307,7 @@ impl Connection {
     /// Sends one frame whose body is the concatenation of `parts`, using as few system calls as
     /// possible. The header's length and checksum must already be set.
     pub fn send(&mut self, header: Header, parts: &[&[u8]]) -> Result<(), CallError> {
+        self.check_server_key()?;
         let size: usize = parts.iter().map(|part| part.len()).sum();
         debug_assert_eq!(size, header.length as usize);
         // Up to this body size, copying everything into one buffer is cheaper than a vectored
@@ -315,6 +340,7 @@ impl Connection {
 
     /// Sends frames that are already fully encoded.
     pub fn send_frames(&mut self, frames: &[u8]) -> Result<(), CallError> {
+        self.check_server_key()?;
         write_all(
             &mut self.stream,
             &mut self.waits,
@@ -326,6 +352,7 @@ impl Connection {
     /// Sends as much of these encoded frames as the socket accepts without blocking, which may
     /// modify the slices. Unless that is all, the caller must call [`Connection::send_rest`] next.
     pub fn send_now(&mut self, frames: &mut [IoSlice<'_>]) -> Result<WriteProgress, CallError> {
+        self.check_server_key()?;
         Ok(self.stream.write_now(frames)?)
     }
 

@@ -39,6 +39,7 @@ mod test_switches;
 mod tests;
 
 pub(crate) use client_hello::ClientHello;
+pub(crate) use keys::public_key_in;
 pub use session::BATCH_BYTES;
 pub(crate) use session::{HandshakeStep, TlsSession};
 
@@ -114,7 +115,7 @@ impl Tls {
     /// Returns the role that the key in a client's certificate grants, or `None` if the key isn't
     /// ours.
     pub(crate) fn role_of(&self, certificate: &CertificateDer<'_>) -> Option<Role> {
-        let key = keys::public_key_in(certificate).ok()?;
+        let key = public_key_in(certificate).ok()?;
         let (_, role) = self.roles.iter().find(|(known, _)| *known == key)?;
         Some(*role)
     }

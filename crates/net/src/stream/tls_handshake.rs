@@ -9,10 +9,13 @@ use mcomp_wire::{Kind, Role, Status, limits};
 use rustix::net::sockopt::{Timeout, socket_timeout};
 
 use super::Stream;
+use crate::auth::PublicKey;
 use crate::call_error::{closed, denied};
 use crate::cancel::is_timeout;
 use crate::frame::{ReceiveBuffer, error_frame};
-use crate::tls::{ClientHello, HandshakeStep, Tls, TlsSession, explain_tls_error, no_key};
+use crate::tls::{
+    ClientHello, HandshakeStep, Tls, TlsSession, explain_tls_error, no_key, public_key_in,
+};
 use crate::{CallError, Cancellation};
 
 impl Stream {
@@ -117,6 +120,12 @@ impl Stream {
     /// haven't authenticated it.
     pub fn peer_role(&self) -> Option<Role> {
         self.peer_role
+    }
+
+    /// Returns the key with which the peer has authenticated, or `None` if the stream isn't
+    /// encrypted.
+    pub(crate) fn peer_key(&self) -> Option<PublicKey> {
+        public_key_in(&self.tls.as_ref()?.peer_certificate()?).ok()
     }
 
     /// Drops the TLS session and continues on the bare socket. Both sides must do this at the same

@@ -85,7 +85,7 @@ impl KeyPair {
 }
 
 /// Extracts the public key from a certificate. Fails unless it is an Ed25519 key.
-pub(super) fn public_key_in(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
+pub(crate) fn public_key_in(certificate: &CertificateDer<'_>) -> Result<PublicKey, Error> {
     let key_info = ParsedCertificate::try_from(certificate)?.subject_public_key_info();
     parse_key_info(&key_info).ok_or(CertificateError::UnknownIssuer.into())
 }

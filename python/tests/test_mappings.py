@@ -1,6 +1,7 @@
 """Protection, prefetch, pins and waits of mapped arrays."""
 
 import os
+import pickle
 import signal
 import subprocess
 import sys
@@ -10,6 +11,7 @@ import warnings
 import mcomp
 import numpy as np
 import pytest
+from mcomp.shared_memory import SharedMemory
 from support import (
     MACHINES,
     TIMEOUT,
@@ -246,3 +248,32 @@ print("stored")
 sys.stdin.read()
 """
     check_exit_waits_for_the_pager(sys.executable, "-uc", START + code)
+
+
+def test_an_array_of_a_lock_cannot_be_mapped(name):
+    array = mcomp.create(name, 512, "i8")
+    # The lock's array must not find this mapping of the same memory either.
+    memory = array.mapped()
+    with mcomp.lock(name) as held:
+        fenced = held.attach(name)
+        for attempt in (
+            fenced.mapped,
+            fenced.map().__enter__,
+            lambda: fenced.mapped("r"),
+            held.attach(name, mode="r").mapped,
+            fenced.shards[0].array.mapped,
+            lambda: fenced.__array__(copy=False),
+            lambda: SharedMemory(name, cluster=held),
+        ):
+            with pytest.raises(ValueError, match="through a lock"):
+                attempt()
+        with pytest.raises(BufferError, match="through a lock"):
+            np.from_dlpack(fenced)
+        with pytest.raises(TypeError, match="fencing token"):
+            pickle.dumps(fenced)
+        with fenced.map_release() as copy:
+            copy[0] = 1
+    assert memory[0] == 1
+    with pytest.raises(mcomp.errors.LockLostError), fenced.map_release() as copy:
+        copy[0] = 2
+    assert memory[0] == 1

@@ -1,7 +1,9 @@
 //! Release mode: many writers of one page, with and without replicas.
 
+use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
+use mcomp_client::meta::{AllocationSpec, Fence};
 use mcomp_client::{Error, Outcome, Status};
 
 use crate::harness::{Cluster, Setup, TIMEOUT, seed, wait_until};
@@ -195,4 +197,61 @@ fn a_mapping_survives_a_killed_server_but_not_its_memory() {
     client.reconnect();
     assert!(matches!(range.release(), Err(Error::Reconnected)));
     assert_eq!(client.read_vec(0, 1).expect("a read"), [2]);
+}
+
+/// Release mode sends requests, which carry the token. Plain loads and stores can't.
+#[test]
+fn only_release_mode_maps_through_a_lock() {
+    let cluster = with_grid(1, 4096);
+    let client = cluster.client();
+    let session = client.session().expect("a session");
+    let first = session.lock("grid", TIMEOUT).expect("a lock");
+    let former = client.fenced(first.fence());
+    let handle = former.open("grid").expect("a handle");
+    let start = NonZeroUsize::new(0x6000_0000_0000).expect("not zero");
+    for attempt in [
+        former.map("grid"),
+        former.map_at("grid", start),
+        former.map_read_only("grid"),
+        former.map_range(0, 8),
+        handle.map_range(0, 8),
+        handle.map_range_read_only(0, 8),
+    ] {
+        let error = attempt.expect_err("stores would not be fenced");
+        assert_eq!(error.kind(), "usage", "{error}");
+        assert!(error.to_string().contains("through a lock"), "{error}");
+    }
+
+    let mut copy = former.map_release("grid").expect("a private copy");
+    copy[0] = 1;
+    first.unlock().expect("it was held");
+    let second = session.lock("grid", TIMEOUT).expect("a lock");
+    let next = client
+        .fenced(second.fence())
+        .open("grid")
+        .expect("a handle");
+    next.write_at(0, &[100]).expect("a write");
+    assert_eq!(copy.release().expect_err("it is late").kind(), "fenced");
+    assert_eq!(next.read_vec(0, 1).expect("a read"), [100]);
+}
+
+#[test]
+fn a_lease_is_mapped_with_its_token() {
+    let cluster = with_grid(1, 4096);
+    let client = cluster.client();
+    let session = client.session().expect("a session");
+    let spec = AllocationSpec {
+        size: 4096,
+        lease_ms: Some(600_000),
+        ..AllocationSpec::default()
+    };
+    let leased = session.allocate(spec).expect("an allocation");
+    let lease = leased.lease.expect("a lease");
+    let holder = client.fenced(Fence {
+        id: lease.id,
+        number: lease.fence,
+    });
+    let mapping = holder.map_range(leased.addr, 8).expect("a mapping");
+    mapping.view::<u8>().expect("bytes").set(0, 7);
+    assert_eq!(client.read_vec(leased.addr, 1).expect("a read"), [7]);
 }

@@ -266,7 +266,8 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::Usage`]: the memory is replicated. Use [`Cluster::map_release`] instead.
+    /// - [`Error::Usage`]: the memory is replicated, or this client carries the fencing token of a
+    ///   lock. Use [`Cluster::map_release`] instead.
     /// - [`Error::Map`]: the system doesn't allow the mapping. The message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
         let place = Place::parse(place)?.open_named(self)?;
@@ -339,6 +340,7 @@ impl Cluster {
         start: Option<NonZeroUsize>,
     ) -> Result<Mapping, Error> {
         self.check_range(addr, len)?;
+        self.check_fence_allows_mapping()?;
         let layout = self.layout().clone();
         let mut target = Target {
             layout,
@@ -366,6 +368,26 @@ impl Cluster {
         let whole = self.whole();
         self.outages()
             .retry(|| whole.map_with(target.clone(), MappedMemory::new))
+    }
+
+    /// Fails if this client carries a fencing token, unless it belongs to a lease.
+    ///
+    /// A lease covers a known range, so the servers revoke that range's mappings when the lease
+    /// changes hands. A lock fences only requests. A former holder's mapped stores would overwrite
+    /// the next holder's data, and the next holder's mapped loads wouldn't fence off a former one.
+    fn check_fence_allows_mapping(&self) -> Result<(), Error> {
+        let Some(fence) = self.fence() else {
+            return Ok(());
+        };
+        // A token doesn't say what it belongs to, so we look for a lease with its ID.
+        if self.allocation_leased(fence.id)?.is_some() {
+            return Ok(());
+        }
+        Err(Error::Usage(
+            "memory cannot be mapped through a lock or an ended lease, because stores would not be \
+             fenced: use ordinary reads and writes, or `map_release`"
+                .to_owned(),
+        ))
     }
 
     fn map_with(

@@ -354,6 +354,7 @@ impl Cluster {
     ///
     /// For a lock, the fencing takes effect block by block: a program that has lost the lock can
     /// still write to a block until the next holder has accessed that block with its own token.
+    /// Loads and stores carry no token, so [`Cluster::map`] fails with a lock's token.
     pub fn fenced(&self, fence: Fence) -> Cluster {
         self.with_fence(Some(fence))
     }

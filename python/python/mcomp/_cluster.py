@@ -755,7 +755,8 @@ class Cluster:
 
         An array from `mcomp.attach` has no token, even inside the block, so its late write would
         overwrite the work of the next holder. Every holder must attach through the yielded client.
-        Stores through `Array.map` carry no token either, so use an index for those writes.
+        Stores through a mapping can't carry a token, so `Array.map` raises `ValueError` for an
+        array of the yielded client. Use an index, or `Array.map_release`.
 
         Parameters
         ----------

@@ -31,7 +31,8 @@ class _Key(NamedTuple):
     """Identifies a mapping that arrays share.
 
     `memory` consists of the cluster's name, the allocation's generation (its unique ID), and the
-    fencing token if it was attached under a lock. `is_reader` selects the separate, read-only
+    fencing token if it was attached under a lock. Such an array can't be mapped, and the token
+    keeps it from finding another array's mapping. `is_reader` selects the separate, read-only
     mapping for arrays attached with mode "r". `bytes` is the mapped range within the allocation.
     """
 

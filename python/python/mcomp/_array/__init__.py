@@ -949,7 +949,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         mcomp.errors.MapError
             If this machine does not allow the mapping, or the mapping is lost before the flush.
         ValueError
-            If the cluster has replicas. Use `map_release` instead.
+            If the cluster has replicas, or the array was attached through a lock. Use `map_release`
+            instead.
 
         Examples
         --------
@@ -991,7 +992,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         mcomp.errors.MapError
             If this machine does not allow the mapping.
         ValueError
-            If the cluster has replicas. Use `map_release` instead.
+            If the cluster has replicas, or the array was attached through a lock. Use `map_release`
+            instead.
 
         Warns
         -----

@@ -78,7 +78,13 @@ pub struct MissingProgram;
 /// Whether local programs can currently store to the block through their own mappings.
 #[inline]
 pub(crate) fn is_exported(entry: &BlockEntry) -> bool {
-    entry.seq.load(Relaxed) % 2 == 1 && entry.writer.load(Relaxed) >= EXPORTED
+    if entry.seq.load(Relaxed).is_multiple_of(2) {
+        return false;
+    }
+    // `begin_change` stores `writer` before it makes `seq` odd. Without this fence, we could still
+    // load the `writer` of an earlier export, and mistake a server's half-done write for an export.
+    fence(Acquire);
+    entry.writer.load(Relaxed) >= EXPORTED
 }
 
 /// Reads `part` without a lock from an exported block, to which programs may be storing

@@ -91,7 +91,7 @@ impl BlockEntry {
     pub(crate) fn new(block: u64, has_conflicts: bool) -> BlockEntry {
         BlockEntry {
             sem: semaphore("sem", block, has_conflicts),
-            writer: AtomicU32::plain("writer", 0),
+            writer: AtomicU32::shared("writer", block, 0),
             seq: AtomicU64::shared("seq", block, 0),
             shadow_epoch: AtomicU64::shared("shadow_epoch", block, 0),
             change_epoch: AtomicU64::shared("change_epoch", block, 0),

@@ -22,11 +22,17 @@ use std::sync::atomic::Ordering::{self, AcqRel, Acquire, Relaxed, Release, SeqCs
 use crate::explore::choose;
 
 /// Maximum number of words in a model.
-const WORDS_MAX: usize = 32;
+const WORDS_MAX: usize = 36;
 
 /// For each word, the number of values that are too old to be seen.
-#[derive(Clone, Copy, Default)]
+#[derive(Clone, Copy)]
 pub(crate) struct View([u16; WORDS_MAX]);
+
+impl Default for View {
+    fn default() -> View {
+        View([0; WORDS_MAX])
+    }
+}
 
 impl View {
     fn join(&mut self, other: &View) {

@@ -9,13 +9,13 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex};
 
 use crate::explore::{self, choose};
-use crate::export::{MissingProgram, PageTables, is_exported};
+use crate::export::{EXPORTED, MissingProgram, PageTables, is_exported};
 use crate::machine::{self, start, start_mortal};
 use crate::memory;
 use crate::proof_cut::{CUT, Log};
 use crate::recovery::{end_old_cut, recover_blocks};
 use crate::segment::{Segment, full_of, words_of};
-use crate::sync::atomic::Ordering::{Acquire, Release};
+use crate::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 
 /// Page tables of all programs.
 #[derive(Default)]
@@ -174,6 +174,26 @@ pub(crate) fn program_stores_beside_requests() {
     );
 }
 
+/// A request writes a block that was exported earlier, while a reader checks the block's state. If
+/// the reader took the write for another export, it could return a half-written word. This machine
+/// copies whole words, so we check the state itself.
+pub(crate) fn formerly_exported_block_is_read() {
+    let segment = Segment::without_conflicts(1);
+    // The end of an export leaves this value behind.
+    segment.map.entry(0).writer.store(EXPORTED, Relaxed);
+    let writes = Arc::clone(&segment);
+    let writer = start(move || {
+        writes
+            .write(writes.block(0), &full_of(9))
+            .expect("not torn")
+    });
+    assert!(
+        !is_exported(segment.map.entry(0)),
+        "a write was taken for an export"
+    );
+    writer.join();
+}
+
 /// Two programs and a request add to one word.
 pub(crate) fn programs_and_requests_add() {
     let segment = Segment::with_conflicts(1, 2);
@@ -315,6 +335,11 @@ pub(crate) fn server_dies_beside_a_program() {
 fn stores_beside_requests_are_never_lost() {
     explore::all(2, program_stores_beside_requests);
     explore::random(10_000, program_stores_beside_requests);
+}
+
+#[test]
+fn a_write_is_not_mistaken_for_an_export() {
+    explore::all(2, formerly_exported_block_is_read);
 }
 
 #[test]

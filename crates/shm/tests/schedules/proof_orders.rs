@@ -12,14 +12,16 @@ use std::sync::atomic::Ordering::{self, AcqRel, Acquire, Relaxed, Release};
 
 use crate::explore::fails;
 use crate::mistake::{Mistake, Site, mistaken, sites_of};
-use crate::{explore, proof_blocks, proof_cut, proof_death, proof_owners, proof_semaphore};
+use crate::{
+    explore, proof_blocks, proof_cut, proof_death, proof_export, proof_owners, proof_semaphore,
+};
 
 /// Executions of each model in which a mistake must cause a failure. All models are tried with the
 /// first number, then all with the next one.
 const EXECUTIONS: [usize; 3] = [300, 3_000, 30_000];
 
 /// All models. Those that find most mistakes come first.
-const MODELS: [fn(); 17] = [
+const MODELS: [fn(); 18] = [
     proof_cut::one_block_is_cut,
     proof_blocks::mapped_block_is_read,
     proof_semaphore::two_threads_compete,
@@ -30,6 +32,7 @@ const MODELS: [fn(); 17] = [
     proof_owners::client_reads_during_a_free,
     proof_death::block_is_read_during_recovery,
     proof_cut::cut_ends_early,
+    proof_export::formerly_exported_block_is_read,
     proof_cut::client_reads_during_a_hold,
     proof_blocks::adders_compete,
     proof_blocks::block_is_read_by_the_server,

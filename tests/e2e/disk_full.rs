@@ -8,7 +8,6 @@
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, Instant};
 
 use mcomp_snapshot::create;
@@ -16,7 +15,7 @@ use mcomp_snapshot::file::{Folder, SnapshotState};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use crate::harness::{
-    Cluster, Setup, private_mounts, seed, wait_until, with_prefix, without_root_access,
+    Cluster, Setup, preloadable, private_mounts, seed, wait_until, with_prefix, without_root_access,
 };
 
 /// Bytes of random data in the memory, which compression does not shrink.
@@ -286,14 +285,7 @@ ssize_t pwrite64(int file, const void *bytes, size_t size, off_t at) {
 #[test]
 fn servers_stop_while_their_disks_are_slow() {
     let mut cluster = Setup::new(3, "64KiB").prepare();
-    let [source, library] = ["slow.c", "slow.so"].map(|name| cluster.dir.path().join(name));
-    fs::write(&source, SLOW_WRITES).expect("the source");
-    let built = Command::new("cc")
-        .args(["-shared", "-fPIC", "-o"])
-        .args([&library, &source])
-        .arg("-ldl")
-        .status();
-    assert!(built.expect("a C compiler").success());
+    let library = preloadable(cluster.dir.path(), SLOW_WRITES);
     let preload = format!("LD_PRELOAD={}", library.display());
     for id in 0..3 {
         drop(cluster.start_server_with_prefix(&["env", &preload], id));

@@ -9,6 +9,8 @@ mod faults;
 mod hostile;
 /// Pagers of jobs, their ends, and the service.
 mod jobs;
+/// Kernels with large pages, or without write protection.
+mod kernels;
 pub(crate) mod machines;
 /// The memory moves to another machine.
 mod moves;

@@ -1,7 +1,8 @@
 //! Reports how much of userfaultfd this user's programs can use for mapping memory. The cluster
-//! works at every level, so a lower level isn't a warning.
+//! works at every level, so a lower level isn't a warning. Pages of the wrong size are, because
+//! they rule out all mappings.
 
-use mcomp_client::{UserfaultLevel, available_userfault};
+use mcomp_client::{MapError, UserfaultLevel, available_userfault};
 
 use super::environment::Environment;
 use super::findings::{Finding, as_root};
@@ -26,6 +27,12 @@ pub(super) fn check(_: &Environment) -> Vec<Finding> {
             );
             Finding::ok(MAPPING, "userfault", what)
         }
+        Err(MapError::PageSize { bytes }) => Finding::warn(
+            MAPPING,
+            "page size",
+            format!("mappings and `mcomp run` refuse this machine's pages of {bytes} bytes"),
+            "boot a kernel with 4 KiB pages if programs here have to map memory",
+        ),
         Err(error) if error.is_no_userfault() => {
             let what = format!(
                 "plain: only on a server's machine, and snapshots of mapped memory are not exact; \

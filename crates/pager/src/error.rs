@@ -29,6 +29,15 @@ pub enum MapError {
          and release mode work without it ({0})"
     )]
     Kernel(io::Error),
+    /// This machine's pages aren't the size of a block.
+    #[error(
+        "this machine has pages of {bytes} bytes, but mappings and `mcomp run` need 4096: use a \
+         kernel with 4 KiB pages, or ordinary reads and writes or release mode"
+    )]
+    PageSize {
+        /// The size of this machine's pages.
+        bytes: u64,
+    },
     /// The local server's shared memory segment could not be opened.
     #[error(transparent)]
     Segment(#[from] ShmError),

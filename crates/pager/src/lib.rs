@@ -99,9 +99,9 @@
 //! | `userfault`, `event` | all three | wrappers for userfaultfd(2), poll(2) and eventfd(2) |
 #![expect(unsafe_code)]
 // UNSAFETY: a shared mapping is raw memory by nature, and neither rustix nor nix wraps the
-// userfaultfd ioctls. The unsafe code is in `userfault` (ioctls), `pages` and `reservation` (mmap),
-// `agent` (exit and fork handlers), `program` (reading a CPU clock), `event` (reading an eventfd),
-// and `mapping` and `view` (access to the mapped bytes).
+// userfaultfd ioctls. The unsafe code is in `userfault` (ioctls, sysconf), `pages` and
+// `reservation` (mmap), `agent` (exit and fork handlers), `program` (reading a CPU clock), `event`
+// (reading an eventfd), and `mapping` and `view` (access to the mapped bytes).
 
 mod application;
 mod areas;

@@ -52,9 +52,22 @@ const MESSAGE_BYTES: usize = 32;
 /// mapping would get.
 ///
 /// # Errors
-/// Explains why this process can't use userfaultfd at all.
+/// Explains why this process can't use userfaultfd at all, or why this machine can't map memory.
 pub fn available_userfault() -> Result<UserfaultLevel, MapError> {
+    check_page_size()?;
     Userfault::create().map(|(_, userfault_level)| userfault_level)
+}
+
+/// Fails unless a page is exactly one block. We grant and revoke access block by block, so with
+/// larger pages, a program could store to blocks that it doesn't hold, and those stores would be
+/// lost.
+pub(crate) fn check_page_size() -> Result<(), MapError> {
+    // SAFETY: this call takes only an integer argument, and has no side effects.
+    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64;
+    if bytes != BLOCK_SIZE {
+        return Err(MapError::PageSize { bytes });
+    }
+    Ok(())
 }
 
 /// A userfaultfd, which reports page faults in registered memory and lets us resolve them.

@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::Instant;
@@ -170,4 +170,17 @@ fn is_frozen(pid: u32) -> bool {
         stat.rsplit(')').next()?.trim_start().chars().next()
     };
     tasks.all(|task| state(task) == Some('T'))
+}
+
+/// Compiles C source into a library for `LD_PRELOAD` in `folder`, and returns its path.
+pub(crate) fn preloadable(folder: &Path, source: &str) -> PathBuf {
+    let [file, library] = ["preload.c", "preload.so"].map(|name| folder.join(name));
+    std::fs::write(&file, source).expect("the source");
+    let built = Command::new("cc")
+        .args(["-shared", "-fPIC", "-o"])
+        .args([&library, &file])
+        .arg("-ldl")
+        .status();
+    assert!(built.expect("a C compiler").success());
+    library
 }

@@ -19,6 +19,7 @@ use crate::application::part::{MapOptions, Part};
 use crate::application::reservation::Reservation;
 use crate::error::MapError;
 use crate::message::ProgramMessage;
+use crate::userfault::check_page_size;
 
 /// How long we wait for the pagers to register a new mapping.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -131,6 +132,7 @@ impl MappedMemory {
         options: MapOptions,
         reserve: impl FnOnce(usize) -> Result<Arc<Reservation>, MapError>,
     ) -> Result<MappedMemory, MapError> {
+        check_page_size()?;
         let block = BLOCK_BYTES as u64;
         let len = sources
             .iter()

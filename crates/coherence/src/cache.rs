@@ -16,9 +16,9 @@ pub trait Pages {
     /// An operating system failure. The cache must not be used after one.
     type Error;
 
-    /// Write-protects the blocks in all programs. When this returns, no store to them is in
+    /// Write-protects the blocks in all programs. When this succeeds, no store to them is in
     /// progress.
-    fn protect(&mut self, blocks: &Range<u64>);
+    fn protect(&mut self, blocks: &Range<u64>) -> Result<(), Self::Error>;
     /// Appends the contents of the blocks to `out`.
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> Result<(), Self::Error>;
     /// Unmaps the blocks from all programs and frees their memory.
@@ -405,7 +405,7 @@ impl Cache {
             .into_iter()
             .partition(|range| self.held(range.start).is_dirty);
         for range in &dirty {
-            pages.protect(range);
+            pages.protect(range)?;
         }
 
         // The lease is about to expire, so we drop the clean blocks before the slow work of copying
@@ -672,7 +672,7 @@ impl Cache {
         let must_protect = transfer.has_bytes;
         mutant!(CopyUnprotected, must_protect = false);
         if must_protect {
-            pages.protect(&transfer.blocks);
+            pages.protect(&transfer.blocks)?;
         }
         if transfer.has_bytes {
             pages.read(&transfer.blocks, &mut self.bytes)?;

@@ -86,6 +86,8 @@ pub(crate) struct PageTable {
     pub(crate) is_admitted: AtomicBool,
     /// Whether the program has unmapped the pages, after which we must not touch their addresses.
     pub(crate) is_gone: AtomicBool,
+    /// Whether we have revoked the mapping because the kernel refused to write-protect it.
+    has_protection_failed: AtomicBool,
     /// Whether the program has asked us not to make any page of this mapping writable. We hold this
     /// lock while installing pages, so that none becomes writable after we have confirmed a pause.
     /// This is a leaf lock.
@@ -276,6 +278,7 @@ impl Mappings {
             registration,
             is_admitted: AtomicBool::new(false),
             is_gone: AtomicBool::new(false),
+            has_protection_failed: AtomicBool::new(false),
             revoked_at: Mutex::new(None),
             keeps_at_home: AtomicBool::new(false),
             faults: AtomicU64::new(0),
@@ -381,28 +384,47 @@ impl PageTable {
     }
 
     /// Write-protects the given blocks in the program, as far as they lie within this mapping.
-    pub(crate) fn protect(&self, blocks: &Range<u64>) {
+    ///
+    /// # Errors
+    /// Fails if the kernel refuses, so that the program might still store to the blocks. We have
+    /// then told the program that the mapping is revoked, but it might not have reacted yet.
+    pub(crate) fn protect(&self, blocks: &Range<u64>) -> io::Result<()> {
         let own = common(blocks, &self.blocks);
         if own.is_empty() || self.is_gone.load(Relaxed) {
-            return;
+            return Ok(());
         }
         let Some(userfault) = &self.program.userfault else {
-            return;
+            return Ok(());
         };
         let (start, len) = self.pages(&own);
-        match userfault.protect(start, len) {
+        let Err(error) = userfault.protect(start, len) else {
+            return Ok(());
+        };
+        if is_outside_area(&error) && len > BLOCK_SIZE {
             // Part of the range is no longer registered with userfaultfd. The kernel stops at that
             // point, so later pages could still be writable. Protect each page individually
             // instead.
-            Err(error) if is_outside_area(&error) && len > BLOCK_SIZE => {
-                for block in own {
-                    self.protect(&(block..block + 1));
-                }
+            for block in own {
+                self.protect(&(block..block + 1))?;
             }
-            // Any other error means that the memory or the process is gone, so there is nothing to
-            // protect.
-            _ => {}
+            return Ok(());
         }
+        if is_outside_area(&error) || error.raw_os_error() == Some(libc::ESRCH) {
+            // The page or the process is gone, so there is nothing to protect.
+            return Ok(());
+        }
+        let reason = format!("a page could not be write-protected: {error}");
+        if !self.has_protection_failed.swap(true, Relaxed) {
+            tracing::error!(pid = self.program.pid, "revoking a mapping: {reason}");
+            self.program.revoke(self.base(), &reason);
+        }
+        Err(io::Error::new(error.kind(), reason))
+    }
+
+    /// Write-protects the whole mapping, or revokes it if the kernel refuses. This is for callers
+    /// that don't go on to use the pages' contents, and so need not know which happened.
+    pub(crate) fn protect_or_revoke(&self) {
+        let _ = self.protect(&self.blocks);
     }
 
     /// Grants the program access to the first of `blocks`, and to as many of the following ones as

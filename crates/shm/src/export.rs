@@ -57,7 +57,7 @@ pub trait PageTables: Send + Sync {
     ///
     /// # Errors
     /// [`MissingProgram`] if a mapping that predates this server might store to the blocks, but
-    /// hasn't re-registered yet.
+    /// hasn't re-registered yet, or if the kernel refuses to write-protect a mapping.
     fn protect(&self, mapping: Option<u32>, blocks: Range<u64>) -> Result<(), MissingProgram>;
 
     /// Returns the ranges of blocks that programs have mapped. The ranges may overlap.
@@ -70,8 +70,8 @@ pub trait PageTables: Send + Sync {
     fn is_mapped(&self, block: u64) -> bool;
 }
 
-/// A program mapped the segment under an earlier server, and hasn't registered its mapping with
-/// this server yet.
+/// We can't control a program's page table. Usually, the program mapped the segment under an
+/// earlier server, and hasn't registered its mapping with this server yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MissingProgram;
 

@@ -2,10 +2,10 @@
 
 use serde_json::Value;
 
-use super::machines::Machines;
+use super::machines::{Machines, start_pager};
 use super::program::{NO_USERFAULT, Program};
-use super::setup;
-use crate::harness::preloadable;
+use super::{read_word, setup};
+use crate::harness::{preloadable, wait_until};
 
 /// Reports pages of 64 KiB, as some AArch64 kernels have them.
 const LARGE_PAGES: &str = r"
@@ -15,6 +15,23 @@ const LARGE_PAGES: &str = r"
 long sysconf(int name) {
     long (*real)(int) = dlsym(RTLD_NEXT, __func__);
     return name == _SC_PAGESIZE ? 65536 : real(name);
+}
+";
+
+/// Fails every request to write-protect pages with EINVAL.
+const NO_WRITE_PROTECTION: &str = r"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <errno.h>
+#include <linux/ioctl.h>
+#include <linux/userfaultfd.h>
+int ioctl(int file, unsigned long request, struct uffdio_writeprotect *argument) {
+    int (*real)(int, unsigned long, void *) = dlsym(RTLD_NEXT, __func__);
+    if (request == UFFDIO_WRITEPROTECT && argument->mode == UFFDIO_WRITEPROTECT_MODE_WP) {
+        errno = EINVAL;
+        return -1;
+    }
+    return real(file, request, argument);
 }
 ";
 
@@ -57,4 +74,36 @@ fn pages_of_another_size_are_refused() {
         .expect("a finding about mappings");
     assert_eq!(finding["level"], "warn", "{finding}");
     assert!(finding.to_string().contains(PROBLEM), "{finding}");
+}
+
+#[test]
+fn a_server_revokes_a_mapping_that_it_cannot_protect() {
+    let mut cluster = setup().prepare();
+    let library = preloadable(cluster.dir.path(), NO_WRITE_PROTECTION);
+    let preload = format!("LD_PRELOAD={}", library.display());
+    cluster.start_server_with_prefix(&["env", &preload], 0);
+    cluster.start_server(1);
+    let machines = Machines::bare(cluster);
+    let mut program = machines.program(0);
+    program.ok("fill 1 7");
+    // Unlike a single word, a whole block can only be read while no program can store to it.
+    let client = machines.cluster.remote_client();
+    let _ = client.read_vec(0, 4096);
+    program.dies_of("spin 0", "could not be write-protected");
+    wait_until("the block is readable without the program", || {
+        client.read_vec(0, 4096).is_ok()
+    });
+    assert_eq!(read_word(&client, 0).expect("a read"), 7);
+}
+
+#[test]
+fn a_pager_returns_no_block_that_it_cannot_protect() {
+    let machines = Machines::bare(setup().start_servers());
+    let library = preloadable(machines.cluster.dir.path(), NO_WRITE_PROTECTION);
+    let mut command = machines.on(1, machines.cluster.command(&["pager"]));
+    let _pager = start_pager(command.env("LD_PRELOAD", &library));
+    let mut program = machines.program(1);
+    // The first write-back would mark the page as clean, although the program keeps storing to it.
+    program.tell("count 0");
+    program.ends_with_sigbus("could not be write-protected");
 }

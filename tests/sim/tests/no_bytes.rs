@@ -78,7 +78,9 @@ pub(crate) struct NoPages;
 impl Pages for NoPages {
     type Error = Infallible;
 
-    fn protect(&mut self, _: &Range<u64>) {}
+    fn protect(&mut self, _: &Range<u64>) -> Result<(), Self::Error> {
+        Ok(())
+    }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> Result<(), Infallible> {
         out.extend(blocks.clone().map(|_| 0));

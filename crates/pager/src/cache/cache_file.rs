@@ -124,10 +124,11 @@ fn is_reserved(fetch: &Fetch) -> bool {
 impl Pages for CacheFile {
     type Error = io::Error;
 
-    fn protect(&mut self, blocks: &Range<u64>) {
+    fn protect(&mut self, blocks: &Range<u64>) -> io::Result<()> {
         for mapping in self.mappings_of(blocks) {
-            mapping.protect(blocks);
+            mapping.protect(blocks)?;
         }
+        Ok(())
     }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> io::Result<()> {

@@ -157,7 +157,9 @@ mod tests {
     impl Pages for NoPages {
         type Error = Infallible;
 
-        fn protect(&mut self, _: &Range<u64>) {}
+        fn protect(&mut self, _: &Range<u64>) -> Result<(), Self::Error> {
+            Ok(())
+        }
 
         fn read(&mut self, _: &Range<u64>, _: &mut Vec<u8>) -> Result<(), Infallible> {
             Ok(())

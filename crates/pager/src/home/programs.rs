@@ -529,7 +529,7 @@ impl PageTables for Programs {
             self.mappings(|mapping| overlap(&mapping.blocks, &blocks) && is_meant(mapping))
         {
             mapping.program.pins.await_end(&blocks);
-            mapping.protect(&blocks);
+            mapping.protect(&blocks).map_err(|_| MissingProgram)?;
         }
         Ok(())
     }

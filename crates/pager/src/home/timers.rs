@@ -151,7 +151,7 @@ impl Timers {
             if has_overrun {
                 let is_own = |mapping: &PageTable| Arc::ptr_eq(&mapping.program, program);
                 for mapping in self.programs.mappings(is_own) {
-                    mapping.protect(&mapping.blocks);
+                    mapping.protect_or_revoke();
                 }
             }
         }

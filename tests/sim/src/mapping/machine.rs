@@ -372,10 +372,11 @@ impl PageTable {
 impl Pages for PageTable {
     type Error = Infallible;
 
-    fn protect(&mut self, blocks: &Range<u64>) {
+    fn protect(&mut self, blocks: &Range<u64>) -> Result<(), Infallible> {
         for (_, mode) in self.of(blocks).iter_mut() {
             *mode = Mode::Read.min(*mode);
         }
+        Ok(())
     }
 
     fn read(&mut self, blocks: &Range<u64>, out: &mut Vec<u8>) -> Result<(), Infallible> {

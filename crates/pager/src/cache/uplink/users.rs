@@ -392,7 +392,7 @@ impl Uplink {
     /// Write-protects a mapping that was just removed from its process's list, and starts flushing
     /// its dirty blocks. The connection to `waiter` stays open until that flush is complete.
     pub(super) fn end_mapping(&mut self, mapping: &Arc<PageTable>, waiter: Option<&Arc<Program>>) {
-        mapping.protect(&mapping.blocks);
+        mapping.protect_or_revoke();
         mapping.program.pins.remove_of_mapping(mapping.base());
         self.faults
             .retain(|waiting| !Arc::ptr_eq(&waiting.mapping, mapping));

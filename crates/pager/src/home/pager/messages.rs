@@ -208,7 +208,7 @@ impl Context {
         // seen by our check, or finds the mapping in the list and revokes it.
         let specs = self.programs.add(Arc::clone(&mapping));
         if self.timers.has_expired(&local.program) {
-            mapping.protect(&mapping.blocks);
+            mapping.protect_or_revoke();
         }
         let checked = self
             .check(&mapping, specs)

@@ -24,6 +24,9 @@
 //! A batch system sends SIGTERM to some or all processes of a job before it kills them. The
 //! cluster's processes ignore that signal, so that the job can still save its work (`batch.rs`).
 //!
+//! A node daemon restarts its servers and snapshot processes when they die (`up/respawn.rs`). If
+//! one keeps dying, the controller ends the job.
+//!
 //! A scratch cluster gets no new servers, and node daemons are not restarted. Workers that arrive
 //! later join as clients (`client_node.rs`). See also docs/reference/scratch-clusters.md.
 

@@ -12,7 +12,7 @@
 //! - `mcomp up --restart`, `kill`, `freeze`, `thaw` and `start` control the children through a
 //!   socket that only the same user can use.
 //!
-//! We never restart a child automatically, and we don't manage other machines.
+//! `mcomp up` never restarts a child automatically, and doesn't manage other machines.
 //!
 //! The main thread owns the children through a [`Supervisor`]. Other threads watch the children,
 //! the signals and the control socket, and report to the main thread through one channel
@@ -26,6 +26,7 @@ mod events;
 mod faults;
 mod local_processes;
 mod program;
+mod respawn;
 mod restart;
 mod run;
 mod server_line;
@@ -37,6 +38,7 @@ pub(crate) use control::ControlRequest;
 pub(crate) use embedded::run_servers;
 pub(crate) use events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent, stop_signals};
 pub(crate) use local_processes::LocalProcesses;
+pub(crate) use respawn::RespawnReport;
 pub(crate) use server_line::{
     MovedLine, OrphanedLine, ReadyLine, RemovedLine, SavingLine, SegmentOrigin,
 };

@@ -2,8 +2,9 @@
 //! status.
 
 use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
 
-use mcomp_config::Config;
+use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
 use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::{
@@ -15,6 +16,10 @@ use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
 use crate::members::{Members, is_down, order};
 use crate::s3::is_in_object_store;
+
+/// How long we wait for a scratch cluster to restart its master before we ask a stand-in.
+const MASTER_RESTART_TIMEOUT: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Asks the master to create a snapshot, and waits until it is done. If the master doesn't respond,
 /// we ask the next snapshot process instead.
@@ -196,9 +201,21 @@ fn connect_master(
     cancellation: &Cancellation,
 ) -> Result<(String, Connection), SnapshotError> {
     use SnapshotError::{NotRunning, Unavailable};
+    let began = Instant::now();
     let mut failed = None;
     for id in order(config) {
-        match connect_cancellable(config, id, Role::Admin, cancellation) {
+        let mut connected = connect_cancellable(config, id, Role::Admin, cancellation);
+        // A stand-in writes to the folder on its own machine, where the job's successor might not
+        // look. So we prefer to wait for a master that is about to be restarted.
+        while is_scratch_name(config.name())
+            && id == config.snapshot().master
+            && matches!(connected, Err(NotRunning { .. }))
+            && began.elapsed() < MASTER_RESTART_TIMEOUT
+        {
+            std::thread::sleep(POLL_INTERVAL);
+            connected = connect_cancellable(config, id, Role::Admin, cancellation);
+        }
+        match connected {
             // A `Config` error means that this server has no snapshot process, so we move on too.
             Err(error @ (Unavailable { .. } | NotRunning { .. } | SnapshotError::Config(_))) => {
                 failed.get_or_insert(error);

@@ -153,7 +153,7 @@ impl DemoCluster<'_> {
     pub(super) fn pause(&mut self, pause: Duration) -> Result<(), CliError> {
         match self.supervisor.next_before(Instant::now() + pause) {
             // The demo has no control socket, so control events never actually occur.
-            None | Some(SupervisorEvent::Control(_)) => Ok(()),
+            None | Some(SupervisorEvent::Control(_) | SupervisorEvent::Revive) => Ok(()),
             Some(SupervisorEvent::Exited(exit)) => Err(CliError::new(
                 Exit::UNAVAILABLE,
                 "unavailable",

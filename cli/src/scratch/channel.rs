@@ -26,6 +26,8 @@ use rustix::net::sockopt::{self, Timeout};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::up::RespawnReport;
+
 /// Timeout for the handshake, and for a send that makes no progress.
 const TIMEOUT: Duration = Duration::from_secs(15);
 /// If no packet arrives for this long, we consider the peer's machine dead.
@@ -62,6 +64,9 @@ pub(super) enum ControllerMessage {
     /// Kill process `pid` (the user's job) when the connection closes. `None` cancels an earlier
     /// request. Only sent to the node daemon on the controller's own machine.
     Watch { pid: Option<i32> },
+    /// Start every process that is dead, for whatever reason, and then reply with
+    /// [`RespawnReport::Revived`].
+    Revive,
 }
 
 /// A message from a node daemon to the controller.
@@ -69,12 +74,15 @@ pub(super) enum ControllerMessage {
 pub(super) enum DaemonMessage {
     Prepared {
         ports: Vec<u16>,
+        /// A port that accepts connections for as long as the node daemon runs, if it has servers.
+        probe_port: Option<u16>,
         /// The tightest limit on the machine's shared memory, if there is any.
         free_memory: Option<FreeMemory>,
     },
     Started,
     /// The node daemon has received SIGTERM and ignored it. This is not a reply to a request.
     Terminated,
+    Respawn(RespawnReport),
     Failed {
         reason: String,
     },

@@ -15,7 +15,6 @@ use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mcomp_config::{Config, Overrides};
 use mcomp_net::auth::Keyring;
 use signal_hook::consts::SIGHUP;
 
@@ -39,8 +38,10 @@ pub(super) fn run(
     events: &Events,
 ) -> anyhow::Result<Exit> {
     let folder = ScratchFolder::named(&cluster.name)?;
-    let config = Config::parse(&cluster.config, &folder.config(), &Overrides::default())?;
-    let addresses = addresses_to_probe(&config);
+    // The check stops at the first live address, so a random order spreads out the checks of many
+    // workers.
+    let mut addresses = cluster.probe_addresses.clone();
+    fastrand::shuffle(&mut addresses);
     if has_ended(&addresses) {
         output::line(ENDED)?;
         return Ok(Exit::UNAVAILABLE);
@@ -72,29 +73,10 @@ pub(super) fn run(
     }
 }
 
-/// Returns the addresses that we connect to in order to check whether the cluster is still running.
-/// The check stops at the first live address. We list the snapshot processes first, in random
-/// order, so that the checks of many workers are spread out and rarely disturb a server.
-fn addresses_to_probe(config: &Config) -> Vec<SocketAddr> {
-    let mut addresses = Vec::new();
-    for server in config.servers() {
-        addresses.extend(server.snapshot.as_ref());
-    }
-    fastrand::shuffle(&mut addresses);
-    for server in config.servers() {
-        addresses.push(&server.address);
-    }
-    // A scratch cluster's configuration contains no host names, so every address parses as an IP
-    // address and port.
-    addresses
-        .into_iter()
-        .filter_map(|address| address.to_string().parse().ok())
-        .collect()
-}
-
-/// Whether the cluster has shut down, which we conclude only if all of its `addresses` refuse a
-/// connection. A timeout doesn't count, because the network might recover. A suspended process
-/// isn't mistaken for a dead one either, because the kernel still accepts its connections.
+/// Whether the cluster has shut down, which we conclude only if the node daemons at all `addresses`
+/// refuse a connection. We don't ask the servers, because all of them might be restarting. A
+/// timeout doesn't count, because the network might recover. A suspended process isn't mistaken for
+/// a dead one either, because the kernel still accepts its connections.
 fn has_ended(addresses: &[SocketAddr]) -> bool {
     addresses.iter().all(|address| {
         TcpStream::connect_timeout(address, PROBE_TIMEOUT)

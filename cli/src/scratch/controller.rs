@@ -30,7 +30,7 @@ use super::launcher::{Machine, NoAnnouncement, Output};
 use super::plan::{Endpoints, ScratchPlan};
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::interrupt::{self, Caught};
-use crate::up::{LaunchError, wait_for_servers};
+use crate::up::{LaunchError, RespawnReport, wait_for_servers};
 
 /// Timeout for launching all node daemons, and again for them to create their folders.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
@@ -49,6 +49,14 @@ const CLEANUP_TIME: Duration = Duration::from_secs(3);
 /// we might see the job exit before we see our own signal. That late signal must not be mistaken
 /// for a second Ctrl-C, which would cancel the exit snapshot.
 const SIGINT_DELAY: Duration = Duration::from_secs(1);
+/// How long after a process's restart we blame a failed exit snapshot on that restart, and try
+/// again. The servers might have to elect a leader first.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
+const SAVE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Limits the attempts at an exit snapshot that itself kills a process, by using too much memory.
+const SAVE_ATTEMPTS_MAX: u32 = 40;
+/// How long we wait for the node daemons to restart their processes for the exit snapshot.
+const REVIVE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long we wait for the node daemons to clean up at shutdown. The processes that launched them,
 /// such as ssh, then get another `EXIT_TIMEOUT` to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -68,6 +76,12 @@ pub(super) enum ControllerEvent {
     Gone(usize, String),
     /// A node daemon, or the launcher (such as ssh) that runs it, printed a line.
     Printed(usize, String),
+    /// A server or snapshot process has died, as the text describes.
+    Died(usize, String),
+    /// A process keeps dying, so the job must end with [`Controller::failure`].
+    Failed,
+    /// A node daemon has replied to [`ControllerMessage::Revive`].
+    Revived(usize),
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,
     Signal(Caught),
@@ -151,6 +165,10 @@ pub(super) struct Controller {
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
     finished_at: Option<Instant>,
+    /// When a node daemon last restarted one of its processes.
+    restarted_at: Option<Instant>,
+    /// Why a node daemon has most recently given up on one of its processes.
+    failure: Option<String>,
     /// Whether we are about to exit, and are only waiting for the temporary cluster to be removed.
     is_exiting: bool,
 }
@@ -186,6 +204,8 @@ impl Controller {
             is_out_of_time: false,
             is_terminating: false,
             finished_at: None,
+            restarted_at: None,
+            failure: None,
             is_exiting: false,
             plan,
             keyring: Keyring::random()?,
@@ -222,7 +242,7 @@ impl Controller {
     /// Starts the cluster, waits until it is ready, and loads the snapshot to resume from.
     pub(super) fn start(&mut self) -> anyhow::Result<Started> {
         self.launch()?;
-        let endpoints = self.prepare()?;
+        let (endpoints, probe_addresses) = self.prepare()?;
         self.fit_size()?;
         // One server, the snapshot master, stores the snapshot files on its machine, and programs
         // can only read them there. So we prefer a server on this machine for that role.
@@ -244,6 +264,7 @@ impl Controller {
         join_spec.running = Some(RunningCluster {
             name: config.name().to_owned(),
             config: text,
+            probe_addresses,
         });
         let mut started = Started {
             config,
@@ -257,7 +278,10 @@ impl Controller {
             let load = move || resume.run(&config);
             self.in_background(load, Controller::check_start)??;
         }
-        Ok(started)
+        match self.failure() {
+            Some(error) => Err(error.into()),
+            None => Ok(started),
+        }
     }
 
     /// Whether we take an exit snapshot when the job ends. We do if the user gave a snapshot
@@ -273,31 +297,84 @@ impl Controller {
         if !self.saves_at_exit() {
             return Ok(None);
         }
-        let config = config.clone();
-        let folder = self.plan.folder.clone();
-        let create = move || {
-            folder.await_repair();
-            create_exit_snapshot(&config)
+        let earlier_failure = self.failure.clone();
+        let report = match self.save_with_retries(config) {
+            Ok(path) => return Ok(Some(path)),
+            Err(error) => ErrorReport::of(&error),
         };
-        let check = |controller: &Controller, event: &ControllerEvent| match event {
-            ControllerEvent::Signal(Caught { signal: SIGINT, .. }) => check_interruption(event),
-            _ => controller.check_time(),
-        };
-        let created = match self.check_time() {
-            Ok(()) => self.in_background(create, check),
-            Err(error) => Err(error.into()),
-        };
-        match created.and_then(|created| Ok(created?)) {
-            Ok(path) => Ok(Some(path)),
-            Err(error) => {
-                let report = ErrorReport::of(&error);
-                let text = format!(
-                    "no snapshot was saved at the end of the job, so changes since the last \
-                     snapshot are lost: {}",
-                    report.message
-                );
-                Err(CliError::new(report.exit, report.kind, text))
+        let mut text = format!(
+            "no snapshot was saved at the end of the job, so changes since the last snapshot are \
+             lost: {}",
+            report.message
+        );
+        if self.failure != earlier_failure
+            && let Some(failure) = &self.failure
+        {
+            text += &format!("; {failure}");
+        }
+        Err(CliError::new(report.exit, report.kind, text))
+    }
+
+    /// Takes the exit snapshot. The memory is deleted afterwards, so if the snapshot fails, we have
+    /// the node daemons start every dead process, and try again if a restart explains the failure.
+    fn save_with_retries(&mut self, config: &Config) -> anyhow::Result<PathBuf> {
+        let mut attempts = 1;
+        loop {
+            self.check_time()?;
+            let began = Instant::now();
+            let config = config.clone();
+            let folder = self.plan.folder.clone();
+            let create = move || {
+                folder.await_repair();
+                create_exit_snapshot(&config)
+            };
+            let error = match self.in_background(create, Controller::check_save)? {
+                Ok(path) => return Ok(path),
+                Err(error) => error,
+            };
+            self.revive()?;
+            let is_recovering = self
+                .restarted_at
+                .is_some_and(|at| began < at + RECOVERY_TIME);
+            if !is_recovering || attempts == SAVE_ATTEMPTS_MAX {
+                return Err(error.into());
             }
+            attempts += 1;
+            let retry_at = Instant::now() + SAVE_RETRY_DELAY;
+            while let Some(event) = self.next_before(retry_at) {
+                self.check_save(&event)?;
+            }
+        }
+    }
+
+    /// Asks the node daemons to start their dead processes, and waits until they have tried.
+    fn revive(&mut self) -> Result<(), CliError> {
+        let mut awaited = Vec::new();
+        for (at, node_daemon) in self.node_daemons.iter_mut().enumerate() {
+            if node_daemon.gone_reason.is_none()
+                && let Some(connection) = &mut node_daemon.connection
+                && connection.send(&ControllerMessage::Revive).is_ok()
+            {
+                awaited.push(at);
+            }
+        }
+        let deadline = Instant::now() + REVIVE_TIMEOUT;
+        while !awaited.is_empty()
+            && let Some(event) = self.next_before(deadline)
+        {
+            self.check_save(&event)?;
+            if let ControllerEvent::Revived(at) | ControllerEvent::Gone(at, _) = event {
+                awaited.retain(|other| *other != at);
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns an error if the exit snapshot must be abandoned after `event`.
+    fn check_save(&self, event: &ControllerEvent) -> Result<(), CliError> {
+        match event {
+            ControllerEvent::Signal(Caught { signal: SIGINT, .. }) => check_interruption(event),
+            _ => self.check_time(),
         }
     }
 
@@ -320,6 +397,18 @@ impl Controller {
     /// SIGKILL. Returns `None` unless we know that a SIGKILL is coming.
     pub(super) fn cleanup_at(&self) -> Option<Instant> {
         self.cleanup_at
+    }
+
+    /// Whether the user's job or the owning program has finished.
+    pub(super) fn is_job_over(&self) -> bool {
+        self.finished_at.is_some()
+    }
+
+    /// Returns the error with which the job must end, if one of the cluster's processes keeps
+    /// dying.
+    pub(super) fn failure(&self) -> Option<CliError> {
+        let text = format!("the scratch cluster has failed: {}", self.failure.as_ref()?);
+        Some(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
     }
 
     pub(super) fn is_terminating(&self) -> bool {
@@ -434,9 +523,10 @@ impl Controller {
     }
 
     /// Asks every node daemon to create the cluster's folder in /dev/shm and to reserve ports.
-    /// Returns the addresses of each server and its snapshot process. The folder's name is random,
-    /// and this request is the first to reveal it to the other machines.
-    fn prepare(&mut self) -> anyhow::Result<Vec<Endpoints>> {
+    /// Returns the addresses of each server and its snapshot process, and the addresses at which
+    /// late workers probe the node daemons. The folder's name is random, and this request is the
+    /// first to reveal it to the other machines.
+    fn prepare(&mut self) -> anyhow::Result<(Vec<Endpoints>, Vec<SocketAddr>)> {
         let ips = self.server_ips()?;
         let cluster = self.plan.folder.cluster();
         let request = |at| ControllerMessage::Prepare {
@@ -456,7 +546,17 @@ impl Controller {
                 return Err(failure(self.name(at), "its node daemon sent too few ports").into());
             }
         }
-        Ok(endpoints)
+        let mut probe_addresses = Vec::new();
+        for (node_daemon, ip) in self.node_daemons.iter().zip(ips) {
+            if let Some(DaemonMessage::Prepared {
+                probe_port: Some(port),
+                ..
+            }) = node_daemon.report
+            {
+                probe_addresses.push(SocketAddr::new(ip, port));
+            }
+        }
+        Ok((endpoints, probe_addresses))
     }
 
     /// Checks that the servers fit into the free memory that each node daemon has reported. If the
@@ -646,6 +746,15 @@ impl Controller {
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
+            ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => match report {
+                RespawnReport::Died(text) => return Some(ControllerEvent::Died(at, text)),
+                RespawnReport::Restarted => self.restarted_at = Some(Instant::now()),
+                RespawnReport::GaveUp(reason) => {
+                    self.failure = Some(format!("on {}, {reason}", self.name(at)));
+                    return Some(ControllerEvent::Failed);
+                }
+                RespawnReport::Revived => return Some(ControllerEvent::Revived(at)),
+            },
             ControllerEvent::Reported(at, report) => self.node_daemons[at].report = Some(report),
             ControllerEvent::Gone(at, ref reason) => {
                 self.node_daemons[at].gone_reason = Some(reason.clone());

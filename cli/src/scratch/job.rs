@@ -7,10 +7,10 @@ use std::os::unix::process::ExitStatusExt;
 use std::process::Command;
 use std::sync::mpsc::Sender;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_config::SEEDS_VARIABLE;
-use rustix::process::Pid;
+use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use super::batch;
@@ -28,6 +28,8 @@ const RESUMED_VARIABLE: &str = "MCOMP_RESUMED";
 /// How long the main thread has to react to Ctrl-C before we terminate the process. The daemons
 /// that we started on each machine then remove the temporary cluster by themselves.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the job has between our SIGTERM and SIGKILL if the cluster fails.
+const KILL_DELAY: Duration = Duration::from_secs(10);
 
 /// Catches signals, and sends them to the controller's main thread as events.
 pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<Guard> {
@@ -86,10 +88,11 @@ pub(super) fn run(
     };
     thread::Builder::new().name("job".into()).spawn(wait)?;
     supervise(globals, controller, pid);
+    let failure = controller.failure();
     let status = job
         .wait()
         .map_err(|error| CliError::io("wait for the command", &error))?;
-    if status.signal() == Some(SIGTERM) {
+    if status.signal() == Some(SIGTERM) && failure.is_none() {
         controller.note_sigterm();
     }
     let end = JobEnd {
@@ -104,19 +107,41 @@ pub(super) fn run(
     }
     match end.save(controller) {
         Ok(()) => {}
-        Err(error) if status.success() => return Err(error.into()),
+        Err(error) if status.success() && failure.is_none() => return Err(error.into()),
         Err(error) => report::line(&format!("mcomp scratch: {error}")),
     }
-    Ok(Exit::of_command(status))
+    match failure {
+        Some(error) => Err(error.into()),
+        None => Ok(Exit::of_command(status)),
+    }
 }
 
 /// Forwards signals to the job and prints problems reported by the machines, until the job exits.
+/// If the cluster fails, we terminate the job.
 fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
+    let mut kill_at = None;
     loop {
-        match controller.next() {
+        let event = match kill_at {
+            Some(at) => controller.next_before(at),
+            None => Some(controller.next()),
+        };
+        // Sending a signal can only fail if the job has switched to another user.
+        let Some(event) = event else {
+            let _ = kill_process(job, Signal::KILL);
+            kill_at = None;
+            continue;
+        };
+        match event {
             ControllerEvent::Finished => return,
             ControllerEvent::Signal(caught) => forward::pass(caught, job),
-            ControllerEvent::Gone(at, text) | ControllerEvent::Printed(at, text) => {
+            ControllerEvent::Failed if kill_at.is_none() => {
+                report::line("mcomp scratch: ending the job, because the cluster has failed");
+                let _ = kill_process(job, Signal::TERM);
+                kill_at = Some(Instant::now() + KILL_DELAY);
+            }
+            ControllerEvent::Gone(at, text)
+            | ControllerEvent::Printed(at, text)
+            | ControllerEvent::Died(at, text) => {
                 globals.note(format_args!(
                     "mcomp scratch: {}: {text}",
                     controller.name(at)

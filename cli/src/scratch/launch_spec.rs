@@ -66,6 +66,8 @@ pub(super) struct RunningCluster {
     pub(super) name: String,
     /// The text of mcomp.cfg.
     pub(super) config: String,
+    /// The addresses at which the node daemons with servers accept connections while they run.
+    pub(super) probe_addresses: Vec<SocketAddr>,
 }
 
 /// The one field of a launch spec that every version of mcomp can parse.

@@ -7,7 +7,7 @@
 
 use std::fs::File;
 use std::io::{self, BufRead, Read};
-use std::net::TcpListener;
+use std::net::{IpAddr, TcpListener};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
@@ -162,10 +162,10 @@ fn serve(
     incoming: Incoming,
 ) -> anyhow::Result<()> {
     let (sender, requests) = channel();
-    let stop = events.sender();
+    let supervisor = events.sender();
     thread::Builder::new()
         .name("controller".into())
-        .spawn(move || receive_requests(incoming, &sender, &stop))?;
+        .spawn(move || receive_requests(incoming, &sender, &supervisor))?;
 
     let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(&requests, events)
     else {
@@ -173,12 +173,21 @@ fn serve(
     };
     let folder = ScratchFolder::named(&cluster)?;
     let mut presence = folder.enter()?;
+    // We keep the ports reserved until the cluster ends, so that the kernel cannot assign one to
+    // another program while its process is being restarted.
     let reserved = (0..ports)
         .map(|_| ReservedPort::new(ip))
         .collect::<io::Result<Vec<_>>>();
     let reserved =
         reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
+    let mut probe_port = None;
+    if ports > 0 {
+        let port = answer_probes(ip)
+            .map_err(|error| CliError::io(format_args!("listen at {ip}"), &error))?;
+        probe_port = Some(port);
+    }
     controller.lock().send(&DaemonMessage::Prepared {
+        probe_port,
         ports: reserved.iter().map(|reserved| reserved.port).collect(),
         free_memory: free_memory(),
     })?;
@@ -216,8 +225,29 @@ fn serve(
         // We can ignore a failure to send the reply, because a broken connection also makes
         // `receive_requests` stop the servers.
         let on_start = || drop(controller.lock().send(&DaemonMessage::Started));
-        Ok(run_servers(globals, &config, ids, events, on_start)?)
+        let report = |report| drop(controller.lock().send(&DaemonMessage::Respawn(report)));
+        Ok(run_servers(
+            globals, &config, ids, events, on_start, &report,
+        )?)
     })
+}
+
+/// Accepts and closes connections on a new port until this process exits, and returns that port.
+/// This is how late workers tell a cluster that has ended from one whose processes are restarting.
+fn answer_probes(ip: IpAddr) -> io::Result<u16> {
+    let listener = TcpListener::bind((ip, 0))?;
+    let port = listener.local_addr()?.port();
+    thread::Builder::new()
+        .name("probes".into())
+        .spawn(move || {
+            for connection in listener.incoming() {
+                if connection.is_err() {
+                    // Don't spin if we are out of file descriptors.
+                    thread::sleep(POLL_INTERVAL);
+                }
+            }
+        })?;
+    Ok(port)
 }
 
 /// Returns the tightest limit on new segments on this machine.
@@ -235,7 +265,7 @@ fn free_memory() -> Option<FreeMemory> {
 fn receive_requests(
     mut incoming: Incoming,
     requests: &Sender<ControllerMessage>,
-    stop: &Sender<ProcessEvent>,
+    supervisor: &Sender<ProcessEvent>,
 ) {
     let mut job = None;
     while let Ok(request) = incoming.receive() {
@@ -244,6 +274,7 @@ fn receive_requests(
                 let pid = pid.and_then(Pid::from_raw);
                 job = pid.and_then(|pid| Some((pid, File::open(format!("/proc/{pid}")).ok()?)));
             }
+            ControllerMessage::Revive => drop(supervisor.send(ProcessEvent::Revive)),
             request => drop(requests.send(request)),
         }
     }
@@ -256,7 +287,7 @@ fn receive_requests(
     {
         let _ = kill_process(pid, Signal::KILL);
     }
-    let _ = stop.send(ProcessEvent::Signal { signal: SIGHUP });
+    let _ = supervisor.send(ProcessEvent::Signal { signal: SIGHUP });
 }
 
 /// Waits for the controller's next request. Returns `None` if a signal arrives or the connection

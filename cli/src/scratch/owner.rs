@@ -10,12 +10,15 @@
 //! 3. When startup has finished, we print an error, or `{"config": …}` with the path of mcomp.cfg.
 //!    That line also has the fields `resumed`, `notes` and `join_spec`; see [`Started`].
 //! 4. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM.
-//! 5. During shutdown, we print `{"note": …}` for each message to the user. Our last line is
-//!    `{"ended": true}`, or an error if the cluster's exit snapshot has failed.
+//! 5. We print `{"note": …}` for each message to the user. Our last line is `{"ended": true}`, or an
+//!    error if the cluster or its exit snapshot has failed.
 //!
 //! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
 //! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
 //! ignore SIGTERM and SIGINT, because the owner might receive them too and want to save its work.
+//!
+//! If one of the cluster's processes keeps dying, we save and remove the cluster without waiting
+//! for the owner. Its calls then fail, and it reads our error when it closes the cluster.
 
 use std::io::{self, Cursor};
 use std::path::Path;
@@ -37,6 +40,9 @@ use crate::output;
 /// How often we check whether our parent process, which owns the cluster, has exited. We poll
 /// because a pidfd needs Linux 5.3.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How many deaths of the cluster's processes we report. The owner reads our output only when it
+/// closes the cluster, so an unlimited number could fill the socket and block us.
+const DEATH_NOTES_MAX: usize = 20;
 
 /// A JSON message on our stdin from the program that owns the cluster, which is our parent process.
 #[derive(Deserialize)]
@@ -80,13 +86,6 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
         "notes": notes,
         "join_spec": join_spec,
     }))?;
-    loop {
-        match controller.next() {
-            ControllerEvent::Finished => break,
-            ControllerEvent::Signal(caught) if ![SIGINT, SIGTERM].contains(&caught.signal) => break,
-            _ => {}
-        }
-    }
     // We ignore errors when printing notes. Printing fails if the owning program has been killed,
     // and we must still take the exit snapshot in that case.
     let end = JobEnd {
@@ -94,12 +93,42 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
         owner: Some(pid),
         tell: &|text| drop(output::json(&json!({"note": text}))),
     };
+    let mut deaths = 0;
+    let mut failure = None;
+    while !controller.is_job_over() {
+        match controller.next() {
+            ControllerEvent::Signal(caught) if ![SIGINT, SIGTERM].contains(&caught.signal) => break,
+            ControllerEvent::Died(at, text) if deaths < DEATH_NOTES_MAX => {
+                deaths += 1;
+                (end.tell)(&format!("{}: {text}", controller.name(at)));
+            }
+            ControllerEvent::Failed if failure.is_none() => {
+                failure = controller.failure();
+                // If we can't save the memory now, we keep it until the owner is done. The owner
+                // itself might be using up the memory that the dying process needs.
+                if end.save(controller).is_ok()
+                    && let Some(error) = failure
+                {
+                    return Err(error.into());
+                }
+            }
+            _ => {}
+        }
+    }
     // After a SIGTERM, the owning program's children might still be saving their work to the
     // cluster, so we wait for them before the exit snapshot.
     if controller.is_terminating() {
         end.await_stragglers(controller, stragglers::TIMEOUT);
     }
-    end.save(controller)?;
+    let saved = end.save(controller);
+    if let Some(failure) = failure {
+        let text = match saved {
+            Ok(()) => failure.to_string(),
+            Err(error) => format!("{failure}; {error}"),
+        };
+        return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into());
+    }
+    saved?;
     output::json(&json!({"ended": true}))?;
     Ok(Exit::DONE)
 }

@@ -129,6 +129,17 @@ impl Messages {
             }
         }
     }
+
+    /// Returns the latest stored line from a child with this role.
+    pub(super) fn last_of(&self, role: Role) -> Option<String> {
+        let Messages::Stored(lines) = self else {
+            return None;
+        };
+        let prefix = format!("[{role}] ");
+        let lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut newest_first = lines.iter().rev();
+        newest_first.find_map(|line| line.strip_prefix(&prefix).map(str::to_owned))
+    }
 }
 
 /// A handle for a child process. Dropping it doesn't kill the process, so the owner must stop the
@@ -305,6 +316,13 @@ pub(crate) struct ChildExit {
     /// Set if the child exited on purpose, because its server was removed from the cluster or moved
     /// to another machine.
     pub(crate) departure: Option<Departure>,
+}
+
+impl ChildExit {
+    /// Whether the child died of SIGKILL.
+    pub(super) fn was_killed(&self) -> bool {
+        self.status.signal() == Some(Signal::KILL.as_raw())
+    }
 }
 
 impl fmt::Display for ChildExit {

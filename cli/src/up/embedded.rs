@@ -2,23 +2,27 @@
 //! scratch (temporary) cluster uses this.
 //!
 //! The caller chooses the servers, and is responsible for waiting until the cluster is ready and
-//! for deleting its memory. `mcomp kill`, `freeze`, `thaw` and `start` work as usual.
+//! for deleting its memory. `mcomp kill`, `freeze`, `thaw` and `start` work as usual. Unlike
+//! `mcomp up`, we restart a process that dies (`respawn.rs`).
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mcomp_config::Config;
 
+use super::respawn::{RespawnReport, Respawner};
 use super::run::RunLoop;
 use super::{
-    Events, Launch, LocalProcesses, Messages, Supervisor, launch, open_control, ready_timeout,
+    ControlRequest, Events, Launch, LocalProcesses, Messages, Supervisor, SupervisorEvent, launch,
+    open_control, ready_timeout,
 };
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 
 /// Starts the servers `ids` and their snapshot processes, calls `on_start`, and then supervises
 /// them until `events` reports a stop signal. Must be called from the main thread. The processes
-/// ignore SIGTERM and SIGINT, so that the caller alone decides when they stop.
+/// ignore SIGTERM and SIGINT, so that the caller alone decides when they stop. `report` is
+/// called when one of them dies or is restarted.
 ///
 /// If the start fails, the error includes what the processes wrote to stderr.
 pub(crate) fn run_servers(
@@ -27,6 +31,7 @@ pub(crate) fn run_servers(
     ids: Vec<u32>,
     events: &Events,
     on_start: impl FnOnce(),
+    report: &dyn Fn(RespawnReport),
 ) -> Result<(), CliError> {
     let processes = LocalProcesses::of_servers(config, ids);
     let timeout = ready_timeout(&processes);
@@ -67,10 +72,27 @@ pub(crate) fn run_servers(
         timeout,
         killed: BTreeSet::new(),
     };
-    // `run` fails when the last server has died, but we keep going, because this machine's programs
-    // still need the node daemon.
-    while run.run(&mut supervisor).is_err() {}
-    // Dropping the supervisor kills the processes. A graceful stop would only spend time on
-    // preserving memory that the caller is about to delete.
-    Ok(())
+    let mut respawner = Respawner::new(config, &processes.roles(), timeout, report);
+    loop {
+        let event = match respawner.next_start() {
+            Some(at) => supervisor.next_before(at),
+            None => Some(supervisor.next()),
+        };
+        match event {
+            // Dropping the supervisor kills the processes. A graceful stop would only spend time on
+            // preserving memory that the caller is about to delete.
+            Some(SupervisorEvent::Signal { .. }) => return Ok(()),
+            Some(SupervisorEvent::Exited(exit)) => respawner.on_exit(&supervisor, exit),
+            Some(SupervisorEvent::Control(pending)) => {
+                if let ControlRequest::Kill(role) = pending.request {
+                    respawner.cancel(role);
+                }
+                let reply = run.execute_and_report(&mut supervisor, pending.request);
+                pending.reply(reply);
+            }
+            Some(SupervisorEvent::Revive) => respawner.revive(&mut supervisor),
+            None => respawner.start_next(&mut supervisor),
+        }
+        respawner.report_if_revived(&supervisor);
+    }
 }

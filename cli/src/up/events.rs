@@ -50,6 +50,8 @@ pub(crate) enum ProcessEvent {
     },
     /// A request has arrived at the control socket.
     Control(PendingControl),
+    /// The controller of a scratch cluster needs all children running, to save their memory.
+    Revive,
     /// A signal has asked this process to stop.
     Signal { signal: i32 },
 }

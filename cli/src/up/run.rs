@@ -46,6 +46,7 @@ impl RunLoop<'_> {
                     let reply = self.execute_and_report(supervisor, pending.request);
                     pending.reply(reply);
                 }
+                SupervisorEvent::Revive => {}
             }
             let has_server =
                 !self.killed.is_empty() || supervisor.running().any(|(role, _)| role.is_server());
@@ -61,7 +62,7 @@ impl RunLoop<'_> {
         }
     }
 
-    fn execute_and_report(
+    pub(super) fn execute_and_report(
         &mut self,
         supervisor: &mut Supervisor<'_>,
         request: ControlRequest,

@@ -6,9 +6,9 @@
 //!   makes progress. We also wait for the snapshot master's final snapshot.
 //! - Dropping a [`Supervisor`] kills its children, even during a panic.
 //!
-//! We never restart a child automatically. A dead server's memory is preserved, and a person should
-//! find out why it died before starting it again. `restart.rs` and `faults.rs` implement restarts
-//! on request.
+//! A supervisor never restarts a child by itself. A dead server's memory is preserved, and a person
+//! should find out why it died before starting it again. `restart.rs` and `faults.rs` implement
+//! restarts on request, and `respawn.rs` requests them for a scratch cluster, which has no operator.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;
@@ -176,6 +176,8 @@ pub(crate) enum SupervisorEvent {
     Signal { signal: i32 },
     /// A request has arrived on the control socket and needs a reply.
     Control(PendingControl),
+    /// See [`ProcessEvent::Revive`].
+    Revive,
 }
 
 impl<'e> Supervisor<'e> {
@@ -329,7 +331,7 @@ impl<'e> Supervisor<'e> {
                 Some(SupervisorEvent::Signal { signal }) => {
                     return Err(LaunchError::Signal { signal });
                 }
-                Some(SupervisorEvent::Control(_)) | None => {}
+                Some(SupervisorEvent::Control(_) | SupervisorEvent::Revive) | None => {}
             }
         }
         Ok(())
@@ -341,6 +343,7 @@ impl<'e> Supervisor<'e> {
     pub(super) fn apply(&mut self, event: ProcessEvent) -> Option<SupervisorEvent> {
         match event {
             ProcessEvent::Control(pending) => Some(SupervisorEvent::Control(pending)),
+            ProcessEvent::Revive => Some(SupervisorEvent::Revive),
             ProcessEvent::Signal { signal } => Some(SupervisorEvent::Signal { signal }),
             ProcessEvent::Ready { pid, line } => {
                 let (child, state) = self.living(pid)?;
@@ -422,9 +425,9 @@ impl<'e> Supervisor<'e> {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}
                 None if self.is_saving() && began.elapsed() < FINAL_SNAPSHOT_TIMEOUT => {}
-                // We drop control requests unanswered, which sends an error to their client.
-                Some(SupervisorEvent::Exited(_) | SupervisorEvent::Control(_)) => {}
                 Some(SupervisorEvent::Signal { .. }) | None => return false,
+                // We drop control requests unanswered, which sends an error to their client.
+                Some(_) => {}
             }
         }
         true

@@ -7,6 +7,7 @@ import pickle
 import socket
 import subprocess
 import sys
+import time
 from pathlib import Path
 
 import mcomp
@@ -87,12 +88,25 @@ def on_ray():
     return "ray", visit_all
 
 
+def kill_and_await_restart(cluster):
+    """Kills this machine's server and snapshot process. A snapshot then needs both of them back."""
+    before = {server["pid"] for server in cluster.status()}
+    subprocess.check_call(["pkill", "-KILL", "-f", " (server|snapshotter) --id "])
+    while True:
+        after = {server.get("pid") for server in cluster.status()}
+        if None not in after and after != before:
+            break
+        time.sleep(0.01)
+    cluster.snapshot()
+
+
 def main(launcher):
     # Ray prints the deaths of workers.
     result, sys.stdout = sys.stdout, sys.stderr
     on, visit_all = globals()[f"on_{launcher}"]()
     with mcomp.scratch(size="1MiB", on=on) as cluster:
         assert len(cluster.status()) == 2
+        kill_and_await_restart(cluster)
         counts = mcomp.create("counts", 1, "i8")
         mcomp.put("object", {"one": 1})
         assert sorted(visit_all(counts)) == ["m0", "m1"]

@@ -21,6 +21,7 @@ from support import TIMEOUT, wait_until  # noqa: E402
 pytestmark = schedulers.MARKS
 
 OWNER = Path(__file__).with_name("owner.py")
+KILLED_SERVERS = Path(__file__).with_name("killed_servers.py")
 
 
 def prepare(launcher):
@@ -72,6 +73,16 @@ def end_the_command(launcher, on):
 @pytest.mark.parametrize(("launcher", "on"), [("ssh", "m0,m1"), ("slurm", "slurm")])
 def test_each_end_of_the_command_leaves_nothing_on_a_machine_without_a_server(launcher, on):
     run_in_lab(end_the_command, launcher, on)
+
+
+def work_beside_kills():
+    prepare("ssh")
+    with schedulers.logs_on_failure():
+        return output(0, sys.executable, KILLED_SERVERS), remains()
+
+
+def test_a_job_whose_servers_are_killed_ten_times_has_the_exact_result():
+    assert run_in_lab(work_beside_kills) == ("exact\n", [])
 
 
 def run_batch_jobs():

@@ -118,7 +118,7 @@ class Controller:
     def close(self) -> None:
         """Tell the controller to save a snapshot and end the cluster, then wait for it to exit.
 
-        Raises an error if the cluster's exit snapshot could not be saved.
+        Raises an error if the cluster has failed, or if its exit snapshot could not be saved.
         """
         failure: str | None = None
         if self in _saving:

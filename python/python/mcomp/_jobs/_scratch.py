@@ -122,6 +122,11 @@ def scratch(settings: Settings) -> Scratch:
     if previous is None or previous._owner != os.getpid() or previous._is_in_with_block:
         return Scratch(settings)
     if previous._controller.has_exited():
+        # Nobody else would tell a notebook's user why the cluster is gone.
+        try:
+            previous.close()
+        except Error as error:
+            warnings.warn(str(error), RuntimeWarning, stacklevel=3)
         return Scratch(settings)
     if _is_interactive() and previous._settings.is_like(settings):
         previous._is_reused = True
@@ -209,7 +214,8 @@ class Scratch(Cluster):
         Raises
         ------
         ConnectionError
-            If that snapshot fails. The cluster is removed anyway.
+            If that snapshot fails, or if one of the cluster's processes kept dying. The cluster is
+            removed anyway.
         """
         try:
             super().close()

@@ -113,7 +113,12 @@ impl Dataset {
 
     #[getter]
     fn mid_step(&self) -> bool {
-        self.0.chain().meta().is_mid_step
+        self.0.chain().meta().is_mid_step()
+    }
+
+    #[getter]
+    fn finished(&self) -> bool {
+        self.0.chain().meta().is_finished()
     }
 
     /// A hash that identifies the snapshot's files, so that another process can check that it has

@@ -7,6 +7,7 @@ import re
 import shutil
 import socket
 import ssl
+import subprocess
 import sys
 import threading
 from pathlib import Path
@@ -14,9 +15,10 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
-from support import command, run
+from support import TIMEOUT, command, run
 
 KEY = "mcomp.snapshot-key"
+SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1"]
 GRID = np.arange(3000 * 50.0).reshape(3000, 50)
 
 
@@ -49,34 +51,109 @@ def folder(original, tmp_path):
 
 
 def test_split_arrays_follow_the_servers_from_job_to_job(folder):
-    for servers, replicas in [(3, 3), (2, 1), (1, 1), (4, 3)]:
+    for step, (servers, replicas) in enumerate([(3, 3), (2, 1), (1, 1), (4, 3)], start=7):
         before = set(files_in(folder))
         with mcomp.scratch(servers, f"{6 // servers + 1}MiB", replicas=replicas, resume=folder):
             grid = mcomp.attach("grid")
             assert np.array_equal(grid[:], GRID)
             assert rows_of(grid) == rows_of(mcomp.create("new", GRID.shape, "f8", split=True))
             mcomp.remove("new")
-            step = mcomp.get("state")["step"]
-            assert step == 6 + len(before)
+            assert mcomp.get("state") == {"step": step}
             mcomp.put("state", {"step": step + 1}, replace=True)
         assert len(set(files_in(folder)) - before) == 1
+    assert len(files_in(folder)) == 3
 
 
-def test_a_programs_snapshot_is_preferred_to_later_exit_snapshots(folder):
-    with mcomp.scratch(1, "4MiB", resume=folder) as cluster:
-        assert mcomp.open_snapshot(cluster.resumed).mid_step
+def test_a_programs_snapshot_is_preferred_to_a_later_mid_step_one_but_not_to_a_finished_one(folder):
+    with contextlib.suppress(KeyError), mcomp.scratch(1, "4MiB", resume=folder) as cluster:
+        assert mcomp.open_snapshot(cluster.resumed).finished
         mcomp.put("state", {"step": 8}, replace=True)
         saved = mcomp.snapshot()
-        assert not saved.mid_step
+        assert (saved.mid_step, saved.finished) == (False, False)
         mcomp.put("state", {"step": 8.5}, replace=True)
+        raise KeyError
     with mcomp.scratch(1, "4MiB", resume=folder) as cluster:
         assert str(cluster.resumed) == saved.path
         assert mcomp.get("state") == {"step": 8}
         listed = json.loads(command("--json", "snapshot", "ls"))["snapshots"]
-    assert [file["mid_step"] for file in listed] == [True, False, True]
+        mcomp.put("state", {"step": 9}, replace=True)
+    assert [file["mid_step"] for file in listed] == [False, False, True]
+    assert [file["finished"] for file in listed] == [True, False, False]
+    with mcomp.scratch(1, "4MiB", resume=folder):
+        assert mcomp.get("state") == {"step": 9}
     assert {file["mac"] for file in listed} == {"fits"}
     with mcomp.scratch(1, "4MiB", resume=listed[-1]["path"]):
         assert mcomp.get("state") == {"step": 8.5}
+
+
+def test_the_folder_keeps_its_newest_exit_snapshots_and_what_a_resume_would_choose(folder):
+    (first,) = files_in(folder)
+    for _ in range(2):
+        with mcomp.scratch(1, "4MiB", resume=first, keep=1):
+            pass
+    assert len(files_in(folder)) == 2
+    with mcomp.scratch(1, "4MiB", resume=folder, keep=1):
+        checkpoint = Path(mcomp.snapshot().path)
+    (finished,) = set(files_in(folder)) - {checkpoint}
+    for _ in range(3):
+        line = [*SCRATCH, f"--resume={folder}", "--keep=2", "--", "false"]
+        assert subprocess.run(line, check=False).returncode == 1
+    assert len(files_in(folder)) == 4
+    assert {checkpoint, finished} < set(files_in(folder))
+    with pytest.raises(ValueError, match="keep=0"):
+        mcomp.scratch(resume=folder, keep=0)
+
+
+START = "cluster = mcomp.scratch(1, '1MiB', snapshots=sys.argv[1])\n"
+HANDLER = "signal.signal(signal.SIGTERM, lambda *_: {})\n"
+SIGTERM = "signal.raise_signal(signal.SIGTERM)\n"
+ENDINGS = {
+    "end of the script": (START, True),
+    "exit code 0": (START + "with cluster: sys.exit(0)", True),
+    "unused handler": (START + HANDLER.format(None) + "cluster.close()", True),
+    "terminated pool": (START + "with multiprocessing.Pool(1) as pool: pool.apply(int)", True),
+    "exit code 3": (START + "with cluster: sys.exit(3)", False),
+    "exit code 3 without a block": (START + "sys.exit(3)", False),
+    "exception without a block": (START + "1 / 0", False),
+    "finally": (START + "try: 1 / 0\nfinally: cluster.close()", False),
+    "handler that returns": (START + HANDLER.format(None) + SIGTERM, False),
+    "handler that exits": (
+        START + HANDLER.format("sys.exit()") + f"with cluster: {SIGTERM}",
+        False,
+    ),
+    "handler beside asyncio": (
+        START + HANDLER.format(None) + "signal.set_wakeup_fd(-1)\n" + SIGTERM,
+        False,
+    ),
+    "process left": (START + "left = subprocess.Popen('cat', stdin=subprocess.PIPE)", False),
+}
+
+
+@pytest.mark.parametrize("ending", ENDINGS)
+def test_a_program_has_finished_only_without_a_signal_an_error_or_a_process(tmp_path, ending):
+    code, is_finished = ENDINGS[ending]
+    code = "import mcomp, multiprocessing, signal, subprocess, sys\n" + code
+    subprocess.run([sys.executable, "-c", code, tmp_path], timeout=TIMEOUT, check=False)
+    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
+    assert (saved.finished, saved.mid_step) == (is_finished, not is_finished)
+
+
+@pytest.mark.parametrize(
+    ("script", "is_finished"),
+    [
+        ("true", True),
+        ("false", False),
+        ("trap 'kill $!; exit 0' USR1; sleep 60 & kill -USR1 $PPID; wait", False),
+        ("sleep 4 &", False),
+    ],
+)
+def test_a_command_has_finished_only_without_a_signal_an_error_or_a_process(
+    tmp_path, script, is_finished
+):
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", script]
+    subprocess.run(line, timeout=TIMEOUT, check=False)
+    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
+    assert (saved.finished, saved.mid_step) == (is_finished, not is_finished)
 
 
 @pytest.mark.parametrize("has_allocations", [False, True])
@@ -106,9 +183,10 @@ def test_more_names_than_one_command_can_publish(tmp_path):
 @pytest.mark.parametrize(("replicas", "step"), [(1, 7), (3, 8)])
 def test_a_lost_server_prevents_the_exit_snapshot_unless_it_has_replicas(folder, replicas, step):
     outcome = not_saved() if replicas == 1 else contextlib.nullcontext()
-    with outcome, mcomp.scratch(3, "2MiB", replicas=replicas, resume=folder):
+    with outcome, mcomp.scratch(3, "2MiB", replicas=replicas, resume=folder) as cluster:
         mcomp.put("state", {"step": 8}, replace=True)
         command("kill", "2")
+        os.remove(f"/dev/shm/mcomp.{cluster.name}.2")
     with mcomp.scratch(1, "4MiB", resume=folder):
         assert mcomp.get("state") == {"step": step}
         assert np.array_equal(mcomp.get("grid"), GRID)
@@ -215,5 +293,5 @@ def test_the_command_resumes_beside_the_file_of_a_killed_writer(folder):
     (file,) = files_in(folder)
     (folder / ".mcs-1-0123456789abcdef.tmp").write_bytes(b"half")
     job = "import mcomp, os; print(mcomp.get('state'), os.environ['MCOMP_RESUMED'])"
-    scratch = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", f"--resume={folder}"]
+    scratch = [*SCRATCH, f"--resume={folder}"]
     assert run(*scratch, "--", sys.executable, "-c", job) == f"{{'step': 7}} {file}"

@@ -376,7 +376,7 @@ def test_a_requeued_job_prefers_its_own_snapshots_to_those_that_it_began_with(tm
 
 
 def test_a_failed_exit_snapshot_fails_a_successful_job(tmp_path):
-    job = [sys.executable, "-m", "mcomp", "kill", "0"]
+    job = ["rm", tmp_path / "mcomp.snapshot-key"]
     line = [*SCRATCH, f"--snapshots={tmp_path}", "--", *job]
     ended = subprocess.run(line, capture_output=True, text=True, check=False)
     assert ended.returncode != 0
@@ -385,7 +385,7 @@ def test_a_failed_exit_snapshot_fails_a_successful_job(tmp_path):
         pytest.raises(ConnectionError, match="no snapshot was saved"),
         mcomp.scratch(1, "1MiB", snapshots=tmp_path),
     ):
-        command("kill", "0")
+        (tmp_path / "mcomp.snapshot-key").unlink()
 
 
 def test_closing_fails_if_the_controller_was_killed_before_it_could_save(tmp_path):
@@ -463,7 +463,7 @@ assert mcomp.get("state")["sums"].tolist() == [499500] * 2
             assert latecomer.wait(TIMEOUT) == 0
     assert not remains(cluster.config)
     last = mcomp.open_snapshot(max(tmp_path.glob("*.mcs")))
-    assert last.mid_step
+    assert last.finished
     assert last["mapped"][0] == 7
 
 

@@ -371,7 +371,7 @@ mod tests {
             created_us: 0,
             number: 1,
             is_scheduled: false,
-            is_mid_step: false,
+            exit: None,
             lineage: Default::default(),
             cluster_id: 0,
         };

@@ -50,7 +50,8 @@
 //!   replaces all its names atomically.
 //! - Snapshots are ordered by their index in the metadata's Raft log, not by wall-clock time. We
 //!   choose the newest snapshot only after every folder and the backup have been listed.
-//! - Pruning removes a snapshot only if a newer, verified snapshot descends from it.
+//! - Pruning removes a snapshot only if a newer, verified snapshot descends from it, or if both are
+//!   exit snapshots.
 //!
 //! # Design
 //!
@@ -63,7 +64,8 @@
 //!
 //! - A *chain* is a full snapshot together with the incremental snapshots that build on it.
 //! - An *exit snapshot* is taken after a job's processes have exited, possibly in the middle of a
-//!   step. It is never pruned, and no other snapshot builds on it or is pruned in its favor.
+//!   step. No other snapshot builds on it. It only replaces, and is only replaced by, other exit
+//!   snapshots (`file/job_folder.rs`).
 //! - A *receipt* is the persistent record that a backup copy was verified.
 //! - A *timeline* is the sequence of snapshots between two restores. It branches off from the
 //!   restored snapshot, which is its first *ancestor*.

@@ -13,7 +13,9 @@ use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_net::Cancellation;
-use mcomp_wire::control::{ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress};
+use mcomp_wire::control::{
+    ExitSnapshot, ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress,
+};
 use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords};
 use mcomp_wire::{Role, Status};
 use uuid::Uuid;
@@ -25,9 +27,9 @@ use crate::cut_coordinator::{
 };
 use crate::deadline::Deadline;
 use crate::file::{
-    Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES, MAX_NUMBER,
-    Mac, Meta, Parent, SavedTable, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotState,
-    SnapshotWriter, Unsigned, authenticate, newest_lost,
+    Chain, ExitKind, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES,
+    MAX_NUMBER, Mac, Meta, Parent, SavedTable, ServerRecord, SnapshotEntry, SnapshotFile,
+    SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
 use crate::members::Members;
@@ -67,7 +69,17 @@ pub(crate) enum SnapshotRequest {
     Scheduled,
     /// A full snapshot after a job has exited, possibly in the middle of a step. The next job loads
     /// it unattended, so it fails unless it captures every allocation exactly.
-    Exit,
+    Exit(ExitSnapshot),
+}
+
+impl SnapshotRequest {
+    fn exit_kind(self) -> Option<ExitKind> {
+        match self {
+            SnapshotRequest::Exit(exit) if exit.is_finished => Some(ExitKind::Finished),
+            SnapshotRequest::Exit(_) => Some(ExitKind::MidStep),
+            _ => None,
+        }
+    }
 }
 
 /// Creates a cluster's snapshots, one at a time.
@@ -239,7 +251,7 @@ impl SnapshotAttempt<'_> {
                 ..Options::for_command(&self.config)
             };
             let metadata = Cluster::with_options(options)?;
-            let (cut, table) = if self.request == SnapshotRequest::Exit {
+            let (cut, table) = if self.request.exit_kind().is_some() {
                 self.cut_with_all_allocations(&limit, &copiers, &metadata)?
             } else {
                 self.cut_with_allocations(&limit, &copiers, &metadata)?
@@ -397,7 +409,7 @@ impl SnapshotAttempt<'_> {
         // Scheduled snapshots build only on other scheduled snapshots, because an operator may
         // remove manual ones at any time. Nothing builds on an exit snapshot.
         let is_parent = |(_, meta): &(PathBuf, Meta)| {
-            !meta.is_mid_step && (self.request != SnapshotRequest::Scheduled || meta.is_scheduled)
+            meta.exit.is_none() && (self.request != SnapshotRequest::Scheduled || meta.is_scheduled)
         };
         // If the cluster's newest snapshot isn't in our folder, another process has been standing
         // in for us. The backup may be about to prune our old chain, so a scheduled snapshot must
@@ -514,7 +526,7 @@ impl SnapshotAttempt<'_> {
             created_us: Timestamp::now().as_microsecond(),
             number,
             is_scheduled: self.request == SnapshotRequest::Scheduled,
-            is_mid_step: self.request == SnapshotRequest::Exit,
+            exit: self.request.exit_kind(),
             lineage,
         }
     }
@@ -532,7 +544,7 @@ impl SnapshotAttempt<'_> {
         keys: Option<&FileKeys>,
     ) -> Result<Option<Meta>, SnapshotError> {
         let max_files = match self.request {
-            SnapshotRequest::Full | SnapshotRequest::Exit => return Ok(None),
+            SnapshotRequest::Full | SnapshotRequest::Exit(_) => return Ok(None),
             SnapshotRequest::Incremental => MAX_CHAIN_FILES - 1,
             SnapshotRequest::Scheduled => {
                 (self.config.snapshot().full_every as usize - 1).min(MAX_CHAIN_FILES - 1)
@@ -593,6 +605,20 @@ impl SnapshotAttempt<'_> {
             }
             Err(error) => tracing::warn!(%error, "old snapshots could not be removed"),
         }
+        if let SnapshotRequest::Exit(exit) = self.request
+            && let Err(error) = self.prune_exit_snapshots(folder, exit)
+        {
+            tracing::warn!(%error, "old exit snapshots could not be removed");
+        }
+    }
+
+    fn prune_exit_snapshots(
+        &self,
+        folder: &Folder,
+        exit: ExitSnapshot,
+    ) -> Result<(), SnapshotError> {
+        let keys = file_keys(&self.config)?;
+        Ok(folder.prune_exit_snapshots(exit.keep as usize, exit.spared, keys.as_ref())?)
     }
 }
 

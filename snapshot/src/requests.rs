@@ -8,7 +8,8 @@ use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
 use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::{
-    self, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus,
+    self, ExitSnapshot, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress,
+    SnapshotterStatus,
 };
 use mcomp_wire::{Kind, Role};
 
@@ -58,8 +59,8 @@ pub fn create_cancellable(
     request_snapshot(config, &request, cancellation, progress)
 }
 
-/// Takes an exit snapshot: a full snapshot after a job's processes have exited, flagged as possibly
-/// in the middle of a step. Returns the file's path on the machine that wrote it.
+/// Takes an exit snapshot: a full snapshot after a job's processes have exited, which replaces the
+/// folder's oldest exit snapshots. Returns the file's path on the machine that wrote it.
 ///
 /// Poisoned blocks don't make it fail. The file lists them, so they stay unreadable in the next job
 /// while the rest of the memory is saved.
@@ -67,10 +68,11 @@ pub fn create_cancellable(
 /// # Errors
 ///
 /// As for [`create`]. It also fails, and leaves no file, unless it can save every allocation.
-pub fn create_exit_snapshot(config: &Config) -> Result<PathBuf, SnapshotError> {
+pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathBuf, SnapshotError> {
     check_servers_run(config)?;
     let cancellation = Cancellation::default();
-    let (_, created) = request_snapshot(config, &SnapshotCreate::Exit, &cancellation, &mut |_| {})?;
+    let request = SnapshotCreate::Exit(exit);
+    let (_, created) = request_snapshot(config, &request, &cancellation, &mut |_| {})?;
     Ok(created.path.into())
 }
 

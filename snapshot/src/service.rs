@@ -343,7 +343,7 @@ impl PeerConnection {
         let wanted = match request {
             SnapshotCreate::Full => SnapshotRequest::Full,
             SnapshotCreate::Incremental => SnapshotRequest::Incremental,
-            SnapshotCreate::Exit => SnapshotRequest::Exit,
+            SnapshotCreate::Exit(exit) => SnapshotRequest::Exit(*exit),
         };
         let mut reported = None::<Instant>;
         let created = service

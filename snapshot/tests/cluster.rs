@@ -18,6 +18,7 @@ use mcomp_snapshot::{
 };
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
+use mcomp_wire::control::ExitSnapshot;
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Owner};
 use mcomp_wire::{Kind, Role};
@@ -461,6 +462,11 @@ fn one_wrong_clock_dates_no_later_snapshot() {
     );
 }
 
+const MID_STEP: ExitSnapshot = ExitSnapshot {
+    is_finished: false,
+    keep: 3,
+    spared: None,
+};
 const BLOCK: u64 = 4096;
 
 /// Starts a cluster that signs its snapshots with the key in their folder, like a scratch cluster.
@@ -525,10 +531,10 @@ fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
         };
         running.allocate(leased).unwrap();
         running.allocate(ephemeral).unwrap();
-        create_exit_snapshot(&first.config).unwrap();
+        create_exit_snapshot(&first.config, MID_STEP).unwrap();
     }
     let resume = Resume::find(&snapshots).unwrap().unwrap();
-    assert!(resume.is_mid_step());
+    assert!(resume.meta().is_mid_step());
     let tight = |n| (n, resume.min_server_bytes(n));
     for (n, k) in [tight(1), tight(2), tight(4), (3, resume.total_bytes() / 3)] {
         let next = start_job(&dir.path().join(n.to_string()), &snapshots, n, k);
@@ -573,7 +579,7 @@ fn an_exit_snapshot_is_no_parent_and_takes_no_part_in_pruning() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = dir.path().join("saved");
     let job = start_job(dir.path(), &snapshots, 1, 1 << 20);
-    let exit = || create_exit_snapshot(&job.config).unwrap();
+    let exit = || create_exit_snapshot(&job.config, MID_STEP).unwrap();
     let full = job.create(false);
     exit();
     let incremental = Chain::open(job.create(true).path).unwrap();

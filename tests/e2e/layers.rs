@@ -348,7 +348,8 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "snapshot",
         "file",
         "error fault | calls format | dir | source | allocation_table receipts temp | out reader | \
-         copy key merge writer | chain | entry export random_access | retention | folder",
+         copy key merge writer | chain | entry export random_access | retention | folder | \
+         job_folder",
     ),
     ("snapshot", "latest", "placement | resume"),
     (

@@ -23,8 +23,11 @@ machines.
 --on slurm works inside sbatch or salloc. Other hosts must accept ssh without a prompt, or be \
 reachable through --launcher, and have mcomp at the same path or on their PATH.
 
-With --snapshots or --resume, a last snapshot is saved after COMMAND has exited, also if the job \
+With --snapshots or --resume, an exit snapshot is saved after COMMAND has exited, also if the job \
 was cancelled or preempted. If that fails although COMMAND succeeded, the exit code is not 0.
+
+Servers and snapshot processes that die are restarted. If one keeps dying, COMMAND is \
+terminated, and the exit code is 69.
 
 Examples:
   mcomp scratch -- sh -c 'mcomp write 0 hello && mcomp read 0 5'
@@ -59,6 +62,10 @@ pub(crate) struct ScratchArgs {
     /// $MCOMP_RESUMED, and implies --snapshots for that folder
     #[arg(long, value_name = "PATH")]
     pub(crate) resume: Option<PathBuf>,
+    /// Number of exit snapshots that the folder keeps; those that a program took always stay
+    #[arg(long, value_name = "NUMBER", default_value_t = 3)]
+    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) keep: u32,
     /// Don't compress snapshots, which makes reading random rows from them several times faster
     #[arg(long)]
     pub(crate) no_compress: bool,

@@ -20,6 +20,7 @@ use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::is_local;
 use mcomp_snapshot::create_exit_snapshot;
+use mcomp_wire::control::ExitSnapshot;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
@@ -87,6 +88,8 @@ pub(super) enum ControllerEvent {
     Signal(Caught),
     /// The program that owns the cluster has received SIGTERM.
     OwnerTerminated,
+    /// The program that owns the cluster has done its work, without a signal or an error.
+    OwnerSucceeded,
     /// The batch system is about to kill our job. We must start to remove the cluster at the given
     /// instant, shortly before the SIGKILL.
     CleanupScheduled(Instant),
@@ -164,6 +167,8 @@ pub(super) struct Controller {
     is_out_of_time: bool,
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
+    /// Whether we have received any signal, which might have cut the job's work short.
+    was_signaled: bool,
     finished_at: Option<Instant>,
     /// When a node daemon last restarted one of its processes.
     restarted_at: Option<Instant>,
@@ -203,6 +208,7 @@ impl Controller {
             cleanup_at: None,
             is_out_of_time: false,
             is_terminating: false,
+            was_signaled: false,
             finished_at: None,
             restarted_at: None,
             failure: None,
@@ -293,12 +299,23 @@ impl Controller {
     /// Takes the cluster's exit snapshot and returns its path, or returns `None` if the user gave
     /// no snapshot folder. Ctrl-C cancels the snapshot. SIGTERM doesn't, because SIGTERM is usually
     /// the very reason why we are saving.
-    pub(super) fn save(&mut self, config: &Config) -> Result<Option<PathBuf>, CliError> {
+    ///
+    /// `is_clean` says that the job has reported success and left no process running. The snapshot
+    /// is then marked as finished, unless we have seen a signal or the cluster has failed.
+    pub(super) fn save(
+        &mut self,
+        config: &Config,
+        is_clean: bool,
+    ) -> Result<Option<PathBuf>, CliError> {
         if !self.saves_at_exit() {
             return Ok(None);
         }
+        // A job that handles a signal can exit before we have looked at our own copy of it.
+        while self.next_before(Instant::now()).is_some() {}
+        let is_disturbed = self.was_signaled || self.is_terminating || self.failure.is_some();
+        let exit = self.plan.snapshots.exit_snapshot(is_clean && !is_disturbed);
         let earlier_failure = self.failure.clone();
-        let report = match self.save_with_retries(config) {
+        let report = match self.save_with_retries(config, exit) {
             Ok(path) => return Ok(Some(path)),
             Err(error) => ErrorReport::of(&error),
         };
@@ -317,7 +334,11 @@ impl Controller {
 
     /// Takes the exit snapshot. The memory is deleted afterwards, so if the snapshot fails, we have
     /// the node daemons start every dead process, and try again if a restart explains the failure.
-    fn save_with_retries(&mut self, config: &Config) -> anyhow::Result<PathBuf> {
+    fn save_with_retries(
+        &mut self,
+        config: &Config,
+        exit: ExitSnapshot,
+    ) -> anyhow::Result<PathBuf> {
         let mut attempts = 1;
         loop {
             self.check_time()?;
@@ -326,7 +347,7 @@ impl Controller {
             let folder = self.plan.folder.clone();
             let create = move || {
                 folder.await_repair();
-                create_exit_snapshot(&config)
+                create_exit_snapshot(&config, exit)
             };
             let error = match self.in_background(create, Controller::check_save)? {
                 Ok(path) => return Ok(path),
@@ -717,6 +738,9 @@ impl Controller {
     /// Updates the node daemons' state from `event`. Returns the event if the caller may also need
     /// to act on it.
     fn apply(&mut self, event: ControllerEvent) -> Option<ControllerEvent> {
+        if matches!(event, ControllerEvent::Signal(_)) {
+            self.was_signaled = true;
+        }
         // Acknowledging a signal cancels the timeout that would terminate this process. During
         // shutdown we skip that, so that Ctrl-C still works if a daemon on another machine hangs.
         if matches!(event, ControllerEvent::Signal(_)) && !self.is_exiting {

@@ -100,12 +100,13 @@ pub(super) fn run(
         owner: None,
         tell: &tell,
     };
+    let mut has_stragglers = false;
     if controller.is_terminating() && batch::job_id().is_some() {
-        end.await_stragglers(controller, stragglers::BATCH_TIMEOUT);
+        has_stragglers = end.await_stragglers(controller, stragglers::BATCH_TIMEOUT);
     } else if controller.is_terminating() || controller.saves_at_exit() {
-        end.await_stragglers(controller, stragglers::TIMEOUT);
+        has_stragglers = end.await_stragglers(controller, stragglers::TIMEOUT);
     }
-    match end.save(controller) {
+    match end.save(controller, status.success() && !has_stragglers) {
         Ok(()) => {}
         Err(error) if status.success() && failure.is_none() => return Err(error.into()),
         Err(error) => report::line(&format!("mcomp scratch: {error}")),

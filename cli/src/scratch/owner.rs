@@ -9,9 +9,10 @@
 //!    the node daemon printed, or the reason why it could not be started.
 //! 3. When startup has finished, we print an error, or `{"config": …}` with the path of mcomp.cfg.
 //!    That line also has the fields `resumed`, `notes` and `join_spec`; see [`Started`].
-//! 4. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM.
-//! 5. We print `{"note": …}` for each message to the user. Our last line is `{"ended": true}`, or an
-//!    error if the cluster or its exit snapshot has failed.
+//! 4. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM, and
+//!    `{"succeeded": true}` if it closes the cluster without any signal or error.
+//! 5. We print `{"note": …}` for each message to the user. Our last line is `{"ended": true}`, or
+//!    an error if the cluster or its exit snapshot has failed.
 //!
 //! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
 //! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
@@ -52,6 +53,8 @@ enum OwnerMessage {
     Launched { machine: usize, output: String },
     /// The owner has received this signal.
     Signaled { signal: i32 },
+    /// Whether the owner has done its work, without a signal or an error.
+    Ended { succeeded: bool },
 }
 
 /// Starts the cluster, and keeps it running until our parent process `pid` exits or closes our
@@ -95,6 +98,7 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
     };
     let mut deaths = 0;
     let mut failure = None;
+    let mut has_succeeded = false;
     while !controller.is_job_over() {
         match controller.next() {
             ControllerEvent::Signal(caught) if ![SIGINT, SIGTERM].contains(&caught.signal) => break,
@@ -102,11 +106,12 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
                 deaths += 1;
                 (end.tell)(&format!("{}: {text}", controller.name(at)));
             }
+            ControllerEvent::OwnerSucceeded => has_succeeded = true,
             ControllerEvent::Failed if failure.is_none() => {
                 failure = controller.failure();
                 // If we can't save the memory now, we keep it until the owner is done. The owner
                 // itself might be using up the memory that the dying process needs.
-                if end.save(controller).is_ok()
+                if end.save(controller, false).is_ok()
                     && let Some(error) = failure
                 {
                     return Err(error.into());
@@ -120,7 +125,15 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
     if controller.is_terminating() {
         end.await_stragglers(controller, stragglers::TIMEOUT);
     }
-    let saved = end.save(controller);
+    let mut is_clean = has_succeeded;
+    if is_clean && let Some(pid) = end.find_straggler() {
+        is_clean = false;
+        (end.tell)(&format!(
+            "process {pid} of the job is still running, so the exit snapshot is not marked as \
+             finished"
+        ));
+    }
+    let saved = end.save(controller, is_clean);
     if let Some(failure) = failure {
         let text = match saved {
             Ok(()) => failure.to_string(),
@@ -154,7 +167,8 @@ fn read_lines(events: &Sender<ControllerEvent>) {
                 ControllerEvent::Launched(machine, Output::new(Cursor::new(output)))
             }
             OwnerMessage::Signaled { signal: SIGTERM } => ControllerEvent::OwnerTerminated,
-            OwnerMessage::Signaled { .. } => continue,
+            OwnerMessage::Ended { succeeded: true } => ControllerEvent::OwnerSucceeded,
+            OwnerMessage::Signaled { .. } | OwnerMessage::Ended { .. } => continue,
         };
         let _ = events.send(event);
     }

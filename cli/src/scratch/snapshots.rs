@@ -10,8 +10,11 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::{Config, Search, is_scratch_name};
 use mcomp_net::own_user;
+use mcomp_snapshot::file::ExitKind;
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, ensure_snapshot_key};
+use mcomp_wire::control::ExitSnapshot;
 use rustix::fs::{Access, Mode, OFlags};
+use uuid::Uuid;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::ScratchArgs;
@@ -40,6 +43,11 @@ pub(super) struct Snapshots {
     pub(super) shared_key: Option<String>,
     /// Messages about the snapshots, which we show to the user once the cluster has started.
     pub(super) notes: Vec<String>,
+    /// How many exit snapshots the folder keeps.
+    keep: u32,
+    /// The cut of the file that `--resume` names, if it names one. The same command would choose
+    /// that file again, so we must not delete it.
+    named_cut: Option<Uuid>,
     _lock: Option<File>,
 }
 
@@ -56,6 +64,7 @@ impl Snapshots {
             (None, Some(folder)) => Snapshots::starting_empty(folder)?,
             (None, None) => Snapshots::default(),
         };
+        snapshots.keep = args.keep;
         if let Some(outer_folder) = outer_folder(args) {
             snapshots.notes.push(format!(
                 "this new cluster hides the job's scratch cluster, so its values will not be \
@@ -66,6 +75,15 @@ impl Snapshots {
         Ok(snapshots)
     }
 
+    /// Returns the request for this job's exit snapshot.
+    pub(super) fn exit_snapshot(&self, is_finished: bool) -> ExitSnapshot {
+        ExitSnapshot {
+            is_finished,
+            keep: self.keep,
+            spared: self.named_cut,
+        }
+    }
+
     fn starting_empty(folder: PathBuf) -> anyhow::Result<Snapshots> {
         // We ignore errors, because the folder only has to exist on the machine that writes the
         // snapshots, which might not be this one.
@@ -73,8 +91,9 @@ impl Snapshots {
         let mut notes = Vec::new();
         if matches!(Resume::find(&folder), Ok(Some(_))) {
             notes.push(format!(
-                "the cluster is empty, and its snapshots will supersede the older ones in {}: to \
-                 continue from those, use resume instead of snapshots",
+                "the cluster is empty, and its snapshots will supersede the older ones in {}, \
+                 where old exit snapshots are deleted: to continue from those, use resume instead \
+                 of snapshots",
                 folder.display()
             ));
         }
@@ -112,7 +131,9 @@ impl Snapshots {
                 source.display()
             ),
         };
+        let named = resume.as_ref().filter(|_| is_file);
         Ok(Snapshots {
+            named_cut: named.map(|resume| resume.meta().cut),
             // `prepare_folder` creates a signing key if there is none. We call it only after
             // choosing the snapshot, so that a lost key is reported instead of being replaced.
             shared_key: Some(prepare_folder(&folder)?),
@@ -120,6 +141,7 @@ impl Snapshots {
             resume,
             notes: vec![note],
             _lock: lock,
+            ..Snapshots::default()
         })
     }
 }
@@ -266,13 +288,18 @@ fn create_folder(folder: &Path) -> Result<(), CliError> {
 /// snapshot might have caught the program mid-computation, or if a newer snapshot was passed over.
 fn describe(resume: &Resume) -> String {
     let mut text = format!("resumed from {}", resume.path().display());
-    if resume.is_mid_step() {
-        text += ", which was saved when a job ended, possibly in the middle of a step";
-    }
-    if let Some(newer) = resume.newer_exit_snapshot() {
+    let newer = resume.newer_exit_snapshot();
+    text += match resume.meta().exit {
+        Some(ExitKind::MidStep) => {
+            ", which was saved when a job ended, possibly in the middle of a step"
+        }
+        Some(ExitKind::Finished) => ", which was saved when a job had finished",
+        None if newer.is_some() => ", the last snapshot that the program took",
+        None => "",
+    };
+    if let Some(newer) = newer {
         text += &format!(
-            ", the last snapshot that the program took; to use the newer state from the end of \
-             the job instead, resume from {}",
+            "; to use the newer state from the end of an interrupted job instead, resume from {}",
             newer.display()
         );
     }

@@ -41,7 +41,10 @@ impl JobEnd<'_> {
     /// Waits until the job's remaining processes have exited, `timeout` has passed, or the user
     /// interrupts us. If we learn when the batch system will kill the job, we ignore `timeout` and
     /// wait for at most half of the remaining time, leaving the other half for the exit snapshot.
-    pub(super) fn await_stragglers(&self, controller: &mut Controller, timeout: Duration) {
+    ///
+    /// Returns whether the job had left a process running. One that exits within [`ANNOUNCE_AFTER`]
+    /// doesn't count, because many helper processes only exit once they see that their parent has.
+    pub(super) fn await_stragglers(&self, controller: &mut Controller, timeout: Duration) -> bool {
         let start = Instant::now();
         let mut halfway = None;
         let mut is_announced = false;
@@ -54,7 +57,7 @@ impl JobEnd<'_> {
                 (self.tell)(&format!(
                     "process {pid} of the job is still running, but the cluster ends now"
                 ));
-                return;
+                return true;
             }
             if !is_announced && now >= start + ANNOUNCE_AFTER {
                 is_announced = true;
@@ -62,24 +65,27 @@ impl JobEnd<'_> {
                 // If the job has received SIGTERM, take a snapshot right away. The job might be
                 // killed before we can finish waiting and take the exit snapshot.
                 if controller.is_terminating()
-                    && let Err(error) = self.save(controller)
+                    && let Err(error) = self.save(controller, false)
                 {
                     (self.tell)(&error.to_string());
                 }
             }
         }
+        is_announced
     }
 
     /// Takes an exit snapshot, which saves the cluster's state at the end of the job, and tells the
-    /// user its path. Does nothing if the user gave no snapshot folder.
-    pub(super) fn save(&self, controller: &mut Controller) -> Result<(), CliError> {
-        if let Some(path) = controller.save(self.config)? {
+    /// user its path. Does nothing if the user gave no snapshot folder. See [`Controller::save`]
+    /// for `is_clean`.
+    pub(super) fn save(&self, controller: &mut Controller, is_clean: bool) -> Result<(), CliError> {
+        if let Some(path) = controller.save(self.config, is_clean)? {
             (self.tell)(&format!("saved an exit snapshot to {}", path.display()));
         }
         Ok(())
     }
 
-    fn find_straggler(&self) -> Option<u32> {
+    /// Returns one of the job's remaining processes on this machine.
+    pub(super) fn find_straggler(&self) -> Option<u32> {
         let processes = fs::read_dir("/proc").ok()?.flatten();
         let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         pids.find(|pid| self.is_straggler(*pid))

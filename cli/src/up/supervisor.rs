@@ -8,7 +8,7 @@
 //!
 //! A supervisor never restarts a child by itself. A dead server's memory is preserved, and a person
 //! should find out why it died before starting it again. `restart.rs` and `faults.rs` implement
-//! restarts on request, and `respawn.rs` requests them for a scratch cluster, which has no operator.
+//! restarts on request, and `respawn.rs` requests them for scratch clusters.
 
 use std::collections::VecDeque;
 use std::ffi::OsString;

@@ -609,9 +609,20 @@ pub enum SnapshotCreate {
     /// Save only the blocks that have changed since the last snapshot. The master takes a full
     /// snapshot if that isn't possible.
     Incremental,
-    /// Save all blocks after a job has exited, and flag the file as possibly taken in the middle of
-    /// a step. The snapshot fails unless it captures every allocation exactly.
-    Exit,
+    /// Save all blocks after a job has exited, and delete the folder's old exit snapshots. The
+    /// snapshot fails unless it captures every allocation exactly.
+    Exit(ExitSnapshot),
+}
+
+/// The parameters of [`SnapshotCreate::Exit`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ExitSnapshot {
+    /// Whether the job has finished its work. If not, it might be in the middle of a step.
+    pub is_finished: bool,
+    /// How many exit snapshots the folder keeps, including this one. 0 counts as 1.
+    pub keep: u32,
+    /// The cut of a snapshot that must stay in any case, because the job names it to resume from.
+    pub spared: Option<Uuid>,
 }
 
 /// A progress report within the streamed reply to SNAPSHOT_CREATE or SNAPSHOT_COLLECT.

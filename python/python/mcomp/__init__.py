@@ -115,6 +115,7 @@ def scratch(
     interface: str | None = None,
     snapshots: str | os.PathLike[str] | None = None,
     resume: str | os.PathLike[str] | None = None,
+    keep: int = 3,
     compress: bool = True,
     encrypt: bool = True,
 ) -> Scratch:
@@ -124,6 +125,9 @@ def scratch(
     starts, and in the Dask or Ray workers given by `on` or `workers`, also those that arrive later.
     The cluster and its memory disappear when the ``with`` block exits, when you close it, or when
     this process exits or is killed. It gets its own secret, so other users cannot connect.
+
+    A server that dies is restarted with its memory. If one keeps dying, the cluster ends: calls
+    then fail, and closing it raises the reason.
 
     In a notebook or REPL, a second call with the same arguments returns the running cluster, so
     running a cell again keeps the arrays.
@@ -150,15 +154,19 @@ def scratch(
         The network interface for the servers, such as "ib0". Defaults to the one through which each
         machine is reached.
     snapshots : str or path-like, optional
-        A folder for snapshots, which is kept afterwards. The cluster saves a last snapshot there
+        A folder for snapshots, which is kept afterwards. The cluster saves an exit snapshot there
         when it is closed, also on SIGTERM unless the program handles that signal. Closing raises
         if that snapshot fails. By default, snapshots go to a temporary folder that is deleted with
         the cluster.
     resume : str or path-like, optional
         A folder of snapshots to start from, or one file in it. This implies `snapshots`. The
-        cluster loads the newest snapshot that a program took, or else the newest one that was saved
-        at a job's end. If the folder is empty or missing, it starts empty. If `snapshots` names
-        another folder that already has snapshots, it resumes from that folder instead.
+        cluster loads the newest snapshot. If the folder has one that a program took, it passes over
+        those that might show the middle of a step. If the folder is empty or missing, it starts
+        empty. If `snapshots` names another folder that already has snapshots, it resumes from that
+        folder instead.
+    keep : int, default 3
+        Number of exit snapshots that the folder keeps, at least 1. Snapshots that a program took,
+        and the one that a resume would choose, are never deleted.
     compress : bool, default True
         Whether to compress snapshots. Random rows are several times faster to read from an
         uncompressed one.
@@ -206,6 +214,7 @@ def scratch(
         interface=interface,
         snapshots=snapshots,
         resume=resume,
+        keep=keep,
         compress=compress,
         encrypt=encrypt,
     )

@@ -148,6 +148,7 @@ class Dataset:
     path: os.PathLike[str]
     cut: str
     mid_step: bool
+    finished: bool
     fingerprint: str
     def __new__(cls, path: str | os.PathLike[str]) -> Dataset: ...
     def authenticate(self, cluster: Cluster | None, unsigned: bool) -> None: ...

@@ -111,12 +111,21 @@ class Snapshot:  # numpydoc ignore=PR01
 
     @property
     def mid_step(self) -> bool:
-        """Whether a scratch cluster took this snapshot at its job's exit.
+        """Whether a scratch cluster took this snapshot at the exit of a job that had not finished.
 
         The job might have been killed in the middle of a step, with only some of that step's writes
         done. A snapshot that a program took with `mcomp.snapshot` has False.
         """
         return self._dataset.mid_step
+
+    @property
+    def finished(self) -> bool:
+        """Whether a scratch cluster took this snapshot at the exit of a job that had finished.
+
+        That job ended with no signal, no error, and no process left running. A snapshot that a
+        program took with `mcomp.snapshot` has False.
+        """
+        return self._dataset.finished
 
     @property
     def _dataset(self) -> _core.Dataset:

@@ -262,8 +262,8 @@ impl Folder {
                 .is_none_or(|meta| meta.cluster == cluster)
         });
         // An exit snapshot might show half a step, so it can't replace any other snapshot. It is
-        // also the only copy of a job's last writes, so we never delete it.
-        entries.retain(|entry| entry.complete_meta().is_none_or(|meta| !meta.is_mid_step));
+        // also the only copy of a job's last writes, so only a later job deletes it (`job_folder`).
+        entries.retain(|entry| entry.complete_meta().is_none_or(|meta| meta.exit.is_none()));
         let verify = |name: &str| {
             let snapshot = SnapshotFile::open_in(&self.dir, name)?;
             authenticate(&snapshot, keys, Unsigned::Accept)?;

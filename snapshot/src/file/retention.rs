@@ -301,7 +301,7 @@ fn newest_unverified<'a>(
 }
 
 /// Whether the file still has the name that it was created with.
-fn has_standard_name(entry: &SnapshotEntry) -> bool {
+pub(super) fn has_standard_name(entry: &SnapshotEntry) -> bool {
     entry
         .meta
         .as_ref()

@@ -25,7 +25,7 @@ use crate::SnapshotError;
 use crate::dataset::Dataset;
 use crate::file::{
     Chain, FileError, Folder, Meta, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation, SnapshotKey,
-    Unsigned,
+    Unsigned, choose_for_resume,
 };
 use crate::prefix_restore::PrefixRestore;
 use crate::restore::{Restore, RestoreOptions};
@@ -49,9 +49,10 @@ pub struct Resume {
 }
 
 impl Resume {
-    /// Opens the snapshot file at `path`, or chooses one from the folder at `path`: the newest that
-    /// a program took, or failing that the newest exit snapshot. Returns `None` if the folder has
-    /// no snapshot or doesn't exist. A missing path that is named like a snapshot is an error.
+    /// Opens the snapshot file at `path`, or chooses one from the folder at `path`: the newest,
+    /// except that we pass over mid-step ones if the folder has one that a program took. Returns
+    /// `None` if the folder has no snapshot or doesn't exist. A missing path that is named like a
+    /// snapshot is an error.
     ///
     /// The file must be signed with the key [`SNAPSHOT_KEY_NAME`] in its folder.
     ///
@@ -138,13 +139,13 @@ impl Resume {
         &self.path
     }
 
-    /// Whether this is an exit snapshot, which might have been taken in the middle of a step.
-    pub fn is_mid_step(&self) -> bool {
-        self.meta.is_mid_step
+    /// Returns the snapshot's metadata.
+    pub fn meta(&self) -> &Meta {
+        &self.meta
     }
 
-    /// Returns the newest exit snapshot, if we passed it over in favor of an older snapshot that a
-    /// program took. It has not been authenticated.
+    /// Returns the newest snapshot, if we passed it over because it might show the middle of a
+    /// step. It has not been authenticated.
     pub fn newer_exit_snapshot(&self) -> Option<&Path> {
         self.newer_exit_snapshot.as_deref()
     }
@@ -240,47 +241,24 @@ impl Resume {
 /// Chooses a snapshot from a folder by the headers of its files. Also returns the newest exit
 /// snapshot if that is newer.
 fn choose(folder: &Path) -> Result<Option<(PathBuf, Option<PathBuf>)>, SnapshotError> {
-    let mut oldest_first = Vec::new();
-    for entry in Folder::open(folder)?.list()? {
-        let Some(meta) = entry.meta else {
-            let problem = match Chain::open(&entry.path) {
-                Err(error) => error.to_string(),
-                Ok(_) => format!("{} could not be read", entry.name),
-            };
-            return Err(SnapshotError::CannotResume {
-                path: folder.to_owned(),
-                reason: format!(
-                    "{problem}. It might be the newest snapshot: move it out of the folder, or \
-                     name the file to resume from"
-                ),
-            });
-        };
-        oldest_first.push((entry.path, meta));
-    }
-    let Some(newest) = oldest_first.last() else {
+    let oldest_first = Folder::open(folder)?.list()?;
+    let choice = choose_for_resume(&oldest_first).map_err(|error| SnapshotError::CannotResume {
+        path: folder.to_owned(),
+        reason: error.to_string(),
+    })?;
+    let Some((path, chosen)) = choice else {
         return Ok(None);
     };
-    let by_program = oldest_first.iter().rfind(|(_, meta)| !meta.is_mid_step);
-    let (path, chosen) = by_program.unwrap_or(newest);
-    // Numbers repeat if two jobs saved at the same time, or if files were copied between folders.
-    let is_tied = |meta: &Meta| {
-        meta.number == chosen.number
-            && meta.is_mid_step == chosen.is_mid_step
-            && meta.cut != chosen.cut
-    };
-    if let Some((other, _)) = oldest_first.iter().find(|(_, meta)| is_tied(meta)) {
-        return Err(SnapshotError::CannotResume {
-            path: folder.to_owned(),
-            reason: format!(
-                "{} and {} have the same number, so either might be the newest snapshot: move one \
-                 out of the folder, or name the file to resume from",
-                path.display(),
-                other.display()
-            ),
-        });
-    }
-    let passed_over = (newest.1.number > chosen.number).then(|| newest.0.clone());
-    Ok(Some((path.clone(), passed_over)))
+    let newest = oldest_first.last();
+    let passed_over = newest
+        .filter(|entry| {
+            entry
+                .meta
+                .as_ref()
+                .is_some_and(|meta| meta.number > chosen.number)
+        })
+        .map(|entry| entry.path.clone());
+    Ok(Some((path.to_owned(), passed_over)))
 }
 
 fn ends_with_program(saved: &SavedAllocation) -> bool {

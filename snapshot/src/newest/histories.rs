@@ -249,7 +249,7 @@ impl World<'_> {
             created_us,
             number: serial as u64,
             is_scheduled: true,
-            is_mid_step: false,
+            exit: None,
             lineage,
         };
         let entry = SnapshotEntry {

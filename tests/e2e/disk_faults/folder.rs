@@ -339,7 +339,7 @@ fn make_scheduled(path: &Path) {
     let folder = Folder::open(path.parent().expect("it is in a folder")).expect("the folder");
     let meta = Meta {
         is_scheduled: true,
-        is_mid_step: false,
+        exit: None,
         ..file.meta().clone()
     };
     fs::remove_file(path).expect("our own");

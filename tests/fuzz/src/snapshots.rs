@@ -319,7 +319,7 @@ fn facts() -> (Meta, Meta) {
         created_us: 1_767_323_045_678_901,
         number: 1,
         is_scheduled: false,
-        is_mid_step: false,
+        exit: None,
         lineage: Default::default(),
         cluster_id: 0,
     };

@@ -268,7 +268,8 @@ fn meta_json(meta: &Meta) -> Value {
     json!({
         "full": meta.is_full(),
         "scheduled": meta.is_scheduled,
-        "mid_step": meta.is_mid_step,
+        "mid_step": meta.is_mid_step(),
+        "finished": meta.is_finished(),
         "created": meta.created().to_string(),
         "created_us": meta.created_us,
         "cluster": meta.cluster,
@@ -390,8 +391,10 @@ fn kind(meta: &Meta) -> &'static str {
 fn maker(meta: &Meta) -> &'static str {
     if meta.is_scheduled {
         "schedule"
-    } else if meta.is_mid_step {
+    } else if meta.is_mid_step() {
         "job exit (maybe mid-step)"
+    } else if meta.is_finished() {
+        "job exit (finished)"
     } else {
         "command"
     }

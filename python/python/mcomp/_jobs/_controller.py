@@ -36,7 +36,8 @@ class Controller:
     def __init__(self, flags: list[str]) -> None:
         self._socket, far = socket.socketpair()
         self._socket.settimeout(None)
-        self._sending = threading.Lock()
+        # Our SIGTERM handler sends too, and can interrupt a `send` of the same thread.
+        self._sending = threading.RLock()
         self._received = b""
         self._is_running = False
         # Tell `mcomp scratch` which cluster this program already uses. If that one saves snapshots,

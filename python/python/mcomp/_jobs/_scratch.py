@@ -18,9 +18,13 @@ from mcomp._default_client import default_client
 from mcomp._errors import Error, make
 from mcomp._jobs._controller import Controller
 from mcomp._jobs._discovery import import_ray
+from mcomp._jobs._ending import Ending
 from mcomp._jobs._launchers import Launcher, LaunchSpec
 
 _BLOCK_BYTES = 4096
+
+_DEFAULTS = (("replicas", 1), ("keep", 3))
+"""The arguments of `mcomp.scratch` whose default is a number."""
 
 _SECTIONS = ""
 """Extra sections for the cluster's mcomp.cfg. Only tests set this."""
@@ -42,6 +46,7 @@ class Settings:
     interface: str | None
     snapshots: str | os.PathLike[str] | None
     resume: str | os.PathLike[str] | None
+    keep: int
     compress: bool
     encrypt: bool
 
@@ -60,6 +65,8 @@ class Settings:
             value = getattr(self, name)
             if not (value is None or isinstance(value, (str, bytes, os.PathLike))):
                 raise TypeError(f"{name} has type {type(value).__name__}: pass a string")
+        if not 1 <= operator.index(self.keep) < 2**32:
+            raise make("usage", f"invalid keep={self.keep}: pass a number from 1 to {2**32 - 1}")
         # A stray None must not turn encryption off.
         if not isinstance(self.encrypt, bool):
             raise TypeError(f"encrypt has type {type(self.encrypt).__name__}: pass True or False")
@@ -74,6 +81,7 @@ class Settings:
     def flags(self) -> list[str]:
         """Return the controller's flags, except those that list the machines."""
         flags = [f"--replicas={operator.index(self.replicas)}", f"--sections={_SECTIONS}"]
+        flags.append(f"--keep={operator.index(self.keep)}")
         if self.servers is not None:
             flags.append(f"--servers={operator.index(self.servers)}")
         if self.size is not None:
@@ -104,7 +112,7 @@ class Settings:
     def __str__(self) -> str:
         arguments = []
         for name, value in vars(self).items():
-            is_default = value is None or value is True or (name, value) == ("replicas", 1)
+            is_default = value is None or value is True or (name, value) in _DEFAULTS
             if _is_dask(value):
                 arguments.append(f"{name}=<the same Client>")
             elif not is_default:
@@ -165,6 +173,7 @@ class Scratch(Cluster):
         self._owner = os.getpid()
         self._is_in_with_block = False
         self._is_reused = False
+        self._ending: Ending | None = None
         with contextlib.ExitStack() as stack:
             # The workers must stay until the controller has exited, because its last snapshot needs
             # the dirty pages of their mappings.
@@ -177,6 +186,8 @@ class Scratch(Cluster):
             self.resumed = started["resumed"]
             if settings.snapshots is not None or settings.resume is not None:
                 controller.save_on_sigterm()
+                self._ending = Ending()
+                stack.callback(self._ending.close)
             sharing.enter_context(default_client.replaced_by(self._core))
             self._share(sharing, launcher, LaunchSpec(started["join_spec"]))
             self._end = stack.pop_all()
@@ -200,14 +211,14 @@ class Scratch(Cluster):
         self._is_in_with_block = True
         return self
 
-    def __exit__(self, *_: object) -> None:
+    def __exit__(self, *raised: Any) -> None:
         self._is_in_with_block = False
         # A block that has merely borrowed a notebook's cluster must not discard the other arrays.
         if not self._is_reused:
-            self.close()
+            self._close(raised[1])
 
     def close(self) -> None:
-        """Save a last snapshot if there is a folder for it, stop the servers, and free the memory.
+        """Save an exit snapshot if there is a folder for it, stop the servers, and free the memory.
 
         In a forked child, this only closes the child's client, and the cluster keeps running.
 
@@ -217,8 +228,14 @@ class Scratch(Cluster):
             If that snapshot fails, or if one of the cluster's processes kept dying. The cluster is
             removed anyway.
         """
+        # In a `finally` block, this is the exception that is ending the job.
+        self._close(sys.exception())
+
+    def _close(self, error: BaseException | None) -> None:
         try:
             super().close()
+            if self._ending is not None and self in _running and os.getpid() == self._owner:
+                self._controller.send({"succeeded": self._ending.is_clean(error)})
         finally:
             if os.getpid() == self._owner:
                 atexit.unregister(self.close)

@@ -30,6 +30,8 @@ pub(crate) const FLAG_ALLOCATIONS: u32 = 2;
 pub(crate) const FLAG_SCHEDULED: u32 = 4;
 /// Header flag: the snapshot was taken at a job's exit, possibly in the middle of a step.
 pub(crate) const FLAG_MID_STEP: u32 = 8;
+/// Header flag: the snapshot was taken at the exit of a job that had finished its work.
+pub(crate) const FLAG_FINISHED: u32 = 16;
 /// Size of the header field that identifies the signing key.
 pub(crate) const KEY_ID_BYTES: usize = 16;
 

@@ -14,11 +14,11 @@ use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::bytes::{
-    FLAG_ALLOCATIONS, FLAG_MID_STEP, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes,
-    KEY_ID_BYTES, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
+    FLAG_ALLOCATIONS, FLAG_FINISHED, FLAG_MID_STEP, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES,
+    HeaderBytes, KEY_ID_BYTES, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
 };
 use super::mac::KeyId;
-use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord};
+use super::meta::{ExitKind, MAX_SERVERS, Meta, Parent, ServerRecord};
 use super::name::MAX_CLUSTER_BYTES;
 use crate::file::error::{FilePart, FormatError, ensure};
 use crate::file::{BLOCK_BYTES, Lineage};
@@ -101,7 +101,7 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         created_us: header.created_us.get(),
         number: header.number.get(),
         is_scheduled: flags & FLAG_SCHEDULED != 0,
-        is_mid_step: flags & FLAG_MID_STEP != 0,
+        exit: parse_exit(flags)?,
         lineage: parse_lineage(header)?,
     };
     meta.validate()?;
@@ -121,6 +121,18 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         key: is_signed.then_some(header.key),
         allocations_bytes: has_allocations.then_some(allocations_bytes),
     })
+}
+
+fn parse_exit(flags: u32) -> Result<Option<ExitKind>, FormatError> {
+    let is_mid_step = flags & FLAG_MID_STEP != 0;
+    let is_finished = flags & FLAG_FINISHED != 0;
+    ensure(!(is_mid_step && is_finished), FilePart::Header, || {
+        "it is flagged as both mid-step and finished".into()
+    })?;
+    if is_mid_step {
+        return Ok(Some(ExitKind::MidStep));
+    }
+    Ok(is_finished.then_some(ExitKind::Finished))
 }
 
 /// Decodes the per-server records in `section` into `meta.servers`, and validates the completed
@@ -165,8 +177,10 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     if meta.is_scheduled {
         flags |= FLAG_SCHEDULED;
     }
-    if meta.is_mid_step {
-        flags |= FLAG_MID_STEP;
+    match meta.exit {
+        Some(ExitKind::MidStep) => flags |= FLAG_MID_STEP,
+        Some(ExitKind::Finished) => flags |= FLAG_FINISHED,
+        None => {}
     }
     header.flags = U32::new(flags);
     header.key = key.unwrap_or_default();
@@ -234,7 +248,7 @@ fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
         )
     })?;
     let flags = header.flags.get();
-    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | FLAG_SCHEDULED | FLAG_MID_STEP;
+    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | FLAG_SCHEDULED | FLAG_MID_STEP | FLAG_FINISHED;
     ensure(flags & !known == 0, FilePart::Header, || {
         format!("its flags are {flags:#x}, but only those in {known:#x} are known")
     })?;

@@ -68,11 +68,20 @@ pub struct Meta {
     /// Whether the snapshot was created on a schedule, so that it can be pruned automatically.
     /// Other snapshots are kept until a user deletes them.
     pub is_scheduled: bool,
-    /// Whether this is an *exit snapshot*, which was taken after a job's processes had exited. They
-    /// may have been killed in the middle of a step, with only a part of its writes done.
-    pub is_mid_step: bool,
+    /// How the job ended, if this is an *exit snapshot*, which a scratch cluster takes after its
+    /// job's processes have exited.
+    pub exit: Option<ExitKind>,
     /// Where the snapshot belongs in the cluster's history of snapshots and restores.
     pub lineage: Lineage,
+}
+
+/// The state in which an exit snapshot has found its job.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExitKind {
+    /// The job may have been stopped in the middle of a step, with only a part of its writes done.
+    MidStep,
+    /// The job ended with no signal, no error, and no process left running.
+    Finished,
 }
 
 /// Where a snapshot belongs in its cluster's history. That history branches, because each restore
@@ -151,6 +160,16 @@ pub(crate) enum ParentMismatch {
 const FIRST_RESTORE_EPOCH: u64 = 1;
 
 impl Meta {
+    /// Whether this is an exit snapshot that might show the middle of a step.
+    pub fn is_mid_step(&self) -> bool {
+        self.exit == Some(ExitKind::MidStep)
+    }
+
+    /// Whether this is the exit snapshot of a job that had finished its work.
+    pub fn is_finished(&self) -> bool {
+        self.exit == Some(ExitKind::Finished)
+    }
+
     /// Whether this snapshot supersedes `older` for the purpose of disaster recovery. That is the
     /// case if none of the shared memory segments in `older` has been lost since, or if the cluster
     /// has been restored from a snapshot in the meantime.

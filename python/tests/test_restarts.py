@@ -1,0 +1,189 @@
+"""A scratch cluster restarts its processes when they die, and saves their memory in the end."""
+
+import contextlib
+import os
+import re
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import mcomp
+import numpy as np
+import psutil
+import pytest
+from distributed import Client, LocalCluster
+from support import TIMEOUT, command, wait_until
+
+SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
+
+
+def find(config, kind, server):
+    """Returns the cluster's server or snapshot process with this ID, or None if it is dead."""
+    for process in psutil.process_iter(["cmdline"]):
+        words = process.info["cmdline"] or []
+        if config in words and f" {kind} --id {server} " in " ".join(words):
+            return process
+    return None
+
+
+def kill(config, kind, server):
+    """Kills a process if it is running, and waits until its node daemon has reaped it."""
+    process = find(config, kind, server)
+    if process is not None:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            process.kill()
+        wait_until(lambda: not process.is_running(), interval=0.001)
+
+
+def is_serving(server):
+    with contextlib.suppress(mcomp.Error):
+        return "pid" in mcomp.status()[server]
+    return False
+
+
+def only_snapshot(folder):
+    (path,) = folder.glob("*.mcs")
+    return mcomp.open_snapshot(path, unsigned=True)
+
+
+def port_of(config, key):
+    host, port = re.search(f'{key} = "(.*):(\\d+)"', Path(config).read_text()).groups()
+    return host, int(port)
+
+
+def test_ten_kills_in_a_row_are_no_crash_loop(tmp_path, caplog):
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path) as cluster:
+        counts = mcomp.create("counts", 1000, "i8")
+        for _ in range(10):
+            kill(cluster.config, "server", 0)
+            wait_until(lambda: is_serving(0))
+            counts.add_at(..., 1)
+    assert (only_snapshot(tmp_path)["counts"][...] == 10).all()
+    assert only_snapshot(tmp_path).finished
+    assert caplog.text.count("was killed by SIGKILL") == 10
+
+
+@pytest.mark.parametrize(
+    "victims",
+    [[("server", 1)], [("snapshotter", 0)], [("server", 0), ("server", 1), ("snapshotter", 1)]],
+    ids=["server", "master", "most"],
+)
+def test_a_kill_just_before_the_exit_snapshot_loses_nothing(tmp_path, victims):
+    with mcomp.scratch(2, "1MiB", snapshots=tmp_path) as cluster:
+        mcomp.put("result", np.arange(30_000), split=True)
+        for kind, server in victims:
+            find(cluster.config, kind, server).kill()
+    with mcomp.scratch(1, "2MiB", resume=tmp_path):
+        assert np.array_equal(mcomp.get("result"), np.arange(30_000))
+
+
+def kill_during_exit_snapshot(folder, victim):
+    """Runs a job, checks its results, and returns whether the kill came before they were saved."""
+
+    def interfere():
+        # The master creates its temporary file after the cut, and then waits for the copy.
+        wait_until(lambda: any(folder.glob(".mcs-*.tmp")) or any(folder.glob("*.mcs")), interval=0)
+        with contextlib.suppress(psutil.NoSuchProcess):
+            copier.suspend()
+            if not any(folder.glob("*.mcs")):
+                was_in_time.set()
+                process.kill()
+            copier.resume()
+
+    noise = np.random.default_rng(1).integers(2**63, size=3 << 20)
+    was_in_time = threading.Event()
+    with mcomp.scratch(2, "16MiB", snapshots=folder) as cluster:
+        mcomp.put("noise", noise, split=True)
+        process = find(cluster.config, *victim)
+        copier = find(cluster.config, "snapshotter", 1)
+        killer = threading.Thread(target=interfere)
+        killer.start()
+    killer.join()
+    newest = mcomp.open_snapshot(max(folder.glob("*.mcs")), unsigned=True)
+    assert np.array_equal(newest["noise"][...], noise)
+    assert not any(folder.glob(".mcs-*.tmp"))
+    return was_in_time.is_set()
+
+
+@pytest.mark.parametrize("victim", [("server", 1), ("snapshotter", 0), ("snapshotter", 1)])
+def test_a_kill_during_the_exit_snapshot_loses_nothing(tmp_path, victim):
+    assert any(kill_during_exit_snapshot(tmp_path / str(run), victim) for run in range(10))
+
+
+def test_a_server_that_was_killed_on_request_stays_dead_until_the_exit_snapshot(tmp_path):
+    with mcomp.scratch(3, "1MiB", snapshots=tmp_path) as cluster:
+        mcomp.put("result", np.arange(30_000), split=True)
+        command("kill", "2")
+        kill(cluster.config, "server", 1)
+        wait_until(lambda: is_serving(1))
+        assert find(cluster.config, "server", 2) is None
+    assert np.array_equal(only_snapshot(tmp_path)["result"][...], np.arange(30_000))
+
+
+def test_a_server_is_not_restarted_without_its_memory(tmp_path, caplog):
+    cluster = mcomp.scratch(1, "1MiB", snapshots=tmp_path)
+    os.remove(f"/dev/shm/mcomp.{cluster.name}.0")
+    subprocess.run(["rm", "-r", Path(cluster.config).with_name("metadata")], check=True)
+    kill(cluster.config, "server", 0)
+    with pytest.raises(ConnectionError, match="no snapshot was saved"):
+        cluster.close()
+    assert "server 0 cannot be restarted, because its memory" in caplog.text
+    assert not any(tmp_path.glob("*.mcs"))
+
+
+def kill_until_given_up(config, kind):
+    """Kills a process as often as its node daemon tolerates."""
+    for _ in range(20):
+        wait_until(lambda: find(config, kind, 0), interval=0.001)
+        kill(config, kind, 0)
+
+
+@pytest.mark.parametrize("kind", ["server", "snapshotter"])
+def test_a_crash_loop_ends_the_command_after_the_memory_is_saved(tmp_path, kind):
+    job = "import mcomp; mcomp.put('state', b'kept'); print(mcomp.connect().config); input()"
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", sys.executable, "-uc", job]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
+    with subprocess.Popen(line, text=True, **pipes) as controller:
+        kill_until_given_up(controller.stdout.readline().strip(), kind)
+        assert controller.wait(TIMEOUT) == 69
+        assert f"{kind} 0 keeps dying" in controller.stderr.read()
+    assert only_snapshot(tmp_path).get("state") == b"kept"
+    assert only_snapshot(tmp_path).mid_step
+
+
+def test_a_crash_loop_ends_a_programs_cluster_after_the_memory_is_saved(tmp_path):
+    with contextlib.closing(mcomp.scratch(1, "1MiB", snapshots=tmp_path)) as cluster:
+        mcomp.put("state", b"kept")
+        kill_until_given_up(cluster.config, "server")
+        wait_until(lambda: not Path(cluster.config).exists())
+        with pytest.raises(ConnectionError, match=r"server 0 keeps dying.*SIGKILL"):
+            cluster.close()
+    assert only_snapshot(tmp_path).get("state") == b"kept"
+    assert only_snapshot(tmp_path).mid_step
+
+
+def test_a_process_that_cannot_start_says_why(tmp_path):
+    cluster = mcomp.scratch(1, "1MiB", snapshots=tmp_path)
+    address = port_of(cluster.config, "address")
+    command("kill", "0")
+    with (
+        socket.create_server(address),
+        pytest.raises(ConnectionError, match=r"no snapshot was saved.*keeps dying.*in use"),
+    ):
+        cluster.close()
+
+
+def test_a_late_worker_does_not_take_a_restart_for_the_end():
+    options = {"n_workers": 1, "threads_per_worker": 1, "dashboard_address": None}
+    with (
+        LocalCluster(**options) as workers,
+        Client(workers) as client,
+        mcomp.scratch(1, "1MiB", workers=client) as cluster,
+    ):
+        command("kill", "0", "--snapshotter")
+        command("kill", "0")
+        client.restart()
+        command("start", "0")
+        assert set(client.run(os.getenv, "MCOMP_CONFIG").values()) == {cluster.config}

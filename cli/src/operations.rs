@@ -139,8 +139,6 @@ pub(crate) struct SnapshotReply {
     hold_us: u64,
     took_us: u64,
     allocations: Option<u64>,
-    missing_count: u64,
-    missing: Vec<String>,
     poisoned_blocks: u64,
 }
 
@@ -391,8 +389,6 @@ impl SnapshotReply {
             hold_us,
             took_us,
             allocations,
-            missing_count,
-            missing,
             poisoned_blocks,
         } = created.clone();
         SnapshotReply {
@@ -405,8 +401,6 @@ impl SnapshotReply {
             hold_us,
             took_us,
             allocations,
-            missing_count,
-            missing,
             poisoned_blocks,
         }
     }

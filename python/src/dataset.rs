@@ -29,9 +29,9 @@ pub(crate) struct Created {
     master: String,
     /// The ID of the snapshot's cut, the instant that it captures.
     cut: String,
-    /// The names of up to 64 allocations that were left out, because they changed just as the
-    /// snapshot was being taken. `None` if the snapshot has no allocation table at all.
-    missing: Option<Vec<String>>,
+    /// Whether the snapshot has an allocation table, which it lacks if the metadata was
+    /// unavailable.
+    has_names: bool,
     /// The number of blocks that were unreadable (half written or lost) when the snapshot was
     /// taken.
     poisoned_blocks: u64,
@@ -58,7 +58,7 @@ pub(crate) fn create_snapshot(
         path: created.path.into(),
         master,
         cut: created.cut.to_string(),
-        missing: created.allocations.map(|_| created.missing),
+        has_names: created.allocations.is_some(),
         poisoned_blocks: created.poisoned_blocks,
     })
 }

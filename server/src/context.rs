@@ -219,7 +219,7 @@ impl ServerContext {
         let waiters = replicas
             .as_ref()
             .map_or_else(Arc::default, |replicas| Arc::clone(&replicas.waiters));
-        let log_index = Arc::clone(&metadata.status.index);
+        let log = metadata.log_control();
         Ok(ServerContext {
             id,
             is_removed,
@@ -231,7 +231,7 @@ impl ServerContext {
                 replicas.clone(),
                 pager.clone(),
                 Arc::clone(&counters),
-                log_index,
+                log,
                 snapshot.hold_max,
                 snapshot.time_limit,
             ),

@@ -4,22 +4,23 @@
 //! 1. *Drain* (optional). The server recalls dirty blocks from the pagers that cache them on other
 //!    machines. Pagers that keep dirtying many blocks are paused from now on.
 //! 2. *Prepare*. The server pauses all pagers and recalls their remaining dirty blocks.
-//! 3. *Switch*. The server starts a new snapshot epoch, in which the first write to a block saves
+//! 3. *Pause*. The server defers new allocations, so that no memory is waiting to be zeroed at the
+//!    switch (see [`LogControl`]).
+//! 4. *Switch*. The server starts a new snapshot epoch, in which the first write to a block saves
 //!    its old contents in a *shadow page*. It also starts withholding replies, which we call the
 //!    *hold*.
-//! 4. *Release*. Once all servers have switched, the hold ends. Thanks to the hold, no client can
-//!    observe a write that is missing from the snapshot and then make a write that is included.
-//! 5. *End*. After the snapshot has been copied, the server frees the shadow pages.
+//! 5. *Sync*. Once all servers have switched, each reports its position in the metadata log, from
+//!    which the master finds the allocations that existed at the cut.
+//! 6. *Release*. The hold and the pause end. Thanks to the hold, no client can observe a write that
+//!    is missing from the snapshot and then make a write that is included.
+//! 7. *End*. After the snapshot has been copied, the server frees the shadow pages.
 //!
 //! With replicated memory, the switch quiesces all block operations instead of withholding replies.
-//! The master then has the servers *sync* their replicas, and the new epoch starts at the release.
+//! The sync then also brings the replicas up to date, and the new epoch starts at the release.
 //!
-//! Writers never wait indefinitely for a dead master. A hold times out after `hold_max`, and a cut
-//! is aborted if its connection closes or it exceeds its time limit. The snapshot has then failed,
-//! which the master learns from the reply to its next message.
-//!
-//! The metadata log keeps running during a cut. Each server only records its log positions
-//! ([`CutLog`]), from which the master works out which allocations existed at the cut.
+//! Clients never wait indefinitely for a dead master. A pause ends by itself, a hold times out
+//! after `hold_max`, and a cut is aborted if its connection closes or it exceeds its time limit.
+//! The master learns of an aborted cut from the reply to its next message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -29,13 +30,14 @@ use mcomp_pager::{NotReturned, Pager};
 use mcomp_shm::{Segment, ShmError, mutant};
 use mcomp_wire::Status;
 use mcomp_wire::control::{
-    CutEnd, CutLog, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync,
+    CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync, CutSynced,
 };
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use uuid::Uuid;
 
 use crate::counters::LiveCounters;
 use crate::memory::RequestError;
+use crate::metadata::LogControl;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
 
@@ -59,8 +61,7 @@ pub(crate) struct CutParticipant {
     /// from the cut's drain or prepare step until its release.
     pager: Option<Arc<Pager>>,
     counters: Arc<LiveCounters>,
-    /// The index of the last applied entry in the metadata log.
-    log_index: Arc<AtomicU64>,
+    log: LogControl,
     hold_max: Duration,
     time_limit: Duration,
     /// The cut in progress. Acquire this before `hold`, `MoveState::tracked`, the pager's locks and
@@ -106,10 +107,8 @@ struct Cut {
     epoch: u64,
     /// How long replies were withheld. `None` until the master releases them.
     held: Option<Duration>,
-    /// The positions in the metadata log that we have recorded for this cut so far.
-    log: CutLog,
-    /// Whether the sync step, which brings our replicas up to date, has run. If so, `log` is final.
-    is_synced: bool,
+    /// The metadata log entry up to which we had zeroed new allocations before the switch.
+    zeroed: u64,
 }
 
 /// The state of the *hold*, during which a snapshot cut withholds replies, and the deadlines that
@@ -126,6 +125,8 @@ struct Hold {
     /// When we abort a cut that hasn't switched yet, if it is blocking programs that map the
     /// memory. This is set for as long as any pager might be paused.
     switch_due: Option<Instant>,
+    /// Whether the cut has paused allocations, which we resume when the hold ends.
+    has_paused_allocations: bool,
     stop: bool,
 }
 
@@ -135,7 +136,7 @@ impl CutParticipant {
         replicas: Option<Arc<Replicas>>,
         pager: Option<Arc<Pager>>,
         counters: Arc<LiveCounters>,
-        log_index: Arc<AtomicU64>,
+        log: LogControl,
         hold_max: Duration,
         time_limit: Duration,
     ) -> Arc<CutParticipant> {
@@ -149,7 +150,7 @@ impl CutParticipant {
             replicas,
             pager,
             counters,
-            log_index,
+            log,
             hold_max,
             time_limit,
             control,
@@ -309,6 +310,16 @@ impl CutParticipant {
         self.timer.notify_all();
     }
 
+    /// Defers new allocations until the release. Returns the index of a metadata log entry up to
+    /// which memory must be zeroed to cover the allocations that we have already submitted.
+    pub(crate) fn pause(&self, connection: u64, request: &CutPrepare) -> Result<u64, RequestError> {
+        let mut control = self.control.lock();
+        control.current_mut(connection, request.cut)?;
+        self.hold.lock().has_paused_allocations = true;
+        self.log.pause_allocations();
+        Ok(self.log.applied_index())
+    }
+
     /// Starts the new snapshot epoch, and withholds replies from now on.
     ///
     /// We check for a restore after starting the epoch, and both accesses are SeqCst. If we see no
@@ -330,7 +341,7 @@ impl CutParticipant {
             ));
         }
         cut.epoch = request.epoch;
-        cut.log.ready = self.segment.applied_index(self.segment.log_id());
+        cut.zeroed = self.segment.applied_index(self.segment.log_id());
         if let Some(replicas) = &self.replicas {
             return self.quiesce(&mut control, replicas, request.epoch);
         }
@@ -341,7 +352,7 @@ impl CutParticipant {
         // We have switched the segment before setting `hold.since`, but both happen under the lock.
         // A thread that sees in the segment that replies are withheld therefore blocks on the lock
         // first, and then finds `since` set.
-        self.note_switch(cut);
+        cut.switched = true;
         hold.since = Some(Instant::now());
         hold.timed_out = false;
         self.timer.notify_all();
@@ -373,7 +384,7 @@ impl CutParticipant {
         let reason = match (is_quiet, is_held, self.segment.is_restoring()) {
             (true, true, false) => {
                 if let Some(cut) = &mut control.current {
-                    self.note_switch(cut);
+                    cut.switched = true;
                 }
                 return Ok(());
             }
@@ -387,33 +398,31 @@ impl CutParticipant {
         Err(RequestError::new(Status::CutAborted, reason))
     }
 
-    fn note_switch(&self, cut: &mut Cut) {
-        cut.switched = true;
-        cut.log.first = self.log_index.load(Ordering::SeqCst);
-    }
-
-    /// Brings our replicas of the requested blocks up to date, so that the snapshot can copy them
-    /// from this server. The master requests this after every server has switched.
-    pub(crate) fn sync(&self, connection: u64, request: &CutSync) -> Result<(), RequestError> {
+    /// Reports our positions in the metadata log, and brings any replicas of the requested blocks
+    /// up to date, so that the snapshot can copy them from this server. The master requests this
+    /// after every server has switched, and before it releases any.
+    pub(crate) fn sync(
+        &self,
+        connection: u64,
+        request: &CutSync,
+    ) -> Result<CutSynced, RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
-        // All servers have switched and none has been released yet, so the current log index serves
-        // as both the lower and the upper bound for the cut's position in the log.
-        let index = self.log_index.load(Ordering::SeqCst);
-        cut.log.first = index;
-        cut.log.last = index;
-        cut.is_synced = true;
-        match (&self.replicas, cut.switched) {
-            (Some(replicas), true) => replicas.sync_for_cut(&request.homes, self.hold_max / 2),
-            (None, _) => Err(RequestError::new(
-                Status::UnknownKind,
-                "the blocks of this server are not replicated",
-            )),
-            (_, false) => Err(RequestError::new(
+        if !cut.switched {
+            return Err(RequestError::new(
                 Status::CutAborted,
                 "this cut has not switched",
-            )),
+            ));
         }
+        if let Some(replicas) = &self.replicas
+            && !request.homes.is_empty()
+        {
+            replicas.sync_for_cut(&request.homes, self.hold_max / 2)?;
+        }
+        Ok(CutSynced {
+            zeroed: cut.zeroed,
+            applied: self.log.applied_index(),
+        })
     }
 
     /// Stops withholding replies. The master requests this once every server has switched to the
@@ -425,9 +434,6 @@ impl CutParticipant {
     ) -> Result<CutReleased, RequestError> {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
-        if !cut.is_synced {
-            cut.log.last = self.log_index.load(Ordering::SeqCst);
-        }
         let mut hold = self.hold.lock();
         let held = cut.held.or(hold.since.map(|since| since.elapsed()));
         match held {
@@ -442,7 +448,6 @@ impl CutParticipant {
                 cut.held = Some(held);
                 Ok(CutReleased {
                     held_us: held.as_micros() as u64,
-                    log: cut.log,
                 })
             }
             Some(_) => {
@@ -616,6 +621,9 @@ impl CutParticipant {
             }
             self.released.notify_all();
         }
+        if std::mem::take(&mut hold.has_paused_allocations) {
+            self.log.resume_allocations();
+        }
         let may_have_paused_pagers = hold.switch_due.take().is_some();
         if may_have_paused_pagers && let Some(pager) = &self.pager {
             pager.end_cut();
@@ -702,7 +710,7 @@ mod tests {
             None,
             None,
             Arc::default(),
-            Arc::default(),
+            LogControl::without_driver(),
             DEADLOCK,
             DEADLOCK,
         )

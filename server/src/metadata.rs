@@ -24,6 +24,7 @@ mod block_uses;
 mod driver;
 mod fences;
 mod freed;
+mod log_control;
 mod peers;
 mod pending;
 mod raft_transport;
@@ -68,6 +69,7 @@ use crate::threads::SpawnThread;
 use apply::Applier;
 use driver::DriverStatus;
 use fences::FenceTable;
+pub(crate) use log_control::LogControl;
 use peers::PeerStates;
 use pending::{AppliedTracker, ReplyTarget};
 use raft_transport::RaftTransport;
@@ -157,6 +159,10 @@ pub(crate) enum DriverEvent {
     /// A thread is waiting for a log entry. Learners in large clusters receive entries in delayed
     /// batches, so the node should ask the leader for them now.
     Hurry,
+    /// A snapshot cut asks us to defer new allocations. We notify the sender once those that we
+    /// have already submitted are applied.
+    PauseAllocations(SyncSender<()>),
+    ResumeAllocations,
     /// A Raft snapshot for this peer could not be sent.
     Unreachable(RaftPeer),
     /// We have failed to connect to the server with this ID.
@@ -506,6 +512,14 @@ impl Metadata {
     pub(crate) fn hurry(&self) {
         // If the queue is full, the entries simply arrive with the leader's next tick.
         let _ = self.events.try_send(DriverEvent::Hurry);
+    }
+
+    /// Returns the handle through which snapshot cuts read the log index and pause allocations.
+    pub(crate) fn log_control(&self) -> LogControl {
+        LogControl {
+            events: self.events.clone(),
+            index: Arc::clone(&self.status.index),
+        }
     }
 
     /// Sends this server's health report to all connected Raft peers immediately.

@@ -1,145 +1,114 @@
-//! Reconstructs the allocation table as it was at a snapshot's cut. Every named allocation in the
-//! resulting table has the bytes it held at the cut; any other name that existed then is reported
-//! as missing.
+//! Reconstructs the allocation table as it was at a snapshot's cut, so that the saved names and
+//! bytes show the same instant.
 //!
-//! The cut doesn't pause the metadata's Raft log, and commands continue while we read the table. So
-//! the servers note their log positions during the cut and retain recent allocation changes. The
-//! master reads the current table and undoes the changes made since the cut. For example:
+//! The metadata's Raft log keeps running during a cut. Once all servers have switched epochs, and
+//! before any of them is released, the master asks each for its last applied entry. The highest of
+//! these indices is the cut's position in the log:
 //!
-//! | entry | command | the snapshot contains |
-//! |---|---|---|
-//! | 7 | publish `a` | `a` |
-//! | 8 | allocate `b` on a server that has zeroed memory up to entry 7 | `b` is missing, because its memory still holds a previous owner's bytes |
-//! | | *the last server switches epochs, having applied entry 8* | |
-//! | 9 | replace `c` | `c` is missing, because a write in the snapshot could have come before or after this entry |
-//! | | *the last server releases its replies, having applied entry 9* | |
-//! | 10 | replace `a`, whose new bytes were half written at the cut | `a` as of entry 7 |
-//! | 11 | allocate `d` in the old memory of `a` | no `d` |
+//! - No client can have seen a later entry before the last switch, so no saved write depends on
+//!   such an entry.
+//! - This entry was committed before the first release, so neither it nor an earlier one depends on
+//!   a write that isn't saved.
 //!
-//! Entries 8 to 9 are the *window* of this cut: we know that the cut happened right after one of
-//! them, but not which. We therefore save an allocation only if it is unchanged throughout the
-//! window and its memory was zeroed before the switch.
+//! The servers retain recent allocation changes. After the release, the master reads the current
+//! table and undoes the changes beyond that position.
 //!
-//! Narrowing every window to a single entry would take another round of messages while writers are
-//! blocked, so we don't.
+//! An allocation's memory is zeroed only some time after its entry is applied. The cut pauses
+//! allocations to let the zeroing catch up, but the pause can time out or miss a server. So we
+//! check each allocation here, and the master cuts again rather than save a previous owner's bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
-use mcomp_client::AllocationHistory;
+use mcomp_client::{AllocationHistory, Cluster};
 use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
 
-use crate::file::{MissingAllocation, SavedTable};
+use crate::file::SavedAllocation;
 
-/// The range of metadata log entries within which a snapshot's cut happened.
+/// Where in the metadata log a snapshot's cut happened.
 #[derive(Clone, Debug)]
-pub(crate) struct LogWindow {
-    /// The index of an entry that was committed before the cut completed.
-    pub(crate) first: u64,
-    /// An upper bound: no entry after this index was acknowledged or affected memory before the
-    /// cut.
-    pub(crate) last: u64,
+pub(crate) struct LogPosition {
+    /// The index of the last entry that the snapshot includes.
+    pub(crate) index: u64,
     /// For each server, the log index up to which it had zeroed the memory of new allocations
     /// before the cut.
-    pub(crate) ready: Vec<u64>,
+    pub(crate) zeroed: Vec<u64>,
     /// Size of each server's share of the address space, in bytes.
     pub(crate) k: u64,
 }
 
-impl LogWindow {
-    /// Reconstructs the allocation table at the cut. `history` holds the current table and all
-    /// changes since the start of the window, which we undo from newest to oldest.
-    pub(crate) fn table(&self, history: AllocationHistory) -> SavedTable {
+/// Why a cut has no allocation table. Another cut might succeed.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TableError {
+    #[error(transparent)]
+    Metadata(#[from] mcomp_client::Error),
+    #[error("too many allocations changed while it was read: try again under less load")]
+    TooManyChanges,
+    #[error("server {server} has not zeroed the new allocation at {addr:#x}: see `mcomp health`")]
+    NotZeroed { server: u32, addr: u64 },
+}
+
+impl LogPosition {
+    /// Returns the allocations at the cut, sorted by address.
+    pub(crate) fn read_table(
+        &self,
+        metadata: &Cluster,
+    ) -> Result<Vec<SavedAllocation>, TableError> {
+        let history = metadata.allocation_history(self.index)?;
+        self.table(history.ok_or(TableError::TooManyChanges)?)
+    }
+
+    /// `history` holds the current table and the changes since the cut, which we undo from newest
+    /// to oldest.
+    fn table(&self, history: AllocationHistory) -> Result<Vec<SavedAllocation>, TableError> {
         let by_address = history
             .allocations
             .into_iter()
             .map(|allocation| (allocation.addr, allocation));
         let mut table: BTreeMap<u64, Allocation> = by_address.collect();
-        let mut changed = BTreeSet::new();
-        let mut left_out = Vec::new();
-        for AllocationChange {
-            index,
-            addr,
-            before,
-        } in history.changes.into_iter().rev()
-        {
-            let after = table.remove(&addr);
-            if index <= self.last && before.as_ref().map(identity) != after.as_ref().map(identity) {
-                changed.insert(addr);
-                left_out.extend(after);
+        for AllocationChange { addr, before, .. } in history.changes.into_iter().rev() {
+            match before {
+                Some(before) => table.insert(addr, before),
+                None => table.remove(&addr),
+            };
+        }
+        let mut saved = Vec::new();
+        for (addr, allocation) in table {
+            match self.late_server(&allocation) {
+                None => saved.push(allocation.into()),
+                // A large value that a program is about to fill and publish must not hold up the
+                // snapshot. It would only be garbage after a restore.
+                Some(_) if is_temporary(&allocation) => {}
+                Some(server) => return Err(TableError::NotZeroed { server, addr }),
             }
-            table.extend(before.map(|before| (addr, before)));
         }
-        let is_exact = |allocation: &Allocation| {
-            !changed.contains(&allocation.addr) && self.is_ready(allocation)
-        };
-        let (exact, others): (Vec<_>, Vec<_>) = table.into_values().partition(is_exact);
-        let missing: BTreeSet<_> = left_out
-            .into_iter()
-            .chain(others)
-            .filter_map(as_missing)
-            .collect();
-        SavedTable {
-            allocations: exact.into_iter().map(Into::into).collect(),
-            missing: missing.into_iter().collect(),
-        }
+        Ok(saved)
     }
 
-    /// Whether every server that holds part of the allocation had zeroed that part before the cut.
-    fn is_ready(&self, allocation: &Allocation) -> bool {
-        let is_zeroed = |home: u32| {
-            self.ready
-                .get(home as usize)
-                .is_some_and(|ready| *ready >= allocation.ready_at)
+    /// Returns a server that might not have zeroed its part of the allocation before the cut.
+    fn late_server(&self, allocation: &Allocation) -> Option<u32> {
+        let is_late = |home: &u32| {
+            self.zeroed
+                .get(*home as usize)
+                .is_none_or(|zeroed| *zeroed < allocation.ready_at)
         };
-        allocation.servers(self.k).into_iter().all(is_zeroed)
+        allocation.servers(self.k).into_iter().find(is_late)
     }
 }
 
-/// The fields that determine an allocation's contents and their meaning. The owner is left out,
-/// because a change of ownership doesn't affect the saved bytes.
-fn identity(allocation: &Allocation) -> (u64, u64, Option<&str>, &[(String, String)]) {
-    (
-        allocation.generation,
-        allocation.size,
-        allocation.name.as_deref(),
-        &allocation.labels,
-    )
-}
-
-/// Describes an allocation that the snapshot had to leave out. Returns `None` for an unnamed
-/// allocation that would have no owner after a restore, since nobody would miss it.
-fn as_missing(allocation: Allocation) -> Option<MissingAllocation> {
-    let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
-    match allocation.name {
-        Some(name) => Some(MissingAllocation::Named(name)),
-        None if is_orphan => None,
-        None => Some(MissingAllocation::At(allocation.addr)),
-    }
+/// Whether an allocation has no name, and would have no owner after a restore.
+fn is_temporary(allocation: &Allocation) -> bool {
+    allocation.name.is_none() && allocation.owner_after_restore() == Owner::Orphaned
 }
 
 #[cfg(test)]
 mod tests {
-    //! All histories of four commands on two addresses, with every window, and with wrong versions
-    //! of the rule.
-
     use super::*;
-    use crate::file::SavedAllocation;
 
     const COMMANDS: u64 = 4;
     /// Each of the two addresses has a server of its own.
     const K: u64 = 16;
 
     type Table = [Option<Allocation>; 2];
-
-    /// A known mistake. Each one is made by hiding a fact from the rule.
-    #[derive(Clone, Copy, Debug, PartialEq)]
-    enum Mistake {
-        NothingIsUndone,
-        WindowEndsEarly,
-        WindowBeginsLate,
-        OnlyTheEndsAreCompared,
-        MemoryIsAlwaysReady,
-    }
 
     /// The allocation that entry `index` makes. Its time of creation tells it from others in a
     /// saved table.
@@ -218,15 +187,12 @@ mod tests {
         histories
     }
 
-    /// The result of the queries. The first address is read right after the cut, and the second one
-    /// at the end.
-    fn read(tables: &[Table], window: &LogWindow) -> AllocationHistory {
-        let parts = [
-            &tables[window.last as usize][0],
-            &tables[COMMANDS as usize][1],
-        ];
+    /// The result of the queries for a cut at entry `cut`. The first address is read right after
+    /// the cut, and the second one at the end.
+    fn read(tables: &[Table], cut: u64) -> AllocationHistory {
+        let parts = [&tables[cut as usize][0], &tables[COMMANDS as usize][1]];
         let mut changes = Vec::new();
-        for index in window.first + 1..=COMMANDS {
+        for index in cut + 1..=COMMANDS {
             let before = &tables[index as usize - 1];
             let after = &tables[index as usize];
             for at in (0..2).filter(|at| before[*at] != after[*at]) {
@@ -243,145 +209,70 @@ mod tests {
         }
     }
 
-    fn saved(tables: &[Table], window: &LogWindow, mistake: Option<Mistake>) -> SavedTable {
-        let mut window = window.clone();
-        match mistake {
-            Some(Mistake::WindowEndsEarly) => window.last = window.first,
-            Some(Mistake::WindowBeginsLate) => window.first = window.last,
-            Some(Mistake::MemoryIsAlwaysReady) => window.ready.fill(u64::MAX),
-            Some(Mistake::OnlyTheEndsAreCompared)
-                if tables[window.first as usize] == tables[window.last as usize] =>
-            {
-                window.first = window.last;
-            }
-            _ => {}
-        }
-        let mut history = read(tables, &window);
-        history.changes.retain(|change| {
-            mistake != Some(Mistake::NothingIsUndone) || change.index <= window.last
-        });
-        window.table(history)
-    }
-
-    /// Whether exactly the allocations are saved that are right for every possible cut, and the
-    /// others are reported.
-    fn is_right(tables: &[Table], window: &LogWindow, saved: &SavedTable) -> bool {
-        let possible = &tables[window.first as usize..=window.last as usize];
-        let mut exact = Vec::new();
-        let mut missing = BTreeSet::new();
-        for at in 0..2 {
-            let is_stable = possible.iter().all(|table| table[at] == possible[0][at]);
-            let versions = possible.iter().filter_map(|table| table[at].clone());
-            match &possible[0][at] {
-                Some(one) if is_stable && one.ready_at <= window.ready[at] => {
-                    exact.push(one.clone().into())
-                }
-                _ => missing.extend(versions.filter_map(as_missing)),
+    /// Tries all histories of four commands on two addresses, with every position of the cut.
+    #[test]
+    fn the_table_is_that_of_the_cut_or_an_error() {
+        for tables in histories() {
+            for index in 1..=COMMANDS {
+                // The second server is one entry late.
+                let position = LogPosition {
+                    index,
+                    zeroed: vec![index, index - 1],
+                    k: K,
+                };
+                let at_cut = &tables[index as usize];
+                let is_late = at_cut[1].as_ref().is_some_and(|new| new.ready_at == index);
+                let exact = at_cut.iter().flatten().cloned().map(Into::into).collect();
+                let expected = if is_late { None } else { Some(exact) };
+                assert_eq!(position.table(read(&tables, index)).ok(), expected);
             }
         }
-        *saved
-            == SavedTable {
-                allocations: exact,
-                missing: missing.into_iter().collect(),
-            }
     }
 
-    fn is_always_right(histories: &[Vec<Table>], mistake: Option<Mistake>) -> bool {
-        let ends =
-            (0..=COMMANDS).flat_map(|first| (first..=COMMANDS).map(move |last| (first, last)));
-        // The second server is one entry late.
-        let window = |(first, last): (u64, u64)| LogWindow {
-            first,
-            last,
-            ready: vec![first, first.max(1) - 1],
-            k: K,
+    /// Returns the number of saved allocations if `allocation` is the only one, or the late server.
+    fn save(allocation: &Allocation, zeroed: &[u64], k: u64) -> Result<usize, u32> {
+        let position = LogPosition {
+            index: 5,
+            zeroed: zeroed.to_vec(),
+            k,
         };
-        ends.map(window).all(|window| {
-            histories
-                .iter()
-                .all(|tables| is_right(tables, &window, &saved(tables, &window, mistake)))
-        })
-    }
-
-    #[test]
-    fn an_allocation_is_that_of_the_cut_or_is_reported() {
-        assert!(is_always_right(&histories(), None));
-    }
-
-    #[test]
-    fn each_known_mistake_is_detected() {
-        use Mistake::*;
-        let histories = histories();
-        for mistake in [
-            NothingIsUndone,
-            WindowEndsEarly,
-            WindowBeginsLate,
-            OnlyTheEndsAreCompared,
-            MemoryIsAlwaysReady,
-        ] {
-            assert!(!is_always_right(&histories, Some(mistake)), "{mistake:?}");
+        let history = AllocationHistory {
+            allocations: vec![allocation.clone()],
+            changes: Vec::new(),
+        };
+        match position.table(history) {
+            Ok(table) => Ok(table.len()),
+            Err(TableError::NotZeroed { server, .. }) => Err(server),
+            Err(error) => panic!("{error}"),
         }
     }
 
     #[test]
-    fn a_new_owner_loses_no_name() {
+    fn only_a_temporary_allocation_is_dropped_for_a_late_server() {
+        let temporary = Allocation {
+            owner: Owner::Orphaned,
+            ..allocated(0, 5)
+        };
         let named = Allocation {
             name: Some("a".into()),
-            ..allocated(0, 0)
+            ..temporary.clone()
         };
-        let orphan = Allocation {
-            owner: Owner::Orphaned,
-            ..named.clone()
-        };
-        let window = LogWindow {
-            first: 0,
-            last: 1,
-            ready: vec![0],
-            k: K,
-        };
-        let changes = vec![AllocationChange {
-            index: 1,
-            addr: 0,
-            before: Some(named.clone()),
-        }];
-        let table = window.table(AllocationHistory {
-            allocations: vec![orphan],
-            changes,
-        });
-        assert_eq!(
-            table,
-            SavedTable {
-                allocations: vec![named.into()],
-                missing: Vec::new()
-            }
-        );
+        assert_eq!(save(&temporary, &[5], K), Ok(1));
+        assert_eq!(save(&temporary, &[4], K), Ok(0));
+        assert_eq!(save(&named, &[4], K), Err(0));
     }
 
     #[test]
     fn an_allocation_needs_all_of_its_servers() {
-        let allocations = vec![Allocation {
+        let allocation = Allocation {
             capacity: 2 * K,
             ..allocated(K, 5)
-        }];
-        let missing = |ready: &[u64]| {
-            let window = LogWindow {
-                first: 5,
-                last: 5,
-                ready: ready.to_vec(),
-                k: K,
-            };
-            window
-                .table(AllocationHistory {
-                    allocations: allocations.clone(),
-                    changes: Vec::new(),
-                })
-                .missing
         };
-        assert_eq!(missing(&[0, 5, 5]), []);
-        assert_eq!(missing(&[5, 5, 4]), [MissingAllocation::At(0x10)]);
+        assert_eq!(save(&allocation, &[0, 5, 5], K), Ok(1));
+        assert_eq!(save(&allocation, &[5, 5, 4], K), Err(2));
         assert_eq!(
-            missing(&[5, 5]),
-            [MissingAllocation::At(0x10)],
+            save(&allocation, &[5, 5], K),
+            Err(2),
             "the last server was added after the cut"
         );
     }
@@ -392,27 +283,13 @@ mod tests {
         let extents = [2 * k, 0]
             .map(|addr| mcomp_wire::meta::Extent { addr, size: k })
             .to_vec();
-        let allocations = vec![Allocation {
+        let allocation = Allocation {
             size: 2 * k,
             capacity: 2 * k,
             extents,
             ..allocated(2 * k, 5)
-        }];
-        let missing = |ready: &[u64]| {
-            let window = LogWindow {
-                first: 5,
-                last: 5,
-                ready: ready.to_vec(),
-                k,
-            };
-            window
-                .table(AllocationHistory {
-                    allocations: allocations.clone(),
-                    changes: Vec::new(),
-                })
-                .missing
         };
-        assert_eq!(missing(&[5, 0, 5]), []);
-        assert_eq!(missing(&[4, 5, 5]), [MissingAllocation::At(0x2000)]);
+        assert_eq!(save(&allocation, &[5, 0, 5], k), Ok(1));
+        assert_eq!(save(&allocation, &[4, 5, 5], k), Err(0));
     }
 }

@@ -6,10 +6,14 @@
 //!    blocks have to pause.
 //! 1. **Prepare.** Each server pauses all its pagers and fetches their remaining dirty blocks. It
 //!    then reports its current epoch and its segment ID.
-//! 2. **Switch.** Each server starts the new epoch, and from then on withholds its replies to data
+//! 2. **Pause.** Each server defers new allocations, and we wait until the memory of the earlier
+//!    ones has been zeroed.
+//! 3. **Switch.** Each server starts the new epoch, and from then on withholds its replies to data
 //!    requests.
-//! 3. **Release.** Once all servers have switched, each server sends the withheld replies.
-//! 4. **End.** Once the memory is copied or the snapshot has failed, each server frees its shadow
+//! 4. **Sync.** Once all servers have switched, each reports how far it has applied the metadata
+//!    log. The highest index is the cut's [`LogPosition`].
+//! 5. **Release.** Each server sends the withheld replies, and resumes allocations.
+//! 6. **End.** Once the memory is copied or the snapshot has failed, each server frees its shadow
 //!    pages, the saved pre-cut contents of blocks that were written since.
 //!
 //! The cut is consistent because no operation that the snapshot excludes is acknowledged until all
@@ -17,8 +21,8 @@
 //! excluded too.
 //!
 //! With replication, servers hold back operations instead of replies. After the switch, a server
-//! starts no new operations and lets the running ones finish. The servers that will be copied then
-//! bring their replicas up to date, and the new epoch begins at the release.
+//! starts no new operations and lets the running ones finish. The servers that will be copied bring
+//! their replicas up to date in the sync step, and the new epoch begins at the release.
 //! docs/internals/replication.md explains why this is consistent.
 //!
 //! # Rules
@@ -29,8 +33,7 @@
 //!   switch, or the copy doesn't finish within `time_limit`. It also aborts if the master's
 //!   connection closes, another cut begins, or the server shuts down. It rejects later messages for
 //!   that cut with CUT_ABORTED.
-//! - We query the metadata only before step 1 and after the release. If it is unavailable, the cut
-//!   has no [`LogWindow`], and the snapshot has no allocation table.
+//! - If the metadata is unavailable, the cut has no [`LogPosition`].
 //! - The switch fails if a restore has begun since step 1.
 //! - Dropping a coordinator without calling [`CutCoordinator::end`] aborts the cut on every
 //!   reachable server.
@@ -45,7 +48,7 @@ use mcomp_net::{CallError, Connection};
 use mcomp_shm::mutant;
 use mcomp_wire::control::{
     self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch,
-    CutSync,
+    CutSync, CutSynced,
 };
 use mcomp_wire::{Kind, Role, Status, limits};
 use serde::Serialize;
@@ -53,7 +56,7 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::SnapshotError;
-use crate::allocation_table::LogWindow;
+use crate::allocation_table::LogPosition;
 use crate::connect::{connect, connect_within};
 use crate::deadline::Deadline;
 
@@ -77,7 +80,7 @@ pub(crate) struct CutCoordinator {
     /// Where to copy each server's share of the memory from, indexed by server ID.
     sources: Vec<CopySource>,
     hold: Duration,
-    window: Option<LogWindow>,
+    position: Option<LogPosition>,
     /// The highest metadata log index known to have been reached at the cut.
     log_index: u64,
     /// Whether we still have to tell the servers that the cut has ended.
@@ -93,6 +96,16 @@ pub(crate) struct CutCoordinator {
 pub(crate) struct CopySource {
     pub(crate) server: u32,
     pub(crate) prepared: CutPrepared,
+}
+
+/// How far we know that the new allocations in one server's share of the memory have been zeroed.
+#[derive(Clone, Copy, Debug, Default)]
+struct Zeroing {
+    /// The memory was zeroed for all metadata log entries up to this index.
+    index: u64,
+    /// The replica that we ask next, where 0 is the home server. We don't ask a replica again once
+    /// it has failed to catch up, because the second wait would delay clients.
+    replica: u32,
 }
 
 /// The master's connection to one server that takes part in the cut.
@@ -111,32 +124,37 @@ impl CutCoordinator {
     /// server's snapshot process is available to copy its segment.
     pub(crate) fn make(
         config: &Config,
-        id: Uuid,
         metadata: &Cluster,
         limit: &Deadline<'_>,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<CutCoordinator, SnapshotError> {
-        let servers = connect_all(config)?;
-        let timeout = config.client().command_timeout;
-        let sources = Vec::new();
-        let hold = Duration::ZERO;
-        let mut cut = CutCoordinator {
-            id,
-            epoch: 0,
-            servers,
-            sources,
-            hold,
-            window: None,
-            log_index: 0,
-            open: true,
-            timeout,
-        };
-        let result = cut.cut_all(config, metadata, limit, can_copy);
-        if let Err(error) = result {
+        let mut servers = connect_all(config)?;
+        loop {
+            let participants = servers.len();
+            let mut cut = CutCoordinator {
+                id: Uuid::new_v4(),
+                epoch: 0,
+                servers,
+                sources: Vec::new(),
+                hold: Duration::ZERO,
+                position: None,
+                log_index: 0,
+                open: true,
+                timeout: config.client().command_timeout,
+            };
+            let Err(error) = cut.cut_all(config, metadata, limit, &can_copy) else {
+                return Ok(cut);
+            };
             cut.end(Some(&error.to_string()));
-            return Err(error);
+            if config.replicas() == 1 || !matches!(error, SnapshotError::Unavailable { .. }) {
+                return Err(error);
+            }
+            // If a server has died during the cut, the other replicas can do without it.
+            servers = connect_all(config)?;
+            if servers.len() >= participants {
+                return Err(error);
+            }
         }
-        Ok(cut)
     }
 
     fn cut_all(
@@ -161,10 +179,15 @@ impl CutCoordinator {
         // A recently restarted server may not know yet which log entries are committed, so get a
         // lower bound from the metadata service. If a server restarts after this point, we notice
         // because its connection breaks.
-        let committed = log_index(metadata);
-        let window = committed
-            .map(|index| self.begin_window(config, index, prepare_timeout))
-            .transpose()?;
+        let committed = metadata
+            .log_index()
+            .inspect_err(|error| tracing::warn!(%error, "the metadata is unavailable"))
+            .ok();
+        let mut zeroing = vec![Zeroing::default(); config.n() as usize];
+        if let Some(index) = committed {
+            // Wait for large allocations and lagging servers now, while no client waits for us.
+            self.await_zeroing(config, index, &mut zeroing, prepare_timeout)?;
+        }
         if config.replicas() == 1 {
             self.drain(config, limit)?;
         }
@@ -181,26 +204,47 @@ impl CutCoordinator {
             })
             .collect();
         self.sources = sources(config, &candidates, can_copy)?;
+        if let Some(committed) = committed {
+            let applied: Vec<u64> =
+                self.call_all(Kind::CutPause, &CutPrepare { cut: id }, timeout)?;
+            let index = applied.into_iter().fold(committed, u64::max);
+            self.await_zeroing(config, index, &mut zeroing, prepare_timeout)?;
+        }
         let start = Instant::now();
         let switch = CutSwitch {
             cut: id,
             epoch: self.epoch,
         };
         self.call_all::<_, ()>(Kind::CutSwitch, &switch, timeout)?;
-        if config.replicas() > 1 {
-            self.sync_blocks(timeout)?;
-        }
+        let synced = self.sync_all(timeout)?;
+        // A server that takes no part in the cut might have applied later entries than the others,
+        // and only a linearizable query covers those.
+        let is_partial = self.servers.len() < config.n() as usize;
+        let committed = if is_partial && committed.is_some() {
+            Some(metadata.log_index()?)
+        } else {
+            committed
+        };
         let released: Vec<CutReleased> =
             self.call_all(Kind::CutRelease, &CutRelease { cut: id }, timeout)?;
         let longest = released.iter().map(|released| released.held_us).max();
         self.hold = Duration::from_micros(longest.unwrap_or(0));
         let took = start.elapsed();
         tracing::debug!(cut = %id, epoch = self.epoch, held = ?self.hold, ?took, "cut");
-        let applied = released
-            .iter()
-            .map(|released| released.log.ready.max(released.log.first));
+        let applied = synced.iter().map(|log| log.applied.max(log.zeroed));
         self.log_index = applied.chain(committed).max().unwrap_or(0);
-        self.window = window.and_then(|window| self.end_window(window, &released, metadata));
+        let mut zeroed: Vec<u64> = zeroing.iter().map(|zeroing| zeroing.index).collect();
+        for (server, log) in self.servers.iter().zip(&synced) {
+            let home = server.id as usize;
+            zeroed[home] = zeroed[home].max(log.zeroed);
+        }
+        if committed.is_some() {
+            self.position = Some(LogPosition {
+                index: self.log_index,
+                zeroed,
+                k: config.k(),
+            });
+        }
         Ok(())
     }
 
@@ -234,111 +278,65 @@ impl CutCoordinator {
         }
     }
 
-    /// Creates the range of metadata log entries that brackets the snapshot's cut. The range starts
-    /// at `index`, an entry that was committed before the cut.
+    /// Waits until the memory of new allocations has been zeroed up to the metadata log entry at
+    /// `index`, and records that in `zeroing`, which is indexed by home server. If a home server is
+    /// lagging or dead, we ask its other replicas in turn to do the zeroing in its place.
     ///
-    /// With replication, we also wait until newly allocated memory has been zeroed up to that
-    /// entry. We can't rely on the position that the memory's home server reports later: if that
-    /// server is lagging or dead, other replicas do the zeroing in its place.
-    fn begin_window(
+    /// It is no error if none of them succeeds, because that memory might have no new allocation.
+    /// [`LogPosition::read_table`] decides that after the cut.
+    fn await_zeroing(
         &mut self,
         config: &Config,
         index: u64,
+        zeroing: &mut [Zeroing],
         timeout: Duration,
-    ) -> Result<LogWindow, SnapshotError> {
-        let mut ready = vec![0; config.n() as usize];
-        if config.replicas() > 1 {
-            for home in 0..config.n() {
-                if self.await_memory(config, home, index, timeout)? {
-                    ready[home as usize] = index;
+    ) -> Result<(), SnapshotError> {
+        let n = config.n();
+        for replica in 0..config.replicas() {
+            let is_due = |zeroing: &Zeroing| zeroing.replica == replica && zeroing.index < index;
+            let mut homes = Vec::new();
+            let mut sent = Vec::new();
+            for server in &mut self.servers {
+                let home = (server.id + n - replica) % n;
+                if is_due(&zeroing[home as usize]) {
+                    let request = AwaitApplied {
+                        index,
+                        home: (replica > 0).then_some(home),
+                    };
+                    server.start(Kind::Await, &control::encode(&request))?;
+                    homes.push(home);
+                    sent.push(server);
                 }
             }
-        }
-        Ok(LogWindow {
-            first: index,
-            last: index,
-            ready,
-            k: config.k(),
-        })
-    }
-
-    /// Asks each replica of server `home`'s memory in turn to finish zeroing new allocations up to
-    /// log entry `index`. Returns whether any replica succeeded.
-    fn await_memory(
-        &mut self,
-        config: &Config,
-        home: u32,
-        index: u64,
-        timeout: Duration,
-    ) -> Result<bool, SnapshotError> {
-        for id in (0..config.replicas()).map(|replica| (home + replica) % config.n()) {
-            let Some(server) = self.servers.iter_mut().find(|server| server.id == id) else {
-                continue;
-            };
-            let request = AwaitApplied {
-                index,
-                home: Some(home).filter(|home| *home != id),
-            };
-            let sent = server
-                .connection
-                .start(Kind::Await, &control::encode(&request));
-            match sent.and_then(|_| server.receive_reply(Instant::now() + timeout)) {
-                Ok(()) => return Ok(true),
-                Err(CallError::Rejected { .. }) => {}
-                Err(error) => return Err(SnapshotError::call(&server.name, error)),
+            let replies: Vec<Result<(), SnapshotError>> = replies_of(sent, timeout).collect();
+            for (home, reply) in homes.into_iter().zip(replies) {
+                match reply {
+                    Ok(()) => zeroing[home as usize].index = index,
+                    Err(SnapshotError::Rejected { status, .. }) if status != Status::Stopping => {}
+                    Err(error) => return Err(error),
+                }
+            }
+            for zeroing in zeroing.iter_mut().filter(|zeroing| is_due(zeroing)) {
+                zeroing.replica += 1;
             }
         }
-        Ok(false)
+        Ok(())
     }
 
-    /// Completes `window`, the range of metadata log entries that brackets the cut, using the log
-    /// indices that the servers noted during the cut. If a server didn't take part, we also have to
-    /// query the metadata service, and return `None` if that fails.
-    fn end_window(
-        &self,
-        mut window: LogWindow,
-        released: &[CutReleased],
-        metadata: &Cluster,
-    ) -> Option<LogWindow> {
-        for (server, CutReleased { log, .. }) in self.servers.iter().zip(released) {
-            window.first = window.first.max(log.first);
-            window.last = window.last.max(log.last);
-            let ready = &mut window.ready[server.id as usize];
-            *ready = log.ready.max(*ready);
-        }
-        if self.servers.len() < window.ready.len() {
-            // A server that didn't take part in the cut may have applied later entries.
-            window.last = window.last.max(log_index(metadata)?);
-        } else if self.servers.len() == 1 {
-            // With a single server, the snapshot captures the very instant at which that server
-            // switches to the new snapshot epoch. The log index that it noted then is exact, so the
-            // range shrinks to one entry.
-            window.last = window.first;
-        }
-        Some(window)
-    }
-
-    /// Asks each server that we will copy from to bring the relevant replicas up to date.
-    fn sync_blocks(&mut self, timeout: Duration) -> Result<(), SnapshotError> {
+    /// Collects each server's positions in the metadata log. With replication, the servers that we
+    /// will copy from also bring the relevant replicas up to date.
+    fn sync_all(&mut self, timeout: Duration) -> Result<Vec<CutSynced>, SnapshotError> {
         let cut = self.id;
-        let mut sent = Vec::new();
         for server in &mut self.servers {
             let copied = (0..)
                 .zip(&self.sources)
                 .filter(|(_, source)| source.server == server.id);
             let homes: Vec<u32> = copied.map(|(home, _)| home).collect();
-            if !homes.is_empty() {
-                let body = control::encode(&CutSync { cut, homes });
-                server
-                    .connection
-                    .start(Kind::CutSync, &body)
-                    .map_err(|error| SnapshotError::call(&server.name, error))?;
-                sent.push(server);
-            }
+            server.start(Kind::CutSync, &control::encode(&CutSync { cut, homes }))?;
         }
         // Receive all replies even after an error, so that we can still use the connections to end
         // the cut.
-        let replies: Vec<Result<(), SnapshotError>> = replies_of::<()>(sent, timeout).collect();
+        let replies: Vec<_> = replies_of(self.servers.iter_mut().collect(), timeout).collect();
         replies.into_iter().collect()
     }
 
@@ -371,10 +369,9 @@ impl CutCoordinator {
         self.hold
     }
 
-    /// The range of metadata log entries that brackets the cut, or `None` if the metadata was
-    /// unavailable.
-    pub(crate) fn window(&self) -> Option<&LogWindow> {
-        self.window.as_ref()
+    /// The cut's position in the metadata log, or `None` if the metadata was unavailable.
+    pub(crate) fn position(&self) -> Option<&LogPosition> {
+        self.position.as_ref()
     }
 
     /// Where to copy each server's share of the memory from, indexed by server ID.
@@ -439,10 +436,10 @@ impl CutCoordinator {
             if matches!(kind, Kind::CutSwitch | Kind::CutRelease) && !sent.is_empty() {
                 mutant::stretch_switch();
             }
-            match server.connection.start(kind, &body) {
-                Ok(_) => sent.push(server),
+            match server.start(kind, &body) {
+                Ok(()) => sent.push(server),
                 Err(error) => {
-                    failure.get_or_insert(SnapshotError::call(&server.name, error));
+                    failure.get_or_insert(error);
                 }
             }
         }
@@ -497,19 +494,6 @@ fn sources(
     (0..n).map(source_of).collect()
 }
 
-fn log_index(metadata: &Cluster) -> Option<u64> {
-    metadata
-        .log_index()
-        .inspect_err(warn_without_allocations)
-        .ok()
-}
-
-/// Warns that the metadata is unavailable. The snapshot still saves the memory, but without an
-/// allocation table.
-pub(crate) fn warn_without_allocations(error: &mcomp_client::Error) {
-    tracing::warn!(%error, "saving a snapshot without the allocations: no server returned them");
-}
-
 fn unavailable(home: u32, reason: &str) -> SnapshotError {
     SnapshotError::Unavailable {
         name: format!("the memory of server {home}"),
@@ -518,12 +502,17 @@ fn unavailable(home: u32, reason: &str) -> SnapshotError {
 }
 
 impl CutServer {
+    fn start(&mut self, kind: Kind, body: &[u8]) -> Result<(), SnapshotError> {
+        match self.connection.start(kind, body) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(SnapshotError::call(&self.name, error)),
+        }
+    }
+
     fn start_drain(&mut self, body: &[u8]) -> Result<(), SnapshotError> {
         if !self.is_draining {
             self.is_draining = true;
-            self.connection
-                .start(Kind::CutDrain, body)
-                .map_err(|error| SnapshotError::call(&self.name, error))?;
+            self.start(Kind::CutDrain, body)?;
         }
         Ok(())
     }

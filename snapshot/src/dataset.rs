@@ -26,9 +26,7 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug)]
 pub struct Dataset {
     chain: Chain,
-    /// Allocations by name. The value is `None` if the allocation changed while the snapshot was
-    /// being cut, so that its contents are unknown.
-    names: BTreeMap<String, Option<Allocation>>,
+    names: BTreeMap<String, Allocation>,
     /// Piece indexes and decoded memory. We only ever use `try_lock` on this, because a forked
     /// child can inherit the mutex in its locked state.
     cache: Mutex<ChunkCache>,
@@ -48,14 +46,10 @@ impl Dataset {
             path: newest.path().to_owned(),
         };
         let table = newest.allocation_table()?.ok_or_else(no_table)?;
-        let missing = newest
-            .missing()
-            .iter()
-            .filter_map(|missing| Some((missing.name()?.to_owned(), None)));
-        let saved = table
+        let names = table
             .into_iter()
-            .filter_map(|saved| Some((saved.name.clone()?, Some(saved.into()))));
-        let names = missing.chain(saved).collect();
+            .filter_map(|saved| Some((saved.name.clone()?, saved.into())))
+            .collect();
         Ok(Dataset {
             chain,
             names,
@@ -73,8 +67,7 @@ impl Dataset {
         self.chain.newest().path()
     }
 
-    /// Returns the names that start with `prefix`, in ascending order. This includes names that
-    /// can't be read because they changed while the snapshot was being cut.
+    /// Returns the names that start with `prefix`, in ascending order.
     pub fn names<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a str> {
         let from_prefix = self
             .names
@@ -89,20 +82,12 @@ impl Dataset {
     ///
     /// # Errors
     ///
-    /// [`SnapshotError::NotSaved`] if there is no such name, or [`SnapshotError::Changed`] if the
-    /// allocation changed while the snapshot was being cut.
+    /// [`SnapshotError::NotSaved`] if there is no such name.
     pub fn find(&self, name: &str) -> Result<&Allocation, SnapshotError> {
-        match self.names.get(name) {
-            Some(Some(allocation)) => Ok(allocation),
-            Some(None) => Err(SnapshotError::Changed {
-                path: self.path().to_owned(),
-                name: name.to_owned(),
-            }),
-            None => Err(SnapshotError::NotSaved {
-                path: self.path().to_owned(),
-                wanted: format!("name {name:?}"),
-            }),
-        }
+        self.names.get(name).ok_or_else(|| SnapshotError::NotSaved {
+            path: self.path().to_owned(),
+            wanted: format!("name {name:?}"),
+        })
     }
 
     /// Fills `into` with the bytes at `offset` in the named allocation. After an error, the

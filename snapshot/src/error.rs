@@ -149,18 +149,6 @@ pub enum SnapshotError {
         /// What we looked for, such as `name "grid"`.
         wanted: String,
     },
-    /// The allocation was created, replaced or freed while the snapshot was being cut, so its
-    /// contents are unknown. Nothing was changed.
-    #[error(
-        "{name:?} was made, replaced or freed during the cut of {path}, so its bytes are unknown: \
-         use another snapshot"
-    )]
-    Changed {
-        /// The snapshot file.
-        path: PathBuf,
-        /// The allocation's name.
-        name: String,
-    },
     /// A job cannot resume from a snapshot file or folder.
     #[error("cannot resume from {path}: {reason}")]
     CannotResume {
@@ -293,7 +281,6 @@ impl SnapshotError {
             SnapshotError::NewestUnknown { .. } => "unavailable",
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => "bad_data",
-            SnapshotError::Changed { .. } => Status::Torn.word(),
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => "unknown",
         }
     }
@@ -342,9 +329,7 @@ impl SnapshotError {
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
             SnapshotError::NewestUnknown { .. } => 69,
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
-            SnapshotError::NoTable { .. }
-            | SnapshotError::Changed { .. }
-            | SnapshotError::CannotResume { .. } => 65,
+            SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => 65,
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => 2,
         }
     }

@@ -67,7 +67,7 @@ mod model_tests;
 #[cfg(test)]
 mod poison_tests;
 
-pub use allocation_table::{MissingAllocation, SavedAllocation, SavedTable};
+pub use allocation_table::SavedAllocation;
 pub(crate) use chain::authenticate;
 pub use chain::{Chain, MAX_CHAIN_FILES};
 pub(crate) use copy::CopyObserver;

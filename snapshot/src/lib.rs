@@ -40,8 +40,7 @@
 //! - The exception is *poisoned* blocks, whose true contents were unknown at the cut: they were
 //!   torn by a crash, lost, or possibly modified by a pager whose lease had expired. Each file
 //!   lists all poisoned blocks of its cut.
-//! - A named allocation in a snapshot contains the bytes it held at the cut, or is reported as
-//!   missing.
+//! - The allocation table shows the same instant as the memory, and has every name.
 //! - Reading from a file verifies every chunk that the read uses, and fails on a poisoned block.
 //! - A backup copy counts only after it has been read back and compared with the original. Each
 //!   snapshot process keeps retrying the missing copies of its own folder.

@@ -18,17 +18,14 @@ use mcomp_wire::control::{
 };
 use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords};
 use mcomp_wire::{Role, Status};
-use uuid::Uuid;
 
 use crate::SnapshotError;
 use crate::connect::file_keys;
-use crate::cut_coordinator::{
-    CopySource, CutCoordinator, is_worth_retrying, report_failure, warn_without_allocations,
-};
+use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
 use crate::deadline::Deadline;
 use crate::file::{
     Chain, ExitKind, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES,
-    MAX_NUMBER, Mac, Meta, Parent, SavedTable, ServerRecord, SnapshotEntry, SnapshotFile,
+    MAX_NUMBER, Mac, Meta, Parent, SavedAllocation, ServerRecord, SnapshotEntry, SnapshotFile,
     SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
@@ -36,13 +33,12 @@ use crate::members::Members;
 use crate::peer_folder::local_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
-/// How many times we try the cut (the cluster-wide switch to a new snapshot epoch) before giving
-/// up. The limit applies to each of two nested retry loops: the inner one retries if the servers
-/// time out, and the outer one if too many allocations change while we read their table.
+/// How many times we try the cut (the cluster-wide switch to a new snapshot epoch) if the servers
+/// time out. It is also the minimum number of tries if we can't get a cut's allocation table.
 const MAX_CUTS: u32 = 4;
 
-/// Delay before retrying a snapshot that was interrupted by a server restart, or an exit snapshot
-/// that lacked an allocation.
+/// Delay before retrying a snapshot that was interrupted by a server restart, or a cut whose
+/// allocation table we couldn't get.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// As long as a chain's incremental files total less than this, their size never forces a new full
@@ -51,10 +47,6 @@ const MIN_CHAIN_BYTES: u64 = 16 << 20;
 
 /// Maximum number of snapshots in a listing that we send to a peer.
 const MAX_LISTED: usize = 100;
-
-/// Maximum number of missing allocations that we name in a reply, which has to fit in a control
-/// message. The snapshot file lists all of them.
-const MAX_MISSING: usize = 64;
 
 /// The kind of snapshot to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,7 +60,7 @@ pub(crate) enum SnapshotRequest {
     /// short, and is subject to automatic pruning.
     Scheduled,
     /// A full snapshot after a job has exited, possibly in the middle of a step. The next job loads
-    /// it unattended, so it fails unless it captures every allocation exactly.
+    /// it unattended, so it fails if the metadata is unavailable.
     Exit(ExitSnapshot),
 }
 
@@ -140,14 +132,6 @@ impl Master {
                     took_us = created.took_us,
                     "snapshot"
                 );
-                if created.missing_count > 0 {
-                    tracing::warn!(
-                        name = created.name,
-                        count = created.missing_count,
-                        missing = ?created.missing,
-                        "allocations changed during the cut, and are missing"
-                    );
-                }
                 if created.poisoned_blocks > 0 {
                     tracing::warn!(
                         name = created.name,
@@ -251,20 +235,18 @@ impl SnapshotAttempt<'_> {
                 ..Options::for_command(&self.config)
             };
             let metadata = Cluster::with_options(options)?;
-            let (cut, table) = if self.request.exit_kind().is_some() {
-                self.cut_with_all_allocations(&limit, &copiers, &metadata)?
-            } else {
-                self.cut_with_allocations(&limit, &copiers, &metadata)?
-            };
+            let (cut, table) = self.cut_with_allocations(&limit, &copiers, &metadata)?;
             Ok((cut, table, copiers, folder, metadata))
         };
         let (cut, table, copiers, folder, metadata) =
             begin().inspect_err(|error| report_failure(&self.config, error))?;
-        let records = cut.window().and_then(|_| metadata.snapshot_records().ok());
+        let records = cut
+            .position()
+            .and_then(|_| metadata.snapshot_records().ok());
         let cut_id = cut.id();
         let hold_us = cut.hold().as_micros() as u64;
         match self.save(
-            (&cut, table.as_ref(), records.as_ref()),
+            (&cut, table.as_deref(), records.as_ref()),
             copiers,
             &folder,
             &limit,
@@ -275,7 +257,6 @@ impl SnapshotAttempt<'_> {
                     record(&metadata, &meta);
                 }
                 self.end_and_prune(cut, &folder);
-                let missing = table.as_ref().map_or(&[][..], |table| &table.missing);
                 Ok(SnapshotCreated {
                     cut: cut_id,
                     name: finished.name.to_string(),
@@ -285,13 +266,7 @@ impl SnapshotAttempt<'_> {
                     file_bytes: finished.file_bytes,
                     hold_us,
                     took_us: limit.elapsed().as_micros() as u64,
-                    allocations: table.as_ref().map(|table| table.allocations.len() as u64),
-                    missing_count: missing.len() as u64,
-                    missing: missing
-                        .iter()
-                        .take(MAX_MISSING)
-                        .map(ToString::to_string)
-                        .collect(),
+                    allocations: table.as_ref().map(|table| table.len() as u64),
                     poisoned_blocks: finished.poisoned_blocks,
                 })
             }
@@ -301,66 +276,43 @@ impl SnapshotAttempt<'_> {
 
     /// Performs the cut on all servers and reconstructs the allocation table at that instant.
     ///
-    /// Servers retain only a limited history of allocation changes. If it no longer reaches back to
-    /// the cut, we try a new cut. If we can't get the table at all, we return `None` for it, so
-    /// that at least the memory is saved.
+    /// If we can't get the exact table, we cut again, and fail once the client timeout has passed.
+    /// The exception is a cluster whose metadata is unavailable from the start, and might be lost
+    /// for good. We then return `None` for the table, so that at least the memory is saved.
     fn cut_with_allocations(
         &self,
         limit: &Deadline<'_>,
         copiers: &[Option<CopyStream>],
         metadata: &Cluster,
-    ) -> Result<(CutCoordinator, Option<SavedTable>), SnapshotError> {
-        const TOO_MANY_CHANGES: &str = "too many allocations changed while their table was read";
+    ) -> Result<(CutCoordinator, Option<Vec<SavedAllocation>>), SnapshotError> {
+        let unavailable = |reason: String| SnapshotError::Unavailable {
+            name: "the allocation table".to_owned(),
+            reason,
+        };
+        let deadline = Instant::now() + self.config.client().command_timeout;
         let mut attempts = 1;
         loop {
             let cut = self.cut(limit, copiers, metadata)?;
-            let Some(window) = cut.window() else {
+            let Some(position) = cut.position() else {
+                if self.request.exit_kind().is_some() {
+                    let reason = "no server returned it: check that a majority of them run";
+                    cut.end(Some(reason));
+                    return Err(unavailable(reason.to_owned()));
+                }
+                tracing::warn!("saving a snapshot without the allocations");
                 return Ok((cut, None));
             };
-            match metadata.allocation_history(window.first..=window.last) {
-                Ok(Some(history)) => {
-                    let table = window.table(history);
-                    return Ok((cut, Some(table)));
-                }
-                Ok(None) if attempts < MAX_CUTS => {
-                    cut.end(Some(TOO_MANY_CHANGES));
-                    attempts += 1;
-                    continue;
-                }
-                Ok(None) => {
-                    tracing::warn!("saving a snapshot without the allocations: {TOO_MANY_CHANGES}");
-                }
-                Err(error) => warn_without_allocations(&error),
-            }
-            return Ok((cut, None));
-        }
-    }
-
-    /// Like [`Self::cut_with_allocations`], but fails unless the table is complete. An allocation
-    /// can be missing because a dead program's session expired just then, so we try a few times.
-    fn cut_with_all_allocations(
-        &self,
-        limit: &Deadline<'_>,
-        copiers: &[Option<CopyStream>],
-        metadata: &Cluster,
-    ) -> Result<(CutCoordinator, Option<SavedTable>), SnapshotError> {
-        let mut attempts = 1;
-        loop {
-            let (cut, table) = self.cut_with_allocations(limit, copiers, metadata)?;
-            let reason = match table.as_ref().map(|table| table.missing.first()) {
-                Some(None) => return Ok((cut, table)),
-                Some(Some(missing)) => format!(
-                    "{missing} changed during the cut: stop all programs that use the cluster"
-                ),
-                None => "no server returned it: check that a majority of them run".to_owned(),
+            let reason = match position.read_table(metadata) {
+                Ok(table) => return Ok((cut, Some(table))),
+                Err(error) => error.to_string(),
             };
             cut.end(Some(&reason));
-            if table.is_none() || attempts == MAX_CUTS {
-                let name = "the allocation table".to_owned();
-                return Err(SnapshotError::Unavailable { name, reason });
+            if attempts >= MAX_CUTS && Instant::now() >= deadline {
+                return Err(unavailable(reason));
             }
             attempts += 1;
             std::thread::sleep(RESTART_DELAY);
+            limit.check()?;
         }
     }
 
@@ -376,7 +328,7 @@ impl SnapshotAttempt<'_> {
         let can_copy = |server: u32| copiers.get(server as usize).is_some_and(Option::is_some);
         let mut attempts = 1;
         loop {
-            match CutCoordinator::make(&self.config, Uuid::new_v4(), metadata, limit, can_copy) {
+            match CutCoordinator::make(&self.config, metadata, limit, can_copy) {
                 Err(error) if is_worth_retrying(&error) && attempts < MAX_CUTS => attempts += 1,
                 made => return made,
             }
@@ -390,7 +342,7 @@ impl SnapshotAttempt<'_> {
         &self,
         (cut, table, records): (
             &CutCoordinator,
-            Option<&SavedTable>,
+            Option<&[SavedAllocation]>,
             Option<&SnapshotRecords>,
         ),
         copiers: Vec<Option<CopyStream>>,

@@ -62,7 +62,6 @@ impl<'a> PrefixRestore<'a> {
     /// # Errors
     ///
     /// - [`SnapshotError::NotSaved`] if no name has the prefix.
-    /// - [`SnapshotError::Changed`] if an allocation changed while the snapshot was being cut.
     /// - [`SnapshotError::File`] if an allocation contains a poisoned block.
     /// - [`Error::Usage`] if a new name is invalid, or the names don't fit into one metadata
     ///   command.
@@ -362,12 +361,10 @@ fn allocate_in_place(
 mod tests {
     use super::*;
     use crate::file::fixture::full;
-    use crate::file::{
-        Chain, Dir, FileError, MissingAllocation, SavedAllocation, SavedTable, SnapshotWriter,
-    };
+    use crate::file::{Chain, Dir, FileError, SavedAllocation, SnapshotWriter};
 
     /// A snapshot whose second and fourth block are poisoned.
-    fn dataset(table: Option<&SavedTable>) -> Result<Dataset, SnapshotError> {
+    fn dataset(table: Option<&[SavedAllocation]>) -> Result<Dataset, SnapshotError> {
         let folder = tempfile::tempdir().unwrap();
         let mut writer =
             SnapshotWriter::begin(&Dir::open(folder.path()).unwrap(), full(1, 8), None, table)
@@ -395,23 +392,11 @@ mod tests {
 
     #[test]
     fn a_name_without_a_value_stops_only_its_own_restore() {
-        let allocations = vec![two_blocks(0, "poisoned"), two_blocks(0x4000, "whole")];
-        let missing = vec![
-            MissingAllocation::At(0x8000),
-            MissingAllocation::Named("changed".into()),
-        ];
-        let table = SavedTable {
-            allocations,
-            missing,
-        };
+        let table = [two_blocks(0, "poisoned"), two_blocks(0x4000, "whole")];
         let dataset = dataset(Some(&table)).unwrap();
-        assert_eq!(
-            Vec::from_iter(dataset.names("")),
-            ["changed", "poisoned", "whole"]
-        );
+        assert_eq!(Vec::from_iter(dataset.names("")), ["poisoned", "whole"]);
         let prepare =
             |prefix| PrefixRestore::prepare(&dataset, prefix, "").map(|restore| restore.bytes());
-        assert!(matches!(prepare("c"), Err(SnapshotError::Changed { .. })));
         assert!(matches!(
             prepare("p"),
             Err(SnapshotError::File(FileError::Poisoned {
@@ -423,35 +408,6 @@ mod tests {
         assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 1]).is_ok());
         assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 2]).is_err());
         assert!(dataset.read_at("whole", 0x1fff, &mut [0; 2]).is_err());
-    }
-
-    #[test]
-    fn a_missing_name_is_not_mistaken_for_an_address() {
-        let with = |missing| {
-            let table = SavedTable {
-                allocations: vec![two_blocks(0x4000, "0x20")],
-                missing: vec![missing],
-            };
-            dataset(Some(&table)).unwrap()
-        };
-        let named = with(MissingAllocation::Named("0x10".into()));
-        assert!(matches!(
-            PrefixRestore::prepare(&named, "", ""),
-            Err(SnapshotError::Changed { .. })
-        ));
-        let unnamed = with(MissingAllocation::At(0x10));
-        assert!(matches!(
-            unnamed.find("0x10"),
-            Err(SnapshotError::NotSaved { .. })
-        ));
-        for prefix in ["", "0x"] {
-            assert_eq!(
-                PrefixRestore::prepare(&unnamed, prefix, prefix)
-                    .unwrap()
-                    .bytes(),
-                0x2000
-            );
-        }
     }
 
     #[test]

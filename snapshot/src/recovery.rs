@@ -226,7 +226,6 @@ impl<'a> Recovery<'a> {
         };
         let RestorePlan {
             created_us,
-            missing,
             poisoned_blocks,
             newest_unpoisoned,
             ..
@@ -259,7 +258,6 @@ impl<'a> Recovery<'a> {
             path = %path.display(),
             restore_epoch = restored.restore_epoch,
             origin,
-            ?missing,
             ?notes,
             "memory was lost, and is restored as of {time:.0} ({age_seconds} s ago): all later \
              writes to all servers are lost, and all leases and locks have ended",

@@ -96,9 +96,6 @@ pub struct RestorePlan {
     /// The number of allocations to restore. `None` if the snapshot has no allocation table, in
     /// which case the cluster will have no allocations afterwards.
     pub allocations: Option<u64>,
-    /// The names (or addresses, if unnamed) of the allocations that the snapshot had to leave out;
-    /// see [`SavedTable::missing`](crate::file::SavedTable::missing).
-    pub missing: Vec<String>,
     /// The number of blocks that will be unreadable after the restore, because they were torn or
     /// lost when the snapshot was taken.
     pub poisoned_blocks: u64,
@@ -200,12 +197,6 @@ impl Restore {
             space_bytes: meta.space_bytes(),
             non_zero_end: chain.non_zero_end()?,
             allocations: chain.newest().allocation_count(),
-            missing: chain
-                .newest()
-                .missing()
-                .iter()
-                .map(ToString::to_string)
-                .collect(),
             poisoned_blocks,
             newest_unpoisoned,
             allocations_end: chain.newest().allocations_end(),

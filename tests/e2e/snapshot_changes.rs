@@ -1,5 +1,5 @@
-//! Allocations that change around a cut. A name in a snapshot has the bytes that it had at the cut,
-//! or is reported as missing.
+//! Allocations that change around a cut. A snapshot has every name that existed at the cut, with
+//! the bytes that it had then.
 //!
 //! A network between the master and the servers holds one step of the cut, while the test changes
 //! the allocations.
@@ -7,13 +7,15 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::process::Output;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::time::{Duration, Instant};
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Replaces};
 use mcomp_client::{Cluster as Client, Session};
 use mcomp_snapshot::file::SnapshotFile;
 use mcomp_wire::Kind;
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult};
-use serde_json::{Value, json};
+use rustix::process::Signal;
+use serde_json::Value;
 use uuid::Uuid;
 
 use crate::harness::{Cluster, Network, Rule, Setup, StopOnDrop, TIMEOUT, scaled, wait_until};
@@ -27,19 +29,41 @@ type Contents = BTreeMap<String, Vec<u8>>;
 /// Step of a cut at which the master is held.
 #[derive(Clone, Copy)]
 enum Step {
-    /// No server has switched.
-    Prepared,
+    /// All servers have paused allocations, and none has switched.
+    Paused,
     /// All servers have switched, and withhold their replies.
     Switched,
+    /// All servers have reported their positions in the log, and still withhold their replies.
+    Synced,
     /// All servers have released the cut.
     Released,
 }
 
-/// A snapshot, and the output of the command that made it.
+impl Step {
+    /// Holds back the messages that would take the master beyond this step.
+    fn hold(self, cluster: &Cluster, network: &Network) {
+        let master = cluster.n;
+        for server in 0..cluster.n {
+            let (from, to, kind) = match self {
+                Step::Paused => (master, server, Kind::CutSwitch),
+                Step::Switched => (master, server, Kind::CutSync),
+                Step::Synced => (master, server, Kind::CutRelease),
+                Step::Released => (server, master, Kind::CutRelease),
+            };
+            network.set_rule(from, to, Rule::HoldKind(kind));
+        }
+    }
+}
+
+fn await_step(cluster: &Cluster, network: &Network) {
+    wait_until("the cut has reached the step", || {
+        network.held() == cluster.n as usize
+    });
+}
+
+/// A snapshot that was made without any warning.
 struct Saved {
     path: String,
-    missing: Vec<String>,
-    note: String,
 }
 
 fn setup(n: u32, replicas: u32) -> Setup {
@@ -182,14 +206,10 @@ impl Saved {
     fn create(cluster: &Cluster) -> Saved {
         let Output { stdout, stderr, .. } =
             cluster.exits(0, &["snapshot", "create", "--incremental", "--json"]);
+        assert_eq!(String::from_utf8_lossy(&stderr), "");
         let created = parsed(&stdout);
         let path = created["path"].as_str().expect("a path").to_owned();
-        let missing = serde_json::from_value(created["missing"].clone()).expect("a list of names");
-        Saved {
-            path,
-            missing,
-            note: String::from_utf8(stderr).expect("text"),
-        }
+        Saved { path }
     }
 
     /// Makes a snapshot, and calls `change` at a step of its cut.
@@ -199,23 +219,10 @@ impl Saved {
         step: Step,
         change: impl FnOnce(),
     ) -> Saved {
-        let master = cluster.n;
-        for server in 0..cluster.n {
-            match step {
-                Step::Prepared => network.set_rule(master, server, Rule::HoldKind(Kind::CutSwitch)),
-                Step::Switched => {
-                    network.set_rule(master, server, Rule::HoldKind(Kind::CutRelease))
-                }
-                Step::Released => {
-                    network.set_rule(server, master, Rule::HoldKind(Kind::CutRelease))
-                }
-            }
-        }
+        step.hold(cluster, network);
         std::thread::scope(|scope| {
             let creating = scope.spawn(|| Saved::create(cluster));
-            wait_until("the cut has reached the step", || {
-                network.held() == cluster.n as usize
-            });
+            await_step(cluster, network);
             change();
             network.heal();
             creating.join().expect("a snapshot")
@@ -295,7 +302,6 @@ fn check_change_outside_of_the_hold(setup: Setup, step: Step) {
     };
     cluster.ok(&["restore", &saved.path]);
     assert_same(&contents(&cluster.client()), &expected);
-    assert_eq!((saved.missing, saved.note), (Vec::new(), String::new()));
 }
 
 #[test]
@@ -332,21 +338,113 @@ fn changes_after_a_cut_of_replicas_are_not_restored() {
 
 #[test]
 fn changes_just_before_the_cut_are_restored() {
-    check_change_outside_of_the_hold(setup(2, 1), Step::Prepared);
+    check_change_outside_of_the_hold(setup(2, 1), Step::Paused);
+}
+
+/// A change during the hold is in the snapshot if it came before the servers reported their
+/// positions in the log.
+fn check_changes_during_the_hold(setup: Setup) {
+    let mut cluster = setup.start_servers();
+    let network = cluster.start_snapshotters_behind_network();
+    let session = session(&cluster);
+    filled(&session, spec(Some("replaced")), 1);
+    for (step, byte) in [(Step::Switched, 2), (Step::Synced, 3)] {
+        let [removed, next] =
+            [Some("removed"), None].map(|name| filled(&session, spec(name), byte));
+        let before = contents(session.cluster());
+        let saved = Saved::create_with_change(&cluster, &network, step, || {
+            publish(&session, &next, "replaced");
+            free(&session, &removed);
+        });
+        let expected = match step {
+            Step::Switched => contents(session.cluster()),
+            _ => before,
+        };
+        assert_same(&saved.contents(&cluster), &expected);
+    }
 }
 
 #[test]
-fn the_hold_of_a_single_server_loses_no_name() {
-    let mut cluster = setup(1, 1).start_servers();
+fn the_hold_loses_no_name() {
+    check_changes_during_the_hold(setup(1, 1));
+    check_changes_during_the_hold(setup(2, 1));
+}
+
+#[test]
+fn the_hold_of_replicas_loses_no_name() {
+    check_changes_during_the_hold(setup(3, 3));
+}
+
+/// The pause times out, so the memory is zeroed after the switch, and the master makes another cut.
+#[test]
+fn an_allocation_during_the_hold_has_no_bytes_of_an_earlier_owner() {
+    let mut cluster = setup(2, 1).start_servers();
     let network = cluster.start_snapshotters_behind_network();
     let session = session(&cluster);
-    let [_, next] =
-        [(Some("replaced"), 1), (None, 2)].map(|(name, byte)| filled(&session, spec(name), byte));
-    let before = contents(session.cluster());
+    session
+        .cluster()
+        .fill(0, 2 * K, 9)
+        .expect("the bytes of an earlier owner");
     let saved = Saved::create_with_change(&cluster, &network, Step::Switched, || {
-        publish(&session, &next, "replaced")
+        session.allocate(spec(Some("new"))).expect("an allocation");
     });
-    assert_same(&saved.contents(&cluster), &before);
+    let expected = [("new".to_owned(), vec![0; SIZE as usize])];
+    assert_same(&saved.contents(&cluster), &expected.into());
+}
+
+#[test]
+fn a_stopped_or_dead_master_delays_allocations_only_briefly() {
+    for signal in [Signal::STOP, Signal::KILL] {
+        let mut cluster = setup(2, 1).start_servers();
+        let network = cluster.start_snapshotters_behind_network();
+        let session = session(&cluster);
+        Step::Paused.hold(&cluster, &network);
+        let requested = Instant::now();
+        std::thread::scope(|scope| {
+            scope.spawn(|| cluster.run(&["snapshot", "create"]));
+            await_step(&cluster, &network);
+            cluster.signal_snapshotter(0, signal);
+            let began = Instant::now();
+            let allocated = session.allocate(spec(Some("new")));
+            let took = began.elapsed();
+            let was_deferred = requested.elapsed() > Duration::from_millis(900);
+            if signal == Signal::STOP {
+                cluster.signal_snapshotter(0, Signal::CONT);
+            }
+            network.heal();
+            allocated.expect("an allocation");
+            // The pause ends after a second, and the other timeouts of a cut take ten or more.
+            assert!(took < Duration::from_secs(8), "{signal:?}: {took:?}");
+            assert!(was_deferred || signal == Signal::KILL);
+        });
+    }
+}
+
+/// Returns the server that leads the metadata.
+fn leader(cluster: &Cluster) -> u32 {
+    let client = cluster.client();
+    let mut leader = None;
+    wait_until("the metadata has a leader", || {
+        leader = client.consensus(0).expect("a report").leader;
+        leader.is_some()
+    });
+    leader.expect("a leader")
+}
+
+#[test]
+fn a_leader_that_dies_during_the_cut_loses_no_name() {
+    let mut cluster = setup(3, 3).start_servers();
+    let network = cluster.start_snapshotters_behind_network();
+    cluster.wait_until_serving();
+    let session = session(&cluster);
+    filled(&session, spec(Some("replaced")), 1);
+    let leader = leader(&cluster);
+    let saved = Saved::create_with_change(&cluster, &network, Step::Paused, || {
+        cluster.signal_server(leader, Signal::KILL);
+        publish(&session, &filled(&session, spec(None), 2), "replaced");
+    });
+    let expected = [("replaced".to_owned(), vec![2; SIZE as usize])];
+    assert_same(&saved.contents(&cluster), &expected.into());
 }
 
 /// The servers drop the oldest changes, so the master makes another cut.
@@ -372,66 +470,32 @@ fn too_many_changes_after_the_cut_lose_no_name() {
 }
 
 #[test]
-fn names_that_change_during_the_hold_are_reported() {
-    let mut cluster = setup(2, 1).start_servers();
-    let network = cluster.start_snapshotters_behind_network();
-    let session = session(&cluster);
-    let names = [Some("stable"), Some("replaced"), Some("removed"), None];
-    let [_, _, removed, next] = names.map(|name| filled(&session, spec(name), 1));
-    let saved = Saved::create_with_change(&cluster, &network, Step::Switched, || {
-        publish(&session, &next, "replaced");
-        free(&session, &removed);
-    });
-    let missing = [&key(None, next.addr), "removed", "replaced"];
-    assert_eq!(saved.missing, missing);
-    assert_eq!(
-        parsed(&cluster.ok(&["snapshot", "show", &saved.path, "--json"]))["missing"],
-        json!(missing)
-    );
-    assert_eq!(
-        parsed(&cluster.ok(&["restore", &saved.path, "--dry-run", "--json"]))["plan"]["missing"],
-        json!(missing)
-    );
-    for prefix in ["", "removed", "replaced"] {
-        cluster.exits(65, &["restore", &saved.path, "--prefix", prefix]);
-    }
-    assert_eq!(
-        cluster.ok(&["restore", &saved.path, "--prefix", "s"]),
-        b"stable\n"
-    );
-    let shown = cluster.ok(&["snapshot", "show", &saved.path]);
-    let planned = cluster.ok(&["restore", &saved.path, "--dry-run"]);
-    let restored = cluster.exits(0, &["restore", &saved.path]).stderr;
-    for text in [saved.note.into_bytes(), shown, planned, restored] {
-        let text = String::from_utf8(text).expect("text");
-        assert!(
-            text.contains("missing") && text.contains(r#""removed", "replaced""#),
-            "{text}"
-        );
-    }
-    assert_same(
-        &contents(&cluster.client()),
-        &[("stable".to_owned(), vec![1; SIZE as usize])].into(),
-    );
-}
-
-#[test]
-fn memory_that_a_late_server_has_not_zeroed_is_reported() {
-    let cluster = setup(3, 1).breakable().start();
+fn memory_that_a_late_server_has_not_zeroed_is_never_saved() {
+    let cluster = Setup::new(3, "1MiB")
+        .without_disk()
+        .with("[snapshot]\nhold_max = \"10s\"\n[client]\ntimeout = \"8s\"")
+        .breakable()
+        .start();
     let session = session(&cluster);
     session
         .cluster()
         .fill(2 * K, K, 9)
         .expect("the bytes of an earlier owner");
     filled(&session, spec_on_last_server("stable"), 1);
-    let expected = contents(session.cluster());
     cluster
         .network()
         .split(&[&[0, 1], &[2]], Rule::LoseMetadata);
     allocate_without_await(&cluster, spec_on_last_server("late"));
-    let saved = Saved::create(&cluster);
-    assert_same(&saved.contents(&cluster), &expected);
-    assert_eq!(saved.missing, ["late"]);
+    let error = cluster.exits(69, &["snapshot", "create"]).stderr;
+    let error = String::from_utf8_lossy(&error);
+    assert!(error.contains("server 2 has not zeroed"), "{error}");
+    cluster.network().heal();
+    let expected = [("stable", 1), ("late", 0)];
+    let expected = expected.map(|(name, byte)| (name.to_owned(), vec![byte; SIZE as usize]));
+    assert_same(
+        &Saved::create(&cluster).contents(&cluster),
+        &expected.into(),
+    );
 }
 
 #[test]
@@ -451,105 +515,116 @@ fn a_dead_replica_loses_no_name() {
     let expected = [("before", 1), ("after", 2), ("zeros", 0)];
     let expected = expected.map(|(name, byte)| (name.to_owned(), vec![byte; SIZE as usize]));
     assert_same(&saved.contents(&cluster), &expected.into());
-    assert_eq!(saved.missing, [""; 0]);
 }
 
 const WRITERS: u64 = 8;
-const NAMES_PER_WRITER: u64 = 4;
 
-/// Replaces `name-N` by a new version, and then stores the version in word N of `versions`.
-fn put(session: &Session, versions: &Allocation, number: u64, version: u64) {
+/// One round of a writer, which stores `version` in its word of `versions` halfway through. Before
+/// that, it replaces `name-WRITER` and creates `log-WRITER-VERSION`. Afterwards it removes the
+/// previous `log-` name.
+fn advance(session: &Session, versions: &Allocation, writer: u64, version: u64) {
+    let client = session.cluster();
     let allocation = session.allocate(spec(None)).expect("an allocation");
-    let bytes = [number, version]
-        .map(u64::to_le_bytes)
-        .concat()
-        .repeat(SIZE as usize / 16);
-    session
-        .cluster()
-        .write_at(allocation.addr, &bytes)
+    client
+        .write_at(allocation.addr, &value(writer, version))
         .expect("it is written");
-    publish(session, &allocation, &format!("name-{number}"));
+    publish(session, &allocation, &format!("name-{writer}"));
     session
-        .cluster()
-        .write_at(versions.addr + 8 * number, &version.to_le_bytes())
+        .allocate(spec(Some(&format!("log-{writer}-{version}"))))
+        .expect("an allocation");
+    client
+        .write_at(versions.addr + 8 * writer, &version.to_le_bytes())
         .expect("it is written");
+    if version > 1 {
+        session
+            .free_named(&format!("log-{writer}-{}", version - 1))
+            .expect("it is freed");
+    }
+}
+
+fn value(writer: u64, version: u64) -> Vec<u8> {
+    let pair = [writer, version].map(u64::to_le_bytes).concat();
+    pair.repeat(SIZE as usize / 16)
 }
 
 fn word(bytes: &[u8], at: u64) -> u64 {
     u64::from_le_bytes(bytes[8 * at as usize..][..8].try_into().expect("a word"))
 }
 
-/// Each name is whole and has the version of the cut, or is reported. The name that is never
-/// replaced is saved.
-fn check_versions(contents: &Contents, missing: &[String]) {
-    assert!(contents.contains_key("versions"), "{missing:?}");
-    for number in 0..WRITERS * NAMES_PER_WRITER {
-        let name = format!("name-{number}");
-        assert_ne!(
-            contents.contains_key(&name),
-            missing.contains(&name),
-            "{name} is saved or missing"
-        );
-        let Some(bytes) = contents.get(&name) else {
-            continue;
-        };
+/// Checks that each writer's names and its counter show one instant of [`advance`].
+fn check_versions(contents: &Contents) {
+    for writer in 0..WRITERS {
+        let stored = word(&contents["versions"], writer);
+        let bytes = &contents[&format!("name-{writer}")];
+        let version = word(bytes, 1);
+        assert!(*bytes == value(writer, version), "name-{writer} is mixed");
+        let mut logs = Vec::new();
+        for (name, bytes) in contents {
+            if let Some(number) = name.strip_prefix(&format!("log-{writer}-")) {
+                assert!(bytes.iter().all(|byte| *byte == 0), "{name} has old bytes");
+                logs.push(number.parse::<u64>().expect("a version"));
+            }
+        }
+        logs.sort_unstable();
+        let possible = [
+            (stored, vec![stored - 1, stored]),
+            (stored, vec![stored]),
+            (stored + 1, vec![stored]),
+            (stored + 1, vec![stored, stored + 1]),
+        ];
+        let found = (version, logs);
         assert!(
-            word(bytes, 0) == number && bytes.chunks(16).all(|pair| *pair == bytes[..16]),
-            "{name} is mixed"
-        );
-        let (version, stored) = (word(bytes, 1), word(&contents["versions"], number));
-        assert!(
-            version == stored || version == stored + 1,
-            "{name} has version {version} beside {stored}"
+            possible.contains(&found),
+            "writer {writer} has {found:?} beside the counter {stored}"
         );
     }
 }
 
-fn check_steady_replacement(setup: Setup) {
+/// Takes snapshots while writers change names without a pause. `midway` runs after half of them.
+fn check_steady_changes(setup: Setup, midway: impl FnOnce(&Cluster)) {
     let cluster = setup.start();
-    let session = session(&cluster);
-    let versions = filled(&session, spec(Some("versions")), 0);
-    for number in 0..WRITERS * NAMES_PER_WRITER {
-        put(&session, &versions, number, 0);
-    }
-    let (stop, puts) = (AtomicBool::new(false), AtomicU64::new(0));
+    cluster.wait_until_serving();
+    let versions = filled(&session(&cluster), spec(Some("versions")), 0);
+    let stop = AtomicBool::new(false);
+    let running = AtomicU64::new(0);
     let write = |writer: u64| {
-        for version in (1..).take_while(|_| !stop.load(Ordering::Relaxed)) {
-            for own in 0..NAMES_PER_WRITER {
-                put(
-                    &session,
-                    &versions,
-                    writer * NAMES_PER_WRITER + own,
-                    version,
-                )
-            }
-            puts.fetch_add(1, Ordering::Relaxed);
+        let session = session(&cluster);
+        advance(&session, &versions, writer, 1);
+        running.fetch_add(1, Ordering::Relaxed);
+        for version in (2..).take_while(|_| !stop.load(Ordering::Relaxed)) {
+            advance(&session, &versions, writer, version);
         }
     };
-    let snapshots: Vec<Saved> = std::thread::scope(|scope| {
+    let mut snapshots = Vec::new();
+    std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         for writer in 0..WRITERS {
-            drop(scope.spawn(move || write(writer)));
+            scope.spawn(move || write(writer));
         }
         wait_until("the writers run", || {
-            puts.load(Ordering::Relaxed) >= WRITERS
+            running.load(Ordering::Relaxed) == WRITERS
         });
-        (0..scaled(6)).map(|_| Saved::create(&cluster)).collect()
+        snapshots.extend((0..scaled(10)).map(|_| Saved::create(&cluster)));
+        midway(&cluster);
+        snapshots.extend((0..scaled(10)).map(|_| Saved::create(&cluster)));
     });
+    // The pause of allocations should make it rare that the master has to cut again.
+    let repeated = cluster.log("server", 0).matches("has not zeroed").count();
+    eprintln!("{repeated} cuts were repeated");
+    assert!(repeated < snapshots.len() / 2);
     for saved in snapshots {
-        let file = SnapshotFile::open(&saved.path).expect("a snapshot");
-        let missing: Vec<String> = file.missing().iter().map(ToString::to_string).collect();
-        eprintln!("missing: {missing:?}");
-        check_versions(&saved.contents(&cluster), &missing);
+        check_versions(&saved.contents(&cluster));
     }
 }
 
 #[test]
-fn names_are_saved_under_steady_replacement() {
-    check_steady_replacement(setup(2, 1));
+fn names_are_saved_under_steady_changes() {
+    check_steady_changes(setup(3, 1), |_| {});
 }
 
 #[test]
-fn replicated_names_are_saved_under_steady_replacement() {
-    check_steady_replacement(setup(3, 3));
+fn replicated_names_are_saved_under_steady_changes_and_a_new_leader() {
+    check_steady_changes(setup(3, 3), |cluster| {
+        cluster.signal_server(leader(cluster), Signal::KILL);
+    });
 }

@@ -19,7 +19,7 @@ use mcomp_wire::printable;
 use serde_json::{Value, json};
 
 use super::interrupted::explain;
-use super::snapshot::{known_cluster_id, locate, missing_text, origin, poisoned_text};
+use super::snapshot::{known_cluster_id, locate, origin, poisoned_text};
 use crate::exit::{CliError, Exit};
 use crate::flags::RestoreArgs;
 use crate::globals::Globals;
@@ -71,9 +71,6 @@ pub(crate) fn run(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Exit>
     ));
     if plan.allocations.is_none() {
         globals.note("there are no allocations now, because the snapshot has no allocation table");
-    }
-    if let Some(missing) = missing(&plan) {
-        globals.note(format_args!("missing after the restore: {missing}"));
     }
     if let Some(poisoned) = poisoned(&plan) {
         globals.note(format_args!("lost after the restore: {poisoned}"));
@@ -240,9 +237,6 @@ fn plan_text(plan: &RestorePlan) -> String {
             ),
         ),
     ];
-    if let Some(missing) = missing(plan) {
-        facts.push(("missing", missing));
-    }
     if let Some(poisoned) = poisoned(plan) {
         facts.push(("lost", poisoned));
     }
@@ -251,10 +245,6 @@ fn plan_text(plan: &RestorePlan) -> String {
         .map(|(name, fact)| printable::line(&format!("{name:<11}{fact}")))
         .collect::<Vec<_>>()
         .join("\n")
-}
-
-fn missing(plan: &RestorePlan) -> Option<String> {
-    missing_text(&plan.missing, plan.missing.len())
 }
 
 /// Describes the snapshot's poisoned (unreadable) blocks, and what the user can do about them.
@@ -308,7 +298,6 @@ fn restore_json(plan: &RestorePlan, restored: Option<Restored>) -> Value {
             "space_bytes": plan.space_bytes,
             "non_zero_end": plan.non_zero_end,
             "allocations": plan.allocations,
-            "missing": plan.missing,
             "poisoned_blocks": plan.poisoned_blocks,
             "newest_unpoisoned": plan.newest_unpoisoned,
             "allocations_end": plan.allocations_end,
@@ -341,7 +330,6 @@ mod tests {
             space_bytes: 3 * k_bytes,
             non_zero_end: 0x1000,
             allocations: Some(3),
-            missing: (0..22).map(|number| format!("n{number}")).collect(),
             poisoned_blocks: 0,
             newest_unpoisoned: None,
             allocations_end: 0x2000,
@@ -362,10 +350,6 @@ mod tests {
         ] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }
-        assert!(
-            text.contains("missing    22 allocations") && text.contains("\"n19\", and 2 more"),
-            "{text}"
-        );
     }
 
     #[test]

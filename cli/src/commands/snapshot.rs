@@ -203,7 +203,7 @@ fn note_backup_error(globals: &Globals, config: &Config) -> bool {
 }
 
 /// Returns a warning if a new snapshot is incomplete, because it has poisoned (unreadable) blocks
-/// or lacks some allocations.
+/// or no allocation table.
 pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
     let poisoned = poisoned_text(created.poisoned_blocks)
         .map(|poisoned| format!("the snapshot has {poisoned}: see `mcomp health`"));
@@ -222,39 +222,9 @@ pub(crate) fn poisoned_text(blocks: u64) -> Option<String> {
 }
 
 fn allocations_warning(created: &SnapshotCreated) -> Option<String> {
-    if created.allocations.is_none() {
-        let text = "the snapshot has no allocation table, because the metadata was unavailable: a \
-                    restore leaves nothing allocated";
-        return Some(text.to_owned());
-    }
-    let missing = missing_text(&created.missing, created.missing_count as usize)?;
-    Some(format!(
-        "missing in the snapshot: {missing}; make another snapshot if a restore needs them"
-    ))
-}
-
-/// Describes the `count` allocations that are missing from a snapshot because they changed while it
-/// was taken, listing the first few `names`. Returns `None` if `count` is zero.
-pub(crate) fn missing_text(names: &[impl ToString], count: usize) -> Option<String> {
-    const MAX_SHOWN: usize = 20;
-    let mut shown: Vec<String> = names
-        .iter()
-        .take(MAX_SHOWN)
-        .map(|name| format!("{:?}", name.to_string()))
-        .collect();
-    if count > shown.len() {
-        shown.push(format!(
-            "and {} more, which `mcomp snapshot show --json` lists",
-            count - shown.len()
-        ));
-    }
-    (count > 0).then(|| {
-        format!(
-            "{} that changed during the cut ({})",
-            output::count(count, "allocation"),
-            shown.join(", ")
-        )
-    })
+    let text = "the snapshot has no allocation table, because the metadata was unavailable: a \
+                restore leaves nothing allocated";
+    created.allocations.is_none().then(|| text.to_owned())
 }
 
 fn created_note(created: &SnapshotCreated, incremental: bool) -> String {

@@ -184,7 +184,7 @@ that are poisoned in the snapshot are restored as lost blocks.
 With --prefix, restores and prints only the names that start with the prefix. They are replaced \
 atomically while the cluster keeps running, so it needs room for both versions. Names that are \
 not in the snapshot are left alone. Exits with 1 if no name has the prefix, and with 65 if a \
-matching name has poisoned blocks or was being changed when the snapshot was taken.
+matching name has poisoned blocks.
 
 `latest` is the newest complete snapshot in any snapshot process's folder or in the backup. Exits \
 with 69 if one of these locations is unreachable. On a host, the credentials for the backup come \

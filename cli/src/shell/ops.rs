@@ -539,16 +539,6 @@ pub(super) const OPERATIONS: &[Operation] = &[
                 "saved allocations; null if the metadata was unavailable",
             ),
             reply(
-                "missing_count",
-                "number",
-                "number of allocations left out because they changed while the snapshot was taken",
-            ),
-            reply(
-                "missing",
-                "list",
-                "names or addresses of the first 64 of them",
-            ),
-            reply(
                 "poisoned_blocks",
                 "number",
                 "number of blocks that were torn or lost when the snapshot was taken",

@@ -1,8 +1,6 @@
 //! Fetches the allocations together with their recent changes. A snapshot uses them to reconstruct
 //! which allocations existed at the instant it was taken.
 
-use std::ops::RangeInclusive;
-
 use mcomp_wire::lineage::SnapshotRecords;
 use mcomp_wire::meta::{Allocation, AllocationChange, ChangesReport, Query, QueryResult};
 
@@ -35,18 +33,15 @@ impl Cluster {
     }
 
     /// Returns the allocations and their recent changes. By undoing the changes from newest to
-    /// oldest, the caller can reconstruct the allocations as of each log index in `entries`. Those
-    /// entries must already be committed.
+    /// oldest, the caller can reconstruct the allocations as of the log entry at `index`, which
+    /// must already be committed.
     ///
     /// Returns `None` if the servers no longer know all the changes, either because there were too
     /// many or because a restore has happened since.
-    pub fn allocation_history(
-        &self,
-        entries: RangeInclusive<u64>,
-    ) -> Result<Option<AllocationHistory>, Error> {
+    pub fn allocation_history(&self, index: u64) -> Result<Option<AllocationHistory>, Error> {
         let mut history = AllocationHistory::default();
         let mut next_part = Some(0);
-        let mut next_change = (entries.start() + 1, 0);
+        let mut next_change = (index + 1, 0);
         while let Some(from) = next_part {
             let QueryResult::Allocations { allocations, next } =
                 self.query(&Query::Allocations { from })?
@@ -57,7 +52,7 @@ impl Cluster {
             next_part = next;
             // The servers keep only a limited number of changes, so we fetch them after every page
             // instead of once at the end.
-            match self.append_changes(&mut history.changes, next_change, *entries.end())? {
+            match self.append_changes(&mut history.changes, next_change, index)? {
                 Some(next) => next_change = next,
                 None => return Ok(None),
             }

@@ -10,15 +10,16 @@
 //! these steps to every server, and waits for all replies before it goes on:
 //!
 //! 1. [`CutPrepare`]: the servers collect the dirty blocks from other machines' caches.
-//! 2. [`CutSwitch`]: they enter a new snapshot epoch, preserve each block's old contents before its
+//! 2. CUT_PAUSE: they defer new allocations, and the master waits until earlier ones are zeroed.
+//! 3. [`CutSwitch`]: they enter a new snapshot epoch, preserve each block's old contents before its
 //!    next write, and withhold their replies to clients. This period is the *hold*.
-//! 3. [`CutRelease`]: they resume replying. The master now gathers the preserved memory from the
-//!    snapshot processes, with [`SnapshotCollect`].
-//! 4. [`CutEnd`]: they discard the preserved contents.
+//! 4. [`CutSync`]: they report their positions in the metadata log.
+//! 5. [`CutRelease`]: they resume replying and allocating. The master now gathers the preserved
+//!    memory from the snapshot processes, with [`SnapshotCollect`].
+//! 6. [`CutEnd`]: they discard the preserved contents.
 //!
-//! With replicated memory, the servers pause all operations in step 2 instead of withholding
-//! replies. They then bring their replicas up to date ([`CutSync`]), and enter the new epoch only
-//! in step 3.
+//! With replicated memory, the servers pause all operations in step 3 instead of withholding
+//! replies. They bring their replicas up to date in step 4, and enter the new epoch only in step 5.
 //!
 //! A restore starts with [`RestoreBegin`], overwrites the memory with ordinary data requests, and
 //! finishes with [`RestoreEnd`].
@@ -465,8 +466,8 @@ pub struct Activity {
     pub changes: BTreeMap<u32, Vec<u32>>,
 }
 
-/// The body of CUT_DRAIN and CUT_PREPARE, with which the snapshot master asks a server to get ready
-/// for a new cut (the instant that a snapshot captures).
+/// The body of CUT_DRAIN, CUT_PREPARE and CUT_PAUSE, with which the snapshot master asks a server
+/// to get ready for a new cut (the instant that a snapshot captures).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepare {
     /// A random ID for this cut, which all later messages about it repeat.
@@ -502,9 +503,9 @@ pub struct CutSwitch {
     pub epoch: u64,
 }
 
-/// The body of CUT_SYNC, which the snapshot master sends for replicated memory once CUT_SWITCH has
-/// paused all servers. The server updates some of its replicas to the values that a majority has
-/// accepted, so that the snapshot can be copied from its segment.
+/// The body of CUT_SYNC, which the snapshot master sends once all servers have completed
+/// CUT_SWITCH. If the memory is replicated, the server updates some of its replicas to the values
+/// that a majority has accepted, so that the snapshot can be copied from its segment.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutSync {
     /// The ID that the master gave this cut in CUT_PREPARE.
@@ -512,6 +513,17 @@ pub struct CutSync {
     /// The home servers whose blocks will be copied from the receiver. The receiver stores a
     /// replica for each of them.
     pub homes: Vec<u32>,
+}
+
+/// A server's reply to [`CutSync`]: its positions in the metadata log, from which the master finds
+/// the allocation table that matches the saved memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutSynced {
+    /// The server had already zeroed the memory of all allocations up to this log entry when it
+    /// received the snapshot's CUT_SWITCH.
+    pub zeroed: u64,
+    /// The server's last applied log entry when it received CUT_SYNC.
+    pub applied: u64,
 }
 
 /// The body of CUT_RELEASE, with which the snapshot master tells a server that all servers have
@@ -527,24 +539,6 @@ pub struct CutRelease {
 pub struct CutReleased {
     /// How long the server withheld its replies to clients, in microseconds.
     pub held_us: u64,
-    /// How far the server had applied the metadata log while the snapshot was taken.
-    pub log: CutLog,
-}
-
-/// The metadata log indices that a server observed while a snapshot was taken. The metadata keeps
-/// changing during a snapshot, so the master uses these to find the allocation table that matches
-/// the saved memory.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CutLog {
-    /// The server had already zeroed the memory of all allocations up to this log entry when it
-    /// received the snapshot's CUT_SWITCH.
-    pub ready: u64,
-    /// The server's last applied log entry at some point after it completed the snapshot's
-    /// CUT_SWITCH, but before any server resumed replying to clients.
-    pub first: u64,
-    /// The server's last applied log entry at some point after all servers had completed the
-    /// snapshot's CUT_SWITCH.
-    pub last: u64,
 }
 
 /// The body of CUT_END, with which the snapshot master tells a server that the snapshot has been
@@ -656,12 +650,6 @@ pub struct SnapshotCreated {
     /// The number of allocations in the snapshot, or `None` if the metadata was unavailable and the
     /// snapshot has no allocation table.
     pub allocations: Option<u64>,
-    /// The number of allocations that were left out of the snapshot, because they changed just as
-    /// it was being taken.
-    pub missing_count: u64,
-    /// The names of up to 64 of the allocations that were left out. An unnamed allocation is listed
-    /// by its address.
-    pub missing: Vec<String>,
     /// The number of blocks that were unreadable (half-written or lost) when the snapshot was
     /// taken.
     pub poisoned_blocks: u64,

@@ -123,13 +123,18 @@ numbered! {
         /// Sent by the snapshot master when a snapshot has been copied or has failed. The server
         /// frees the old block contents that it was preserving for the snapshot.
         CutEnd = 0x33 "cut_end",
-        /// Sent by the snapshot master between CUT_SWITCH and CUT_RELEASE if the memory is
-        /// replicated. The server brings the replicas that will be copied from it up to date.
+        /// Sent by the snapshot master between CUT_SWITCH and CUT_RELEASE. The server brings any
+        /// replicas that will be copied from it up to date. The reply is a
+        /// [`crate::control::CutSynced`].
         CutSync = 0x34 "cut_sync",
         /// Sent by the snapshot master before CUT_PREPARE. The server collects most dirty blocks
         /// from other machines' caches in advance, which shortens the time for which the snapshot
         /// pauses their programs.
         CutDrain = 0x35 "cut_drain",
+        /// Sent by the snapshot master between CUT_PREPARE and CUT_SWITCH. The server defers
+        /// commands that allocate memory until CUT_RELEASE, so that no memory is waiting to be
+        /// zeroed at the cut. The reply is the index of its last applied metadata log entry.
+        CutPause = 0x36 "cut_pause",
         /// Starts a restore. The server then rejects data requests from all other connections,
         /// while the sender overwrites the memory with a snapshot.
         RestoreBegin = 0x38 "restore_begin",

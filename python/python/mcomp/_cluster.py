@@ -685,8 +685,8 @@ class Cluster:
         Warns
         -----
         RuntimeWarning
-            If the file is incomplete. For example, it contains no value for a name that was created
-            or replaced just as the snapshot was taken.
+            If a failure has left the file incomplete: some memory was lost, or a majority of the
+            servers was down, so that no names could be saved.
 
         Examples
         --------

@@ -138,7 +138,7 @@ class Created:
     path: os.PathLike[str]
     master: str
     cut: str
-    missing: list[str] | None
+    has_names: bool
     poisoned_blocks: int
 
 @final

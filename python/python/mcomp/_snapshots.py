@@ -74,8 +74,7 @@ class Snapshot:  # numpydoc ignore=PR01
 
     Each read verifies the parts of the file that it touches, and raises `mcomp.errors.FileError` if
     they are damaged. It raises `mcomp.errors.MemoryLostError` if the snapshot could not save the
-    requested data. That happens if the name was created or replaced just as the snapshot was taken,
-    or if a failure had left the memory half-written or lost.
+    requested data, because a failure had left the memory half-written or lost.
 
     The file stays open while this object or any of its arrays exists, so deleting the file in the
     meantime is harmless. A pickle of a snapshot or of its arrays contains the path, so Dask and Ray
@@ -164,8 +163,7 @@ class Snapshot:  # numpydoc ignore=PR01
         Returns
         -------
         list of str
-            The names, sorted. This includes names whose value is missing because they were created
-            or replaced just as the snapshot was taken.
+            The names, sorted.
 
         Examples
         --------
@@ -268,7 +266,7 @@ class Snapshot:  # numpydoc ignore=PR01
             If this cluster's secret did not sign the file, and it was not opened with
             ``unsigned=True``.
         mcomp.errors.MemoryLostError
-            If the snapshot lacks one of the values, or some of its bytes.
+            If the snapshot lacks some bytes of a value, because a failure had destroyed them.
 
         Examples
         --------
@@ -340,13 +338,8 @@ def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) 
 
 def _flaw_of(created: _core.Created) -> str | None:
     """Describe what is missing from a new snapshot and how to fix it, or return None."""
-    if created.missing is None:
+    if not created.has_names:
         return "contains no names, because the metadata was unavailable: take another snapshot"
-    if created.missing:
-        return (
-            f"lacks {created.missing}, which changed during its cut: "
-            "take another snapshot if you need them"
-        )
     if created.poisoned_blocks:
         return f"has {created.poisoned_blocks} poisoned (torn or lost) blocks: run `mcomp health`"
     return None

@@ -77,6 +77,7 @@ impl ServedConnection {
                 self.check_servers()?;
                 encode(&cuts.prepare(id, &request)?)
             }
+            Kind::CutPause => encode(&cuts.pause(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutSwitch => encode(&cuts.switch(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutSync => encode(&cuts.sync(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutRelease => encode(&cuts.release(id, &self.read_control(frame, Role::Node)?)?),

@@ -102,7 +102,7 @@ pub(crate) struct DriverStatus {
     /// Index of the last entry applied to the metadata state, which snapshots use to find the
     /// allocations that existed at their cut. We store it (`SeqCst`) before the entry causes any
     /// reply or effect.
-    pub(crate) index: Arc<AtomicU64>,
+    pub(super) index: Arc<AtomicU64>,
 }
 
 /// A summary of the Raft state as of the last tick, for readers that must not wait for the driver
@@ -385,7 +385,9 @@ impl Driver {
         }
         self.submit_queries(queries);
         self.tick();
-        Some(self.process_ready())
+        let result = self.process_ready();
+        self.pending.notify_if_allocations_applied();
+        Some(result)
     }
 
     /// Returns how long we can sleep before the next tick, or before a lease or session expires.
@@ -450,6 +452,10 @@ impl Driver {
                 self.status.seeds_asked.notify_all();
             }
             DriverEvent::Hurry => self.node.hurry(),
+            DriverEvent::PauseAllocations(waiter) => {
+                self.pending.pause_allocations(waiter, boot_time_ms());
+            }
+            DriverEvent::ResumeAllocations => self.pending.resume_allocations(),
             DriverEvent::Unreachable(peer) => self.node.unreachable(peer),
             DriverEvent::Refused(server) => {
                 self.refused.insert(server);

@@ -13,9 +13,10 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::SyncSender;
 
 use mcomp_meta::{CommandError, CommandKey};
-use mcomp_wire::meta::{CommandReply, CommandRequest, CommandResult, Query, QueryResult};
+use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Query, QueryResult};
 use parking_lot::Mutex;
 
+use super::log_control::MAX_PAUSE;
 use crate::peers::backoff::interval_factor;
 use crate::session::deferred_reply::{DeferredReply, TIMEOUT};
 
@@ -53,7 +54,7 @@ impl ReplyTarget {
     }
 }
 
-/// Commands and queries that have been submitted to Raft but have no result yet.
+/// Commands and queries that have no result yet.
 #[derive(Debug, Default)]
 pub(super) struct PendingRequests {
     /// The cluster's size, which limits the retry backoff.
@@ -62,6 +63,10 @@ pub(super) struct PendingRequests {
     /// Queries by the ID of the linearizable Raft read that they wait for.
     queries: HashMap<u64, PendingQueries>,
     last_read: u64,
+    /// Until this time, a snapshot cut defers new allocations (see `log_control`).
+    paused_until_ms: u64,
+    /// The snapshot cut that waits for the allocations which we submitted before its pause.
+    pause_waiter: Option<SyncSender<()>>,
 }
 
 #[derive(Debug)]
@@ -70,6 +75,8 @@ struct PendingCommand {
     /// Everyone who is waiting for the result, each with the time at which they asked.
     targets: Vec<(u64, ReplyTarget)>,
     submitted: Submitted,
+    /// Whether this is an allocation that arrived during a pause, and has not been submitted yet.
+    is_deferred: bool,
     /// When a client last asked for this command.
     requested_ms: u64,
 }
@@ -127,6 +134,7 @@ impl PendingRequests {
 
     /// Registers `target` to receive the result of a command. Returns whether the caller should
     /// submit the command now, which is unnecessary if the same command was submitted recently.
+    /// A deferred allocation is returned by [`Self::due_for_resend`] when the pause ends.
     pub(super) fn add_command(
         &mut self,
         request: &CommandRequest,
@@ -134,10 +142,12 @@ impl PendingRequests {
         now_ms: u64,
     ) -> bool {
         let submitted = Submitted::first(now_ms);
+        let is_deferred = now_ms < self.paused_until_ms && zeroes_memory(request);
         let new = || PendingCommand {
             request: request.clone(),
             targets: Vec::new(),
             submitted,
+            is_deferred,
             requested_ms: now_ms,
         };
         let command = self
@@ -146,10 +156,38 @@ impl PendingRequests {
             .or_insert_with(new);
         command.targets.push((now_ms, target));
         command.requested_ms = now_ms;
+        if command.is_deferred {
+            return false;
+        }
         let is_first = command.targets.len() == 1 && command.submitted.factor == 1;
         command
             .submitted
             .repeat(now_ms, RESEND_COMMAND_MS, is_first, self.servers)
+    }
+
+    /// Defers new allocations for at most [`MAX_PAUSE`]. `waiter` is notified when the earlier ones
+    /// have been applied.
+    pub(super) fn pause_allocations(&mut self, waiter: SyncSender<()>, now_ms: u64) {
+        self.paused_until_ms = now_ms + MAX_PAUSE.as_millis() as u64;
+        self.pause_waiter = Some(waiter);
+    }
+
+    pub(super) fn resume_allocations(&mut self) {
+        self.paused_until_ms = 0;
+        self.pause_waiter = None;
+    }
+
+    /// Notifies the snapshot cut that has paused allocations, once no submitted one is left.
+    pub(super) fn notify_if_allocations_applied(&mut self) {
+        let is_submitted_allocation =
+            |command: &PendingCommand| !command.is_deferred && zeroes_memory(&command.request);
+        if let Some(waiter) = &self.pause_waiter
+            && !self.commands.values().any(is_submitted_allocation)
+        {
+            // This fails only if the cut has stopped waiting.
+            let _ = waiter.try_send(());
+            self.pause_waiter = None;
+        }
     }
 
     /// Removes a completed command, and returns everyone who is waiting for its result.
@@ -204,8 +242,8 @@ impl PendingRequests {
     }
 
     /// Returns the commands and Raft reads to resubmit: all of them if the leader has changed,
-    /// otherwise just the overdue ones. Also forgets requests that no client has asked for
-    /// recently.
+    /// otherwise just the overdue ones, and the deferred allocations if their pause has ended. Also
+    /// forgets requests that no client has asked for recently.
     pub(super) fn due_for_resend(
         &mut self,
         now_ms: u64,
@@ -222,9 +260,14 @@ impl PendingRequests {
             command
                 .targets
                 .retain(|(since_ms, _)| now_ms < since_ms + timeout_ms);
+            if command.is_deferred && now_ms < self.paused_until_ms {
+                continue;
+            }
+            let is_forced = has_new_leader || command.is_deferred;
+            command.is_deferred = false;
             if command
                 .submitted
-                .repeat(now_ms, RESEND_COMMAND_MS, has_new_leader, self.servers)
+                .repeat(now_ms, RESEND_COMMAND_MS, is_forced, self.servers)
             {
                 commands.push(command.request.clone());
             }
@@ -240,6 +283,14 @@ impl PendingRequests {
         }
         (commands, reads)
     }
+}
+
+/// Whether a command can give an allocation memory that has yet to be zeroed.
+fn zeroes_memory(request: &CommandRequest) -> bool {
+    matches!(
+        request.command,
+        Command::Allocate(_) | Command::Resize { .. }
+    )
 }
 
 /// Tracks how far each server has applied the log to its memory, and holds back replies until the

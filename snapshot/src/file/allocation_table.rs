@@ -1,17 +1,15 @@
 //! Encodes and decodes a snapshot's allocation table, which lists the allocated address ranges with
 //! their names and labels.
 //!
-//! The table consists of a count, one variable-length record per allocation in address order, the
-//! list of allocations that had to be omitted, and a CRC-32. The hash in the file's trailer covers
-//! it too. We read the table in pieces and validate each record before moving on, so a corrupt
-//! length or count can't make us allocate much memory.
+//! The table consists of a count, one variable-length record per allocation in address order, and a
+//! CRC-32. The hash in the file's trailer covers it too. We read the table in pieces and validate
+//! each record before moving on, so a corrupt length or count can't make us allocate much memory.
 //!
 //! Owners, leases and generations (allocation IDs) are not saved, because they don't survive a
 //! restore. We only record whether an allocation will be an orphan after the restore, and
 //! whether it had a lease.
 
 use std::collections::HashSet;
-use std::fmt;
 
 use mcomp_wire::limits;
 use mcomp_wire::meta::{Allocation, Extent, Owner, are_extents, is_name, reserved_ranges};
@@ -40,63 +38,6 @@ const REST_BYTES_MAX: usize = limits::MAX_NAME
     + limits::MAX_LABELS * LABEL_HEAD_BYTES
     + limits::MAX_LABEL_BYTES
     + limits::MAX_EXTENTS * EXTENT_BYTES;
-
-/// The allocation table that is stored in a snapshot.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SavedTable {
-    /// The allocations that existed when the snapshot was taken, sorted by address.
-    pub allocations: Vec<SavedAllocation>,
-    /// The allocations that had to be omitted, for example because they were created or resized
-    /// just as the snapshot was taken.
-    pub missing: Vec<MissingAllocation>,
-}
-
-/// An allocation that had to be omitted from a snapshot. Don't parse the `Display` output, since a
-/// name can look like an address.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MissingAllocation {
-    /// An unnamed allocation, identified by its start address.
-    At(u64),
-    /// A named allocation.
-    Named(String),
-}
-
-impl MissingAllocation {
-    /// Returns the allocation's name, if it has one.
-    pub fn name(&self) -> Option<&str> {
-        match self {
-            MissingAllocation::At(_) => None,
-            MissingAllocation::Named(name) => Some(name),
-        }
-    }
-
-    /// Encodes the entry as a length-prefixed name. Names are never empty, so a length of 0 signals
-    /// that an address follows instead.
-    fn to_bytes(&self) -> Vec<u8> {
-        match self {
-            MissingAllocation::At(addr) => [&0u16.to_le_bytes()[..], &addr.to_le_bytes()].concat(),
-            MissingAllocation::Named(name) => {
-                [&(name.len() as u16).to_le_bytes(), name.as_bytes()].concat()
-            }
-        }
-    }
-
-    fn check(&self) -> Result<(), FormatError> {
-        let is_valid = self.name().is_none_or(is_name);
-        ensure(is_valid, FilePart::Allocations, || {
-            "the name of a missing allocation is invalid".into()
-        })
-    }
-}
-
-impl fmt::Display for MissingAllocation {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            MissingAllocation::At(addr) => write!(f, "{addr:#x}"),
-            MissingAllocation::Named(name) => f.write_str(name),
-        }
-    }
-}
 
 /// An allocation as it is recorded in a snapshot.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,8 +78,6 @@ pub(super) struct AllocationTable {
     pub(super) count: u64,
     /// The end address of the highest allocation (exclusive).
     pub(super) end: u64,
-    /// The allocations that were omitted from the snapshot; see [`SavedTable::missing`].
-    pub(super) missing: Vec<MissingAllocation>,
     /// Hash of the table's bytes, which lets us detect a change when we reread them.
     pub(super) hash: blake3::Hash,
 }
@@ -209,11 +148,7 @@ impl From<SavedAllocation> for Allocation {
 
 /// Validates an allocation table for an address space of `space_bytes` bytes, and returns its
 /// encoded size.
-pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatError> {
-    let SavedTable {
-        allocations,
-        missing,
-    } = table;
+pub(super) fn check(allocations: &[SavedAllocation], space_bytes: u64) -> Result<u64, FormatError> {
     let mut table_check = TableCheck::new(allocations.len() as u64, space_bytes)?;
     let mut bytes = (COUNT_BYTES + CRC_BYTES) as u64;
     for allocation in allocations {
@@ -221,20 +156,13 @@ pub(super) fn check(table: &SavedTable, space_bytes: u64) -> Result<u64, FormatE
         bytes += (ALLOCATION_BYTES + allocation.rest_bytes()) as u64;
     }
     table_check.finish()?;
-    for allocation in missing {
-        allocation.check()?;
-        bytes += allocation.to_bytes().len() as u64;
-    }
     Ok(bytes)
 }
 
 /// Encodes an allocation table and passes the bytes to `put`, piece by piece. The table must
 /// already have passed [`check`].
 pub(super) fn write(
-    SavedTable {
-        allocations,
-        missing,
-    }: &SavedTable,
+    allocations: &[SavedAllocation],
     mut put: impl FnMut(&[u8]) -> Result<(), FileError>,
 ) -> Result<(), FileError> {
     let mut crc = crc32fast::Hasher::new();
@@ -247,7 +175,6 @@ pub(super) fn write(
             part.clear();
         }
     }
-    part.extend(missing.iter().flat_map(MissingAllocation::to_bytes));
     crc.update(&part);
     part.extend_from_slice(&crc.finalize().to_le_bytes());
     put(&part)
@@ -282,10 +209,11 @@ pub(super) fn read(
         on_allocation(allocation);
     }
     let end = table_check.finish().map_err(in_file)?;
-    let mut missing = Vec::new();
-    while reader.unread_bytes() > CRC_BYTES as u64 {
-        missing.push(reader.next_missing()?);
-    }
+    let unread = reader.unread_bytes();
+    ensure(unread <= CRC_BYTES as u64, FilePart::Allocations, || {
+        format!("{unread} bytes follow the last allocation, instead of only a CRC")
+    })
+    .map_err(in_file)?;
     let expected = reader.crc.clone().finalize().to_le_bytes();
     let found: [u8; CRC_BYTES] = reader.next_array()?;
     ensure(found == expected, FilePart::Allocations, || {
@@ -297,7 +225,6 @@ pub(super) fn read(
         bytes,
         count,
         end,
-        missing,
         hash: reader.table_hasher.finalize(),
     })
 }
@@ -524,18 +451,6 @@ impl TableReader<'_> {
             return Err(invalid());
         }
         SavedAllocation::parse(head, self.next(rest_bytes)?).ok_or_else(invalid)
-    }
-
-    fn next_missing(&mut self) -> Result<MissingAllocation, FileError> {
-        let missing = match u16::from_le_bytes(self.next_array()?) {
-            0 => MissingAllocation::At(u64::from_le_bytes(self.next_array()?)),
-            // Invalid UTF-8 becomes an empty name, which the check below rejects.
-            len => MissingAllocation::Named(string(self.next(len.into())?).unwrap_or_default()),
-        };
-        missing
-            .check()
-            .map_err(|fault| fault.read_from(&self.source.path))?;
-        Ok(missing)
     }
 
     fn unread_bytes(&self) -> u64 {

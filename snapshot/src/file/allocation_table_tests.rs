@@ -59,24 +59,12 @@ fn table() -> Vec<SavedAllocation> {
     ]
 }
 
-/// An address, and a name with the same text.
-fn missing() -> Vec<MissingAllocation> {
-    vec![
-        MissingAllocation::At(0x10),
-        MissingAllocation::Named("0x10".into()),
-    ]
-}
-
 fn write(
     dir: &Dir,
     meta: Meta,
     allocations: Option<&[SavedAllocation]>,
 ) -> Result<FinishedSnapshot, FileError> {
-    let table = allocations.map(|allocations| SavedTable {
-        allocations: allocations.to_vec(),
-        missing: missing(),
-    });
-    let mut writer = SnapshotWriter::begin(dir, meta.clone(), None, table.as_ref())?;
+    let mut writer = SnapshotWriter::begin(dir, meta.clone(), None, allocations)?;
     writer.append(&EncodedChunk::encode(meta.cut, 4096, &[0; 8192], 0)?)?;
     writer.finish()
 }
@@ -108,7 +96,6 @@ fn an_allocation_table_can_be_written_and_read() {
                 .map_or(0, |last| last.addr + last.capacity)
         );
         assert!(snapshot.allocation_table().unwrap() == Some(allocations));
-        assert_eq!(snapshot.missing(), missing());
     }
     let without = SnapshotFile::open(write(&dir, full(4, 8), None).unwrap().path).unwrap();
     assert_eq!(
@@ -185,7 +172,6 @@ fn the_bytes_of_an_allocation_table_do_not_change() {
     .concat();
     section.extend([number(4096), number(5000), number(8192), number(7)].concat());
     section.extend(b"\x02\0\x02\0\x0e\0\0\0ab\x01\0\x02\0kv1\x01\0\0\0e");
-    section.extend(b"\0\0\x10\0\0\0\0\0\0\0\x04\x000x10");
     section.extend(crc32fast::hash(&section).to_le_bytes());
     assert_eq!(
         (new[8], new[20], &new[169..177]),
@@ -350,13 +336,6 @@ fn invalid_allocation_tables_are_not_written() {
             .unwrap_err()
             .to_string();
         assert!(text.contains(word), "{text}");
-    }
-    for name in ["a\nb", ""] {
-        let table = SavedTable {
-            allocations: Vec::new(),
-            missing: vec![MissingAllocation::Named(name.into())],
-        };
-        assert!(SnapshotWriter::begin(&dir, full(1, 8), None, Some(&table)).is_err());
     }
     assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0);
 }

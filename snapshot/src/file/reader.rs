@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 
 use zerocopy::{FromBytes, IntoBytes};
 
-use super::allocation_table::{self, AllocationTable, MissingAllocation, SavedAllocation};
+use super::allocation_table::{self, AllocationTable, SavedAllocation};
 use super::error::{FilePart, FormatError, ensure};
 use super::format::bytes::{
     CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, POISONED_RANGE_BYTES, entry_bytes,
@@ -104,14 +104,6 @@ impl SnapshotFile {
         self.allocations
             .as_ref()
             .map_or(0, |allocations| allocations.end)
-    }
-
-    /// Returns the allocations that had to be omitted from the snapshot; see
-    /// [`SavedTable::missing`](super::SavedTable::missing).
-    pub fn missing(&self) -> &[MissingAllocation] {
-        self.allocations
-            .as_ref()
-            .map_or(&[], |allocations| &allocations.missing)
     }
 
     /// Reads the snapshot's allocations from the file, sorted by address. Returns `None` if it has

@@ -20,7 +20,7 @@ use super::format::mac::Signer;
 use super::format::pieces::Pieces;
 use super::out::SnapshotOutput;
 use super::{
-    Dir, EncodedChunk, FileError, FileKeys, Meta, PoisonedBlocks, SavedTable, SnapshotName,
+    Dir, EncodedChunk, FileError, FileKeys, Meta, PoisonedBlocks, SavedAllocation, SnapshotName,
     allocation_table,
 };
 
@@ -98,7 +98,7 @@ impl SnapshotWriter {
         dir: &Dir,
         meta: Meta,
         keys: Option<&FileKeys>,
-        allocations: Option<&SavedTable>,
+        allocations: Option<&[SavedAllocation]>,
     ) -> Result<SnapshotWriter, FileError> {
         meta.check()?;
         let no_key = || {

@@ -108,11 +108,6 @@ impl Resume {
         let Some(table) = newest.allocation_table()? else {
             return Err(SnapshotError::NoTable { path });
         };
-        // The job would take a missing allocation for one that it has yet to create.
-        if let Some(missing) = newest.missing().first() {
-            let name = missing.to_string();
-            return Err(SnapshotError::Changed { path, name });
-        }
         let kept: Vec<Allocation> = table
             .into_iter()
             .filter(|saved| !ends_with_program(saved))
@@ -294,13 +289,13 @@ fn with_remedy(path: &Path, error: SnapshotError) -> SnapshotError {
 mod tests {
     use super::*;
     use crate::file::fixture::full;
-    use crate::file::{Dir, MissingAllocation, SavedTable, SnapshotWriter};
+    use crate::file::{Dir, SnapshotWriter};
 
-    fn write(folder: &Path, meta: Meta, table: Option<&SavedTable>) -> PathBuf {
+    fn write(folder: &Path, meta: Meta, table: Option<&[SavedAllocation]>) -> PathBuf {
         begin(folder, meta, table).finish().unwrap().path
     }
 
-    fn begin(folder: &Path, meta: Meta, table: Option<&SavedTable>) -> SnapshotWriter {
+    fn begin(folder: &Path, meta: Meta, table: Option<&[SavedAllocation]>) -> SnapshotWriter {
         let key = SnapshotKey::load_or_create(&folder.join(SNAPSHOT_KEY_NAME)).unwrap();
         let dir = Dir::open(folder).unwrap();
         SnapshotWriter::begin(&dir, meta, Some(&key.file_keys()), table).unwrap()
@@ -313,7 +308,7 @@ mod tests {
     #[test]
     fn numbers_decide_and_a_tie_is_an_error() {
         let folder = tempfile::tempdir().unwrap();
-        let table = SavedTable::default();
+        let table = [];
         // `full` derives the cut, the epoch and the time from its first argument.
         let numbered = |cut, number| Meta {
             number,
@@ -330,13 +325,10 @@ mod tests {
     #[test]
     fn a_snapshot_that_lacks_allocations_is_not_passed_over() {
         let folder = tempfile::tempdir().unwrap();
-        let mut table = SavedTable::default();
+        let table = [];
         write(folder.path(), full(1, 8), Some(&table));
         write(folder.path(), full(2, 8), None);
         assert!(refusal(folder.path()).contains("has no names"));
-        table.missing.push(MissingAllocation::Named("grid".into()));
-        write(folder.path(), full(3, 8), Some(&table));
-        assert!(refusal(folder.path()).contains("\"grid\" was made, replaced or freed"));
     }
 
     #[test]
@@ -353,10 +345,7 @@ mod tests {
             is_leased: false,
             extents: Vec::new(),
         };
-        let table = SavedTable {
-            allocations: vec![allocation],
-            missing: Vec::new(),
-        };
+        let table = [allocation];
         for (poisoned, needed) in [(6, 1), (7, 8)] {
             let mut writer = begin(folder.path(), full(poisoned as u8, 8), Some(&table));
             let range = poisoned * BLOCK_SIZE..(poisoned + 1) * BLOCK_SIZE;

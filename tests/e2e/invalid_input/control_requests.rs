@@ -23,6 +23,11 @@ pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
             control::encode(&CutPrepare { cut }),
         ),
         (
+            Kind::CutPause,
+            Role::Node,
+            control::encode(&CutPrepare { cut }),
+        ),
+        (
             Kind::CutSwitch,
             Role::Node,
             control::encode(&CutSwitch { cut, epoch: 9 }),

@@ -62,6 +62,7 @@ impl Attacker {
         let (kind, body) = match values.random.u8(..24) {
             0 if values.random.bool() => (Kind::CutDrain, encode(&values.any::<CutPrepare>())),
             0 => (Kind::CutPrepare, encode(&values.any::<CutPrepare>())),
+            1 if values.random.bool() => (Kind::CutPause, encode(&values.any::<CutPrepare>())),
             1 => (Kind::CutSwitch, encode(&values.any::<CutSwitch>())),
             2 => (Kind::CutSync, encode(&values.any::<CutSync>())),
             3 => (Kind::CutRelease, encode(&values.any::<CutRelease>())),

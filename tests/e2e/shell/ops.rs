@@ -581,8 +581,8 @@ fn a_snapshot_contains_exactly_the_earlier_lines() {
     shell.ok(json!({"op": "write", "addr": K - 3, "text": "before"}));
     let created = shell.ok(json!({"op": "snapshot"}));
     shell.ok(json!({"op": "write", "addr": K - 3, "text": "after!"}));
-    let fields = "allocations bytes cut file_bytes full hold_us poisoned_blocks missing \
-                  missing_count name outcome path took_us";
+    let fields = "allocations bytes cut file_bytes full hold_us poisoned_blocks name outcome path \
+                  took_us";
     assert_eq!(
         field_names(&created),
         fields.split_whitespace().collect(),

@@ -5,8 +5,8 @@
 use std::fmt::Debug;
 
 use mcomp_wire::control::{
-    Abandoned, Activity, ByteCounters, Counters, CutEnd, CutLog, CutPrepare, CutPrepared,
-    CutRelease, CutReleased, CutSwitch, CutSync, GetActivity, Hello, ListedSnapshot, RestoreAbort,
+    Abandoned, Activity, ByteCounters, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease,
+    CutReleased, CutSwitch, CutSync, CutSynced, GetActivity, Hello, ListedSnapshot, RestoreAbort,
     RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCollect, SnapshotCollected,
     SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison, SnapshotProgress,
     SnapshotRead, SnapshotterStatus, SocketUsers, Welcome, decode, encode, features,
@@ -97,8 +97,9 @@ messages! {
     "cut_prepared" CutPrepared = CutPrepared { epoch: 4, segment: ID, restore_epoch: 300, has_all_blocks: true },
     "cut_switch" CutSwitch = CutSwitch { cut: ID, epoch: 5 },
     "cut_settle" CutSync = CutSync { cut: ID, homes: vec![0, 300] },
+    "cut_synced" CutSynced = CutSynced { zeroed: 7, applied: 300 },
     "cut_release" CutRelease = CutRelease { cut: ID },
-    "cut_released" CutReleased = CutReleased { held_us: 1234, log: CutLog { ready: 7, first: 8, last: 9 } },
+    "cut_released" CutReleased = CutReleased { held_us: 1234 },
     "cut_end" CutEnd = CutEnd { cut: ID, failure: Some("the disk is full".into()) },
     "restore_begin" RestoreBegin = RestoreBegin { restore: ID },
     "restore_end" RestoreEnd = RestoreEnd { restore: ID, restore_epoch: 300 },
@@ -233,8 +234,6 @@ fn a_snapshot() -> SnapshotCreated {
         hold_us: 900,
         took_us: 3_000_000,
         allocations: Some(20),
-        missing_count: 1,
-        missing: vec!["table".into()],
         poisoned_blocks: 3,
     }
 }

@@ -6,8 +6,7 @@ use std::path::Path;
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
     BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac,
-    Meta, MissingAllocation, Parent, RangeContents, SavedAllocation, SavedTable, ServerRecord,
-    SnapshotFile, SnapshotWriter,
+    Meta, Parent, RangeContents, SavedAllocation, ServerRecord, SnapshotFile, SnapshotWriter,
 };
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -93,11 +92,12 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
             .map(|allocations| allocations.len() as u64),
         snapshot.allocation_count()
     );
-    let table = allocations.map(|allocations| SavedTable {
-        allocations,
-        missing: snapshot.missing().to_vec(),
-    });
-    let mut writer = begin(&dir, snapshot.meta(), mac.is_signed(), table.as_ref());
+    let mut writer = begin(
+        &dir,
+        snapshot.meta(),
+        mac.is_signed(),
+        allocations.as_deref(),
+    );
     for chunk in chunks {
         let from = (chunk.offset + CHUNK_HEADER_BYTES) as usize;
         let stored = bytes[from..from + chunk.stored as usize].to_vec();
@@ -338,8 +338,8 @@ fn facts() -> (Meta, Meta) {
     (full, incremental)
 }
 
-/// An allocation without optional fields, one with all of them, and both kinds of missing ones.
-fn allocations() -> SavedTable {
+/// An allocation without optional fields, and one with all of them.
+fn allocations() -> Vec<SavedAllocation> {
     let (labels, is_orphan) = (Vec::new(), false);
     let bare = SavedAllocation {
         addr: 0,
@@ -368,13 +368,7 @@ fn allocations() -> SavedTable {
         is_leased: false,
         extents: Vec::new(),
     };
-    SavedTable {
-        allocations: vec![bare, whole],
-        missing: vec![
-            MissingAllocation::At(0x10),
-            MissingAllocation::Named("gone".into()),
-        ],
-    }
+    vec![bare, whole]
 }
 
 /// The key of these files.
@@ -386,7 +380,7 @@ fn begin(
     dir: &Dir,
     meta: &Meta,
     is_signed: bool,
-    allocations: Option<&SavedTable>,
+    allocations: Option<&[SavedAllocation]>,
 ) -> SnapshotWriter {
     let keys = is_signed.then(keys);
     SnapshotWriter::begin(dir, meta.clone(), keys.as_ref(), allocations)
@@ -403,7 +397,7 @@ fn written_with(
     meta: &Meta,
     chunks: &[(u64, &[u8])],
     is_signed: bool,
-    allocations: Option<&SavedTable>,
+    allocations: Option<&[SavedAllocation]>,
 ) -> Vec<u8> {
     let folder = scratch();
     let mut writer = begin(

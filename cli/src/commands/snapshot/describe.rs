@@ -12,7 +12,7 @@ use mcomp_snapshot::file::{
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
-use super::{missing_text, poisoned_text};
+use super::poisoned_text;
 use crate::output::{count, table};
 
 /// Formats the table for `mcomp snapshot ls`. The newest snapshot comes last, so that it ends up
@@ -110,9 +110,6 @@ pub(super) fn show_text(
         ),
         ("file size", BinaryBytes(snapshot.file_bytes()).to_string()),
     ];
-    if let Some(missing) = missing_text(snapshot.missing(), snapshot.missing().len()) {
-        facts.push(("missing", missing));
-    }
     if let Some(poisoned) = poisoned_text(snapshot.poisoned_blocks().count()) {
         facts.push(("poisoned", poisoned));
     }
@@ -164,7 +161,6 @@ pub(super) fn show_json(
         "chunks": snapshot.chunks().len(),
         "allocations": snapshot.allocation_count(),
         "names": snapshot.allocation_count().map(|_| names.keys().collect::<Vec<_>>()),
-        "missing": snapshot.missing().iter().map(ToString::to_string).collect::<Vec<_>>(),
         "poisoned_blocks": snapshot.poisoned_blocks().count(),
         "poisoned_ranges": poisoned_json(snapshot),
         "allocations_end": snapshot.allocation_count().map(|_| snapshot.allocations_end()),

@@ -447,6 +447,26 @@ fn a_leader_that_dies_during_the_cut_loses_no_name() {
     assert_same(&saved.contents(&cluster), &expected.into());
 }
 
+/// A resume drops leased allocations, but keeps other orphans.
+#[test]
+fn a_lease_that_ends_after_the_cut_is_saved_as_a_lease() {
+    let mut cluster = setup(1, 1).start_servers();
+    let network = cluster.start_snapshotters_behind_network();
+    let session = session(&cluster);
+    let leased = AllocationSpec {
+        lease_ms: Some(600_000),
+        ..spec(Some("leased"))
+    };
+    let leased = session.allocate(leased).expect("an allocation");
+    let lease = leased.lease.expect("a lease");
+    let saved = Saved::create_with_change(&cluster, &network, Step::Released, || {
+        session.release(lease.id).expect("it is released");
+    });
+    let file = SnapshotFile::open(&saved.path).expect("a snapshot");
+    let table = file.allocation_table().expect("it is read");
+    assert!(table.expect("an allocation table")[0].is_leased);
+}
+
 /// The servers drop the oldest changes, so the master makes another cut.
 #[test]
 fn too_many_changes_after_the_cut_lose_no_name() {

@@ -10,7 +10,8 @@
 use std::collections::BTreeMap;
 use std::ops::Deref;
 
-use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
+use mcomp_wire::meta::{Allocation, AllocationChange, Lease};
+use uuid::Uuid;
 
 use crate::records::AllocationEntry;
 
@@ -113,7 +114,7 @@ impl AllocationMap {
             let before = change
                 .before
                 .as_deref()
-                .map(|entry| without_lease(addr, entry));
+                .map(|entry| as_allocation(addr, entry));
             AllocationChange {
                 index,
                 addr,
@@ -168,48 +169,23 @@ impl Change {
     }
 }
 
-/// Converts a saved allocation to its wire form. We don't save leases, so a leased allocation is
-/// reported as an orphan, which is also what a restore would make of it.
-fn without_lease(addr: u64, entry: &AllocationEntry) -> Allocation {
-    let AllocationEntry {
-        size,
-        capacity,
-        generation,
-        name,
-        owner,
-        lease,
-        labels,
-        created_ms,
-        zeroed,
-        extents,
-    } = entry.clone();
-    let owner = if lease.is_some() {
-        Owner::Orphaned
-    } else {
-        owner
-    };
-    let ready_at = zeroed
-        .iter()
-        .map(|(_, index)| *index)
-        .max()
-        .unwrap_or_default();
-    Allocation {
-        addr,
-        size,
-        capacity,
-        generation,
-        name,
-        owner,
-        lease: None,
-        labels,
-        created_ms,
-        ready_at,
-        extents,
-    }
+/// Converts a saved allocation to its wire form. We don't save the state of leases, and a snapshot
+/// only records whether there was one, so a lease is reported with all fields zero.
+fn as_allocation(addr: u64, entry: &AllocationEntry) -> Allocation {
+    let lease = entry.lease.map(|_| Lease {
+        id: Uuid::nil(),
+        fence: 0,
+        deadline_ms: 0,
+        remaining_ms: 0,
+        shared: false,
+    });
+    entry.report(addr, lease, entry.zeroed_at())
 }
 
 #[cfg(test)]
 mod tests {
+    use mcomp_wire::meta::Owner;
+
     use super::*;
 
     fn entry(generation: u64) -> Box<AllocationEntry> {

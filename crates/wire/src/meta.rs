@@ -933,8 +933,8 @@ pub struct AllocationChange {
     pub index: u64,
     /// The allocation's start address.
     pub addr: u64,
-    /// The allocation as it was before the change, or `None` if it didn't exist. A leased
-    /// allocation is reported as it would be after a restore: orphaned, and without its lease.
+    /// The allocation as it was before the change, or `None` if it didn't exist. If it had a
+    /// lease, all fields of that lease are zero.
     pub before: Option<Allocation>,
 }
 

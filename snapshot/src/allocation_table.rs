@@ -209,23 +209,49 @@ mod tests {
         }
     }
 
+    #[derive(Clone, Copy, Debug, PartialEq)]
+    enum Mistake {
+        NothingIsUndone,
+        MemoryIsAlwaysReady,
+    }
+
     /// Tries all histories of four commands on two addresses, with every position of the cut.
-    #[test]
-    fn the_table_is_that_of_the_cut_or_an_error() {
+    fn is_always_right(mistake: Option<Mistake>) -> bool {
         for tables in histories() {
             for index in 1..=COMMANDS {
                 // The second server is one entry late.
-                let position = LogPosition {
+                let mut position = LogPosition {
                     index,
                     zeroed: vec![index, index - 1],
                     k: K,
                 };
+                let mut history = read(&tables, index);
+                match mistake {
+                    Some(Mistake::NothingIsUndone) => history.changes.clear(),
+                    Some(Mistake::MemoryIsAlwaysReady) => position.zeroed.fill(u64::MAX),
+                    None => {}
+                }
                 let at_cut = &tables[index as usize];
                 let is_late = at_cut[1].as_ref().is_some_and(|new| new.ready_at == index);
                 let exact = at_cut.iter().flatten().cloned().map(Into::into).collect();
                 let expected = if is_late { None } else { Some(exact) };
-                assert_eq!(position.table(read(&tables, index)).ok(), expected);
+                if position.table(history).ok() != expected {
+                    return false;
+                }
             }
+        }
+        true
+    }
+
+    #[test]
+    fn the_table_is_that_of_the_cut_or_an_error() {
+        assert!(is_always_right(None));
+    }
+
+    #[test]
+    fn the_histories_find_every_known_mistake() {
+        for mistake in [Mistake::NothingIsUndone, Mistake::MemoryIsAlwaysReady] {
+            assert!(!is_always_right(Some(mistake)), "{mistake:?}");
         }
     }
 

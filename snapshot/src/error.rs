@@ -294,6 +294,12 @@ impl SnapshotError {
                 status,
                 Status::Unavailable | Status::Busy | Status::Stopping | Status::CutAborted
             ),
+            SnapshotError::Cluster(error) => {
+                matches!(
+                    error,
+                    mcomp_client::Error::Unavailable(_) | mcomp_client::Error::Timeout(_)
+                )
+            }
             _ => false,
         }
     }

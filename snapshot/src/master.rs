@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
-use mcomp_config::Config;
+use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::Cancellation;
 use mcomp_wire::control::{
     ExitSnapshot, ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress,
@@ -278,7 +278,8 @@ impl SnapshotAttempt<'_> {
     ///
     /// If we can't get the exact table, we cut again, and fail once the client timeout has passed.
     /// The exception is a cluster whose metadata is unavailable from the start, and might be lost
-    /// for good. We then return `None` for the table, so that at least the memory is saved.
+    /// for good. We then return `None` for the table, so that at least the memory is saved. We
+    /// never do that for a job, whose successor would choose the file and fail to resume from it.
     fn cut_with_allocations(
         &self,
         limit: &Deadline<'_>,
@@ -290,21 +291,24 @@ impl SnapshotAttempt<'_> {
             reason,
         };
         let deadline = Instant::now() + self.config.client().command_timeout;
+        let is_for_job = self.request.exit_kind().is_some() || is_scratch_name(self.config.name());
         let mut attempts = 1;
         loop {
             let cut = self.cut(limit, copiers, metadata)?;
-            let Some(position) = cut.position() else {
-                if self.request.exit_kind().is_some() {
+            let reason = match cut.position() {
+                Some(position) => match position.read_table(metadata) {
+                    Ok(table) => return Ok((cut, Some(table))),
+                    Err(error) => error.to_string(),
+                },
+                None if attempts == 1 && !is_for_job => {
+                    tracing::warn!("saving a snapshot without the allocations");
+                    return Ok((cut, None));
+                }
+                None => {
                     let reason = "no server returned it: check that a majority of them run";
                     cut.end(Some(reason));
                     return Err(unavailable(reason.to_owned()));
                 }
-                tracing::warn!("saving a snapshot without the allocations");
-                return Ok((cut, None));
-            };
-            let reason = match position.read_table(metadata) {
-                Ok(table) => return Ok((cut, Some(table))),
-                Err(error) => error.to_string(),
             };
             cut.end(Some(&reason));
             if attempts >= MAX_CUTS && Instant::now() >= deadline {
@@ -319,6 +323,9 @@ impl SnapshotAttempt<'_> {
     /// Performs the cut on all servers. We retry if they time out, because that only costs clients
     /// another brief pause. By contrast, a failed copy is never retried, since it would probably
     /// fail again.
+    ///
+    /// While a replica is down, the pause includes a query of the metadata, which can be slow for a
+    /// while. So with replicas we go on until the client timeout, with a delay between attempts.
     fn cut(
         &self,
         limit: &Deadline<'_>,
@@ -326,12 +333,20 @@ impl SnapshotAttempt<'_> {
         metadata: &Cluster,
     ) -> Result<CutCoordinator, SnapshotError> {
         let can_copy = |server: u32| copiers.get(server as usize).is_some_and(Option::is_some);
+        let deadline = Instant::now() + self.config.client().command_timeout;
         let mut attempts = 1;
         loop {
-            match CutCoordinator::make(&self.config, metadata, limit, can_copy) {
-                Err(error) if is_worth_retrying(&error) && attempts < MAX_CUTS => attempts += 1,
+            let error = match CutCoordinator::make(&self.config, metadata, limit, can_copy) {
+                Err(error) if is_worth_retrying(&error) => error,
                 made => return made,
+            };
+            if attempts >= MAX_CUTS {
+                if self.config.replicas() == 1 || Instant::now() >= deadline {
+                    return Err(error);
+                }
+                std::thread::sleep(RESTART_DELAY);
             }
+            attempts += 1;
             limit.check()?;
         }
     }

@@ -340,7 +340,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "client",
         "transport",
-        "credentials outage reconnect_epoch retry_ids scattered segment staging | connector \
+        "outage reconnect_epoch retry_ids scattered segment staging | credentials | connector \
          request | abandoned connection seed | metadata_pool server_list | pool | \
          pipeline servers | transfer",
     ),

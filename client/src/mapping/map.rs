@@ -379,8 +379,14 @@ impl Cluster {
         let Some(fence) = self.fence() else {
             return Ok(());
         };
-        // A token doesn't say what it belongs to, so we look for a lease with its ID.
-        if self.allocation_leased(fence.id)?.is_some() {
+        // A token doesn't say what it belongs to, so we look for a lease with its ID. A handle
+        // usually knows that lease already.
+        let own_lease = self
+            .allocation()
+            .and_then(|allocation| allocation.lease.as_ref());
+        if own_lease.is_some_and(|lease| lease.id == fence.id)
+            || self.allocation_leased(fence.id)?.is_some()
+        {
             return Ok(());
         }
         Err(Error::Usage(

@@ -11,12 +11,13 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
 
-use arc_swap::ArcSwap;
+use arc_swap::{ArcSwap, ArcSwapOption};
 use mcomp_net::auth::{Keyring, PublicKey};
 use mcomp_net::tls::Tls;
 use mcomp_net::{ServerTrust, in_effect};
 
 use crate::Error;
+use crate::transport::outage::warn;
 
 /// The keys of a client whose cluster has a secret.
 #[derive(Debug)]
@@ -24,6 +25,8 @@ pub(crate) struct ClientCredentials {
     /// The secret file. The path is absolute, because the program might change its directory.
     path: PathBuf,
     latest: ArcSwap<CredentialSet>,
+    /// The last version of the file that we have reported as unusable.
+    reported: ArcSwapOption<FileVersion>,
 }
 
 /// The contents of the secret file at one point in time.
@@ -57,6 +60,7 @@ impl ClientCredentials {
         Ok(ClientCredentials {
             path: absolute(path).unwrap_or_else(|_| path.to_owned()),
             latest: ArcSwap::from_pointee(CredentialSet::new(version, keyring, encrypt)),
+            reported: ArcSwapOption::empty(),
         })
     }
 
@@ -74,7 +78,13 @@ impl ClientCredentials {
         let keyring = match in_effect::keyring(&self.path) {
             Ok(keyring) => keyring,
             Err(error) => {
-                tracing::debug!(%error, "keeping the previous keys");
+                // An operator who has replaced the file believes that the old keys are gone.
+                let is_replaced = version.is_some() && version != previous.version;
+                if is_replaced
+                    && self.reported.swap(version.map(Arc::new)).as_deref() != version.as_ref()
+                {
+                    warn(&format!("still using the previous keys, because {error}"));
+                }
                 return previous;
             }
         };

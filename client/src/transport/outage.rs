@@ -180,11 +180,18 @@ impl OutagePolicy {
         if !is_first {
             return;
         }
-        let message = format!("waiting for up to {:?}, because {reason}", self.timeout);
-        if tracing::enabled!(tracing::Level::WARN) {
-            tracing::warn!("{message}");
-        } else {
-            mcomp_pager::say(&message);
-        }
+        warn(&format!(
+            "waiting for up to {:?}, because {reason}",
+            self.timeout
+        ));
+    }
+}
+
+/// Logs a warning, or prints it to stderr if the program has no subscriber that wants it.
+pub(crate) fn warn(message: &str) {
+    if tracing::enabled!(tracing::Level::WARN) {
+        tracing::warn!("{message}");
+    } else {
+        mcomp_pager::say(message);
     }
 }

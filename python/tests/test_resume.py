@@ -125,6 +125,17 @@ ENDINGS = {
         START + HANDLER.format(None) + "signal.set_wakeup_fd(-1)\n" + SIGTERM,
         False,
     ),
+    "handler of asyncio": (
+        START + "import asyncio\nasync def main():\n"
+        " asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, int)\n"
+        f" {SIGTERM}asyncio.run(main())",
+        False,
+    ),
+    "error at the prompt": (START + "import code\ncode.InteractiveConsole().push('1 / 0')", False),
+    "daemonic worker": (
+        START + "multiprocessing.Process(target=signal.pause, daemon=True).start()",
+        False,
+    ),
     "process left": (START + "left = subprocess.Popen('cat', stdin=subprocess.PIPE)", False),
 }
 

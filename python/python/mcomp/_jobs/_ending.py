@@ -7,6 +7,10 @@ in doubt we say no, which at worst makes the next job repeat the steps since its
 from __future__ import annotations
 
 import contextlib
+
+# Its exit handler terminates daemonic workers. Handlers run in reverse order of registration, so
+# this import lets a cluster close first, and see that the workers were still running.
+import multiprocessing.util  # noqa: F401
 import opcode
 import os
 import signal
@@ -41,6 +45,7 @@ class Ending:
 
     def __init__(self) -> None:
         self._script = _outermost_frame()
+        self._earlier_error = _last_error()
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._is_watching = _swap_wakeup_fd(-1, self._writer)
         _open.add(self)
@@ -49,6 +54,8 @@ class Ending:
         """Return whether the program has finished its work. `error` is what it is raising."""
         if isinstance(error, SystemExit) and error.code in (None, 0):
             error = None
+        if _last_error() is not self._earlier_error:
+            return False
         return error is None and not self._has_script_failed() and not self._was_signaled()
 
     def close(self) -> None:
@@ -80,10 +87,10 @@ class Ending:
             caught = os.read(self._reader, 1 << 20)
         if not _STOP_SIGNALS.isdisjoint(caught):
             return True
-        # The pipe might have missed a signal if it was full, or if asyncio has taken its place.
-        is_registered = self._is_watching and _swap_wakeup_fd(self._writer, self._writer)
-        if is_registered and len(caught) < _PIPE_BYTES_MIN:
-            return False
+        if self._is_watching and threading.current_thread() is threading.main_thread():
+            # The pipe might have missed a signal if it was full, or if asyncio has taken its place.
+            return len(caught) >= _PIPE_BYTES_MIN or not _swap_wakeup_fd(self._writer, self._writer)
+        # We can't rely on the pipe, so any handler might have run.
         harmless = (signal.SIG_DFL, signal.SIG_IGN, signal.default_int_handler)
         for number in _STOP_SIGNALS:
             handler = signal.getsignal(number)
@@ -94,6 +101,11 @@ class Ending:
 
 
 _open: set[Ending] = set()
+
+
+def _last_error() -> object:
+    """Return the last exception that an interactive session has printed and survived, if any."""
+    return getattr(sys, "last_value", None)
 
 
 def _outermost_frame() -> FrameType | None:

@@ -6,11 +6,15 @@
 //! and the cluster time never runs ahead of real time.
 //!
 //! Clients cannot renew anything while there is no leader, though. Leaderless time therefore counts
-//! only up to [`GRACE_MS`] before the next deadline, which gives clients a chance to renew.
+//! only up to [`GRACE_MS`] before the next deadline, which gives clients a chance to renew. The
+//! same holds while the leader itself is stalled, because a lone voter is never deposed for that.
 
 /// Time without a leader stops counting this long before the next lease or session deadline, so
 /// that clients can catch up on their renewals once there is a leader again.
 const GRACE_MS: u64 = 2000;
+
+/// A leader that hasn't read its clock for this long was stopped or blocked, and has served nobody.
+const STALL_MS: u64 = 1000;
 
 /// This server's view of the cluster time: exact on the leader, an estimate elsewhere.
 #[derive(Clone, Copy, Debug)]
@@ -62,6 +66,25 @@ impl Clock {
             self.applied.at_ms = local_ms;
         }
         self.local_ms = self.local_ms.max(local_ms);
+    }
+
+    /// Like [`Clock::set`], for a caller that reads its clock at least once per tick. If we are the
+    /// leader and were stalled, that time counts only up to the grace period before
+    /// `next_expiry_ms`.
+    pub(crate) fn set_polled(
+        &mut self,
+        local_ms: u64,
+        next_expiry_ms: impl FnOnce() -> Option<u64>,
+    ) {
+        let gap_ms = local_ms.saturating_sub(self.local_ms);
+        if gap_ms >= STALL_MS
+            && let Some(before_ms) = self.leader_ms()
+            && let Some(expiry_ms) = next_expiry_ms()
+        {
+            let latest_ms = expiry_ms.saturating_sub(GRACE_MS).max(before_ms);
+            self.leading_since = Some((latest_ms.min(before_ms + gap_ms), local_ms));
+        }
+        self.set(local_ms);
     }
 
     pub(crate) fn local_ms(&self) -> u64 {
@@ -174,6 +197,20 @@ mod tests {
             50_900,
             "the deadline was close before"
         );
+    }
+
+    #[test]
+    fn a_stall_of_the_leader_leaves_time_for_renewals() {
+        let time_after = |gap_ms: u64, expiry_ms| {
+            let mut leader = follower();
+            leader.start_leading(None);
+            leader.set_polled(1900 + gap_ms, || Some(expiry_ms));
+            leader.leader_ms().unwrap()
+        };
+        assert_eq!(time_after(100, 50_950), 51_000, "that is no stall");
+        assert_eq!(time_after(3000, 60_000), 53_900);
+        assert_eq!(time_after(20_000, 60_000), 58_000);
+        assert_eq!(time_after(20_000, 51_000), 50_900, "time never goes back");
     }
 
     #[test]

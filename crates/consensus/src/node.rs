@@ -347,6 +347,14 @@ impl Node {
         self.clock.set(local_ms);
     }
 
+    /// Like [`Node::set_time`], for a caller that does this at least every [`TICK_MS`]. A much
+    /// longer gap then means that this server was stalled, which must not make its clients'
+    /// sessions expire.
+    pub fn poll_time(&mut self, local_ms: u64) {
+        let next_expiry_ms = || self.state.next_expiry_ms();
+        self.clock.set_polled(local_ms, next_expiry_ms);
+    }
+
     /// Advances the node's timers. Call this every [`TICK_MS`] milliseconds.
     pub fn tick(&mut self) {
         self.ticks += 1;

@@ -279,7 +279,7 @@ impl Driver {
     /// Replays the committed entries from the log on disk. This must happen before we serve
     /// clients, so that fencing tokens that were stale before the restart are still rejected.
     pub(super) fn begin(&mut self) -> Result<(), MetadataError> {
-        self.node.set_time(boot_time_ms());
+        self.node.poll_time(boot_time_ms());
         self.version
             .record(&self.path, self.node.state().members().version)?;
         self.apply(ApplyBatch::full_state(self.node.state()));
@@ -365,13 +365,13 @@ impl Driver {
             return None;
         }
         let mut queries = Vec::new();
-        self.node.set_time(boot_time_ms());
+        self.node.poll_time(boot_time_ms());
         let first = match events.recv_timeout(self.idle_time()) {
             Ok(event) => Some(event),
             Err(RecvTimeoutError::Timeout) => None,
             Err(RecvTimeoutError::Disconnected) => return None,
         };
-        self.node.set_time(boot_time_ms());
+        self.node.poll_time(boot_time_ms());
         for event in first.into_iter().chain(events.try_iter()).take(MAX_EVENTS) {
             match event {
                 DriverEvent::Stop => return None,
@@ -807,7 +807,7 @@ impl Driver {
         self.store = Some(store);
         self.unsaved = None;
         self.transport.connector().set_disk(self.node.peer().disk);
-        self.node.set_time(boot_time_ms());
+        self.node.poll_time(boot_time_ms());
         let committed = self.node.advance();
         self.accept(committed)
     }

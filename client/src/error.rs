@@ -296,6 +296,7 @@ impl Error {
         match self {
             Error::Cancelled(_) => Error::Cancelled(Outcome::Unknown),
             unknown @ Error::Unknown(_) => unknown,
+            Error::Unavailable(error) if error.server == label.server => Error::Unknown(error),
             error => Error::Unknown(label.error_with(error.server_cause(), error.to_string())),
         }
     }

@@ -387,8 +387,9 @@ def test_every_call_survives_a_restart(tmp_path, replicas, how, pause):
 
 def test_a_long_wait_says_why_and_obeys_ctrl_c(tmp_path):
     code = (
-        "array = mcomp.connect(sys.argv[1], timeout=3600).create(sys.argv[2], 1, 'i8')\n"
-        "array[0] = 1\nprint()\ninput()\narray[0] = 2"
+        "cluster = mcomp.connect(sys.argv[1], timeout=3600)\n"
+        "array = cluster.create(sys.argv[2], 1, 'i8')\n"
+        "with cluster.lock(sys.argv[2]):\n array[0] = 1\n print()\n input()\n array[0] = 2"
     )
     with Servers(tmp_path, 1) as servers:
         outages = {
@@ -407,6 +408,17 @@ def test_a_long_wait_says_why_and_obeys_ctrl_c(tmp_path):
                 assert "KeyboardInterrupt\n" in process.stderr
                 servers.processes["server", 0].send_signal(signal.SIGCONT)
                 assert process.wait(TIMEOUT) == -signal.SIGINT
+
+
+def test_a_session_outlives_a_long_freeze_of_the_only_server(tmp_path):
+    with Servers(tmp_path, 1) as servers, mcomp.connect(servers.config) as client:
+        array = client.create("array", 1, lifetime="process")
+        with client.lock("lock"):
+            stop(servers.processes["server", 0])
+            # This outlasts a session without heartbeats. There is no event to wait for.
+            time.sleep(11)
+            servers.processes["server", 0].send_signal(signal.SIGCONT)
+        assert array[0] == 0
 
 
 def test_calls_do_not_wait_for_a_scratch_cluster_that_has_ended():

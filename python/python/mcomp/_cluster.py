@@ -788,8 +788,10 @@ class Cluster:
         lock = acquire_lock(self._core, name, timeout)
         try:
             yield Held._from_client(Client(lock.cluster))
-        finally:
-            _release(lock, name)
+        except BaseException:
+            lock.discard()
+            raise
+        _release(lock, name)
 
     def barrier(self, name: str, parties: int, *, wait: float = 3600) -> int:
         """Block until `parties` threads or processes have reached the barrier with this name.

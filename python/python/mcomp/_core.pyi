@@ -201,6 +201,7 @@ class Lock:
 
     cluster: Cluster | None
     def release(self) -> None: ...
+    def discard(self) -> None: ...
 
 @final
 class SoftReference:

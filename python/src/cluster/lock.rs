@@ -22,6 +22,11 @@ impl Lock {
             cluster,
         }
     }
+
+    fn take(&self) -> Option<mcomp_client::Lock> {
+        let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
+        lock.take()
+    }
 }
 
 #[pymethods]
@@ -37,14 +42,19 @@ impl Lock {
 
     /// Releases the lock. Further calls do nothing.
     fn release(&self, py: Python<'_>) -> PyResult<()> {
-        let lock = self
-            .lock
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .take();
-        match lock {
+        match self.take() {
             Some(lock) => call(py, || lock.unlock()),
             None => Ok(()),
         }
+    }
+
+    /// Releases the lock while an exception propagates. This neither waits for an outage to end nor
+    /// reports a failure, because the session keeps trying in the background.
+    fn discard(&self, py: Python<'_>) -> PyResult<()> {
+        let lock = self.take();
+        call(py, || {
+            drop(lock);
+            Ok(())
+        })
     }
 }

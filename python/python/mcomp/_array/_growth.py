@@ -122,7 +122,7 @@ def new_rows(
         try:
             # Unlike the array's name, its generation survives a rename and is never reused.
             lock = acquire_lock(handle, f"mcomp.append/{generation}", None)
-            cleanup.callback(_release, lock)
+            cleanup.callback(lock.discard)
             fenced = lock.cluster
             assert fenced is not None
             start = _checked(fenced.add(offset, 0), capacity, name)
@@ -140,6 +140,7 @@ def new_rows(
             # Even if some rows were written, nobody will ever see them.
             raise _not_added(error, name) from error
         _commit(fenced, offset, start, stop, name)
+        _release(lock)
 
 
 def _check_growth(start: int, stop: int, capacity: View) -> None:

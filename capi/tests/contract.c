@@ -145,8 +145,8 @@ static void a_signal_handler_ends_waits(void) {
 static void a_dead_server_raises_no_sigpipe(pid_t server) {
     assert(!mcomp_write(cluster, addr, large, sizeof large) && !kill(server, SIGKILL));
     while (!kill(server, 0)) sched_yield();
-    int code = mcomp_write(cluster, addr, large, sizeof large);
-    assert(code == MCOMP_UNAVAILABLE || code == MCOMP_UNKNOWN);
+    /* The scratch cluster restarts the server, and the write waits for that. */
+    assert(!mcomp_write(cluster, addr, large, sizeof large));
 }
 
 int main(int argc, char **argv) {

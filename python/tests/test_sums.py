@@ -51,8 +51,8 @@ def add(process):
         shared.add_at(every, 1)
         with mcomp.batch() as batch:
             batch.add_at(shared, bins, values)
-            batch.get(shared, every)
             batch.add_at(shared, every, 2)
+            batch.get(shared, every)
         np.add.at(own, bins, values)
         own[every] += 3
         calls += 1

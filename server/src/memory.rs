@@ -136,7 +136,10 @@ impl Memory {
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         let execution = match own.progress {
-            Some(progress) => Some(self.begin_execution(progress)?),
+            Some(progress) => match self.segment.begin_execution(progress) {
+                Ok(execution) => Some(execution),
+                Err(reason) => return Err(not_resumable(reason)),
+            },
             None => None,
         };
         let resumable = execution.as_ref();
@@ -171,18 +174,6 @@ impl Memory {
         }
         count_item(request, counters);
         Ok(())
-    }
-
-    /// Starts or resumes a modifying request. Fails if the session's progress record doesn't allow
-    /// that.
-    #[inline]
-    fn begin_execution(&self, progress: Progress) -> Result<Execution<'_>, RequestError> {
-        if progress.request > limits::MAX_RESUMABLE_ID {
-            return Err(id_too_high(progress.request));
-        }
-        self.segment
-            .begin_execution(progress)
-            .map_err(not_resumable)
     }
 
     /// Executes a request of any kind that is allowed inside a batch.
@@ -467,18 +458,18 @@ impl Memory {
         let mut message_bytes = 0;
         let mut writer = None;
         let mut can_resend = execution.is_some() || !Request::Batch(batch).modifies();
-        let mut interruption = None;
         counters.count(Kind::Batch, 0, 0);
-        for (index, (generation, request)) in batch.requests_with_generations().enumerate() {
+        for (index, item) in batch.items().enumerate() {
+            let request = item.request();
             count_item(&request, counters);
             if let Some(execution) = execution {
                 execution.begin_item(index);
             }
-            let is_repeated = || execution.is_some_and(Execution::is_repeated);
             let mut has_failed = false;
+            let mut interruption = None;
             emit_reply_item(request.kind(), out, |out| {
                 let body = out.len();
-                let result = if let Some(Err(error)) = generation.map(check_item) {
+                let result = if let Some(Err(error)) = item.generation.map(check_item) {
                     Err(error)
                 } else if let Request::Write { addr, data } = request {
                     self.write(&mut writer, execution, addr, data)
@@ -489,13 +480,9 @@ impl Memory {
                     if matches!(request, Request::Atomic { .. } | Request::Cas16 { .. }) {
                         // The progress record has no room for the results of a batch's atomics.
                         can_resend = false;
-                        if is_repeated() {
-                            return emit_item_result(
-                                Err(result_lost()),
-                                body,
-                                &mut message_bytes,
-                                out,
-                            );
+                        if execution.is_some_and(Execution::is_repeated) {
+                            let lost = Err(result_lost());
+                            return emit_item_result(lost, body, &mut message_bytes, out);
                         }
                     }
                     self.execute_item(&request, execution, out)
@@ -509,15 +496,7 @@ impl Memory {
                     return Status::Busy;
                 }
                 can_resend = false;
-                let mut error = maybe_partial(error, &request);
-                if request.modifies() {
-                    if is_repeated() {
-                        error.status = Status::Unknown;
-                    }
-                    if let Some(execution) = execution {
-                        execution.reject_item();
-                    }
-                }
+                let error = reject_item(error, &request, execution);
                 emit_item_result(Err(error), body, &mut message_bytes, out)
             });
             if !has_failed {
@@ -628,6 +607,25 @@ impl Memory {
     }
 }
 
+/// Records that a batch item has failed for good, and returns the error to report for it.
+#[cold]
+fn reject_item(
+    error: RequestError,
+    request: &Request<'_>,
+    execution: Option<&Execution<'_>>,
+) -> RequestError {
+    let mut error = maybe_partial(error, request);
+    if let Some(execution) = execution
+        && request.modifies()
+    {
+        if execution.is_repeated() {
+            error.status = Status::Unknown;
+        }
+        execution.reject_item();
+    }
+    error
+}
+
 /// Appends the reply to an atomic request that an earlier execution has applied.
 #[cold]
 fn repeat_atomic_reply(
@@ -667,15 +665,13 @@ fn result_lost() -> RequestError {
 }
 
 #[cold]
-fn id_too_high(id: u64) -> RequestError {
-    let max = limits::MAX_RESUMABLE_ID;
-    let message = format!("request id {id} is above {max}: open a new session");
-    RequestError::new(Status::Malformed, message)
-}
-
-#[cold]
 fn not_resumable(reason: NotResumable) -> RequestError {
     match reason {
+        NotResumable::IdTooHigh => {
+            let max = limits::MAX_RESUMABLE_ID;
+            let message = format!("the request id is above {max}: open a new session");
+            RequestError::new(Status::Malformed, message)
+        }
         NotResumable::Blocked => RequestError::new(
             Status::Busy,
             "the request that this one follows is incomplete: send them again in order",

@@ -431,6 +431,7 @@ impl SessionConnection {
     }
 
     /// Sends all buffered requests.
+    #[inline(always)]
     pub(crate) fn flush(&mut self) -> Result<(), CallError> {
         if self.send_buffer.is_empty() && !self.is_blocked {
             return Ok(());

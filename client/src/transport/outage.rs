@@ -122,17 +122,30 @@ impl OutagePolicy {
     ) -> Result<T, E> {
         // Every call passes through here, so we read the cheaper coarse clock.
         let began_ms = now_ms();
-        loop {
-            match step() {
-                Err(error) if is_outage(&error) => {
-                    let began = Instant::now() - Duration::from_millis(now_ms() - began_ms);
-                    if !self.pause(began, &error).map_err(Error::from)? {
-                        return Err(error);
-                    }
-                }
-                result => return result,
-            }
+        match step() {
+            Ok(value) => Ok(value),
+            Err(error) => self.keep_retrying(began_ms, error, is_outage, step),
         }
+    }
+
+    /// The rest of [`OutagePolicy::retry_while`], after its first attempt has failed with `error`.
+    #[cold]
+    #[inline(never)]
+    fn keep_retrying<T, E: Display + From<Error>>(
+        &self,
+        began_ms: u64,
+        mut error: E,
+        is_outage: impl Fn(&E) -> bool,
+        mut step: impl FnMut() -> Result<T, E>,
+    ) -> Result<T, E> {
+        let began = Instant::now() - Duration::from_millis(now_ms() - began_ms);
+        while is_outage(&error) && self.pause(began, &error).map_err(Error::from)? {
+            error = match step() {
+                Ok(value) => return Ok(value),
+                Err(error) => error,
+            };
+        }
+        Err(error)
     }
 
     /// Pauses before the next attempt of a call that has been failing since `began`, most recently

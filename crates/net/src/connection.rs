@@ -339,6 +339,7 @@ impl Connection {
     }
 
     /// Sends frames that are already fully encoded.
+    #[inline]
     pub fn send_frames(&mut self, frames: &[u8]) -> Result<(), CallError> {
         self.check_server_key()?;
         write_all(

@@ -37,6 +37,7 @@ impl ServerKeyCheck {
     }
 
     /// Fails if a check is due and the key is no longer accepted.
+    #[inline(never)]
     pub(crate) fn run_if_due(&mut self) -> io::Result<()> {
         let now = Instant::now();
         if now < self.due {

@@ -434,7 +434,7 @@ impl Read for Stream {
 }
 
 impl Write for Stream {
-    #[inline]
+    #[inline(always)]
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         match &self.tls {
             Some(tls) => tls.write(self.as_fd(), &[IoSlice::new(bytes)]),

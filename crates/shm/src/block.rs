@@ -90,9 +90,6 @@ impl Segment {
     ///
     /// # Errors
     /// Returns [`NotResumable`] without changing the progress record.
-    ///
-    /// # Panics
-    /// If the request ID exceeds [`mcomp_wire::limits::MAX_RESUMABLE_ID`].
     #[inline]
     pub fn begin_execution(&self, progress: Progress) -> Result<Execution<'_>, NotResumable> {
         Execution::begin(self.map.progress(progress.record), progress)

@@ -63,6 +63,8 @@ impl Progress {
 /// Why a session's progress record doesn't allow a request to be executed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotResumable {
+    /// The request ID exceeds [`limits::MAX_RESUMABLE_ID`].
+    IdTooHigh,
     /// The request's predecessor in the chain is incomplete.
     Blocked,
     /// The record can't tell what became of an earlier execution of the request.
@@ -90,7 +92,9 @@ impl<'a> Execution<'a> {
         record: &'a ProgressRecord,
         progress: Progress,
     ) -> Result<Execution<'a>, NotResumable> {
-        assert!(progress.request <= limits::MAX_RESUMABLE_ID, "{progress:?}");
+        if progress.request > limits::MAX_RESUMABLE_ID {
+            return Err(NotResumable::IdTooHigh);
+        }
         let start = progress.request << POSITION_BITS;
         let word = record.word.load(Relaxed);
         let finished = if word < start {

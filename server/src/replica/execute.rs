@@ -579,7 +579,9 @@ impl Replicas {
     ) {
         let mut message_bytes = 0;
         let mut group = ItemGroup::default();
-        for (index, (generation, request)) in batch.requests_with_generations().enumerate() {
+        for (index, item) in batch.items().enumerate() {
+            let generation = item.generation;
+            let request = item.request();
             let requester = requester.of_item(index);
             if let Some(Err(error)) = generation.map(check_item) {
                 group.push(request, Err(error));

@@ -58,6 +58,17 @@ pub struct BatchItem<'a> {
     pub body: &'a [u8],
 }
 
+impl<'a> BatchItem<'a> {
+    /// Returns the item as a parsed request.
+    ///
+    /// # Panics
+    /// If the item doesn't come from [`BatchItems::parse`].
+    #[inline(always)]
+    pub fn request(&self) -> Request<'a> {
+        Request::parse_single(self.kind, self.body).expect("checked when the batch was parsed")
+    }
+}
+
 impl<'a> BatchItems<'a> {
     /// Parses a batch of requests and validates every item, so that a malformed batch is rejected
     /// before any of it is executed.
@@ -165,6 +176,7 @@ impl<'a> BatchItems<'a> {
     }
 
     /// Iterates over the items.
+    #[inline]
     pub fn items(&self) -> impl Iterator<Item = BatchItem<'a>> + use<'a> {
         let mut rest = self.bytes;
         std::iter::from_fn(move || {
@@ -179,21 +191,7 @@ impl<'a> BatchItems<'a> {
 
     /// Iterates over the items as parsed requests. This must not be called on a reply.
     pub fn requests(&self) -> impl Iterator<Item = Request<'a>> + use<'a> {
-        self.requests_with_generations().map(|(_, request)| request)
-    }
-
-    /// Iterates over the items as parsed requests, each paired with the allocation generation that
-    /// its item carries, if any.
-    pub fn requests_with_generations(
-        &self,
-    ) -> impl Iterator<Item = (Option<Generation>, Request<'a>)> + use<'a> {
-        self.items().map(|item| {
-            (
-                item.generation,
-                Request::parse_single(item.kind, item.body)
-                    .expect("checked when the batch was parsed"),
-            )
-        })
+        self.items().map(|item| item.request())
     }
 }
 

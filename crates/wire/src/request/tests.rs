@@ -508,7 +508,10 @@ fn an_item_may_have_a_generation() {
     );
     let batch = BatchItems::parse(&items).unwrap();
     assert_eq!(
-        batch.requests_with_generations().collect::<Vec<_>>(),
+        batch
+            .items()
+            .map(|item| (item.generation, item.request()))
+            .collect::<Vec<_>>(),
         [(None, read), (generation, write)]
     );
     assert_eq!(Request::Batch(batch).newest_generation(), generation);

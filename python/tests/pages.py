@@ -187,6 +187,8 @@ def run(page, cleanup):
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     # Another program may be using the port of Dask's dashboard.
     os.environ["PYTHONWARNINGS"] = "ignore:Port 8787"
+    # A Dask worker logs an error if its heartbeat coincides with the shutdown of its scheduler.
+    os.environ["DASK_LOGGING"] = repr({"distributed.worker": "critical"})
     # The reader has no cluster yet. An inherited variable could make us purge a real one.
     for name in list(os.environ):
         if name.startswith("MCOMP_") and not name.startswith("MCOMP_TEST_"):

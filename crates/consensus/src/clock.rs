@@ -15,6 +15,9 @@ const GRACE_MS: u64 = 2000;
 
 /// A leader that hasn't read its clock for this long was stopped or blocked, and has served nobody.
 const STALL_MS: u64 = 1000;
+/// How much of a stall always counts, so that deadlines still pass if the leader stalls all the
+/// time.
+const MIN_COUNTED_MS: u64 = 250;
 
 /// This server's view of the cluster time: exact on the leader, an estimate elsewhere.
 #[derive(Clone, Copy, Debug)]
@@ -81,7 +84,9 @@ impl Clock {
             && let Some(before_ms) = self.leader_ms()
             && let Some(expiry_ms) = next_expiry_ms()
         {
-            let latest_ms = expiry_ms.saturating_sub(GRACE_MS).max(before_ms);
+            let latest_ms = expiry_ms
+                .saturating_sub(GRACE_MS)
+                .max(before_ms + MIN_COUNTED_MS);
             self.leading_since = Some((latest_ms.min(before_ms + gap_ms), local_ms));
         }
         self.set(local_ms);
@@ -210,7 +215,7 @@ mod tests {
         assert_eq!(time_after(100, 50_950), 51_000, "that is no stall");
         assert_eq!(time_after(3000, 60_000), 53_900);
         assert_eq!(time_after(20_000, 60_000), 58_000);
-        assert_eq!(time_after(20_000, 51_000), 50_900, "time never goes back");
+        assert_eq!(time_after(20_000, 51_000), 51_150, "time always advances");
     }
 
     #[test]

@@ -132,8 +132,14 @@ ENDINGS = {
         False,
     ),
     "error at the prompt": (START + "import code\ncode.InteractiveConsole().push('1 / 0')", False),
+    "worker that is joined at exit": (
+        START + "import time\nmultiprocessing.Process(target=time.sleep, args=[1]).start()",
+        True,
+    ),
     "daemonic worker": (
-        START + "multiprocessing.Process(target=signal.pause, daemon=True).start()",
+        START + "started = multiprocessing.Semaphore(0)\n"
+        "work = lambda: (started.release(), signal.pause())\n"
+        "multiprocessing.Process(target=work, daemon=True).start()\nstarted.acquire()",
         False,
     ),
     "process left": (START + "left = subprocess.Popen('cat', stdin=subprocess.PIPE)", False),

@@ -7,10 +7,6 @@ in doubt we say no, which at worst makes the next job repeat the steps since its
 from __future__ import annotations
 
 import contextlib
-
-# Its exit handler terminates daemonic workers. Handlers run in reverse order of registration, so
-# this import lets a cluster close first, and see that the workers were still running.
-import multiprocessing.util  # noqa: F401
 import opcode
 import os
 import signal
@@ -46,15 +42,31 @@ class Ending:
     def __init__(self) -> None:
         self._script = _outermost_frame()
         self._earlier_error = _last_error()
+        self._has_left_workers = False
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
         self._is_watching = _swap_wakeup_fd(-1, self._writer)
         _open.add(self)
+
+    def watch_workers(self) -> None:
+        """Notice daemonic workers that `multiprocessing` terminates when the program exits.
+
+        Call this after registering the cluster's exit handler. The import can register another one,
+        which then runs first, and waits for the other workers while the cluster still exists.
+        """
+        import multiprocessing.util
+
+        def look() -> None:
+            workers = multiprocessing.active_children()
+            self._has_left_workers = any(worker.daemon for worker in workers)
+
+        # The priority must exceed that with which a pool is terminated.
+        multiprocessing.util.Finalize(self, look, exitpriority=100)
 
     def is_clean(self, error: BaseException | None) -> bool:
         """Return whether the program has finished its work. `error` is what it is raising."""
         if isinstance(error, SystemExit) and error.code in (None, 0):
             error = None
-        if _last_error() is not self._earlier_error:
+        if self._has_left_workers or _last_error() is not self._earlier_error:
             return False
         return error is None and not self._has_script_failed() and not self._was_signaled()
 

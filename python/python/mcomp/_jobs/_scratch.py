@@ -193,6 +193,8 @@ class Scratch(Cluster):
             self._end = stack.pop_all()
         _running.append(self)
         atexit.register(self.close)
+        if self._ending is not None:
+            self._ending.watch_workers()
 
     def _share(self, stack: contextlib.ExitStack, launcher: Launcher, spec: LaunchSpec) -> None:
         """Make this cluster the default in the Dask and Ray workers, until `stack` is closed."""

@@ -310,8 +310,8 @@ impl CutParticipant {
         self.timer.notify_all();
     }
 
-    /// Defers new allocations until the release. Returns the index of a metadata log entry up to
-    /// which memory must be zeroed to cover the allocations that we have already submitted.
+    /// Defers new allocations until the release. Returns a metadata log index that covers every
+    /// allocation that we have already submitted. The master waits for the zeroing up to it.
     pub(crate) fn pause(&self, connection: u64, request: &CutPrepare) -> Result<u64, RequestError> {
         let mut control = self.control.lock();
         control.current_mut(connection, request.cut)?;

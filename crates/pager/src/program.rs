@@ -386,8 +386,8 @@ impl PageTable {
     /// Write-protects the given blocks in the program, as far as they lie within this mapping.
     ///
     /// # Errors
-    /// Fails if the kernel refuses, so that the program might still store to the blocks. We have
-    /// then told the program that the mapping is revoked, but it might not have reacted yet.
+    /// Fails if the kernel refuses to write-protect the pages. We then tell the program that its
+    /// mapping is revoked, but it can still store to the blocks until it has reacted.
     pub(crate) fn protect(&self, blocks: &Range<u64>) -> io::Result<()> {
         let own = common(blocks, &self.blocks);
         if own.is_empty() || self.is_gone.load(Relaxed) {

@@ -7,7 +7,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
 use super::{bench, counted, parsed, remote, runs, sum};
-use crate::harness::{Cluster, Setup, wait_until};
+use crate::harness::{Cluster, Setup, await_blocked, wait_until};
 
 #[test]
 fn impossible_measurements_are_rejected() {
@@ -287,6 +287,8 @@ fn a_second_signal_ends_the_process_at_once() {
     );
     wait_until("it has read", || counted(&client, "read") > 0);
     cluster.freeze_server(0);
+    // Between two requests, the first signal alone would stop the benchmark.
+    await_blocked(running.0.id());
     // Two different signals, because the kernel may merge two equal ones.
     running.signal(Signal::INT);
     running.signal(Signal::TERM);

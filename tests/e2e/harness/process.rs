@@ -156,20 +156,26 @@ pub(crate) fn freeze(child: u32) {
 /// Waits until a signal has stopped all threads of a process.
 pub(crate) fn await_frozen(child: u32) {
     wait_until("every thread of the process has stopped", || {
-        is_frozen(child)
+        are_all_threads_in('T', child)
     });
 }
 
-/// Whether the kernel has stopped all threads of a process, which may be some time after the
-/// signal.
-fn is_frozen(pid: u32) -> bool {
+/// Waits until all threads of a process are blocked, for example on a frozen server.
+pub(crate) fn await_blocked(child: u32) {
+    wait_until("every thread of the process is blocked", || {
+        are_all_threads_in('S', child)
+    });
+}
+
+/// Whether all threads of a process have this state of proc_pid_stat(5).
+fn are_all_threads_in(wanted: char, pid: u32) -> bool {
     let mut tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the process lives");
     let state = |task: std::io::Result<fs::DirEntry>| {
         let stat = fs::read_to_string(task.ok()?.path().join("stat")).ok()?;
         // The state follows the name, which may contain spaces and ends with the last parenthesis.
         stat.rsplit(')').next()?.trim_start().chars().next()
     };
-    tasks.all(|task| state(task) == Some('T'))
+    tasks.all(|task| state(task) == Some(wanted))
 }
 
 /// Compiles C source into a library for `LD_PRELOAD` in `folder`, and returns its path.

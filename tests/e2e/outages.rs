@@ -320,6 +320,52 @@ fn a_local_read_settles_a_failed_write() {
     assert_eq!(cluster.client().read_vec(0, 1).expect("a read"), [0]);
 }
 
+/// Threads that share a client all give up at once, and then race to settle each other's requests.
+fn many_threads_give_up_and_go_on(replicas: u32) {
+    const THREADS: u64 = 100;
+    let cluster = Setup::new(3, "1MiB").replicated(replicas).start_servers();
+    cluster.wait_until_serving();
+    let network = Network::before(&cluster);
+    let client = connect(Options {
+        timeout: Duration::from_secs(2),
+        ..network.client_options(&cluster)
+    });
+    let addresses: Vec<u64> = (0..THREADS).map(|thread| thread * 7 * BLOCK).collect();
+    let on_all_threads = |action: &(dyn Fn(u64) + Sync)| {
+        std::thread::scope(|scope| {
+            for addr in &addresses {
+                scope.spawn(|| action(*addr));
+            }
+        });
+    };
+    let write = |addr, value: u64| client.write_at(addr, &value.to_le_bytes());
+    on_all_threads(&|addr| wait_until("a write succeeds", || write(addr, 1).is_ok()));
+
+    network.set_rule_for_requests(Rule::HoldData);
+    on_all_threads(&|addr| assert!(write(addr, 2).is_err()));
+    assert!(network.held() >= 3);
+    network.set_rule_for_requests(Rule::HoldOpenedBefore(Instant::now()));
+    on_all_threads(&|addr| wait_until("a write succeeds", || write(addr, 3).is_ok()));
+
+    drop(client);
+    network.heal();
+    wait_until("the proxy has delivered everything", || network.held() == 0);
+    let reader = cluster.client();
+    for addr in addresses {
+        assert_eq!(word(&reader, addr), 3, "at {addr}");
+    }
+}
+
+#[test]
+fn failed_writes_of_many_threads_stay_failed() {
+    many_threads_give_up_and_go_on(1);
+}
+
+#[test]
+fn failed_writes_of_many_threads_stay_failed_with_replicas() {
+    many_threads_give_up_and_go_on(3);
+}
+
 fn settle(peer: &mut Peer, abandoned: &[Abandoned]) -> Status {
     peer.call(Kind::Settle as u8, 2, &encode(&abandoned))
         .status()

@@ -149,6 +149,17 @@ pub enum SnapshotError {
         /// What we looked for, such as `name "grid"`.
         wanted: String,
     },
+    /// A stand-in for the master has saved a job's snapshot where a resume would not find it.
+    #[error(
+        "the master is not available, and {stand_in} has saved {path} in a folder that this \
+         machine doesn't share: to resume from that file, copy its folder from that machine"
+    )]
+    NotShared {
+        /// The snapshot process that wrote the file, with its ID and address.
+        stand_in: String,
+        /// The file's path on that process's machine.
+        path: PathBuf,
+    },
     /// A job cannot resume from a snapshot file or folder.
     #[error("cannot resume from {path}: {reason}")]
     CannotResume {
@@ -278,7 +289,7 @@ impl SnapshotError {
             SnapshotError::File(_) => "usage",
             SnapshotError::Cluster(error) => error.kind(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
-            SnapshotError::NewestUnknown { .. } => "unavailable",
+            SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => "unavailable",
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => "bad_data",
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => "unknown",
@@ -333,7 +344,7 @@ impl SnapshotError {
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
-            SnapshotError::NewestUnknown { .. } => 69,
+            SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => 69,
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
             SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => 65,
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => 2,

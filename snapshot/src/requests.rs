@@ -110,7 +110,7 @@ fn request_snapshot(
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<(String, SnapshotCreated), SnapshotError> {
     let current = Members::new(config, Role::Admin, cancellation).current_config();
-    let (name, mut connection) = connect_master(&current, cancellation)?;
+    let (id, name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| SnapshotError::call(&name, error);
     // Check whether the snapshot process has the same backup configured. If it doesn't, it will
     // report success without copying the snapshot to the backup that we expect.
@@ -144,6 +144,9 @@ fn request_snapshot(
                 if let Some(mismatch) = mismatch {
                     return Err(not_copied(&name, &mismatch, &created));
                 }
+                if id != current.snapshot().master {
+                    check_folder_is_shared(config, &name, &created)?;
+                }
                 return Ok((name, created));
             }
             _ => {
@@ -154,6 +157,23 @@ fn request_snapshot(
             }
         }
     }
+}
+
+/// Fails if `stand_in` has saved a job's snapshot in a folder that this machine doesn't see. The
+/// next job wouldn't find that file either, and would resume from an older one.
+fn check_folder_is_shared(
+    config: &Config,
+    stand_in: &str,
+    created: &SnapshotCreated,
+) -> Result<(), SnapshotError> {
+    let is_for_job = is_scratch_name(config.name()) && config.snapshot().key_file.is_some();
+    if !is_for_job || Path::new(&created.path).exists() {
+        return Ok(());
+    }
+    Err(SnapshotError::NotShared {
+        stand_in: stand_in.to_owned(),
+        path: created.path.clone().into(),
+    })
 }
 
 /// Describes how the backup of the snapshot process with this `status` differs from the one in
@@ -196,12 +216,12 @@ fn not_copied(process: &str, mismatch: &str, created: &SnapshotCreated) -> Snaps
     }
 }
 
-/// Connects to the master, or failing that to the next snapshot process that responds. If none
-/// does, returns the master's error.
+/// Connects to the master, or failing that to the next snapshot process that responds. Returns its
+/// ID, its name and the connection, or the master's error if none responds.
 fn connect_master(
     config: &Config,
     cancellation: &Cancellation,
-) -> Result<(String, Connection), SnapshotError> {
+) -> Result<(u32, String, Connection), SnapshotError> {
     use SnapshotError::{NotRunning, Unavailable};
     let began = Instant::now();
     let mut failed = None;
@@ -222,7 +242,7 @@ fn connect_master(
             Err(error @ (Unavailable { .. } | NotRunning { .. } | SnapshotError::Config(_))) => {
                 failed.get_or_insert(error);
             }
-            connected => return connected,
+            connected => return connected.map(|(name, connection)| (id, name, connection)),
         }
     }
     Err(failed.expect("a cluster has a master"))

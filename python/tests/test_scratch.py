@@ -375,17 +375,75 @@ def test_a_requeued_job_prefers_its_own_snapshots_to_those_that_it_began_with(tm
             mcomp.raw.free(mcomp.raw.alloc(79 << 20))
 
 
-def test_a_failed_exit_snapshot_fails_a_successful_job(tmp_path):
-    job = ["rm", tmp_path / "mcomp.snapshot-key"]
-    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", *job]
-    ended = subprocess.run(line, capture_output=True, text=True, check=False)
-    assert ended.returncode != 0
-    assert "no snapshot was saved" in ended.stderr
-    with (
-        pytest.raises(ConnectionError, match="no snapshot was saved"),
-        mcomp.scratch(1, "1MiB", snapshots=tmp_path),
-    ):
-        (tmp_path / "mcomp.snapshot-key").unlink()
+BLOCK_THE_FOLDER = """
+import os, mcomp, sys
+mcomp.put("result", b"kept")
+os.rename(sys.argv[1], sys.argv[1] + ".away")
+open(sys.argv[1], "x").close()
+"""
+
+
+@contextlib.contextmanager
+def job_that_cannot_save(folder, starter):
+    """Runs a job whose snapshot folder is replaced by a file, until it says that it is waiting.
+    Yields the job's main process and the ID of its controller.
+    """
+    if starter == "command":
+        line = [*SCRATCH, "--quiet", f"--resume={folder}", "--", sys.executable, "-c"]
+        line.append(BLOCK_THE_FOLDER)
+    else:
+        start = "import mcomp, sys; cluster = mcomp.scratch(1, '1MiB', resume=sys.argv[1])"
+        line = [sys.executable, "-c", f"{start}{BLOCK_THE_FOLDER}cluster.close()"]
+    with subprocess.Popen([*line, folder], stderr=subprocess.PIPE, text=True) as job:
+        try:
+            said = next(line for line in job.stderr if "exit snapshot" in line)
+            assert re.search(f"keeps its memory.*{folder}", said)
+            yield job, int(re.search(r"`kill (\d+)`", said)[1])
+        finally:
+            job.terminate()
+
+
+@pytest.mark.parametrize(
+    ("starter", "mishap"),
+    [("command", None), ("python", None), ("python", signal.SIGINT), ("python", signal.SIGKILL)],
+)
+def test_memory_that_cannot_be_saved_is_kept_until_it_can(tmp_path, starter, mishap):
+    folder = tmp_path / "saved"
+    with job_that_cannot_save(folder, starter) as (job, _):
+        if mishap is not None:
+            job.send_signal(mishap)
+            assert job.wait(TIMEOUT) == -mishap
+        folder.unlink()
+        # The folder and its key are created again.
+        wait_until(lambda: any(folder.glob("*.mcs")))
+        if mishap is None:
+            assert job.wait(TIMEOUT) == 0
+            assert "has a new key" in job.stderr.read()
+    with mcomp.scratch(1, "1MiB", resume=folder):
+        assert mcomp.get("result") == b"kept"
+
+
+@pytest.mark.parametrize(
+    ("starter", "target", "number"),
+    [
+        ("command", "job", signal.SIGTERM),
+        ("python", "job", signal.SIGTERM),
+        ("python", "controller", signal.SIGTERM),
+        ("command", "job", signal.SIGINT),
+    ],
+)
+def test_giving_up_on_the_exit_snapshot_fails_a_successful_job(tmp_path, starter, target, number):
+    def interrupt(job):
+        job.send_signal(signal.SIGINT)
+        return job.poll() is not None
+
+    with job_that_cannot_save(tmp_path / "saved", starter) as (job, controller):
+        os.kill(job.pid if target == "job" else controller, number)
+        # A Ctrl-C in the first second is taken for the one that has ended the job.
+        wait_until(lambda: number != signal.SIGINT or interrupt(job), interval=0.5)
+        assert job.wait(TIMEOUT) != 0
+        assert "no snapshot was saved" in job.stderr.read()
+    assert not processes_with(str(tmp_path))
 
 
 def test_closing_fails_if_the_controller_was_killed_before_it_could_save(tmp_path):

@@ -20,7 +20,7 @@ use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRe
 use mcomp_wire::{Role, Status};
 
 use crate::SnapshotError;
-use crate::connect::file_keys;
+use crate::connect::{ensure_snapshot_key, file_keys};
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
 use crate::deadline::Deadline;
 use crate::file::{
@@ -228,6 +228,13 @@ impl SnapshotAttempt<'_> {
         let begin = || {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
             folder.sweep()?;
+            // A job's folder might have been deleted along with its key, or exist only on another
+            // machine. A new key is better than losing the memory, which is about to be deleted.
+            if let SnapshotRequest::Exit(_) = self.request
+                && let Some(path) = &self.config.snapshot().key_file
+            {
+                ensure_snapshot_key(path)?;
+            }
             let copiers = CopyStream::connect_all(&self.config)?;
             let options = Options {
                 role: Role::Node,

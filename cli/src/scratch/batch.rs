@@ -16,6 +16,11 @@ pub(super) fn job_id() -> Option<String> {
     JOB_ID_VARIABLES.iter().find_map(|name| env::var(name).ok())
 }
 
+/// Returns the ID of our Slurm job, or `None` outside of Slurm.
+pub(super) fn slurm_job_id() -> Option<String> {
+    env::var("SLURM_JOB_ID").ok()
+}
+
 /// Returns whether `variable`, an entry `NAME=VALUE` in another process's environment, shows that
 /// that process runs in a different batch job than we do.
 pub(super) fn names_other_job(variable: &[u8]) -> bool {
@@ -34,7 +39,7 @@ pub(super) fn names_other_job(variable: &[u8]) -> bool {
 /// `sbatch --signal` or the one that announces a preemption. Slurm then sends another SIGTERM when
 /// it really ends the job. Also returns `None` outside of Slurm, or if Slurm doesn't reply.
 pub(super) fn kill_delay() -> Option<Duration> {
-    let job = env::var("SLURM_JOB_ID").ok()?;
+    let job = slurm_job_id()?;
     // In a job array, our job ID can also select the array's other tasks, so `squeue` might print
     // several lines. We look for the line with exactly our ID.
     let states = output_of("squeue", &["--noheader", "--format=%A %T", "--jobs", &job])?;

@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::is_local;
-use mcomp_snapshot::create_exit_snapshot;
+use mcomp_snapshot::{SnapshotError, create_exit_snapshot};
+use mcomp_wire::Status;
 use mcomp_wire::control::ExitSnapshot;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -54,6 +55,9 @@ const SIGINT_DELAY: Duration = Duration::from_secs(1);
 /// again. The servers might have to elect a leader first.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 const SAVE_RETRY_DELAY: Duration = Duration::from_millis(500);
+/// Limits the delay between attempts while we wait for the user to fix a problem such as a full
+/// disk.
+const SAVE_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// Limits the attempts at an exit snapshot that itself kills a process, by using too much memory.
 const SAVE_ATTEMPTS_MAX: u32 = 40;
 /// How long we wait for the node daemons to restart their processes for the exit snapshot.
@@ -81,8 +85,9 @@ pub(super) enum ControllerEvent {
     Died(usize, String),
     /// A process keeps dying, so the job must end with [`Controller::failure`].
     Failed,
-    /// A node daemon has replied to [`ControllerMessage::Revive`].
-    Revived(usize),
+    /// A node daemon has replied to [`ControllerMessage::Revive`], with the number of servers
+    /// whose processes are not all running.
+    Revived(usize, usize),
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,
     Signal(Caught),
@@ -278,6 +283,7 @@ impl Controller {
             notes: self.plan.snapshots.notes.clone(),
             join_spec: join_spec.encode(),
         };
+        self.plan.snapshots.remember_key();
         if let Some(resume) = self.plan.snapshots.resume.take() {
             started.resumed = Some(resume.path().to_owned());
             let config = started.config.clone();
@@ -296,16 +302,25 @@ impl Controller {
         self.plan.snapshots.folder.is_some()
     }
 
+    /// Whether the snapshot folder has another key than when the cluster started.
+    pub(super) fn has_new_key(&self) -> bool {
+        self.plan.snapshots.has_new_key()
+    }
+
     /// Takes the cluster's exit snapshot and returns its path, or returns `None` if the user gave
     /// no snapshot folder. Ctrl-C cancels the snapshot. SIGTERM doesn't, because SIGTERM is usually
     /// the very reason why we are saving.
     ///
     /// `is_clean` says that the job has reported success and left no process running. The snapshot
     /// is then marked as finished, unless we have seen a signal or the cluster has failed.
+    ///
+    /// If an attempt fails although the memory can be read, `should_wait` gets the error, and
+    /// decides whether we try again later.
     pub(super) fn save(
         &mut self,
         config: &Config,
         is_clean: bool,
+        should_wait: impl FnMut(&SnapshotError) -> bool,
     ) -> Result<Option<PathBuf>, CliError> {
         if !self.saves_at_exit() {
             return Ok(None);
@@ -315,13 +330,13 @@ impl Controller {
         let is_disturbed = self.was_signaled || self.is_terminating || self.failure.is_some();
         let exit = self.plan.snapshots.exit_snapshot(is_clean && !is_disturbed);
         let earlier_failure = self.failure.clone();
-        let report = match self.save_with_retries(config, exit) {
+        let report = match self.save_with_retries(config, exit, should_wait) {
             Ok(path) => return Ok(Some(path)),
             Err(error) => ErrorReport::of(&error),
         };
         let mut text = format!(
-            "no snapshot was saved at the end of the job, so changes since the last snapshot are \
-             lost: {}",
+            "no snapshot was saved at the end of the job, so a resume would miss its latest \
+             changes: {}",
             report.message
         );
         if self.failure != earlier_failure
@@ -332,17 +347,22 @@ impl Controller {
         Err(CliError::new(report.exit, report.kind, text))
     }
 
-    /// Takes the exit snapshot. The memory is deleted afterwards, so if the snapshot fails, we have
-    /// the node daemons start every dead process, and try again if a restart explains the failure.
+    /// Takes the exit snapshot. If that fails, we have the node daemons start every dead process.
+    /// We then try again if a restart explains the failure, or if waiting can still save the
+    /// memory.
     fn save_with_retries(
         &mut self,
         config: &Config,
         exit: ExitSnapshot,
+        mut should_wait: impl FnMut(&SnapshotError) -> bool,
     ) -> anyhow::Result<PathBuf> {
         let mut attempts = 1;
+        let mut delay = SAVE_RETRY_DELAY;
+        let tolerated = config.replicas() as usize / 2;
         loop {
             self.check_time()?;
             let began = Instant::now();
+            let is_last = self.must_stop_waiting();
             let config = config.clone();
             let folder = self.plan.folder.clone();
             let create = move || {
@@ -353,25 +373,55 @@ impl Controller {
                 Ok(path) => return Ok(path),
                 Err(error) => error,
             };
-            self.revive()?;
+            let dead_servers = self.revive()?;
             let is_recovering = self
                 .restarted_at
                 .is_some_and(|at| began < at + RECOVERY_TIME);
-            if !is_recovering || attempts == SAVE_ATTEMPTS_MAX {
-                return Err(error.into());
+            if is_recovering && attempts < SAVE_ATTEMPTS_MAX {
+                attempts += 1;
+                delay = SAVE_RETRY_DELAY;
+            } else {
+                let can_run = !is_recovering && dead_servers <= tolerated;
+                if is_last || !is_worth_waiting(&error, can_run) || !should_wait(&error) {
+                    return Err(error.into());
+                }
+                attempts = 1;
+                delay = SAVE_RETRY_DELAY_MAX.min(2 * delay);
             }
-            attempts += 1;
-            let retry_at = Instant::now() + SAVE_RETRY_DELAY;
-            while let Some(event) = self.next_before(retry_at) {
+            self.pause_saving(delay)?;
+        }
+    }
+
+    /// Waits for `delay` before the next attempt at an exit snapshot. If the job is about to be
+    /// killed, we wait only briefly.
+    fn pause_saving(&mut self, delay: Duration) -> Result<(), CliError> {
+        let retry_at = Instant::now() + delay;
+        loop {
+            let step_end = Instant::now() + SAVE_RETRY_DELAY;
+            while let Some(event) = self.next_before(step_end) {
                 self.check_save(&event)?;
+            }
+            let is_urgent = self.must_stop_waiting() || self.cleanup_at.is_some();
+            if is_urgent || Instant::now() >= retry_at {
+                return Ok(());
             }
         }
     }
 
+    /// Whether SIGTERM has ended the wait for an exit snapshot. A SIGKILL might follow at any time,
+    /// and would leave the memory behind. Only Slurm tells us when, so that we can use the time.
+    fn must_stop_waiting(&self) -> bool {
+        self.is_terminating && batch::slurm_job_id().is_none()
+    }
+
     /// Asks the node daemons to start their dead processes, and waits until they have tried.
-    fn revive(&mut self) -> Result<(), CliError> {
+    /// Returns how many servers are still dead, or lack their snapshot process.
+    fn revive(&mut self) -> Result<usize, CliError> {
         let mut awaited = Vec::new();
+        let mut dead_servers = Vec::new();
         for (at, node_daemon) in self.node_daemons.iter_mut().enumerate() {
+            // Until a machine has replied, we count all of its servers.
+            dead_servers.push(self.plan.ids_of(at).len());
             if node_daemon.gone_reason.is_none()
                 && let Some(connection) = &mut node_daemon.connection
                 && connection.send(&ControllerMessage::Revive).is_ok()
@@ -384,11 +434,14 @@ impl Controller {
             && let Some(event) = self.next_before(deadline)
         {
             self.check_save(&event)?;
-            if let ControllerEvent::Revived(at) | ControllerEvent::Gone(at, _) = event {
+            if let ControllerEvent::Revived(at, count) = event {
+                dead_servers[at] = count.min(dead_servers[at]);
+            }
+            if let ControllerEvent::Revived(at, _) | ControllerEvent::Gone(at, _) = event {
                 awaited.retain(|other| *other != at);
             }
         }
-        Ok(())
+        Ok(dead_servers.iter().sum())
     }
 
     /// Returns an error if the exit snapshot must be abandoned after `event`.
@@ -777,7 +830,9 @@ impl Controller {
                     self.failure = Some(format!("on {}, {reason}", self.name(at)));
                     return Some(ControllerEvent::Failed);
                 }
-                RespawnReport::Revived => return Some(ControllerEvent::Revived(at)),
+                RespawnReport::Revived { dead_servers } => {
+                    return Some(ControllerEvent::Revived(at, dead_servers));
+                }
             },
             ControllerEvent::Reported(at, report) => self.node_daemons[at].report = Some(report),
             ControllerEvent::Gone(at, ref reason) => {
@@ -864,6 +919,22 @@ impl Drop for Controller {
         self.stop_launchers();
         // Normally the local node daemon removes the cluster's folder, but it may have been killed.
         self.plan.folder.remove_if_dead();
+    }
+}
+
+/// Whether to keep the memory after an exit snapshot has failed with `error`, because a later
+/// attempt can succeed once the user has freed space on the disk, for example. `can_run` says
+/// whether enough processes are running, and stay alive during a snapshot.
+fn is_worth_waiting(error: &SnapshotError, can_run: bool) -> bool {
+    match error {
+        SnapshotError::Rejected { status, .. } => match status {
+            Status::LocalIo => true,
+            Status::MemoryLost | Status::Restoring => false,
+            _ => can_run,
+        },
+        // The memory is saved, and the error says where.
+        SnapshotError::NotShared { .. } => false,
+        _ => can_run,
     }
 }
 

@@ -99,6 +99,7 @@ pub(super) fn run(
         config: &started.config,
         owner: None,
         tell: &tell,
+        warn: &|text| report::line(&format!("mcomp scratch: {text}")),
     };
     let mut has_stragglers = false;
     if controller.is_terminating() && batch::job_id().is_some() {
@@ -109,7 +110,7 @@ pub(super) fn run(
     match end.save(controller, status.success() && !has_stragglers) {
         Ok(()) => {}
         Err(error) if status.success() && failure.is_none() => return Err(error.into()),
-        Err(error) => report::line(&format!("mcomp scratch: {error}")),
+        Err(error) => (end.warn)(&error.to_string()),
     }
     match failure {
         Some(error) => Err(error.into()),

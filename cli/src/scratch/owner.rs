@@ -91,10 +91,12 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
     }))?;
     // We ignore errors when printing notes. Printing fails if the owning program has been killed,
     // and we must still take the exit snapshot in that case.
+    let tell = |text: &str| drop(output::json(&json!({"note": text})));
     let end = JobEnd {
         config: &config,
         owner: Some(pid),
-        tell: &|text| drop(output::json(&json!({"note": text}))),
+        tell: &tell,
+        warn: &tell,
     };
     let mut deaths = 0;
     let mut failure = None;
@@ -111,7 +113,7 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
                 failure = controller.failure();
                 // If we can't save the memory now, we keep it until the owner is done. The owner
                 // itself might be using up the memory that the dying process needs.
-                if end.save(controller, false).is_ok()
+                if end.try_save(controller).is_ok()
                     && let Some(error) = failure
                 {
                     return Err(error.into());

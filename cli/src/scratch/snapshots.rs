@@ -48,6 +48,8 @@ pub(super) struct Snapshots {
     /// The cut of the file that `--resume` names, if it names one. The same command would choose
     /// that file again, so we must not delete it.
     named_cut: Option<Uuid>,
+    /// The contents of the folder's key file when the cluster started, if this machine sees it.
+    key: Option<Vec<u8>>,
     _lock: Option<File>,
 }
 
@@ -82,6 +84,20 @@ impl Snapshots {
             keep: self.keep,
             spared: self.named_cut,
         }
+    }
+
+    pub(super) fn remember_key(&mut self) {
+        self.key = self.read_key();
+    }
+
+    /// Whether the key file has changed since [`Snapshots::remember_key`]. An exit snapshot creates
+    /// a new one if the folder has disappeared.
+    pub(super) fn has_new_key(&self) -> bool {
+        self.key.is_some() && self.key != self.read_key()
+    }
+
+    fn read_key(&self) -> Option<Vec<u8>> {
+        fs::read(self.folder.as_ref()?.join(SNAPSHOT_KEY_NAME)).ok()
     }
 
     fn starting_empty(folder: PathBuf) -> anyhow::Result<Snapshots> {
@@ -250,8 +266,9 @@ fn lock(
             Err(TryLockError::WouldBlock) => {
                 let text = format!(
                     "another scratch cluster is using the snapshot folder {}: wait until it has \
-                     ended, or give each job its own folder. If this job has started that cluster \
-                     itself, don't start a second one",
+                     saved its exit snapshot, for which the disk needs room, or give each job its \
+                     own folder. If this job has started that cluster itself, don't start a second \
+                     one",
                     folder.display()
                 );
                 return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));

@@ -7,10 +7,11 @@
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
+use mcomp_snapshot::SnapshotError;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
 
 use super::batch;
@@ -35,6 +36,8 @@ pub(super) struct JobEnd<'a> {
     pub(super) owner: Option<i32>,
     /// Shows a message to the user.
     pub(super) tell: &'a dyn Fn(&str),
+    /// Shows a message even to a user who has passed `--quiet`.
+    pub(super) warn: &'a dyn Fn(&str),
 }
 
 impl JobEnd<'_> {
@@ -65,23 +68,61 @@ impl JobEnd<'_> {
                 // If the job has received SIGTERM, take a snapshot right away. The job might be
                 // killed before we can finish waiting and take the exit snapshot.
                 if controller.is_terminating()
-                    && let Err(error) = self.save(controller, false)
+                    && let Err(error) = self.try_save(controller)
                 {
-                    (self.tell)(&error.to_string());
+                    (self.warn)(&error.to_string());
                 }
             }
         }
         is_announced
     }
 
-    /// Takes an exit snapshot, which saves the cluster's state at the end of the job, and tells the
-    /// user its path. Does nothing if the user gave no snapshot folder. See [`Controller::save`]
-    /// for `is_clean`.
+    /// Takes the exit snapshot after which the memory is deleted, and tells the user its path. Does
+    /// nothing if the user gave no snapshot folder. See [`Controller::save`] for `is_clean`.
+    ///
+    /// If the memory is intact but can't be saved, as on a full disk, we keep it and go on trying
+    /// until we are told to stop. Redis refuses to shut down in the same situation.
     pub(super) fn save(&self, controller: &mut Controller, is_clean: bool) -> Result<(), CliError> {
-        if let Some(path) = controller.save(self.config, is_clean)? {
-            (self.tell)(&format!("saved an exit snapshot to {}", path.display()));
-        }
+        let discard = match batch::slurm_job_id() {
+            Some(job) => format!("scancel {job}"),
+            None => format!("kill {}", std::process::id()),
+        };
+        let mut told = None;
+        let should_wait = |error: &SnapshotError| {
+            // The message names a new temporary file on each attempt, so we compare the kind.
+            if told.replace(error.kind()) != Some(error.kind()) {
+                (self.warn)(&format!(
+                    "cannot save the exit snapshot, so the cluster keeps its memory and goes on \
+                     trying: {error}. Fix that, or discard the memory with `{discard}`"
+                ));
+            }
+            true
+        };
+        let path = controller.save(self.config, is_clean, should_wait)?;
+        self.announce(controller, path);
         Ok(())
+    }
+
+    /// Like [`JobEnd::save`], but for a job that is still running, so it doesn't wait for the user.
+    pub(super) fn try_save(&self, controller: &mut Controller) -> Result<(), CliError> {
+        let path = controller.save(self.config, false, |_| false)?;
+        self.announce(controller, path);
+        Ok(())
+    }
+
+    fn announce(&self, controller: &Controller, path: Option<PathBuf>) {
+        let Some(path) = path else {
+            return;
+        };
+        (self.tell)(&format!("saved an exit snapshot to {}", path.display()));
+        if controller.has_new_key() {
+            (self.warn)(&format!(
+                "the snapshot folder or its key has disappeared during the job, so {} has a new \
+                 key: if a file system was unmounted, move that folder away before you mount it, \
+                 and resume from there",
+                path.display()
+            ));
+        }
     }
 
     /// Returns one of the job's remaining processes on this machine.

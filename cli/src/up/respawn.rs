@@ -8,6 +8,7 @@
 //! - Before the memory is deleted, the controller can ask us to *revive* the processes. We then
 //!   also start those that we had given up on or that were killed on request.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -36,7 +37,8 @@ pub(crate) enum RespawnReport {
     /// We have stopped restarting a process, for this reason. The job must end.
     GaveUp(String),
     /// The reply to a request to revive the processes: each of them is running, or cannot be.
-    Revived,
+    /// It counts the servers that are dead or lack their snapshot process.
+    Revived { dead_servers: usize },
 }
 
 /// The restart history of one server or snapshot process.
@@ -129,7 +131,14 @@ impl<'a> Respawner<'a> {
             && !supervisor.running().any(|(_, pid)| is_exiting(pid))
         {
             self.is_reviving = false;
-            (self.report)(RespawnReport::Revived);
+            let mut dead = BTreeSet::new();
+            for process in &self.processes {
+                if !supervisor.running().any(|(role, _)| role == process.role) {
+                    dead.insert(process.role.id());
+                }
+            }
+            let dead_servers = dead.len();
+            (self.report)(RespawnReport::Revived { dead_servers });
         }
     }
 

@@ -20,6 +20,7 @@ from support import TIMEOUT, wait_until  # noqa: E402
 
 pytestmark = schedulers.MARKS
 
+MCOMP = [sys.executable, "-m", "mcomp"]
 OWNER = Path(__file__).with_name("owner.py")
 KILLED_SERVERS = Path(__file__).with_name("killed_servers.py")
 
@@ -83,6 +84,54 @@ def work_beside_kills():
 
 def test_a_job_whose_servers_are_killed_ten_times_has_the_exact_result():
     assert run_in_lab(work_beside_kills) == ("exact\n", [])
+
+
+def mount_own_folder(machine, size):
+    """Hides the folder `saved` on one machine behind an empty file system."""
+    options = f"size={size},uid={schedulers.USER_ID},mode=700"
+    mount = ["mount", "--mkdir", "-t", "tmpfs", "-o", options, "own", schedulers.HOME / "saved"]
+    subprocess.check_call(lab.command_on(machine, *mount))
+
+
+def resume_and_read():
+    return output(0, *SCRATCH, "--resume=saved", "--", *MCOMP, "add", "0", "0")
+
+
+def end_on_a_full_disk(launcher, on):
+    prepare(launcher)
+    mount_own_folder(0, "4m")
+    job = f"{' '.join(MCOMP)} add 0 7 -q >/dev/null; cat /dev/zero >saved/filler 2>&-; "
+    # Under Slurm, SIGTERM can be an early warning, which leaves time to wait.
+    job += "kill $$" if launcher == "slurm" else "exit 143"
+    line = as_user(0, *SCRATCH, "-q", "--on", on, "--resume=saved", "--", "sh", "-c", job)
+    # If this fails, the controller ends with the lab.
+    controller = subprocess.Popen(line, stderr=subprocess.PIPE, text=True)
+    said = controller.stderr.readline()
+    assert "keeps its memory" in said, said
+    output(0, "rm", "saved/filler")
+    controller.communicate(timeout=TIMEOUT)
+    return controller.returncode, resume_and_read(), remains()
+
+
+@pytest.mark.parametrize(("launcher", "on"), [("ssh", "m0,m1"), ("slurm", "slurm")])
+def test_a_job_that_ends_on_a_full_disk_waits_for_room(launcher, on):
+    assert run_in_lab(end_on_a_full_disk, launcher, on) == (143, "7\n", [])
+
+
+def end_without_the_master():
+    prepare("ssh")
+    output(0, "mkdir", "saved")
+    mount_own_folder(1, "4m")
+    mcomp = " ".join(MCOMP)
+    # An earlier job on the other machine has left a key there.
+    output(1, *SCRATCH, "--resume=saved", "--", "true")
+    job = f"{mcomp} add 0 7 && {mcomp} kill 0 --snapshotter && ! {mcomp} snapshot create"
+    output(0, *SCRATCH, "--on=m0,m1", "--resume=saved", "--", "sh", "-c", job)
+    return resume_and_read(), remains()
+
+
+def test_a_snapshot_in_the_folder_of_another_machine_does_not_count():
+    assert run_in_lab(end_without_the_master) == ("7\n", [])
 
 
 def run_batch_jobs():

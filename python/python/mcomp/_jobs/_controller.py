@@ -112,6 +112,17 @@ class Controller:
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, _save_and_die)
 
+    def forward_sigterm(self) -> None:
+        """Tell the controller that we have received SIGTERM."""
+        # Unlike a signal, the message certainly arrives before the request to close the cluster.
+        self.send({"signal": signal.SIGTERM})
+        # But we can't send it if we are closing already, and the controller might be waiting for a
+        # full disk.
+        with contextlib.suppress(ChildProcessError, ProcessLookupError):
+            # This fails if the process has been reaped, so that its ID might have been reused.
+            os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
+            os.kill(self._pid, signal.SIGTERM)
+
     def has_exited(self) -> bool:
         """Return whether the controller has exited, without waiting."""
         return has_hung_up(self._socket)
@@ -121,8 +132,24 @@ class Controller:
 
         Raises an error if the cluster has failed, or if its exit snapshot could not be saved.
         """
+        is_saving = self in _saving
+        try:
+            failure = self._await_end(is_saving)
+        except BaseException:
+            if is_saving:
+                _log(f"process {self._pid} goes on saving the exit snapshot in the background")
+            raise
+        finally:
+            if self in _saving:
+                _saving.remove(self)
+                _release_sigterm()
+        if failure is not None:
+            raise make("unavailable", failure)
+
+    def _await_end(self, is_saving: bool) -> str | None:
+        """Disconnect, log the controller's notes until it exits, and return its error, if any."""
         failure: str | None = None
-        if self in _saving:
+        if is_saving:
             failure = "no snapshot was saved at the end of the job: `mcomp scratch` was killed"
         with self._socket:
             with contextlib.suppress(OSError):
@@ -136,11 +163,7 @@ class Controller:
                 elif "error" in message and self._is_running:
                     failure = message["error"]
         _command.wait(self._pid)
-        if self in _saving:
-            _saving.remove(self)
-            _release_sigterm()
-        if failure is not None:
-            raise make("unavailable", failure)
+        return failure
 
 
 def _log(note: str) -> None:
@@ -158,7 +181,7 @@ def _save_and_die(*_: object) -> None:
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
         for controller in list(_saving):
-            controller.send({"signal": signal.SIGTERM})
+            controller.forward_sigterm()
             try:
                 controller.close()
             except Error as error:

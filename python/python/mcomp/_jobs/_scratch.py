@@ -222,13 +222,14 @@ class Scratch(Cluster):
     def close(self) -> None:
         """Save an exit snapshot if there is a folder for it, stop the servers, and free the memory.
 
-        In a forked child, this only closes the child's client, and the cluster keeps running.
+        If the snapshot can't be written, as on a full disk, this logs the reason and waits until it
+        can. In a forked child, it only closes the child's client, and the cluster keeps running.
 
         Raises
         ------
         ConnectionError
-            If that snapshot fails, or if one of the cluster's processes kept dying. The cluster is
-            removed anyway.
+            If there is no snapshot because memory was lost or SIGTERM has ended that wait, or if
+            one of the cluster's processes kept dying. The cluster is removed anyway.
         """
         # In a `finally` block, this is the exception that is ending the job.
         self._close(sys.exception())

@@ -209,6 +209,14 @@ def test_a_lost_server_prevents_the_exit_snapshot_unless_it_has_replicas(folder,
         assert np.array_equal(mcomp.get("grid"), GRID)
 
 
+def test_a_job_does_not_wait_to_save_replicas_that_are_lost(folder):
+    with not_saved(), mcomp.scratch(3, "2MiB", replicas=3, resume=folder) as cluster:
+        for server in range(3):
+            command("kill", str(server))
+        for server in range(3):
+            os.remove(f"/dev/shm/mcomp.{cluster.name}.{server}")
+
+
 def test_an_empty_replacement_for_a_server_is_not_saved(folder):
     before = files_in(folder)
     with not_saved(), mcomp.scratch(3, "2MiB", resume=folder) as cluster:

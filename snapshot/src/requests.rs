@@ -4,6 +4,7 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
 use mcomp_net::{CallError, Cancellation, Connection};
@@ -11,7 +12,7 @@ use mcomp_wire::control::{
     self, ExitSnapshot, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress,
     SnapshotterStatus,
 };
-use mcomp_wire::{Kind, Role};
+use mcomp_wire::{Kind, ProblemKind, Role, Status};
 
 use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
@@ -72,8 +73,37 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
     check_servers_run(config)?;
     let cancellation = Cancellation::default();
     let request = SnapshotCreate::Exit(exit);
-    let (_, created) = request_snapshot(config, &request, &cancellation, &mut |_| {})?;
-    Ok(created.path.into())
+    match request_snapshot(config, &request, &cancellation, &mut |_| {}) {
+        Ok((_, created)) => Ok(created.path.into()),
+        // The master can't tell lost replicas from ones that will return, but our caller must.
+        Err(error) if error.is_outage() && are_replicas_lost(config) => {
+            Err(SnapshotError::Rejected {
+                name: "the servers".to_owned(),
+                status: Status::MemoryLost,
+                message: "most replicas of some memory are lost".to_owned(),
+            })
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Whether enough servers report that some replicated memory is lost for good.
+fn are_replicas_lost(config: &Config) -> bool {
+    if config.replicas() == 1 {
+        return false;
+    }
+    let Ok(cluster) = Cluster::with_options(Options::for_command(config)) else {
+        return false;
+    };
+    let statuses = (0..config.n()).filter_map(|id| cluster.status(id).ok());
+    let mut reports = 0;
+    for status in statuses {
+        let mut kinds = status.problems.iter().map(|problem| problem.kind);
+        if kinds.any(|kind| kind == ProblemKind::MemoryLost) {
+            reports += 1;
+        }
+    }
+    reports > config.replicas() / 2
 }
 
 /// Fails if a majority of the replicas of some memory are certainly down. The master would notice

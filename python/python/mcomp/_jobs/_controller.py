@@ -11,7 +11,6 @@ import logging
 import os
 import signal
 import socket
-import sys
 import threading
 from collections.abc import Iterator
 from typing import Any
@@ -112,12 +111,14 @@ class Controller:
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, _save_and_die)
 
-    def forward_sigterm(self) -> None:
-        """Tell the controller that we have received SIGTERM."""
+    def begin_to_end(self) -> None:
+        """Tell the controller that we have received SIGTERM, and that it must end the cluster."""
         # Unlike a signal, the message certainly arrives before the request to close the cluster.
         self.send({"signal": signal.SIGTERM})
-        # But we can't send it if we are closing already, and the controller might be waiting for a
-        # full disk.
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
+        # But we can't send the message if we are closing already, and the controller might be
+        # waiting for a full disk.
         with contextlib.suppress(ChildProcessError, ProcessLookupError):
             # This fails if the process has been reaped, so that its ID might have been reused.
             os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -180,12 +181,15 @@ def _save_and_die(*_: object) -> None:
     # and another when the grace period is over.
     signal.signal(signal.SIGTERM, signal.SIG_IGN)
     try:
+        # A cluster that waits for its disk must not use up the time of the others.
+        for controller in _saving:
+            controller.begin_to_end()
         for controller in list(_saving):
-            controller.forward_sigterm()
             try:
                 controller.close()
             except Error as error:
-                print(f"mcomp: {error}", file=sys.stderr, flush=True)
+                # The signal might have interrupted a write to `sys.stderr`, which isn't reentrant.
+                os.write(2, f"mcomp: {error}\n".encode(errors="replace"))
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
         signal.raise_signal(signal.SIGTERM)

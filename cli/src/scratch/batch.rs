@@ -33,21 +33,29 @@ pub(super) fn names_other_job(variable: &[u8]) -> bool {
     false
 }
 
-/// Asks Slurm how long it waits between the SIGTERM that we have just received and its SIGKILL.
-///
-/// Returns `None` if that SIGTERM was only an advance warning, such as the one requested with
-/// `sbatch --signal` or the one that announces a preemption. Slurm then sends another SIGTERM when
-/// it really ends the job. Also returns `None` outside of Slurm, or if Slurm doesn't reply.
-pub(super) fn kill_delay() -> Option<Duration> {
+/// What Slurm means by a SIGTERM.
+pub(super) enum Sigterm {
+    /// An advance warning, such as the one requested with `sbatch --signal` or the one that
+    /// announces a preemption. Slurm sends another SIGTERM when it really ends the job.
+    Warning,
+    /// SIGKILL follows after this delay.
+    KillAfter(Duration),
+}
+
+/// Asks Slurm about the SIGTERM that we have just received. Returns `None` outside of Slurm, or if
+/// Slurm doesn't reply.
+pub(super) fn explain_sigterm() -> Option<Sigterm> {
     let job = slurm_job_id()?;
     // In a job array, our job ID can also select the array's other tasks, so `squeue` might print
     // several lines. We look for the line with exactly our ID.
     let states = output_of("squeue", &["--noheader", "--format=%A %T", "--jobs", &job])?;
-    let ending = format!("{job} COMPLETING");
-    if !states.lines().any(|line| line.trim() == ending) {
-        return None;
+    let prefix = format!("{job} ");
+    let mut lines = states.lines();
+    let state = lines.find_map(|line| line.trim().strip_prefix(&prefix))?;
+    if state != "COMPLETING" {
+        return Some(Sigterm::Warning);
     }
-    parse_kill_wait(&output_of("scontrol", &["show", "config"])?)
+    parse_kill_wait(&output_of("scontrol", &["show", "config"])?).map(Sigterm::KillAfter)
 }
 
 /// Extracts `KillWait`, Slurm's delay between SIGTERM and SIGKILL, from the output of

@@ -25,7 +25,7 @@ use mcomp_wire::control::ExitSnapshot;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
-use super::batch;
+use super::batch::{self, Sigterm};
 use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
 use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
 use super::launcher::{Machine, NoAnnouncement, Output};
@@ -98,6 +98,8 @@ pub(super) enum ControllerEvent {
     /// The batch system is about to kill our job. We must start to remove the cluster at the given
     /// instant, shortly before the SIGKILL.
     CleanupScheduled(Instant),
+    /// The job has received SIGTERM, and we can't find out whether or when SIGKILL will follow.
+    KillUnpredictable,
     /// We have removed the cluster, because the batch system is about to kill us.
     OutOfTime,
     /// The cluster is no longer needed, because the user's job or the owning program has finished.
@@ -170,6 +172,9 @@ pub(super) struct Controller {
     /// SIGKILL. `None` unless we know that a SIGKILL is coming.
     cleanup_at: Option<Instant>,
     is_out_of_time: bool,
+    /// Whether SIGKILL might come at any time. It would leave the memory behind, so we must not
+    /// wait for the user to make room for the exit snapshot.
+    is_kill_unpredictable: bool,
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
     /// Whether we have received any signal, which might have cut the job's work short.
@@ -212,6 +217,7 @@ impl Controller {
             deferred: VecDeque::new(),
             cleanup_at: None,
             is_out_of_time: false,
+            is_kill_unpredictable: false,
             is_terminating: false,
             was_signaled: false,
             finished_at: None,
@@ -362,7 +368,7 @@ impl Controller {
         loop {
             self.check_time()?;
             let began = Instant::now();
-            let is_last = self.must_stop_waiting();
+            let is_last = self.is_kill_unpredictable;
             let config = config.clone();
             let folder = self.plan.folder.clone();
             let create = move || {
@@ -401,17 +407,11 @@ impl Controller {
             while let Some(event) = self.next_before(step_end) {
                 self.check_save(&event)?;
             }
-            let is_urgent = self.must_stop_waiting() || self.cleanup_at.is_some();
+            let is_urgent = self.is_kill_unpredictable || self.cleanup_at.is_some();
             if is_urgent || Instant::now() >= retry_at {
                 return Ok(());
             }
         }
-    }
-
-    /// Whether SIGTERM has ended the wait for an exit snapshot. A SIGKILL might follow at any time,
-    /// and would leave the memory behind. Only Slurm tells us when, so that we can use the time.
-    fn must_stop_waiting(&self) -> bool {
-        self.is_terminating && batch::slurm_job_id().is_none()
     }
 
     /// Asks the node daemons to start their dead processes, and waits until they have tried.
@@ -823,6 +823,7 @@ impl Controller {
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
+            ControllerEvent::KillUnpredictable => self.is_kill_unpredictable = true,
             ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => match report {
                 RespawnReport::Died(text) => return Some(ControllerEvent::Died(at, text)),
                 RespawnReport::Restarted => self.restarted_at = Some(Instant::now()),
@@ -942,10 +943,14 @@ fn is_worth_waiting(error: &SnapshotError, can_run: bool) -> bool {
 /// follow. Once the answer is yes, tells the main thread when to remove the cluster, and returns.
 fn schedule_cleanup(sigterms: &Receiver<Instant>, events: &Sender<ControllerEvent>) {
     for received in sigterms {
-        if let Some(delay) = batch::kill_delay() {
-            let cleanup_at = received + delay - CLEANUP_TIME.min(delay / 2);
-            let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
-            return;
+        match batch::explain_sigterm() {
+            Some(Sigterm::Warning) => {}
+            Some(Sigterm::KillAfter(delay)) => {
+                let cleanup_at = received + delay - CLEANUP_TIME.min(delay / 2);
+                let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
+                return;
+            }
+            None => drop(events.send(ControllerEvent::KillUnpredictable)),
         }
     }
 }

@@ -125,8 +125,11 @@ def end_without_the_master():
     mcomp = " ".join(MCOMP)
     # An earlier job on the other machine has left a key there.
     output(1, *SCRATCH, "--resume=saved", "--", "true")
-    job = f"{mcomp} add 0 7 && {mcomp} kill 0 --snapshotter && ! {mcomp} snapshot create"
-    output(0, *SCRATCH, "--on=m0,m1", "--resume=saved", "--", "sh", "-c", job)
+    job = f"{mcomp} add 0 7 -q && {mcomp} kill 0 --snapshotter && ! {mcomp} snapshot create 2>&1"
+    # With replicas, the other snapshot processes can copy all memory.
+    cluster = ["--on=m0,m1", "--servers=3", "--replicas=3", "--resume=saved"]
+    said = output(0, *SCRATCH, *cluster, "--", "sh", "-c", job)
+    assert "this machine doesn't share" in said, said
     return resume_and_read(), remains()
 
 

@@ -164,15 +164,33 @@ def test_a_crash_loop_ends_a_programs_cluster_after_the_memory_is_saved(tmp_path
     assert only_snapshot(tmp_path).mid_step
 
 
-def test_a_process_that_cannot_start_says_why(tmp_path):
-    cluster = mcomp.scratch(1, "1MiB", snapshots=tmp_path)
-    address = port_of(cluster.config, "address")
-    command("kill", "0")
-    with (
-        socket.create_server(address),
-        pytest.raises(ConnectionError, match=r"no snapshot was saved.*keeps dying.*in use"),
-    ):
-        cluster.close()
+def test_a_process_that_cannot_start_says_why_and_keeps_its_memory(tmp_path, caplog):
+    def free_the_port():
+        with squatter:
+            wait_until(lambda: "keeps its memory" in caplog.text)
+
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path) as cluster:
+        mcomp.put("state", b"kept")
+        command("kill", "0")
+        squatter = socket.create_server(port_of(cluster.config, "address"))
+        user = threading.Thread(target=free_the_port)
+        user.start()
+    user.join()
+    assert re.search("keeps its memory.*keeps dying.*in use", caplog.text)
+    assert only_snapshot(tmp_path).get("state") == b"kept"
+
+
+def test_a_job_ends_if_its_server_is_killed_whenever_it_starts(tmp_path):
+    job = "import mcomp; print(mcomp.connect().config); input()"
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", sys.executable, "-uc", job]
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
+    with subprocess.Popen(line, text=True, **pipes) as controller:
+        config = controller.stdout.readline().strip()
+        try:
+            wait_until(lambda: kill(config, "server", 0) or controller.poll(), interval=0.001)
+        finally:
+            controller.terminate()
+    assert controller.returncode == 69
 
 
 def test_a_late_worker_does_not_take_a_restart_for_the_end():

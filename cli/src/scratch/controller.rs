@@ -86,7 +86,7 @@ pub(super) enum ControllerEvent {
     /// A process keeps dying, so the job must end with [`Controller::failure`].
     Failed,
     /// A node daemon has replied to [`ControllerMessage::Revive`], with the number of servers
-    /// whose processes are not all running.
+    /// that it has no hope for.
     Revived(usize, usize),
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,
@@ -320,13 +320,13 @@ impl Controller {
     /// `is_clean` says that the job has reported success and left no process running. The snapshot
     /// is then marked as finished, unless we have seen a signal or the cluster has failed.
     ///
-    /// If an attempt fails although the memory can be read, `should_wait` gets the error, and
-    /// decides whether we try again later.
+    /// If an attempt fails although the memory can be read, `should_wait` gets the kind of the
+    /// error and its message, and decides whether we try again later.
     pub(super) fn save(
         &mut self,
         config: &Config,
         is_clean: bool,
-        should_wait: impl FnMut(&SnapshotError) -> bool,
+        should_wait: impl FnMut(&'static str, &str) -> bool,
     ) -> Result<Option<PathBuf>, CliError> {
         if !self.saves_at_exit() {
             return Ok(None);
@@ -360,7 +360,7 @@ impl Controller {
         &mut self,
         config: &Config,
         exit: ExitSnapshot,
-        mut should_wait: impl FnMut(&SnapshotError) -> bool,
+        mut should_wait: impl FnMut(&'static str, &str) -> bool,
     ) -> anyhow::Result<PathBuf> {
         let mut attempts = 1;
         let mut delay = SAVE_RETRY_DELAY;
@@ -388,7 +388,14 @@ impl Controller {
                 delay = SAVE_RETRY_DELAY;
             } else {
                 let can_run = !is_recovering && dead_servers <= tolerated;
-                if is_last || !is_worth_waiting(&error, can_run) || !should_wait(&error) {
+                let mut reason = error.to_string();
+                if let Some(failure) = &self.failure {
+                    reason += &format!("; {failure}");
+                }
+                if is_last
+                    || !is_worth_waiting(&error, can_run)
+                    || !should_wait(error.kind(), &reason)
+                {
                     return Err(error.into());
                 }
                 attempts = 1;
@@ -415,7 +422,7 @@ impl Controller {
     }
 
     /// Asks the node daemons to start their dead processes, and waits until they have tried.
-    /// Returns how many servers are still dead, or lack their snapshot process.
+    /// Returns how many servers are dead for good, or have such a snapshot process.
     fn revive(&mut self) -> Result<usize, CliError> {
         let mut awaited = Vec::new();
         let mut dead_servers = Vec::new();
@@ -925,7 +932,7 @@ impl Drop for Controller {
 
 /// Whether to keep the memory after an exit snapshot has failed with `error`, because a later
 /// attempt can succeed once the user has freed space on the disk, for example. `can_run` says
-/// whether enough processes are running, and stay alive during a snapshot.
+/// whether enough processes can run, and stay alive during a snapshot.
 fn is_worth_waiting(error: &SnapshotError, can_run: bool) -> bool {
     match error {
         SnapshotError::Rejected { status, .. } => match status {

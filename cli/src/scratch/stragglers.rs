@@ -11,7 +11,6 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_snapshot::SnapshotError;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
 
 use super::batch;
@@ -88,12 +87,12 @@ impl JobEnd<'_> {
             None => format!("kill {}", std::process::id()),
         };
         let mut told = None;
-        let should_wait = |error: &SnapshotError| {
+        let should_wait = |kind, reason: &str| {
             // The message names a new temporary file on each attempt, so we compare the kind.
-            if told.replace(error.kind()) != Some(error.kind()) {
+            if told.replace(kind) != Some(kind) {
                 (self.warn)(&format!(
                     "cannot save the exit snapshot, so the cluster keeps its memory and goes on \
-                     trying: {error}. Fix that, or discard the memory with `{discard}`"
+                     trying: {reason}. Fix that, or discard the memory with `{discard}`"
                 ));
             }
             true
@@ -105,7 +104,7 @@ impl JobEnd<'_> {
 
     /// Like [`JobEnd::save`], but for a job that is still running, so it doesn't wait for the user.
     pub(super) fn try_save(&self, controller: &mut Controller) -> Result<(), CliError> {
-        let path = controller.save(self.config, false, |_| false)?;
+        let path = controller.save(self.config, false, |_, _| false)?;
         self.announce(controller, path);
         Ok(())
     }

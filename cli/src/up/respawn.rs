@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use super::child::{ChildExit, LaunchError, Role};
 use super::control::ControlError;
 use super::supervisor::Supervisor;
-use crate::exit::CliError;
+use crate::exit::{CliError, Exit};
 
 const DEATHS_MAX: u32 = 20;
 const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -37,7 +37,7 @@ pub(crate) enum RespawnReport {
     /// We have stopped restarting a process, for this reason. The job must end.
     GaveUp(String),
     /// The reply to a request to revive the processes: each of them is running, or cannot be.
-    /// It counts the servers that are dead or lack their snapshot process.
+    /// It counts the servers that are dead for good, or whose snapshot process is.
     Revived { dead_servers: usize },
 }
 
@@ -50,6 +50,9 @@ struct Process {
     deaths: u32,
     /// When we will try to start it. `None` if it is running, or is to stay dead.
     start_at: Option<Instant>,
+    /// Whether its last start was refused for a reason that the user might fix, such as a missing
+    /// executable or a port that is in use.
+    is_blocked: bool,
 }
 
 /// Decides when to restart which of a [`Supervisor`]'s children.
@@ -75,6 +78,7 @@ impl<'a> Respawner<'a> {
             ready_at: Instant::now(),
             deaths: 0,
             start_at: None,
+            is_blocked: false,
         };
         Respawner {
             config,
@@ -133,7 +137,8 @@ impl<'a> Respawner<'a> {
             self.is_reviving = false;
             let mut dead = BTreeSet::new();
             for process in &self.processes {
-                if !supervisor.running().any(|(role, _)| role == process.role) {
+                let is_running = supervisor.running().any(|(role, _)| role == process.role);
+                if !is_running && !process.is_blocked {
                     dead.insert(process.role.id());
                 }
             }
@@ -157,6 +162,7 @@ impl<'a> Respawner<'a> {
             return;
         };
         self.process(role).start_at = None;
+        self.process(role).is_blocked = false;
         if role.is_server() && !has_memory(self.config, role.id()) {
             let path = segment_path(self.config.name(), role.id());
             (self.report)(RespawnReport::Died(format!(
@@ -178,6 +184,7 @@ impl<'a> Respawner<'a> {
                 self.count_death(role, &describe(supervisor, exit), Duration::ZERO);
             }
             Err(ControlError::Launch(LaunchError::Exited(exit))) => {
+                self.process(role).is_blocked = !has_crashed(exit);
                 self.count_death(role, &describe(supervisor, exit), RETRY_DELAY);
             }
             // Further attempts would take as long, and the job's calls have timed out by now.
@@ -188,6 +195,7 @@ impl<'a> Respawner<'a> {
                 )));
             }
             Err(error) => {
+                self.process(role).is_blocked = true;
                 let error: CliError = error.for_role(role, |words| format!("`mcomp {words}`"));
                 self.count_death(role, &error.to_string(), RETRY_DELAY);
             }
@@ -227,6 +235,12 @@ fn describe(supervisor: &Supervisor<'_>, exit: ChildExit) -> String {
         Some(message) => format!("{exit}; its last message was: {message}"),
         None => exit.to_string(),
     }
+}
+
+/// Whether a child has failed by itself, because of a bug or of damaged memory.
+fn has_crashed(exit: ChildExit) -> bool {
+    let crashes = [Exit::BUG, Exit::BAD_DATA];
+    exit.status.code().is_none() || crashes.contains(&Exit::of_command(exit.status))
 }
 
 /// Whether server `id` would get its memory back if we started it.

@@ -180,17 +180,36 @@ def test_a_process_that_cannot_start_says_why_and_keeps_its_memory(tmp_path, cap
     assert only_snapshot(tmp_path).get("state") == b"kept"
 
 
-def test_a_job_ends_if_its_server_is_killed_whenever_it_starts(tmp_path):
-    job = "import mcomp; print(mcomp.connect().config); input()"
-    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", sys.executable, "-uc", job]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.DEVNULL}
-    with subprocess.Popen(line, text=True, **pipes) as controller:
-        config = controller.stdout.readline().strip()
-        try:
-            wait_until(lambda: kill(config, "server", 0) or controller.poll(), interval=0.001)
-        finally:
-            controller.terminate()
-    assert controller.returncode == 69
+@pytest.mark.parametrize("has_child", [False, True])
+def test_a_server_that_dies_whenever_it_starts_ends_the_job(tmp_path, has_child):
+    """A child of the job might be the cause, so the memory stays until that child has exited."""
+    code = "import mcomp; mcomp.put('state', b'kept'); print(mcomp.connect().config); input()"
+    job = [sys.executable, "-uc", code]
+    if has_child:
+        job = ["sh", "-c", '"$@"; true', "sh", *job]
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", *job]
+    log = tmp_path / "log"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with log.open("w") as said, subprocess.Popen(line, text=True, stderr=said, **pipes) as scratch:
+        server = find(scratch.stdout.readline().strip(), "server", 0)
+        node_daemon = server.ppid()
+        seen = set(psutil.pids()) - {server.pid}
+
+        def kill_and_look():
+            # Looking only at new processes is quick enough to catch a server before it is ready.
+            for pid in set(psutil.pids()) - seen:
+                seen.add(pid)
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    if psutil.Process(pid).ppid() == node_daemon:
+                        psutil.Process(pid).kill()
+            return scratch.poll() is not None or log.read_text().count("waiting for process") == 2
+
+        wait_until(kill_and_look, interval=0.001)
+        scratch.stdin.close()
+        assert scratch.wait(TIMEOUT) == 69
+    if has_child:
+        newest = mcomp.open_snapshot(max(tmp_path.glob("*.mcs")), unsigned=True)
+        assert newest.get("state") == b"kept"
 
 
 def test_a_late_worker_does_not_take_a_restart_for_the_end():

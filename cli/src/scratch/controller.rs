@@ -98,8 +98,8 @@ pub(super) enum ControllerEvent {
     /// The batch system is about to kill our job. We must start to remove the cluster at the given
     /// instant, shortly before the SIGKILL.
     CleanupScheduled(Instant),
-    /// The job has received SIGTERM, and we can't find out whether or when SIGKILL will follow.
-    KillUnpredictable,
+    /// Whether the batch system could tell us what the latest SIGTERM means.
+    SigtermExplained(bool),
     /// We have removed the cluster, because the batch system is about to kill us.
     OutOfTime,
     /// The cluster is no longer needed, because the user's job or the owning program has finished.
@@ -830,7 +830,9 @@ impl Controller {
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
-            ControllerEvent::KillUnpredictable => self.is_kill_unpredictable = true,
+            ControllerEvent::SigtermExplained(is_explained) => {
+                self.is_kill_unpredictable = !is_explained
+            }
             ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => match report {
                 RespawnReport::Died(text) => return Some(ControllerEvent::Died(at, text)),
                 RespawnReport::Restarted => self.restarted_at = Some(Instant::now()),
@@ -950,14 +952,12 @@ fn is_worth_waiting(error: &SnapshotError, can_run: bool) -> bool {
 /// follow. Once the answer is yes, tells the main thread when to remove the cluster, and returns.
 fn schedule_cleanup(sigterms: &Receiver<Instant>, events: &Sender<ControllerEvent>) {
     for received in sigterms {
-        match batch::explain_sigterm() {
-            Some(Sigterm::Warning) => {}
-            Some(Sigterm::KillAfter(delay)) => {
-                let cleanup_at = received + delay - CLEANUP_TIME.min(delay / 2);
-                let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
-                return;
-            }
-            None => drop(events.send(ControllerEvent::KillUnpredictable)),
+        let meaning = batch::explain_sigterm();
+        let _ = events.send(ControllerEvent::SigtermExplained(meaning.is_some()));
+        if let Some(Sigterm::KillAfter(delay)) = meaning {
+            let cleanup_at = received + delay - CLEANUP_TIME.min(delay / 2);
+            let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
+            return;
         }
     }
 }

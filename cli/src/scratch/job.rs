@@ -107,12 +107,12 @@ pub(super) fn run(
     } else if controller.is_terminating() || controller.saves_at_exit() {
         has_stragglers = end.await_stragglers(controller, stragglers::TIMEOUT);
     }
-    // The job's other processes might be using up the memory that a dying server needs. They will
-    // probably exit once their calls have timed out.
-    if failure.is_some() && has_stragglers && end.try_save(controller).is_err() {
-        end.await_stragglers(controller, stragglers::BATCH_TIMEOUT);
-    }
-    match end.save(controller, status.success() && !has_stragglers) {
+    let saved = if failure.is_some() && has_stragglers {
+        end.save_after_crash_loop(controller)
+    } else {
+        end.save(controller, status.success() && !has_stragglers)
+    };
+    match saved {
         Ok(()) => {}
         Err(error) if status.success() && failure.is_none() => return Err(error.into()),
         Err(error) => (end.warn)(&error.to_string()),

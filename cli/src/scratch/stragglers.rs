@@ -57,7 +57,7 @@ impl JobEnd<'_> {
             }
             if now >= halfway.unwrap_or(start + timeout) || is_interrupted(controller) {
                 (self.tell)(&format!(
-                    "process {pid} of the job is still running, but the cluster ends now"
+                    "process {pid} of the job is still running, but we no longer wait for it"
                 ));
                 return true;
             }
@@ -107,6 +107,28 @@ impl JobEnd<'_> {
         let path = controller.save(self.config, false, |_, _| false)?;
         self.announce(controller, path);
         Ok(())
+    }
+
+    /// Like [`JobEnd::save`], for a failed job that has left processes running. They might be using
+    /// up the memory that a dying server needs, and will probably exit once their calls time out.
+    pub(super) fn save_after_crash_loop(
+        &self,
+        controller: &mut Controller,
+    ) -> Result<(), CliError> {
+        let Err(error) = self.try_save(controller) else {
+            return Ok(());
+        };
+        match error.kind() {
+            "interrupted" => return Err(error),
+            "unavailable" => {
+                (self.warn)(&format!(
+                    "{error}; trying again after the job's processes exit"
+                ));
+                self.await_stragglers(controller, BATCH_TIMEOUT);
+            }
+            _ => {}
+        }
+        self.save(controller, false)
     }
 
     fn announce(&self, controller: &Controller, path: Option<PathBuf>) {

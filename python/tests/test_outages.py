@@ -3,6 +3,7 @@
 import contextlib
 import ctypes
 import os
+import random
 import re
 import signal
 import socket
@@ -22,16 +23,30 @@ import pytest
 import xarray
 from support import ROOT, TIMEOUT, program, run, stop, wait_until
 
+# The outage must outlast the users' pause, so that each of them begins a call in it.
+RESTART = """
+import os, select, sys, time
+pid, how, *line = sys.argv[1:]
+has_exited = os.pidfd_open(int(pid))
+os.kill(int(pid), int(how))
+select.select([has_exited], [], [])
+time.sleep(0.5)
+print(flush=True)
+os.execv(line[0], line)
+"""
+
 
 class Servers:
     """A cluster whose processes only the test starts and stops."""
 
     def __init__(self, folder, n):
+        # With an address of our own, no other program takes a port while its server is away.
+        host = "127." + ".".join(str(random.randint(1, 254)) for _ in range(3))
         with contextlib.ExitStack() as stack:
-            listeners = [socket.create_server(("127.0.0.1", 0)) for _ in range(2 * n)]
+            listeners = [socket.create_server((host, 0)) for _ in range(2 * n)]
             ports = [stack.enter_context(each).getsockname()[1] for each in listeners]
         self.config = folder / "mcomp.cfg"
-        self.addresses = [f"127.0.0.1:{port}" for port in ports]
+        self.addresses = [f"{host}:{port}" for port in ports]
         text = f'[cluster]\nname = "t{uuid.uuid4().hex}"\nk = "8MiB"\nn = {n}\nreplicas = {n}\n'
         for address, snapshot in zip(self.addresses[:n], self.addresses[n:], strict=True):
             text += f'[[server]]\naddress = "{address}"\nsnapshot = "{snapshot}"\n'
@@ -51,10 +66,10 @@ class Servers:
     def __exit__(self, *_):
         for process in self.processes.values():
             process.kill()
-            process.wait()
+            process.communicate()
         run(*self.line, "purge")
 
-    def start(self, role="server", server=0):
+    def start(self, role, server):
         line = [*self.line, role, "--id", str(server)]
         quiet = {"stdout": subprocess.DEVNULL, "stderr": subprocess.DEVNULL}
         self.processes[role, server] = subprocess.Popen(line, **quiet)
@@ -62,6 +77,20 @@ class Servers:
     def end(self, how):
         self.processes["server", 0].send_signal(how)
         self.processes["server", 0].wait()
+
+    def restart(self, how):
+        """Ends server 0 with a signal, and starts it again after half a second.
+
+        Another process must do that. A thread of ours that touches mapped memory in the outage
+        holds the GIL until the server is back.
+        """
+        old = self.processes["server", 0]
+        line = [sys.executable, "-c", RESTART, str(old.pid), str(int(how))]
+        line += [*self.line, "server", "--id", "0"]
+        new = subprocess.Popen(line, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL)
+        self.processes["server", 0] = new
+        assert new.stdout.readline()
+        old.wait()
 
 
 class User:
@@ -377,10 +406,7 @@ def test_every_call_survives_a_restart(tmp_path, replicas, how, pause):
         stack.callback(is_over.set)
 
         await_steps(1)
-        servers.end(how)
-        # The outage must outlast the pause, so that every user begins a call in it.
-        time.sleep(0.5)
-        servers.start()
+        servers.restart(how)
         await_steps(2)
     assert not failures, "\n".join(f"{label}: {error!r}" for label, error in failures.items())
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import bisect
 import contextlib
 import functools
+import importlib
 import io
 import itertools
 import math
@@ -160,9 +161,10 @@ def _is_automatic(chunks: Any, axis: int) -> bool:
 
 def _current_client() -> Any:
     """Return the `distributed.Client` that `compute()` would use, or None."""
-    distributed = sys.modules.get("distributed")
-    if distributed is None:
+    if sys.modules.get("distributed") is None:
         return None
+    # Unlike `sys.modules`, an import waits for another thread that is still loading the module.
+    distributed = importlib.import_module("distributed")
     try:
         get = dask.base.get_scheduler()  # type: ignore[no-untyped-call]
     except RuntimeError:

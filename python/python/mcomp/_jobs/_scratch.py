@@ -263,7 +263,7 @@ def _is_ray(system: Any) -> bool:
 
 
 def _is_dask(system: Any) -> bool:
-    return "distributed" in sys.modules and isinstance(system, sys.modules["distributed"].Client)
+    return isinstance(system, getattr(sys.modules.get("distributed"), "Client", ()))
 
 
 def _choose_launcher(on: Any) -> Launcher:

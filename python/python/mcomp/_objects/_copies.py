@@ -174,10 +174,12 @@ def _map(path: str, size: int) -> memoryview | None:
 def _release_at_the_end_of_a_worker() -> None:
     """Register `release` with multiprocessing, whose forked workers skip `atexit` handlers."""
     global _exit_pid
-    processes = sys.modules.get("multiprocessing.util")
-    if processes is not None and _exit_pid != os.getpid():
+    if "multiprocessing.util" in sys.modules and _exit_pid != os.getpid():
+        # Unlike `sys.modules`, an import waits for another thread that is still loading the module.
+        from multiprocessing.util import Finalize
+
         _exit_pid = os.getpid()
-        processes.Finalize(None, release, exitpriority=0)
+        Finalize(None, release, exitpriority=0)
 
 
 def _publish(file: int, path: str, handle: _core.Cluster, allocation: _core.Allocation) -> None:

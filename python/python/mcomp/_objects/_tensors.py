@@ -8,6 +8,7 @@ one row of a large matrix costs just that row.
 from __future__ import annotations
 
 import dataclasses
+import importlib
 import sys
 from collections.abc import Iterator
 from typing import Any
@@ -18,6 +19,9 @@ from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, Unsupported
 def is_plain(value: Any) -> bool:
     """Return whether a value is an ordinary dense tensor or parameter on the CPU."""
     torch = sys.modules["torch"]
+    # Another thread might still be importing PyTorch.
+    if not issubclass(type(value), getattr(torch, "Tensor", ())):
+        return False
     if type(value) not in (torch.Tensor, torch.nn.Parameter):
         return False
     is_dense = value.layout is torch.strided and not value.is_nested and not value.is_quantized
@@ -138,9 +142,10 @@ def _add(group: list[_Span], buffers: Buffers) -> None:
 
 def node_of(value: Any) -> list[Any] | None:
     """Return the JSON node for a size, dtype, device or version of PyTorch, or else None."""
-    torch = sys.modules.get("torch")
-    if torch is None:
+    if sys.modules.get("torch") is None:
         return None
+    # Unlike `sys.modules`, an import waits for another thread that is still loading the module.
+    torch = importlib.import_module("torch")
     if type(value) is torch.Size:
         return ["torch", "size", list(value)]
     if type(value) is torch.dtype:

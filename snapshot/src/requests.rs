@@ -75,7 +75,7 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
     let request = SnapshotCreate::Exit(exit);
     match request_snapshot(config, &request, &cancellation, &mut |_| {}) {
         Ok((_, created)) => Ok(created.path.into()),
-        // The master can't tell lost replicas from ones that will return, but our caller must.
+        // The master reports lost replicas as an outage, which our caller would wait out forever.
         Err(error) if error.is_outage() && are_replicas_lost(config) => {
             Err(SnapshotError::Rejected {
                 name: "the servers".to_owned(),

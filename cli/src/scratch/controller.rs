@@ -86,7 +86,7 @@ pub(super) enum ControllerEvent {
     /// A process keeps dying, so the job must end with [`Controller::failure`].
     Failed,
     /// A node daemon has replied to [`ControllerMessage::Revive`], with the number of servers
-    /// that it has no hope for.
+    /// that can't be restarted.
     Revived(usize, usize),
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,

@@ -59,7 +59,7 @@ class Ending:
             workers = multiprocessing.active_children()
             self._has_left_workers = any(worker.daemon for worker in workers)
 
-        # The priority must exceed that with which a pool is terminated.
+        # Higher priorities run first, and we must look before a pool terminates its workers.
         multiprocessing.util.Finalize(self, look, exitpriority=100)
 
     def is_clean(self, error: BaseException | None) -> bool:

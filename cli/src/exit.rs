@@ -113,10 +113,6 @@ impl CliError {
         }
     }
 
-    pub(crate) fn kind(&self) -> &'static str {
-        self.kind
-    }
-
     /// An error for invalid arguments or an invalid request.
     pub(crate) fn usage(text: impl Into<String>) -> CliError {
         CliError::new(Exit::USAGE, "usage", text)

@@ -14,6 +14,7 @@ import numpy as np
 import psutil
 import pytest
 from distributed import Client, LocalCluster
+from mcomp import _command
 from support import TIMEOUT, command, wait_until
 
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
@@ -180,36 +181,33 @@ def test_a_process_that_cannot_start_says_why_and_keeps_its_memory(tmp_path, cap
     assert only_snapshot(tmp_path).get("state") == b"kept"
 
 
-@pytest.mark.parametrize("has_child", [False, True])
-def test_a_server_that_dies_whenever_it_starts_ends_the_job(tmp_path, has_child):
-    """A child of the job might be the cause, so the memory stays until that child has exited."""
-    code = "import mcomp; mcomp.put('state', b'kept'); print(mcomp.connect().config); input()"
-    job = [sys.executable, "-uc", code]
-    if has_child:
-        job = ["sh", "-c", '"$@"; true', "sh", *job]
-    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", *job]
+@pytest.mark.parametrize("kind", ["server", "snapshotter"])
+def test_a_process_that_dies_at_every_start_keeps_its_memory(tmp_path, kind):
+    def install(script):
+        """Replaces the executable from which the node daemon starts its processes."""
+        new = tmp_path / "new"
+        new.write_text(script)
+        new.chmod(0o700)
+        new.replace(executable)
+
+    executable = tmp_path / "mcomp"
     log = tmp_path / "log"
+    working = Path(_command.path()).read_text()
+    install(working)
+    code = "import mcomp; mcomp.put('state', b'kept'); print(mcomp.connect().config); input()"
+    line = [executable, *SCRATCH[3:], f"--snapshots={tmp_path}", "--", sys.executable, "-uc", code]
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     with log.open("w") as said, subprocess.Popen(line, text=True, stderr=said, **pipes) as scratch:
-        server = find(scratch.stdout.readline().strip(), "server", 0)
-        node_daemon = server.ppid()
-        seen = set(psutil.pids()) - {server.pid}
-
-        def kill_and_look():
-            # Looking only at new processes is quick enough to catch a server before it is ready.
-            for pid in set(psutil.pids()) - seen:
-                seen.add(pid)
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    if psutil.Process(pid).ppid() == node_daemon:
-                        psutil.Process(pid).kill()
-            return scratch.poll() is not None or log.read_text().count("waiting for process") == 2
-
-        wait_until(kill_and_look, interval=0.001)
-        scratch.stdin.close()
+        try:
+            config = scratch.stdout.readline().strip()
+            install("#!/bin/sh\nkill -KILL $$\n")
+            kill(config, kind, 0)
+            wait_until(lambda: scratch.poll() or "keeps its memory" in log.read_text())
+        finally:
+            install(working)
         assert scratch.wait(TIMEOUT) == 69
-    if has_child:
-        newest = mcomp.open_snapshot(max(tmp_path.glob("*.mcs")), unsigned=True)
-        assert newest.get("state") == b"kept"
+    assert re.search(f"keeps its memory.*{kind} 0 keeps dying", log.read_text())
+    assert only_snapshot(tmp_path).get("state") == b"kept"
 
 
 def test_a_late_worker_does_not_take_a_restart_for_the_end():

@@ -24,8 +24,8 @@ machines.
 reachable through --launcher, and have mcomp at the same path or on their PATH.
 
 With --snapshots or --resume, an exit snapshot is saved after COMMAND has exited, also if the job \
-was cancelled or preempted. If the disk is full, the cluster keeps its memory and waits for room. \
-If no snapshot is saved although COMMAND succeeded, the exit code is not 0.
+was cancelled or preempted. If that fails, as on a full disk, the cluster keeps its memory and \
+goes on trying until it gets SIGTERM. If no snapshot is saved although COMMAND succeeded, the exit code is not 0.
 
 Servers and snapshot processes that die are restarted. If one keeps dying, COMMAND is \
 terminated, and the exit code is 69.

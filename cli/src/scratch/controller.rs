@@ -58,7 +58,8 @@ const SAVE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Limits the delay between attempts while we wait for the user to fix a problem such as a full
 /// disk.
 const SAVE_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
-/// Limits the attempts at an exit snapshot that itself kills a process, by using too much memory.
+/// How many attempts in a row we blame on restarts before we report the failure. The exit snapshot
+/// itself might be killing a process, by using too much memory.
 const SAVE_ATTEMPTS_MAX: u32 = 40;
 /// How long we wait for the node daemons to restart their processes for the exit snapshot.
 const REVIVE_TIMEOUT: Duration = Duration::from_secs(600);
@@ -86,7 +87,7 @@ pub(super) enum ControllerEvent {
     /// A process keeps dying, so the job must end with [`Controller::failure`].
     Failed,
     /// A node daemon has replied to [`ControllerMessage::Revive`], with the number of servers
-    /// that can't be restarted.
+    /// whose memory has been deleted.
     Revived(usize, usize),
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,
@@ -320,7 +321,7 @@ impl Controller {
     /// `is_clean` says that the job has reported success and left no process running. The snapshot
     /// is then marked as finished, unless we have seen a signal or the cluster has failed.
     ///
-    /// If an attempt fails although the memory can be read, `should_wait` gets the kind of the
+    /// If an attempt fails although the memory is intact, `should_wait` gets the kind of the
     /// error and its message, and decides whether we try again later.
     pub(super) fn save(
         &mut self,
@@ -379,7 +380,7 @@ impl Controller {
                 Ok(path) => return Ok(path),
                 Err(error) => error,
             };
-            let dead_servers = self.revive()?;
+            let is_intact = self.revive()? <= tolerated;
             let is_recovering = self
                 .restarted_at
                 .is_some_and(|at| began < at + RECOVERY_TIME);
@@ -387,13 +388,12 @@ impl Controller {
                 attempts += 1;
                 delay = SAVE_RETRY_DELAY;
             } else {
-                let can_run = !is_recovering && dead_servers <= tolerated;
                 let mut reason = error.to_string();
                 if let Some(failure) = &self.failure {
                     reason += &format!("; {failure}");
                 }
                 if is_last
-                    || !is_worth_waiting(&error, can_run)
+                    || !is_worth_waiting(&error, is_intact)
                     || !should_wait(error.kind(), &reason)
                 {
                     return Err(error.into());
@@ -422,13 +422,10 @@ impl Controller {
     }
 
     /// Asks the node daemons to start their dead processes, and waits until they have tried.
-    /// Returns how many servers are dead for good, or have such a snapshot process.
+    /// Returns how many servers have lost their memory, or their machine.
     fn revive(&mut self) -> Result<usize, CliError> {
         let mut awaited = Vec::new();
-        let mut dead_servers = Vec::new();
         for (at, node_daemon) in self.node_daemons.iter_mut().enumerate() {
-            // Until a machine has replied, we count all of its servers.
-            dead_servers.push(self.plan.ids_of(at).len());
             if node_daemon.gone_reason.is_none()
                 && let Some(connection) = &mut node_daemon.connection
                 && connection.send(&ControllerMessage::Revive).is_ok()
@@ -436,19 +433,26 @@ impl Controller {
                 awaited.push(at);
             }
         }
+        // A machine that is still connected but doesn't reply might have all of its memory.
+        let mut lost_servers = vec![0; self.node_daemons.len()];
         let deadline = Instant::now() + REVIVE_TIMEOUT;
         while !awaited.is_empty()
             && let Some(event) = self.next_before(deadline)
         {
             self.check_save(&event)?;
             if let ControllerEvent::Revived(at, count) = event {
-                dead_servers[at] = count.min(dead_servers[at]);
+                lost_servers[at] = count.min(self.plan.ids_of(at).len());
             }
             if let ControllerEvent::Revived(at, _) | ControllerEvent::Gone(at, _) = event {
                 awaited.retain(|other| *other != at);
             }
         }
-        Ok(dead_servers.iter().sum())
+        for (at, node_daemon) in self.node_daemons.iter().enumerate() {
+            if node_daemon.gone_reason.is_some() {
+                lost_servers[at] = self.plan.ids_of(at).len();
+            }
+        }
+        Ok(lost_servers.iter().sum())
     }
 
     /// Returns an error if the exit snapshot must be abandoned after `event`.
@@ -840,8 +844,8 @@ impl Controller {
                     self.failure = Some(format!("on {}, {reason}", self.name(at)));
                     return Some(ControllerEvent::Failed);
                 }
-                RespawnReport::Revived { dead_servers } => {
-                    return Some(ControllerEvent::Revived(at, dead_servers));
+                RespawnReport::Revived { lost_servers } => {
+                    return Some(ControllerEvent::Revived(at, lost_servers));
                 }
             },
             ControllerEvent::Reported(at, report) => self.node_daemons[at].report = Some(report),
@@ -933,18 +937,18 @@ impl Drop for Controller {
 }
 
 /// Whether to keep the memory after an exit snapshot has failed with `error`, because a later
-/// attempt can succeed once the user has freed space on the disk, for example. `can_run` says
-/// whether enough processes can run, and stay alive during a snapshot.
-fn is_worth_waiting(error: &SnapshotError, can_run: bool) -> bool {
+/// attempt can succeed once the user has freed space on the disk, for example. `is_intact` says
+/// whether enough servers still have their memory, even if they are not running.
+fn is_worth_waiting(error: &SnapshotError, is_intact: bool) -> bool {
     match error {
         SnapshotError::Rejected { status, .. } => match status {
             Status::LocalIo => true,
             Status::MemoryLost | Status::Restoring => false,
-            _ => can_run,
+            _ => is_intact,
         },
         // The memory is saved, and the error says where.
         SnapshotError::NotShared { .. } => false,
-        _ => can_run,
+        _ => is_intact,
     }
 }
 

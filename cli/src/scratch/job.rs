@@ -107,12 +107,7 @@ pub(super) fn run(
     } else if controller.is_terminating() || controller.saves_at_exit() {
         has_stragglers = end.await_stragglers(controller, stragglers::TIMEOUT);
     }
-    let saved = if failure.is_some() && has_stragglers {
-        end.save_after_crash_loop(controller)
-    } else {
-        end.save(controller, status.success() && !has_stragglers)
-    };
-    match saved {
+    match end.save(controller, status.success() && !has_stragglers) {
         Ok(()) => {}
         Err(error) if status.success() && failure.is_none() => return Err(error.into()),
         Err(error) => (end.warn)(&error.to_string()),

@@ -79,8 +79,9 @@ impl JobEnd<'_> {
     /// Takes the exit snapshot after which the memory is deleted, and tells the user its path. Does
     /// nothing if the user gave no snapshot folder. See [`Controller::save`] for `is_clean`.
     ///
-    /// If the memory is intact but can't be saved, as on a full disk, we keep it and go on trying
-    /// until we are told to stop. Redis refuses to shut down in the same situation.
+    /// If the memory is intact but can't be saved, as on a full disk or while a server is in a
+    /// crash loop, we keep it and go on trying until we are told to stop. Redis refuses to shut
+    /// down in the same situation.
     pub(super) fn save(&self, controller: &mut Controller, is_clean: bool) -> Result<(), CliError> {
         let discard = match batch::slurm_job_id() {
             Some(job) => format!("scancel {job}"),
@@ -107,28 +108,6 @@ impl JobEnd<'_> {
         let path = controller.save(self.config, false, |_, _| false)?;
         self.announce(controller, path);
         Ok(())
-    }
-
-    /// Like [`JobEnd::save`], for a failed job that has left processes running. They might be using
-    /// up the memory that a dying server needs, and will probably exit once their calls time out.
-    pub(super) fn save_after_crash_loop(
-        &self,
-        controller: &mut Controller,
-    ) -> Result<(), CliError> {
-        let Err(error) = self.try_save(controller) else {
-            return Ok(());
-        };
-        match error.kind() {
-            "interrupted" => return Err(error),
-            "unavailable" => {
-                (self.warn)(&format!(
-                    "{error}; trying again after the job's processes exit"
-                ));
-                self.await_stragglers(controller, BATCH_TIMEOUT);
-            }
-            _ => {}
-        }
-        self.save(controller, false)
     }
 
     fn announce(&self, controller: &Controller, path: Option<PathBuf>) {

@@ -8,7 +8,6 @@
 //! - Before the memory is deleted, the controller can ask us to *revive* the processes. We then
 //!   also start those that we had given up on or that were killed on request.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
@@ -19,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::child::{ChildExit, LaunchError, Role};
 use super::control::ControlError;
 use super::supervisor::Supervisor;
-use crate::exit::{CliError, Exit};
+use crate::exit::CliError;
 
 const DEATHS_MAX: u32 = 20;
 const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -37,8 +36,8 @@ pub(crate) enum RespawnReport {
     /// We have stopped restarting a process, for this reason. The job must end.
     GaveUp(String),
     /// The reply to a request to revive the processes: each of them is running, or cannot be.
-    /// It counts the servers that are dead for good, or whose snapshot process is.
-    Revived { dead_servers: usize },
+    /// It counts the dead servers whose memory has been deleted.
+    Revived { lost_servers: usize },
 }
 
 /// The restart history of one server or snapshot process.
@@ -50,9 +49,6 @@ struct Process {
     deaths: u32,
     /// When we will try to start it. `None` if it is running, or is to stay dead.
     start_at: Option<Instant>,
-    /// Whether its last start was refused for a reason that the user might fix, such as a missing
-    /// executable or a port that is in use.
-    is_blocked: bool,
 }
 
 /// Decides when to restart which of a [`Supervisor`]'s children.
@@ -78,7 +74,6 @@ impl<'a> Respawner<'a> {
             ready_at: Instant::now(),
             deaths: 0,
             start_at: None,
-            is_blocked: false,
         };
         Respawner {
             config,
@@ -135,15 +130,14 @@ impl<'a> Respawner<'a> {
             && !supervisor.running().any(|(_, pid)| is_exiting(pid))
         {
             self.is_reviving = false;
-            let mut dead = BTreeSet::new();
+            let mut lost_servers = 0;
             for process in &self.processes {
                 let is_running = supervisor.running().any(|(role, _)| role == process.role);
-                if !is_running && !process.is_blocked {
-                    dead.insert(process.role.id());
+                if !is_running && is_lost(self.config, process.role) {
+                    lost_servers += 1;
                 }
             }
-            let dead_servers = dead.len();
-            (self.report)(RespawnReport::Revived { dead_servers });
+            (self.report)(RespawnReport::Revived { lost_servers });
         }
     }
 
@@ -162,8 +156,7 @@ impl<'a> Respawner<'a> {
             return;
         };
         self.process(role).start_at = None;
-        self.process(role).is_blocked = false;
-        if role.is_server() && !has_memory(self.config, role.id()) {
+        if is_lost(self.config, role) {
             let path = segment_path(self.config.name(), role.id());
             (self.report)(RespawnReport::Died(format!(
                 "{role} cannot be restarted, because its memory {} was deleted",
@@ -184,7 +177,6 @@ impl<'a> Respawner<'a> {
                 self.count_death(role, &describe(supervisor, exit), Duration::ZERO);
             }
             Err(ControlError::Launch(LaunchError::Exited(exit))) => {
-                self.process(role).is_blocked = !has_crashed(exit);
                 self.count_death(role, &describe(supervisor, exit), RETRY_DELAY);
             }
             // Further attempts would take as long, and the job's calls have timed out by now.
@@ -195,7 +187,6 @@ impl<'a> Respawner<'a> {
                 )));
             }
             Err(error) => {
-                self.process(role).is_blocked = true;
                 let error: CliError = error.for_role(role, |words| format!("`mcomp {words}`"));
                 self.count_death(role, &error.to_string(), RETRY_DELAY);
             }
@@ -237,22 +228,17 @@ fn describe(supervisor: &Supervisor<'_>, exit: ChildExit) -> String {
     }
 }
 
-/// Whether a child has failed by itself, because of a bug or of damaged memory.
-fn has_crashed(exit: ChildExit) -> bool {
-    let crashes = [Exit::BUG, Exit::BAD_DATA];
-    exit.status.code().is_none() || crashes.contains(&Exit::of_command(exit.status))
-}
-
-/// Whether server `id` would get its memory back if we started it.
+/// Whether `role` is a server that would not get its memory back if we started it.
 ///
 /// systemd-logind can delete both the segment and the metadata from /dev/shm. A server without
 /// either might bootstrap a new cluster, whose empty exit snapshot would supersede the job's real
 /// ones. A replica that still has its metadata copies the memory from the other replicas.
-fn has_memory(config: &Config, id: u32) -> bool {
-    let metadata = config.metadata_file(id);
-    segment_path(config.name(), id).exists()
+fn is_lost(config: &Config, role: Role) -> bool {
+    let metadata = config.metadata_file(role.id());
+    let has_memory = segment_path(config.name(), role.id()).exists()
         || SavedMemory::beside(&metadata).path().exists()
-        || (config.replicas() > 1 && metadata.exists())
+        || (config.replicas() > 1 && metadata.exists());
+    role.is_server() && !has_memory
 }
 
 /// Whether a child has died although its exit has not been reported yet. The kernel can take

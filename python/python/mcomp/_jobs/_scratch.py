@@ -222,8 +222,9 @@ class Scratch(Cluster):
     def close(self) -> None:
         """Save an exit snapshot if there is a folder for it, stop the servers, and free the memory.
 
-        If the snapshot can't be written, as on a full disk, this logs the reason and waits until it
-        can. In a forked child, it only closes the child's client, and the cluster keeps running.
+        If the snapshot can't be saved, as on a full disk or while a server keeps dying, this logs
+        the reason and waits until it can. In a forked child, it only closes the child's client, and
+        the cluster keeps running.
 
         Raises
         ------

@@ -7,6 +7,8 @@ import multiprocessing
 import os
 import pickle
 import signal
+import subprocess
+import sys
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -92,7 +94,10 @@ def lock_holder():
 
 def expire(session):
     """End a session, instead of waiting 10 seconds for it to expire."""
-    command("session", "end", session)
+    line = [sys.executable, "-m", "mcomp", "session", "end", session]
+    result = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    # On a busy machine, it might have expired by now.
+    assert result.returncode == 0 or "it has ended" in result.stderr, result.stderr
 
 
 def test_append_and_resize(name):
@@ -365,6 +370,8 @@ def test_an_append_under_a_lock_needs_that_lock(name):
         array = held.attach(name)
         array.append([1])
         assert array[...].tolist() == [1]
+    with mcomp.lock(name) as successor:
+        assert successor.attach(name)[...].tolist() == [1]
     with pytest.raises(LockLostError):
         array.append([2])
     assert mcomp.get(name).tolist() == [1]

@@ -173,8 +173,11 @@ def test_locks_exclude_others(name):
             pass
         mcomp.raw.alloc(8, name)
         held.raw.write(name, b"12345678")
-    with mcomp.lock(name, timeout=0), pytest.raises(mcomp.errors.LockLostError):
-        held.raw.write(name, b"too late")
+    with mcomp.lock(name, timeout=0) as successor:
+        # The block's server might not know of the new holder until that holder accesses the block.
+        successor.raw.read(name)
+        with pytest.raises(mcomp.errors.LockLostError):
+            held.raw.write(name, b"too late")
     assert mcomp.raw.read(name) == b"12345678"
 
 

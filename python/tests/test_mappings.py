@@ -274,6 +274,8 @@ def test_an_array_of_a_lock_cannot_be_mapped(name):
         with fenced.map_release() as copy:
             copy[0] = 1
     assert memory[0] == 1
+    with mcomp.lock(name) as successor:
+        assert successor.attach(name)[0] == 1
     with pytest.raises(mcomp.errors.LockLostError), fenced.map_release() as copy:
         copy[0] = 2
     assert memory[0] == 1

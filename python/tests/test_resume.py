@@ -161,14 +161,16 @@ def test_a_program_has_finished_only_without_a_signal_an_error_or_a_process(tmp_
         ("true", True),
         ("false", False),
         ("trap 'kill $!; exit 0' USR1; sleep 60 & kill -USR1 $PPID; wait", False),
-        ("sleep 4 &", False),
+        ('until grep -q "waiting for process" "$0"; do sleep 0.1; done &', False),
     ],
 )
 def test_a_command_has_finished_only_without_a_signal_an_error_or_a_process(
     tmp_path, script, is_finished
 ):
-    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", script]
-    subprocess.run(line, timeout=TIMEOUT, check=False)
+    log = tmp_path / "log"
+    line = [*SCRATCH, f"--snapshots={tmp_path}", "--", "sh", "-c", script, log]
+    with log.open("w") as said:
+        subprocess.run(line, stderr=said, timeout=TIMEOUT, check=False)
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
     assert (saved.finished, saved.mid_step) == (is_finished, not is_finished)
 

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, Options, Role, ServerState, ServerStatus};
-use mcomp_config::Config;
+use mcomp_config::{Config, is_scratch_name};
 use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
 
@@ -30,6 +30,11 @@ use crate::output;
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> {
+    if let MemberCommand::Add { .. } | MemberCommand::Remove { .. } | MemberCommand::Replace(_) =
+        args.command
+    {
+        refuse_scratch(&globals.config()?)?;
+    }
     match &args.command {
         MemberCommand::Ls => ls::ls(globals),
         MemberCommand::Replace(args) => {
@@ -58,6 +63,19 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
         MemberCommand::Upgrade => upgrade::upgrade(globals),
         MemberCommand::AcceptLoss { id } => accept_loss(globals, *id),
     }
+}
+
+/// A scratch cluster's controller only knows the servers that it has started. It would take one
+/// that has left for lost, and give up on the exit snapshot.
+fn refuse_scratch(config: &Config) -> Result<(), CliError> {
+    if !is_scratch_name(config.name()) {
+        return Ok(());
+    }
+    Err(CliError::usage(format!(
+        "{} is a scratch cluster, whose servers are fixed: save a snapshot, and resume from it \
+         with other servers",
+        config.name()
+    )))
 }
 
 fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {

@@ -25,7 +25,8 @@ reachable through --launcher, and have mcomp at the same path or on their PATH.
 
 With --snapshots or --resume, an exit snapshot is saved after COMMAND has exited, also if the job \
 was cancelled or preempted. If that fails, as on a full disk, the cluster keeps its memory and \
-goes on trying until it gets SIGTERM. If no snapshot is saved although COMMAND succeeded, the exit code is not 0.
+goes on trying until you press Ctrl-C or cancel the job. If no snapshot is saved although COMMAND \
+succeeded, the exit code is not 0.
 
 Servers and snapshot processes that die are restarted. If one keeps dying, COMMAND is \
 terminated, and the exit code is 69.

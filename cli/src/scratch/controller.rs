@@ -47,10 +47,10 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long before the batch system's SIGKILL we start to remove the cluster.
 const CLEANUP_TIME: Duration = Duration::from_secs(3);
-/// How long after the job's exit we ignore SIGINT. Ctrl-C sends SIGINT to both the job and us, and
-/// we might see the job exit before we see our own signal. That late signal must not be mistaken
-/// for a second Ctrl-C, which would cancel the exit snapshot.
-const SIGINT_DELAY: Duration = Duration::from_secs(1);
+/// How long after the job's exit we still attribute a signal to the end of the job. Ctrl-C sends
+/// SIGINT to both the job and us, and we might see the job exit before we see our own signal. That
+/// late signal must not be mistaken for a second Ctrl-C, which would cancel the exit snapshot.
+const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 /// How long after a process's restart we blame a failed exit snapshot on that restart, and try
 /// again. The servers might have to elect a leader first.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -178,6 +178,8 @@ pub(super) struct Controller {
     is_kill_unpredictable: bool,
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
+    /// Whether we have sent SIGTERM to the job, because the cluster has failed.
+    has_terminated_job: bool,
     /// Whether we have received any signal, which might have cut the job's work short.
     was_signaled: bool,
     finished_at: Option<Instant>,
@@ -220,6 +222,7 @@ impl Controller {
             is_out_of_time: false,
             is_kill_unpredictable: false,
             is_terminating: false,
+            has_terminated_job: false,
             was_signaled: false,
             finished_at: None,
             restarted_at: None,
@@ -828,12 +831,13 @@ impl Controller {
                 if caught.signal == SIGINT
                     && self
                         .finished_at
-                        .is_some_and(|at| at.elapsed() < SIGINT_DELAY) => {}
+                        .is_some_and(|at| at.elapsed() < SIGNAL_DELAY) => {}
             ControllerEvent::Finished => {
                 self.finished_at = Some(Instant::now());
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
+            ControllerEvent::SigtermExplained(false) if self.is_terminating_job() => {}
             ControllerEvent::SigtermExplained(is_explained) => {
                 self.is_kill_unpredictable = !is_explained
             }
@@ -856,6 +860,20 @@ impl Controller {
             event => return Some(event),
         }
         None
+    }
+
+    /// Sends SIGTERM to the job.
+    pub(super) fn terminate_job(&mut self, job: Pid) {
+        self.has_terminated_job = true;
+        // This can only fail if the job has switched to another user.
+        let _ = kill_process(job, Signal::TERM);
+    }
+
+    /// Whether a SIGTERM that arrives now is probably our own. Shell scripts often pass it on to
+    /// their process group with `kill 0`, which is no request to discard the memory.
+    fn is_terminating_job(&self) -> bool {
+        let is_over = |at: Instant| at.elapsed() >= SIGNAL_DELAY;
+        self.has_terminated_job && !self.finished_at.is_some_and(is_over)
     }
 
     /// Records that one of the job's processes has received SIGTERM.

@@ -138,7 +138,7 @@ fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
             ControllerEvent::Signal(caught) => forward::pass(caught, job),
             ControllerEvent::Failed if kill_at.is_none() => {
                 report::line("mcomp scratch: ending the job, because the cluster has failed");
-                let _ = kill_process(job, Signal::TERM);
+                controller.terminate_job(job);
                 kill_at = Some(Instant::now() + KILL_DELAY);
             }
             ControllerEvent::Gone(at, text)

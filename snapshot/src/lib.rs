@@ -127,7 +127,9 @@ pub use error::SnapshotError;
 pub use file::SNAPSHOT_KEY_NAME;
 pub use latest::{Latest, Resume};
 pub use prefix_restore::PrefixRestore;
-pub use requests::{create, create_cancellable, create_exit_snapshot, list, snapshotter_status};
+pub use requests::{
+    create, create_cancellable, create_exit_snapshot, find_lost_majority, list, snapshotter_status,
+};
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{
     SnapshotPath, has_store_credentials, is_in_object_store, unreadable_credentials,

@@ -120,17 +120,27 @@ fn check_servers_run(config: &Config) -> Result<(), SnapshotError> {
         Ok(results.collect())
     })
     .map_err(SnapshotError::Thread)?;
+    match find_lost_majority(config, |id| down[id as usize]) {
+        Some((home, server)) => Err(SnapshotError::Unavailable {
+            name: format!("the memory of server {home}"),
+            reason: format!("server {server} does not run"),
+        }),
+        None => Ok(()),
+    }
+}
+
+/// Finds memory that a snapshot can't read without the servers for which `is_missing` is true,
+/// because they hold a majority of its replicas. Returns the IDs of its home server and of one of
+/// those servers.
+pub fn find_lost_majority(config: &Config, is_missing: impl Fn(u32) -> bool) -> Option<(u32, u32)> {
     for home in 0..config.n() {
         let replicas = (0..config.replicas()).map(|replica| (home + replica) % config.n());
-        let failed: Vec<u32> = replicas.filter(|id| down[*id as usize]).collect();
-        if failed.len() as u32 > config.replicas() / 2 {
-            return Err(SnapshotError::Unavailable {
-                name: format!("the memory of server {home}"),
-                reason: format!("server {} does not run", failed[0]),
-            });
+        let missing: Vec<u32> = replicas.filter(|id| is_missing(*id)).collect();
+        if missing.len() as u32 > config.replicas() / 2 {
+            return Some((home, missing[0]));
         }
     }
-    Ok(())
+    None
 }
 
 fn request_snapshot(

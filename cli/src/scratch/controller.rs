@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::is_local;
-use mcomp_snapshot::{SnapshotError, create_exit_snapshot};
+use mcomp_snapshot::{SnapshotError, create_exit_snapshot, find_lost_majority};
 use mcomp_wire::Status;
 use mcomp_wire::control::ExitSnapshot;
 use rustix::process::{Pid, Signal, kill_process};
@@ -61,8 +61,9 @@ const SAVE_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
 /// How many attempts in a row we blame on restarts before we report the failure. The exit snapshot
 /// itself might be killing a process, by using too much memory.
 const SAVE_ATTEMPTS_MAX: u32 = 40;
-/// How long we wait for the node daemons to restart their processes for the exit snapshot.
-const REVIVE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long we wait for the node daemons to restart their processes, before we report that the exit
+/// snapshot has failed or try it again.
+const REVIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long we wait for the node daemons to clean up at shutdown. The processes that launched them,
 /// such as ssh, then get another `EXIT_TIMEOUT` to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -86,9 +87,9 @@ pub(super) enum ControllerEvent {
     Died(usize, String),
     /// A process keeps dying, so the job must end with [`Controller::failure`].
     Failed,
-    /// A node daemon has replied to [`ControllerMessage::Revive`], with the number of servers
+    /// A node daemon has replied to [`ControllerMessage::Revive`], with the IDs of the servers
     /// whose memory has been deleted.
-    Revived(usize, usize),
+    Revived(usize, Vec<u32>),
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,
     Signal(Caught),
@@ -368,22 +369,22 @@ impl Controller {
     ) -> anyhow::Result<PathBuf> {
         let mut attempts = 1;
         let mut delay = SAVE_RETRY_DELAY;
-        let tolerated = config.replicas() as usize / 2;
         loop {
             self.check_time()?;
             let began = Instant::now();
             let is_last = self.is_kill_unpredictable;
-            let config = config.clone();
+            let own_config = config.clone();
             let folder = self.plan.folder.clone();
             let create = move || {
                 folder.await_repair();
-                create_exit_snapshot(&config, exit)
+                create_exit_snapshot(&own_config, exit)
             };
             let error = match self.in_background(create, Controller::check_save)? {
                 Ok(path) => return Ok(path),
                 Err(error) => error,
             };
-            let is_intact = self.revive()? <= tolerated;
+            let lost_servers = self.revive()?;
+            let is_intact = find_lost_majority(config, |id| lost_servers.contains(&id)).is_none();
             let is_recovering = self
                 .restarted_at
                 .is_some_and(|at| began < at + RECOVERY_TIME);
@@ -425,8 +426,8 @@ impl Controller {
     }
 
     /// Asks the node daemons to start their dead processes, and waits until they have tried.
-    /// Returns how many servers have lost their memory, or their machine.
-    fn revive(&mut self) -> Result<usize, CliError> {
+    /// Returns the IDs of the servers that have lost their memory, or their machine.
+    fn revive(&mut self) -> Result<Vec<u32>, CliError> {
         let mut awaited = Vec::new();
         for (at, node_daemon) in self.node_daemons.iter_mut().enumerate() {
             if node_daemon.gone_reason.is_none()
@@ -437,14 +438,15 @@ impl Controller {
             }
         }
         // A machine that is still connected but doesn't reply might have all of its memory.
-        let mut lost_servers = vec![0; self.node_daemons.len()];
+        let mut lost_servers = Vec::new();
         let deadline = Instant::now() + REVIVE_TIMEOUT;
         while !awaited.is_empty()
             && let Some(event) = self.next_before(deadline)
         {
             self.check_save(&event)?;
-            if let ControllerEvent::Revived(at, count) = event {
-                lost_servers[at] = count.min(self.plan.ids_of(at).len());
+            if let ControllerEvent::Revived(at, ids) = &event {
+                let own_ids = self.plan.ids_of(*at).into_iter();
+                lost_servers.extend(own_ids.filter(|id| ids.contains(id)));
             }
             if let ControllerEvent::Revived(at, _) | ControllerEvent::Gone(at, _) = event {
                 awaited.retain(|other| *other != at);
@@ -452,10 +454,10 @@ impl Controller {
         }
         for (at, node_daemon) in self.node_daemons.iter().enumerate() {
             if node_daemon.gone_reason.is_some() {
-                lost_servers[at] = self.plan.ids_of(at).len();
+                lost_servers.extend(self.plan.ids_of(at));
             }
         }
-        Ok(lost_servers.iter().sum())
+        Ok(lost_servers)
     }
 
     /// Returns an error if the exit snapshot must be abandoned after `event`.

@@ -36,8 +36,8 @@ pub(crate) enum RespawnReport {
     /// We have stopped restarting a process, for this reason. The job must end.
     GaveUp(String),
     /// The reply to a request to revive the processes: each of them is running, or cannot be.
-    /// It counts the dead servers whose memory has been deleted.
-    Revived { lost_servers: usize },
+    /// It lists the dead servers whose memory has been deleted.
+    Revived { lost_servers: Vec<u32> },
 }
 
 /// The restart history of one server or snapshot process.
@@ -130,11 +130,11 @@ impl<'a> Respawner<'a> {
             && !supervisor.running().any(|(_, pid)| is_exiting(pid))
         {
             self.is_reviving = false;
-            let mut lost_servers = 0;
-            for process in &self.processes {
-                let is_running = supervisor.running().any(|(role, _)| role == process.role);
-                if !is_running && is_lost(self.config, process.role) {
-                    lost_servers += 1;
+            let mut lost_servers = Vec::new();
+            for Process { role, .. } in &self.processes {
+                let is_running = supervisor.running().any(|(other, _)| other == *role);
+                if role.is_server() && !is_running && !has_memory(self.config, role.id()) {
+                    lost_servers.push(role.id());
                 }
             }
             (self.report)(RespawnReport::Revived { lost_servers });
@@ -156,7 +156,7 @@ impl<'a> Respawner<'a> {
             return;
         };
         self.process(role).start_at = None;
-        if is_lost(self.config, role) {
+        if role.is_server() && !can_restart(self.config, role.id()) {
             let path = segment_path(self.config.name(), role.id());
             (self.report)(RespawnReport::Died(format!(
                 "{role} cannot be restarted, because its memory {} was deleted",
@@ -228,17 +228,19 @@ fn describe(supervisor: &Supervisor<'_>, exit: ChildExit) -> String {
     }
 }
 
-/// Whether `role` is a server that would not get its memory back if we started it.
+/// Whether the memory of server `id` is still on this machine.
+fn has_memory(config: &Config, id: u32) -> bool {
+    let saved = SavedMemory::beside(&config.metadata_file(id));
+    segment_path(config.name(), id).exists() || saved.path().exists()
+}
+
+/// Whether server `id` would get its memory back if we started it.
 ///
 /// systemd-logind can delete both the segment and the metadata from /dev/shm. A server without
 /// either might bootstrap a new cluster, whose empty exit snapshot would supersede the job's real
 /// ones. A replica that still has its metadata copies the memory from the other replicas.
-fn is_lost(config: &Config, role: Role) -> bool {
-    let metadata = config.metadata_file(role.id());
-    let has_memory = segment_path(config.name(), role.id()).exists()
-        || SavedMemory::beside(&metadata).path().exists()
-        || (config.replicas() > 1 && metadata.exists());
-    role.is_server() && !has_memory
+fn can_restart(config: &Config, id: u32) -> bool {
+    has_memory(config, id) || (config.replicas() > 1 && config.metadata_file(id).exists())
 }
 
 /// Whether a child has died although its exit has not been reported yet. The kernel can take

@@ -7,6 +7,7 @@ import socket
 import subprocess
 import sys
 import threading
+import tomllib
 from pathlib import Path
 
 import mcomp
@@ -181,33 +182,101 @@ def test_a_process_that_cannot_start_says_why_and_keeps_its_memory(tmp_path, cap
     assert only_snapshot(tmp_path).get("state") == b"kept"
 
 
-@pytest.mark.parametrize("kind", ["server", "snapshotter"])
-def test_a_process_that_dies_at_every_start_keeps_its_memory(tmp_path, kind):
-    def install(script):
-        """Replaces the executable from which the node daemon starts its processes."""
-        new = tmp_path / "new"
+class BrokenJob:
+    """A job whose processes are killed at every restart, until `repair` is called."""
+
+    CODE = "import mcomp; mcomp.put('state', b'kept'); print(mcomp.connect().config); input()"
+    # The script passes the controller's SIGTERM on to its process group, and so to the controller.
+    SCRIPT = """trap 'trap - TERM; kill 0' TERM; exec 3<&0; "$@" <&3 & wait"""
+
+    def __init__(self, folder, *flags):
+        self.executable = folder / "mcomp"
+        self.log = folder / "log"
+        self.repair()
+        line = [self.executable, "scratch", "--size=1MiB", f"--snapshots={folder}", *flags, "--"]
+        line += ["sh", "-c", self.SCRIPT, "sh", sys.executable, "-uc", self.CODE]
+        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+        with self.log.open("w") as said:
+            self.controller = subprocess.Popen(line, stderr=said, process_group=0, **pipes)
+        self.config = self.controller.stdout.readline().decode().strip()
+        self.install("#!/bin/sh\nkill -KILL $$\n")
+
+    def __enter__(self):
+        return self
+
+    def __exit__(self, *_):
+        with self.controller:
+            self.controller.kill()
+
+    def install(self, script):
+        new = self.executable.with_name("new")
         new.write_text(script)
         new.chmod(0o700)
-        new.replace(executable)
+        new.replace(self.executable)
 
-    executable = tmp_path / "mcomp"
-    log = tmp_path / "log"
-    working = Path(_command.path()).read_text()
-    install(working)
-    code = "import mcomp; mcomp.put('state', b'kept'); print(mcomp.connect().config); input()"
-    line = [executable, *SCRATCH[3:], f"--snapshots={tmp_path}", "--", sys.executable, "-uc", code]
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
-    with log.open("w") as said, subprocess.Popen(line, text=True, stderr=said, **pipes) as scratch:
-        try:
-            config = scratch.stdout.readline().strip()
-            install("#!/bin/sh\nkill -KILL $$\n")
-            kill(config, kind, 0)
-            wait_until(lambda: scratch.poll() or "keeps its memory" in log.read_text())
-        finally:
-            install(working)
-        assert scratch.wait(TIMEOUT) == 69
-    assert re.search(f"keeps its memory.*{kind} 0 keeps dying", log.read_text())
+    def repair(self):
+        self.install(Path(_command.path()).read_text())
+
+    def delete_segment(self, server):
+        name = tomllib.loads(Path(self.config).read_text())["cluster"]["name"]
+        os.remove(f"/dev/shm/mcomp.{name}.{server}")
+
+    def keeps_memory(self):
+        """Waits until the controller has either given up or announced that it goes on trying."""
+
+        def is_announced():
+            return re.search("keeps its memory.*keeps dying", self.log.read_text()) is not None
+
+        wait_until(lambda: self.controller.poll() is not None or is_announced())
+        return is_announced()
+
+
+@pytest.mark.parametrize("kind", ["server", "snapshotter"])
+def test_a_process_that_dies_at_every_start_keeps_its_memory(tmp_path, kind):
+    with BrokenJob(tmp_path, "--servers=1") as job:
+        kill(job.config, kind, 0)
+        assert job.keeps_memory()
+        job.repair()
+        assert job.controller.wait(TIMEOUT) == 69
     assert only_snapshot(tmp_path).get("state") == b"kept"
+
+
+def test_memory_with_most_of_its_replicas_is_kept_until_it_is_discarded(tmp_path):
+    with BrokenJob(tmp_path, "--servers=6", "--replicas=3") as job:
+        # These two servers share no block.
+        for server in (1, 4):
+            command("--config", job.config, "kill", str(server))
+            job.delete_segment(server)
+        kill(job.config, "server", 2)
+        assert job.keeps_memory()
+
+        def terminate():
+            # The controller takes a SIGTERM right after the job's exit for the script's.
+            job.controller.terminate()
+            return job.controller.returncode is not None
+
+        wait_until(terminate, interval=0.2)
+        assert job.controller.returncode == 69
+    assert "no snapshot was saved" in job.log.read_text()
+
+
+def test_a_job_does_not_wait_for_dying_replicas_without_memory(tmp_path):
+    with BrokenJob(tmp_path, "--servers=3", "--replicas=3") as job:
+        command("--config", job.config, "kill", "1")
+        job.delete_segment(1)
+        job.delete_segment(2)
+        kill(job.config, "server", 2)
+        assert not job.keeps_memory()
+        assert job.controller.returncode == 69
+    assert "no snapshot was saved" in job.log.read_text()
+
+
+@pytest.mark.parametrize("change", ["remove", "add 127.0.0.1:1", "replace 0 127.0.0.1:1"])
+def test_the_servers_of_a_scratch_cluster_are_fixed(change):
+    line = [sys.executable, "-m", "mcomp", "member", *change.split()]
+    result = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert result.returncode == 64
+    assert "whose servers are fixed" in result.stderr
 
 
 def test_a_late_worker_does_not_take_a_restart_for_the_end():

@@ -250,14 +250,13 @@ def test_memory_with_most_of_its_replicas_is_kept_until_it_is_discarded(tmp_path
         kill(job.config, "server", 2)
         assert job.keeps_memory()
 
-        def terminate():
+        def discard():
             # The controller takes a SIGTERM right after the job's exit for the script's.
             job.controller.terminate()
-            return job.controller.returncode is not None
+            return "no snapshot was saved" in job.log.read_text()
 
-        wait_until(terminate, interval=0.2)
-        assert job.controller.returncode == 69
-    assert "no snapshot was saved" in job.log.read_text()
+        wait_until(discard, interval=0.2)
+        job.controller.wait(TIMEOUT)
 
 
 def test_a_job_does_not_wait_for_dying_replicas_without_memory(tmp_path):

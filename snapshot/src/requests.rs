@@ -12,7 +12,7 @@ use mcomp_wire::control::{
     self, ExitSnapshot, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress,
     SnapshotterStatus,
 };
-use mcomp_wire::{Kind, ProblemKind, Role, Status};
+use mcomp_wire::{Kind, Problem, ProblemKind, Remedy, Role, Status};
 
 use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
@@ -83,8 +83,22 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
                 message: "most replicas of some memory are lost".to_owned(),
             })
         }
+        // A running restore will finish, or might be aborted before it has changed anything.
+        Err(error) if error.status() == Status::Restoring && !is_restore_interrupted(config) => {
+            Err(SnapshotError::Unavailable {
+                name: "the memory".to_owned(),
+                reason: "a restore is running".to_owned(),
+            })
+        }
         Err(error) => Err(error),
     }
+}
+
+/// Whether a server reports that a restore has overwritten part of its memory, and then ended.
+fn is_restore_interrupted(config: &Config) -> bool {
+    let remedy = Remedy::RepeatRestore.to_string();
+    let problems = problems_of_servers(config);
+    problems.iter().any(|problem| problem.remedy == remedy)
 }
 
 /// Whether enough servers report that some replicated memory is lost for good.
@@ -92,18 +106,18 @@ fn are_replicas_lost(config: &Config) -> bool {
     if config.replicas() == 1 {
         return false;
     }
+    let mut problems = problems_of_servers(config);
+    problems.retain(|problem| problem.kind == ProblemKind::MemoryLost);
+    problems.len() as u32 > config.replicas() / 2
+}
+
+/// Returns the health problems of all servers that respond.
+fn problems_of_servers(config: &Config) -> Vec<Problem> {
     let Ok(cluster) = Cluster::with_options(Options::for_command(config)) else {
-        return false;
+        return Vec::new();
     };
     let statuses = (0..config.n()).filter_map(|id| cluster.status(id).ok());
-    let mut reports = 0;
-    for status in statuses {
-        let mut kinds = status.problems.iter().map(|problem| problem.kind);
-        if kinds.any(|kind| kind == ProblemKind::MemoryLost) {
-            reports += 1;
-        }
-    }
-    reports > config.replicas() / 2
+    statuses.flat_map(|status| status.problems).collect()
 }
 
 /// Fails if a majority of the replicas of some memory are certainly down. The master would notice

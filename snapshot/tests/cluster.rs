@@ -574,6 +574,46 @@ fn a_forged_number_does_not_exhaust_the_numbers() {
     }
 }
 
+/// A scratch cluster keeps its memory after an outage, but not after an interrupted restore.
+#[test]
+fn a_running_restore_is_an_outage_for_the_exit_snapshot() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = start_job(dir.path(), &dir.path().join("saved"), 1, 1 << 20);
+    let exit = || create_exit_snapshot(&job.config, MID_STEP);
+    let admin = Options {
+        role: Role::Admin,
+        ..Options::from_config(&job.config)
+    };
+    let admin = Cluster::with_options(admin).unwrap();
+    let begin_restore = || {
+        let mut restorer = admin.dedicated(0).unwrap();
+        let begin = RestoreBegin {
+            restore: uuid::Uuid::new_v4(),
+        };
+        restorer.call::<_, ()>(Kind::RestoreBegin, &begin).unwrap();
+        restorer
+    };
+    let interrupt = |restorer| {
+        drop(restorer);
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        while job.servers[0].is_being_restored() {
+            assert!(std::time::Instant::now() < deadline);
+            std::thread::yield_now();
+        }
+    };
+
+    let restorer = begin_restore();
+    assert!(exit().unwrap_err().is_outage());
+    interrupt(restorer);
+    exit().unwrap();
+
+    let mut restorer = begin_restore();
+    restorer.write(0, b"half").unwrap();
+    restorer.finish().unwrap();
+    interrupt(restorer);
+    assert_eq!(exit().unwrap_err().kind(), "restoring");
+}
+
 #[test]
 fn an_exit_snapshot_is_no_parent_and_takes_no_part_in_pruning() {
     let dir = tempfile::tempdir().unwrap();

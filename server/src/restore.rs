@@ -239,6 +239,13 @@ impl Restores {
         self.current.lock().is_some()
     }
 
+    /// Whether a restore has ended without reopening the memory.
+    pub(crate) fn is_interrupted(&self) -> bool {
+        // The lock keeps a restore from beginning or ending between the two checks.
+        let current = self.current.lock();
+        current.is_none() && self.segment.is_restoring()
+    }
+
     /// Rejects a request whose restore epoch differs from the memory's, because its client hasn't
     /// noticed that a snapshot was restored.
     #[inline]

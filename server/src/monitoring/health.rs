@@ -80,7 +80,7 @@ impl ServerContext {
                 "a restore is running",
                 Remedy::Plain("wait until it has finished"),
             );
-        } else if self.segment.is_restoring() {
+        } else if self.restores.is_interrupted() {
             add(
                 ProblemKind::Restoring,
                 "a restore was interrupted: the memory is incomplete",

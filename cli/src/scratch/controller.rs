@@ -100,8 +100,8 @@ pub(super) enum ControllerEvent {
     /// The batch system is about to kill our job. We must start to remove the cluster at the given
     /// instant, shortly before the SIGKILL.
     CleanupScheduled(Instant),
-    /// Whether the batch system could tell us what the latest SIGTERM means.
-    SigtermExplained(bool),
+    /// Whether the batch system could tell us the meaning of the SIGTERM from this instant.
+    SigtermExplained(Instant, bool),
     /// We have removed the cluster, because the batch system is about to kill us.
     OutOfTime,
     /// The cluster is no longer needed, because the user's job or the owning program has finished.
@@ -839,8 +839,8 @@ impl Controller {
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
-            ControllerEvent::SigtermExplained(false) if self.is_terminating_job() => {}
-            ControllerEvent::SigtermExplained(is_explained) => {
+            ControllerEvent::SigtermExplained(at, false) if self.is_own_sigterm(at) => {}
+            ControllerEvent::SigtermExplained(_, is_explained) => {
                 self.is_kill_unpredictable = !is_explained
             }
             ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => match report {
@@ -871,11 +871,11 @@ impl Controller {
         let _ = kill_process(job, Signal::TERM);
     }
 
-    /// Whether a SIGTERM that arrives now is probably our own. Shell scripts often pass it on to
-    /// their process group with `kill 0`, which is no request to discard the memory.
-    fn is_terminating_job(&self) -> bool {
-        let is_over = |at: Instant| at.elapsed() >= SIGNAL_DELAY;
-        self.has_terminated_job && !self.finished_at.is_some_and(is_over)
+    /// Whether the SIGTERM that arrived at `received` is probably our own. Shell scripts often pass
+    /// it on to their process group with `kill 0`, which is no request to discard the memory.
+    fn is_own_sigterm(&self, received: Instant) -> bool {
+        let is_in_time = |finished_at| received < finished_at + SIGNAL_DELAY;
+        self.has_terminated_job && self.finished_at.is_none_or(is_in_time)
     }
 
     /// Records that one of the job's processes has received SIGTERM.
@@ -977,7 +977,10 @@ fn is_worth_waiting(error: &SnapshotError, is_intact: bool) -> bool {
 fn schedule_cleanup(sigterms: &Receiver<Instant>, events: &Sender<ControllerEvent>) {
     for received in sigterms {
         let meaning = batch::explain_sigterm();
-        let _ = events.send(ControllerEvent::SigtermExplained(meaning.is_some()));
+        let _ = events.send(ControllerEvent::SigtermExplained(
+            received,
+            meaning.is_some(),
+        ));
         if let Some(Sigterm::KillAfter(delay)) = meaning {
             let cleanup_at = received + delay - CLEANUP_TIME.min(delay / 2);
             let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));

@@ -94,7 +94,7 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
     }
 }
 
-/// Whether a server reports that a restore has overwritten part of its memory, and then ended.
+/// Whether any server reports that a restore was interrupted after it had begun to write.
 fn is_restore_interrupted(config: &Config) -> bool {
     let remedy = Remedy::RepeatRestore.to_string();
     let problems = problems_of_servers(config);

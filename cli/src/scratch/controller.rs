@@ -100,7 +100,7 @@ pub(super) enum ControllerEvent {
     /// The batch system is about to kill our job. We must start to remove the cluster at the given
     /// instant, shortly before the SIGKILL.
     CleanupScheduled(Instant),
-    /// Whether the batch system could tell us the meaning of the SIGTERM from this instant.
+    /// When a SIGTERM arrived, and whether the batch system could tell us if SIGKILL will follow.
     SigtermExplained(Instant, bool),
     /// We have removed the cluster, because the batch system is about to kill us.
     OutOfTime,

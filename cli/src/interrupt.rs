@@ -73,6 +73,8 @@ pub(crate) struct Caught {
     /// Whether the terminal generated the signal, as for Ctrl-C. In that case, our whole process
     /// group has received it.
     pub(crate) is_from_terminal: bool,
+    /// When the signal arrived. A busy main thread might only react much later.
+    pub(crate) arrived: Instant,
 }
 
 /// What a handler has done about a signal.
@@ -204,6 +206,7 @@ fn receive(mut delivery: SignalDelivery<UnixStream, WithRawSiginfo>) {
             let signal = info.si_signo;
             state.dispatch(Caught {
                 signal,
+                arrived: Instant::now(),
                 is_from_terminal: info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&signal),
             });
         }

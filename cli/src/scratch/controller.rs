@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::process::Child;
-use std::sync::mpsc::{Receiver, Sender, SyncSender, sync_channel};
+use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -169,7 +169,7 @@ pub(super) struct Controller {
     deferred: VecDeque<ControllerEvent>,
     /// Sends the arrival time of each SIGTERM to a background thread, which asks the batch system
     /// whether the signal is only a warning or will be followed by SIGKILL.
-    sigterms: SyncSender<Instant>,
+    sigterms: Sender<Instant>,
     /// When we must start to remove the cluster, in order to finish before the batch system's
     /// SIGKILL. `None` unless we know that a SIGKILL is coming.
     cleanup_at: Option<Instant>,
@@ -179,8 +179,8 @@ pub(super) struct Controller {
     is_kill_unpredictable: bool,
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
-    /// Whether we have sent SIGTERM to the job, because the cluster has failed.
-    has_terminated_job: bool,
+    /// When we sent SIGTERM to the job, because the cluster had failed.
+    terminated_job_at: Option<Instant>,
     /// Whether we have received any signal, which might have cut the job's work short.
     was_signaled: bool,
     finished_at: Option<Instant>,
@@ -211,7 +211,7 @@ impl Controller {
             .chain([Machine::of_controller()])
             .map(node_daemon)
             .collect();
-        let (sigterms, received) = sync_channel(1);
+        let (sigterms, received) = mpsc::channel();
         let scheduled = sender.clone();
         thread::Builder::new()
             .name("batch".into())
@@ -223,7 +223,7 @@ impl Controller {
             is_out_of_time: false,
             is_kill_unpredictable: false,
             is_terminating: false,
-            has_terminated_job: false,
+            terminated_job_at: None,
             was_signaled: false,
             finished_at: None,
             restarted_at: None,
@@ -824,22 +824,23 @@ impl Controller {
                 self.node_daemons[at].connection = Some(connection)
             }
             ControllerEvent::Reported(_, DaemonMessage::Terminated)
-            | ControllerEvent::OwnerTerminated => self.note_sigterm(),
+            | ControllerEvent::OwnerTerminated => self.note_sigterm(Instant::now()),
             ControllerEvent::Signal(caught) if caught.signal == SIGTERM => {
-                self.note_sigterm();
+                self.note_sigterm(caught.arrived);
                 return Some(event);
             }
             ControllerEvent::Signal(caught)
                 if caught.signal == SIGINT
                     && self
                         .finished_at
-                        .is_some_and(|at| at.elapsed() < SIGNAL_DELAY) => {}
+                        .is_some_and(|at| caught.arrived < at + SIGNAL_DELAY) => {}
             ControllerEvent::Finished => {
                 self.finished_at = Some(Instant::now());
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
-            ControllerEvent::SigtermExplained(at, false) if self.is_own_sigterm(at) => {}
+            ControllerEvent::SigtermExplained(arrived, false)
+                if is_echo(arrived, self.terminated_job_at, self.finished_at) => {}
             ControllerEvent::SigtermExplained(_, is_explained) => {
                 self.is_kill_unpredictable = !is_explained
             }
@@ -866,24 +867,16 @@ impl Controller {
 
     /// Sends SIGTERM to the job.
     pub(super) fn terminate_job(&mut self, job: Pid) {
-        self.has_terminated_job = true;
+        self.terminated_job_at = Some(Instant::now());
         // This can only fail if the job has switched to another user.
         let _ = kill_process(job, Signal::TERM);
     }
 
-    /// Whether the SIGTERM that arrived at `received` is probably our own. Shell scripts often pass
-    /// it on to their process group with `kill 0`, which is no request to discard the memory.
-    fn is_own_sigterm(&self, received: Instant) -> bool {
-        let is_in_time = |finished_at| received < finished_at + SIGNAL_DELAY;
-        self.has_terminated_job && self.finished_at.is_none_or(is_in_time)
-    }
-
     /// Records that one of the job's processes has received SIGTERM.
-    pub(super) fn note_sigterm(&mut self) {
+    pub(super) fn note_sigterm(&mut self, arrived: Instant) {
         self.is_terminating = true;
-        // If the channel is full, an earlier SIGTERM is still queued, and the background thread
-        // will query the batch system for that one. So we can drop this notification.
-        let _ = self.sigterms.try_send(Instant::now());
+        // The background thread has exited if it already knows when SIGKILL will come.
+        let _ = self.sigterms.send(arrived);
     }
 
     /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for
@@ -972,17 +965,30 @@ fn is_worth_waiting(error: &SnapshotError, is_intact: bool) -> bool {
     }
 }
 
+/// Whether a SIGTERM is probably the one that we sent to the job at `sent`. Shell scripts often
+/// pass it on to their process group with `kill 0`, which is no request to discard the memory.
+/// `finished` is when the job exited, if it has.
+fn is_echo(arrived: Instant, sent: Option<Instant>, finished: Option<Instant>) -> bool {
+    let is_after_ours = sent.is_some_and(|sent| sent <= arrived);
+    is_after_ours && finished.is_none_or(|finished| arrived < finished + SIGNAL_DELAY)
+}
+
 /// Receives the arrival time of each SIGTERM, and asks the batch system whether a SIGKILL will
 /// follow. Once the answer is yes, tells the main thread when to remove the cluster, and returns.
 fn schedule_cleanup(sigterms: &Receiver<Instant>, events: &Sender<ControllerEvent>) {
-    for received in sigterms {
+    while let Ok(first) = sigterms.recv() {
+        // A query can be slow, so it answers for all the signals that have arrived before it.
+        let mut arrivals = vec![first];
+        arrivals.extend(sigterms.try_iter());
         let meaning = batch::explain_sigterm();
-        let _ = events.send(ControllerEvent::SigtermExplained(
-            received,
-            meaning.is_some(),
-        ));
+        for arrived in arrivals {
+            let _ = events.send(ControllerEvent::SigtermExplained(
+                arrived,
+                meaning.is_some(),
+            ));
+        }
         if let Some(Sigterm::KillAfter(delay)) = meaning {
-            let cleanup_at = received + delay - CLEANUP_TIME.min(delay / 2);
+            let cleanup_at = first + delay - CLEANUP_TIME.min(delay / 2);
             let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
             return;
         }
@@ -1066,4 +1072,23 @@ fn failure(machine: &str, reason: impl std::fmt::Display) -> CliError {
         "unavailable",
         format!("the cluster did not start on {machine}: {reason}"),
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_sigterm_between_ours_and_the_exit_of_the_job_is_an_echo() {
+        let start = Instant::now();
+        let at = |steps: u32| start + SIGNAL_DELAY * steps;
+        let (sent, finished) = (Some(at(1)), Some(at(5)));
+
+        assert!(!is_echo(at(2), None, None));
+        assert!(!is_echo(at(0), sent, finished));
+        assert!(is_echo(at(2), sent, None));
+        assert!(is_echo(at(2), sent, finished));
+        assert!(is_echo(at(5) + SIGNAL_DELAY / 2, sent, finished));
+        assert!(!is_echo(at(6), sent, finished));
+    }
 }

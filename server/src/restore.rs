@@ -485,8 +485,11 @@ mod tests {
             (scene.abort(), scene.is_open()),
             (Err(Status::Restoring), false)
         );
+        assert!(!scene.restores.is_interrupted());
         scene.restores.connection_closed(Scene::RESTORER);
+        assert!(scene.restores.is_interrupted());
         scene.begin().expect("the next restore");
+        assert!(!scene.restores.is_interrupted());
         assert_eq!(
             scene.abort(),
             Err(Status::Restoring),

@@ -74,17 +74,17 @@ impl ServerContext {
             add(ProblemKind::Stopping, "this server was removed", remedy);
             return problems;
         }
-        if self.segment.is_restoring() && self.restores.is_running() {
-            add(
-                ProblemKind::Restoring,
-                "a restore is running",
-                Remedy::Plain("wait until it has finished"),
-            );
-        } else if self.restores.is_interrupted() {
+        if self.restores.is_interrupted() {
             add(
                 ProblemKind::Restoring,
                 "a restore was interrupted: the memory is incomplete",
                 Remedy::RepeatRestore,
+            );
+        } else if self.segment.is_restoring() {
+            add(
+                ProblemKind::Restoring,
+                "a restore is running",
+                Remedy::Plain("wait until it has finished"),
             );
         }
         if let Some((text, remedy)) = self.closed_by_move() {

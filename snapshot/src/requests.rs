@@ -94,11 +94,14 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
     }
 }
 
-/// Whether any server reports that a restore was interrupted after it had begun to write.
+/// Whether a restore was interrupted after it had begun to write, and none is running. A replica
+/// that restarts empty during a slow restore also reports an interruption, so all reports must
+/// agree.
 fn is_restore_interrupted(config: &Config) -> bool {
     let remedy = Remedy::RepeatRestore.to_string();
-    let problems = problems_of_servers(config);
-    problems.iter().any(|problem| problem.remedy == remedy)
+    let mut problems = problems_of_servers(config);
+    problems.retain(|problem| problem.kind == ProblemKind::Restoring);
+    !problems.is_empty() && problems.iter().all(|problem| problem.remedy == remedy)
 }
 
 /// Whether enough servers report that some replicated memory is lost for good.

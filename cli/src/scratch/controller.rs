@@ -1082,7 +1082,8 @@ mod tests {
     fn only_a_sigterm_between_ours_and_the_exit_of_the_job_is_an_echo() {
         let start = Instant::now();
         let at = |steps: u32| start + SIGNAL_DELAY * steps;
-        let (sent, finished) = (Some(at(1)), Some(at(5)));
+        let sent = Some(at(1));
+        let finished = Some(at(5));
 
         assert!(!is_echo(at(2), None, None));
         assert!(!is_echo(at(0), sent, finished));

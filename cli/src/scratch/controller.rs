@@ -100,12 +100,19 @@ pub(super) enum ControllerEvent {
     /// The batch system is about to kill our job. We must start to remove the cluster at the given
     /// instant, shortly before the SIGKILL.
     CleanupScheduled(Instant),
-    /// When a SIGTERM arrived, and whether the batch system could tell us if SIGKILL will follow.
-    SigtermExplained(Instant, bool),
+    /// Whether the batch system could tell us if SIGKILL will follow the latest SIGTERM.
+    SigtermExplained(bool),
     /// We have removed the cluster, because the batch system is about to kill us.
     OutOfTime,
     /// The cluster is no longer needed, because the user's job or the owning program has finished.
     Finished,
+}
+
+/// A SIGTERM that one of the job's processes has received.
+struct ReceivedSigterm {
+    arrived: Instant,
+    /// Whether it is probably the one that we sent ourselves. See [`is_echo`].
+    is_echo: bool,
 }
 
 /// Why the controller has no connection to a node daemon.
@@ -167,9 +174,9 @@ pub(super) struct Controller {
     /// Events that arrived while we were stopping the node daemons. [`Controller::next`] returns
     /// them before any new events.
     deferred: VecDeque<ControllerEvent>,
-    /// Sends the arrival time of each SIGTERM to a background thread, which asks the batch system
+    /// Sends each SIGTERM to a background thread, which asks the batch system
     /// whether the signal is only a warning or will be followed by SIGKILL.
-    sigterms: Sender<Instant>,
+    sigterms: Sender<ReceivedSigterm>,
     /// When we must start to remove the cluster, in order to finish before the batch system's
     /// SIGKILL. `None` unless we know that a SIGKILL is coming.
     cleanup_at: Option<Instant>,
@@ -179,7 +186,7 @@ pub(super) struct Controller {
     is_kill_unpredictable: bool,
     /// Whether any of the job's processes has received SIGTERM, as far as we know.
     is_terminating: bool,
-    /// When we sent SIGTERM to the job, because the cluster had failed.
+    /// When we first sent SIGTERM to the job, because the cluster had failed.
     terminated_job_at: Option<Instant>,
     /// Whether we have received any signal, which might have cut the job's work short.
     was_signaled: bool,
@@ -824,9 +831,14 @@ impl Controller {
                 self.node_daemons[at].connection = Some(connection)
             }
             ControllerEvent::Reported(_, DaemonMessage::Terminated)
-            | ControllerEvent::OwnerTerminated => self.note_sigterm(Instant::now()),
+            | ControllerEvent::OwnerTerminated => self.note_sigterm(),
             ControllerEvent::Signal(caught) if caught.signal == SIGTERM => {
-                self.note_sigterm(caught.arrived);
+                // Only a signal to this process can be an echo, because the node daemons are not in
+                // the job's process group.
+                self.ask_about(ReceivedSigterm {
+                    arrived: caught.arrived,
+                    is_echo: is_echo(caught.arrived, self.terminated_job_at, self.finished_at),
+                });
                 return Some(event);
             }
             ControllerEvent::Signal(caught)
@@ -839,9 +851,7 @@ impl Controller {
                 return Some(event);
             }
             ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
-            ControllerEvent::SigtermExplained(arrived, false)
-                if is_echo(arrived, self.terminated_job_at, self.finished_at) => {}
-            ControllerEvent::SigtermExplained(_, is_explained) => {
+            ControllerEvent::SigtermExplained(is_explained) => {
                 self.is_kill_unpredictable = !is_explained
             }
             ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => match report {
@@ -867,16 +877,24 @@ impl Controller {
 
     /// Sends SIGTERM to the job.
     pub(super) fn terminate_job(&mut self, job: Pid) {
-        self.terminated_job_at = Some(Instant::now());
+        self.terminated_job_at.get_or_insert_with(Instant::now);
         // This can only fail if the job has switched to another user.
         let _ = kill_process(job, Signal::TERM);
     }
 
-    /// Records that one of the job's processes has received SIGTERM.
-    pub(super) fn note_sigterm(&mut self, arrived: Instant) {
+    /// Records that another one of the job's processes has received SIGTERM.
+    pub(super) fn note_sigterm(&mut self) {
+        self.ask_about(ReceivedSigterm {
+            arrived: Instant::now(),
+            is_echo: false,
+        });
+    }
+
+    /// Has the background thread ask the batch system what a SIGTERM means.
+    fn ask_about(&mut self, sigterm: ReceivedSigterm) {
         self.is_terminating = true;
         // The background thread has exited if it already knows when SIGKILL will come.
-        let _ = self.sigterms.send(arrived);
+        let _ = self.sigterms.send(sigterm);
     }
 
     /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for
@@ -973,22 +991,21 @@ fn is_echo(arrived: Instant, sent: Option<Instant>, finished: Option<Instant>) -
     is_after_ours && finished.is_none_or(|finished| arrived < finished + SIGNAL_DELAY)
 }
 
-/// Receives the arrival time of each SIGTERM, and asks the batch system whether a SIGKILL will
-/// follow. Once the answer is yes, tells the main thread when to remove the cluster, and returns.
-fn schedule_cleanup(sigterms: &Receiver<Instant>, events: &Sender<ControllerEvent>) {
+/// Receives each SIGTERM, and asks the batch system whether a SIGKILL will follow. Once the answer
+/// is yes, tells the main thread when to remove the cluster, and returns.
+fn schedule_cleanup(sigterms: &Receiver<ReceivedSigterm>, events: &Sender<ControllerEvent>) {
     while let Ok(first) = sigterms.recv() {
         // A query can be slow, so it answers for all the signals that have arrived before it.
-        let mut arrivals = vec![first];
-        arrivals.extend(sigterms.try_iter());
+        let mut are_all_echoes = first.is_echo;
+        for sigterm in sigterms.try_iter() {
+            are_all_echoes &= sigterm.is_echo;
+        }
         let meaning = batch::explain_sigterm();
-        for arrived in arrivals {
-            let _ = events.send(ControllerEvent::SigtermExplained(
-                arrived,
-                meaning.is_some(),
-            ));
+        if meaning.is_some() || !are_all_echoes {
+            let _ = events.send(ControllerEvent::SigtermExplained(meaning.is_some()));
         }
         if let Some(Sigterm::KillAfter(delay)) = meaning {
-            let cleanup_at = first + delay - CLEANUP_TIME.min(delay / 2);
+            let cleanup_at = first.arrived + delay - CLEANUP_TIME.min(delay / 2);
             let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
             return;
         }

@@ -93,7 +93,7 @@ pub(super) fn run(
         .wait()
         .map_err(|error| CliError::io("wait for the command", &error))?;
     if status.signal() == Some(SIGTERM) && failure.is_none() {
-        controller.note_sigterm(Instant::now());
+        controller.note_sigterm();
     }
     let end = JobEnd {
         config: &started.config,

@@ -87,21 +87,22 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
         Err(error) if error.status() == Status::Restoring && !is_restore_interrupted(config) => {
             Err(SnapshotError::Unavailable {
                 name: "the memory".to_owned(),
-                reason: "a restore is running".to_owned(),
+                reason: "a restore is running, or must be repeated".to_owned(),
             })
         }
         Err(error) => Err(error),
     }
 }
 
-/// Whether a restore was interrupted after it had begun to write, and none is running. A replica
-/// that restarts empty during a slow restore also reports an interruption, so all reports must
-/// agree.
+/// Whether most replicas of some memory report that a restore was interrupted after it had begun to
+/// write. A single replica proves nothing, because it reports the same if it has restarted empty
+/// during a slow restore, which might still be aborted.
 fn is_restore_interrupted(config: &Config) -> bool {
     let remedy = Remedy::RepeatRestore.to_string();
     let mut problems = problems_of_servers(config);
-    problems.retain(|problem| problem.kind == ProblemKind::Restoring);
-    !problems.is_empty() && problems.iter().all(|problem| problem.remedy == remedy)
+    problems.retain(|(_, problem)| problem.remedy == remedy);
+    let is_interrupted = |id| problems.iter().any(|(server, _)| *server == id);
+    find_lost_majority(config, is_interrupted).is_some()
 }
 
 /// Whether enough servers report that some replicated memory is lost for good.
@@ -110,17 +111,22 @@ fn are_replicas_lost(config: &Config) -> bool {
         return false;
     }
     let mut problems = problems_of_servers(config);
-    problems.retain(|problem| problem.kind == ProblemKind::MemoryLost);
+    problems.retain(|(_, problem)| problem.kind == ProblemKind::MemoryLost);
     problems.len() as u32 > config.replicas() / 2
 }
 
-/// Returns the health problems of all servers that respond.
-fn problems_of_servers(config: &Config) -> Vec<Problem> {
+/// Returns the health problems of all servers that respond, each with its server's ID.
+fn problems_of_servers(config: &Config) -> Vec<(u32, Problem)> {
     let Ok(cluster) = Cluster::with_options(Options::for_command(config)) else {
         return Vec::new();
     };
-    let statuses = (0..config.n()).filter_map(|id| cluster.status(id).ok());
-    statuses.flat_map(|status| status.problems).collect()
+    let mut problems = Vec::new();
+    for id in 0..config.n() {
+        if let Ok(status) = cluster.status(id) {
+            problems.extend(status.problems.into_iter().map(|problem| (id, problem)));
+        }
+    }
+    problems
 }
 
 /// Fails if a majority of the replicas of some memory are certainly down. The master would notice

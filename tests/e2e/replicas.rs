@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::harness::{Cluster, Setup, TIMEOUT, scaled, seed, wait_at_most, wait_until};
 use crate::raw::{self, Frame, Peer};
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{Kind, Request, Role, Status};
+use mcomp_wire::{Kind, Remedy, Request, Role, Status, control};
 
 /// Servers that are added to a cluster.
 mod added_servers;
@@ -296,6 +296,48 @@ fn an_interrupted_restore_stays_closed_on_all_replicas() {
             .expect("three of three")
             == saved
     );
+}
+
+/// A scratch cluster keeps its memory after an outage, but not after an interrupted restore.
+#[test]
+fn an_exit_snapshot_gives_up_only_if_most_replicas_report_an_interrupted_restore() {
+    let cluster = setup().start();
+    cluster.wait_until_serving();
+    let client = cluster.client();
+    let interrupt_restore = |id: u32| {
+        let hello = raw::hello(&cluster, id, Role::Admin);
+        let mut restorer = Peer::open(&raw::tcp(&cluster, id), &hello);
+        let begin = control::encode(&control::RestoreBegin {
+            restore: uuid::Uuid::from_u128(1),
+        });
+        let reply = restorer.call(Kind::RestoreBegin as u8, 2, &begin);
+        assert_eq!(reply.status(), Status::Ok);
+        let write = raw::body(&Request::Write {
+            addr: 0,
+            data: b"half",
+        });
+        // The attempt is enough to make the restore irreversible on this server.
+        restorer.call(Kind::Write as u8, 3, &write);
+        drop(restorer);
+        let remedy = Remedy::RepeatRestore.to_string();
+        wait_until("the server reports the interruption", || {
+            let problems = client.status(id).expect("it answers").problems;
+            problems.iter().any(|problem| problem.remedy == remedy)
+        });
+    };
+    let exit = || {
+        let exit = control::ExitSnapshot {
+            is_finished: false,
+            keep: 3,
+            spared: None,
+        };
+        mcomp_snapshot::create_exit_snapshot(&cluster.config(), exit).expect_err("it is closed")
+    };
+
+    interrupt_restore(0);
+    assert!(exit().is_outage());
+    interrupt_restore(1);
+    assert_eq!(exit().kind(), "restoring");
 }
 
 /// The server misses more data than can be copied while a cut holds all writers. Other load on the

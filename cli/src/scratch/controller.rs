@@ -111,7 +111,7 @@ pub(super) enum ControllerEvent {
 /// A SIGTERM that one of the job's processes has received.
 struct ReceivedSigterm {
     arrived: Instant,
-    /// Whether it is probably the one that we sent ourselves. See [`is_echo`].
+    /// Whether this is probably our own SIGTERM, which the job has passed back to us.
     is_echo: bool,
 }
 
@@ -174,8 +174,8 @@ pub(super) struct Controller {
     /// Events that arrived while we were stopping the node daemons. [`Controller::next`] returns
     /// them before any new events.
     deferred: VecDeque<ControllerEvent>,
-    /// Sends each SIGTERM to a background thread, which asks the batch system
-    /// whether the signal is only a warning or will be followed by SIGKILL.
+    /// Sends each SIGTERM to a background thread, which asks the batch system whether the signal is
+    /// only a warning or will be followed by SIGKILL.
     sigterms: Sender<ReceivedSigterm>,
     /// When we must start to remove the cluster, in order to finish before the batch system's
     /// SIGKILL. `None` unless we know that a SIGKILL is coming.
@@ -890,10 +890,10 @@ impl Controller {
         });
     }
 
-    /// Has the background thread ask the batch system what a SIGTERM means.
+    /// Passes a SIGTERM to the background thread, which asks the batch system about it.
     fn ask_about(&mut self, sigterm: ReceivedSigterm) {
         self.is_terminating = true;
-        // The background thread has exited if it already knows when SIGKILL will come.
+        // Sending only fails once the thread has scheduled the cleanup and exited.
         let _ = self.sigterms.send(sigterm);
     }
 

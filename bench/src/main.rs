@@ -8,6 +8,7 @@
 //! end, also after a failure or an interruption. It does not affect running clusters.
 //!
 //! It also provides the [`lab`]: machines with a delayed network, for the benchmarks in bench/lab.
+//! Only the lab uses `unsafe`, for the ioctl(2) that creates its network devices.
 
 mod bench;
 mod buffer;

@@ -12,7 +12,7 @@ use mcomp_wire::control::{
     self, ExitSnapshot, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress,
     SnapshotterStatus,
 };
-use mcomp_wire::{Kind, Problem, ProblemKind, Remedy, Role, Status};
+use mcomp_wire::{Kind, Problem, ProblemKind, Role, Status};
 
 use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
@@ -95,12 +95,10 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
 }
 
 /// Whether most replicas of some memory report that a restore was interrupted after it had begun to
-/// write. A single replica proves nothing, because it reports the same if it has restarted empty
-/// during a slow restore, which might still be aborted.
+/// write. If only a minority does, the other replicas might still hold the job's data.
 fn is_restore_interrupted(config: &Config) -> bool {
-    let remedy = Remedy::RepeatRestore.to_string();
     let mut problems = problems_of_servers(config);
-    problems.retain(|(_, problem)| problem.remedy == remedy);
+    problems.retain(|(_, problem)| problem.is_interrupted_restore());
     let is_interrupted = |id| problems.iter().any(|(server, _)| *server == id);
     find_lost_majority(config, is_interrupted).is_some()
 }

@@ -4,7 +4,7 @@
 use std::process::Stdio;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster as Client, Options, Outcome};
 use rustix::process::Signal;
@@ -13,7 +13,7 @@ use serde_json::json;
 use crate::harness::{Cluster, Setup, TIMEOUT, scaled, seed, wait_at_most, wait_until};
 use crate::raw::{self, Frame, Peer};
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{Kind, Remedy, Request, Role, Status, control};
+use mcomp_wire::{Kind, Problem, Request, Role, Status, control};
 
 /// Servers that are added to a cluster.
 mod added_servers;
@@ -298,20 +298,51 @@ fn an_interrupted_restore_stays_closed_on_all_replicas() {
     );
 }
 
-/// A scratch cluster keeps its memory after an outage, but not after an interrupted restore.
+/// Closes a server's memory for a restore, which runs until the returned connection is dropped.
+fn begin_restore(cluster: &Cluster, id: u32) -> Peer {
+    let hello = raw::hello(cluster, id, Role::Admin);
+    let mut restorer = Peer::open(&raw::tcp(cluster, id), &hello);
+    let begin = control::encode(&control::RestoreBegin {
+        restore: uuid::Uuid::from_u128(1),
+    });
+    let reply = restorer.call(Kind::RestoreBegin as u8, 2, &begin);
+    assert_eq!(reply.status(), Status::Ok);
+    restorer
+}
+
+#[test]
+fn a_replica_that_restarts_empty_during_a_stalled_restore_serves_after_its_abort() {
+    let mut cluster = setup().start_servers();
+    cluster.wait_until_serving();
+    let client = cluster.client();
+    client.write_at(0, b"kept").expect("three of three");
+    let restorers = [0, 1, 2].map(|id| begin_restore(&cluster, id));
+    lose_memory(&mut cluster, 2);
+
+    // No event marks a timeout that doesn't fire, so we watch for longer than `RESTORE_TIMEOUT`.
+    let stalled_until = Instant::now() + Duration::from_secs(7);
+    wait_until("the restore has stalled for long enough", || {
+        if let Ok(status) = client.status(2) {
+            assert!(!status.problems.iter().any(Problem::is_interrupted_restore));
+        }
+        Instant::now() >= stalled_until
+    });
+    drop(restorers);
+
+    cluster.wait_until_serving();
+    cluster.kill_server(0);
+    assert_eq!(client.read_vec(0, 4).expect("two of three"), b"kept");
+}
+
+/// The error matters to a scratch cluster, which retries after an outage but otherwise deletes its
+/// memory.
 #[test]
 fn an_exit_snapshot_gives_up_only_if_most_replicas_report_an_interrupted_restore() {
     let cluster = setup().start();
     cluster.wait_until_serving();
     let client = cluster.client();
     let interrupt_restore = |id: u32| {
-        let hello = raw::hello(&cluster, id, Role::Admin);
-        let mut restorer = Peer::open(&raw::tcp(&cluster, id), &hello);
-        let begin = control::encode(&control::RestoreBegin {
-            restore: uuid::Uuid::from_u128(1),
-        });
-        let reply = restorer.call(Kind::RestoreBegin as u8, 2, &begin);
-        assert_eq!(reply.status(), Status::Ok);
+        let mut restorer = begin_restore(&cluster, id);
         let write = raw::body(&Request::Write {
             addr: 0,
             data: b"half",
@@ -319,10 +350,9 @@ fn an_exit_snapshot_gives_up_only_if_most_replicas_report_an_interrupted_restore
         // The attempt is enough to make the restore irreversible on this server.
         restorer.call(Kind::Write as u8, 3, &write);
         drop(restorer);
-        let remedy = Remedy::RepeatRestore.to_string();
         wait_until("the server reports the interruption", || {
             let problems = client.status(id).expect("it answers").problems;
-            problems.iter().any(|problem| problem.remedy == remedy)
+            problems.iter().any(Problem::is_interrupted_restore)
         });
     };
     let exit = || {

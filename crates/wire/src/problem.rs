@@ -27,6 +27,12 @@ impl Problem {
             remedy: remedy.to_string(),
         }
     }
+
+    /// Whether the memory is closed because a restore was interrupted. A running restore has the
+    /// same kind, but a different remedy.
+    pub fn is_interrupted_restore(&self) -> bool {
+        self.kind == ProblemKind::Restoring && self.remedy == Remedy::RepeatRestore.to_string()
+    }
 }
 
 /// Why a replica that started with empty memory rejects a request. The status code doesn't convey

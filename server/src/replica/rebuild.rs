@@ -17,6 +17,7 @@ use uuid::Uuid;
 use super::block_contents::BlockContents;
 use super::neighbours::vicinity;
 use super::receive::with_request;
+use super::replica_transport::RestoreState;
 use super::{Membership, Replicas};
 use crate::memory::RequestError;
 
@@ -29,9 +30,9 @@ const RESEND_AFTER: Duration = Duration::from_millis(200);
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay between attempts to join.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
-/// If the other servers stay closed for a restore for this long, we assume that the restore was
-/// interrupted. We wait at first because a running restore can't complete without us, and might
-/// still be aborted.
+/// If the other servers stay closed for this long, by an interrupted restore or by one that has
+/// closed our memory too, we treat our memory as incomplete. We can't wait any longer, because the
+/// restore that reopens the memory might need us to rebuild first.
 const RESTORE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The incarnation that we put into ballots before we have joined the replica set and been assigned
@@ -97,16 +98,21 @@ impl Replicas {
     /// restore, we close ours too, because we will be rebuilding from incomplete data. Returns
     /// false if the server stops first.
     fn learn_restore_epoch(&self) -> bool {
-        let restore_deadline = Instant::now() + RESTORE_TIMEOUT;
+        let mut restore_deadline = Instant::now() + RESTORE_TIMEOUT;
         loop {
             let epoch = self.transport.restore_epoch(|| self.is_stopping());
             if self.is_stopping() {
                 return false;
             }
-            if let Some((epoch, is_restoring)) = epoch
-                && (!is_restoring || Instant::now() >= restore_deadline)
+            // A restore that began before our restart can't complete without us. However slow it
+            // is, we wait to see whether it is aborted, which leaves the memory intact.
+            if matches!(epoch, Some((_, RestoreState::Running))) && !self.segment.is_restoring() {
+                restore_deadline = Instant::now() + RESTORE_TIMEOUT;
+            }
+            if let Some((epoch, restore)) = epoch
+                && (restore == RestoreState::Idle || Instant::now() >= restore_deadline)
             {
-                if is_restoring {
+                if restore != RestoreState::Idle {
                     self.segment.set_restoring(true);
                 }
                 // This does nothing if the cluster has never been restored.

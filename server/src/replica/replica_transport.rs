@@ -11,9 +11,9 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::{CallError, ConnectError, Connection, WriteProgress};
-use mcomp_wire::Kind;
 use mcomp_wire::control::{ServerState, ServerStatus};
 use mcomp_wire::meta::MembersReport;
+use mcomp_wire::{Kind, Problem};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::frame::{OutgoingFrame, with_slices};
@@ -33,6 +33,14 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 const REQUEST_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a non-urgent (lazy) frame can wait to be sent together with others.
 const LAZY_DELAY: Duration = Duration::from_millis(1);
+
+/// Whether a restore has closed a server's memory, ordered from best to worst.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum RestoreState {
+    Idle,
+    Running,
+    Interrupted,
+}
 
 /// A sender for every other server. Only the senders for servers that share blocks with us have a
 /// thread and a connection.
@@ -164,20 +172,23 @@ impl ReplicaTransport {
     }
 
     /// Asks other servers for the cluster's restore epoch, which increases with each restore from a
-    /// snapshot. Returns the highest epoch reported, and whether a restore has closed any of those
+    /// snapshot. Returns the highest epoch reported, and the worst restore state among those
     /// servers.
     ///
     /// We ask all servers that share blocks with us, and then the others until one knows the epoch.
     /// If nobody knows it, the result is epoch 0 provided that all servers replied, and otherwise
     /// `None`.
-    pub(super) fn restore_epoch(&self, is_stopping: impl Fn() -> bool) -> Option<(u64, bool)> {
+    pub(super) fn restore_epoch(
+        &self,
+        is_stopping: impl Fn() -> bool,
+    ) -> Option<(u64, RestoreState)> {
         let others = self
             .senders
             .iter()
             .flatten()
             .filter(|sender| !self.is_neighbour(sender.peer));
         let mut newest = 0;
-        let mut is_restoring = false;
+        let mut restore = RestoreState::Idle;
         let mut has_all = true;
         for sender in self.running().chain(others) {
             if is_stopping() {
@@ -191,9 +202,13 @@ impl ReplicaTransport {
                 continue;
             };
             newest = newest.max(epoch);
-            is_restoring |= status.state == ServerState::Restoring;
+            if status.problems.iter().any(Problem::is_interrupted_restore) {
+                restore = RestoreState::Interrupted;
+            } else if status.state == ServerState::Restoring {
+                restore = restore.max(RestoreState::Running);
+            }
         }
-        (newest > 0 || has_all).then_some((newest, is_restoring))
+        (newest > 0 || has_all).then_some((newest, restore))
     }
 
     /// Returns whether all `servers` are reachable and report that they are serving with complete

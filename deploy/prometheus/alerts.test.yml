@@ -1,4 +1,4 @@
-# Each case lists all alerts that fire. tests/e2e/failures.rs does the same with the metrics of real failures.
+# Each case lists all alerts that fire. tests/e2e/monitoring/failures.rs does the same with the metrics of real failures.
 rule_files: [alerts.yml]
 
 tests:

@@ -85,7 +85,7 @@
 //! - Writing snapshots: a separate snapshot process reads the segment directly.
 //! - The meaning of metadata commands, which the `meta` crate defines.
 //!
-//! `tests/e2e/layers.rs` lists the modules in dependency order.
+//! `tests/e2e/repository/layers.rs` lists the modules in dependency order.
 //!
 //! # Locks
 //!

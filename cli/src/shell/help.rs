@@ -83,7 +83,7 @@ mod tests {
                     field.name, field.kind, field.meaning
                 );
             }
-            page += "\n<!-- tested by tests/e2e/shell/ops.rs -->";
+            page += "\n<!-- tested by tests/e2e/commands/shell/ops.rs -->";
             page += &format!("\n```json\n{}\n```\n", operation.example);
         }
         page

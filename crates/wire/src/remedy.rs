@@ -3,7 +3,7 @@
 //!
 //! - Every command in a remedy is enclosed in backticks, and contains no placeholders. The program
 //!   that prints the remedy adds whatever flags or `sudo` the local installation needs
-//!   (`mcomp_monitor::Installation`). `tests/e2e/remedies.rs` executes all of these commands.
+//!   (`mcomp_monitor::Installation`). `tests/e2e/monitoring/remedies.rs` executes all of these commands.
 //! - We suggest a command that discards data only when data is already lost or unreachable, and the
 //!   text says what will be discarded.
 

@@ -1,4 +1,4 @@
-//! The library without a keeper. This test also makes Cargo build the library for tests/e2e/run.rs.
+//! The library without a keeper. This test also makes Cargo build the library for tests/e2e/mapped_memory/run.rs.
 
 use std::process::{Command, Output};
 

@@ -13,9 +13,9 @@ use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{Cluster as Client, Session};
 use serde_json::{Value, json};
 
+use crate::commands::shell::Shell;
 use crate::gateway::Gateway;
 use crate::harness::{Cluster, Network, Rule, Setup, wait_for_exit, wait_until};
-use crate::shell::Shell;
 
 /// Name of the allocation that is replaced.
 const NAME: &str = "slow";

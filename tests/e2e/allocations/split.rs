@@ -12,9 +12,9 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Error, Status};
 use serde_json::{Value, json};
 
+use crate::commands::shell::Shell;
 use crate::gateway::Gateway;
 use crate::harness::{Cluster, Setup, TIMEOUT, wait_for_exit, wait_until};
-use crate::shell::Shell;
 
 const BLOCK: u64 = 4096;
 const K: u64 = 64 << 10;

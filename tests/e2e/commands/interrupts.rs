@@ -15,11 +15,11 @@ use rustix::fs::{CWD, Mode, OFlags, fcntl_setfl, mkfifoat};
 use rustix::io::ioctl_fionread;
 use rustix::process::Signal;
 
-use crate::contract::output::{help_of, subcommands};
+use crate::commands::contract::output::{help_of, subcommands};
 use crate::harness::{
     Cluster, Process, Setup, freeze, mcomp, send_signal, wait_for_exit, wait_until,
 };
-use crate::run::site::library;
+use crate::mapped_memory::run::site::library;
 use End::{Clean, Code, Dies, Says};
 
 /// What a command is waiting for when it gets the signal.
@@ -462,7 +462,9 @@ fn every_subcommand_is_interrupted_or_never_waits() {
 /// A module that listened by itself would leave the signal ignored afterwards.
 #[test]
 fn only_one_module_listens_for_signals() {
-    for source in crate::layers::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src")) {
+    for source in
+        crate::repository::layers::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"))
+    {
         let text = fs::read_to_string(&source).expect("a source");
         assert!(
             !text.contains("signal_hook::iterator") || source.ends_with("src/interrupt.rs"),

@@ -18,8 +18,8 @@ use std::process::Command;
 use rustix::process::Signal;
 use serde_json::Value;
 
+use crate::commands::up::Up;
 use crate::harness::{Cluster, Setup, wait_until};
-use crate::up::Up;
 use terminal::Terminal;
 
 fn setup() -> Setup {

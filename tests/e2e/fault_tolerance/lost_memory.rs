@@ -9,7 +9,7 @@ use mcomp_shm::{Segment, SegmentSpec};
 use rustix::process::Signal;
 use serde_json::Value;
 
-use crate::crash::segments::run_rejected_server;
+use crate::fault_tolerance::crash::segments::run_rejected_server;
 use crate::harness::{Cluster, Setup, config_at, mcomp, send_signal, wait_until};
 
 /// First address of server 1.

@@ -23,11 +23,11 @@ use mcomp_wire::{HEADER_LEN, Header, Kind, Role, Status, flags, limits};
 use rustix::process::Signal;
 use uuid::Uuid;
 
+use crate::hardening::limits::during_valid_requests;
 use crate::harness::{
     Cluster, Setup, TIMEOUT, is_root_or_skip, lines_of, send_signal, wait_for_exit, wait_until,
 };
-use crate::limits::during_valid_requests;
-use crate::metrics::{http, request, with_http};
+use crate::monitoring::metrics::{http, request, with_http};
 use crate::raw::{Peer, hello, tcp, unix};
 
 /// Address of all hostile peers over TCP. The other clients of these tests use Unix sockets.

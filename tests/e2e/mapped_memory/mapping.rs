@@ -454,7 +454,7 @@ fn pinned_pages_stay_for_a_limited_time() {
 
 #[test]
 fn the_examples_compute_on_three_machines() {
-    use crate::readme::{example, has_examples, output};
+    use crate::repository::readme::{example, has_examples, output};
     if !has_examples() {
         return;
     }

@@ -6,9 +6,9 @@ use std::{fs, io, thread};
 
 use mcomp_net::auth::Keyring;
 
-use crate::crash::segments::run_rejected_server;
+use crate::fault_tolerance::crash::segments::run_rejected_server;
 use crate::harness::{Setup, TIMEOUT, private_mounts, skip};
-use crate::metrics::{http, snapshot_http, with_http};
+use crate::monitoring::metrics::{http, snapshot_http, with_http};
 
 /// Forwards connections to `public` to another port, as NAT does. Returns a script that runs a
 /// command with this port.

@@ -13,7 +13,7 @@ use crate::harness::{
     Cluster, Process, Setup, TIMEOUT, lines_of, private_mounts, send_signal, wait_for_exit,
     with_prefix,
 };
-use crate::metrics::with_http;
+use crate::monitoring::metrics::with_http;
 
 const ROLES: [&str; 2] = ["server", "snapshotter"];
 

@@ -12,7 +12,7 @@ use mcomp_server::{MetadataError, Server, ServerOptions, StartError};
 use mcomp_wire::versions::VersionRange;
 use serde_json::{Value, json};
 
-use crate::crash::segments::run_rejected_server;
+use crate::fault_tolerance::crash::segments::run_rejected_server;
 use crate::harness::{Cluster, Setup, wait_until};
 
 const OWN: u16 = VersionRange::OWN.max;

@@ -12,11 +12,11 @@ use std::time::{Duration, Instant};
 use mcomp_net::auth::Keyring;
 use serde_json::{Value, json};
 
-use crate::disk_full::limit_file_size;
 use crate::gateway::Gateway;
 use crate::harness::{Cluster, Rule, Setup, TIMEOUT, has_or_skip, wait_at_most};
-use crate::metrics::promtool::{deployed, promtool};
-use crate::metrics::{http, snapshot_http, with_http};
+use crate::monitoring::metrics::promtool::{deployed, promtool};
+use crate::monitoring::metrics::{http, snapshot_http, with_http};
+use crate::snapshots::disk_full::limit_file_size;
 
 /// As in deploy/prometheus/prometheus.yml.
 const SCRAPE_TIMEOUT: Duration = Duration::from_secs(5);

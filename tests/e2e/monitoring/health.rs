@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use rustix::process::Signal;
 
 use crate::harness::{Cluster, Rule, Setup, StopOnDrop, wait_until};
-use crate::metrics::{http, request, with_http};
+use crate::monitoring::metrics::{http, request, with_http};
 
 /// Memory of each server.
 const K: u64 = 512 << 10;

@@ -8,10 +8,10 @@ use std::time::Instant;
 use mcomp_client::meta::AllocationSpec;
 use serde_json::json;
 
+use crate::commands::up::Up;
 use crate::gateway::Gateway;
 use crate::harness::{Setup, TIMEOUT, seconds, wait_until};
-use crate::metrics::{http, with_http};
-use crate::up::Up;
+use crate::monitoring::metrics::{http, with_http};
 use browser::Browser;
 
 const JSON: &str = "Content-Type: application/json\r\n";

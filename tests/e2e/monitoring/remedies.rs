@@ -13,8 +13,8 @@ use mcomp_monitor::Installation;
 use mcomp_wire::Remedy;
 use serde_json::Value;
 
+use crate::commands::up::Up;
 use crate::harness::{Cluster, MCOMP, Process, Setup, freeze, is_root_or_skip, mcomp, wait_until};
-use crate::up::Up;
 
 /// Defines the situations in which the remedies are tried. The compiler rejects a list that lacks a
 /// remedy.

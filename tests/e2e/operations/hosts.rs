@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use crate::harness::{MCOMP, has_or_skip, has_private_networks_or_skip};
-use crate::readme::{examples, has_examples};
+use crate::repository::readme::{examples, has_examples};
 
 fn in_repository(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)

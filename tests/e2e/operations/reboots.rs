@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use super::{UNSUPERVISED, random_bytes, text, wait_for_log, while_clients_write};
 use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, wait_until};
-use crate::zones::set_zones;
+use crate::membership::zones::set_zones;
 
 const K: u64 = 128 << 10;
 const RESTORED: &str = "all later writes to all servers are lost";

@@ -1,7 +1,7 @@
 //! Snapshots contain the allocation table, and a restore brings it back.
 //!
 //! Allocations are the same after a restore, also on other servers. Leases, locks and sessions from
-//! before the restore are invalid. `snapshot_changes.rs` has the changes around the cut.
+//! before the restore are invalid. `changes.rs` has the changes around the cut.
 
 use std::fs;
 use std::path::PathBuf;

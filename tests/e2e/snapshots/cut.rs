@@ -450,7 +450,7 @@ fn segment_reads_that_ignore_the_hold_are_detected() {
         return check_detection("none");
     }
     let this = std::env::current_exe().expect("the path of the test");
-    let name = "cut::segment_reads_that_ignore_the_hold_are_detected";
+    let name = "snapshots::cut::segment_reads_that_ignore_the_hold_are_detected";
     let ran = Command::new(this)
         .args(["--exact", name, "--nocapture"])
         .env(MUTANT, "held-read")

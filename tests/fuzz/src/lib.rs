@@ -15,7 +15,7 @@
 //! To add a target, write the function and its seeds. Then list it in [`TARGETS`] and in
 //! `tests/targets.rs`. An input that has found a bug becomes a seed.
 //!
-//! Leaves out sequences of requests to a running server; `tests/e2e/invalid_input.rs` has these.
+//! Leaves out sequences of requests to a running server; `tests/e2e/hardening/invalid_input.rs` has these.
 
 // The tests are in `tests/`. With `--all-targets` this library would also be built for tests, and
 // the parsers of the command need the rest of the command then.

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Options, Pattern, Source};
 
 use super::{BLOCK, add, connect, floats, patient};
-use crate::crash::connections::{StopProxy, run_proxy};
+use crate::fault_tolerance::crash::connections::{StopProxy, run_proxy};
 use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed_or, wait_until};
 
 const SERVERS: u32 = 3;

@@ -16,8 +16,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{allocation_table, json_of, number, rejection};
+use crate::commands::shell::Shell;
 use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, freeze, send_signal, wait_until};
-use crate::shell::Shell;
 
 /// `mcomp lock NAME` with a script. The constructor waits until the script runs, so the lock is
 /// held.

@@ -12,8 +12,8 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{allocation_table, json_of, number, rejection, text};
+use crate::commands::shell::Shell;
 use crate::harness::{Cluster, Setup, freeze, scaled, send_signal, wait_until};
-use crate::shell::Shell;
 
 /// Bytes of memory in each server.
 const K: u64 = 64 << 10;

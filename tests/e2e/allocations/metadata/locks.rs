@@ -12,10 +12,10 @@ use rustix::process::Signal;
 use serde_json::json;
 
 use super::{json_of, number, rejection};
+use crate::commands::shell::Shell;
 use crate::harness::{
     Cluster, MCOMP, Setup, TIMEOUT, lines_of, send_signal, wait_for_exit, wait_until,
 };
-use crate::shell::Shell;
 
 fn cluster() -> Cluster {
     Setup::new(3, "64KiB").without_disk().start_servers()

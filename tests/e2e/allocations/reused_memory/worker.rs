@@ -22,7 +22,7 @@ use crate::harness::{Cluster, config_at};
 /// Variable that turns the test `ENTRY` into a worker: its number, its seed and the path of
 /// mcomp.cfg.
 const ARGUMENTS: &str = "MCOMP_TEST_WORKER";
-const ENTRY: &str = "reused_memory::arrays_keep_their_bytes_without_replicas";
+const ENTRY: &str = "allocations::reused_memory::arrays_keep_their_bytes_without_replicas";
 const NAMES: u32 = 32;
 /// Handles that a worker keeps.
 const HANDLES: usize = 8;

@@ -6,7 +6,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 
 use super::{K, Shell, setup};
-use crate::contract::servers::STATUSES;
+use crate::commands::contract::servers::STATUSES;
 use crate::harness::{Cluster, Setup, wait_until};
 
 /// One request of every kind that uses the memory of server 1.

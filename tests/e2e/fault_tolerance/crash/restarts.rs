@@ -9,8 +9,8 @@ use mcomp_net::auth::Keyring;
 use rustix::process::Signal;
 
 use super::{BLOCK, Tally, WriteProgress, add_until_stopped, check_written, client};
+use crate::commands::up::Up;
 use crate::harness::{Cluster, Setup, StopOnDrop, scaled, wait_until};
-use crate::up::Up;
 
 const RESTARTS: u64 = 20;
 const ADDERS: usize = 4;

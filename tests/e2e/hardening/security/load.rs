@@ -7,7 +7,7 @@ use mcomp_wire::replica::RetryId;
 use rustix::process::Signal;
 
 use super::*;
-use crate::quiet::at_once;
+use crate::access::quiet::at_once;
 use crate::raw::{Peer, tcp};
 
 /// Larger than the smallest write that a server pipelines.

@@ -57,7 +57,7 @@ fn pages_of_another_size_are_refused() {
     let output = |args: &[&str]| {
         let mut command = cluster.command(args);
         command.env("LD_PRELOAD", &library);
-        command.env("MCOMP_PRELOAD", crate::run::site::library());
+        command.env("MCOMP_PRELOAD", crate::mapped_memory::run::site::library());
         command.output().expect("mcomp runs")
     };
     let run = output(&["run", "--share", "*", "--", "true"]);

@@ -25,7 +25,7 @@ use crate::harness::{Cluster, MCOMP, Process, TIMEOUT, config_at, lines_of, wait
 pub(super) const CONFIG: &str = "MCOMP_TEST_PROGRAM";
 /// Variable that lets a program forbid userfaultfd(2) to itself.
 pub(super) const NO_USERFAULT: &str = "MCOMP_TEST_NO_USERFAULT";
-const ENTRY: &str = "mapping::all_machines_see_one_memory";
+const ENTRY: &str = "mapped_memory::mapping::all_machines_see_one_memory";
 
 pub(super) struct Program {
     process: Process,

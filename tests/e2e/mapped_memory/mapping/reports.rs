@@ -8,7 +8,7 @@ use super::machines::Machines;
 use super::program::Program;
 use super::{BLOCK, read_word, report};
 use crate::harness::{Cluster, Setup, freeze, send_signal, wait_until};
-use crate::metrics::{http, samples, with_http};
+use crate::monitoring::metrics::{http, samples, with_http};
 
 /// One server with a short lease.
 fn machines() -> Machines {

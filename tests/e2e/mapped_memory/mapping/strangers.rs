@@ -13,9 +13,9 @@ use rustix::process::Signal;
 use super::machines::start_pager;
 use super::program::Program;
 use super::report;
+use crate::access::quiet::{THREADS, at_once};
 use crate::harness::{Cluster, Setup, TIMEOUT, is_root_or_skip, wait_until};
-use crate::metrics::with_http;
-use crate::quiet::{THREADS, at_once};
+use crate::monitoring::metrics::with_http;
 
 /// A program that waits for a part of this timeout fails its test.
 fn setup() -> Setup {

@@ -14,7 +14,7 @@ pub(super) const PYTHON: &str = "/usr/bin/python3";
 /// Path of a file in the folder `programs`.
 pub(super) fn source(file: &str) -> String {
     format!(
-        "{}/../tests/e2e/run/programs/{file}",
+        "{}/../tests/e2e/mapped_memory/run/programs/{file}",
         env!("CARGO_MANIFEST_DIR")
     )
 }

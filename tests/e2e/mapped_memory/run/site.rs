@@ -13,7 +13,7 @@ use super::setup;
 use crate::harness::{
     Cluster, Process, Setup, TIMEOUT, lines_of, pause_between_polls, skip, with_prefix,
 };
-use crate::mapping::machines::Machines;
+use crate::mapped_memory::mapping::machines::Machines;
 
 /// File name of the preloaded library.
 pub(super) const LIBRARY: &str = "libmcomp_preload.so";

@@ -5,8 +5,8 @@ use serde_json::{Value, json};
 
 use crate::gateway::Gateway;
 use crate::harness::{Cluster, Setup, wait_until};
-use crate::metrics::{http, request, with_http};
-use crate::zones::set_zones;
+use crate::membership::zones::set_zones;
+use crate::monitoring::metrics::{http, request, with_http};
 
 fn start(zones: &str, replicas: u32) -> Cluster {
     let mut cluster = with_http(Setup::new(zones.len() as u32, "64KiB").replicated(replicas));

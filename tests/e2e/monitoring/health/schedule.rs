@@ -8,7 +8,7 @@ use mcomp_snapshot::snapshotter_status;
 use serde_json::Value;
 
 use crate::harness::{Cluster, Setup, wait_until};
-use crate::metrics::{request, snapshot_http, with_http};
+use crate::monitoring::metrics::{request, snapshot_http, with_http};
 
 fn health(cluster: &Cluster) -> Value {
     serde_json::from_slice(&cluster.run(&["health", "--json"]).stdout).expect("JSON")

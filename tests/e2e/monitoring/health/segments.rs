@@ -7,8 +7,8 @@ use std::path::PathBuf;
 
 use rustix::process::Signal;
 
+use crate::commands::up::Up;
 use crate::harness::{Cluster, Setup, private_mounts, wait_until};
-use crate::up::Up;
 
 const K: usize = 2 << 20;
 

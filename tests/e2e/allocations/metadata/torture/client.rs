@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 
 use super::Torture;
 use super::record::{Ownership, Record};
+use crate::allocations::metadata::{number, text};
+use crate::commands::shell::Shell;
 use crate::harness::Cluster;
-use crate::metadata::{number, text};
-use crate::shell::Shell;
 
 /// Maximum number of allocations of one client.
 const MAX_ALLOCATIONS: usize = 10;

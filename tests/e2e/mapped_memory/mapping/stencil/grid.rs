@@ -14,8 +14,8 @@ use std::time::Duration;
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster as Client, Error, Mapping};
 
-use crate::mapping::program::until_next_line;
-use crate::mapping::{BLOCK, K, read_word};
+use crate::mapped_memory::mapping::program::until_next_line;
+use crate::mapped_memory::mapping::{BLOCK, K, read_word};
 
 pub(super) const NAME: &str = "stencil";
 pub(super) const WORKERS: usize = 4;
@@ -69,7 +69,11 @@ pub(super) fn check(client: &Client, steps: u64) {
 
 /// Runs a worker until it has made `last` steps in all, or else until the next line. Returns the
 /// number of its steps.
-pub(in crate::mapping) fn work(mapping: &Mapping, worker: usize, last: Option<u64>) -> u64 {
+pub(in crate::mapped_memory::mapping) fn work(
+    mapping: &Mapping,
+    worker: usize,
+    last: Option<u64>,
+) -> u64 {
     let steps = || counter(mapping, worker).load(SeqCst);
     let attempt = || {
         if (0..WORKERS).all(|other| counter(mapping, other).load(SeqCst) >= steps()) {
@@ -90,7 +94,7 @@ pub(in crate::mapping) fn work(mapping: &Mapping, worker: usize, last: Option<u6
 
 /// Runs another job until it is killed. It stores to a new allocation with this name, and loads
 /// from the stencil.
-pub(in crate::mapping) fn disturb(client: &Client, name: &str) {
+pub(in crate::mapped_memory::mapping) fn disturb(client: &Client, name: &str) {
     let spec = AllocationSpec {
         size: 4 * BLOCK,
         name: Some(name.to_owned()),

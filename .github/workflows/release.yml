@@ -50,7 +50,7 @@ jobs:
         run: sudo apt-get install -y doxygen
       - run: scripts/release "$GITHUB_REF_NAME" ${{ matrix.part }}
       - if: matrix.part == 'debian'
-        run: sudo systemd-run --scope --property Delegate=yes scripts/test-package target/dist/*.deb
+        run: sudo systemd-run --scope --property Delegate=yes scripts/packaging/test-package target/dist/*.deb
       - uses: actions/upload-artifact@v4
         with:
           name: part-${{ matrix.part }}-${{ matrix.machine }}

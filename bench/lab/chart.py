@@ -1,7 +1,7 @@
 """The charts of the manual, which show mcomp's time as a multiple of another system's time.
 
 `scripts/bench-lab arrays --chart FILE` draws the one for arrays. As a program, this file draws the
-one for single requests, from the results of `scripts/bench-peers --json peers.json`:
+one for single requests, from the results of `scripts/bench/peers --json peers.json`:
 
     python bench/lab/chart.py peers.json docs/images/requests.svg
 """

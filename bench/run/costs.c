@@ -1,4 +1,4 @@
-/* Costs of `mcomp run --share 'cost*'`, for scripts/bench-run. Each mode prints lines with a name and milliseconds.
+/* Costs of `mcomp run --share 'cost*'`, for scripts/bench/run. Each mode prints lines with a name and milliseconds.
  *
  *   costs calls        names, mappings and forks
  *   costs map          one mcomp_map, for comparison; it needs the allocation "cost-plain"

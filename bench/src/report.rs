@@ -18,7 +18,7 @@ use crate::target::Target;
 const HEAD: &str = "\
 # Measurements
 
-Raw tables of one run. `scripts/bench-peers --markdown bench/measurements.md` replaces this file; \
+Raw tables of one run. `scripts/bench/peers --markdown bench/measurements.md` replaces this file; \
                     do not edit it.
 [Performance](../docs/explanation/performance.md) has the summary, \
                     [the notes](../docs/internals/performance-notes.md) explain the \

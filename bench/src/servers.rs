@@ -330,7 +330,7 @@ fn program() -> anyhow::Result<PathBuf> {
     let program = own.with_file_name("mcomp");
     if !program.is_file() {
         bail!(
-            "{} does not exist: build the package mcomp-cli too, as scripts/bench-peers does",
+            "{} does not exist: build the package mcomp-cli too, as scripts/bench/peers does",
             program.display()
         );
     }

@@ -1,11 +1,11 @@
 # Build from the root of the repository: docker build -f deploy/container/Dockerfile -t mcomp .
 # docs/operate/containers.md shows how to run the image.
 # The default is one server on loopback, for `docker exec`. For a cluster, mount its files at /etc/mcomp.
-# scripts/test-image builds and runs this file.
+# scripts/packaging/test-image builds and runs this file.
 FROM rust:1.95-bookworm AS build
 WORKDIR /src
 COPY . .
-RUN cargo build --release --locked -p mcomp-cli -p mcomp-preload && scripts/licenses >target/LICENSES.txt
+RUN cargo build --release --locked -p mcomp-cli -p mcomp-preload && scripts/packaging/licenses >target/LICENSES.txt
 
 FROM debian:bookworm-slim
 RUN useradd --uid 7401 --user-group mcomp && install -d -o mcomp -g mcomp /var/lib/mcomp

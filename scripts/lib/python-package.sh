@@ -35,7 +35,7 @@ enter_environment() {
     cargo build --workspace --lib --test client --test lab --locked --quiet
     enter_group "$1" "$2"
 
-    # `maturin build` would compile everything again with other features. scripts/wheel tests that build.
+    # `maturin build` would compile everything again with other features. scripts/packaging/wheel tests that build.
     rm -rf "$work/wheel" "$work"/*.whl
     cp -r python "$work/wheel"
     strip -o "$work/wheel/mcomp/_core.abi3.so" "$target/debug/lib_core.so"

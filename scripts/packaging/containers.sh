@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# The code that scripts/test-image and scripts/test-kubernetes share: their options, their tools,
+# The code that scripts/packaging/test-image and scripts/packaging/test-kubernetes share: their options, their tools,
 # a sandbox, and the build of the image. Everything that they keep is in target/containers.
 
 # The sandbox is a new bash process, so export all variables and functions for it.
@@ -30,7 +30,7 @@ prepare() {
         fail "usage: $0 [--binaries FOLDER]"
     fi
     [ "$(id -u)" -eq 0 ] || fail "only root can create the namespaces of this test: use sudo"
-    cd "$(dirname "$0")/.." || exit
+    cd "$(dirname "$0")/../.." || exit
     work=$PWD/target/containers
     mkdir -p "$work"
     exec 9>"$work/lock"
@@ -145,7 +145,7 @@ build_image() {
     else
         # A named context replaces the Dockerfile's stage of that name, here the compilation.
         install -D -t "$TMPDIR/build/src/target/release" "$binaries"/{mcomp,libmcomp_preload.so}
-        # scripts/licenses needs Cargo, which doesn't work in the sandbox. This image is never released.
+        # scripts/packaging/licenses needs Cargo, which doesn't work in the sandbox. This image is never released.
         touch "$TMPDIR/build/src/target/LICENSES.txt"
         install -D -m 0644 -t "$TMPDIR/build/etc/ssl/certs" /etc/ssl/certs/ca-certificates.crt
         options=(--build-context "build=$TMPDIR/build")

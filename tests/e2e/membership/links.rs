@@ -2,7 +2,7 @@
 //! client.
 //!
 //! The clusters here have more than eight servers, so their learners are lazy.
-//! `scripts/bench-scale` measures larger ones.
+//! `scripts/bench/scale` measures larger ones.
 
 use std::fs;
 use std::time::{Duration, Instant};

@@ -1,7 +1,7 @@
 # Hosts with the real systemd and the package's files, for hosts.sh and disaster.sh.
 #
 # A host has namespaces of its own, and an overlay of this machine's root whose changes stay in memory. All hosts end with
-# the test. Leaves out dpkg: the files, modes and units come from cli/Cargo.toml. scripts/test-package installs a real package.
+# the test. Leaves out dpkg: the files, modes and units come from cli/Cargo.toml. scripts/packaging/test-package installs a real package.
 #
 # A test sets the variables below, sources this file, defines `run_test`, and ends with a call of `isolate`. The script runs
 # itself again in new namespaces, with its `arguments` followed by the function to call there.
@@ -139,7 +139,7 @@ configure_package() {
 # Runs the commands under some headings of a page, in the current folder.
 # Usage: follow PAGE HEADING...
 follow() {
-    "$repository/scripts/follow-page" "$repository/$1" "${@:2}"
+    "$repository/scripts/lib/follow-page" "$repository/$1" "${@:2}"
 }
 
 print_journals() {

@@ -8,7 +8,7 @@ use mcomp_fuzz::Target;
 
 static TARGET: LazyLock<&Target> = LazyLock::new(|| {
     let name = std::env::var("MCOMP_TEST_FUZZ_TARGET")
-        .expect("MCOMP_TEST_FUZZ_TARGET is set: use scripts/fuzz");
+        .expect("MCOMP_TEST_FUZZ_TARGET is set: use scripts/stress/fuzz");
     Target::named(&name)
         .unwrap_or_else(|| panic!("there is no target {name}: see tests/fuzz/src/lib.rs"))
 });

@@ -6,7 +6,7 @@
 //!
 //! The targets run in two ways:
 //! - `cargo test -p mcomp-fuzz` runs each target with its seeds and with mutations of them.
-//! - `scripts/fuzz` runs them with libFuzzer (`libfuzzer/`, a separate workspace, because it needs
+//! - `scripts/stress/fuzz` runs them with libFuzzer (`libfuzzer/`, a separate workspace, because it needs
 //!   a C++ compiler).
 //!
 //! Checksums would reject almost all mutations. Therefore the first byte of such inputs selects
@@ -42,7 +42,7 @@ pub type Seed = (&'static str, Vec<u8>);
 /// A target with its seeds.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
-    /// Its name in the tests and for `scripts/fuzz`.
+    /// Its name in the tests and for `scripts/stress/fuzz`.
     pub name: &'static str,
     /// Runs the target. Panics if a property does not hold.
     pub run: fn(&[u8]),

@@ -61,7 +61,7 @@ fn run(target: &Target, input: &[u8]) {
     drop(shown);
 }
 
-/// `scripts/fuzz` writes each seed to a file with its name.
+/// `scripts/stress/fuzz` writes each seed to a file with its name.
 #[test]
 fn the_seeds_of_a_target_have_different_names() {
     for target in TARGETS {

@@ -249,7 +249,7 @@ fn failover(bench: &mut Bench, id: &str) -> anyhow::Result<()> {
 fn leader(cluster: &Cluster) -> Option<u32> {
     let deadline = Instant::now() + TIMEOUT;
     while Instant::now() < deadline {
-        let leader = (0..SERVERS).find_map(|id| cluster.consensus(id).ok()?.leader);
+        let leader = (0..SERVERS).find_map(|id| cluster.admin().consensus(id).ok()?.leader);
         if leader.is_some() {
             return leader;
         }

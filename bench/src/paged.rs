@@ -64,7 +64,7 @@ fn with_pager(
         ..servers.options(Transport::Tcp, 4)
     };
     let cluster = Cluster::with_options(options)?;
-    let pager = cluster.pager()?;
+    let pager = cluster.admin().pager()?;
     std::thread::scope(|scope| {
         let running = scope.spawn(|| pager.run(None));
         let measured = measure(bench, &servers, &cluster);
@@ -239,7 +239,7 @@ fn cut_beside_stores(
 }
 
 fn cut(node: &Cluster) -> anyhow::Result<Sample> {
-    let (mut server, cut) = (node.dedicated(0)?, Default::default());
+    let (mut server, cut) = (node.admin().dedicated(0)?, Default::default());
     let prepared: CutPrepared = server.call(Kind::CutPrepare, &CutPrepare { cut })?;
     let since = Instant::now();
     let () = server.call(

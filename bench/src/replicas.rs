@@ -163,8 +163,8 @@ fn await_serving(bench: &Bench, servers: &Servers) -> anyhow::Result<()> {
     let cluster = servers.client(Transport::Tcp, 1)?;
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        let statuses = cluster.statuses();
-        let serving = mcomp_client::ServerState::Serving;
+        let statuses = cluster.admin().statuses();
+        let serving = mcomp_client::admin::ServerState::Serving;
         if statuses
             .iter()
             .all(|status| status.as_ref().is_ok_and(|status| status.state == serving))

@@ -47,7 +47,7 @@ pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let cluster = globals.cluster_of(&config)?;
     cluster.present_space()?;
-    let options = Options::for_command(&cluster.config_with_servers(&config));
+    let options = Options::for_command(&cluster.admin().config_with_servers(&config));
     let plan = BenchPlan::new(args, globals.fence, options.space)?;
     let paths = conditions::paths(&config, &options, &plan)?;
     if args.local {

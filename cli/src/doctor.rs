@@ -89,7 +89,7 @@ mod tests {
     use std::net::{IpAddr, SocketAddr};
     use std::path::Path;
 
-    use mcomp_client::ServerStatus;
+    use mcomp_client::admin::ServerStatus;
     use mcomp_config::{Config, Overrides};
 
     use super::findings::Level;

@@ -258,6 +258,7 @@ impl WholeAllocation {
             Place::Addr(addr) => (
                 addr,
                 cluster
+                    .admin()
                     .peek_allocation_at(addr)?
                     .filter(|found| found.addr == addr),
             ),

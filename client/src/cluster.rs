@@ -9,7 +9,6 @@
 //! [`Cluster::reconnect`]. Every call belongs to one epoch. Once a server reports a restore, the
 //! epoch is invalid, and all calls fail until the program reconnects.
 
-use std::fmt::Display;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -261,29 +260,6 @@ impl Cluster {
         servers.list.unbind();
         for pool in servers.used_pools() {
             pool.advance_to(reconnect_epoch);
-        }
-    }
-
-    /// Makes all calls of this client and its clones fail as soon as they find a server down. Call
-    /// it when you shut the cluster down, so that they don't wait for servers that won't return.
-    pub fn stop_waiting(&self) {
-        self.outages().stop_waiting();
-    }
-
-    /// Applies this client's [rule for outages](crate#outages) to an operation that reaches the
-    /// cluster in another way, such as taking a snapshot. We repeat `operation` for as long as
-    /// `is_outage` accepts its error, for up to [`Options::timeout`] after the first one.
-    pub fn retry_during_outage<T, E: Display + From<Error>>(
-        &self,
-        is_outage: impl Fn(&E) -> bool,
-        mut operation: impl FnMut() -> Result<T, E>,
-    ) -> Result<T, E> {
-        let outages = self.outages();
-        let must_wait = |error: &E| outages.waits() && is_outage(error);
-        // The operation can take long, so the timeout only starts at its first failure.
-        match operation() {
-            Err(error) if must_wait(&error) => outages.retry_while(must_wait, operation),
-            result => result,
         }
     }
 

@@ -98,10 +98,10 @@
 //! # Forked processes
 //!
 //! After a fork, both processes can keep using the same [`Cluster`]; the child opens its own
-//! connections. A [`Session`], its locks and a [`DedicatedConnection`] remain with the parent. In
-//! the child, their methods fail with [`Error::Usage`], and dropping them doesn't affect the
-//! parent. A [`Mapping`] also remains with the parent: accessing it in the child raises SIGSEGV,
-//! until the child calls [`Mapping::renew_after_fork`].
+//! connections. A [`Session`], its locks and an [`admin::DedicatedConnection`] remain with the
+//! parent. In the child, their methods fail with [`Error::Usage`], and dropping them doesn't affect
+//! the parent. A [`Mapping`] also remains with the parent: accessing it in the child raises
+//! SIGSEGV, until the child calls [`Mapping::renew_after_fork`].
 //!
 //! The child is allowed to close all file descriptors between calls, as a daemon does. The library
 //! then opens new connections, and neither uses nor closes the files that have reused its
@@ -207,41 +207,35 @@ mod transport;
 // The `Cluster` type, which splits a call among the servers.
 mod cluster;
 
-// Features built on `Cluster`, mostly as additional methods: memory operations, mappings, metadata,
-// replication and status.
-mod dedicated;
+// Features built on `Cluster`, mostly as additional methods: memory operations, mappings, metadata
+// and replication.
 mod mapping;
 mod members;
 mod metadata;
 mod ops;
 mod placement;
 mod replicated;
-mod status;
+
+// Administration, which is not part of the stable interface.
+pub mod admin;
 
 pub use cluster::Cluster;
-pub use dedicated::DedicatedConnection;
 pub use error::{Cause, Error, Outcome, ServerError};
 pub use handle::IMMUTABLE;
 pub use mapping::map::Mapping;
-pub use mapping::pager::PagerRequest;
 pub use mapping::release::{ReleaseGuard, ReleaseMapping};
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{
-    Element, MachinePager, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault,
+    Element, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault,
     mapped_address,
 };
 pub use mcomp_shm::set_resident_limit;
-pub use mcomp_wire::control::{Activity, ServerState, ServerStatus, Welcome};
 pub use mcomp_wire::limits::MAX_AXES;
-pub use mcomp_wire::mapping::{
-    BusyBlock, MappingReport, MappingsReport, PagerReport, UserfaultLevel,
-};
+pub use mcomp_wire::mapping::UserfaultLevel;
 pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
 pub use mcomp_wire::{ClusterSize, InvalidPattern, Pattern, Source, Status, meta, printable};
 pub use members::ask_seeds;
-pub use metadata::{
-    AllocationHistory, AllocationRestore, Lock, RenewedSession, Session, SoftReference,
-};
+pub use metadata::{Lock, RenewedSession, Session, SoftReference};
 pub use ops::atomics::{Exchanged, Exchanged16};
 pub use ops::barrier::Barrier;
 pub use ops::batch::{Batch, BatchOutcome};

@@ -1,19 +1,15 @@
-//! Exposes the current server list to programs and tools, and bootstraps a client from seed
-//! addresses instead of an mcomp.cfg.
-//!
-//! Ordinary calls follow added, moved and removed servers automatically. The methods here are for
-//! callers that need to list or count the servers.
+//! Tells programs the current size of the cluster, and bootstraps a client from seed addresses
+//! instead of an mcomp.cfg.
 
 use std::time::Duration;
 
 use mcomp_config::{Config, HostPort, ServerEntry};
 use mcomp_wire::control::Hello;
 use mcomp_wire::members::ServerLocation;
-use mcomp_wire::meta::MembersReport;
 
 use crate::transport::connector::Connector;
 use crate::transport::seed::{Seed, SeedReply, ask_all, check_one_cluster, newest};
-use crate::transport::server_list::{FetchError, MAX_LIST_AGE, SeedOrder};
+use crate::transport::server_list::{MAX_LIST_AGE, SeedOrder};
 use crate::{Cancellation, Cluster, Error, Options, Space};
 
 impl Cluster {
@@ -34,58 +30,6 @@ impl Cluster {
         } else {
             self.present_space().map(Space::size)
         }
-    }
-
-    /// Refreshes the server list, and returns the newest membership that this client has seen. This
-    /// works without a Raft leader.
-    ///
-    /// # Errors
-    ///
-    /// If no server replies, the error from one of them.
-    pub fn renew_servers(&self) -> Result<MembersReport, Error> {
-        self.list()
-            .fetch(SeedOrder::Any, |_| false)
-            .map_err(FetchError::into_error)?;
-        self.known_members().ok_or_else(|| self.unexpected_reply())
-    }
-
-    /// Returns the newest membership that this client has seen, or `None` if it has never fetched
-    /// one. This sends no message.
-    pub fn known_members(&self) -> Option<MembersReport> {
-        self.list().records().report.as_deref().cloned()
-    }
-
-    /// Returns the number of servers that this client knows of, including one that is being added
-    /// or removed.
-    pub fn server_count(&self) -> u32 {
-        self.list().records().servers()
-    }
-
-    /// Returns the last known address of a server, or an empty string for an unknown server.
-    pub fn address(&self, server: u32) -> String {
-        self.list().records().last_address(server).to_owned()
-    }
-
-    /// Returns the server addresses that this client has learned at run time, beyond those it was
-    /// configured with. Another client with the same configuration can pass them to
-    /// [`Cluster::suggest_addresses`]. This doesn't contact the servers.
-    pub fn learned_addresses(&self) -> Vec<String> {
-        let options = self.list().options();
-        let initial = if options.seeds.is_empty() {
-            &options.servers
-        } else {
-            &options.seeds
-        };
-        let mut addresses = self.current_options().servers;
-        addresses.retain(|address| !initial.contains(address));
-        addresses
-    }
-
-    /// Gives this client fallback addresses, at which another program has last seen the cluster's
-    /// servers. If none of the servers that this client knows replies, it requests the server list
-    /// from these addresses. Each call replaces the previous addresses.
-    pub fn suggest_addresses(&self, addresses: Vec<String>) {
-        self.list().suggest(addresses);
     }
 
     /// Returns this client's options, updated with the latest server addresses that it knows, for
@@ -109,39 +53,12 @@ impl Cluster {
         })?;
         Ok(list.records().cluster_id)
     }
-
-    /// Returns a copy of `config` that lists the cluster's current servers or, if no server
-    /// replies, the last known ones.
-    pub fn current_config(&self, config: &Config) -> Config {
-        if let Err(error) = self.renew_servers() {
-            tracing::debug!(%error, "no list of servers");
-        }
-        self.config_with_servers(config)
-    }
-
-    /// Returns a copy of `config` that lists the servers this client currently knows of. This sends
-    /// no message; call [`Cluster::renew_servers`] first for an up-to-date list.
-    pub fn config_with_servers(&self, config: &Config) -> Config {
-        let records = self.list().records();
-        let Some(report) = &records.report else {
-            return config.clone();
-        };
-        let entry = |server: u32| {
-            let listed = config.servers().get(server as usize);
-            entry_of(
-                &report.servers[server as usize].location,
-                records.last_address(server),
-                listed,
-            )
-        };
-        config.with_server_list((0..records.servers()).filter_map(entry).collect())
-    }
 }
 
 /// Builds the configuration entry for a server that we reach at `address`. `location` is what the
 /// cluster has recorded, and `listed` is the server's entry in mcomp.cfg. Only `listed` knows the
 /// HTTP endpoints, and we use it only if its address still matches.
-fn entry_of(
+pub(crate) fn entry_of(
     location: &ServerLocation,
     address: &str,
     listed: Option<&ServerEntry>,

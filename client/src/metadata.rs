@@ -1,4 +1,4 @@
-//! Queries about the cluster's metadata (allocations, names, leases, locks and members), and the
+//! Queries about the cluster's metadata (allocations, names, leases and locks), and the
 //! failover logic that all metadata requests share.
 //!
 //! The servers replicate the metadata with Raft. Any server accepts a request, so if one doesn't
@@ -6,10 +6,8 @@
 //! acknowledged before it. Commands, which modify the metadata, are sent through a [`Session`].
 
 mod allocation;
-mod history;
 mod reference;
 mod renewed_session;
-mod restore;
 mod session;
 mod soft_reference;
 
@@ -17,20 +15,16 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mcomp_net::CallError;
-use mcomp_wire::meta::{
-    Allocation, ConsensusReport, LockReport, MembersReport, Query, QueryResult, SessionReport,
-    SpaceReport,
-};
+use mcomp_wire::meta::{Allocation, ConsensusReport, LockReport, Query, QueryResult, SpaceReport};
 use mcomp_wire::{Kind, Status, control};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::{Cause, Cluster, Error, Outcome};
 
-pub use history::AllocationHistory;
+pub(crate) use allocation::ZEROED_PER_SECOND;
 pub(crate) use reference::{Reference, Referent};
 pub use renewed_session::RenewedSession;
-pub use restore::AllocationRestore;
 pub use session::{Lock, Session};
 pub use soft_reference::SoftReference;
 
@@ -164,12 +158,6 @@ impl Cluster {
         self.find_allocation(&Query::At { addr })
     }
 
-    /// Like [`Cluster::allocation_at`], but doesn't wait for the allocation's servers to zero its
-    /// memory. A new allocation might therefore still contain old bytes.
-    pub fn peek_allocation_at(&self, addr: u64) -> Result<Option<Allocation>, Error> {
-        self.query_allocation(&Query::At { addr })
-    }
-
     /// Returns the allocation with this name, if there is one.
     pub fn allocation_named(&self, name: &str) -> Result<Option<Allocation>, Error> {
         self.find_allocation(&Query::Named {
@@ -198,7 +186,7 @@ impl Cluster {
         Ok(Some(allocation))
     }
 
-    fn query_allocation(&self, query: &Query) -> Result<Option<Allocation>, Error> {
+    pub(crate) fn query_allocation(&self, query: &Query) -> Result<Option<Allocation>, Error> {
         match self.query(query)? {
             QueryResult::Allocation(found) => Ok(found.map(|allocation| *allocation)),
             _ => Err(self.unexpected_reply()),
@@ -227,49 +215,7 @@ impl Cluster {
         Ok(all)
     }
 
-    /// Returns all sessions, sorted by ID.
-    pub fn sessions(&self) -> Result<Vec<SessionReport>, Error> {
-        let mut all = Vec::new();
-        let mut from = Some(Uuid::nil());
-        while let Some(at) = from {
-            let QueryResult::Sessions { sessions, next } =
-                self.query(&Query::Sessions { from: at })?
-            else {
-                return Err(self.unexpected_reply());
-            };
-            all.extend(sessions);
-            from = next;
-        }
-        Ok(all)
-    }
-
-    /// Returns the cluster's membership, which records each server's address and identifies the
-    /// memory that it holds. Unlike [`Cluster::renew_servers`], this needs a Raft leader.
-    pub fn members(&self) -> Result<MembersReport, Error> {
-        match self.query(&Query::Members)? {
-            QueryResult::Members(report) if report.shape.is_sound() => {
-                self.list().adopt_report(&report);
-                Ok(report)
-            }
-            _ => Err(self.unexpected_reply()),
-        }
-    }
-
-    /// Returns one server's Raft status, including the leader that it knows of and its position in
-    /// the log.
-    pub fn consensus(&self, server: u32) -> Result<ConsensusReport, Error> {
-        let pool = self.listed_pool(server)?;
-        let mut connection = pool.dedicated()?;
-        let body = control::encode(&Query::Consensus);
-        let result = connection.control(Kind::Query, body, Instant::now() + pool.timeout());
-        connection.close();
-        match result.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))? {
-            QueryResult::Consensus(report) => Ok(report),
-            _ => Err(self.unexpected_reply()),
-        }
-    }
-
-    fn query(&self, query: &Query) -> Result<QueryResult, Error> {
+    pub(crate) fn query(&self, query: &Query) -> Result<QueryResult, Error> {
         let deadline = Instant::now() + self.pool(0).timeout();
         self.call_metadata(
             Kind::Query,
@@ -422,14 +368,11 @@ impl Cluster {
             })
     }
 
-    /// Returns how long `server` might have to wait for dead pagers before it can hand memory to a
-    /// new owner or restore a snapshot. Pagers are the processes that cache the server's mapped
-    /// memory on other machines. The result is zero if the server has none.
-    pub fn revocation_time(&self, server: u32) -> Result<Duration, Error> {
-        self.revocation_time_within(server, self.listed_pool(server)?.timeout())
-    }
-
-    fn revocation_time_within(&self, server: u32, timeout: Duration) -> Result<Duration, Error> {
+    pub(crate) fn revocation_time_within(
+        &self,
+        server: u32,
+        timeout: Duration,
+    ) -> Result<Duration, Error> {
         let ms: u64 = self.call_outside_pool(server, Kind::RevocationTime, &[], timeout)?;
         Ok(Duration::from_millis(
             ms.min(mcomp_wire::limits::MAX_WAIT_MS),

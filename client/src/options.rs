@@ -98,7 +98,7 @@ pub struct Options {
     /// no limit.
     pub wait_max: Option<Duration>,
     /// A number that is attached to all of this client's mappings, so that others can ask whether
-    /// they still exist with [`Cluster::is_mapped`](crate::Cluster::is_mapped). A forked child
+    /// they still exist with [`Admin::is_mapped`](crate::admin::Admin::is_mapped). A forked child
     /// keeps the tag. Default: 0, which means no tag.
     pub mapping_tag: u64,
     /// The IDs of other users that the servers allow to map their shared memory segments directly.

@@ -111,7 +111,7 @@ fn connecting_can_be_cancelled() {
     assert_eq!(program.cancel(|| cluster.write_at(0, b"x")), Outcome::Fail);
     assert_eq!(program.cancel(|| cluster.session()), Outcome::Fail);
     assert_eq!(
-        program.cancel(|| cluster.statuses().remove(0)),
+        program.cancel(|| cluster.admin().statuses().remove(0)),
         Outcome::Fail
     );
 }

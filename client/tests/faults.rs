@@ -150,7 +150,7 @@ fn no_reply_is_a_timeout_for_reads_and_unknown_for_writes() {
 fn rejections_keep_their_kind_and_their_connection() {
     let fake = FakeServer::start(1);
     let cluster = fake.client();
-    cluster.stop_waiting();
+    cluster.admin().stop_waiting();
     for (status, kind) in [
         (Status::Busy, "busy"),
         (Status::Restoring, "restoring"),

@@ -17,6 +17,7 @@ const K: u64 = 16 << 10;
 /// Number of requests of a kind that server 0 has executed.
 fn executed(cluster: &Cluster, kind: &str) -> u64 {
     cluster
+        .admin()
         .status(0)
         .unwrap()
         .counters
@@ -42,7 +43,10 @@ fn in_role(servers: &TestCluster, role: Role) -> Cluster {
 
 /// Accepts the empty memory of a server, as an operator does.
 fn accept_loss(servers: &TestCluster, server: u32) {
-    let mut admin = in_role(servers, Role::Admin).dedicated(server).unwrap();
+    let mut admin = in_role(servers, Role::Admin)
+        .admin()
+        .dedicated(server)
+        .unwrap();
     wait_until("the server knows of its loss", || {
         admin.call::<_, ()>(Kind::AcceptLoss, &()).is_ok()
     });
@@ -206,7 +210,7 @@ fn a_restore_stops_local_reads_until_a_reconnect() {
     let cluster = servers.client();
     cluster.write_at(0, b"old").unwrap();
     assert_eq!(cluster.read_vec(0, 3).unwrap(), b"old");
-    let mut admin = in_role(&servers, Role::Admin).dedicated(0).unwrap();
+    let mut admin = in_role(&servers, Role::Admin).admin().dedicated(0).unwrap();
     let restore = Uuid::new_v4();
     admin
         .call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore })
@@ -237,7 +241,7 @@ fn a_restore_stops_local_reads_until_a_reconnect() {
 fn restore(servers: &TestCluster, n: u32) {
     let admin = in_role(servers, Role::Admin);
     let mut servers: Vec<_> = (0..n)
-        .map(|server| admin.dedicated(server).unwrap())
+        .map(|server| admin.admin().dedicated(server).unwrap())
         .collect();
     let restore_epoch = servers
         .iter()
@@ -314,7 +318,7 @@ fn no_local_read_returns_later_writes_during_a_cut() {
     assert!(reader.is_local(0).unwrap());
     let reads = executed(&reader, "read");
 
-    let mut master = in_role(&servers, Role::Node).dedicated(0).unwrap();
+    let mut master = in_role(&servers, Role::Node).admin().dedicated(0).unwrap();
     let cut = Uuid::new_v4();
     let prepared: CutPrepared = master.call(Kind::CutPrepare, &CutPrepare { cut }).unwrap();
     let epoch = prepared.restore_epoch + 1;

@@ -9,10 +9,10 @@ use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::time::{Duration, Instant};
 
+use mcomp_client::admin::DedicatedConnection;
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{
-    Cancellation, Cluster, DedicatedConnection, Kind, MapError, Mapping, Options, Role,
-    available_userfault,
+    Cancellation, Cluster, Kind, MapError, Mapping, Options, Role, available_userfault,
 };
 use mcomp_config::Config;
 use mcomp_server::{Server, ServerOptions};
@@ -431,7 +431,7 @@ fn cut(servers: &TestCluster, places: &[usize]) -> Vec<u64> {
     options.role = Role::Node;
     let node = Cluster::with_options(options).unwrap();
     let mut masters: Vec<_> = (0..2)
-        .map(|server| node.dedicated(server).unwrap())
+        .map(|server| node.admin().dedicated(server).unwrap())
         .collect();
     let cut = Uuid::new_v4();
     let prepare = |master: &mut DedicatedConnection| -> u64 {
@@ -497,7 +497,7 @@ fn buffers_of_calls_may_be_mapped() {
             batch.run().remove(0).unwrap();
         },
         &|data| {
-            let mut connection = cluster.dedicated(1).unwrap();
+            let mut connection = cluster.admin().dedicated(1).unwrap();
             connection.write(other, data).unwrap();
             connection.finish().unwrap();
         },
@@ -622,7 +622,7 @@ fn a_mapped_allocation_neither_moves_nor_shrinks() {
     mapping.write_at(4, b" too").unwrap();
     drop(mapping);
     wait_until("the session of the reference has ended", || {
-        cluster.sessions().unwrap().len() == 1
+        cluster.admin().sessions().unwrap().len() == 1
     });
     let moved = session.resize(addr, 16 * BLOCK, None).unwrap().addr;
     assert!(moved != addr && cluster.read_vec(moved, 8).unwrap() == b"kept too");

@@ -490,7 +490,7 @@ fn a_restarted_server_is_found_again() {
         b"1234",
         "the memory of the other server is still available"
     );
-    let statuses = cluster.statuses();
+    let statuses = cluster.admin().statuses();
     assert_eq!(
         (
             statuses[0].is_ok(),
@@ -500,19 +500,19 @@ fn a_restarted_server_is_found_again() {
     );
     servers.start_one(1);
     assert_eq!(cluster.read_vec(BLOCK - 4, 8).unwrap(), b"12345678");
-    let status = cluster.status(1).unwrap();
+    let status = cluster.admin().status(1).unwrap();
     assert_eq!(
         (status.id, status.k, status.state.name()),
         (1, BLOCK, "serving")
     );
-    assert!(cluster.status(2).is_err());
+    assert!(cluster.admin().status(2).is_err());
 }
 
 #[test]
 fn a_dedicated_connection_keeps_its_order() {
     let servers = TestCluster::start(1 << 20, 2, "");
     let cluster = servers.client();
-    let mut dedicated = cluster.dedicated(1).unwrap();
+    let mut dedicated = cluster.admin().dedicated(1).unwrap();
     let base = 1 << 20;
     assert_eq!(
         dedicated.write(base - 1, b"xy").unwrap_err().exit_code(),
@@ -523,7 +523,7 @@ fn a_dedicated_connection_keeps_its_order() {
         dedicated.fill(base, 1 << 20, 9).unwrap();
         dedicated.write(base, &data).unwrap();
     }
-    let status: mcomp_client::ServerStatus =
+    let status: mcomp_client::admin::ServerStatus =
         dedicated.call(mcomp_client::Kind::Status, &()).unwrap();
     assert_eq!(
         (status.id, status.incarnation),

@@ -109,7 +109,7 @@ fn a_request_waits_for_the_decision_and_follows() {
     switch_after(&source, &target, vec![Act::Moved; 4]);
     assert_eq!(cluster.fetch_add(0, 5).unwrap(), 0);
     assert_eq!([counter_of(&source), counter_of(&target)], [0, 5]);
-    assert_eq!(cluster.address(0), target.state.address);
+    assert_eq!(cluster.admin().address(0), target.state.address);
 }
 
 #[test]
@@ -256,12 +256,12 @@ fn old_lists_and_other_clusters_are_ignored() {
     let [first, second, third] = [(); 3].map(|()| FakeServer::start(1));
     publish(5, &[&first, &second]);
     let cluster = client(&[&first, &second]);
-    cluster.renew_servers().unwrap();
+    cluster.admin().renew_servers().unwrap();
     tell(&first.state, &list(4, &[&first]));
     *second.state.list.lock() = Some((CLUSTER_ID + 1, list(9, &[&third, &second])));
-    assert_eq!(cluster.renew_servers().unwrap().position.index, 5);
+    assert_eq!(cluster.admin().renew_servers().unwrap().position.index, 5);
     assert_eq!(
-        (cluster.size(), cluster.address(0)),
+        (cluster.size(), cluster.admin().address(0)),
         (8192, first.state.address.clone())
     );
 }
@@ -283,10 +283,10 @@ fn only_an_address_of_the_options_outlasts_its_record() {
             options.servers[1].clone_from(&former);
         }
         let cluster = Cluster::with_options(options).unwrap();
-        cluster.renew_servers().unwrap();
-        assert_eq!(cluster.address(1), former);
+        cluster.admin().renew_servers().unwrap();
+        assert_eq!(cluster.admin().address(1), former);
         tell(&second.state, &list(6, &[&first, &second]));
-        assert_eq!(cluster.renew_servers().unwrap().position.index, 6);
-        assert_eq!(cluster.address(1), *expected);
+        assert_eq!(cluster.admin().renew_servers().unwrap().position.index, 6);
+        assert_eq!(cluster.admin().address(1), *expected);
     }
 }

@@ -54,7 +54,7 @@ impl Predecessor {
     ) -> Option<Predecessor> {
         let (master, origin) =
             statuses(snapshotters).find_map(|(id, backup)| Some((id, backup.predecessor?)))?;
-        let records = cluster.snapshot_records().ok()?;
+        let records = cluster.admin().snapshot_records().ok()?;
         let own = records.newest.map(|newest| newest.position);
         let mut known = own.iter().chain(&records.ancestors);
         if known.any(|position| position.cluster_id == origin.cluster_id) {

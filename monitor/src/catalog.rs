@@ -64,6 +64,7 @@ impl Catalog {
         let ranges = ranges_of(&allocations);
         let locks = cluster.locks()?;
         let sessions = cluster
+            .admin()
             .sessions()?
             .iter()
             .map(|session| (session.id, describe(session)))

@@ -6,8 +6,9 @@
 
 use std::time::Duration;
 
+use mcomp_client::admin::ServerStatus;
 use mcomp_client::meta::ConsensusReport;
-use mcomp_client::{Cluster, Error, Options, ServerStatus};
+use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::Config;
 
 use crate::health::can_vote;
@@ -46,7 +47,7 @@ impl CurrentMembers {
     pub(crate) fn with_client(config: &Config, cluster: Cluster) -> CurrentMembers {
         CurrentMembers {
             listed: config.clone(),
-            config: cluster.config_with_servers(config),
+            config: cluster.admin().config_with_servers(config),
             cluster,
         }
     }
@@ -63,18 +64,20 @@ impl CurrentMembers {
 
     /// Refreshes the member list, and fetches the status of each member.
     pub fn request_statuses(&mut self) -> Vec<ProcessStatus<ServerStatus>> {
-        let mut statuses = self.cluster.statuses();
+        let mut statuses = self.cluster.admin().statuses();
         if statuses.iter().any(Result::is_ok) {
             // Fetch the full member list, which also contains the zones and the addresses of the
             // snapshot processes. If that fails, we keep the old list.
-            let _ = self.cluster.renew_servers();
+            let _ = self.cluster.admin().renew_servers();
         }
-        self.config = self.cluster.config_with_servers(&self.listed);
+        self.config = self.cluster.admin().config_with_servers(&self.listed);
         statuses.truncate(self.config.n() as usize);
-        statuses.extend((statuses.len() as u32..self.config.n()).map(|id| self.cluster.status(id)));
+        statuses.extend(
+            (statuses.len() as u32..self.config.n()).map(|id| self.cluster.admin().status(id)),
+        );
         let process = |(id, status): (u32, Result<ServerStatus, Error>)| ProcessStatus {
             id,
-            address: self.cluster.address(id),
+            address: self.cluster.admin().address(id),
             status: status.map_err(NoStatus::from),
         };
         (0..).zip(statuses).map(process).collect()
@@ -87,7 +90,7 @@ impl CurrentMembers {
         let Some((server, report)) = self.request_consensus(servers) else {
             return listed;
         };
-        let members = self.cluster.members_known_to(server).ok();
+        let members = self.cluster.admin().members_known_to(server).ok();
         listed.with_reports(members.as_ref(), Some(report))
     }
 
@@ -106,12 +109,12 @@ impl CurrentMembers {
             .filter(|server| server.status.as_ref().is_ok_and(can_vote));
         let mut candidates = up_to_date.chain(reachable.first()).map(|server| server.id);
         let (asked, report) =
-            candidates.find_map(|id| Some((id, self.cluster.consensus(id).ok()?)))?;
+            candidates.find_map(|id| Some((id, self.cluster.admin().consensus(id).ok()?)))?;
         // Prefer the Raft leader's answer, because followers learn of a membership change later.
         if let Some(leader) = report.leader
             && leader != asked
             && reachable.iter().any(|server| server.id == leader)
-            && let Ok(report) = self.cluster.consensus(leader)
+            && let Ok(report) = self.cluster.admin().consensus(leader)
         {
             return Some((leader, report));
         }
@@ -135,8 +138,8 @@ impl CurrentMembers {
     /// Fetches the member list, and returns an updated copy of `self` if the list has changed.
     /// Returns `None` if it is unchanged or the request fails.
     pub(crate) fn refreshed(&self) -> Option<CurrentMembers> {
-        self.cluster.renew_servers().ok()?;
-        let config = self.cluster.config_with_servers(&self.listed);
+        self.cluster.admin().renew_servers().ok()?;
+        let config = self.cluster.admin().config_with_servers(&self.listed);
         (config.servers() != self.config.servers()).then(|| CurrentMembers {
             config,
             ..self.clone()

@@ -3,7 +3,8 @@
 
 use std::time::Duration;
 
-use mcomp_client::{Cause, ServerStatus};
+use mcomp_client::Cause;
+use mcomp_client::admin::ServerStatus;
 use mcomp_config::Config;
 use mcomp_wire::control::{RestoreBlocker, SnapshotterStatus};
 use mcomp_wire::lineage::Rollback;

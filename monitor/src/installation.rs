@@ -13,7 +13,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
 
-use mcomp_client::{Cause, ServerStatus};
+use mcomp_client::Cause;
+use mcomp_client::admin::ServerStatus;
 use mcomp_config::{Config, HostPort};
 use mcomp_net::auth::Keyring;
 use mcomp_net::{is_local, own_user};

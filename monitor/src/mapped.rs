@@ -3,7 +3,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use mcomp_client::MappingReport;
+use mcomp_client::admin::MappingReport;
 use serde::Serialize;
 
 /// Maximum number of mapped ranges that we show per server.

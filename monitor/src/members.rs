@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use mcomp_client::ServerStatus;
+use mcomp_client::admin::ServerStatus;
 use mcomp_wire::changes::MemberChange;
 use mcomp_wire::printable;
 use serde::Serialize;

@@ -17,8 +17,9 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_client::admin::Activity;
 use mcomp_client::meta::Allocation;
-use mcomp_client::{Activity, Cluster, Error};
+use mcomp_client::{Cluster, Error};
 use mcomp_config::Config;
 use mcomp_wire::control::SnapshotterStatus;
 use parking_lot::{Condvar, Mutex};
@@ -261,12 +262,13 @@ impl MonitorContext {
     /// voters, and reads the zones from the cached member list.
     fn refresh_topology(&self, server: u32) {
         let members = self.members();
-        let consensus = members.cluster().consensus(server).ok();
+        let consensus = members.cluster().admin().consensus(server).ok();
         self.store(|results| {
             let before = results.topology.clone();
-            results.topology = before
-                .clone()
-                .with_reports(members.cluster().known_members().as_ref(), consensus);
+            results.topology = before.clone().with_reports(
+                members.cluster().admin().known_members().as_ref(),
+                consensus,
+            );
             results.topology != before
         });
     }
@@ -286,7 +288,7 @@ impl MonitorContext {
         drop(results);
         // Update our second client too. It can be idle for so long that none of the server
         // addresses it knows remain valid.
-        let _ = self.cluster().renew_servers();
+        let _ = self.cluster().admin().renew_servers();
         if let Err(error) = self.start_polling() {
             tracing::warn!(
                 "cannot start a thread that polls an added server: {error}: start this process \
@@ -301,6 +303,7 @@ impl MonitorContext {
             let ranges = MappedRange::join(
                 self.wait_for_server(id)
                     .cluster()
+                    .admin()
                     .mappings(id)
                     .unwrap_or_default()
                     .mappings,
@@ -402,7 +405,7 @@ fn without_ages(process: ProcessStatus<SnapshotterStatus>) -> Option<Snapshotter
 
 fn request_activity(members: &CurrentMembers, id: u32) -> Result<(Activity, Option<u64>), Error> {
     let began = Instant::now();
-    let request = || members.cluster().activity(id, slices(members));
+    let request = || members.cluster().admin().activity(id, slices(members));
     request().or_else(|error| match error {
         // In a replicated cluster, the client gives up connecting to a server after only half of
         // our polling timeout. If it timed out that early, we try once more.

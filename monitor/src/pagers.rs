@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use mcomp_client::ServerStatus;
+use mcomp_client::admin::ServerStatus;
 use serde::Serialize;
 
 use crate::process::ProcessStatus;

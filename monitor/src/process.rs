@@ -101,7 +101,7 @@ impl<S: Serialize> From<ProcessStatus<S>> for Map<String, Value> {
 
 #[cfg(test)]
 mod tests {
-    use mcomp_client::ServerStatus;
+    use mcomp_client::admin::ServerStatus;
     use mcomp_wire::control::SnapshotterStatus;
 
     use super::*;
@@ -109,7 +109,7 @@ mod tests {
     #[test]
     fn json_has_status_or_error_of_each_process() {
         let server = ServerStatus {
-            state: mcomp_client::ServerState::Serving,
+            state: mcomp_client::admin::ServerState::Serving,
             ..ServerStatus::default()
         };
         let address = || "127.0.0.1:1".to_owned();

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Activity, Cluster, Error};
+use mcomp_client::admin::Activity;
+use mcomp_client::{Cluster, Error};
 use mcomp_config::HostPort;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::{GetActivity, ListedSnapshot, SnapshotterStatus};
@@ -96,7 +97,7 @@ impl PollResults {
 
     fn watch_new_servers(&mut self) {
         for id in self.servers.len() as u32..self.members.config().n() {
-            let address = self.members.cluster().address(id);
+            let address = self.members.cluster().admin().address(id);
             self.servers
                 .push(WatchedServer::new(id, address, slices(&self.members)));
         }
@@ -119,7 +120,10 @@ impl PollResults {
             .iter()
             .map(|server| server.cluster_id)
             .collect();
-        self.members.cluster().check_cluster_id(server, &ids)?;
+        self.members
+            .cluster()
+            .admin()
+            .check_cluster_id(server, &ids)?;
         Ok(reply?.0)
     }
 
@@ -138,7 +142,11 @@ impl PollResults {
         let old_state = server.state_name().to_owned();
         let old_problems = server.problem_kinds();
         let is_first_poll = server.is_new();
-        server.update(members.cluster().address(id), slices(members), reply);
+        server.update(
+            members.cluster().admin().address(id),
+            slices(members),
+            reply,
+        );
         let state = server.state_name();
         if state != old_state && !is_first_poll {
             self.history.add_event(format!("server {id}: {state}"));

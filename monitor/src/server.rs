@@ -4,7 +4,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Activity, Error, ServerState, ServerStatus};
+use mcomp_client::Error;
+use mcomp_client::admin::{Activity, ServerState, ServerStatus};
 use mcomp_wire::ProblemKind;
 
 use crate::history::Rates;

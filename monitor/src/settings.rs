@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
-use mcomp_client::ServerStatus;
+use mcomp_client::admin::ServerStatus;
 use mcomp_config::Config;
 use mcomp_wire::control::{RunningSettings, SnapshotterStatus};
 

@@ -3,7 +3,8 @@
 
 use std::thread;
 
-use mcomp_client::{Cluster, ServerStatus};
+use mcomp_client::Cluster;
+use mcomp_client::admin::ServerStatus;
 use mcomp_config::{Config, HostPort};
 use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotterStatus;

@@ -331,12 +331,12 @@ impl Cluster {
     /// Returns the server addresses that this client has learned at run time, beyond those it was
     /// configured with.
     fn learned_addresses(&self) -> Vec<String> {
-        self.client.learned_addresses()
+        self.client.admin().learned_addresses()
     }
 
     /// Stores fallback addresses, from which we request the server list if no known server replies.
     fn suggest_addresses(&self, addresses: Vec<String>) {
-        self.client.suggest_addresses(addresses);
+        self.client.admin().suggest_addresses(addresses);
     }
 
     /// Returns the IP address of a server's machine.
@@ -721,13 +721,13 @@ impl Cluster {
 
     /// Makes later calls fail at once if a server is down, because the cluster has been stopped.
     fn stop_waiting(&self) {
-        self.client.stop_waiting();
+        self.client.admin().stop_waiting();
     }
 
     /// Returns one pair per server: `(True, status as JSON)`, or `(False, error message)` if we
     /// couldn't get its status.
     fn status(&self, py: Python<'_>) -> PyResult<Vec<(bool, String)>> {
-        let statuses = call(py, || Ok(self.client.statuses()))?;
+        let statuses = call(py, || Ok(self.client.admin().statuses()))?;
         let text = |status| {
             serde_json::to_string(status).map_err(|error| PyValueError::new_err(error.to_string()))
         };

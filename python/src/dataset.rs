@@ -47,12 +47,14 @@ pub(crate) fn create_snapshot(
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
         let client = &cluster.client;
-        client.retry_during_outage(SnapshotError::is_outage, || {
-            let config = client.current_config(&cluster.settings);
-            create_cancellable(&config, false, &cancellation(), &mut |at| {
-                report(&progress, at.done, at.total)
+        client
+            .admin()
+            .retry_during_outage(SnapshotError::is_outage, || {
+                let config = client.admin().current_config(&cluster.settings);
+                create_cancellable(&config, false, &cancellation(), &mut |at| {
+                    report(&progress, at.done, at.total)
+                })
             })
-        })
     })?;
     Ok(Created {
         path: created.path.into(),

@@ -19,7 +19,8 @@
 
 use std::collections::BTreeMap;
 
-use mcomp_client::{AllocationHistory, Cluster};
+use mcomp_client::Cluster;
+use mcomp_client::admin::AllocationHistory;
 use mcomp_wire::meta::{Allocation, AllocationChange, Owner};
 
 use crate::file::SavedAllocation;
@@ -53,7 +54,7 @@ impl LogPosition {
         &self,
         metadata: &Cluster,
     ) -> Result<Vec<SavedAllocation>, TableError> {
-        let history = metadata.allocation_history(self.index)?;
+        let history = metadata.admin().allocation_history(self.index)?;
         self.table(history.ok_or(TableError::TooManyChanges)?)
     }
 

@@ -180,6 +180,7 @@ impl CutCoordinator {
         // lower bound from the metadata service. If a server restarts after this point, we notice
         // because its connection breaks.
         let committed = metadata
+            .admin()
             .log_index()
             .inspect_err(|error| tracing::warn!(%error, "the metadata is unavailable"))
             .ok();
@@ -221,7 +222,7 @@ impl CutCoordinator {
         // and only a linearizable query covers those.
         let is_partial = self.servers.len() < config.n() as usize;
         let committed = if is_partial && committed.is_some() {
-            Some(metadata.log_index()?)
+            Some(metadata.admin().log_index()?)
         } else {
             committed
         };

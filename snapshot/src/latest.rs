@@ -186,10 +186,11 @@ impl<'a> Search<'a> {
         options: RestoreOptions,
         trigger: RestoreTrigger,
     ) -> Result<Search<'a>, SnapshotError> {
-        let records = cluster.snapshot_records().map_err(no_majority)?;
+        let records = cluster.admin().snapshot_records().map_err(no_majority)?;
         let recorded = records.newest;
         let restored = records.ancestors.first().copied();
         let cluster_id = cluster
+            .admin()
             .dedicated(0)?
             .welcome()
             .cluster_id()

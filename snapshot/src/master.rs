@@ -249,7 +249,7 @@ impl SnapshotAttempt<'_> {
             begin().inspect_err(|error| report_failure(&self.config, error))?;
         let records = cut
             .position()
-            .and_then(|_| metadata.snapshot_records().ok());
+            .and_then(|_| metadata.admin().snapshot_records().ok());
         let cut_id = cut.id();
         let hold_us = cut.hold().as_micros() as u64;
         match self.save(
@@ -669,7 +669,7 @@ fn record(metadata: &Cluster, meta: &Meta) {
         name: meta.name().to_string(),
         position: meta.position(),
     };
-    if let Err(error) = metadata.record(SnapshotEvent::Made(made)) {
+    if let Err(error) = metadata.admin().record(SnapshotEvent::Made(made)) {
         tracing::warn!(%error, "the snapshot is saved, but the metadata has no record of it");
     }
 }

@@ -49,13 +49,13 @@ impl Members {
         let Some(cluster) = cluster else {
             return self.listed.clone();
         };
-        if let Err(error) = cluster.renew_servers() {
+        if let Err(error) = cluster.admin().renew_servers() {
             tracing::debug!(%error, "no list of servers");
             // The cluster may have been replaced by a new one at the same addresses, so start
             // afresh next time.
             cluster.reconnect();
         }
-        cluster.config_with_servers(&self.listed)
+        cluster.admin().config_with_servers(&self.listed)
     }
 
     /// Whether server `id` was replaced by a process elsewhere that is running now, and no move is
@@ -63,7 +63,7 @@ impl Members {
     pub(crate) fn is_replaced(&self, id: u32) -> bool {
         let current = self.current_config();
         let cluster = self.cluster.get().and_then(Option::as_ref);
-        let Some(report) = cluster.and_then(Cluster::known_members) else {
+        let Some(report) = cluster.and_then(|cluster| cluster.admin().known_members()) else {
             return false;
         };
         let is_moving = report.moving.is_some_and(|moving| moving.server == id);

@@ -180,13 +180,17 @@ impl<'a> Recovery<'a> {
                 ..Options::for_command(config)
             })?,
         };
-        let statuses = cluster.statuses().into_iter().collect::<Result<_, _>>()?;
+        let statuses = cluster
+            .admin()
+            .statuses()
+            .into_iter()
+            .collect::<Result<_, _>>()?;
         if is_new {
-            let records = cluster.snapshot_records()?;
+            let records = cluster.admin().snapshot_records()?;
             self.is_recovering = records.is_recovering;
             self.report.status.lock().rollback = records.rollback;
         } else if self.report.status().rollback.is_some()
-            && let Ok(records) = cluster.snapshot_records()
+            && let Ok(records) = cluster.admin().snapshot_records()
         {
             // A manual restore clears the record of the last automatic one, so refresh our copy.
             self.report.status.lock().rollback = records.rollback;
@@ -206,7 +210,7 @@ impl<'a> Recovery<'a> {
     /// mistake a later manual restore for an interrupted automatic one and take it over.
     fn end_recovery(&mut self, cluster: &Cluster) -> Result<(), mcomp_client::Error> {
         if std::mem::take(&mut self.is_recovering) {
-            cluster.record(SnapshotEvent::Recovering(false))?;
+            cluster.admin().record(SnapshotEvent::Recovering(false))?;
         }
         Ok(())
     }
@@ -246,7 +250,7 @@ impl<'a> Recovery<'a> {
                 });
             }
             self.is_recovering = true;
-            Ok(cluster.record(SnapshotEvent::Recovering(true))?)
+            Ok(cluster.admin().record(SnapshotEvent::Recovering(true))?)
         };
         let restored = restore.run_if(begin, Some(rollback), &mut |_, _| {})?;
         self.report.status.lock().rollback = Some(rollback);

@@ -120,7 +120,7 @@ fn problems_of_servers(config: &Config) -> Vec<(u32, Problem)> {
     };
     let mut problems = Vec::new();
     for id in 0..config.n() {
-        if let Ok(status) = cluster.status(id) {
+        if let Ok(status) = cluster.admin().status(id) {
             problems.extend(status.problems.into_iter().map(|problem| (id, problem)));
         }
     }

@@ -24,7 +24,8 @@ use std::path::{Path, PathBuf};
 use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, DedicatedConnection, Error, Options};
+use mcomp_client::admin::DedicatedConnection;
+use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::Config;
 use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
@@ -297,7 +298,7 @@ impl Restore {
         check_one_cluster(&links)?;
         // We don't need the records. The query just checks that a Raft majority is available to
         // accept the new allocation table.
-        cluster.snapshot_records().map_err(no_majority)?;
+        cluster.admin().snapshot_records().map_err(no_majority)?;
         let mut target = RestoreTarget {
             space: cluster.space(),
             links,
@@ -324,7 +325,7 @@ impl Restore {
             .iter()
             .map(|server| server.segment);
         let is_same_memory = segments.eq(saved_segments);
-        let reset = match cluster.restore_allocations(allocations) {
+        let reset = match cluster.admin().restore_allocations(allocations) {
             Ok(mut reset) => {
                 // The snapshot was taken from different segments, so the metadata from that time
                 // may be lost too. Clients may still hold fencing tokens from back then, so new
@@ -384,9 +385,9 @@ fn begin_timeline(
     chain: &Chain,
     rollback: Option<Rollback>,
 ) -> Result<(), Error> {
-    let timeline = cluster.log_index()?;
+    let timeline = cluster.admin().log_index()?;
     let ancestors = chain.meta().ancestors_after_restore();
-    cluster.record(SnapshotEvent::Restored {
+    cluster.admin().record(SnapshotEvent::Restored {
         timeline,
         ancestors,
         rollback,
@@ -430,7 +431,7 @@ fn connect_when_joined(
     deadline: Instant,
 ) -> Result<DedicatedConnection, SnapshotError> {
     loop {
-        let link = cluster.dedicated(id)?;
+        let link = cluster.admin().dedicated(id)?;
         if link.welcome().restore_epoch > 0 {
             return Ok(link);
         }
@@ -533,7 +534,7 @@ impl RestoreTarget {
     /// modified.
     fn revoke(&mut self, cluster: &Cluster, restore: &RestoreBegin) -> Result<(), Error> {
         for (server, link) in (0..).zip(&mut self.links) {
-            link.extend_timeout(cluster.revocation_time(server)?);
+            link.extend_timeout(cluster.admin().revocation_time(server)?);
             link.start(Kind::RestoreRevoke, restore)?;
         }
         // Receive all replies even after an error, so that we can still use the connections to

@@ -302,7 +302,11 @@ fn a_restore_that_cannot_close_a_server_changes_nothing() {
         role: Role::Admin,
         ..Options::from_config(&cluster.config)
     };
-    let mut other = Cluster::with_options(admin).unwrap().dedicated(1).unwrap();
+    let mut other = Cluster::with_options(admin)
+        .unwrap()
+        .admin()
+        .dedicated(1)
+        .unwrap();
     let other_restore = uuid::Uuid::from_u128(1);
     other
         .call::<_, ()>(
@@ -519,7 +523,7 @@ fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
             ..Options::from_config(&first.config)
         };
         let admin = Cluster::with_options(admin).unwrap();
-        admin.end_session(killed.id()).unwrap();
+        admin.admin().end_session(killed.id()).unwrap();
         let running = client.session().unwrap();
         let leased = AllocationSpec {
             lease_ms: Some(3_600_000),
@@ -586,7 +590,7 @@ fn a_running_restore_is_an_outage_for_the_exit_snapshot() {
     };
     let admin = Cluster::with_options(admin).unwrap();
     let begin_restore = || {
-        let mut restorer = admin.dedicated(0).unwrap();
+        let mut restorer = admin.admin().dedicated(0).unwrap();
         let begin = RestoreBegin {
             restore: uuid::Uuid::new_v4(),
         };

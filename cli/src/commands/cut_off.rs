@@ -310,7 +310,7 @@ fn probe_all<T: Send>(peers: &[Peer<'_>], ask: impl Fn(Peer<'_>) -> T + Sync) ->
 /// gets no messages from another server.
 fn is_partitioned(config: &Config) -> bool {
     let statuses = Cluster::for_command(config)
-        .map(|cluster| cluster.statuses())
+        .map(|cluster| cluster.admin().statuses())
         .unwrap_or_default();
     let mut problems = statuses
         .into_iter()

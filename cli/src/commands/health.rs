@@ -250,7 +250,7 @@ fn request(globals: &Globals) -> anyhow::Result<ClusterStatus> {
     if !has_reply && let Some(server) = rejecting {
         // The status contains only the error's message, so we repeat the request to get the typed
         // error.
-        cluster.status(server.id)?;
+        cluster.admin().status(server.id)?;
     }
     Ok(status)
 }

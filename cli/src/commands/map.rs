@@ -5,8 +5,9 @@
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
+use mcomp_client::admin::{BusyBlock, MappingsReport, PagerReport};
 use mcomp_client::meta::Allocation;
-use mcomp_client::{BusyBlock, Cluster, MappingsReport, Options, PagerReport, Role};
+use mcomp_client::{Cluster, Options, Role};
 use mcomp_config::format_size;
 use mcomp_monitor::CurrentMembers;
 use serde_json::json;
@@ -76,7 +77,7 @@ impl Survey {
                     survey.missing.push((server.id, no_status.error));
                     survey.reports.push(MappingsReport::default());
                 }
-                _ => survey.reports.push(cluster.mappings(server.id)?),
+                _ => survey.reports.push(cluster.admin().mappings(server.id)?),
             }
         }
         survey.allocations = match cluster.allocations() {
@@ -295,11 +296,12 @@ fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
     let mut machines = BTreeSet::new();
     for server in 0..cluster.present_space()?.n() {
         let writers = cluster
+            .admin()
             .mappings(server)?
             .pagers
             .into_iter()
             .filter(|pager| pager.poisoned_blocks > 0);
-        let accepted = cluster.accept_lost_blocks(server)?;
+        let accepted = cluster.admin().accept_lost_blocks(server)?;
         blocks += accepted;
         // If the server had no poisoned blocks left, these pagers must have reconnected since we
         // listed them, and weren't expelled.

@@ -13,8 +13,9 @@ mod upgrade;
 
 use std::time::{Duration, Instant};
 
+use mcomp_client::admin::{ServerState, ServerStatus};
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, Options, Role, ServerState, ServerStatus};
+use mcomp_client::{Cluster, Error, Options, Role};
 use mcomp_config::{Config, is_scratch_name};
 use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
@@ -79,7 +80,7 @@ fn refuse_scratch(config: &Config) -> Result<(), CliError> {
 }
 
 fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {
-    admin(&globals.config()?)?.accept_loss(id)?;
+    admin(&globals.config()?)?.admin().accept_loss(id)?;
     if globals.json {
         output::json(&json!({ "outcome": "ok", "server": id }))?;
     } else {
@@ -91,7 +92,7 @@ fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {
 /// Connects to the cluster in the admin role, and fetches its current membership.
 fn connect(config: &Config) -> anyhow::Result<(Cluster, MembersReport)> {
     let cluster = admin(config)?;
-    let report = cluster.members()?;
+    let report = cluster.admin().members()?;
     Ok((cluster, report))
 }
 
@@ -114,7 +115,7 @@ fn check_serving(
     mut servers: impl Iterator<Item = u32>,
     reason: &str,
 ) -> Result<(), CliError> {
-    let statuses = cluster.statuses();
+    let statuses = cluster.admin().statuses();
     let problem = servers
         .find_map(|server| Some((server, problem_of(report, statuses.get(server as usize))?)));
     let Some((server, problem)) = problem else {
@@ -129,15 +130,22 @@ fn check_serving(
 /// Fails if the new process for server `id`, which we reach through the client `newcomer`, already
 /// belongs to a different cluster with the same name.
 fn check_same_cluster(cluster: &Cluster, newcomer: &Cluster, id: u32) -> Result<(), CliError> {
-    let id_at = |cluster: &Cluster, server| cluster.dedicated(server).ok()?.welcome().cluster_id();
+    let id_at = |cluster: &Cluster, server| {
+        cluster
+            .admin()
+            .dedicated(server)
+            .ok()?
+            .welcome()
+            .cluster_id()
+    };
     let Some(theirs) = id_at(newcomer, id) else {
         return Ok(());
     };
-    let ours = (0..cluster.server_count()).find_map(|server| id_at(cluster, server));
+    let ours = (0..cluster.admin().server_count()).find_map(|server| id_at(cluster, server));
     if ours.is_none_or(|ours| ours == theirs) {
         return Ok(());
     }
-    let address = newcomer.address(id);
+    let address = newcomer.admin().address(id);
     let text = format!(
         "the process at {address} belongs to another cluster with the same name: correct the \
          address, or stop it and run `mcomp purge` there"

@@ -17,7 +17,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_client::{Cluster, MachinePager, PagerRequest};
+use mcomp_client::Cluster;
+use mcomp_client::admin::{MachinePager, PagerRequest};
 use mcomp_config::Config;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
@@ -118,7 +119,7 @@ impl Service {
         loop {
             let config = globals.config()?;
             let cluster = Cluster::for_command(&config)?;
-            match cluster.service_pager_name() {
+            match cluster.admin().service_pager_name() {
                 Ok(socket_name) => {
                     return Ok(Some(Service {
                         cluster,
@@ -144,7 +145,8 @@ impl Service {
 
     fn bind(&self, globals: &Globals) -> Result<MachinePager, CliError> {
         let cluster = self.config.name();
-        let Some(pager) = unless_taken(self.cluster.pager_named(self.socket_name.clone()))? else {
+        let Some(pager) = unless_taken(self.cluster.admin().pager_named(self.socket_name.clone()))?
+        else {
             let text = format!(
                 "this user already has a pager for cluster {cluster}: use that one, or stop it \
                  first"
@@ -207,10 +209,14 @@ impl Service {
             let config = globals.config()?;
             // Reuse our existing client as long as it can reach the cluster, because creating a new
             // client would connect to every server.
-            if config.encrypt() == self.config.encrypt() && self.cluster.renew_servers().is_ok() {
-                return Ok(self.cluster.service_pager_name()?);
+            if config.encrypt() == self.config.encrypt()
+                && self.cluster.admin().renew_servers().is_ok()
+            {
+                return Ok(self.cluster.admin().service_pager_name()?);
             }
-            Ok(Cluster::for_command(&config)?.service_pager_name()?)
+            Ok(Cluster::for_command(&config)?
+                .admin()
+                .service_pager_name()?)
         };
         name_for_new_programs().is_ok_and(|name| name != self.socket_name)
     }
@@ -239,7 +245,7 @@ fn bind_for_job() -> anyhow::Result<Option<MachinePager>> {
     let PagerRequest { options, name } = PagerRequest::read(io::stdin())?;
     let prefix = format!("pager {} of {}: ", std::process::id(), options.cluster);
     let log_folder = join_scratch(&options.cluster).unwrap_or_else(std::env::temp_dir);
-    let pager = unless_taken(Cluster::with_options(options)?.pager_named(name))?;
+    let pager = unless_taken(Cluster::with_options(options)?.admin().pager_named(name))?;
     std::env::set_current_dir("/")
         .map_err(|error| CliError::io("leave the folder of the program", &error))?;
     use_all_cores();

@@ -18,7 +18,7 @@ pub(crate) fn run(globals: &Globals, args: &SessionArgs) -> anyhow::Result<Exit>
                 ..Options::for_command(&globals.config()?)
             })?;
             for id in ids {
-                cluster.end_session(*id)?;
+                cluster.admin().end_session(*id)?;
             }
             if globals.json {
                 output::json(&json!({"outcome": "ok", "ended": ids.len()}))?;
@@ -29,7 +29,7 @@ pub(crate) fn run(globals: &Globals, args: &SessionArgs) -> anyhow::Result<Exit>
 }
 
 fn ls(globals: &Globals) -> anyhow::Result<Exit> {
-    let sessions = globals.cluster()?.sessions()?;
+    let sessions = globals.cluster()?.admin().sessions()?;
     let origin = |session: &mcomp_client::meta::SessionReport| {
         session
             .origin

@@ -376,7 +376,8 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
 
 /// Asks each server in turn for the cluster's ID, and returns the first answer.
 pub(crate) fn known_cluster_id(cluster: &Cluster) -> Option<u64> {
-    (0..cluster.space().n()).find_map(|id| cluster.dedicated(id).ok()?.welcome().cluster_id())
+    (0..cluster.space().n())
+        .find_map(|id| cluster.admin().dedicated(id).ok()?.welcome().cluster_id())
 }
 
 /// Like [`known_cluster_id`], but fails if no server answers. We need the ID to tell which files in

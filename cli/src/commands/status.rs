@@ -4,7 +4,8 @@
 use std::time::Duration;
 
 use indicatif::FormattedDuration;
-use mcomp_client::{Cluster, ServerStatus};
+use mcomp_client::Cluster;
+use mcomp_client::admin::ServerStatus;
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::{ClusterStatus, Level, NoStatus, ProcessStatus, UNREACHABLE};
 use mcomp_wire::ProblemKind;
@@ -213,7 +214,7 @@ mod tests {
     fn status() -> ClusterStatus {
         let server = ServerStatus {
             id: 0,
-            state: mcomp_client::ServerState::Serving,
+            state: mcomp_client::admin::ServerState::Serving,
             pid: 77,
             k: 4096,
             ..ServerStatus::default()

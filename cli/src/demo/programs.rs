@@ -10,8 +10,9 @@ use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
+use mcomp_client::admin::MachinePager;
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, MachinePager, Options, available_userfault};
+use mcomp_client::{Cluster, Options, available_userfault};
 use mcomp_config::Config;
 
 use super::writers::check_failed;
@@ -126,6 +127,7 @@ fn bind_pager(config: &Config, program: usize) -> anyhow::Result<MachinePager> {
         ..Options::for_command(config)
     };
     Ok(Cluster::with_options(options)?
+        .admin()
         .pager()
         .map_err(|error| CliError::io("listen for programs", &error))?)
 }

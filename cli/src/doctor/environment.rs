@@ -91,7 +91,7 @@ impl Environment {
             Ok(_) => {
                 let cluster = Cluster::for_command(&config)?;
                 let status = ClusterStatus::request(&config, &cluster);
-                current = cluster.config_with_servers(&config);
+                current = cluster.admin().config_with_servers(&config);
                 status
             }
             // Don't send any requests if the secret can't be loaded, because every process would

@@ -1,7 +1,8 @@
 //! The REPL's short commands `w`, `r` and `d`. The main loop handles `h` and `exit`, and the
 //! remaining short commands are plain aliases for `mcomp` subcommands.
 
-use mcomp_client::{Cluster, Error, OpenPlace, ServerStatus};
+use mcomp_client::admin::ServerStatus;
+use mcomp_client::{Cluster, Error, OpenPlace};
 use mcomp_monitor::{CurrentMembers, NoStatus, ProcessStatus, UNREACHABLE};
 use serde_json::{Value, json};
 
@@ -141,7 +142,7 @@ impl ServerRow {
     fn of(cluster: &Cluster, server: ProcessStatus<ServerStatus>) -> ServerRow {
         let status = server
             .status
-            .and_then(|status| Ok((status, cluster.consensus(server.id)?.leader)));
+            .and_then(|status| Ok((status, cluster.admin().consensus(server.id)?.leader)));
         ServerRow {
             address: server.address,
             status,

@@ -214,7 +214,7 @@ impl ShellState {
                 cluster.space().k(),
             )),
             ShellRequest::Snapshot { incremental } => {
-                let config = cluster.current_config(&self.config);
+                let config = cluster.admin().current_config(&self.config);
                 let created = mcomp_snapshot::create(&config, incremental, &mut |_| ())?;
                 ShellReply::Snapshot(SnapshotReply::of(&created))
             }

@@ -115,7 +115,9 @@ pub(crate) fn wait_for_servers(config: &Config) -> Result<(), NotReady> {
 /// Checks whether it is unsafe to restart a running server. Returns the server's problem if its
 /// segment file has been deleted, and a restart could fail or would break programs' mappings.
 pub(super) fn stranded_segment(config: &Config, id: u32) -> Option<Problem> {
-    let status = client(config).and_then(|cluster| cluster.status(id)).ok()?;
+    let status = client(config)
+        .and_then(|cluster| cluster.admin().status(id))
+        .ok()?;
     status
         .problems
         .into_iter()
@@ -160,10 +162,10 @@ fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
 fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, NotReady> {
     let cluster = client(config)?;
     for &id in servers {
-        let status = cluster.status(id)?;
+        let status = cluster.admin().status(id)?;
         if status.cluster_size.servers() < config.n() {
             let n = status.cluster_size.servers();
-            let report = cluster.members()?;
+            let report = cluster.admin().members()?;
             let was_removed = report.removed.iter().any(|removed| removed.server == n);
             return Ok(ClusterReadiness::Smaller { n, was_removed });
         }

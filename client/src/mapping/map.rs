@@ -16,8 +16,9 @@ use std::time::{Duration, Instant};
 use mcomp_net::{boot_time, own_user};
 use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
 use mcomp_shm::{MoveStage, SegmentReader, segment_file, segment_path};
+use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::MappingSpec;
-use mcomp_wire::{BLOCK_SIZE, ServerRange};
+use mcomp_wire::{BLOCK_SIZE, Kind, ServerRange};
 
 use crate::layout::Layout;
 use crate::mapping::pager::{PagerNames, PagerStart};
@@ -496,7 +497,8 @@ impl Cluster {
             // If they all reply, we retry.
             Err(Error::Map(error)) if may_be_outage(&error) => {
                 for source in &sources {
-                    self.status(source.backing.id().server)?;
+                    let pool = self.listed_pool(source.backing.id().server)?;
+                    pool.call_dedicated::<ServerStatus>(Kind::Status, Vec::new())?;
                 }
                 attempt(&sources)?
             }

@@ -8,7 +8,7 @@
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
-use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Publication, Replaces};
+use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Publication, Query, Replaces};
 use mcomp_wire::{Kind, Status, control, limits};
 
 use super::{Session, TIMEOUT};
@@ -25,7 +25,7 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 const HOME_TIMEOUT: Duration = Duration::from_millis(300);
 /// The slowest zeroing speed that our timeouts allow for, in bytes per second. It covers sending
 /// the zeros to other replicas over a slow network.
-pub(super) const ZEROED_PER_SECOND: u64 = 32 << 20;
+pub(crate) const ZEROED_PER_SECOND: u64 = 32 << 20;
 
 /// Maximum encoded size of a [`Command::Publish`]. It leaves room in the control message for the
 /// request's other fields.
@@ -38,7 +38,7 @@ pub(super) enum ReadyTimeout {
     /// because we can still allocate on another server.
     Short,
     /// Wait for [`Options::timeout`](crate::Options::timeout), plus the time that the server needs
-    /// to [revoke the memory from dead pagers](Cluster::revocation_time).
+    /// to [revoke the memory from dead pagers](crate::admin::Admin::revocation_time).
     Full,
     /// Like `Full`, but give up as soon as the server turns out to be down.
     WhileUp,
@@ -270,7 +270,7 @@ impl Session {
         size: u64,
         generation: Option<u64>,
     ) -> Result<Allocation, Error> {
-        let old = self.cluster().peek_allocation_at(addr)?;
+        let old = self.cluster().query_allocation(&Query::At { addr })?;
         if let Some(old) = old
             && is_identified_by(&old, addr, generation)
             && is_immutable(&old)
@@ -425,7 +425,7 @@ impl Cluster {
         if self.replicas() == 1 {
             return Ok(());
         }
-        if let Some(found) = self.peek_allocation_at(addr)?
+        if let Some(found) = self.query_allocation(&Query::At { addr })?
             && found.generation == generation
         {
             return Ok(());
@@ -503,7 +503,7 @@ impl Cluster {
     /// Like [`Cluster::await_applied`], but extends `timeout` by the time that the server might
     /// need to take its memory back from dead pagers (the processes that cache mapped memory on
     /// other machines).
-    pub(super) fn await_revocations(
+    pub(crate) fn await_revocations(
         &self,
         server: u32,
         index: u64,

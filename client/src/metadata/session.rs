@@ -23,8 +23,6 @@ use std::time::{Duration, Instant};
 use mcomp_net::{Cancellation, HelperThreads, boot_time};
 use mcomp_process::process_identity;
 use mcomp_process::thread::{self, Thread};
-use mcomp_wire::lineage::SnapshotEvent;
-use mcomp_wire::members::{ServerLocation, VersionRange};
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease,
     Query,
@@ -238,58 +236,16 @@ impl Cluster {
             }),
         })
     }
-}
 
-impl Cluster {
-    /// Terminates any client's session as if it had expired: its locks are released, and its
-    /// remaining allocations become orphans (see [`Session`]). Requires
-    /// [`Role::Admin`](crate::Role::Admin).
-    pub fn end_session(&self, id: Uuid) -> Result<(), Error> {
-        let command = Command::EndSession { session: id };
-        let request = CommandRequest::without_session(command);
-        send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
-    }
-
-    /// Cancels an attempt to move a server to another machine, unless its outcome has already been
-    /// decided. Requires [`Role::Admin`](crate::Role::Admin).
-    ///
-    /// [`Cluster::members`] reports the attempt's ID, and afterwards its outcome.
-    pub fn cancel_move(&self, server: u32, attempt: u64) -> Result<(), Error> {
-        self.decide_move(server, attempt, false)
-    }
-
-    /// Completes an attempt to move a server by switching to the new process without copying the
-    /// memory. Without replication, **that memory is lost**. Requires
-    /// [`Role::Admin`](crate::Role::Admin).
-    pub fn discard_source(&self, server: u32, attempt: u64) -> Result<(), Error> {
-        self.decide_move(server, attempt, true)
-    }
-
-    fn decide_move(&self, server: u32, attempt: u64, switches: bool) -> Result<(), Error> {
-        let request = CommandRequest::without_session(Command::DecideMove {
-            server,
-            attempt,
-            switches,
-        });
-        send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
-    }
-
-    /// Records a snapshot or a restore in the metadata. Requires [`Role::Node`](crate::Role::Node)
-    /// or [`Role::Admin`](crate::Role::Admin).
-    pub fn record(&self, event: SnapshotEvent) -> Result<(), Error> {
-        // This command needs no session. The random ID only serves to route the reply back to us.
-        let request = CommandRequest {
-            session: Uuid::new_v4(),
-            ..CommandRequest::without_session(Command::Record(event))
-        };
-        send_command(self, &request, Instant::now() + self.pool(0).timeout()).map(drop)
-    }
-
-    /// Closes a session on behalf of a process that has exited. Waits for at most
+    /// Sends a command without opening a session. Waits for at most
     /// [`Options::timeout`](crate::Options::timeout).
+    pub(crate) fn send_without_session(&self, request: &CommandRequest) -> Result<(), Error> {
+        send_command(self, request, Instant::now() + self.pool(0).timeout()).map(drop)
+    }
+
+    /// Closes a session on behalf of a process that has exited.
     pub(crate) fn close_exited_session(&self, session: Uuid) {
-        let deadline = Instant::now() + self.pool(0).timeout();
-        if let Err(error) = send_command(self, &CommandRequest::closing(session), deadline) {
+        if let Err(error) = self.send_without_session(&CommandRequest::closing(session)) {
             tracing::debug!(
                 %session,
                 %error,
@@ -417,86 +373,6 @@ impl Session {
     /// allocations and how many bytes were freed.
     pub fn free_orphans(&self) -> Result<(u64, u64), Error> {
         self.free_command(Command::FreeOrphans)
-    }
-
-    /// Announces that a server is moving to another address. Passing `None` or the current address
-    /// cancels a move.
-    ///
-    /// The process at the new address takes over once it starts; see docs/operate/resize.md.
-    /// Requires [`Role::Admin`].
-    ///
-    /// [`Role::Admin`]: crate::Role::Admin
-    pub fn move_server(&self, server: u32, address: Option<&str>) -> Result<(), Error> {
-        self.command(Command::Move {
-            server,
-            location: address.map(ServerLocation::at),
-        })
-        .map(drop)
-    }
-
-    /// Adds a server at the end of the address space. Requires [`Role::Admin`].
-    ///
-    /// - `server`: the new server's ID, which must equal the current number of servers.
-    /// - `address`: where the new server is already running.
-    /// - `versions`: the cluster versions that the new server supports, from its status. They must
-    ///   include the active version.
-    /// - `replicas`: the number of replicas of each block.
-    /// - `epoch`: the membership epoch in which the caller verified that no server is missing its
-    ///   memory.
-    ///
-    /// [`Role::Admin`]: crate::Role::Admin
-    pub fn add_server(
-        &self,
-        server: u32,
-        address: &str,
-        versions: VersionRange,
-        replicas: u32,
-        epoch: u64,
-    ) -> Result<(), Error> {
-        let location = ServerLocation::at(address);
-        self.command(Command::AddServer {
-            server,
-            location,
-            versions,
-            replicas,
-            epoch,
-        })
-        .map(drop)
-    }
-
-    /// Raises the cluster version to `version`, which must be the successor of the active version.
-    /// This can't be undone. Requires [`Role::Admin`].
-    ///
-    /// Fails with [`Status::Version`] unless all servers have reported that they support the new
-    /// version.
-    ///
-    /// [`Role::Admin`]: crate::Role::Admin
-    pub fn upgrade(&self, version: u16) -> Result<(), Error> {
-        self.command(Command::Upgrade { version }).map(drop)
-    }
-
-    /// Starts removing the server with the highest ID; docs/internals/replication.md describes the
-    /// steps. Requires [`Role::Admin`].
-    ///
-    /// Data that programs have written to the server outside of allocations normally prevents the
-    /// removal. With `discard`, that data is lost instead. `replicas` and `epoch` are as for
-    /// [`Session::add_server`].
-    ///
-    /// [`Role::Admin`]: crate::Role::Admin
-    pub fn remove_server(
-        &self,
-        server: u32,
-        replicas: u32,
-        discard: bool,
-        epoch: u64,
-    ) -> Result<(), Error> {
-        self.command(Command::RemoveServer {
-            server,
-            replicas,
-            discard,
-            epoch,
-        })
-        .map(drop)
     }
 
     /// Frees this session's unnamed, unleased allocations that carry `label`. See
@@ -681,7 +557,7 @@ impl Session {
     /// Executes a command. If the command frees allocations, we also wait briefly until their
     /// servers have applied it, so that programs which still have them open can't access them once
     /// we return. An unresponsive server might lag behind.
-    pub(super) fn command(&self, command: Command) -> Result<CommandReply, Error> {
+    pub(crate) fn command(&self, command: Command) -> Result<CommandReply, Error> {
         let (_, reply) = self.inner.command(command, Duration::ZERO)?;
         self.cluster().await_freed(&reply.ended_on, reply.index);
         Ok(reply)

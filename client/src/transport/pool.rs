@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::Welcome;
-use mcomp_wire::{Request, Status, StridedRange};
+use mcomp_wire::{Kind, Request, Status, StridedRange};
+use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use crate::error::ServerLabel;
@@ -297,6 +298,21 @@ impl Pool {
     /// `max_connections`.
     pub(crate) fn dedicated(&self) -> Result<SessionConnection, Error> {
         self.dedicated_within(self.connect_timeout())
+    }
+
+    /// Sends an idempotent control request on a new connection, so that it isn't delayed when other
+    /// calls are using all pooled connections. Returns the reply and the server's cluster ID.
+    pub(crate) fn call_dedicated<A: DeserializeOwned>(
+        &self,
+        kind: Kind,
+        body: Vec<u8>,
+    ) -> Result<(A, Option<u64>), Error> {
+        let mut connection = self.dedicated()?;
+        let cluster_id = connection.welcome().cluster_id();
+        let reply = connection.control(kind, body, Instant::now() + self.timeout());
+        connection.close();
+        let reply = reply.map_err(|error| self.label().no_reply(error, false, self.timeout()))?;
+        Ok((reply, cluster_id))
     }
 
     /// Like [`Pool::dedicated`], but gives up after `timeout` if that is shorter than the usual

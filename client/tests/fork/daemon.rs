@@ -127,7 +127,7 @@ fn a_grandchild_drops_all_that_it_has_inherited() {
     let mut owned = Some((
         lock,
         session,
-        cluster.dedicated(0).unwrap(),
+        cluster.admin().dedicated(0).unwrap(),
         cluster.map_range(K, K).unwrap(),
     ));
     let child = Child::fork(|| {

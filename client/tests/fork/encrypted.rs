@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex};
 use std::thread;
 use std::time::Duration;
 
-use mcomp_client::{Cluster, DedicatedConnection, Session};
+use mcomp_client::admin::DedicatedConnection;
+use mcomp_client::{Cluster, Session};
 use mcomp_net::auth::Keyring;
 use mcomp_test_support::scratch::ScratchCluster;
 
@@ -108,7 +109,7 @@ fn a_child_sends_nothing_on_inherited_connections() {
     let mut handles = Some(Handles {
         // The session must not renew itself during the test, because that sends bytes.
         session: cluster.session_with_ttl(Duration::from_secs(600)).unwrap(),
-        dedicated: cluster.dedicated(0).unwrap(),
+        dedicated: cluster.admin().dedicated(0).unwrap(),
         cluster,
     });
     handles.as_mut().unwrap().exercise();
@@ -149,7 +150,13 @@ fn a_child_sends_nothing_on_inherited_connections() {
     assert!(new_connections > 0);
 
     assert_eq!(servers.client().fetch_add(COUNTER, 0).unwrap(), 10);
-    let rejected = servers.client().status(0).unwrap().counters.rejected;
+    let rejected = servers
+        .client()
+        .admin()
+        .status(0)
+        .unwrap()
+        .counters
+        .rejected;
     assert!(rejected.is_empty(), "{rejected:?}");
     for bytes in relay.sent.lock().unwrap().iter() {
         assert!(!bytes.windows(PAYLOAD.len()).any(|part| part == PAYLOAD));

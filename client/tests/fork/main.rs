@@ -139,7 +139,7 @@ fn a_session_and_its_locks_stay_with_the_parent() {
     let session = cluster.session().unwrap();
     let lock = session.lock("job", Duration::ZERO).unwrap();
     // The parent keeps its own copy of what the child takes and drops.
-    let mut of_both = Some((session, lock, cluster.dedicated(0).unwrap()));
+    let mut of_both = Some((session, lock, cluster.admin().dedicated(0).unwrap()));
     let child = Child::fork(|| {
         let (session, lock, mut dedicated) = of_both.take().unwrap();
         let errors = [
@@ -234,6 +234,7 @@ fn a_forked_process_notices_a_restore() {
         format!("{error} {:?}", cluster.read_vec(0, 3).unwrap())
     });
     let mut admin = client(&servers, |options| options.role = Role::Admin)
+        .admin()
         .dedicated(0)
         .unwrap();
     let (restore, restore_epoch) = (Uuid::new_v4(), admin.welcome().restore_epoch + 1);

@@ -481,6 +481,7 @@ impl Connection {
             .keeper
             .registry
             .cluster
+            .admin()
             .is_mapped(memory.handle.address_of(offset), tag)?)
     }
 }

@@ -53,6 +53,7 @@ fn floats(client: &Client) -> Vec<f64> {
 /// Number of accumulations that each server has counted.
 fn requests(client: &Client) -> Vec<u64> {
     let counters = client
+        .admin()
         .statuses()
         .into_iter()
         .map(|status| status.expect("a status").counters);

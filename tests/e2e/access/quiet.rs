@@ -119,8 +119,9 @@ const OPERATIONS: &[Operation] = &[
     ("queries", queries),
     (PROBE, |c| {
         c.cluster
+            .admin()
             .consensus(c.id as u32 % 3)
-            .and_then(|_| c.cluster.status(c.id as u32 % 3))
+            .and_then(|_| c.cluster.admin().status(c.id as u32 % 3))
             .map(drop)
     }),
     ("stream", stream),
@@ -310,7 +311,7 @@ fn queries(caller: &Caller) -> Result<(), Error> {
     cluster.allocation_named(&format!("of-{id}"))?;
     cluster.locks()?;
     cluster.space_report()?;
-    cluster.members()?;
+    cluster.admin().members()?;
     session.free_orphans().map(drop)
 }
 
@@ -653,6 +654,7 @@ fn a_late_server_causes_no_errors() {
     let client = cluster.client();
     let session = client.session().expect("a session");
     let leader = client
+        .admin()
         .consensus(0)
         .expect("a report")
         .leader

@@ -263,7 +263,7 @@ fn addresses_of_a_handle_are_offsets() {
             matches!(handle.fill(addr, len, 1), Err(Error::OutOfRange { size: found, .. }) if found == size)
         );
     }
-    assert!(matches!(handle.dedicated(0), Err(Error::Usage(_))));
+    assert!(matches!(handle.admin().dedicated(0), Err(Error::Usage(_))));
     // The mapping keeps the memory, but the handle has ended.
     free(&session, &handle);
     assert!(has_ended(&handle.map_range(0, 8)));
@@ -347,6 +347,7 @@ fn local_reads_need_one_request_after_each_free() {
         .collect();
     let executed = |kind: &str| {
         client
+            .admin()
             .status(0)
             .expect("a status")
             .counters

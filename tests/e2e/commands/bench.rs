@@ -35,6 +35,7 @@ fn bench(cluster: &Cluster, args: &[&str]) -> Value {
 /// The number of operations of this kind on all servers together.
 fn counted(client: &Client, kind: &str) -> u64 {
     client
+        .admin()
         .statuses()
         .into_iter()
         .map(|status| status.expect("a status").counters.ops[kind])

@@ -311,7 +311,7 @@ impl Waiting {
             match self.scene.wait {
                 Wait::Program | Wait::Stop => !self.printed("out").is_empty(),
                 Wait::Host if line.starts_with("member replace") => {
-                    let members = self.scene.cluster.client().members();
+                    let members = self.scene.cluster.client().admin().members();
                     members.is_ok_and(|members| members.moving.is_some())
                 }
                 Wait::Host => self.printed("err").contains("join"),

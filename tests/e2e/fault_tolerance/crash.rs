@@ -52,7 +52,12 @@ fn whole(client: &Client) -> Vec<u8> {
 }
 
 fn incarnation(cluster: &Cluster, id: u32) -> u64 {
-    cluster.client().status(id).expect("a status").incarnation
+    cluster
+        .client()
+        .admin()
+        .status(id)
+        .expect("a status")
+        .incarnation
 }
 
 /// A client that connects over Unix sockets or TCP, and does not use the segments for writes.
@@ -94,6 +99,7 @@ fn a_killed_server_restarts_with_all_its_data() {
     );
     let torn = cluster
         .client()
+        .admin()
         .statuses()
         .into_iter()
         .map(|status| status.expect("a status").counters.torn_blocks);
@@ -416,7 +422,7 @@ fn no_block_is_torn_when_a_server_is_killed_under_writes() {
         for (writer, progress) in (0..).zip(&progress) {
             check_written(&cluster, writer, progress);
         }
-        let status = cluster.client().status(0).expect("a status");
+        let status = cluster.client().admin().status(0).expect("a status");
         assert_eq!(status.counters.torn_blocks, 0, "round {round}");
     }
 }

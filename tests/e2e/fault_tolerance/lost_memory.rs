@@ -357,7 +357,12 @@ fn clusters_with_the_same_name_do_not_mix() {
         let client = mcomp_client::Cluster::connect(&config_at(config)).expect("a client");
         wait_until("the metadata works", || client.space_report().is_ok());
         wait_until("all have applied it", || {
-            client.statuses().iter().flatten().all(|one| one.is_ready())
+            client
+                .admin()
+                .statuses()
+                .iter()
+                .flatten()
+                .all(|one| one.is_ready())
         });
         for id in 0..2 {
             cluster.stop_server(id);

@@ -193,7 +193,7 @@ fn only_a_client_that_has_reached_a_server_waits() {
             let new = connect(endless);
             assert!(matches!(new.read_vec(0, 1), Err(Error::Unavailable(_))));
             assert!(matches!(new.allocations(), Err(Error::Unavailable(_))));
-            assert!(old.status(0).is_err());
+            assert!(old.admin().status(0).is_err());
             cluster.start_all_servers();
             assert_eq!(addition.join().expect("no panic").expect("it waits"), 0);
             query.join().expect("no panic").expect("it waits");
@@ -307,7 +307,14 @@ fn a_local_read_settles_a_failed_write() {
     wait_until("the client reads the segment", || {
         client.read_vec(0, 1).is_ok() && client.is_local(0).expect("server 0")
     });
-    let connections = || cluster.client().status(0).expect("a status").connections;
+    let connections = || {
+        cluster
+            .client()
+            .admin()
+            .status(0)
+            .expect("a status")
+            .connections
+    };
     network.set_rule_for_requests(Rule::HoldOpenedBefore(Instant::now()));
     let failed = client.write_at(0, b"x").expect_err("it is held");
     assert_eq!(failed.outcome(), Outcome::Unknown);

@@ -132,6 +132,7 @@ fn a_read_takes_one_round_without_concurrent_writes() {
     let client = cluster.client();
     let count_ops = |kind: &str| -> u64 {
         let ops = client
+            .admin()
             .statuses()
             .into_iter()
             .flatten()
@@ -254,7 +255,7 @@ fn an_interrupted_restore_stays_closed_on_all_replicas() {
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     client.fill(0, client.size(), 7).expect("three of three");
     let written = |client: &Client| {
-        client.statuses()[0]
+        client.admin().statuses()[0]
             .as_ref()
             .map_or(0, |status| status.counters.bytes.written)
     };
@@ -272,17 +273,21 @@ fn an_interrupted_restore_stays_closed_on_all_replicas() {
         "without the server that it writes to: {restored:?}"
     );
     let is_closed = |id: u32| {
-        client.statuses()[id as usize]
+        client.admin().statuses()[id as usize]
             .as_ref()
-            .is_ok_and(|status| status.state == mcomp_client::ServerState::Restoring)
+            .is_ok_and(|status| status.state == mcomp_client::admin::ServerState::Restoring)
     };
-    assert!(is_closed(1) && is_closed(2), "{:?}", client.statuses());
+    assert!(
+        is_closed(1) && is_closed(2),
+        "{:?}",
+        client.admin().statuses()
+    );
     lose_memory(&mut cluster, 2);
     wait_until("new memory is closed like that of the others", || {
         is_closed(2)
     });
     cluster.start_server(0);
-    assert!(is_closed(0), "{:?}", client.statuses());
+    assert!(is_closed(0), "{:?}", client.admin().statuses());
     // One server has just restarted and another is being rebuilt, so the majority may take a
     // moment.
     wait_until("the next restore goes through", || {
@@ -322,7 +327,7 @@ fn a_replica_that_restarts_empty_during_a_stalled_restore_serves_after_its_abort
     // No event marks a timeout that doesn't fire, so we watch for longer than `RESTORE_TIMEOUT`.
     let stalled_until = Instant::now() + Duration::from_secs(7);
     wait_until("the restore has stalled for long enough", || {
-        if let Ok(status) = client.status(2) {
+        if let Ok(status) = client.admin().status(2) {
             assert!(!status.problems.iter().any(Problem::is_interrupted_restore));
         }
         Instant::now() >= stalled_until
@@ -351,7 +356,7 @@ fn an_exit_snapshot_gives_up_only_if_most_replicas_report_an_interrupted_restore
         restorer.call(Kind::Write as u8, 3, &write);
         drop(restorer);
         wait_until("the server reports the interruption", || {
-            let problems = client.status(id).expect("it answers").problems;
+            let problems = client.admin().status(id).expect("it answers").problems;
             problems.iter().any(Problem::is_interrupted_restore)
         });
     };
@@ -378,7 +383,7 @@ fn a_snapshot_succeeds_after_a_server_missed_all_writes() {
     cluster.wait_until_serving();
     let client = cluster.client();
     let aborted = || -> u64 {
-        let statuses = client.statuses();
+        let statuses = client.admin().statuses();
         statuses
             .iter()
             .map(|status| {
@@ -573,13 +578,13 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
     for id in 0..SERVERS {
         cluster.start_server(id);
     }
-    let is_lost = |status: &Result<mcomp_client::ServerStatus, _>| {
+    let is_lost = |status: &Result<mcomp_client::admin::ServerStatus, _>| {
         status
             .as_ref()
-            .is_ok_and(|status| status.state == mcomp_client::ServerState::MemoryLost)
+            .is_ok_and(|status| status.state == mcomp_client::admin::ServerState::MemoryLost)
     };
     wait_until("all know that their memory is lost", || {
-        cluster.client().statuses().iter().all(is_lost)
+        cluster.client().admin().statuses().iter().all(is_lost)
     });
     let cases = [
         (69, vec!["read", "0", "4"]),
@@ -843,6 +848,7 @@ fn a_replica_killed_in_a_copy_has_no_torn_block() {
     );
     let repaired: u64 = cluster
         .client()
+        .admin()
         .statuses()
         .into_iter()
         .flatten()

@@ -104,7 +104,14 @@ fn a_greedy_address_leaves_buffers_for_others() {
         peer.send(&[0; HEADER_LEN]);
     }
     let client = cluster.client();
-    let rejected = || client.status(0).expect("a status").counters.rejected;
+    let rejected = || {
+        client
+            .admin()
+            .status(0)
+            .expect("a status")
+            .counters
+            .rejected
+    };
     wait_until("some are refused", || {
         rejected().contains_key("buffer_budget")
     });
@@ -337,7 +344,12 @@ struct Forger {
 impl Forger {
     /// Kills server 1 of three, and connects to the others in its name.
     fn replace_server(cluster: &mut Cluster) -> [Forger; 2] {
-        let records = cluster.client().members().expect("a leader").servers;
+        let records = cluster
+            .client()
+            .admin()
+            .members()
+            .expect("a leader")
+            .servers;
         let disk = |server: u32| records[server as usize].disk.expect("a member");
         let raft_id = |server: u32| (disk(server) << 16) | u64::from(server);
         cluster.kill_server(1);
@@ -367,6 +379,7 @@ impl Forger {
     fn term(&self, cluster: &Cluster) -> u64 {
         cluster
             .client()
+            .admin()
             .consensus(self.receiver)
             .expect("a report")
             .term
@@ -477,7 +490,15 @@ fn forged_raft_messages_end_nothing() {
 fn servers_agree_after_random_raft_messages() {
     let mut cluster = Setup::new(3, "64KiB").start_servers();
     for id in HONEST {
-        let has_long_log = || cluster.client().consensus(id).expect("a report").applied > SMALL + 3;
+        let has_long_log = || {
+            cluster
+                .client()
+                .admin()
+                .consensus(id)
+                .expect("a report")
+                .applied
+                > SMALL + 3
+        };
         wait_until("the small indices are committed", || {
             (0..10).all(|_| commits(&cluster, id)) && has_long_log()
         });
@@ -513,8 +534,9 @@ fn a_server_without_a_log_asks_no_node_that_calls_it() {
         let mut cluster = Setup::new(2, "64KiB").start_servers();
         let client = cluster.client();
         client.write_at(0, b"kept").expect("a write");
-        let mut list = client.members().expect("a leader");
+        let mut list = client.admin().members().expect("a leader");
         let id = client
+            .admin()
             .dedicated(0)
             .expect("a connection")
             .welcome()
@@ -615,6 +637,7 @@ fn an_unfinished_message_of_a_server_has_a_deadline() {
     let client = cluster.client();
     wait_until("it is counted", || {
         client
+            .admin()
             .status(0)
             .expect("a status")
             .counters
@@ -682,7 +705,7 @@ fn a_server_runs_and_stops_with_a_full_stderr() {
     }
     let client = cluster.client();
     wait_until("all connections have ended", || {
-        client.status(0).expect("a status").connections < 5
+        client.admin().status(0).expect("a status").connections < 5
     });
     send_signal(server.id(), Signal::TERM);
     let stopped = wait_for_exit(&mut server);

@@ -65,6 +65,7 @@ fn check_unaffected(mut cluster: Cluster, attack: impl FnOnce(&mut Cluster)) {
 /// Values that change when a server restarts or is restored.
 fn process_ids_and_epochs(client: &Client) -> Vec<(u32, u64, u64)> {
     let status = client
+        .admin()
         .statuses()
         .into_iter()
         .map(|status| status.expect("every server answers"));

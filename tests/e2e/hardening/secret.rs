@@ -281,7 +281,7 @@ fn large_replica_reads_work_over_tls() {
         cluster.start_server(victim);
         cluster.wait_until_serving();
     }
-    for status in client.statuses() {
+    for status in client.admin().statuses() {
         let mut rejected = status.expect("a status").counters.rejected;
         // A server that is killed during a handshake cannot confirm its identity.
         rejected.remove("denied");

@@ -101,7 +101,7 @@ fn increment() -> Vec<u8> {
 
 /// A frame with an [`increment`] that server 0 would execute.
 fn increment_frame(cluster: &Cluster) -> Vec<u8> {
-    let status = cluster.client().status(0).expect("a status");
+    let status = cluster.client().admin().status(0).expect("a status");
     raw::frame(Kind::Atomic as u8, 2, status.restore_epoch, &increment())
 }
 
@@ -120,7 +120,7 @@ fn assert_untouched(cluster: &Cluster) {
 /// The rejections that all servers together have counted, by cause.
 fn rejections(cluster: &Cluster) -> BTreeMap<String, u64> {
     let mut total = BTreeMap::new();
-    for status in cluster.client().statuses() {
+    for status in cluster.client().admin().statuses() {
         for (cause, count) in status.expect("a status").counters.rejected {
             *total.entry(cause).or_default() += count;
         }

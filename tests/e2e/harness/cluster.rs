@@ -296,8 +296,8 @@ impl Cluster {
     pub(crate) fn wait_until_serving(&self) {
         let (client, mut printed) = (self.client(), Vec::new());
         wait_until("every server serves all of its memory", || {
-            let statuses = client.statuses();
-            let serving = mcomp_client::ServerState::Serving;
+            let statuses = client.admin().statuses();
+            let serving = mcomp_client::admin::ServerState::Serving;
             let is_serving = statuses
                 .iter()
                 .all(|status| status.as_ref().is_ok_and(|status| status.state == serving));
@@ -334,7 +334,7 @@ impl Cluster {
     pub(crate) fn wait_until_ready(&self) {
         let client = self.client();
         for id in 0..self.n {
-            wait_until("the server is ready", || match client.status(id) {
+            wait_until("the server is ready", || match client.admin().status(id) {
                 Ok(status) => status.is_ready(),
                 Err(error) => !matches!(error, Error::Unavailable(_) | Error::Timeout(_)),
             });
@@ -361,7 +361,7 @@ impl Cluster {
             ..mcomp_client::Options::from_config(&self.config())
         };
         let client = Client::with_options(options).expect("a client");
-        wait_until("the server replies", || match client.status(id) {
+        wait_until("the server replies", || match client.admin().status(id) {
             Ok(status) => status.pid == child.id(),
             Err(Error::Unavailable(_)) => match child.try_wait().expect("a child") {
                 Some(status) => panic!(

@@ -5,7 +5,8 @@ use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 
-use mcomp_client::{Cluster as Client, Options, ServerStatus};
+use mcomp_client::admin::ServerStatus;
+use mcomp_client::{Cluster as Client, Options};
 use mcomp_test_support::scratch::SHM;
 use serde_json::Value;
 use tempfile::TempDir;
@@ -131,7 +132,7 @@ impl Target {
 
     /// The status of the process at the new address, whether it is the server or not.
     pub(crate) fn status(&self) -> Option<ServerStatus> {
-        fixed_client(&self.config).status(self.id).ok()
+        fixed_client(&self.config).admin().status(self.id).ok()
     }
 
     /// The command `mcomp member replace` for this target, with the old mcomp.cfg.

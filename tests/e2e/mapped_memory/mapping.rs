@@ -66,6 +66,7 @@ fn await_pager(cluster: &Cluster, what: &str, is_meant: impl Fn(&PagerReport) ->
     let client = cluster.client();
     wait_until(&format!("a pager {what}"), || {
         client
+            .admin()
             .mappings(0)
             .is_ok_and(|report| report.pagers.iter().any(&is_meant))
     });
@@ -76,7 +77,7 @@ fn await_pager(cluster: &Cluster, what: &str, is_meant: impl Fn(&PagerReport) ->
 fn keep_storing(cluster: &Cluster, program: &mut Program, command: &str) {
     let client = cluster.client();
     let has_store = || {
-        client.mappings(0).is_ok_and(|report| {
+        client.admin().mappings(0).is_ok_and(|report| {
             report
                 .pagers
                 .iter()

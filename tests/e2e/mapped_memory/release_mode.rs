@@ -118,6 +118,7 @@ fn exactly_the_changed_bytes_are_sent() {
     );
     let written = || {
         client
+            .admin()
             .statuses()
             .iter()
             .flatten()

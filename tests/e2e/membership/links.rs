@@ -28,6 +28,7 @@ fn roles(cluster: &Cluster) -> (u32, Vec<u32>) {
     let (client, mut roles) = (cluster.client(), None);
     wait_until("there is a leader", || {
         roles = client
+            .admin()
             .consensus(0)
             .ok()
             .and_then(|report| Some((report.leader?, report.learners)));
@@ -103,10 +104,10 @@ fn lazy_learners_share_a_disk_write_among_allocations() {
     for _ in 0..ALLOCATIONS {
         session.allocate(on(leader, None)).unwrap();
     }
-    let last = client.consensus(leader).unwrap().committed;
+    let last = client.admin().consensus(leader).unwrap().committed;
     for (id, before) in learners.iter().zip(before) {
         wait_until("the learner has all entries", || {
-            client.consensus(*id).unwrap().applied >= last
+            client.admin().consensus(*id).unwrap().applied >= last
         });
         let written = writes(id) - before;
         // The write-ahead log also grows now and then.
@@ -259,6 +260,7 @@ fn learners_report_gone_servers_and_a_lost_leader() {
     let (witness, victim) = (learners[0], learners[1]);
     let problem = |kind| {
         client
+            .admin()
             .status(witness)
             .ok()?
             .problems
@@ -277,13 +279,14 @@ fn learners_report_gone_servers_and_a_lost_leader() {
     cluster.kill_server(leader);
     let has_other_leader = || {
         client
+            .admin()
             .consensus(witness)
             .unwrap()
             .leader
             .is_some_and(|next| next != leader)
     };
     wait_until("the learner follows the next leader", has_other_leader);
-    let voters = client.consensus(witness).unwrap().voters;
+    let voters = client.admin().consensus(witness).unwrap().voters;
     for id in voters
         .into_iter()
         .filter(|id| *id != leader && *id != witness)

@@ -44,6 +44,7 @@ fn stderr_of(output: &std::process::Output) -> String {
 fn await_phase(client: &Client, id: u32, phase: MovePhase) {
     let is_reached = || {
         client
+            .admin()
             .status(id)
             .is_ok_and(|status| status.moving.is_some_and(|moving| moving.phase == phase))
     };
@@ -98,9 +99,10 @@ fn handles_split_arrays_and_waiters_continue() {
         "unwritten blocks stay out: {result}"
     );
     let old = fixed_client(cluster.config_path())
+        .admin()
         .status(1)
         .expect("the source still runs");
-    assert_eq!(old.state, mcomp_client::ServerState::Moved);
+    assert_eq!(old.state, mcomp_client::admin::ServerState::Moved);
     cluster.stop_server(1);
 
     assert!(grid.read_vec(0, grid.size()).expect("a read") == pattern(grid.size(), 1));
@@ -161,8 +163,13 @@ fn an_invitation_changes_nothing_at_the_server() {
     let cluster = setup(1).start_servers();
     let client = cluster.client();
     client.write_at(0, b"kept").expect("a write");
-    let mut list = client.members().expect("a leader");
-    let welcome = client.dedicated(0).expect("a connection").welcome().clone();
+    let mut list = client.admin().members().expect("a leader");
+    let welcome = client
+        .admin()
+        .dedicated(0)
+        .expect("a connection")
+        .welcome()
+        .clone();
     list.position.index += 9;
     list.moving = Some(ServerMove {
         server: 0,
@@ -181,7 +188,9 @@ fn an_invitation_changes_nothing_at_the_server() {
         &invitation,
     );
     cluster.ok(&["alloc", "8"]);
-    assert!(cluster.segment_path(0).exists() && client.status(0).expect("a status").is_ready());
+    assert!(
+        cluster.segment_path(0).exists() && client.admin().status(0).expect("a status").is_ready()
+    );
 }
 
 #[test]
@@ -282,6 +291,7 @@ fn only_the_target_may_copy_the_memory() {
     await_phase(&cluster.client(), 1, MovePhase::Waiting);
     let attempt = cluster
         .client()
+        .admin()
         .members()
         .expect("a leader")
         .moving
@@ -494,6 +504,7 @@ fn a_server_changes_its_address_on_its_own_machine() {
     drop(cluster.start_server_elsewhere(1, &config, &[]));
     wait_until("the record has the new address", || {
         client
+            .admin()
             .members()
             .is_ok_and(|list| list.address(1) == Some(&address))
     });

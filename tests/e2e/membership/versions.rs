@@ -100,7 +100,7 @@ fn a_new_cluster_has_the_version_of_its_release() {
             .contains(&format!("this release runs {}", VersionRange::OWN))
     );
 
-    let denied = cluster.client().session().expect("a session").upgrade(OWN);
+    let denied = cluster.client().admin().upgrade(OWN);
     assert!(
         matches!(
             denied,
@@ -192,12 +192,13 @@ fn a_server_that_has_missed_the_upgrade_stops() {
     let [first, second, third] = [0, 1, 2].map(|id| install_next(&mut cluster, id));
     drop(third);
     wait_until("the others have a leader", || {
-        cluster.client().members().is_ok()
+        cluster.client().admin().members().is_ok()
     });
     cluster.exits(69, &["member", "upgrade"]);
     // A server may also stop just after the command has seen it.
-    let session = admin(&cluster).session().expect("a session");
-    session
+    let client = admin(&cluster);
+    client
+        .admin()
         .upgrade(NEXT.max)
         .expect("all records have the next version");
     assert_rejected(&cluster, 2);
@@ -210,8 +211,10 @@ fn a_server_that_has_missed_the_upgrade_stops() {
         .expect("the log is removed");
     assert_rejected(&cluster, 2);
 
-    let epoch = session.cluster().members().expect("the list").epoch;
-    let added = session.add_server(3, &cluster.address(3), VersionRange::OWN, 1, epoch);
+    let epoch = client.admin().members().expect("the list").epoch;
+    let added = client
+        .admin()
+        .add_server(3, &cluster.address(3), VersionRange::OWN, 1, epoch);
     assert!(
         matches!(
             added,
@@ -222,5 +225,5 @@ fn a_server_that_has_missed_the_upgrade_stops() {
         ),
         "{added:?}"
     );
-    drop((session, first, second));
+    drop((client, first, second));
 }

@@ -102,6 +102,7 @@ fn a_busy_cluster_has_no_problems() {
     let client = cluster.client();
     let problems = || {
         client
+            .admin()
             .statuses()
             .into_iter()
             .flat_map(|status| status.expect("a status").problems)
@@ -140,7 +141,12 @@ fn health_and_ok_to_stop_name_the_reasons() {
         .start_servers();
     let text = |output: std::process::Output| String::from_utf8(output.stdout).expect("text");
     let client = cluster.client();
-    let is_ready = |id| client.status(id).is_ok_and(|status| status.is_ready());
+    let is_ready = |id| {
+        client
+            .admin()
+            .status(id)
+            .is_ok_and(|status| status.is_ready())
+    };
     wait_until("all servers are ready", || (0..3).all(is_ready));
     assert!(text(cluster.exits(0, &["health"])).starts_with("OK: "));
     for id in 0..3 {
@@ -224,7 +230,7 @@ fn servers_know_of_a_snapshot_that_fails_before_its_cut() {
         .with("[snapshot]\nevery = \"off\"")
         .start();
     let client = cluster.client();
-    let problems = |id| client.status(id).expect("a status").problems;
+    let problems = |id| client.admin().status(id).expect("a status").problems;
     wait_until("the cluster has no problems", || {
         problems(0).is_empty() && problems(1).is_empty()
     });

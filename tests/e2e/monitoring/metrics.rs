@@ -234,7 +234,7 @@ fn many_monitors_get_the_changes_of_each_slice() {
     let monitor = || {
         for _ in 0..10 {
             assert_eq!(
-                client.activity(1, 4).expect("a reply").0.changes,
+                client.admin().activity(1, 4).expect("a reply").0.changes,
                 [(1, vec![0, 0, 5, 0])].into()
             );
         }
@@ -244,7 +244,15 @@ fn many_monitors_get_the_changes_of_each_slice() {
             drop(scope.spawn(monitor));
         }
     });
-    let slices = |wanted| client.activity(0, wanted).expect("a reply").0.changes[&0].len();
+    let slices = |wanted| {
+        client
+            .admin()
+            .activity(0, wanted)
+            .expect("a reply")
+            .0
+            .changes[&0]
+            .len()
+    };
     assert_eq!([0, 3, u32::MAX].map(slices), [0, 3, 16]);
 }
 

@@ -100,7 +100,7 @@ fn allocations_are_found_by_mouse_and_by_keys() {
     let mapping = client.map("grid").expect("a mapping");
     browser.wait_for_text(
         "#panel",
-        &client.mappings(0).expect("a report").mappings[0].machine,
+        &client.admin().mappings(0).expect("a report").mappings[0].machine,
     );
     browser.wait("$('canvas + canvas').getContext('2d').getImageData(200, 0, 1, 1).data[3] > 0");
     drop(mapping);

@@ -285,8 +285,9 @@ fn lost_replicas() {
     let client = cluster.client();
     let is_lost = |id| {
         client
+            .admin()
             .status(id)
-            .is_ok_and(|status| status.state == mcomp_client::ServerState::MemoryLost)
+            .is_ok_and(|status| status.state == mcomp_client::admin::ServerState::MemoryLost)
     };
     wait_until("all servers know of the loss", || (0..3).all(is_lost));
     run(&remedy(&cluster, "memory_lost", "")[0]);

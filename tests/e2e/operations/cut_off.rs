@@ -36,7 +36,11 @@ fn a_wrong_secret_is_rejected_and_reported() {
     let cluster = Setup::new(1, "64KiB").secret(&good).start_servers();
     let client = cluster.remote_client();
     let is_reported = || {
-        let problems = client.status(0).expect("the old keys work").problems;
+        let problems = client
+            .admin()
+            .status(0)
+            .expect("the old keys work")
+            .problems;
         problems
             .iter()
             .any(|problem| problem.kind == ProblemKind::ReloadRejected)
@@ -120,7 +124,7 @@ fn a_reload_repairs_a_server_with_another_secret() {
     wait_for_log(&cluster, "server", 1, "has another secret than this server");
     let client = cluster.remote_client();
     wait_until("a problem names the cause", || {
-        let problems = client.status(0).expect("a status").problems;
+        let problems = client.admin().status(0).expect("a status").problems;
         problems
             .iter()
             .any(|problem| problem.text.contains("server 1 has another secret"))
@@ -213,5 +217,5 @@ fn a_failed_start_returns_to_the_keys_from_before() {
     edit(&cluster, "mcomp.secret", "moved.secret");
     edit(&cluster, "'ops'", "'nowhere/ops'");
     assert_has(&reload(&cluster, "server", 0), "reload rejected");
-    wait_until("the server runs again", || client.status(0).is_ok());
+    wait_until("the server runs again", || client.admin().status(0).is_ok());
 }

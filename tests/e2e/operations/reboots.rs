@@ -116,7 +116,7 @@ fn comes_back(n: u32, replicas: u32, lost: &[u32]) -> (Cluster, Vec<u8>) {
     // The second restore of the same snapshot needs another epoch than the first.
     for count in 1..=2 {
         let old = cluster.remote_client();
-        let epoch = old.status(0).expect("a status").restore_epoch;
+        let epoch = old.admin().status(0).expect("a status").restore_epoch;
         // Each write raises the ballots of the replicas that survive.
         for byte in 0..3 {
             old.fill(0, data.len() as u64, byte).expect("a write");
@@ -126,7 +126,7 @@ fn comes_back(n: u32, replicas: u32, lost: &[u32]) -> (Cluster, Vec<u8>) {
         old.write_at(0, b"stale")
             .expect_err("it knows memory that is gone");
         let client = cluster.client();
-        assert!(client.status(0).expect("a status").restore_epoch > epoch);
+        assert!(client.admin().status(0).expect("a status").restore_epoch > epoch);
         assert!(
             client.read_vec(0, data.len() as u64).expect("a read") == data,
             "other bytes"

@@ -394,9 +394,10 @@ fn the_next_master_completes_an_automatic_restore() {
     };
     let master = Client::with_options(options).expect("a client");
     master
+        .admin()
         .record(SnapshotEvent::Recovering(true))
         .expect("a record");
-    let mut link = master.dedicated(0).expect("a connection");
+    let mut link = master.admin().dedicated(0).expect("a connection");
     link.call::<_, ()>(
         Kind::RestoreBegin,
         &RestoreBegin {

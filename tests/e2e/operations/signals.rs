@@ -51,7 +51,7 @@ fn a_reload_applies_what_can_change_and_names_the_rest() {
         &reload(&cluster, "server", 0),
         "applied: limits.max_connections; needs a restart: cluster.k",
     );
-    let status = client.status(0).expect("a status");
+    let status = client.admin().status(0).expect("a status");
     assert_eq!(
         (status.max_connections, status.k, status.pid),
         (60, 64 << 10, cluster.server_pid(0))
@@ -63,7 +63,7 @@ fn a_reload_applies_what_can_change_and_names_the_rest() {
         "applied: trace.log_level; needs a restart: cluster.k",
     );
     assert_eq!(
-        client.status(0).expect("a status").incarnation,
+        client.admin().status(0).expect("a status").incarnation,
         status.incarnation
     );
 
@@ -166,7 +166,7 @@ fn keys_change_while_clients_write() {
         let thief = thief.expect("a client");
         while_clients_write(&mut cluster, |cluster| {
             for step in ["rotate", "retire"] {
-                thief.status(0).expect("the old key is valid");
+                thief.admin().status(0).expect("the old key is valid");
                 cluster.ok(&["secret", step]);
                 for id in 0..n {
                     assert_has(&reload(cluster, "server", id), "applied: secret;");
@@ -176,6 +176,7 @@ fn keys_change_while_clients_write() {
         });
         assert_eq!(
             thief
+                .admin()
                 .status(0)
                 .expect_err("its connection was closed")
                 .kind(),
@@ -194,7 +195,7 @@ fn encryption_is_switched_while_clients_write() {
             let [old, new] = [!encrypt, encrypt].map(|value| format!("encrypt = {value}"));
             edit(cluster, &old, &new);
             assert_has(&reload(cluster, "server", 0), "applied: security.encrypt;");
-            let status = cluster.client().status(0).expect("a status");
+            let status = cluster.client().admin().status(0).expect("a status");
             assert_eq!(status.allows_plaintext, !encrypt);
         }
     });

@@ -228,8 +228,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "client",
-        "health | records | error handle lock | layout options | transport | cluster | dedicated \
-         members metadata ops place placement replicated status | mapping",
+        "health | records | error handle lock | layout options | transport | cluster | \
+         members metadata ops place placement replicated | mapping | admin",
     ),
     (
         "snapshot",

@@ -136,7 +136,7 @@ fn free(session: &Session, allocation: &Allocation) {
 
 /// Allocates at server 0 without AWAIT, like a client that is still in its call.
 fn allocate_without_await(cluster: &Cluster, spec: AllocationSpec) {
-    let mut connection = cluster.client().dedicated(0).expect("a connection");
+    let mut connection = cluster.client().admin().dedicated(0).expect("a connection");
     let mut execute = |request: CommandRequest| {
         let mut reply = None;
         wait_until("the metadata has a leader", || {
@@ -425,7 +425,7 @@ fn leader(cluster: &Cluster) -> u32 {
     let client = cluster.client();
     let mut leader = None;
     wait_until("the metadata has a leader", || {
-        leader = client.consensus(0).expect("a report").leader;
+        leader = client.admin().consensus(0).expect("a report").leader;
         leader.is_some()
     });
     leader.expect("a leader")

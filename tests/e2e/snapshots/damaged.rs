@@ -28,11 +28,12 @@ type Sum = [u8; 32];
 #[derive(PartialEq)]
 struct ClusterState {
     image: Vec<u8>,
-    epochs: Vec<(mcomp_client::ServerState, u64)>,
+    epochs: Vec<(mcomp_client::admin::ServerState, u64)>,
 }
 
 fn cluster_state(client: &Client) -> ClusterState {
     let statuses = client
+        .admin()
         .statuses()
         .into_iter()
         .map(|status| status.expect("every server answers"));
@@ -520,6 +521,7 @@ fn a_snapshot_process_killed_while_it_copies_is_named() {
     snapshot(&cluster, false);
     let aborted = |client: &Client| {
         client
+            .admin()
             .status(0)
             .expect("a status")
             .counters

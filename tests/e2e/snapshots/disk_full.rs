@@ -52,7 +52,7 @@ fn check_failure(cluster: &Cluster, folder: &Path, words: &[&str]) {
         client.read_vec(NOISE_LEN as u64, 20).expect("a read"),
         b"the servers serve on"
     );
-    let counters = client.status(0).expect("a status").counters;
+    let counters = client.admin().status(0).expect("a status").counters;
     assert!(
         counters.snapshot.aborted <= 1,
         "the same failure is not tried over and over: {counters:?}"
@@ -112,19 +112,19 @@ fn the_file_size_limit_fails_a_snapshot_not_the_process() {
 #[test]
 fn a_server_reports_that_its_log_cannot_grow() {
     let cluster = Setup::new(1, "64KiB").start_servers();
-    let state = || cluster.client().status(0).expect("it serves").state;
+    let state = || cluster.client().admin().status(0).expect("it serves").state;
     cluster.ok(&["alloc", "8"]);
-    assert_eq!(state(), mcomp_client::ServerState::Serving);
+    assert_eq!(state(), mcomp_client::admin::ServerState::Serving);
     limit_file_size(cluster.server_pid(0), Some(0));
     cluster.exits(2, &["--timeout", "1s", "alloc", "8"]);
-    assert_eq!(state(), mcomp_client::ServerState::ServingWithoutLog);
+    assert_eq!(state(), mcomp_client::admin::ServerState::ServingWithoutLog);
     cluster
         .client()
         .write_at(0, b"served")
         .expect("the memory is there");
     limit_file_size(cluster.server_pid(0), getrlimit(Resource::Fsize).current);
     wait_until("the log is written again", || {
-        state() == mcomp_client::ServerState::Serving
+        state() == mcomp_client::admin::ServerState::Serving
     });
     cluster.ok(&["alloc", "8"]);
 }

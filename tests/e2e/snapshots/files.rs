@@ -149,6 +149,7 @@ fn whole(cluster: &Cluster) -> Vec<u8> {
 fn contents_and_epochs(cluster: &Cluster) -> (Vec<u8>, Vec<u64>) {
     let epochs = cluster
         .client()
+        .admin()
         .statuses()
         .into_iter()
         .map(|status| status.expect("a status").restore_epoch);

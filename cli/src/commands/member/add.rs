@@ -2,8 +2,9 @@
 
 use std::time::{Duration, Instant};
 
+use mcomp_client::admin::{ServerState, ServerStatus};
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, Options, ServerState, ServerStatus, Space};
+use mcomp_client::{Cluster, Error, Options, Space};
 use mcomp_config::{Config, HostPort, format_size};
 use serde_json::json;
 
@@ -28,7 +29,7 @@ pub(super) fn add(globals: &Globals, address: &HostPort, no_wait: bool) -> anyho
         check_serving(&cluster, &report, 0..id, "blocks move between them")?;
         let versions = check_new(&config, &report, id, address)?.versions;
         check_same_cluster(&cluster, &connect_to_new_server(&config, id, address)?, id)?;
-        cluster.session()?.add_server(
+        cluster.admin().add_server(
             id,
             address.as_str(),
             versions,
@@ -124,9 +125,9 @@ pub(super) fn check_new(
     let deadline = Instant::now() + RENEWAL_TIMEOUT;
     let mut was_old = false;
     let error = loop {
-        let error = match newcomer.dedicated(id) {
+        let error = match newcomer.admin().dedicated(id) {
             Ok(connection) if !has_old_memory(connection.welcome().segment) => {
-                return Ok(newcomer.status(id)?);
+                return Ok(newcomer.admin().status(id)?);
             }
             Ok(_) => "it still has the memory from before its removal, which `mcomp purge` deletes"
                 .to_owned(),
@@ -152,7 +153,7 @@ pub(super) fn check_new(
 pub(super) fn members_of(cluster: &Cluster) -> Result<MembersReport, Error> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
-        match cluster.members() {
+        match cluster.admin().members() {
             Err(Error::Unavailable { .. } | Error::Timeout { .. } | Error::Busy { .. })
                 if Instant::now() < deadline =>
             {
@@ -177,7 +178,7 @@ fn wait(globals: &Globals, cluster: &Cluster, id: u32, address: &HostPort) -> an
             );
             return Err(CliError::new(Exit::TRY_AGAIN, "given_up", text).into());
         }
-        let statuses = cluster.statuses();
+        let statuses = cluster.admin().statuses();
         // Being ready isn't enough. A lagging server can be ready with the cluster size of an
         // earlier step, and still has to restart once more.
         let has_grown = |status: &ServerStatus| status.is_ready() && status.cluster_size.n > id;

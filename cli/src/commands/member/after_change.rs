@@ -37,14 +37,18 @@ fn check(globals: &Globals, is_done: bool) -> anyhow::Result<()> {
     let deadline = Instant::now() + DESCRIBE_TIMEOUT;
     while is_done && !report.servers.iter().all(is_described) && Instant::now() < deadline {
         std::thread::sleep(POLL_INTERVAL / 4);
-        report = cluster.members()?;
+        report = cluster.admin().members()?;
     }
     if let Some(warning) = zone_warning(&future_topology(&config, &report)) {
         globals.note(warning);
     }
     if report.servers.iter().all(is_described) {
-        cluster.renew_servers()?;
-        super::new_host::update_list(globals, &config, &cluster.config_with_servers(&config))?;
+        cluster.admin().renew_servers()?;
+        super::new_host::update_list(
+            globals,
+            &config,
+            &cluster.admin().config_with_servers(&config),
+        )?;
     }
     Ok(())
 }

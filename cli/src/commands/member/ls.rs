@@ -1,8 +1,9 @@
 //! `mcomp member ls`: lists each server's membership record and current state. It works even when
 //! the metadata has no Raft leader.
 
+use mcomp_client::admin::ServerStatus;
 use mcomp_client::meta::{ConsensusReport, Member, MembersReport};
-use mcomp_client::{Cluster, Error, ServerStatus};
+use mcomp_client::{Cluster, Error};
 use mcomp_wire::printable;
 use mcomp_wire::versions::VersionRange;
 use serde_json::{Value, json};
@@ -27,17 +28,17 @@ const HEADERS: [&str; 9] = [
 pub(super) fn ls(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let cluster = globals.cluster_of(&config)?;
-    let statuses = cluster.statuses();
+    let statuses = cluster.admin().statuses();
     let consensus = request_consensus(&cluster, &statuses);
     let has_leader = consensus
         .as_ref()
         .is_some_and(|consensus| consensus.leader.is_some());
     // Without a leader, fall back to the list that the servers have locally. We also do so if the
     // query fails, because the leader may have died since we saw it.
-    let report = if has_leader && let Ok(report) = cluster.members() {
+    let report = if has_leader && let Ok(report) = cluster.admin().members() {
         report
     } else {
-        cluster.renew_servers()?
+        cluster.admin().renew_servers()?
     };
     let row = |server: u32| Row {
         server,
@@ -78,7 +79,7 @@ fn request_consensus(
     statuses: &[Result<ServerStatus, Error>],
 ) -> Option<ConsensusReport> {
     let ask = |server: u32| match statuses.get(server as usize)? {
-        Ok(_) => cluster.consensus(server).ok(),
+        Ok(_) => cluster.admin().consensus(server).ok(),
         Err(_) => None,
     };
     let first = (0..statuses.len() as u32)

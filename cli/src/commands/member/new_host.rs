@@ -48,7 +48,7 @@ pub(super) fn prepare_addition(
         return Ok(());
     };
     let (cluster, report) = connect(&config)?;
-    let current = cluster.config_with_servers(&config);
+    let current = cluster.admin().config_with_servers(&config);
     let id = report.shape.n;
     let is_adding = report.shape.step > 0 && report.members.contains_key(&id);
     let runs = || check_new(&config, &report, id, new.address);
@@ -91,7 +91,7 @@ pub(super) fn prepare_move(
     let Some(maker) = maker(&config, new)? else {
         return Ok(false);
     };
-    let current = connect(&config)?.0.config_with_servers(&config);
+    let current = connect(&config)?.0.admin().config_with_servers(&config);
     let is_new = id < current.n() && !has_address(&current, new.address);
     if is_new {
         write_bundle(globals, &maker, &config, &current, id, new)?;

@@ -4,8 +4,9 @@
 //! `crates/meta/src/removal.rs`). It is therefore safe to interrupt, and running it again just
 //! resumes waiting.
 
+use mcomp_client::admin::{ServerState, ServerStatus};
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, ServerState, ServerStatus};
+use mcomp_client::{Cluster, Error};
 use mcomp_config::format_size;
 use serde_json::json;
 
@@ -25,7 +26,7 @@ pub(super) fn remove(
 ) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let (cluster, report) = connect(&config)?;
-    let statuses = cluster.statuses();
+    let statuses = cluster.admin().statuses();
     let id = id
         .or_else(|| unfinished_removal(&report, &statuses))
         .unwrap_or(report.shape.servers() - 1);
@@ -36,7 +37,7 @@ pub(super) fn remove(
         }
         if discard || report.open_removal().is_none_or(|check| check.server != id) {
             cluster
-                .session()?
+                .admin()
                 .remove_server(id, config.replicas(), discard, report.epoch)?;
         }
         in_time = await_check(globals, &cluster, id)?;
@@ -135,7 +136,7 @@ fn check_servers(
     if replicas > 1 {
         return check_serving(cluster, report, 0..last, "blocks move between them");
     }
-    let Some(problem) = problem_of(report, Some(&cluster.status(last))) else {
+    let Some(problem) = problem_of(report, Some(&cluster.admin().status(last))) else {
         return Ok(());
     };
     if discard {
@@ -222,7 +223,7 @@ fn blocker(
     };
     let mut statuses = awaited
         .iter()
-        .map(|server| (*server, cluster.status(*server).ok()));
+        .map(|server| (*server, cluster.admin().status(*server).ok()));
     let busy = statuses.find(|(_, status)| !status.as_ref().is_some_and(is_done));
     let busy = busy.map(|(server, status)| {
         let fraction = rebuilt_fraction(status.as_ref());

@@ -9,8 +9,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mcomp_client::admin::ServerState;
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, Options, Role, ServerState};
+use mcomp_client::{Cluster, Error, Options, Role};
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::ClusterStatus;
 use mcomp_wire::moves::{MovePhase, MoveProgress};
@@ -46,7 +47,7 @@ pub(super) fn replace(
     let address = args.address.as_str();
     let listed = globals.config()?;
     let (cluster, report) = connect(&listed)?;
-    let config = cluster.config_with_servers(&listed);
+    let config = cluster.admin().config_with_servers(&listed);
     config.server(id)?;
     if let Some(other) =
         (0..config.n()).find(|other| *other != id && report.address(*other) == Some(address))
@@ -81,7 +82,7 @@ fn cancel(cluster: &Cluster, report: &MembersReport, id: u32) -> Result<(), Erro
     if let Some(moving) = &report.moving
         && moving.server == id
     {
-        cluster.cancel_move(moving.server, moving.attempt)?;
+        cluster.admin().cancel_move(moving.server, moving.attempt)?;
     }
     Ok(())
 }
@@ -89,16 +90,18 @@ fn cancel(cluster: &Cluster, report: &MembersReport, id: u32) -> Result<(), Erro
 /// Tries to cancel the move of server `id` to `address`. Returns a message that says whether the
 /// move was cancelled or had already happened.
 fn cancel_move_to(cluster: &Cluster, id: u32, address: &str) -> Result<String, Error> {
-    let report = cluster.members()?;
+    let report = cluster.admin().members()?;
     if report.target_address(id) == Some(address) {
         cancel(cluster, &report, id)?;
     }
-    Ok(match cluster.members()?.address(id).unwrap_or_default() {
-        current if current == address => {
-            format!("server {id} is already at {address}: see `mcomp member ls`")
-        }
-        current => format!("the move is cancelled: server {id} stays at {current}"),
-    })
+    Ok(
+        match cluster.admin().members()?.address(id).unwrap_or_default() {
+            current if current == address => {
+                format!("server {id} is already at {address}: see `mcomp member ls`")
+            }
+            current => format!("the move is cancelled: server {id} stays at {current}"),
+        },
+    )
 }
 
 /// Announces one server move and follows its progress.
@@ -167,7 +170,7 @@ impl<'a> MoveWatcher<'a> {
             return Ok(());
         }
         if self.has_replicas {
-            let others = (0..self.cluster.server_count()).filter(|other| *other != id);
+            let others = (0..self.cluster.admin().server_count()).filter(|other| *other != id);
             return Ok(check_serving(
                 &self.cluster,
                 report,
@@ -175,7 +178,7 @@ impl<'a> MoveWatcher<'a> {
                 &format!("they rebuild the memory of server {id}"),
             )?);
         }
-        let status = self.cluster.status(id).ok();
+        let status = self.cluster.admin().status(id).ok();
         let has_memory = matches!(
             status.as_ref().map(|status| &status.state),
             Some(ServerState::Serving | ServerState::ServingWithoutLog | ServerState::Moving)
@@ -204,7 +207,7 @@ impl<'a> MoveWatcher<'a> {
         let id = self.args.id;
         let address = self.args.address.as_str();
         let announcing = self.announcing.lock();
-        self.cluster.session()?.move_server(id, Some(address))?;
+        self.cluster.admin().move_server(id, Some(address))?;
         drop(announcing);
         self.is_announced = true;
         if !has_bundle {
@@ -223,6 +226,7 @@ impl<'a> MoveWatcher<'a> {
         } else if !self.has_replicas {
             let mappings = self
                 .cluster
+                .admin()
                 .mappings(id)
                 .map(|report| report.mappings)
                 .unwrap_or_default();
@@ -244,7 +248,7 @@ impl<'a> MoveWatcher<'a> {
         let mut bar = progress::fraction_bar(self.globals);
         let mut timer = StallTimer::new(self.globals);
         loop {
-            let state = match self.cluster.members() {
+            let state = match self.cluster.admin().members() {
                 Ok(report) => self.check_progress(&report)?,
                 Err(Error::Unavailable(_) | Error::Busy(_) | Error::Timeout(_)) => {
                     Some(("waiting for a leader of the metadata".to_owned(), 0.0))
@@ -310,7 +314,7 @@ impl<'a> MoveWatcher<'a> {
         if moving.target.disk.is_none() {
             self.note_rejected_target();
         } else if self.args.discard {
-            self.cluster.discard_source(id, moving.attempt)?;
+            self.cluster.admin().discard_source(id, moving.attempt)?;
         }
         let copy = if self.has_replicas || self.args.discard {
             None
@@ -325,10 +329,10 @@ impl<'a> MoveWatcher<'a> {
     /// expected there.
     fn note_rejected_target(&mut self) {
         let id = self.args.id;
-        let reason = match self.target.status(id) {
+        let reason = match self.target.admin().status(id) {
             Err(Error::Unavailable(_) | Error::Timeout(_) | Error::Busy(_)) => None,
             Err(error) => Some(error.to_string()),
-            Ok(_) if self.cluster.server_count() == 1 => None,
+            Ok(_) if self.cluster.admin().server_count() == 1 => None,
             Ok(_) => check_same_cluster(&self.cluster, &self.target, id)
                 .err()
                 .map(|error| error.to_string()),
@@ -344,6 +348,7 @@ impl<'a> MoveWatcher<'a> {
         let id = self.args.id;
         let progress_at = |cluster: &Cluster| {
             cluster
+                .admin()
                 .status(id)
                 .ok()?
                 .moving
@@ -383,7 +388,7 @@ impl<'a> MoveWatcher<'a> {
             return Ok(());
         }
         let id = self.args.id;
-        let current = self.cluster.address(self.args.id);
+        let current = self.cluster.admin().address(self.args.id);
         let text = format!(
             "server {id} has not moved, because {}: the move continues when the mapping ends, and \
              `mcomp member replace {id} {current}` cancels it",
@@ -396,7 +401,7 @@ impl<'a> MoveWatcher<'a> {
     /// if there is nothing left to wait for.
     fn after_switch(&mut self, report: &MembersReport) -> Option<MoveState> {
         let id = self.args.id;
-        let status = self.cluster.status(id).ok();
+        let status = self.cluster.admin().status(id).ok();
         let server_state = status.as_ref().map(|status| &status.state);
         if server_state == Some(&ServerState::MemoryLost) && !self.has_replicas {
             self.note(format!(
@@ -414,12 +419,17 @@ impl<'a> MoveWatcher<'a> {
             return None;
         }
         if has_left
-            && let Ok(consensus) = self.cluster.consensus(id)
+            && let Ok(consensus) = self.cluster.admin().consensus(id)
             && consensus.is_ready
         {
             return None;
         }
-        let first_down = self.cluster.statuses().iter().position(Result::is_err);
+        let first_down = self
+            .cluster
+            .admin()
+            .statuses()
+            .iter()
+            .position(Result::is_err);
         if let Some(down) = first_down
             && down != id as usize
         {
@@ -438,12 +448,12 @@ impl<'a> MoveWatcher<'a> {
     fn print(&self, is_in_time: bool) -> anyhow::Result<()> {
         let id = self.args.id;
         let address = self.args.address.as_str();
-        let report = self.cluster.renew_servers()?;
+        let report = self.cluster.admin().renew_servers()?;
         let epoch = report.epoch;
         let incarnation = report.members.get(&id).map(|member| member.incarnation);
         let done = is_in_time && report.address(id) == Some(address);
         let moving = if done && self.is_announced {
-            self.cluster.status(id).ok()
+            self.cluster.admin().status(id).ok()
         } else {
             None
         };

@@ -17,7 +17,7 @@ pub(super) fn upgrade(globals: &Globals) -> anyhow::Result<Exit> {
     if has_newer_server(&cluster, &report) {
         check_all_reply(&cluster, &report)?;
         version += 1;
-        cluster.session()?.upgrade(version)?;
+        cluster.admin().upgrade(version)?;
     }
     if globals.json {
         output::json(&json!({ "outcome": "ok", "version": version, "previous": previous }))?;
@@ -39,6 +39,7 @@ fn has_newer_server(cluster: &Cluster, report: &MembersReport) -> bool {
         .processes()
         .filter_map(|(_, _, record)| record.versions);
     let running = cluster
+        .admin()
         .statuses()
         .into_iter()
         .flatten()
@@ -51,7 +52,7 @@ fn has_newer_server(cluster: &Cluster, report: &MembersReport) -> bool {
 /// Fails unless every server is reachable and runs the release that its membership record shows. A
 /// server that is down might be in the middle of a rollback to the old release.
 fn check_all_reply(cluster: &Cluster, report: &MembersReport) -> anyhow::Result<()> {
-    for (status, record) in cluster.statuses().into_iter().zip(&report.servers) {
+    for (status, record) in cluster.admin().statuses().into_iter().zip(&report.servers) {
         let status = status?;
         if record.versions != Some(status.versions) {
             let text = format!(

@@ -23,11 +23,17 @@ fn with_results(setup: Setup) -> Cluster {
     cluster.wait_until_serving();
     cluster.ok(&["alloc", "100", "--name", "results"]);
     cluster.ok(&["write", "results", "precious"]);
-    let index = cluster.client().consensus(0).expect("a report").applied;
+    let index = cluster
+        .client()
+        .admin()
+        .consensus(0)
+        .expect("a report")
+        .applied;
     let client = cluster.client();
     wait_until("all have it", || {
         (0..cluster.n).all(|id| {
             client
+                .admin()
                 .consensus(id)
                 .is_ok_and(|report| report.applied >= index)
         })
@@ -45,7 +51,7 @@ fn lose_disk(cluster: &mut Cluster, id: u32) {
 }
 
 fn list(cluster: &Cluster) -> MembersReport {
-    cluster.client().members().expect("a leader")
+    cluster.client().admin().members().expect("a leader")
 }
 
 fn wait_for_remedy(cluster: &Cluster) {
@@ -81,7 +87,7 @@ fn a_disk_is_lost_while_an_added_server_gets_the_log() {
         cluster.start_server(id);
     }
     assert_works(&cluster);
-    let report = cluster.client().consensus(0).expect("a report");
+    let report = cluster.client().admin().consensus(0).expect("a report");
     assert_eq!(
         (report.voters.len(), report.learners.len()),
         (3, 1),
@@ -265,6 +271,7 @@ fn no_server_may_stop_before_all_have_stored_the_voters() {
     let client = cluster.client();
     let has_rejoined = || {
         client
+            .admin()
             .consensus(3)
             .is_ok_and(|report| report.voters.len() == 5 && report.leader.is_some())
     };

@@ -27,6 +27,7 @@ pub(super) fn min_duration() -> Duration {
 pub(super) fn leader_of(client: &Client, servers: &[u32]) -> Option<(u32, u64)> {
     let mut reports = servers.iter().map(|id| {
         client
+            .admin()
             .consensus(*id)
             .ok()
             .map(|report| (report.leader, report.term))
@@ -171,7 +172,7 @@ fn a_new_cluster_survives_the_death_of_its_first_leader() {
         let client = cluster.client();
         let mut leader = None;
         wait_until("there is a leader", || {
-            leader = (0..3).find_map(|id| client.consensus(id).ok()?.leader);
+            leader = (0..3).find_map(|id| client.admin().consensus(id).ok()?.leader);
             leader.is_some()
         });
         cluster.kill_server(leader.expect("it was waited for"));

@@ -165,7 +165,7 @@ fn a_lease_ends_on_time_in_an_idle_cluster() {
     session.close().expect("it lived");
     // Each server reports its own applied index, so these requests cause no messages between
     // servers. The leader has seen the session's end; the lease's end is the next entry.
-    let applied = |id| client.consensus(id).expect("a report").applied;
+    let applied = |id| client.admin().consensus(id).expect("a report").applied;
     let done = applied(0).max(applied(1));
     wait_until("the servers have ended the lease", || applied(0) > done);
     let took = begun.elapsed();
@@ -476,5 +476,5 @@ fn a_transfer_to_an_ended_session_leaves_the_own_session_alive() {
         .expect_err("there is no such session");
     assert!(!session.is_lost());
     session.close().expect("it is open");
-    assert_eq!(client.sessions().expect("a list"), []);
+    assert_eq!(client.admin().sessions().expect("a list"), []);
 }

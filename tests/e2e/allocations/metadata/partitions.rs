@@ -123,6 +123,7 @@ fn sides_without_a_majority_have_no_leader_and_commit_nothing() {
         let no_leader = || {
             (0..4).all(|id| {
                 client
+                    .admin()
                     .consensus(id)
                     .is_ok_and(|report| report.leader.is_none())
             })
@@ -137,6 +138,7 @@ fn sides_without_a_majority_have_no_leader_and_commit_nothing() {
         while begun.elapsed() < min_duration() {
             for id in 0..4 {
                 let report = client
+                    .admin()
                     .consensus(id)
                     .expect("a server that is there answers");
                 assert_eq!(
@@ -184,7 +186,7 @@ fn check_three_continue(part: impl Fn(&Cluster, u32)) {
         second != first && second_term > first_term,
         "{second} in {second_term}, {first} in {first_term}"
     );
-    let leads = || client.consensus(first).expect("it answers").leader == Some(first);
+    let leads = || client.admin().consensus(first).expect("it answers").leader == Some(first);
     wait_until("the old leader steps down", || !leads());
     check_that_nothing_commits(&alone);
     let during = together

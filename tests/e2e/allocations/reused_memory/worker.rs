@@ -348,7 +348,7 @@ impl Worker {
             return Err(error.into());
         }
         let opened = array.allocation();
-        match self.client.peek_allocation_at(opened.addr)? {
+        match self.client.admin().peek_allocation_at(opened.addr)? {
             Some(present) if present.generation == opened.generation => Err(Violation::WrongError(
                 format!("{present:?} exists, and is rejected: {error}"),
             )

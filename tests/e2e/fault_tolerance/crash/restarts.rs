@@ -99,7 +99,12 @@ fn restart_under_load(cluster: &mut Cluster, restarts: u64, mut restart: impl Fn
     for (writer, progress) in (0..).zip(&progress) {
         check_written(cluster, writer, progress);
     }
-    let counters = cluster.client().status(0).expect("a status").counters;
+    let counters = cluster
+        .client()
+        .admin()
+        .status(0)
+        .expect("a status")
+        .counters;
     assert_eq!(
         (counters.torn_blocks, counters.repaired_blocks),
         (0, 0),

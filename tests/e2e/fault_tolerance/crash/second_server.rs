@@ -28,7 +28,11 @@ fn a_second_server_fails_and_names_the_running_one() {
             "{message}"
         );
         assert!(message.contains(&format!("`kill {pid}`")), "{message}");
-        let status = cluster.client().status(id).expect("it serves as before");
+        let status = cluster
+            .client()
+            .admin()
+            .status(id)
+            .expect("it serves as before");
         assert_eq!((status.pid, status.incarnation), (pid, before));
     }
     assert!(
@@ -82,7 +86,11 @@ fn a_frozen_server_is_named_and_keeps_running() {
         whole(&cluster.remote_client()) == noise,
         "it serves as before"
     );
-    let status = cluster.client().status(1).expect("it serves as before");
+    let status = cluster
+        .client()
+        .admin()
+        .status(1)
+        .expect("it serves as before");
     assert_eq!((status.pid, status.incarnation), (pid, before));
 }
 

@@ -251,7 +251,12 @@ fn torture(mut cluster: Cluster, kills: u64) -> TortureResult {
             let victim = random.u32(..SERVERS);
             cluster.kill_server(victim);
             cluster.start_server(victim);
-            let counters = cluster.client().status(victim).expect("a status").counters;
+            let counters = cluster
+                .client()
+                .admin()
+                .status(victim)
+                .expect("a status")
+                .counters;
             result.repaired += counters.repaired_blocks;
             result.kills += 1;
         }

@@ -385,11 +385,15 @@ fn lose_log(cluster: &mut Cluster, client: &mcomp_client::Cluster, victim: u32) 
     fs::remove_file(log).expect("it had a log");
     cluster.start_server(victim);
     wait_until("the next server may lose its log", || {
-        let is_ready = client.consensus(victim).is_ok_and(|report| report.is_ready);
+        let is_ready = client
+            .admin()
+            .consensus(victim)
+            .is_ok_and(|report| report.is_ready);
         is_ready
             && client
+                .admin()
                 .status(victim)
-                .is_ok_and(|status| status.state == mcomp_client::ServerState::Serving)
+                .is_ok_and(|status| status.state == mcomp_client::admin::ServerState::Serving)
     });
 }
 
@@ -433,7 +437,7 @@ fn a_server_that_never_joined_can_be_replaced() {
     // To join, it needs the log from the others, which are restarting. It may have been faster.
     let mut members = None;
     wait_until("the others have restarted", || {
-        members = cluster.client().members().ok();
+        members = cluster.client().admin().members().ok();
         members.is_some()
     });
     let has_joined = members.is_some_and(|members| members.members.contains_key(&id));

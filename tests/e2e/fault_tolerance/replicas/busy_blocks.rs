@@ -81,7 +81,7 @@ fn a_frozen_server_delays_one_call() {
     assert_eq!(delayed, 1);
     cluster.signal_server(0, Signal::CONT);
     let writes = || {
-        client.statuses()[0].as_ref().map_or(0, |status| {
+        client.admin().statuses()[0].as_ref().map_or(0, |status| {
             status.counters.ops.get("write").copied().unwrap_or(0)
         })
     };

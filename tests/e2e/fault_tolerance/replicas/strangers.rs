@@ -16,7 +16,7 @@ fn lose_server_0(cluster: &mut Cluster) -> Vec<Client> {
     cluster.wait_until_serving();
     let clients: Vec<Client> = (0..4).map(|_| cluster.remote_client()).collect();
     for client in &clients {
-        client.renew_servers().expect("three of three");
+        client.admin().renew_servers().expect("three of three");
     }
     let size = clients[0].size();
     clients[0].fill(0, size, 1).expect("three of three");
@@ -99,8 +99,8 @@ fn a_server_of_an_earlier_cluster_is_avoided() {
 
     // A new client that happens to reach the stranger first must not blame the other servers.
     let client = cluster.remote_client();
-    client.status(0).expect("the stranger replies");
-    let statuses = client.statuses();
+    client.admin().status(0).expect("the stranger replies");
+    let statuses = client.admin().statuses();
     let errors: Vec<_> = statuses.into_iter().map(Result::err).collect();
     assert!(
         matches!(errors[..], [Some(Error::WrongCluster(_)), None, None]),

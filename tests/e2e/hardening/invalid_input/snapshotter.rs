@@ -7,6 +7,7 @@ use super::*;
 fn collect_of(cluster: &Cluster, level: i32) -> SnapshotCollect {
     let segment = cluster
         .client()
+        .admin()
         .dedicated(0)
         .expect("a connection")
         .welcome()

@@ -62,7 +62,7 @@ fn a_thousand_connections_are_served_at_the_same_time() {
     drop(peers);
     let client = cluster.client();
     wait_until("all peers have disconnected", || {
-        client.status(0).expect("a status").connections <= 2
+        client.admin().status(0).expect("a status").connections <= 2
     });
 }
 

@@ -66,7 +66,7 @@ fn many_slow_peers_are_closed_without_affecting_others() {
     during_valid_requests(&cluster, |client| {
         let before = (
             cluster.resident_bytes_of_server(0),
-            client.status(0).expect("a status").connections,
+            client.admin().status(0).expect("a status").connections,
         );
         let mut non_reading: Vec<Peer> = (0..non_reading)
             .map(|at| {
@@ -98,14 +98,14 @@ fn many_slow_peers_are_closed_without_affecting_others() {
             ("write_timeout", non_reading.len()),
         ];
         wait_until("all are counted, each under its cause", || {
-            let status = client.status(0).expect("a status");
+            let status = client.admin().status(0).expect("a status");
             expected
                 .iter()
                 .all(|&(cause, count)| rejections(&status, cause) == count as u64)
         });
         // The good client has two threads, and may have opened its second connection since.
         wait_until("their connections are closed", || {
-            client.status(0).expect("a status").connections <= before.1 + 1
+            client.admin().status(0).expect("a status").connections <= before.1 + 1
         });
         let after = cluster.resident_bytes_of_server(0);
         eprintln!(
@@ -119,7 +119,7 @@ fn many_slow_peers_are_closed_without_affecting_others() {
             "{} bytes before, {after} after",
             before.0
         );
-        let status = client.status(0).expect("a status");
+        let status = client.admin().status(0).expect("a status");
         assert_eq!(
             status.counters.rejected.len(),
             expected.len(),

@@ -30,7 +30,10 @@ fn a_slow_handshake_ends_the_connection() {
         assert!(closed || slow.next().is_none(), "a slow handshake ends");
         assert!(silent.next().is_none(), "a silent connection is closed");
         wait_until("both are counted", || {
-            rejections(&client.status(0).expect("a status"), "handshake_timeout") == 2
+            rejections(
+                &client.admin().status(0).expect("a status"),
+                "handshake_timeout",
+            ) == 2
         });
     });
 }
@@ -68,7 +71,10 @@ fn a_slow_authentication_ends_the_connection() {
     }
     let client = cluster.client();
     wait_until("all are counted", || {
-        rejections(&client.status(0).expect("a status"), "handshake_timeout") == 3
+        rejections(
+            &client.admin().status(0).expect("a status"),
+            "handshake_timeout",
+        ) == 3
     });
 }
 
@@ -96,7 +102,10 @@ fn a_slow_request_ends_the_connection() {
             );
         }
         wait_until("all are counted", || {
-            rejections(&client.status(0).expect("a status"), "frame_timeout") == 3
+            rejections(
+                &client.admin().status(0).expect("a status"),
+                "frame_timeout",
+            ) == 3
         });
         assert!(
             client
@@ -121,7 +130,10 @@ fn a_client_that_reads_no_replies_is_disconnected() {
             peer.request(Kind::Read as u8, id, &read);
         }
         wait_until("it is counted", || {
-            rejections(&client.status(0).expect("a status"), "write_timeout") == 1
+            rejections(
+                &client.admin().status(0).expect("a status"),
+                "write_timeout",
+            ) == 1
         });
         // Replies that were already sent still arrive, but fewer than requested.
         let replies = std::iter::from_fn(|| peer.next()).count();

@@ -168,7 +168,7 @@ fn another_user_of_the_machine_reads_through_the_socket() {
     let segment = cluster.segment_path(0).metadata().unwrap();
     assert_eq!(segment.mode() & 0o7777, 0o600);
     let requests = || {
-        let ops = cluster.client().status(0).unwrap().counters.ops;
+        let ops = cluster.client().admin().status(0).unwrap().counters.ops;
         ops.get("read").copied().unwrap_or(0)
     };
     // One process reads ten times, because its first read always needs a request.

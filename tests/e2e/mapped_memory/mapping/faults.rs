@@ -190,7 +190,7 @@ fn a_pager_serves_until_its_last_program_after_sigterm() {
 
 /// Ends the references of stopped programs, as after a long time.
 pub(super) fn end_sessions(cluster: &Cluster) {
-    for session in cluster.client().sessions().expect("the sessions") {
+    for session in cluster.client().admin().sessions().expect("the sessions") {
         // It may have expired meanwhile.
         cluster.run(&["session", "end", &session.id.to_string()]);
     }
@@ -417,6 +417,7 @@ fn a_program_that_continues_protects_its_allocation_again() {
     wait_until("the sessions have expired", || {
         cluster
             .client()
+            .admin()
             .sessions()
             .is_ok_and(|sessions| sessions.is_empty())
     });

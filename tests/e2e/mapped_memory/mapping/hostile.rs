@@ -1,7 +1,8 @@
 //! A pager that breaks the rules harms only the blocks that it has mapped, and only for a limited
 //! time.
 
-use mcomp_client::{DedicatedConnection, Error, Kind, UserfaultLevel};
+use mcomp_client::admin::DedicatedConnection;
+use mcomp_client::{Error, Kind, UserfaultLevel};
 use mcomp_wire::mapping::{
     Attach, Attached, Fetch, MappingInfo, MappingSpec, Mode, ToHome, ToPager, Transfer,
 };
@@ -10,7 +11,7 @@ use super::{BLOCK, read_word, setup};
 use crate::harness::{Cluster, Setup, seed, wait_until};
 
 fn attach(cluster: &Cluster, token: u64) -> Result<DedicatedConnection, Error> {
-    let mut link = cluster.remote_client().dedicated(0)?;
+    let mut link = cluster.remote_client().admin().dedicated(0)?;
     let _: Attached = link.call(
         Kind::PagerAttach,
         &Attach {

@@ -62,6 +62,7 @@ fn await_end_of_pagers(cluster: &Cluster) {
 fn sessions(cluster: &Cluster) -> Vec<Uuid> {
     cluster
         .client()
+        .admin()
         .sessions()
         .expect("the sessions")
         .iter()

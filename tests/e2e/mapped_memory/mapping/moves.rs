@@ -53,7 +53,7 @@ fn an_expired_pager_keeps_its_poisoned_blocks() {
         .to_string();
     assert!(error.contains("is expired"), "{error}");
     assert_eq!(
-        client.mappings(0).expect("a report").pagers[0].poisoned_blocks,
+        client.admin().mappings(0).expect("a report").pagers[0].poisoned_blocks,
         1
     );
 

@@ -90,6 +90,7 @@ fn the_exit_of_the_last_program_waits_until_its_pager_has_left() {
         machines
             .cluster
             .client()
+            .admin()
             .mappings(0)
             .expect("a report")
             .pagers,
@@ -145,6 +146,7 @@ fn a_program_that_the_server_has_dropped_keeps_no_stale_page() {
     dropped.tell("break-and-stop");
     let is_dropped = || {
         client
+            .admin()
             .mappings(0)
             .expect("a report")
             .mappings

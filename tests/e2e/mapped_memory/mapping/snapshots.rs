@@ -4,7 +4,8 @@
 
 use std::time::Instant;
 
-use mcomp_client::{Cluster as Client, DedicatedConnection, Kind, Options, Role};
+use mcomp_client::admin::DedicatedConnection;
+use mcomp_client::{Cluster as Client, Kind, Options, Role};
 use mcomp_shm::SegmentReader;
 use mcomp_wire::control::{CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch};
 use serde_json::{Value, json};
@@ -60,7 +61,7 @@ impl Master {
         let node = node.expect("a client");
         let segments = [0, 1].map(|id| SegmentReader::open(&cluster.name, id).expect("a segment"));
         Master {
-            servers: [0, 1].map(|id| node.dedicated(id).expect("a connection")),
+            servers: [0, 1].map(|id| node.admin().dedicated(id).expect("a connection")),
             segments,
             drains: false,
         }
@@ -300,10 +301,11 @@ fn is_lost(cluster: &Cluster, addr: u64) -> bool {
 fn torn_blocks(cluster: &Cluster) -> u64 {
     let client = cluster.client();
     let pagers =
-        (0..cluster.n).flat_map(|server| client.mappings(server).expect("a report").pagers);
+        (0..cluster.n).flat_map(|server| client.admin().mappings(server).expect("a report").pagers);
     let of_expired: u64 = pagers.map(|pager| pager.poisoned_blocks).sum();
     of_expired
         + client
+            .admin()
             .statuses()
             .into_iter()
             .map(|status| status.expect("a status").counters.torn_blocks)

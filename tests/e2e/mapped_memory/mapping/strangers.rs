@@ -268,7 +268,7 @@ fn pagers_start_and_exclude_each_other_without_their_names() {
     assert_eq!(programs[0].ask("load 0"), "3");
     let client = cluster.client();
     wait_until("both share a pager", || {
-        client.mappings(0).expect("a report").pagers.len() == 1
+        client.admin().mappings(0).expect("a report").pagers.len() == 1
     });
     for program in programs.iter_mut() {
         program.ok("unmap");

@@ -16,7 +16,7 @@ fn tagged(machines: &Machines, machine: usize, tag: u64) -> Program {
 
 fn await_end(client: &Client, addr: u64, tag: u64) {
     wait_until("a tag is gone", || {
-        !client.is_mapped(addr, tag).expect("a reply")
+        !client.admin().is_mapped(addr, tag).expect("a reply")
     });
 }
 
@@ -30,7 +30,7 @@ fn a_tag_ends_with_its_mapping() {
             let mut program = tagged(&machines, machine, tag);
             program.ok("store 0 1");
             assert_eq!(
-                [0, K].map(|addr| client.is_mapped(addr, tag).expect("a reply")),
+                [0, K].map(|addr| client.admin().is_mapped(addr, tag).expect("a reply")),
                 [true; 2]
             );
             match end {
@@ -43,7 +43,7 @@ fn a_tag_ends_with_its_mapping() {
         }
         let ask = || {
             for _ in 0..50 {
-                assert!(client.is_mapped(0, 99).expect("a reply"));
+                assert!(client.admin().is_mapped(0, 99).expect("a reply"));
             }
         };
         std::thread::scope(|scope| {
@@ -53,6 +53,7 @@ fn a_tag_ends_with_its_mapping() {
         });
     }
     client
+        .admin()
         .is_mapped(2 * K, 1)
         .expect_err("an address outside of the memory");
 }
@@ -73,13 +74,13 @@ fn the_tag_of_a_stopped_program_outlives_a_restart() {
         machines.cluster.start_server(0);
         let client = machines.cluster.client();
         assert_eq!(
-            [7, 8].map(|tag| client.is_mapped(0, tag).expect("a reply")),
+            [7, 8].map(|tag| client.admin().is_mapped(0, tag).expect("a reply")),
             [true; 2]
         );
         send_signal(stopped, Signal::CONT);
         await_end(&client, 0, 8);
         freeze(program.pid());
-        assert!(client.is_mapped(0, 7).expect("a reply"));
+        assert!(client.admin().is_mapped(0, 7).expect("a reply"));
         send_signal(program.pid(), Signal::KILL);
         await_end(&client, 0, 7);
     }
@@ -92,8 +93,16 @@ fn the_tags_of_an_expired_pager_end_when_it_is_expelled() {
     let (client, _program) = (machines.cluster.client(), tagged(&machines, 1, 7));
     freeze(machines.pager(1).id());
     await_pager(&machines.cluster, "has expired", |pager| pager.is_expired);
-    let is_mapped = client.is_mapped(0, 7).expect("a reply");
-    assert!(is_mapped || client.mappings(0).expect("a report").pagers.is_empty());
+    let is_mapped = client.admin().is_mapped(0, 7).expect("a reply");
+    assert!(
+        is_mapped
+            || client
+                .admin()
+                .mappings(0)
+                .expect("a report")
+                .pagers
+                .is_empty()
+    );
     await_end(&client, 0, 7);
-    assert_eq!(client.mappings(0).expect("a report").pagers, []);
+    assert_eq!(client.admin().mappings(0).expect("a report").pagers, []);
 }

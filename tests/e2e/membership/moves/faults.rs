@@ -40,7 +40,10 @@ fn announce(target: &Target, cluster: &Cluster) {
 
 fn await_decision(client: &Client) {
     wait_until("the log has decided", || {
-        client.members().is_ok_and(|list| list.moving.is_none())
+        client
+            .admin()
+            .members()
+            .is_ok_and(|list| list.moving.is_none())
     });
 }
 
@@ -110,7 +113,7 @@ fn the_source_is_killed_at_each_step() {
         restart(cluster, &[]);
         await_decision(&client);
         assert_eq!(
-            client.members().expect("a leader").address(1),
+            client.admin().members().expect("a leader").address(1),
             Some(&*cluster.address(1))
         );
 
@@ -126,8 +129,9 @@ fn the_source_is_killed_at_each_step() {
         target.take_over(cluster);
         wait_until("the old segment is closed for good", || {
             fixed_client(cluster.config_path())
+                .admin()
                 .status(1)
-                .is_ok_and(|status| status.state == mcomp_client::ServerState::Moved)
+                .is_ok_and(|status| status.state == mcomp_client::admin::ServerState::Moved)
         });
     });
 }
@@ -163,7 +167,7 @@ fn the_target_is_killed_at_each_step() {
         send_signal(target.pid(), Signal::CONT);
         assert_eq!(
             target.status().expect("it runs").state,
-            mcomp_client::ServerState::Moving
+            mcomp_client::admin::ServerState::Moving
         );
 
         target.kill();
@@ -213,8 +217,8 @@ fn a_closed_source_opens_only_by_the_log() {
         reader.read_vec(K, 4).expect_err("the log has no majority");
     }
     assert_eq!(
-        cluster.client().status(1).expect("a status").state,
-        mcomp_client::ServerState::Moving
+        cluster.client().admin().status(1).expect("a status").state,
+        mcomp_client::admin::ServerState::Moving
     );
     cluster.start_server(0);
     assert_eq!(
@@ -242,7 +246,7 @@ fn a_rebooted_target_serves_no_zeros() {
     wait_until("the loss is known", || {
         target
             .status()
-            .is_some_and(|status| status.state == mcomp_client::ServerState::MemoryLost)
+            .is_some_and(|status| status.state == mcomp_client::admin::ServerState::MemoryLost)
     });
     cluster.exits(69, &["read", &K.to_string(), "4"]);
 }
@@ -260,7 +264,10 @@ fn an_interrupt_cancels_the_move_and_a_kill_does_not() {
         let start_command = |target: &Target| {
             let command = Process(target.replace(&cluster, &[]).spawn().expect("mcomp starts"));
             wait_until("the move is announced", || {
-                client.members().is_ok_and(|list| list.moving.is_some())
+                client
+                    .admin()
+                    .members()
+                    .is_ok_and(|list| list.moving.is_some())
             });
             command
         };
@@ -270,12 +277,12 @@ fn an_interrupt_cancels_the_move_and_a_kill_does_not() {
             wait_for_exit(&mut command.0).and_then(|status| status.signal()),
             Some(Signal::INT.as_raw())
         );
-        assert_eq!(client.members().expect("a leader").moving, None);
+        assert_eq!(client.admin().members().expect("a leader").moving, None);
 
         drop(start_command(&target));
         let cancelled = cluster.run(&["member", "replace", "1", &cluster.address(1)]);
         assert!(cancelled.status.success(), "{}", stderr_of(&cancelled));
-        assert_eq!(client.members().expect("a leader").moving, None);
+        assert_eq!(client.admin().members().expect("a leader").moving, None);
 
         drop(start_command(&target));
         target.start();

@@ -202,6 +202,7 @@ fn a_server_without_a_living_seed_gets_the_log_again() {
     cluster.wait_until_ready();
     assert_eq!(
         fixed_client(cluster.config_path())
+            .admin()
             .members()
             .expect("a leader")
             .shape

@@ -5,9 +5,9 @@ use std::time::{Duration, SystemTime};
 use mcomp_wire::meta::{Allocation, Command};
 use mcomp_wire::{control, limits};
 
-use super::Session;
-use super::allocation::ZEROED_PER_SECOND;
-use crate::{Cluster, Error};
+use super::Admin;
+use crate::metadata::ZEROED_PER_SECOND;
+use crate::{Error, Session};
 
 /// Time to live of the session in which we restore a snapshot's allocations. If we stop sending
 /// heartbeats, the servers abort the restore after this long, and nobody can allocate until then.
@@ -31,7 +31,7 @@ pub struct AllocationRestore {
     above: u64,
 }
 
-impl Cluster {
+impl Admin<'_> {
     /// Sends a snapshot's allocations to the servers. They take effect with
     /// [`AllocationRestore::commit`].
     ///
@@ -48,7 +48,7 @@ impl Cluster {
         allocations: Vec<Allocation>,
     ) -> Result<AllocationRestore, Error> {
         let mut restore = AllocationRestore {
-            session: self.session_with_ttl(TTL)?,
+            session: self.cluster.session_with_ttl(TTL)?,
             parts: 0,
             above: 0,
         };
@@ -71,7 +71,10 @@ impl Cluster {
         }
         // Allow extra time: a server that has lost its memory first zeroes every allocation in the
         // log again.
-        restore.await_all(index, Duration::from_secs(self.k() / ZEROED_PER_SECOND))?;
+        restore.await_all(
+            index,
+            Duration::from_secs(self.cluster.k() / ZEROED_PER_SECOND),
+        )?;
         Ok(restore)
     }
 }

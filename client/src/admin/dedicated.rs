@@ -11,14 +11,15 @@ use mcomp_wire::{AddressRange, Kind, Request, ServerRange, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::Admin;
 use crate::cluster::MAX_PART;
 use crate::error::ServerLabel;
 use crate::transport::connection::SessionConnection;
 use crate::transport::pipeline::{SMALL_WINDOW, SendWindow};
 use crate::transport::request::OutgoingRequest;
-use crate::{Cluster, Error, Space};
+use crate::{Error, Space};
 
-/// A connection to one server that belongs to a single caller. Created by [`Cluster::dedicated`].
+/// A connection to one server that belongs to a single caller. Created by [`Admin::dedicated`].
 ///
 /// Writes are pipelined: they return without waiting for a reply. A control request is executed
 /// after all earlier writes. Nothing is retried, so after an error you must discard the connection
@@ -45,24 +46,24 @@ struct InFlight {
     frame_lens: (usize, usize),
 }
 
-impl Cluster {
+impl Admin<'_> {
     /// Opens a connection to `server` for the caller's exclusive use. It doesn't count towards
     /// [`Options::max_connections`](crate::Options::max_connections).
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] if called on a [handle](Cluster::open) for one allocation, because a
+    /// [`Error::Usage`] if called on a [handle](crate::Cluster::open) for one allocation, because a
     /// dedicated connection works with cluster addresses.
     pub fn dedicated(&self, server: u32) -> Result<DedicatedConnection, Error> {
-        if self.handle().is_some() {
+        if self.cluster.handle().is_some() {
             return Err(Error::Usage(
                 "a handle has no dedicated connections: use the whole cluster".to_owned(),
             ));
         }
-        let pool = self.listed_pool(server)?;
+        let pool = self.cluster.listed_pool(server)?;
         Ok(DedicatedConnection {
             label: pool.label().clone(),
-            space: self.space(),
+            space: self.cluster.space(),
             timeout: pool.timeout(),
             process: process_identity(),
             connection: Some(pool.dedicated()?),

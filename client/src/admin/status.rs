@@ -1,33 +1,32 @@
 //! Status reports and administrative requests for individual servers.
 
-use std::time::Instant;
+use std::time::Duration;
 
 use mcomp_wire::control::{Activity, GetActivity, ServerStatus};
 use mcomp_wire::mapping::MappingsReport;
-use mcomp_wire::meta::{MembersReport, Query, QueryResult};
+use mcomp_wire::meta::{ConsensusReport, MembersReport, Query, QueryResult};
 use mcomp_wire::{Kind, control};
 use serde::de::DeserializeOwned;
 
+use super::Admin;
+use crate::Error;
 use crate::transport::pool::Pool;
 use crate::transport::seed::ask_all;
-use crate::{Cluster, Error};
 
-impl Cluster {
+impl Admin<'_> {
     /// Returns one server's status and counters. This also works during and after a restore.
     pub fn status(&self, server: u32) -> Result<ServerStatus, Error> {
-        request_report(self.listed_pool(server)?, Kind::Status, Vec::new())
+        self.call_server(server, Kind::Status, Vec::new())
     }
 
     /// Returns one server's status along with its write activity. To report the activity, the
     /// server divides each replica that it stores into `slices` equal ranges, and counts the
     /// modifications in each range. Also returns the server's cluster ID, for use with
-    /// [`Cluster::check_cluster_id`].
+    /// [`Admin::check_cluster_id`].
     pub fn activity(&self, server: u32, slices: u32) -> Result<(Activity, Option<u64>), Error> {
-        request_with_cluster_id(
-            self.listed_pool(server)?,
-            Kind::Activity,
-            control::encode(&GetActivity { slices }),
-        )
+        self.cluster
+            .listed_pool(server)?
+            .call_dedicated(Kind::Activity, control::encode(&GetActivity { slices }))
     }
 
     /// Fails with [`Error::WrongCluster`] if `server` reports a different cluster ID than most
@@ -49,7 +48,7 @@ impl Cluster {
             .expect("a cluster has servers");
         let id = ids[server as usize];
         if id.is_some() && id != ids[own] {
-            let list = self.list();
+            let list = self.cluster.list();
             return Err(list
                 .label(server)
                 .other_cluster_than(&list.label(own as u32)));
@@ -72,20 +71,16 @@ impl Cluster {
 
     /// Returns the membership as one server sees it. This works without a Raft leader.
     pub fn members_known_to(&self, server: u32) -> Result<MembersReport, Error> {
-        match request_report(
-            self.listed_pool(server)?,
-            Kind::Query,
-            control::encode(&Query::LocalMembers),
-        )? {
+        match self.call_server(server, Kind::Query, control::encode(&Query::LocalMembers))? {
             QueryResult::Members(report) if report.shape.is_sound() => Ok(report),
-            _ => Err(self.unexpected_reply()),
+            _ => Err(self.cluster.unexpected_reply()),
         }
     }
 
     /// Accepts that a server has lost its memory, so that it resumes service with empty memory.
     /// Requires [`Role::Admin`](crate::Role).
     pub fn accept_loss(&self, server: u32) -> Result<(), Error> {
-        self.call_server(server, Kind::AcceptLoss)
+        self.call_server(server, Kind::AcceptLoss, Vec::new())
     }
 
     /// Accepts the loss of blocks whose latest contents were cached on a machine that has failed,
@@ -95,13 +90,13 @@ impl Cluster {
     ///
     /// Returns the number of affected blocks. Requires [`Role::Admin`](crate::Role).
     pub fn accept_lost_blocks(&self, server: u32) -> Result<u64, Error> {
-        self.call_server(server, Kind::AcceptLostBlocks)
+        self.call_server(server, Kind::AcceptLostBlocks, Vec::new())
     }
 
     /// Lists all mappings of one server's memory on any machine, the pager processes that serve
     /// them, and the contended blocks.
     pub fn mappings(&self, server: u32) -> Result<MappingsReport, Error> {
-        self.call_server(server, Kind::Mappings)
+        self.call_server(server, Kind::Mappings, Vec::new())
     }
 
     /// Whether a mapping with this [tag](crate::Options::mapping_tag) might still exist for the
@@ -112,30 +107,22 @@ impl Cluster {
     /// server doesn't know all mappings yet, such as just after it starts. An error says nothing
     /// about the mapping.
     pub fn is_mapped(&self, addr: u64, tag: u64) -> Result<bool, Error> {
-        self.check_range(addr, 1)?;
-        let server = self.home_server(addr);
-        let timeout = self.listed_pool(server)?.timeout();
+        self.cluster.check_range(addr, 1)?;
+        let server = self.cluster.home_server(addr);
+        let timeout = self.cluster.listed_pool(server)?.timeout();
         let body = control::encode(&tag);
-        self.outages()
-            .retry(|| self.call_outside_pool(server, Kind::IsMapped, &body, timeout))
-    }
-
-    /// Sends an idempotent request without a body to one server, on a new connection outside the
-    /// pool.
-    fn call_server<A: DeserializeOwned>(&self, server: u32, kind: Kind) -> Result<A, Error> {
-        let pool = self.listed_pool(server)?;
-        let mut connection = pool.dedicated()?;
-        let reply = connection.control(kind, Vec::new(), Instant::now() + pool.timeout());
-        connection.close();
-        reply.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))
+        self.cluster.outages().retry(|| {
+            self.cluster
+                .call_outside_pool(server, Kind::IsMapped, &body, timeout)
+        })
     }
 
     fn request_statuses(&self) -> Vec<Result<ServerStatus, Error>> {
         let pools: Vec<&Pool> = (0..self.server_count())
-            .map(|server| self.pool(server))
+            .map(|server| self.cluster.pool(server))
             .collect();
-        let replies = ask_all(&pools, self.cancellation(), |pool| {
-            request_with_cluster_id(pool, Kind::Status, Vec::new())
+        let replies = ask_all(&pools, self.cluster.cancellation(), |pool| {
+            pool.call_dedicated(Kind::Status, Vec::new())
         });
         let ids: Vec<Option<u64>> = replies.iter().map(|reply| reply.as_ref().ok()?.1).collect();
         let check = |(server, reply): (u32, Result<(ServerStatus, Option<u64>), Error>)| {
@@ -144,23 +131,34 @@ impl Cluster {
         };
         (0..).zip(replies).map(check).collect()
     }
-}
 
-/// Requests a report on a new connection outside the pool, so that it isn't delayed when other
-/// calls are using all pooled connections.
-fn request_report<R: DeserializeOwned>(pool: &Pool, kind: Kind, body: Vec<u8>) -> Result<R, Error> {
-    request_with_cluster_id(pool, kind, body).map(|(report, _)| report)
-}
+    /// Returns one server's Raft status, including the leader that it knows of and its position in
+    /// the log.
+    pub fn consensus(&self, server: u32) -> Result<ConsensusReport, Error> {
+        match self.call_server(server, Kind::Query, control::encode(&Query::Consensus))? {
+            QueryResult::Consensus(report) => Ok(report),
+            _ => Err(self.cluster.unexpected_reply()),
+        }
+    }
 
-fn request_with_cluster_id<R: DeserializeOwned>(
-    pool: &Pool,
-    kind: Kind,
-    body: Vec<u8>,
-) -> Result<(R, Option<u64>), Error> {
-    let mut connection = pool.dedicated()?;
-    let cluster_id = connection.welcome().cluster_id();
-    let report = connection.control(kind, body, Instant::now() + pool.timeout());
-    connection.close();
-    let report = report.map_err(|error| pool.label().no_reply(error, false, pool.timeout()))?;
-    Ok((report, cluster_id))
+    /// Returns how long `server` might have to wait for dead pagers before it can hand memory to a
+    /// new owner or restore a snapshot. Pagers are the processes that cache the server's mapped
+    /// memory on other machines. The result is zero if the server has none.
+    pub fn revocation_time(&self, server: u32) -> Result<Duration, Error> {
+        self.cluster
+            .revocation_time_within(server, self.cluster.listed_pool(server)?.timeout())
+    }
+
+    fn call_server<A: DeserializeOwned>(
+        &self,
+        server: u32,
+        kind: Kind,
+        body: Vec<u8>,
+    ) -> Result<A, Error> {
+        let (reply, _) = self
+            .cluster
+            .listed_pool(server)?
+            .call_dedicated(kind, body)?;
+        Ok(reply)
+    }
 }

@@ -1,10 +1,14 @@
 //! Fetches the allocations together with their recent changes. A snapshot uses them to reconstruct
 //! which allocations existed at the instant it was taken.
 
-use mcomp_wire::lineage::SnapshotRecords;
-use mcomp_wire::meta::{Allocation, AllocationChange, ChangesReport, Query, QueryResult};
+use mcomp_wire::lineage::{SnapshotEvent, SnapshotRecords};
+use mcomp_wire::meta::{
+    Allocation, AllocationChange, ChangesReport, Command, CommandRequest, Query, QueryResult,
+};
+use uuid::Uuid;
 
-use crate::{Cluster, Error};
+use super::Admin;
+use crate::Error;
 
 /// All allocations, plus the recent changes that can be undone to get the allocations at an earlier
 /// position in the metadata log.
@@ -17,7 +21,7 @@ pub struct AllocationHistory {
     pub changes: Vec<AllocationChange>,
 }
 
-impl Cluster {
+impl Admin<'_> {
     /// Returns the index of a committed entry in the metadata log. It is at least as high as the
     /// index of every command that was acknowledged before this call.
     pub fn log_index(&self) -> Result<u64, Error> {
@@ -26,9 +30,9 @@ impl Cluster {
 
     /// Returns what the metadata has recorded about past snapshots and restores.
     pub fn snapshot_records(&self) -> Result<SnapshotRecords, Error> {
-        match self.query(&Query::Snapshots)? {
+        match self.cluster.query(&Query::Snapshots)? {
             QueryResult::Snapshots(records) => Ok(records),
-            _ => Err(self.unexpected_reply()),
+            _ => Err(self.cluster.unexpected_reply()),
         }
     }
 
@@ -44,9 +48,9 @@ impl Cluster {
         let mut next_change = (index + 1, 0);
         while let Some(from) = next_part {
             let QueryResult::Allocations { allocations, next } =
-                self.query(&Query::Allocations { from })?
+                self.cluster.query(&Query::Allocations { from })?
             else {
-                return Err(self.unexpected_reply());
+                return Err(self.cluster.unexpected_reply());
             };
             history.allocations.extend(allocations);
             next_part = next;
@@ -83,9 +87,20 @@ impl Cluster {
     }
 
     fn changes(&self, from: (u64, u64), all_until: u64) -> Result<ChangesReport, Error> {
-        match self.query(&Query::Changes { from, all_until })? {
+        match self.cluster.query(&Query::Changes { from, all_until })? {
             QueryResult::Changes(report) => Ok(report),
-            _ => Err(self.unexpected_reply()),
+            _ => Err(self.cluster.unexpected_reply()),
         }
+    }
+
+    /// Records a snapshot or a restore in the metadata. Requires [`Role::Node`](crate::Role::Node)
+    /// or [`Role::Admin`](crate::Role::Admin).
+    pub fn record(&self, event: SnapshotEvent) -> Result<(), Error> {
+        // This command needs no session. The random ID only serves to route the reply back to us.
+        let request = CommandRequest {
+            session: Uuid::new_v4(),
+            ..CommandRequest::without_session(Command::Record(event))
+        };
+        self.cluster.send_without_session(&request)
     }
 }

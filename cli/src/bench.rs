@@ -26,6 +26,7 @@ use std::time::Duration;
 use fastrand::Rng;
 use mcomp_client::Options;
 use mcomp_config::format_size;
+use mcomp_launch::interrupt::{self, Response};
 use signal_hook::consts::{SIGINT, SIGTERM};
 
 use self::load::MeasuredRun;
@@ -34,7 +35,6 @@ use self::report::BenchReport;
 use crate::exit::{CliError, ErrorReport, Exit};
 use crate::flags::BenchArgs;
 use crate::globals::Globals;
-use crate::interrupt::{self, Response};
 use crate::output::{self, progress};
 use crate::report::message;
 

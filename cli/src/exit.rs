@@ -1,7 +1,8 @@
 //! Exit codes, and the mapping from errors to exit codes.
 //!
-//! Scripts depend on the exit codes, so they never change. The client and snapshot libraries choose
-//! the codes for their own errors, including 124 for a timeout.
+//! Scripts depend on the exit codes, so they never change. The client, snapshot and launch libraries
+//! choose the codes for their own errors, including 124 for a timeout, and 126 and 127 for a
+//! program that cannot be run.
 //!
 //! Every error has a message, a stable *kind* (a keyword such as `"busy"`) and an outcome. Stderr
 //! shows only the message, whereas `--json` and `mcomp shell` report all three. The outcome is
@@ -11,7 +12,6 @@
 //! A closed stdout, as in `mcomp ls | head`, is not an error. An error type that this module does
 //! not recognize is reported as a bug.
 
-use std::ffi::OsStr;
 use std::fmt;
 use std::io;
 use std::os::unix::process::ExitStatusExt;
@@ -61,11 +61,6 @@ impl Exit {
     pub(crate) const NOT_PERMITTED: Exit = Exit(77);
     /// The configuration is invalid.
     pub(crate) const CONFIG: Exit = Exit(78);
-    /// The program that the user asked us to run (with `mcomp lock`, for example) exists but cannot
-    /// be executed. env(1) uses the same code.
-    pub(crate) const CANNOT_RUN: Exit = Exit(126);
-    /// The program that the user asked us to run does not exist. env(1) uses the same code.
-    pub(crate) const NO_COMMAND: Exit = Exit(127);
 
     /// Wraps an exit code that a library or a child process chose.
     pub(crate) fn from_code(code: u8) -> Exit {
@@ -74,16 +69,9 @@ impl Exit {
 
     /// The exit code that a shell would report for a child process with this status.
     pub(crate) fn of_command(status: ExitStatus) -> Exit {
-        if let Some(signal) = status.signal() {
-            return Exit::of_signal(signal);
-        }
-        let code = status.code().unwrap_or(1);
+        let of_signal = status.signal().map(|signal| 128 + signal);
+        let code = of_signal.or(status.code()).unwrap_or(1);
         Exit(u8::try_from(code).unwrap_or(u8::MAX))
-    }
-
-    /// The exit code that a shell would report for a process killed by `signal`.
-    pub(crate) fn of_signal(signal: i32) -> Exit {
-        Exit(u8::try_from(128 + signal).unwrap_or(u8::MAX))
     }
 
     pub(crate) fn code(self) -> u8 {
@@ -129,20 +117,6 @@ impl CliError {
             first.after(room)
         );
         CliError::new(Exit::USAGE, "out_of_range", text)
-    }
-
-    /// An error for a failure to start the program that the user asked us to run.
-    pub(crate) fn cannot_run(program: &OsStr, error: &io::Error) -> CliError {
-        let exit = if error.kind() == io::ErrorKind::NotFound {
-            Exit::NO_COMMAND
-        } else {
-            Exit::CANNOT_RUN
-        };
-        CliError::new(
-            exit,
-            "io",
-            format!("cannot run {}: {error}", program.display()),
-        )
     }
 
     /// An error for a failed system call. The message reads "cannot `what`: `error`", so `what`
@@ -228,6 +202,10 @@ fn classify(error: &(dyn std::error::Error + 'static)) -> Option<(Exit, &'static
     }
     if let Some(error) = error.downcast_ref::<mcomp_client::Error>() {
         return Some(of_client(error));
+    }
+    if let Some(error) = error.downcast_ref::<mcomp_launch::Error>() {
+        let (code, kind) = error.exit_code_and_kind();
+        return Some((Exit::from_code(code), kind));
     }
     if let Some(error) = error.downcast_ref::<SnapshotError>() {
         return Some(of_snapshot(error));

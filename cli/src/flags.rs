@@ -47,7 +47,7 @@ pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
 pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs, ZoneFlag};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use run::{HeapFork, RunArgs};
-pub(crate) use scratch::{Machines, ScratchArgs};
+pub(crate) use scratch::ScratchArgs;
 pub(crate) use secret::{SecretArgs, SecretCommand, SecretExport, SecretRole};
 pub(crate) use session::{SessionArgs, SessionCommand};
 pub(crate) use snapshot::{

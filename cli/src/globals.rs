@@ -231,10 +231,10 @@ impl Globals {
         }
     }
 
-    /// The flags that make a child `mcomp` process use the same configuration and log settings as
+    /// The flags that make a child `mcomp` process use the same base folder and log settings as
     /// this one.
-    pub(crate) fn child_flags(&self, config: &Config) -> Vec<OsString> {
-        let mut flags: Vec<OsString> = vec!["--config".into(), config.path().into()];
+    pub(crate) fn child_flags(&self) -> Vec<OsString> {
+        let mut flags: Vec<OsString> = Vec::new();
         if let Some(base_dir) = &self.base_dir {
             flags.extend(["--base-dir".into(), base_dir.into()]);
         }

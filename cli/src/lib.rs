@@ -5,9 +5,6 @@
 //! result. `flags` defines the syntax, and `execute` below dispatches to the subcommand. Most
 //! subcommands are a module in `commands`; the larger ones have a top-level module:
 //!
-//! - `up` runs and supervises this machine's servers.
-//! - `scratch` runs a *scratch cluster*, a temporary cluster that lives only as long as the process
-//!   that started it (its *controller*).
 //! - `repl` is the interactive prompt for people, and `shell` is a JSON-lines interface for
 //!   programs.
 //! - `doctor`, `bench` and `demo` diagnose, measure and demonstrate a cluster.
@@ -17,12 +14,11 @@
 //! - Data goes to stdout, and messages go to stderr. With `--json`, an error is also printed to
 //!   stdout as one JSON object.
 //! - Exit codes are stable; see `exit.rs`. A panic is reported as a bug, with exit code 70.
-//! - Ctrl-C and SIGTERM end every wait; see `interrupt.rs`.
+//! - Ctrl-C and SIGTERM end every wait; see [`mcomp_launch::interrupt`].
 //! - If the reader closes stdout, the command exits without an error.
 //! - Text that others can choose, such as an allocation's name, is escaped before it is printed, so
 //!   that it cannot inject terminal control sequences. Only explicitly raw output is exempt.
 
-mod arguments;
 mod bench;
 mod commands;
 mod demo;
@@ -30,21 +26,16 @@ mod doctor;
 mod exit;
 mod exposed;
 mod flags;
-mod forward;
 mod globals;
 mod hint;
-mod interrupt;
 mod operations;
 mod output;
 mod position;
 mod repl;
 mod repl_session;
 mod report;
-mod scratch;
-mod scratch_folder;
 mod secret_file;
 mod shell;
-mod up;
 
 use std::any::Any;
 use std::env;
@@ -54,6 +45,8 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::{CommandFactory, FromArgMatches};
+use mcomp_launch::arguments;
+use mcomp_launch::up::ControlRequest;
 use signal_hook::consts::SIGXFSZ;
 
 use crate::exit::Exit;
@@ -146,9 +139,9 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         mcomp_snapshot::use_variables_of_units(globals.config().ok().as_ref());
     }
     match command {
-        Command::Up(args) => up::run(globals, &args),
+        Command::Up(args) => commands::up::run(globals, &args),
         Command::Demo(args) => demo::run(globals, &args),
-        Command::Scratch(args) => scratch::run(globals, &args),
+        Command::Scratch(args) => commands::scratch::run(globals, args),
         Command::Server(args) => commands::server::run(globals, &args),
         Command::Snapshotter(args) => commands::snapshotter::run(globals, &args),
         Command::Gateway(args) => commands::gateway::run(globals, &args),
@@ -180,10 +173,10 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
         Command::Health => commands::health::run(globals),
         Command::Top => commands::top::run(globals),
         Command::OkToStop(args) => commands::health::ok_to_stop(globals, &args),
-        Command::Kill(args) => up::control_process(globals, up::ControlRequest::Kill, &args),
-        Command::Freeze(args) => up::control_process(globals, up::ControlRequest::Freeze, &args),
-        Command::Thaw(args) => up::control_process(globals, up::ControlRequest::Thaw, &args),
-        Command::Start(args) => up::control_process(globals, up::ControlRequest::Start, &args),
+        Command::Kill(args) => commands::up::control(globals, ControlRequest::Kill, &args),
+        Command::Freeze(args) => commands::up::control(globals, ControlRequest::Freeze, &args),
+        Command::Thaw(args) => commands::up::control(globals, ControlRequest::Thaw, &args),
+        Command::Start(args) => commands::up::control(globals, ControlRequest::Start, &args),
         Command::Bench(args) => bench::run(globals, &args),
         Command::Doctor => doctor::run(globals),
         Command::Config(args) => commands::config::run(globals, &args),

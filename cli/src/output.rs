@@ -12,7 +12,6 @@ pub(crate) mod array;
 mod hexdump;
 mod log_file;
 pub(crate) mod logging;
-mod phrases;
 pub(crate) mod progress;
 mod replacement;
 mod stderr;
@@ -22,7 +21,7 @@ mod text;
 
 pub(crate) use hexdump::Hexdump;
 pub(crate) use log_file::LogFile;
-pub(crate) use phrases::{count, count_of, id_list, shell_quoted};
+pub(crate) use mcomp_monitor::phrases::{count, count_of, id_list, shell_quoted};
 pub(crate) use replacement::Replacement;
 pub(crate) use stderr::LossyStderr;
 pub(crate) use stdout::{OkReply, ReaderGone, Stdout, is_stdout, json, line, ok, suppress};

@@ -54,7 +54,7 @@ pub(crate) fn run(globals: &Globals, run_command: RunCommand) -> anyhow::Result<
     };
     // Close the session even after a signal, or its allocations would be left behind as orphans.
     let closing = Arc::clone(&session);
-    let _guard = crate::interrupt::on_termination(move |_| drop(closing.close()))?;
+    let _guard = mcomp_launch::interrupt::on_termination(move |_| drop(closing.close()))?;
     let result = if io::stdin().is_terminal() && io::stdout().is_terminal() {
         repl.run_on_terminal(&session)
     } else {

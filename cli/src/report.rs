@@ -2,14 +2,15 @@
 //! error object also goes to stdout.
 
 use std::ffi::OsStr;
-use std::io::Write;
+use std::io::{self, Write};
 use std::sync::Once;
 
 use clap::error::ErrorKind;
 use mcomp_config::{Config, ConfigError};
+use mcomp_launch::Console;
 use mcomp_monitor::{Installation, map_commands};
 use mcomp_wire::printable;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::exit::{ErrorReport, Exit, is_reader_gone};
 use crate::globals::Globals;
@@ -73,7 +74,7 @@ fn finish_with(
     if let Some(flags) = flags {
         report.message = with_flags(&report.message, flags);
     }
-    if error.is::<ConfigError>() {
+    if error.chain().any(|cause| cause.is::<ConfigError>()) {
         // A configuration error lists one problem per line, so we must keep its newlines.
         line(&format!("mcomp: {}", report.message));
     } else {
@@ -163,8 +164,26 @@ pub(crate) fn line(text: &str) {
     let text = printable::lines(text);
     let _ = match output::LogFile::current() {
         Some(file) => file.append(format!("{text}\n").as_bytes()),
-        None => writeln!(std::io::stderr(), "{text}"),
+        None => writeln!(io::stderr(), "{text}"),
     };
+}
+
+impl Console for Globals {
+    fn note(&self, text: &str) {
+        Globals::note(self, text);
+    }
+
+    fn warn(&self, text: &str) {
+        line(text);
+    }
+
+    fn line(&self, text: &str) -> io::Result<()> {
+        output::line(text)
+    }
+
+    fn json(&self, value: &Value) -> io::Result<()> {
+        output::json(value)
+    }
 }
 
 #[cfg(test)]

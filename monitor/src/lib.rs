@@ -37,6 +37,7 @@ mod mapped;
 mod members;
 mod monitor;
 mod pagers;
+pub mod phrases;
 mod process;
 mod recovery;
 mod results;

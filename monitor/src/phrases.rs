@@ -3,17 +3,17 @@
 use std::path::Path;
 
 /// Formats a number with a pluralized noun, such as `1 file` or `2 files`.
-pub(crate) fn count(number: usize, noun: &str) -> String {
+pub fn count(number: usize, noun: &str) -> String {
     count_of(number, noun, &format!("{noun}s"))
 }
 
 /// Like [`count`], for nouns with an irregular plural.
-pub(crate) fn count_of(number: usize, singular: &str, plural: &str) -> String {
+pub fn count_of(number: usize, singular: &str, plural: &str) -> String {
     format!("{number} {}", if number == 1 { singular } else { plural })
 }
 
 /// Formats a noun followed by a list of IDs, such as `server 3` or `servers 0, 1, 2`.
-pub(crate) fn id_list(ids: &[u32], singular: &str, plural: &str) -> String {
+pub fn id_list(ids: &[u32], singular: &str, plural: &str) -> String {
     let list: Vec<String> = ids.iter().map(u32::to_string).collect();
     format!(
         "{} {}",
@@ -23,7 +23,7 @@ pub(crate) fn id_list(ids: &[u32], singular: &str, plural: &str) -> String {
 }
 
 /// Quotes a path, if necessary, so that it can be pasted into a shell command.
-pub(crate) fn shell_quoted(path: &Path) -> String {
+pub fn shell_quoted(path: &Path) -> String {
     mcomp_wire::shell_word(&path.to_string_lossy())
 }
 

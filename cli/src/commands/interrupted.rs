@@ -1,10 +1,11 @@
 //! If a signal terminates a command, tells the user what state it may have left behind and what to
 //! do next.
 
+use mcomp_launch::interrupt::{self, Guard};
+
 use crate::exit::CliError;
 use crate::flags::{Command, LeaseCommand, MemberCommand, SessionCommand, SnapshotCommand};
 use crate::globals::Globals;
-use crate::interrupt::{self, Guard};
 use crate::report;
 
 /// Prints the text returned by `message` if a signal terminates the process while the returned

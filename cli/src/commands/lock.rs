@@ -5,11 +5,12 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::Duration;
 
+use mcomp_launch::{forward, interrupt};
+
 use crate::exit::Exit;
 use crate::flags::LockArgs;
 use crate::globals::Globals;
 use crate::repl_session::CommandSession;
-use crate::{forward, interrupt};
 
 /// How long we wait for the lock if `--timeout` isn't given. One day is the most that the servers
 /// accept.

@@ -20,6 +20,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::Cluster;
 use mcomp_client::admin::{MachinePager, PagerRequest};
 use mcomp_config::Config;
+use mcomp_launch::ScratchFolder;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
 use serde_json::json;
@@ -31,7 +32,6 @@ use crate::exit::{CliError, Exit};
 use crate::flags::{PagerArgs, ParentFlag};
 use crate::globals::Globals;
 use crate::output::LogFile;
-use crate::scratch_folder::ScratchFolder;
 
 /// How long an on-demand pager stays idle before it exits.
 const IDLE_TIME: Duration = Duration::from_secs(1);

@@ -8,6 +8,8 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::Duration;
 
 use mcomp_config::{Config, ConfigError};
+use mcomp_launch::interrupt::{self, Caught, Guard, Response};
+use mcomp_launch::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
 use mcomp_net::is_local;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{Mode, OFlags};
@@ -20,9 +22,7 @@ use signal_hook::low_level::signal_name;
 use crate::exit::CliError;
 use crate::flags::ParentFlag;
 use crate::globals::Globals;
-use crate::interrupt::{self, Caught, Guard, Response};
 use crate::output;
-use crate::up::{PRIVATE_STOP_SIGNAL, exit_with_parent, stop_signals};
 
 /// How long the main thread has to pick up a stop signal before we terminate the process, as if it
 /// had crashed. The main thread doesn't check for signals during startup or a configuration reload,

@@ -17,12 +17,12 @@ use std::process::{Command, ExitStatus};
 use mcomp_client::{UserfaultLevel, available_userfault};
 use mcomp_config::format_size;
 use mcomp_keeper::{Channel, KeeperError, Report, Request, Settings};
+use mcomp_launch::{forward, interrupt};
 use rustix::process::{Resource, Rlimit, setrlimit};
 
 use crate::exit::{CliError, Exit};
 use crate::flags::{HeapFork, RunArgs};
 use crate::globals::Globals;
-use crate::{forward, interrupt};
 
 const PRELOAD_VARIABLE: &str = "LD_PRELOAD";
 const USERFAULT_REMEDY: &str = "run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`";

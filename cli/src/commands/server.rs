@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use mcomp_config::{Config, ServerEntry, format_size};
+use mcomp_launch::up::{MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
 use mcomp_server::{OnInvited, OnMoved, OnRemoved, OnResized, ReadyWait, Server, ServerOptions};
@@ -29,7 +30,6 @@ use crate::exit::{CliError, Exit};
 use crate::exposed::check_reachable;
 use crate::flags::ServerArgs;
 use crate::globals::Globals;
-use crate::up::{MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
 
 /// If the server isn't ready after this long because it needs other servers or the operator, it
 /// prints the reason.

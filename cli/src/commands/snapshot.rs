@@ -15,6 +15,7 @@ use anyhow::Context;
 use indicatif::BinaryBytes;
 use mcomp_client::Cluster;
 use mcomp_config::{Config, ConfigError};
+use mcomp_launch::interrupt;
 use mcomp_snapshot::file::{
     Chain, FileError, FileKeys, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState,
 };
@@ -33,7 +34,6 @@ use crate::flags::{
     VerifyArgs,
 };
 use crate::globals::Globals;
-use crate::interrupt;
 use crate::operations::SnapshotReply;
 use crate::output::{self, progress};
 

@@ -2,6 +2,7 @@
 //! that server is removed or moves to another machine.
 
 use mcomp_config::ServerEntry;
+use mcomp_launch::up::{OrphanedLine, SavingLine};
 use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
 use serde_json::json;
@@ -13,7 +14,6 @@ use crate::exit::Exit;
 use crate::exposed::check_reachable;
 use crate::flags::SnapshotterArgs;
 use crate::globals::Globals;
-use crate::up::{OrphanedLine, SavingLine};
 
 pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<Exit> {
     // Each snapshot runs on new threads that allocate large buffers. With several malloc arenas,

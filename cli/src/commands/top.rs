@@ -9,6 +9,7 @@ use std::sync::mpsc::{SyncSender, channel, sync_channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_launch::interrupt::{self, Response};
 use mcomp_monitor::{LiveState, Monitor};
 use rustix::process::{Signal, kill_current_process_group};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -18,7 +19,6 @@ use termion::screen::IntoAlternateScreen;
 
 use crate::exit::Exit;
 use crate::globals::Globals;
-use crate::interrupt::{self, Response};
 use crate::output;
 use screen::Screen;
 

@@ -35,13 +35,9 @@ pub(super) fn can_use_pagers() -> bool {
     available_userfault().is_ok()
 }
 
-/// Runs the child programs, checks the sums that they print, and returns those sums. `command`
-/// builds the `mcomp demo` command for one child. Must be called from the main thread.
-pub(super) fn run_all(
-    config: &Config,
-    cluster: &Cluster,
-    command: impl Fn() -> Command,
-) -> anyhow::Result<Vec<u64>> {
+/// Runs the child programs, checks the sums that they print, and returns those sums. Must be called
+/// from the main thread, because a child dies with the thread that started it.
+pub(super) fn run_all(config: &Config, cluster: &Cluster) -> anyhow::Result<Vec<u64>> {
     let size = 8 * (FIRST + PROGRAMS * NUMBERS_EACH) as u64;
     let name = Some(NAME.to_owned());
     cluster.session()?.allocate(AllocationSpec {
@@ -61,7 +57,7 @@ pub(super) fn run_all(
             started.map_err(|error| CliError::io("start a pager", &error))?;
         }
         let children: Vec<_> = (0..PROGRAMS)
-            .map(|program| spawn(command(), program))
+            .map(|program| spawn(config, program))
             .collect();
         // Collect in two steps, so that we wait for every child even if an earlier one has failed.
         let sums: Vec<_> = children.into_iter().map(|child| sum_of(child?)).collect();
@@ -132,7 +128,18 @@ fn bind_pager(config: &Config, program: usize) -> anyhow::Result<MachinePager> {
         .map_err(|error| CliError::io("listen for programs", &error))?)
 }
 
-fn spawn(mut command: Command, program: usize) -> Result<Child, CliError> {
+fn spawn(config: &Config, program: usize) -> Result<Child, CliError> {
+    let executable = mcomp_launch::arguments::executable()
+        .map_err(|error| CliError::io("find this executable", &error))?;
+    let mut command = Command::new(executable);
+    // The user set the `MCOMP_*` variables for some other cluster.
+    for (name, _) in std::env::vars_os() {
+        if name.as_encoded_bytes().starts_with(b"MCOMP_") {
+            command.env_remove(name);
+        }
+    }
+    command.args(["demo", "--config"]).arg(config.path());
+    command.args(["--die-with", &std::process::id().to_string()]);
     command.args(["--program", &program.to_string()]);
     command
         .stdin(Stdio::null())

@@ -3,16 +3,18 @@
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 use indicatif::BinaryBytes;
 use mcomp_client::Cluster;
-use mcomp_shm::PurgeOutcome;
+use mcomp_launch::TemporaryFolder;
+use mcomp_launch::scratch::{ScratchCluster, ScratchOptions};
+use mcomp_shm::SegmentInfo;
 use mcomp_snapshot::file::Chain;
 use mcomp_snapshot::{Restore, create};
 use serde_json::json;
 
-use super::cluster::{DemoCluster, DemoContext};
 use super::layout::{Layout, SERVERS_AFTER, SERVERS_BEFORE};
 use super::programs::{self, NUMBERS_EACH, PROGRAMS};
 use super::report::{DemoReport, StepResult};
@@ -27,12 +29,50 @@ const PART_BYTES: u64 = 1 << 20;
 
 /// The inputs that all demo steps share.
 #[derive(Debug)]
-pub(super) struct DemoSteps<'c, 'e> {
-    context: &'c DemoContext<'e>,
+pub(super) struct DemoSteps<'a> {
+    /// The first signal that has asked the demo to stop.
+    stop_signal: &'a OnceLock<i32>,
     /// Our own executable, which serves as the demo's sample data. We keep it open, so that its
     /// contents stay the same even if a new version is installed meanwhile.
     file: File,
     layout: Layout,
+}
+
+/// One of the demo's two clusters, and a client for it.
+struct DemoCluster {
+    cluster: Cluster,
+    scratch: ScratchCluster,
+}
+
+impl DemoCluster {
+    /// Starts `n` servers with `k_bytes` of memory each, and their snapshot processes.
+    fn start(n: u32, k_bytes: u64, snapshots: &TemporaryFolder) -> anyhow::Result<DemoCluster> {
+        let scratch = ScratchCluster::start(&ScratchOptions {
+            servers: Some(n),
+            size: Some(k_bytes),
+            snapshots: Some(snapshots.path().to_owned()),
+            ..ScratchOptions::default()
+        })?;
+        let cluster = Cluster::for_command(scratch.config())?;
+        Ok(DemoCluster { cluster, scratch })
+    }
+
+    /// Returns the number of servers and snapshot processes.
+    fn processes(&self) -> u32 {
+        2 * self.scratch.config().n()
+    }
+
+    /// Removes the cluster, checks that it is gone, and returns the segments that it had.
+    fn remove(self) -> anyhow::Result<Vec<SegmentInfo>> {
+        let config = self.scratch.config().clone();
+        let segments = mcomp_shm::list(config.name())?;
+        drop(self);
+        for segment in &segments {
+            check_removed(&segment.path)?;
+        }
+        check_removed(config.path())?;
+        Ok(segments)
+    }
 }
 
 /// The snapshot that the demo took, and what we need to check it after the restore.
@@ -44,10 +84,10 @@ struct TakenSnapshot {
     after: Counts,
 }
 
-impl<'c, 'e> DemoSteps<'c, 'e> {
+impl<'a> DemoSteps<'a> {
     /// Opens our own executable as the sample data. Fails if /dev/shm is too small to store it.
-    pub(super) fn new(context: &'c DemoContext<'e>) -> anyhow::Result<DemoSteps<'c, 'e>> {
-        let path = crate::arguments::executable()
+    pub(super) fn new(stop_signal: &'a OnceLock<i32>) -> anyhow::Result<DemoSteps<'a>> {
+        let path = mcomp_launch::arguments::executable()
             .map_err(|error| CliError::io("find this executable", &error))?;
         let unreadable = |error| CliError::io(format_args!("read {}", path.display()), &error);
         let file = File::open(&path).map_err(unreadable)?;
@@ -55,7 +95,7 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         let layout = Layout::of(file_bytes);
         check_free_memory(&layout)?;
         Ok(DemoSteps {
-            context,
+            stop_signal,
             file,
             layout,
         })
@@ -64,17 +104,19 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
     /// Runs all demo steps. Must be called from the main thread, because child processes die with
     /// the thread that started them.
     pub(super) fn run(&self, report: &mut DemoReport) -> anyhow::Result<()> {
-        let mut first = self.step_with_value(report, "start", || self.start())?;
+        let folder = TemporaryFolder::create()?;
+        let mut first = self.step_with_value(report, "start", || self.start(&folder))?;
         self.step(report, "store", || self.store(&first.cluster))?;
         let crc32 = self.step_with_value(report, "read", || self.read_back(&first.cluster))?;
         let snapshot = self.step_with_value(report, "snapshot", || self.snapshot(&mut first))?;
         self.step(report, "stop", || self.stop(first))?;
-        let second = self.step_with_value(report, "restore", || self.restore(&snapshot))?;
+        let second =
+            self.step_with_value(report, "restore", || self.restore(&snapshot, &folder))?;
         self.step(report, "compare", || {
             self.compare(&second.cluster, crc32, &snapshot)
         })?;
         self.step(report, "share", || self.share(&second))?;
-        self.step(report, "clean up", || self.clean_up(second))
+        self.step(report, "clean up", || self.clean_up(second, folder))
     }
 
     /// Runs one step, unless a signal has asked the demo to stop.
@@ -94,14 +136,18 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         name: &'static str,
         work: impl FnOnce() -> anyhow::Result<(StepResult, T)>,
     ) -> anyhow::Result<T> {
-        self.context.check_signal()?;
+        if self.stop_signal.get().is_some() {
+            return Err(
+                CliError::new(Exit::TRY_AGAIN, "interrupted", "stopped by a signal").into(),
+            );
+        }
         report.step(name, work)
     }
 
-    fn start(&self) -> anyhow::Result<(StepResult, DemoCluster<'e>)> {
+    fn start(&self, folder: &TemporaryFolder) -> anyhow::Result<(StepResult, DemoCluster)> {
         let k_bytes = self.layout.k_bytes;
-        let started = self.context.start(SERVERS_BEFORE, k_bytes)?;
-        let name = started.config.name();
+        let started = DemoCluster::start(SERVERS_BEFORE, k_bytes, folder)?;
+        let name = started.scratch.config().name();
         let processes = started.processes();
         let text = format!(
             "{SERVERS_BEFORE} memory servers and {SERVERS_BEFORE} snapshot processes: {} of \
@@ -152,20 +198,17 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok((StepResult::new(text, figures), crc32))
     }
 
-    fn snapshot(
-        &self,
-        running: &mut DemoCluster<'e>,
-    ) -> anyhow::Result<(StepResult, TakenSnapshot)> {
+    fn snapshot(&self, running: &mut DemoCluster) -> anyhow::Result<(StepResult, TakenSnapshot)> {
         let cluster = running.cluster.clone();
         let started = Writers::start(&cluster, self.layout.counters);
         let writers = started.map_err(|error| CliError::io("start a writer", &error))?;
-        running.pause(WRITING)?;
+        running.scratch.watch(WRITING)?;
         let before = read_counts(&cluster, &self.layout.counters)?;
         let increments = writers.increments();
-        let created = create(&running.config, false, &mut |_| {})?;
+        let created = create(running.scratch.config(), false, &mut |_| {})?;
         let during = writers.increments() - increments;
         let after = read_counts(&cluster, &self.layout.counters)?;
-        running.pause(WRITING)?;
+        running.scratch.watch(WRITING)?;
         let rounds = writers.stop()?;
         let total = check_counters(&cluster, &self.layout, rounds)?;
         let path = PathBuf::from(&created.path);
@@ -204,9 +247,14 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok((result, taken))
     }
 
-    fn stop(&self, running: DemoCluster<'e>) -> anyhow::Result<StepResult> {
-        let processes = running.stop();
-        let (paths, bytes) = self.purge()?;
+    fn stop(&self, running: DemoCluster) -> anyhow::Result<StepResult> {
+        let processes = running.processes();
+        let mut paths = Vec::new();
+        let mut bytes = 0;
+        for segment in running.remove()? {
+            paths.push(segment.path.display().to_string());
+            bytes += segment.allocated_bytes;
+        }
         let text = format!(
             "{processes} processes stopped, {} segments ({}) removed: only the snapshot file is \
              left",
@@ -221,10 +269,14 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok(result)
     }
 
-    fn restore(&self, taken: &TakenSnapshot) -> anyhow::Result<(StepResult, DemoCluster<'e>)> {
+    fn restore(
+        &self,
+        taken: &TakenSnapshot,
+        folder: &TemporaryFolder,
+    ) -> anyhow::Result<(StepResult, DemoCluster)> {
         let k_bytes = self.layout.k_after_bytes;
-        let started = self.context.start(SERVERS_AFTER, k_bytes)?;
-        let restore = Restore::prepare(&started.config, &taken.path, &mut |_, _| {})?;
+        let started = DemoCluster::start(SERVERS_AFTER, k_bytes, folder)?;
+        let restore = Restore::prepare(started.scratch.config(), &taken.path, &mut |_, _| {})?;
         let restored = restore.run(&mut |_, _| {})?;
         let text = format!(
             "the file was checked, then {} restored in {:.1?} to {SERVERS_AFTER} servers with {} \
@@ -273,11 +325,8 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok(result)
     }
 
-    fn share(&self, running: &DemoCluster<'e>) -> anyhow::Result<StepResult> {
-        let DemoCluster {
-            config, cluster, ..
-        } = running;
-        let sums = programs::run_all(config, cluster, || self.context.child_command(config))?;
+    fn share(&self, running: &DemoCluster) -> anyhow::Result<StepResult> {
+        let sums = programs::run_all(running.scratch.config(), &running.cluster)?;
         let (pagers, way) = if programs::can_use_pagers() {
             (
                 PROGRAMS,
@@ -300,19 +349,16 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
         Ok(result)
     }
 
-    fn clean_up(&self, running: DemoCluster<'e>) -> anyhow::Result<StepResult> {
-        let processes = running.stop();
-        self.purge()?;
-        self.context.scratch.remove_folder()?;
-        let folder = self.context.scratch.folder();
-        let segments = self.context.scratch.segments()?;
-        if segments > 0 || folder.exists() {
-            return Err(check_failed(format!(
-                "{segments} segments are left, and perhaps {}",
-                folder.display()
-            ))
-            .into());
-        }
+    fn clean_up(
+        &self,
+        running: DemoCluster,
+        snapshots: TemporaryFolder,
+    ) -> anyhow::Result<StepResult> {
+        let processes = running.processes();
+        running.remove()?;
+        let folder = snapshots.path().to_owned();
+        drop(snapshots);
+        check_removed(&folder)?;
         let text = "no process, segment or file is left".to_owned();
         Ok(StepResult::new(
             text,
@@ -355,28 +401,13 @@ impl<'c, 'e> DemoSteps<'c, 'e> {
             .into())
         }
     }
+}
 
-    /// Deletes the stopped cluster's memory and metadata. Returns the paths of the deleted segments
-    /// and their total size.
-    fn purge(&self) -> anyhow::Result<(Vec<String>, u64)> {
-        let purged = self.context.scratch.purge()?;
-        if let Some(kept) = purged
-            .iter()
-            .find(|one| !matches!(one.outcome, PurgeOutcome::Removed))
-        {
-            return Err(check_failed(format!(
-                "{} was not removed: {:?}",
-                kept.path.display(),
-                kept.outcome
-            ))
-            .into());
-        }
-        let paths = purged
-            .iter()
-            .map(|one| one.path.display().to_string())
-            .collect();
-        Ok((paths, purged.iter().map(|one| one.allocated_bytes).sum()))
+fn check_removed(path: &Path) -> anyhow::Result<()> {
+    if path.try_exists()? {
+        return Err(check_failed(format!("{} was not removed", path.display())).into());
     }
+    Ok(())
 }
 
 /// Checks that no increment was lost: after the writers have stopped, every counter must equal

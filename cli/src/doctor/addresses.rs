@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 
 use mcomp_config::HostPort;
+use mcomp_launch::up::Role;
 use mcomp_monitor::sockets::{Holder, abstract_names, holder_of, holder_of_tcp, is_frozen};
 use mcomp_monitor::{Installation, NoStatus};
 use mcomp_net::{is_absent_address, own_user, unix_name};
@@ -17,7 +18,6 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, socket_with, soc
 use super::cluster::ConfigDifference;
 use super::environment::{Environment, Local};
 use super::findings::{Finding, NO_LOCAL_SERVER, as_root};
-use crate::up::Role;
 
 const ADDRESS: &str = "address";
 const UNIX_SOCKET: &str = "unix_socket";

@@ -66,7 +66,7 @@ fn wall(now: SystemTime, latest: Option<(String, SystemTime)>) -> Finding {
 
 /// Returns the modification time of our own executable.
 fn built() -> Option<SystemTime> {
-    crate::arguments::executable()
+    mcomp_launch::arguments::executable()
         .ok()?
         .metadata()
         .ok()?

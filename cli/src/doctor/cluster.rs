@@ -4,6 +4,7 @@
 use std::net::IpAddr;
 
 use mcomp_config::{Config, HostPort, ServerEntry, format_size};
+use mcomp_launch::up::Role;
 use mcomp_monitor::{ClusterProblem, NoStatus, unavailable};
 use mcomp_shm::SegmentProbe;
 use mcomp_wire::error_texts::Mismatch;
@@ -13,7 +14,6 @@ use super::environment::{Environment, Local};
 use super::findings::Finding;
 use crate::exposed::endpoints;
 use crate::output::{count, id_list, shell_quoted};
-use crate::up::Role;
 
 const CONFIG: &str = "config";
 const SERVERS: &str = "servers";

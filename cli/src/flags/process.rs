@@ -5,8 +5,9 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::Args;
+use mcomp_launch::up::WhichServer;
 
-use super::value::{self, WhichServer};
+use super::value;
 
 /// Arguments of `mcomp up`.
 #[derive(Args, Debug)]

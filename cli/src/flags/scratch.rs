@@ -5,6 +5,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::Args;
+use mcomp_launch::scratch::Machines;
 
 use super::install::EncryptionFlag;
 use super::value;
@@ -104,15 +105,6 @@ pub(crate) struct ScratchArgs {
     /// The name or address under which the node daemon's launcher knows this machine
     #[arg(long, value_name = "HOST", hide = true, requires = "node_daemon")]
     pub(crate) host: Option<String>,
-}
-
-/// The machines on which a temporary cluster runs, as given by `--on`.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Machines {
-    /// The nodes of the current Slurm job.
-    Slurm,
-    /// One or more ssh hosts, without duplicates.
-    Hosts(Vec<String>),
 }
 
 /// Parses `--on`. A trailing comma forces the value to be read as a host list, so `slurm,` means an

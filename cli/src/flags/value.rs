@@ -8,6 +8,7 @@ use std::time::Duration;
 
 pub(crate) use mcomp_client::Place as AddressArg;
 use mcomp_config::{QuantityError, format_duration, parse_address, parse_duration, parse_size};
+use mcomp_launch::up::WhichServer;
 use mcomp_wire::limits::{LEASE_MS, MAX_NAME};
 use mcomp_wire::meta::is_name;
 
@@ -50,15 +51,6 @@ pub(crate) fn name(text: &str) -> Result<String, String> {
             "{text:?} is not a name: use at least one byte, and no control characters"
         ))
     }
-}
-
-/// Which servers `mcomp up --restart` should restart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum WhichServer {
-    /// The server with this ID.
-    One(u32),
-    /// All servers on this machine.
-    All,
 }
 
 /// Parses a server ID, or `all`.

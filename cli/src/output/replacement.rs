@@ -10,9 +10,8 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+use mcomp_launch::interrupt::{self, Guard};
 use mcomp_net::private::{check_not_planted, inherit_access};
-
-use crate::interrupt::{self, Guard};
 
 /// How many random names we try for the temporary file before giving up.
 const NAMES_MAX: usize = 100;

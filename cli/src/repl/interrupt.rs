@@ -11,10 +11,10 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
 
+use mcomp_launch::interrupt::{self, Guard, Response};
 use signal_hook::consts::SIGINT;
 
 use crate::exit::CliError;
-use crate::interrupt::{self, Guard, Response};
 use crate::{output, report};
 
 /// No command is running.

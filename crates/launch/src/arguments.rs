@@ -14,12 +14,12 @@ use std::sync::OnceLock;
 static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
 
 /// Records the arguments. Called once at startup; later calls are ignored.
-pub(crate) fn set(arguments: Vec<OsString>) {
+pub fn set(arguments: Vec<OsString>) {
     let _ = ARGUMENTS.set(arguments);
 }
 
 /// All arguments, starting with the program name.
-pub(crate) fn all() -> impl Iterator<Item = OsString> {
+pub fn all() -> impl Iterator<Item = OsString> {
     ARGUMENTS
         .get()
         .cloned()
@@ -28,13 +28,13 @@ pub(crate) fn all() -> impl Iterator<Item = OsString> {
 }
 
 /// The arguments after the program name.
-pub(crate) fn flags() -> impl Iterator<Item = OsString> {
+pub fn flags() -> impl Iterator<Item = OsString> {
     all().skip(1)
 }
 
 /// The file to execute in order to start another `mcomp` process: the current executable, or the
 /// launcher script if we are running inside a Python interpreter.
-pub(crate) fn executable() -> io::Result<PathBuf> {
+pub fn executable() -> io::Result<PathBuf> {
     let is_inside_interpreter = ARGUMENTS
         .get()
         .is_some_and(|arguments| !env::args_os().eq(arguments.iter().cloned()));

@@ -14,12 +14,12 @@ use signal_hook::consts::{
     SIGABRT, SIGALRM, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU,
 };
 
-use crate::exit::CliError;
+use crate::Error;
 use crate::interrupt::{self, Caught, Guard, Response};
 use crate::up::wait_for_exit;
 
 /// Catches the signals that users commonly send, except for those that we inherited as ignored.
-pub(crate) fn catch(handler: impl FnMut(Caught) -> Response + Send + 'static) -> io::Result<Guard> {
+pub fn catch(handler: impl FnMut(Caught) -> Response + Send + 'static) -> io::Result<Guard> {
     let signals = interrupt::unless_ignored(&[
         SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGALRM, SIGABRT, SIGXCPU,
     ]);
@@ -28,7 +28,7 @@ pub(crate) fn catch(handler: impl FnMut(Caught) -> Response + Send + 'static) ->
 
 /// Forwards a signal to `child`, unless the terminal has already delivered it there. The child must
 /// not have been reaped yet, or its PID might belong to another process.
-pub(crate) fn pass(caught: Caught, child: Pid) {
+pub fn pass(caught: Caught, child: Pid) {
     // The terminal signals our whole process group. That normally includes the child, but programs
     // such as timeout(1) move to a group of their own.
     let child_has_it = caught.is_from_terminal && getpgid(Some(child)) == Ok(getpgrp());
@@ -41,7 +41,7 @@ pub(crate) fn pass(caught: Caught, child: Pid) {
 /// Runs a program and waits for it to exit. In the meantime, we forward signals to the program
 /// instead of terminating. That way, the lock or memory that we hold on the program's behalf stays
 /// available while the program cleans up.
-pub(crate) fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliError> {
+pub fn run_until_exit(command: &mut Command) -> Result<ExitStatus, Error> {
     let running = Arc::new(Mutex::new(None));
     // Hold this lock while we spawn the child. If a signal arrives meanwhile, the handler blocks
     // until we have stored the child's PID, and can then forward the signal.
@@ -54,18 +54,21 @@ pub(crate) fn run_until_exit(command: &mut Command) -> Result<ExitStatus, CliErr
         }
         None => Response::Terminate,
     };
-    let forwarding = catch(handler).map_err(|error| CliError::io("listen for signals", &error))?;
+    let forwarding = catch(handler).map_err(|error| Error::system("listen for signals", error))?;
     // Install a handler in case we inherited SIGCHLD as ignored, which would make the kernel
     // discard the child's exit status.
     let _ = signal_hook::flag::register(SIGCHLD, Arc::default());
     let spawned = command.spawn();
     *starting = spawned.as_ref().ok().map(Pid::from_child);
     drop(starting);
-    let mut child = spawned.map_err(|error| CliError::cannot_run(command.get_program(), &error))?;
+    let mut child = spawned.map_err(|source| Error::CannotRun {
+        program: command.get_program().into(),
+        source,
+    })?;
     let exited = wait_for_exit(Pid::from_child(&child));
     // Stop forwarding before `wait` reaps the child, because its PID can be reused after that.
     drop(forwarding);
     exited
         .and_then(|()| child.wait())
-        .map_err(|error| CliError::io("wait for the program", &error))
+        .map_err(|error| Error::system("wait for the program", error))
 }

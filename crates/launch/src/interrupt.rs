@@ -68,18 +68,19 @@ enum Listener {
 
 /// A signal that this process has caught.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Caught {
-    pub(crate) signal: i32,
+pub struct Caught {
+    /// The signal's number.
+    pub signal: i32,
     /// Whether the terminal generated the signal, as for Ctrl-C. In that case, our whole process
     /// group has received it.
-    pub(crate) is_from_terminal: bool,
+    pub is_from_terminal: bool,
     /// When the signal arrived. A busy main thread might only react much later.
-    pub(crate) arrived: Instant,
+    pub arrived: Instant,
 }
 
 /// What a handler has done about a signal.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Response {
+pub enum Response {
     /// The handler has dealt with the signal, for example by forwarding it to a child.
     Handled,
     /// The handler has notified the main thread, which must exit or call [`acknowledge`] within
@@ -92,18 +93,18 @@ pub(crate) enum Response {
 /// Keeps a handler or a cleanup function registered until it is dropped.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct Guard(u64);
+pub struct Guard(u64);
 
 /// Runs `cleanup` on another thread if a signal terminates the process while the guard exists.
 /// Cleanup functions get the signal's number, and run in reverse order of registration.
-pub(crate) fn on_termination(cleanup: impl FnOnce(i32) + Send + 'static) -> io::Result<Guard> {
+pub fn on_termination(cleanup: impl FnOnce(i32) + Send + 'static) -> io::Result<Guard> {
     let signals = unless_ignored(&[SIGHUP, SIGINT, SIGTERM]);
     register(&signals, Listener::Cleanup(Box::new(cleanup)))
 }
 
 /// Calls `handler` for each of `signals` while the guard exists. It runs on the signal thread, so
 /// it must not block or call into this module.
-pub(crate) fn catch(
+pub fn catch(
     signals: &[i32],
     handler: impl FnMut(Caught) -> Response + Send + 'static,
 ) -> io::Result<Guard> {
@@ -113,20 +114,20 @@ pub(crate) fn catch(
 
 /// Cancels the timeout that a handler started by returning `Response::Deferred`. The main thread
 /// calls this to confirm that it has seen the signal and is acting on it.
-pub(crate) fn acknowledge() {
+pub fn acknowledge() {
     lock_unless_terminating().deadline = None;
 }
 
 /// Blocks forever if a signal is terminating the process. The main thread keeps running during the
 /// cleanup, so it must call this before a step that the user would expect the signal to prevent.
-pub(crate) fn halt_if_terminating() {
+pub fn halt_if_terminating() {
     drop(lock_unless_terminating());
 }
 
 /// Filters out the signals that are set to `SIG_IGN` in this process, such as SIGHUP under `nohup`.
 /// We must not install handlers for those, because our child processes would then start with the
 /// default action instead of inheriting `SIG_IGN`.
-pub(crate) fn unless_ignored(signals: &[i32]) -> Vec<i32> {
+pub fn unless_ignored(signals: &[i32]) -> Vec<i32> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let mask = mask.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok());
@@ -137,13 +138,13 @@ pub(crate) fn unless_ignored(signals: &[i32]) -> Vec<i32> {
 
 /// Whether we are PID 1, as in a container. The kernel discards signals for which PID 1 has no
 /// handler, instead of terminating the process.
-pub(crate) fn is_init() -> bool {
+pub fn is_init() -> bool {
     std::process::id() == 1
 }
 
 /// Terminates the process by re-raising `signal`. If that isn't possible, as for PID 1, exits with
 /// 128 plus the signal's number, which is what a shell would report.
-pub(crate) fn die_of(signal: i32) -> ! {
+pub fn die_of(signal: i32) -> ! {
     if !is_init() {
         // This returns only for signals that `signal_hook` doesn't know.
         let _ = emulate_default_handler(signal);

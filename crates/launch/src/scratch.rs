@@ -39,32 +39,76 @@ mod job;
 mod launch_spec;
 mod launcher;
 mod node_daemon;
+mod options;
 mod owner;
 mod plan;
 mod snapshots;
 mod stragglers;
 
-use std::sync::mpsc::channel;
+use std::ffi::OsString;
+use std::process::ExitStatus;
+use std::time::{Duration, Instant};
 
-use crate::exit::{CliError, Exit};
-use crate::flags::ScratchArgs;
-use crate::globals::Globals;
-use controller::Controller;
-use plan::ScratchPlan;
-use snapshots::Snapshots;
+use mcomp_config::Config;
 
-pub(crate) fn run(globals: &Globals, args: &ScratchArgs) -> anyhow::Result<Exit> {
-    if args.node_daemon {
-        return node_daemon::run(globals, args.host.as_deref());
+use crate::{Console, Error};
+use controller::{Controller, ControllerEvent};
+
+pub use node_daemon::{NodeDaemonEnd, run_node_daemon};
+pub use options::{Machines, ScratchOptions};
+
+/// Starts a cluster, runs the *job* (a program and its arguments) to completion, and removes the
+/// cluster. Returns the job's exit status.
+pub fn run_job(
+    console: &dyn Console,
+    options: &ScratchOptions,
+    job: &[OsString],
+) -> Result<ExitStatus, Error> {
+    let mut controller = Controller::new(options)?;
+    controller.catch_signals()?;
+    job::run(console, &mut controller, job)
+}
+
+/// Starts a cluster, and keeps it running until our parent process `owner` exits or closes our
+/// stdin. `owner.rs` describes the lines that we exchange with that process.
+pub fn serve_owner(
+    console: &dyn Console,
+    options: &ScratchOptions,
+    owner: i32,
+) -> Result<(), Error> {
+    let mut controller = Controller::new(options)?;
+    controller.catch_signals()?;
+    owner::serve(console, &mut controller, owner)
+}
+
+/// A scratch cluster for this process's own use. Dropping it removes the cluster, without an exit
+/// snapshot. Signals are left to the caller.
+pub struct ScratchCluster {
+    config: Config,
+    controller: Controller,
+}
+
+impl ScratchCluster {
+    /// Starts a cluster, and waits until it is ready.
+    pub fn start(options: &ScratchOptions) -> Result<ScratchCluster, Error> {
+        let mut controller = Controller::new(options)?;
+        let config = controller.start()?.config;
+        Ok(ScratchCluster { config, controller })
     }
-    let machines = launcher::machines(args)?;
-    let plan = ScratchPlan::new(args, machines.len(), Snapshots::find(args)?)?;
-    let (sender, events) = channel();
-    let _signals = job::catch_signals(sender.clone())
-        .map_err(|error| CliError::io("listen for signals", &error))?;
-    let mut controller = Controller::new(plan, machines, sender, events)?;
-    match args.owner {
-        Some(pid) => owner::serve(&mut controller, pid),
-        None => job::run(globals, &mut controller, &args.command),
+
+    /// Returns the cluster's configuration.
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Sleeps for `duration`. Fails early if one of the cluster's processes has died.
+    pub fn watch(&mut self, duration: Duration) -> Result<(), Error> {
+        let deadline = Instant::now() + duration;
+        while let Some(event) = self.controller.next_before(deadline) {
+            if let ControllerEvent::Died(_, text) | ControllerEvent::Gone(_, text) = event {
+                return Err(Error::Unavailable(text));
+            }
+        }
+        Ok(())
     }
 }

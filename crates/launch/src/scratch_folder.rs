@@ -27,14 +27,13 @@ use mcomp_net::own_user;
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
 use rustix::process::{FlockType, Signal, fcntl_getlk, kill_process};
 
-use crate::exit::CliError;
-use crate::report;
-use crate::secret_file;
+use crate::{Console, Error};
 
 const SHM: &str = "/dev/shm";
 const FOLDER_PREFIX: &str = "mcomp-";
 
 const CONFIG: &str = "mcomp.cfg";
+const SECRET: &str = "mcomp.secret";
 /// The file that the cluster's node daemons keep locked. Don't rename it: a build that looks for
 /// another name would take a running cluster for dead and delete it.
 const NODE_DAEMONS: &str = "guards";
@@ -57,7 +56,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The location of a scratch cluster's folder, which may not exist yet.
 #[derive(Clone, Debug)]
-pub(crate) struct ScratchFolder {
+pub struct ScratchFolder {
     cluster: String,
     path: PathBuf,
 }
@@ -88,7 +87,7 @@ impl ScratchFolder {
     }
 
     /// Returns the folder for `cluster`, or `None` if that is not a scratch cluster's name.
-    pub(crate) fn of(cluster: &str) -> Option<ScratchFolder> {
+    pub fn of(cluster: &str) -> Option<ScratchFolder> {
         let path = Path::new(SHM).join(format!("{FOLDER_PREFIX}{cluster}"));
         is_scratch_name(cluster).then(|| ScratchFolder {
             cluster: cluster.to_owned(),
@@ -97,16 +96,17 @@ impl ScratchFolder {
     }
 
     /// Like [`ScratchFolder::of`], for a name that must belong to a scratch cluster.
-    pub(crate) fn named(cluster: &str) -> Result<ScratchFolder, CliError> {
+    pub(crate) fn named(cluster: &str) -> Result<ScratchFolder, Error> {
         ScratchFolder::of(cluster)
-            .ok_or_else(|| CliError::usage(format!("{cluster:?} is not a valid cluster name")))
+            .ok_or_else(|| Error::Usage(format!("{cluster:?} is not a valid cluster name")))
     }
 
     pub(crate) fn cluster(&self) -> &str {
         &self.cluster
     }
 
-    pub(crate) fn path(&self) -> &Path {
+    /// The path of the folder itself.
+    pub fn path(&self) -> &Path {
         &self.path
     }
 
@@ -117,7 +117,7 @@ impl ScratchFolder {
 
     /// The path of the cluster's secret file.
     pub(crate) fn secret(&self) -> PathBuf {
-        self.path.join(secret_file::NAME)
+        self.path.join(SECRET)
     }
 
     /// The path for temporary snapshots, which are deleted with the cluster.
@@ -136,9 +136,9 @@ impl ScratchFolder {
 
     /// Registers the calling node daemon as a user of the folder. Creates the folder, unless
     /// another of this user's node daemons already has.
-    pub(crate) fn enter(&self) -> Result<Presence, CliError> {
+    pub(crate) fn enter(&self) -> Result<Presence, Error> {
         let (node_daemons, pagers) = self.create().map_err(|error| {
-            CliError::io(format_args!("create {}", self.path.display()), &error)
+            Error::system(format_args!("create {}", self.path.display()), error)
         })?;
         Ok(Presence {
             folder: self.clone(),
@@ -169,7 +169,7 @@ impl ScratchFolder {
 
     /// Registers the calling process as one of the cluster's pagers, so that it is killed when the
     /// cluster is removed. The registration lasts while the returned file is open.
-    pub(crate) fn register_pager(&self) -> io::Result<File> {
+    pub fn register_pager(&self) -> io::Result<File> {
         let _folder_lock = self.lock(TIMEOUT)?.ok_or(io::ErrorKind::NotFound)?;
         let pagers = self.open(PAGERS)?;
         fcntl_lock(&pagers, FlockOperation::NonBlockingLockShared)?;
@@ -290,13 +290,17 @@ impl Presence {
     }
 
     /// Writes the secret and mcomp.cfg into the folder, unless they are already there.
-    pub(crate) fn configure(&self, keyring: &Keyring, config: &str) -> anyhow::Result<()> {
+    pub(crate) fn configure(&self, keyring: &Keyring, config: &str) -> Result<(), Error> {
         let _folder_lock = self
             .folder
             .lock(TIMEOUT)?
             .ok_or(io::Error::from(io::ErrorKind::NotFound))?;
         if !self.folder.secret().exists() {
-            secret_file::write(keyring, &self.folder.secret(), true)?;
+            keyring.store(
+                &self.folder.secret(),
+                "Keys of a scratch cluster of mcomp.",
+                true,
+            )?;
         }
         if !self.folder.config().exists() {
             // Programs take no lock, so they must never see a partial file.
@@ -309,12 +313,12 @@ impl Presence {
 
     /// Writes the folder again if something has deleted it or its files. A failure is reported on
     /// stderr, and the next call tries again.
-    pub(crate) fn repair(&mut self, keyring: &Keyring, config: &str) {
+    pub(crate) fn repair(&mut self, console: &dyn Console, keyring: &Keyring, config: &str) {
         let repaired = self.try_repair(keyring, config);
         if let Err(error) = &repaired
             && !self.is_broken
         {
-            report::line(&format!(
+            console.warn(&format!(
                 "cannot restore the deleted folder {}: {error}: new programs on this machine will \
                  not find the cluster",
                 self.folder.path.display()
@@ -323,7 +327,7 @@ impl Presence {
         self.is_broken = repaired.is_err();
     }
 
-    fn try_repair(&mut self, keyring: &Keyring, config: &str) -> anyhow::Result<()> {
+    fn try_repair(&mut self, keyring: &Keyring, config: &str) -> Result<(), Error> {
         if self.node_daemons.metadata()?.nlink() == 0 {
             let (node_daemons, pagers) = self.folder.create()?;
             self.node_daemons = node_daemons;
@@ -342,12 +346,43 @@ impl Presence {
     }
 
     /// Creates a temporary snapshot folder in `$TMPDIR`, and links to it from the cluster's folder
-    /// so that the cleanup can find it.
-    pub(crate) fn create_snapshots(&mut self) -> io::Result<()> {
+    /// so that the cleanup can find it. Returns its path.
+    pub(crate) fn create_snapshots(&mut self) -> Result<PathBuf, Error> {
+        let failure = |error| Error::system("create a folder in $TMPDIR", error);
         let name = format!("{FOLDER_PREFIX}snapshots-{}", random_digits()?);
         let path = Path::new("/").join(std::env::temp_dir()).join(name);
-        DirBuilder::new().mode(0o700).create(&path)?;
-        symlink(self.snapshots.insert(path), self.folder.snapshots())
+        DirBuilder::new()
+            .mode(0o700)
+            .create(&path)
+            .map_err(failure)?;
+        self.snapshots = Some(path.clone());
+        symlink(&path, self.folder.snapshots()).map_err(failure)?;
+        Ok(path)
+    }
+}
+
+/// A private folder in `$TMPDIR`, for snapshots that must outlive one scratch cluster. Dropping this
+/// deletes the folder. It is registered like the snapshot folder of a cluster without servers, so
+/// if we are killed, this user's next scratch cluster on the machine deletes it.
+#[derive(Debug)]
+pub struct TemporaryFolder {
+    path: PathBuf,
+    _presence: Presence,
+}
+
+impl TemporaryFolder {
+    /// Creates an empty folder with a random name.
+    pub fn create() -> Result<TemporaryFolder, Error> {
+        let mut presence = ScratchFolder::random()?.enter()?;
+        Ok(TemporaryFolder {
+            path: presence.create_snapshots()?,
+            _presence: presence,
+        })
+    }
+
+    /// The folder's absolute path.
+    pub fn path(&self) -> &Path {
+        &self.path
     }
 }
 

@@ -14,9 +14,9 @@
 //!
 //! `mcomp up` never restarts a child automatically, and doesn't manage other machines.
 //!
-//! The main thread owns the children through a [`Supervisor`]. Other threads watch the children,
+//! The main thread owns the children through a `Supervisor`. Other threads watch the children,
 //! the signals and the control socket, and report to the main thread through one channel
-//! ([`Events`]).
+//! (`Events`).
 
 mod child;
 mod cleanup;
@@ -33,183 +33,124 @@ mod server_line;
 mod supervisor;
 mod wait_ready;
 
-pub(crate) use child::{LaunchError, Messages, Role, exit_with_parent, signal_name, wait_for_exit};
-pub(crate) use control::ControlRequest;
+pub use child::{Role, exit_with_parent, signal_name};
+pub use control::{ControlClient, ControlRequest, ControlResult, WhichServer};
+pub use events::{PRIVATE_STOP_SIGNAL, stop_signals};
+pub use server_line::{MovedLine, OrphanedLine, ReadyLine, RemovedLine, SavingLine, SegmentOrigin};
+
+pub(crate) use child::{LaunchError, wait_for_exit};
 pub(crate) use embedded::run_servers;
-pub(crate) use events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent, stop_signals};
-pub(crate) use local_processes::LocalProcesses;
+pub(crate) use events::{Events, ProcessEvent};
 pub(crate) use respawn::RespawnReport;
-pub(crate) use server_line::{
-    MovedLine, OrphanedLine, ReadyLine, RemovedLine, SavingLine, SegmentOrigin,
-};
-pub(crate) use supervisor::{Launch, Supervisor, SupervisorEvent};
-pub(crate) use wait_ready::{NotReady, wait_for_servers};
+pub(crate) use wait_ready::wait_for_servers;
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
+use std::io;
 use std::time::Duration;
 
 use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
+use mcomp_monitor::phrases::count;
 use mcomp_net::is_local;
+use serde_json::Value;
 
-use crate::exit::{CliError, Exit};
-use crate::flags::value::WhichServer;
-use crate::flags::{ProcessArgs, UpArgs};
-use crate::globals::Globals;
-use crate::output::{self, count};
-use crate::report::line as print_line;
-use crate::secret_file;
+use crate::{Console, Error};
+use child::Messages;
 use cleanup::{CleanupReport, ExistingSegments};
-use control::{ControlClient, ControlCommand, ControlServer};
+use control::ControlServer;
+use local_processes::LocalProcesses;
 use run::RunLoop;
-use supervisor::STOP_TIMEOUT;
-use wait_ready::ClusterReadiness;
+use supervisor::{Launch, Supervisor, SupervisorEvent};
+use wait_ready::{ClusterReadiness, NotReady};
 
 /// How long a child has to become ready. We add some time for each GiB of memory.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const READY_TIMEOUT_PER_GIB: Duration = Duration::from_secs(2);
 
-/// Runs this machine's processes until a signal arrives. With `--restart`, sends a restart request
-/// to the `mcomp up` that is already running instead.
-pub(crate) fn run(globals: &Globals, args: &UpArgs) -> anyhow::Result<Exit> {
-    if !args.restart.is_empty() {
-        return restart(globals, &args.restart);
-    }
-    let config = globals.config_of_process()?;
-    let mut processes = LocalProcesses::find(&config, is_local)?;
+/// The settings of [`run()`].
+#[derive(Debug)]
+pub struct UpOptions {
+    /// The flags to pass to every child, in addition to `--config`.
+    pub child_flags: Vec<OsString>,
+    /// Prints a line from a child's stderr. It must not block, or the child would block too.
+    pub print_child_line: fn(&str),
+    /// Prints the ready line, as text and as JSON. If the cluster isn't ready at first, another
+    /// thread calls this a second time once it is.
+    pub print_ready: fn(&str, &Value) -> io::Result<()>,
+}
+
+/// Runs this machine's processes until a signal arrives. Must be called from the main thread.
+pub fn run(console: &dyn Console, config: &Config, options: &UpOptions) -> Result<(), Error> {
+    let mut processes = LocalProcesses::find(config, is_local)?;
     let timeout = ready_timeout(&processes);
     let events = Events::listen(&stop_signals())
-        .map_err(|error| CliError::io("listen for signals", &error))?;
-    let existing = ExistingSegments::find(&config)?;
-    secret_file::create_pending(&config)?;
-    let mut supervisor = Supervisor::new(&events, launch(globals, &config)?);
+        .map_err(|error| Error::system("listen for signals", error))?;
+    let existing = ExistingSegments::find(config)?;
+
+    let messages = Messages::Shown(options.print_child_line);
+    let launch = launch(config, &options.child_flags, messages)?;
+    let mut supervisor = Supervisor::new(&events, launch);
     let started = supervisor
         .start(&processes.roles(), timeout)
         .and_then(|()| {
             if processes.is_whole_cluster() {
-                supervisor.wait_for_cluster(&config, processes.server_ids())
+                supervisor.wait_for_cluster(config, processes.server_ids())
             } else {
                 // Don't wait for the whole cluster, because its other machines may be started much
                 // later.
-                Ok(wait_ready::readiness(&config, processes.server_ids()))
+                Ok(wait_ready::readiness(config, processes.server_ids()))
             }
         });
     let problem = match started {
-        Ok(readiness) => report_readiness(&config, &mut processes, readiness),
+        Ok(readiness) => report_readiness(console, config, &mut processes, readiness),
         Err(LaunchError::Signal { signal }) => {
-            report_killed(&supervisor);
-            return Ok(stopped(globals, &config, signal));
+            report_killed(console, &supervisor);
+            report_stop(console, config, signal);
+            return Ok(());
         }
         Err(error) => {
-            report_killed(&supervisor);
+            report_killed(console, &supervisor);
             report_cleanup(
-                globals,
-                &config,
+                console,
+                config,
                 &existing.delete_new(&processes.roles(), &supervisor),
             );
-            return Err(CliError::from(error).into());
+            return Err(error.into());
         }
     };
-    let control = open_control(&config, &events);
-    print_ready(globals, &config, &processes, &supervisor, problem)?;
+    let control = open_control(console, config, &events);
+    print_ready(
+        options.print_ready,
+        config,
+        &processes,
+        &supervisor,
+        problem,
+    )?;
     let has_control = control.is_some();
     let mut run = RunLoop {
-        globals,
-        config: &config,
+        console,
+        config,
         has_control,
         timeout,
         killed: BTreeSet::new(),
     };
     let result = run.run(&mut supervisor);
     supervisor.stop();
-    report_killed(&supervisor);
-    Ok(result?.map_or(Exit::DONE, |signal| stopped(globals, &config, signal)))
-}
-
-/// Asks the running `mcomp up` to restart servers.
-fn restart(globals: &Globals, which: &[WhichServer]) -> anyhow::Result<Exit> {
-    send(globals, |processes| {
-        let command = |id, is_named| ControlCommand {
-            request: ControlRequest::Restart { id },
-            is_named,
-        };
-        let commands = which.iter().flat_map(|which| match which {
-            WhichServer::One(id) => vec![command(*id, true)],
-            WhichServer::All => processes
-                .server_ids()
-                .iter()
-                .map(|id| command(*id, false))
-                .collect(),
-        });
-        commands.collect()
-    })
-}
-
-/// Asks the running `mcomp up` to kill, freeze, thaw or start one of its child processes.
-pub(crate) fn control_process(
-    globals: &Globals,
-    request: fn(Role) -> ControlRequest,
-    args: &ProcessArgs,
-) -> anyhow::Result<Exit> {
-    let role = if args.snapshotter {
-        Role::Snapshotter(args.id)
-    } else {
-        Role::Server(args.id)
-    };
-    send(globals, |_| {
-        vec![ControlCommand {
-            request: request(role),
-            is_named: true,
-        }]
-    })
-}
-
-/// Sends a control request to the running `mcomp up`, and returns a human-readable description of
-/// the result.
-pub(crate) fn request(globals: &Globals, request: ControlRequest) -> anyhow::Result<String> {
-    with_client(globals, |client, _| {
-        Ok(client.request(request)?.to_string())
-    })
-}
-
-fn send(
-    globals: &Globals,
-    commands: impl Fn(&LocalProcesses<'_>) -> Vec<ControlCommand>,
-) -> anyhow::Result<Exit> {
-    with_client(globals, |client, processes| {
-        client.send(&commands(processes))
-    })
-}
-
-fn with_client<T>(
-    globals: &Globals,
-    call: impl FnOnce(ControlClient<'_>, &LocalProcesses<'_>) -> anyhow::Result<T>,
-) -> anyhow::Result<T> {
-    let config = globals.config()?;
-    let processes = LocalProcesses::find(&config, is_local)?;
-    // Allow twice the time that one request can take, because ours may be queued behind another.
-    let timeout = globals
-        .timeout
-        .unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
-    let start = command("up", &config);
-    call(
-        ControlClient {
-            globals,
-            config: &config,
-            timeout,
-            start: &start,
-        },
-        &processes,
-    )
+    report_killed(console, &supervisor);
+    if let Some(signal) = result? {
+        report_stop(console, config, signal);
+    }
+    Ok(())
 }
 
 /// Opens the control socket. If that fails, for example because the same user is running another
 /// `mcomp up` for this cluster, we print a warning and carry on without it.
-fn open_control(config: &Config, events: &Events) -> Option<ControlServer> {
+fn open_control(console: &dyn Console, config: &Config, events: &Events) -> Option<ControlServer> {
     match ControlServer::open(config, events.sender()) {
         Ok(server) => Some(server),
         Err(error) => {
-            print_line(&format!(
+            console.warn(&format!(
                 "mcomp up: cannot open the control socket: {error}. `mcomp up --restart`, `kill`, \
                  `freeze`, `thaw` and `start` do not work"
             ));
@@ -218,9 +159,10 @@ fn open_control(config: &Config, events: &Events) -> Option<ControlServer> {
     }
 }
 
-fn launch(globals: &Globals, config: &Config) -> Result<Launch, CliError> {
-    let program = program::path().map_err(|error| CliError::io("find this executable", &error))?;
-    let flags = globals.child_flags(config);
+fn launch(config: &Config, child_flags: &[OsString], messages: Messages) -> Result<Launch, Error> {
+    let program = program::path().map_err(|error| Error::system("find this executable", error))?;
+    let mut flags = vec!["--config".into(), config.path().into()];
+    flags.extend_from_slice(child_flags);
     let cluster = config.name().to_owned();
     let metadata_dir = config.metadata().dir.clone();
     Ok(Launch {
@@ -229,7 +171,7 @@ fn launch(globals: &Globals, config: &Config) -> Result<Launch, CliError> {
         program,
         flags,
         hidden_variables: Vec::new(),
-        messages: Messages::Shown,
+        messages,
         ignores_job_signals: false,
     })
 }
@@ -242,6 +184,7 @@ fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {
 /// Returns the reason why the cluster isn't ready, if any. If it is ready but has fewer servers
 /// than mcomp.cfg lists, prints advice and drops the extra servers from `processes`.
 fn report_readiness(
+    console: &dyn Console,
     config: &Config,
     processes: &mut LocalProcesses<'_>,
     readiness: ClusterReadiness,
@@ -260,7 +203,7 @@ fn report_readiness(
             } else {
                 format!("{add} adds server {n}")
             };
-            print_line(&format!(
+            console.warn(&format!(
                 "mcomp up: {} lists {} servers, but the cluster has only the first {n}, with {}: \
                  {advice}",
                 config.path().display(),
@@ -276,23 +219,22 @@ fn report_readiness(
 /// instead, and a background thread prints the ready line once the problem is gone. A closed stdout
 /// isn't an error.
 fn print_ready(
-    globals: &Globals,
+    print: fn(&str, &Value) -> io::Result<()>,
     config: &Config,
     processes: &LocalProcesses<'_>,
     supervisor: &Supervisor<'_>,
     problem: Option<NotReady>,
-) -> anyhow::Result<()> {
-    let json = globals.json;
+) -> Result<(), Error> {
     let mut fields = processes.json(supervisor.running());
-    let text = processes.to_string();
-    if problem.is_some() {
-        fields["ready"] = false.into();
-    }
-    let printed = match (&problem, json) {
-        (_, true) => output::json(&fields),
-        (None, false) => output::line(format_args!("mcomp up: ready: {text}")),
-        (Some(problem), false) => {
-            output::line(format_args!("mcomp up: not ready yet: {text}: {problem}"))
+    let ready = format!("mcomp up: ready: {processes}");
+    let printed = match &problem {
+        None => print(&ready, &fields),
+        Some(problem) => {
+            fields["ready"] = false.into();
+            print(
+                &format!("mcomp up: not ready yet: {processes}: {problem}"),
+                &fields,
+            )
         }
     };
     if problem.is_some() {
@@ -302,11 +244,7 @@ fn print_ready(
             wait_ready::wait_without_limit(&config, &servers);
             fields["ready"] = true.into();
             // Ignore errors, because stdout may have been closed by now.
-            let _ = if json {
-                output::json(&fields)
-            } else {
-                output::line(format_args!("mcomp up: ready: {text}"))
-            };
+            let _ = print(&ready, &fields);
         };
         // If the thread can't be spawned, the ready line is never printed, but the user can still
         // run `mcomp health`.
@@ -315,8 +253,8 @@ fn print_ready(
             .spawn(print_later);
     }
     match printed {
-        Err(error) if error.kind() != std::io::ErrorKind::BrokenPipe => {
-            Err(CliError::io("print the ready line", &error).into())
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {
+            Err(Error::system("print the ready line", error))
         }
         _ => Ok(()),
     }
@@ -331,40 +269,39 @@ fn command(subcommand: &str, config: &Config) -> String {
     )
 }
 
-fn stopped(globals: &Globals, config: &Config, signal: i32) -> Exit {
+fn report_stop(console: &dyn Console, config: &Config, signal: i32) {
     let purge = command("purge", config);
-    globals.note(format_args!(
+    console.note(&format!(
         "mcomp up: stopped by {}; the memory stays until a reboot or {purge}",
         signal_name(signal)
     ));
-    Exit::DONE
 }
 
 /// Reports the children that we had to kill because they didn't stop in time.
-fn report_killed(supervisor: &Supervisor<'_>) {
+fn report_killed(console: &dyn Console, supervisor: &Supervisor<'_>) {
     for (role, pid) in supervisor.killed() {
         let memory = if role.is_server() {
             "; its memory stays"
         } else {
             ""
         };
-        print_line(&format!(
+        console.warn(&format!(
             "mcomp up: {role} (pid {pid}) did not stop in time and was killed{memory}"
         ));
     }
 }
 
 /// Reports which new segments were deleted after a failed start, and which couldn't be.
-fn report_cleanup(globals: &Globals, config: &Config, report: &CleanupReport) {
+fn report_cleanup(console: &dyn Console, config: &Config, report: &CleanupReport) {
     if report.deleted > 0 {
-        globals.note(format_args!(
+        console.note(&format!(
             "mcomp up: deleted {} of this start",
             count(report.deleted, "new memory segment")
         ));
     }
     for path in &report.left {
         let purge = command("purge", config);
-        print_line(&format!(
+        console.warn(&format!(
             "mcomp up: cannot delete {}, which this start created: run {purge}",
             path.display()
         ));

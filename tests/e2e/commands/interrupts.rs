@@ -462,13 +462,16 @@ fn every_subcommand_is_interrupted_or_never_waits() {
 /// A module that listened by itself would leave the signal ignored afterwards.
 #[test]
 fn only_one_module_listens_for_signals() {
-    for source in
-        crate::repository::layers::sources(&Path::new(env!("CARGO_MANIFEST_DIR")).join("src"))
+    let cli = Path::new(env!("CARGO_MANIFEST_DIR"));
+    let folders = [cli.join("src"), cli.join("../crates/launch/src")];
+    for source in folders
+        .iter()
+        .flat_map(|folder| crate::repository::layers::sources(folder))
     {
         let text = fs::read_to_string(&source).expect("a source");
         assert!(
             !text.contains("signal_hook::iterator") || source.ends_with("src/interrupt.rs"),
-            "{} must use cli/src/interrupt.rs",
+            "{} must use crates/launch/src/interrupt.rs",
             source.display()
         );
     }

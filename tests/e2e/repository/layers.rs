@@ -56,13 +56,19 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         &["wire", "config", "shm", "net", "client", "snapshot"],
     ),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
+    (
+        "crates/launch",
+        &[
+            "wire", "config", "shm", "net", "server", "client", "snapshot", "monitor",
+        ],
+    ),
     ("run/keeper", &["wire", "pager", "net", "client"]),
     ("run/preload", &["process", "shm", "pager", "keeper"]),
     (
         "cli",
         &[
             "wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor",
-            "gateway", "keeper",
+            "gateway", "launch", "keeper",
         ],
     ),
     ("python", &["config", "client", "snapshot", "cli"]),
@@ -239,8 +245,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "monitor",
-        "age catalog history mapped process sockets units | installation pagers recovery settings \
-         topology | backup members | health server | current_members | status | results | live | \
+        "age catalog history mapped phrases process sockets units | installation pagers recovery \
+         settings topology | backup members | health server | current_members | status | results | live | \
          monitor",
     ),
     (
@@ -249,10 +255,13 @@ const MODULES: &[(&str, &str)] = &[
          handler | connection",
     ),
     (
+        "crates/launch",
+        "arguments console error interrupt | scratch_folder up | forward | scratch",
+    ),
+    (
         "cli",
-        "interrupt position | arguments flags hint operations repl_session | globals | output | \
-         exit | exposed report | secret_file | scratch_folder up | forward | bench commands demo \
-         doctor scratch | shell | repl",
+        "position | flags hint operations repl_session | globals | output | exit | exposed report | \
+         secret_file | bench commands demo doctor | shell | repl",
     ),
     (
         "run/keeper",

@@ -5,16 +5,17 @@ use std::collections::HashMap;
 
 use mcomp_config::Config;
 use mcomp_gateway::{Action, ActionError, Dashboard};
+use mcomp_launch::up::{ControlRequest, Role};
 use mcomp_monitor::{LiveState, Monitor};
 use serde::Serialize;
 use serde_json::json;
 
 use crate::commands::snapshot::created_warning;
+use crate::commands::up;
 use crate::exit::ErrorReport;
 use crate::flags::Buttons;
 use crate::globals::Globals;
 use crate::output::array;
-use crate::up::{self, ControlRequest, Role};
 
 /// How many bytes from the start of an allocation the web page shows.
 const SHOWN_BYTES: u64 = 128;
@@ -85,7 +86,7 @@ impl ClusterDashboard {
             Action::Thaw(id) => ControlRequest::Thaw(Role::Server(id)),
             Action::Start(id) => ControlRequest::Start(Role::Server(id)),
         };
-        up::request(&self.globals, request)
+        Ok(up::request(&self.globals, request)?.to_string())
     }
 }
 

@@ -13,6 +13,7 @@ use mcomp_client::admin::ServerState;
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error, Options, Role};
 use mcomp_config::{Config, format_size};
+use mcomp_launch::interrupt::Guard;
 use mcomp_monitor::ClusterStatus;
 use mcomp_wire::moves::{MovePhase, MoveProgress};
 use parking_lot::Mutex;
@@ -26,7 +27,6 @@ use crate::commands::interrupted::explain;
 use crate::exit::{CliError, Exit};
 use crate::flags::ReplaceArgs;
 use crate::globals::Globals;
-use crate::interrupt::Guard;
 use crate::output::{self, progress};
 
 /// A move can't complete while a program on the old machine maps the server's memory directly. This

@@ -14,14 +14,15 @@ use std::sync::Arc;
 
 use mcomp_client::Options;
 use mcomp_keeper::{Keeper, KeeperOptions};
+use mcomp_launch::interrupt::Response;
+use mcomp_launch::{arguments, forward};
 
 use super::setup_error;
 use crate::commands::process::raise_open_files;
 use crate::exit::{CliError, Exit};
 use crate::flags::RunArgs;
 use crate::globals::Globals;
-use crate::interrupt::Response;
-use crate::{arguments, forward, report};
+use crate::report;
 
 /// Starts the keeper process and relays its startup messages to stderr. Any exit code other than
 /// [`Exit::DONE`] means that it failed to start and has exited.

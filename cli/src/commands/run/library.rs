@@ -3,8 +3,9 @@
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
+use mcomp_launch::arguments;
+
 use super::setup_error;
-use crate::arguments;
 use crate::exit::CliError;
 use crate::output::shell_quoted;
 

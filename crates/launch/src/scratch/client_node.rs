@@ -19,10 +19,9 @@ use mcomp_net::auth::Keyring;
 use signal_hook::consts::SIGHUP;
 
 use super::launch_spec::RunningCluster;
-use crate::exit::Exit;
-use crate::output;
 use crate::scratch_folder::{REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent};
+use crate::{Console, Error};
 
 /// The line that we print to tell the Dask or Ray worker that it can connect, because the cluster's
 /// configuration and secret are now in /dev/shm on this machine.
@@ -32,19 +31,22 @@ const READY: &str = "mcomp node daemon has joined";
 const ENDED: &str = "the cluster has ended, or a firewall rejects all connections to it";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maintains the cluster's folder until we must leave. Returns false if the cluster had already
+/// ended before we could join it.
 pub(super) fn run(
+    console: &dyn Console,
     cluster: &RunningCluster,
     keyring: &Keyring,
     events: &Events,
-) -> anyhow::Result<Exit> {
+) -> Result<bool, Error> {
     let folder = ScratchFolder::named(&cluster.name)?;
     // The check stops at the first live address, so a random order spreads out the checks of many
     // workers.
     let mut addresses = cluster.probe_addresses.clone();
     fastrand::shuffle(&mut addresses);
     if has_ended(&addresses) {
-        output::line(ENDED)?;
-        return Ok(Exit::UNAVAILABLE);
+        console.line(ENDED)?;
+        return Ok(false);
     }
     let stop = events.sender();
     thread::Builder::new().name("stdin".into()).spawn(move || {
@@ -56,20 +58,20 @@ pub(super) fn run(
 
     let mut presence = folder.enter()?;
     presence.configure(keyring, &cluster.config)?;
-    output::line(READY)?;
+    console.line(READY)?;
     loop {
         let must_leave = events
             .next_before(Instant::now() + REPAIR_INTERVAL)
             .is_some();
         if has_ended(&addresses) {
-            output::line(ENDED)?;
-            return Ok(Exit::DONE);
+            console.line(ENDED)?;
+            return Ok(true);
         }
         if must_leave {
             presence.spare_pagers();
-            return Ok(Exit::DONE);
+            return Ok(true);
         }
-        presence.repair(keyring, &cluster.config);
+        presence.repair(console, keyring, &cluster.config);
     }
 }
 

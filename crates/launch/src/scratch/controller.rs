@@ -28,10 +28,13 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use super::batch::{self, Sigterm};
 use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
 use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
-use super::launcher::{Machine, NoAnnouncement, Output};
+use super::launcher::{self, Machine, NoAnnouncement, Output};
+use super::options::ScratchOptions;
 use super::plan::{Endpoints, ScratchPlan};
-use crate::exit::{CliError, ErrorReport, Exit};
-use crate::interrupt::{self, Caught};
+use super::snapshots::Snapshots;
+use crate::Error;
+use crate::forward;
+use crate::interrupt::{self, Caught, Guard, Response};
 use crate::up::{LaunchError, RespawnReport, wait_for_servers};
 
 /// Timeout for launching all node daemons, and again for them to create their folders.
@@ -68,6 +71,9 @@ const REVIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// such as ssh, then get another `EXIT_TIMEOUT` to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long the main thread has to react to Ctrl-C before we terminate the process. The daemons
+/// that we started on each machine then remove the temporary cluster by themselves.
+const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// An event for the controller's main thread. Each `usize` is the index of the machine concerned.
@@ -197,15 +203,15 @@ pub(super) struct Controller {
     failure: Option<String>,
     /// Whether we are about to exit, and are only waiting for the temporary cluster to be removed.
     is_exiting: bool,
+    signals: Option<Guard>,
 }
 
 impl Controller {
-    pub(super) fn new(
-        plan: ScratchPlan,
-        machines: Vec<Machine>,
-        sender: Sender<ControllerEvent>,
-        events: Receiver<ControllerEvent>,
-    ) -> io::Result<Controller> {
+    /// Validates `options`, and plans the cluster without starting any process.
+    pub(super) fn new(options: &ScratchOptions) -> Result<Controller, Error> {
+        let machines = launcher::machines(options)?;
+        let plan = ScratchPlan::new(options, machines.len(), Snapshots::find(options)?)?;
+        let (sender, events) = mpsc::channel();
         let node_daemon = |machine| NodeDaemon {
             machine,
             process: None,
@@ -236,12 +242,32 @@ impl Controller {
             restarted_at: None,
             failure: None,
             is_exiting: false,
+            signals: None,
             plan,
             keyring: Keyring::random()?,
             node_daemons,
             sender,
             events,
         })
+    }
+
+    /// Catches signals from now on, and turns them into events.
+    pub(super) fn catch_signals(&mut self) -> Result<(), Error> {
+        let events = self.sender();
+        let guard = forward::catch(move |caught| {
+            // Sending can only fail if the process is already exiting.
+            let _ = events.send(ControllerEvent::Signal(caught));
+            // Only SIGINT starts the termination timeout. Batch schedulers send other signals
+            // repeatedly as warnings, and terminating on one of those would lose the snapshot that we
+            // take when the user's command exits.
+            if caught.signal == SIGINT {
+                Response::Deferred(RECEIVE_TIMEOUT)
+            } else {
+                Response::Handled
+            }
+        });
+        self.signals = Some(guard.map_err(|error| Error::system("listen for signals", error))?);
+        Ok(())
     }
 
     pub(super) fn sender(&self) -> Sender<ControllerEvent> {
@@ -269,7 +295,7 @@ impl Controller {
     }
 
     /// Starts the cluster, waits until it is ready, and loads the snapshot to resume from.
-    pub(super) fn start(&mut self) -> anyhow::Result<Started> {
+    pub(super) fn start(&mut self) -> Result<Started, Error> {
         self.launch()?;
         let (endpoints, probe_addresses) = self.prepare()?;
         self.fit_size()?;
@@ -309,7 +335,7 @@ impl Controller {
             self.in_background(load, Controller::check_start)??;
         }
         match self.failure() {
-            Some(error) => Err(error.into()),
+            Some(error) => Err(error),
             None => Ok(started),
         }
     }
@@ -339,7 +365,7 @@ impl Controller {
         config: &Config,
         is_clean: bool,
         should_wait: impl FnMut(&'static str, &str) -> bool,
-    ) -> Result<Option<PathBuf>, CliError> {
+    ) -> Result<Option<PathBuf>, Error> {
         if !self.saves_at_exit() {
             return Ok(None);
         }
@@ -348,21 +374,25 @@ impl Controller {
         let is_disturbed = self.was_signaled || self.is_terminating || self.failure.is_some();
         let exit = self.plan.snapshots.exit_snapshot(is_clean && !is_disturbed);
         let earlier_failure = self.failure.clone();
-        let report = match self.save_with_retries(config, exit, should_wait) {
+        let error = match self.save_with_retries(config, exit, should_wait) {
             Ok(path) => return Ok(Some(path)),
-            Err(error) => ErrorReport::of(&error),
+            Err(error) => error,
         };
         let mut text = format!(
             "no snapshot was saved at the end of the job, so a resume would miss its latest \
-             changes: {}",
-            report.message
+             changes: {error}"
         );
         if self.failure != earlier_failure
             && let Some(failure) = &self.failure
         {
             text += &format!("; {failure}");
         }
-        Err(CliError::new(report.exit, report.kind, text))
+        let (exit_code, kind) = error.exit_code_and_kind();
+        Err(Error::Caused {
+            exit_code,
+            kind,
+            text,
+        })
     }
 
     /// Takes the exit snapshot. If that fails, we have the node daemons start every dead process.
@@ -373,7 +403,7 @@ impl Controller {
         config: &Config,
         exit: ExitSnapshot,
         mut should_wait: impl FnMut(&'static str, &str) -> bool,
-    ) -> anyhow::Result<PathBuf> {
+    ) -> Result<PathBuf, Error> {
         let mut attempts = 1;
         let mut delay = SAVE_RETRY_DELAY;
         loop {
@@ -418,7 +448,7 @@ impl Controller {
 
     /// Waits for `delay` before the next attempt at an exit snapshot. If the job is about to be
     /// killed, we wait only briefly.
-    fn pause_saving(&mut self, delay: Duration) -> Result<(), CliError> {
+    fn pause_saving(&mut self, delay: Duration) -> Result<(), Error> {
         let retry_at = Instant::now() + delay;
         loop {
             let step_end = Instant::now() + SAVE_RETRY_DELAY;
@@ -434,7 +464,7 @@ impl Controller {
 
     /// Asks the node daemons to start their dead processes, and waits until they have tried.
     /// Returns the IDs of the servers that have lost their memory, or their machine.
-    fn revive(&mut self) -> Result<Vec<u32>, CliError> {
+    fn revive(&mut self) -> Result<Vec<u32>, Error> {
         let mut awaited = Vec::new();
         for (at, node_daemon) in self.node_daemons.iter_mut().enumerate() {
             if node_daemon.gone_reason.is_none()
@@ -468,7 +498,7 @@ impl Controller {
     }
 
     /// Returns an error if the exit snapshot must be abandoned after `event`.
-    fn check_save(&self, event: &ControllerEvent) -> Result<(), CliError> {
+    fn check_save(&self, event: &ControllerEvent) -> Result<(), Error> {
         match event {
             ControllerEvent::Signal(Caught { signal: SIGINT, .. }) => check_interruption(event),
             _ => self.check_time(),
@@ -503,9 +533,9 @@ impl Controller {
 
     /// Returns the error with which the job must end, if one of the cluster's processes keeps
     /// dying.
-    pub(super) fn failure(&self) -> Option<CliError> {
+    pub(super) fn failure(&self) -> Option<Error> {
         let text = format!("the scratch cluster has failed: {}", self.failure.as_ref()?);
-        Some(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
+        Some(Error::Unavailable(text))
     }
 
     pub(super) fn is_terminating(&self) -> bool {
@@ -554,8 +584,8 @@ impl Controller {
     fn in_background<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> T + Send + 'static,
-        check: impl Fn(&Controller, &ControllerEvent) -> Result<(), CliError>,
-    ) -> anyhow::Result<T> {
+        check: impl Fn(&Controller, &ControllerEvent) -> Result<(), Error>,
+    ) -> Result<T, Error> {
         let sender = self.sender();
         let worker = thread::Builder::new().name("work".into()).spawn(move || {
             let result = catch_unwind(AssertUnwindSafe(work));
@@ -580,9 +610,9 @@ impl Controller {
     /// node daemon to exit by closing its connection, so we need to be connected first. If the
     /// owning program (`--owner`) started the node daemon, we have no other way to make it exit
     /// promptly.
-    fn launch(&mut self) -> anyhow::Result<()> {
+    fn launch(&mut self) -> Result<(), Error> {
         let program = crate::arguments::executable()
-            .map_err(|error| CliError::io("find this executable", &error))?;
+            .map_err(|error| Error::system("find this executable", error))?;
         for at in 0..self.node_daemons.len() {
             let machine = &self.node_daemons[at].machine;
             match machine.launch(&program, &self.spec_for(machine.launcher, at)) {
@@ -594,9 +624,9 @@ impl Controller {
                 Err(error) => self.node_daemons[at].gone_reason = Some(error.to_string()),
             }
         }
-        Ok(self.await_all(LAUNCH_TIMEOUT, |node_daemon| {
+        self.await_all(LAUNCH_TIMEOUT, |node_daemon| {
             node_daemon.connection.is_some()
-        })?)
+        })
     }
 
     /// Spawns the thread that connects to the node daemon on machine `at`, and turns its replies
@@ -623,7 +653,7 @@ impl Controller {
     /// Returns the addresses of each server and its snapshot process, and the addresses at which
     /// late workers probe the node daemons. The folder's name is random, and this request is the
     /// first to reveal it to the other machines.
-    fn prepare(&mut self) -> anyhow::Result<(Vec<Endpoints>, Vec<SocketAddr>)> {
+    fn prepare(&mut self) -> Result<(Vec<Endpoints>, Vec<SocketAddr>), Error> {
         let ips = self.server_ips()?;
         let cluster = self.plan.folder.cluster();
         let request = |at| ControllerMessage::Prepare {
@@ -640,7 +670,7 @@ impl Controller {
             {
                 endpoints.push([server, snapshotter].map(|port| SocketAddr::new(ips[at], port)));
             } else {
-                return Err(failure(self.name(at), "its node daemon sent too few ports").into());
+                return Err(failure(self.name(at), "its node daemon sent too few ports"));
             }
         }
         let mut probe_addresses = Vec::new();
@@ -658,7 +688,7 @@ impl Controller {
 
     /// Checks that the servers fit into the free memory that each node daemon has reported. If the
     /// user didn't choose the servers' memory size, we reduce it as needed.
-    fn fit_size(&mut self) -> Result<(), CliError> {
+    fn fit_size(&mut self) -> Result<(), Error> {
         for (at, node_daemon) in self.node_daemons.iter().enumerate() {
             if let Some(DaemonMessage::Prepared {
                 free_memory: Some(free),
@@ -704,7 +734,7 @@ impl Controller {
         &mut self,
         requests: Vec<ControllerMessage>,
         timeout: Duration,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), Error> {
         for (node_daemon, request) in self.node_daemons.iter_mut().zip(requests) {
             node_daemon.report = None;
             let connection = node_daemon
@@ -724,7 +754,7 @@ impl Controller {
         &mut self,
         timeout: Duration,
         is_done: fn(&NodeDaemon) -> bool,
-    ) -> Result<(), CliError> {
+    ) -> Result<(), Error> {
         let deadline = Instant::now() + timeout;
         while self
             .node_daemons
@@ -754,7 +784,7 @@ impl Controller {
 
     /// Waits until the newly started servers are ready for requests. We set no timeout here,
     /// because `wait_for_servers` has its own.
-    fn await_servers(&mut self, config: &Config) -> anyhow::Result<()> {
+    fn await_servers(&mut self, config: &Config) -> Result<(), Error> {
         let config = config.clone();
         let wait = move || wait_for_servers(&config);
         let Err(problem) = self.in_background(wait, Controller::check_start)? else {
@@ -766,31 +796,30 @@ impl Controller {
             "the cluster (servers {}) does not work: {problem}",
             places.join(", ")
         );
-        Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
+        Err(Error::Unavailable(text))
     }
 
     /// Returns an error if the startup must be aborted after `event`.
-    fn check_start(&self, event: &ControllerEvent) -> Result<(), CliError> {
+    fn check_start(&self, event: &ControllerEvent) -> Result<(), Error> {
         check_interruption(event)?;
         self.check_time()?;
         self.check_none_gone()
     }
 
-    fn check_time(&self) -> Result<(), CliError> {
+    fn check_time(&self) -> Result<(), Error> {
         if !self.is_out_of_time {
             return Ok(());
         }
-        Err(CliError::new(
-            Exit::TRY_AGAIN,
-            "interrupted",
+        Err(Error::Interrupted(
             "Slurm was about to kill the job: ask for an earlier warning, such as \
-             `sbatch --signal=B:TERM@300`",
+             `sbatch --signal=B:TERM@300`"
+                .into(),
         ))
     }
 
     /// Fails if any node daemon is gone. The error quotes several machines, because a wrong setting
     /// can fail in different ways, and the first machine's reason might not reveal the cause.
-    fn check_none_gone(&self) -> Result<(), CliError> {
+    fn check_none_gone(&self) -> Result<(), Error> {
         let mut gone = self.node_daemons.iter().filter_map(|node_daemon| {
             Some((&node_daemon.machine.name, node_daemon.gone_reason.as_ref()?))
         });
@@ -1068,27 +1097,27 @@ fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<Controller
 }
 
 /// Returns an error if `event` should abort the cluster's startup.
-fn check_interruption(event: &ControllerEvent) -> Result<(), CliError> {
+fn check_interruption(event: &ControllerEvent) -> Result<(), Error> {
     match *event {
         ControllerEvent::Signal(Caught { signal, .. }) => {
-            let text = CliError::from(LaunchError::Signal { signal }).to_string();
-            Err(CliError::new(Exit::of_signal(signal), "interrupted", text))
+            let text = Error::from(LaunchError::Signal { signal }).to_string();
+            // The exit code is the one that a shell would report if the signal had killed us.
+            let exit_code = u8::try_from(128 + signal).unwrap_or(u8::MAX);
+            Err(Error::Caused {
+                exit_code,
+                kind: "interrupted",
+                text,
+            })
         }
-        ControllerEvent::Finished => Err(CliError::new(
-            Exit::TRY_AGAIN,
-            "interrupted",
-            "the program cancelled the start",
-        )),
+        ControllerEvent::Finished => {
+            Err(Error::Interrupted("the program cancelled the start".into()))
+        }
         _ => Ok(()),
     }
 }
 
-fn failure(machine: &str, reason: impl std::fmt::Display) -> CliError {
-    CliError::new(
-        Exit::UNAVAILABLE,
-        "unavailable",
-        format!("the cluster did not start on {machine}: {reason}"),
-    )
+fn failure(machine: &str, reason: impl std::fmt::Display) -> Error {
+    Error::Unavailable(format!("the cluster did not start on {machine}: {reason}"))
 }
 
 #[cfg(test)]

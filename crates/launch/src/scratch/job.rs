@@ -2,59 +2,35 @@
 //! and process group, and we forward our signals to it.
 
 use std::ffi::OsString;
-use std::io;
 use std::os::unix::process::ExitStatusExt;
-use std::process::Command;
-use std::sync::mpsc::Sender;
+use std::process::{Command, ExitStatus};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::SEEDS_VARIABLE;
 use rustix::process::{Pid, Signal, kill_process};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::SIGTERM;
 
 use super::batch;
 use super::controller::{Controller, ControllerEvent};
 use super::stragglers::{self, JobEnd};
-use crate::exit::{CliError, Exit};
 use crate::forward;
-use crate::globals::Globals;
-use crate::interrupt::{Guard, Response};
-use crate::report;
 use crate::up::wait_for_exit;
+use crate::{Console, Error};
 
 /// Tells the job which snapshot file the cluster was resumed from. It is unset after a fresh start.
 const RESUMED_VARIABLE: &str = "MCOMP_RESUMED";
-/// How long the main thread has to react to Ctrl-C before we terminate the process. The daemons
-/// that we started on each machine then remove the temporary cluster by themselves.
-const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the job has between our SIGTERM and SIGKILL if the cluster fails.
 const KILL_DELAY: Duration = Duration::from_secs(10);
 
-/// Catches signals, and sends them to the controller's main thread as events.
-pub(super) fn catch_signals(events: Sender<ControllerEvent>) -> io::Result<Guard> {
-    forward::catch(move |caught| {
-        // Sending can only fail if the process is already exiting.
-        let _ = events.send(ControllerEvent::Signal(caught));
-        // Only SIGINT starts the termination timeout. Batch schedulers send other signals
-        // repeatedly as warnings, and terminating on one of those would lose the snapshot that we
-        // take when the user's command exits.
-        if caught.signal == SIGINT {
-            Response::Deferred(RECEIVE_TIMEOUT)
-        } else {
-            Response::Handled
-        }
-    })
-}
-
-/// Starts the cluster, runs the user's command (`words`) to completion, and returns its exit code.
+/// Starts the cluster, runs the user's command (`words`) to completion, and returns its status.
 pub(super) fn run(
-    globals: &Globals,
+    console: &dyn Console,
     controller: &mut Controller,
     words: &[OsString],
-) -> anyhow::Result<Exit> {
+) -> Result<ExitStatus, Error> {
     let started = controller.start()?;
-    let tell = |text: &str| globals.note(format_args!("mcomp scratch: {text}"));
+    let tell = |text: &str| console.note(&format!("mcomp scratch: {text}"));
     for note in &started.notes {
         tell(note);
     }
@@ -74,9 +50,10 @@ pub(super) fn run(
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
     }
-    let mut job = command
-        .spawn()
-        .map_err(|error| CliError::cannot_run(program, &error))?;
+    let mut job = command.spawn().map_err(|source| Error::CannotRun {
+        program: program.clone(),
+        source,
+    })?;
     let pid = Pid::from_child(&job);
     controller.watch(Some(pid));
     let events = controller.sender();
@@ -87,11 +64,11 @@ pub(super) fn run(
         let _ = events.send(ControllerEvent::Finished);
     };
     thread::Builder::new().name("job".into()).spawn(wait)?;
-    supervise(globals, controller, pid);
+    supervise(console, controller, pid);
     let failure = controller.failure();
     let status = job
         .wait()
-        .map_err(|error| CliError::io("wait for the command", &error))?;
+        .map_err(|error| Error::system("wait for the command", error))?;
     if status.signal() == Some(SIGTERM) && failure.is_none() {
         controller.note_sigterm();
     }
@@ -99,7 +76,7 @@ pub(super) fn run(
         config: &started.config,
         owner: None,
         tell: &tell,
-        warn: &|text| report::line(&format!("mcomp scratch: {text}")),
+        warn: &|text| console.warn(&format!("mcomp scratch: {text}")),
     };
     let mut has_stragglers = false;
     if controller.is_terminating() && batch::job_id().is_some() {
@@ -109,18 +86,18 @@ pub(super) fn run(
     }
     match end.save(controller, status.success() && !has_stragglers) {
         Ok(()) => {}
-        Err(error) if status.success() && failure.is_none() => return Err(error.into()),
+        Err(error) if status.success() && failure.is_none() => return Err(error),
         Err(error) => (end.warn)(&error.to_string()),
     }
     match failure {
-        Some(error) => Err(error.into()),
-        None => Ok(Exit::of_command(status)),
+        Some(error) => Err(error),
+        None => Ok(status),
     }
 }
 
 /// Forwards signals to the job and prints problems reported by the machines, until the job exits.
 /// If the cluster fails, we terminate the job.
-fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
+fn supervise(console: &dyn Console, controller: &mut Controller, job: Pid) {
     let mut kill_at = None;
     loop {
         let event = match kill_at {
@@ -137,21 +114,17 @@ fn supervise(globals: &Globals, controller: &mut Controller, job: Pid) {
             ControllerEvent::Finished => return,
             ControllerEvent::Signal(caught) => forward::pass(caught, job),
             ControllerEvent::Failed if kill_at.is_none() => {
-                report::line("mcomp scratch: ending the job, because the cluster has failed");
+                console.warn("mcomp scratch: ending the job, because the cluster has failed");
                 controller.terminate_job(job);
                 kill_at = Some(Instant::now() + KILL_DELAY);
             }
             ControllerEvent::Gone(at, text)
             | ControllerEvent::Printed(at, text)
             | ControllerEvent::Died(at, text) => {
-                globals.note(format_args!(
-                    "mcomp scratch: {}: {text}",
-                    controller.name(at)
-                ));
+                console.note(&format!("mcomp scratch: {}: {text}", controller.name(at)));
             }
-            ControllerEvent::OutOfTime => report::line(
-                "mcomp scratch: removed the cluster, because Slurm is about to kill the job",
-            ),
+            ControllerEvent::OutOfTime => console
+                .warn("mcomp scratch: removed the cluster, because Slurm is about to kill the job"),
             _ => {}
         }
     }

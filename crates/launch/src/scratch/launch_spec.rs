@@ -10,7 +10,7 @@ use mcomp_net::auth::Keyring;
 use serde::{Deserialize, Serialize};
 
 use super::batch;
-use crate::exit::{CliError, Exit};
+use crate::Error;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
@@ -95,9 +95,11 @@ impl LaunchSpec {
 
     /// Decodes the parameters and their secret, and checks that the controller runs the same
     /// version of mcomp. Errors never quote the line, because it contains the secret.
-    pub(super) fn decode(line: &str) -> Result<(LaunchSpec, Keyring), CliError> {
+    pub(super) fn decode(line: &str) -> Result<(LaunchSpec, Keyring), Error> {
         let invalid = || {
-            CliError::usage("stdin has no launch spec: run `mcomp scratch` without --node-daemon")
+            Error::Usage(
+                "stdin has no launch spec: run `mcomp scratch` without --node-daemon".into(),
+            )
         };
         let Version { version } = serde_json::from_str(line).map_err(|_| invalid())?;
         if version != VERSION {
@@ -105,7 +107,7 @@ impl LaunchSpec {
                 "mcomp has version {VERSION} here, and {version} at the controller: install the \
                  same one"
             );
-            return Err(CliError::new(Exit::VERSION, "version", text));
+            return Err(Error::Version(text));
         }
         let spec: LaunchSpec = serde_json::from_str(line).map_err(|_| invalid())?;
         let keyring = Keyring::parse(&spec.secret).map_err(|_| invalid())?;

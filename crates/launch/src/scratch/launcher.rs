@@ -17,8 +17,8 @@ use mcomp_wire::shell_word;
 
 use super::addresses::host_name;
 use super::launch_spec::{self, LaunchSpec, Launcher};
-use crate::exit::{CliError, Exit};
-use crate::flags::{Machines, ScratchArgs};
+use super::options::{Machines, ScratchOptions};
+use crate::Error;
 
 const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 
@@ -55,23 +55,23 @@ pub(super) struct Machine {
     custom_command: String,
 }
 
-/// Lists the machines requested on the command line. The controller adds its own machine later.
-pub(super) fn machines(args: &ScratchArgs) -> Result<Vec<Machine>, CliError> {
-    let (launcher, names) = match (&args.on, &args.launcher) {
+/// Lists the machines that the user has asked for. The controller adds its own machine later.
+pub(super) fn machines(options: &ScratchOptions) -> Result<Vec<Machine>, Error> {
+    let (launcher, names) = match (&options.on, &options.launcher) {
         (Some(Machines::Hosts(hosts)), Some(_)) => (Launcher::Custom, hosts.clone()),
         (Some(Machines::Hosts(hosts)), None) => (Launcher::Ssh, hosts.clone()),
         (Some(Machines::Slurm), Some(_)) => (Launcher::Custom, slurm_nodes()?),
         (Some(Machines::Slurm), None) => (Launcher::Slurm, slurm_nodes()?),
-        (None, None) => (Launcher::Owner, args.machine.clone()),
+        (None, None) => (Launcher::Owner, options.owner_machines.clone()),
         (None, Some(command)) => {
-            return Err(CliError::usage(format!(
+            return Err(Error::Usage(format!(
                 "launcher {command:?} has no hosts to reach: list them with on= (--on)"
             )));
         }
     };
     let mut machines = Vec::new();
     for name in names {
-        let custom_command = match &args.launcher {
+        let custom_command = match &options.launcher {
             Some(command) if command.contains(HOST) => command.replace(HOST, &shell_word(&name)),
             Some(command) => format!("{command} {}", shell_word(&name)),
             None => String::new(),
@@ -85,15 +85,16 @@ pub(super) fn machines(args: &ScratchArgs) -> Result<Vec<Machine>, CliError> {
     Ok(machines)
 }
 
-fn slurm_nodes() -> Result<Vec<String>, CliError> {
-    let outside =
-        || CliError::usage("this process is not in a Slurm job: start it with sbatch or salloc");
+fn slurm_nodes() -> Result<Vec<String>, Error> {
+    let outside = || {
+        Error::Usage("this process is not in a Slurm job: start it with sbatch or salloc".into())
+    };
     let list = env::var_os("SLURM_JOB_NODELIST").ok_or_else(outside)?;
     let output = Command::new("scontrol")
         .args(["show", "hostnames"])
         .arg(&list)
         .output();
-    let output = output.map_err(|error| CliError::io("run scontrol", &error))?;
+    let output = output.map_err(|error| Error::system("run scontrol", error))?;
     let nodes: Vec<String> = String::from_utf8_lossy(&output.stdout)
         .lines()
         .map(str::to_owned)
@@ -103,7 +104,7 @@ fn slurm_nodes() -> Result<Vec<String>, CliError> {
             "scontrol cannot list the nodes {list:?}: {}",
             String::from_utf8_lossy(&output.stderr).trim()
         );
-        return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
+        return Err(Error::Unavailable(text));
     }
     Ok(nodes)
 }

@@ -5,6 +5,7 @@
 //! before it closes the connection, so the controller knows that a closed connection means a clean
 //! machine.
 
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, Read};
 use std::net::{IpAddr, TcpListener};
@@ -25,12 +26,10 @@ use super::addresses::{self, ReservedPort};
 use super::channel::{Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, Outgoing};
 use super::launch_spec::{self, LaunchSpec, Launcher};
 use super::{client_node, snapshots};
-use crate::exit::{CliError, ErrorReport, Exit};
-use crate::globals::Globals;
 use crate::interrupt::{self, Response};
-use crate::output;
 use crate::scratch_folder::{Presence, REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
+use crate::{Console, Error};
 
 /// How long we wait for the controller to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -39,7 +38,23 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LAUNCH_SPEC_BYTES_MAX: u64 = 1 << 20;
 
-pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit> {
+/// How a node daemon has ended.
+#[derive(Clone, Copy, Debug)]
+pub enum NodeDaemonEnd {
+    /// It has done its work, or has sent its error to the controller.
+    Done,
+    /// The cluster that it was to join had already ended, and it has said so on stdout.
+    TooLate,
+}
+
+/// Runs the node daemon that the launch spec on stdin describes. Must be called from the main
+/// thread. `host` is this machine's name as the launcher knows it, and the servers and snapshot
+/// processes get `child_flags`.
+pub fn run_node_daemon(
+    console: &dyn Console,
+    host: Option<&str>,
+    child_flags: &[OsString],
+) -> Result<NodeDaemonEnd, Error> {
     let mut line = String::new();
     io::stdin()
         .lock()
@@ -56,27 +71,39 @@ pub(super) fn run(globals: &Globals, host: Option<&str>) -> anyhow::Result<Exit>
     ScratchFolder::remove_all_dead();
     if let Some(cluster) = &spec.running {
         let events = listen_for_signals(&spec, || {})?;
-        return client_node::run(cluster, &keyring, &events);
+        let has_joined = client_node::run(console, cluster, &keyring, &events)?;
+        return Ok(if has_joined {
+            NodeDaemonEnd::Done
+        } else {
+            NodeDaemonEnd::TooLate
+        });
     }
     let listeners = addresses::listen(launcher, &spec.network, host)
-        .map_err(|error| CliError::io("listen for the controller", &error))?;
-    announce(&listeners, launcher)?;
+        .map_err(|error| Error::system("listen for the controller", error))?;
+    announce(console, &listeners, launcher)?;
     let (controller, incoming) = await_controller(listeners, &keyring, launcher)?;
     let controller = Arc::new(Mutex::new(controller));
     let events = listen_for_signals(&spec, {
         let controller = Arc::clone(&controller);
         move || drop(controller.lock().send(&DaemonMessage::Terminated))
     })?;
-    if let Err(error) = serve(globals, &keyring, &events, &controller, incoming) {
+    if let Err(error) = serve(
+        console,
+        child_flags,
+        &keyring,
+        &events,
+        &controller,
+        incoming,
+    ) {
         // If sending fails, the controller is gone, and nobody else needs the error.
         let _ = controller.lock().send(&DaemonMessage::Failed {
-            reason: ErrorReport::of(&error).message,
+            reason: error.to_string(),
         });
     }
     // Leave the connection open until this process exits. The controller waits for it to close, and
     // thereby also waits for our exit.
     std::mem::forget(controller);
-    Ok(Exit::DONE)
+    Ok(NodeDaemonEnd::Done)
 }
 
 /// Catches signals, and reports those that should stop this node daemon as events.
@@ -102,12 +129,16 @@ fn listen_for_signals(
     Events::listen(&stopping)
 }
 
-fn announce(listeners: &[TcpListener], launcher: Launcher) -> io::Result<()> {
+fn announce(
+    console: &dyn Console,
+    listeners: &[TcpListener],
+    launcher: Launcher,
+) -> io::Result<()> {
     let addresses = listeners
         .iter()
         .map(TcpListener::local_addr)
         .collect::<io::Result<Vec<_>>>()?;
-    output::line(launch_spec::announce(&addresses))?;
+    console.line(&launch_spec::announce(&addresses))?;
     if launcher == Launcher::Owner {
         // The Python code that started us reads our output until end of file before it returns, so
         // close our side of the socket.
@@ -121,7 +152,7 @@ fn await_controller(
     listeners: Vec<TcpListener>,
     keyring: &Keyring,
     launcher: Launcher,
-) -> anyhow::Result<(Outgoing, Incoming)> {
+) -> Result<(Outgoing, Incoming), Error> {
     let mut acceptor = Acceptor::new(listeners, keyring)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     // Only these launchers keep our stdin open for as long as the controller lives.
@@ -134,12 +165,9 @@ fn await_controller(
             return Ok(connection);
         }
     }
-    Err(CliError::new(
-        Exit::UNAVAILABLE,
-        "unavailable",
-        "the controller has not connected",
-    )
-    .into())
+    Err(Error::Unavailable(
+        "the controller has not connected".into(),
+    ))
 }
 
 /// Returns whether stdin has been closed. Nothing is sent after the first line, which we have
@@ -155,12 +183,13 @@ fn is_stdin_closed() -> bool {
 /// Carries out the controller's requests: prepares the folder, and then runs the servers until we
 /// are told to stop. By the time this returns, our share of the cluster has been removed.
 fn serve(
-    globals: &Globals,
+    console: &dyn Console,
+    child_flags: &[OsString],
     keyring: &Keyring,
     events: &Events,
     controller: &Mutex<Outgoing>,
     incoming: Incoming,
-) -> anyhow::Result<()> {
+) -> Result<(), Error> {
     let (sender, requests) = channel();
     let supervisor = events.sender();
     thread::Builder::new()
@@ -179,11 +208,11 @@ fn serve(
         .map(|_| ReservedPort::new(ip))
         .collect::<io::Result<Vec<_>>>();
     let reserved =
-        reserved.map_err(|error| CliError::io(format_args!("find free ports at {ip}"), &error))?;
+        reserved.map_err(|error| Error::system(format_args!("find free ports at {ip}"), error))?;
     let mut probe_port = None;
     if ports > 0 {
         let port = answer_probes(ip)
-            .map_err(|error| CliError::io(format_args!("listen at {ip}"), &error))?;
+            .map_err(|error| Error::system(format_args!("listen at {ip}"), error))?;
         probe_port = Some(port);
     }
     controller.lock().send(&DaemonMessage::Prepared {
@@ -216,7 +245,7 @@ fn serve(
         let text = &text;
         let repair = move || {
             while stopped.recv_timeout(REPAIR_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                presence.repair(keyring, text);
+                presence.repair(console, keyring, text);
             }
         };
         thread::Builder::new()
@@ -226,9 +255,15 @@ fn serve(
         // `receive_requests` stop the servers.
         let on_start = || drop(controller.lock().send(&DaemonMessage::Started));
         let report = |report| drop(controller.lock().send(&DaemonMessage::Respawn(report)));
-        Ok(run_servers(
-            globals, &config, ids, events, on_start, &report,
-        )?)
+        run_servers(
+            console,
+            &config,
+            child_flags,
+            ids,
+            events,
+            on_start,
+            &report,
+        )
     })
 }
 
@@ -310,11 +345,10 @@ fn prepare_snapshots(
     presence: &mut Presence,
     config: &Config,
     shared_key: Option<String>,
-) -> anyhow::Result<()> {
+) -> Result<(), Error> {
     let dir = &config.snapshot().dir;
     if *dir == presence.folder().snapshots() {
-        let created = presence.create_snapshots();
-        return Ok(created.map_err(|error| CliError::io("create a folder in $TMPDIR", &error))?);
+        return presence.create_snapshots().map(drop);
     }
     let key = snapshots::prepare_folder(dir)?;
     if shared_key.is_some_and(|shared| shared != key) {
@@ -323,7 +357,7 @@ fn prepare_snapshots(
              it: choose a folder on a shared file system",
             dir.display()
         );
-        return Err(CliError::usage(text).into());
+        return Err(Error::Usage(text));
     }
     Ok(())
 }

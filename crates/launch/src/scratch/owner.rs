@@ -35,8 +35,7 @@ use signal_hook::consts::{SIGINT, SIGTERM};
 use super::controller::{Controller, ControllerEvent, Started};
 use super::launcher::Output;
 use super::stragglers::{self, JobEnd};
-use crate::exit::{CliError, Exit};
-use crate::output;
+use crate::{Console, Error};
 
 /// How often we check whether our parent process, which owns the cluster, has exited. We poll
 /// because a pidfd needs Linux 5.3.
@@ -57,14 +56,16 @@ enum OwnerMessage {
     Ended { succeeded: bool },
 }
 
-/// Starts the cluster, and keeps it running until our parent process `pid` exits or closes our
-/// stdin.
-pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exit> {
+/// Starts the cluster, and serves our parent process `pid` as described above.
+pub(super) fn serve(
+    console: &dyn Console,
+    controller: &mut Controller,
+    pid: i32,
+) -> Result<(), Error> {
     if !is_parent(pid) {
-        return Err(CliError::usage(format!(
+        return Err(Error::Usage(format!(
             "process {pid} of --owner is not the parent of this process"
-        ))
-        .into());
+        )));
     }
     let events = controller.sender();
     thread::Builder::new()
@@ -75,7 +76,7 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
         .name("stdin".into())
         .spawn(move || read_lines(&events))?;
     if let Some(launch_spec) = controller.launch_spec() {
-        output::json(&json!({"launch_spec": launch_spec}))?;
+        console.json(&json!({"launch_spec": launch_spec}))?;
     }
     let Started {
         config,
@@ -83,7 +84,7 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
         notes,
         join_spec,
     } = controller.start()?;
-    output::json(&json!({
+    console.json(&json!({
         "config": config.path(),
         "resumed": resumed.as_deref().map(Path::to_string_lossy),
         "notes": notes,
@@ -91,7 +92,7 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
     }))?;
     // We ignore errors when printing notes. Printing fails if the owning program has been killed,
     // and we must still take the exit snapshot in that case.
-    let tell = |text: &str| drop(output::json(&json!({"note": text})));
+    let tell = |text: &str| drop(console.json(&json!({"note": text})));
     let end = JobEnd {
         config: &config,
         owner: Some(pid),
@@ -116,7 +117,7 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
                 if end.try_save(controller).is_ok()
                     && let Some(error) = failure
                 {
-                    return Err(error.into());
+                    return Err(error);
                 }
             }
             _ => {}
@@ -141,11 +142,11 @@ pub(super) fn serve(controller: &mut Controller, pid: i32) -> anyhow::Result<Exi
             Ok(()) => failure.to_string(),
             Err(error) => format!("{failure}; {error}"),
         };
-        return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into());
+        return Err(Error::Unavailable(text));
     }
     saved?;
-    output::json(&json!({"ended": true}))?;
-    Ok(Exit::DONE)
+    console.json(&json!({"ended": true}))?;
+    Ok(())
 }
 
 fn is_parent(pid: i32) -> bool {

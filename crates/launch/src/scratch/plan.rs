@@ -12,9 +12,9 @@ use mcomp_snapshot::SNAPSHOT_KEY_NAME;
 
 use super::channel::FreeMemory;
 use super::launch_spec::Network;
+use super::options::ScratchOptions;
 use super::snapshots::Snapshots;
-use crate::exit::{CliError, Exit};
-use crate::flags::ScratchArgs;
+use crate::Error;
 use crate::scratch_folder::ScratchFolder;
 
 /// Default number of servers when the whole cluster runs on this machine.
@@ -54,12 +54,12 @@ impl ScratchPlan {
     /// Builds and validates the plan. `launched` is the number of machines that the user asked for.
     /// If it is 0, all servers run on the controller's machine.
     pub(super) fn new(
-        args: &ScratchArgs,
+        options: &ScratchOptions,
         launched: usize,
         snapshots: Snapshots,
-    ) -> anyhow::Result<ScratchPlan> {
+    ) -> Result<ScratchPlan, Error> {
         let folder = ScratchFolder::random()?;
-        let servers = args.servers.unwrap_or(if launched == 0 {
+        let servers = options.servers.unwrap_or(if launched == 0 {
             LOCAL_SERVERS
         } else {
             launched as u32
@@ -72,34 +72,34 @@ impl ScratchPlan {
             ),
             None => format!("dir = {}", quoted(&folder.snapshots())?),
         };
-        if args.no_compress {
+        if options.no_compress {
             snapshot_settings += "\nlevel = 0";
         }
-        let network = match &args.interface {
+        let network = match &options.interface {
             Some(name) => Network::Interface(name.clone()),
-            None if args.remote_workers => Network::NotLoopback,
+            None if options.remote_workers => Network::NotLoopback,
             None => Network::OfLauncher,
         };
-        let sizes = acceptable_sizes(args.size, servers, &snapshots)?;
+        let sizes = acceptable_sizes(options.size, servers, &snapshots)?;
         let plan = ScratchPlan {
             folder,
             servers,
             hosts: launched.max(1),
             size_bytes: *sizes.end(),
             min_size_bytes: *sizes.start(),
-            replicas: args.replicas,
-            encrypt: !args.encryption.no_encrypt,
+            replicas: options.replicas.unwrap_or(1),
+            encrypt: !options.no_encrypt,
             network,
             snapshots,
             snapshot_settings,
-            sections: args.sections.clone(),
+            sections: options.sections.clone(),
         };
         plan.provisional_config()?;
         Ok(plan)
     }
 
     /// Returns the configuration with made-up addresses, for use before the real ones are known.
-    fn provisional_config(&self) -> anyhow::Result<Config> {
+    fn provisional_config(&self) -> Result<Config, Error> {
         let placeholder = |id: u16| {
             [2 * id + 1, 2 * id + 2].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, port)))
         };
@@ -112,7 +112,7 @@ impl ScratchPlan {
     /// We reduce a default size until the segments take at most half of that memory, because
     /// snapshots, pagers and the copies of `get` need /dev/shm too. An explicit size is only
     /// checked.
-    pub(super) fn fit(&mut self, machine: usize, free: &FreeMemory) -> anyhow::Result<()> {
+    pub(super) fn fit(&mut self, machine: usize, free: &FreeMemory) -> Result<(), Error> {
         let servers = self.ids_of(machine).len() as u64;
         let mut needed = servers.saturating_mul(self.segment_bytes()?);
         while needed > free.bytes / 2 && self.size_bytes > self.min_size_bytes {
@@ -132,11 +132,11 @@ impl ScratchPlan {
             free.limit,
             format_size(free.bytes / MIB * MIB),
         );
-        Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
+        Err(Error::Unavailable(text))
     }
 
     /// Returns how much memory one server allocates at startup, including its replicas and locks.
-    fn segment_bytes(&self) -> anyhow::Result<u64> {
+    fn segment_bytes(&self) -> Result<u64, Error> {
         let spec = segment_spec(&self.provisional_config()?, 0);
         Ok(spec.sizes()?.start_bytes)
     }
@@ -206,7 +206,7 @@ impl ScratchPlan {
 
     /// Parses and validates the generated mcomp.cfg. Errors name the command-line arguments instead
     /// of configuration keys, because the user never wrote this file.
-    pub(super) fn parse(&self, text: &str) -> anyhow::Result<Config> {
+    pub(super) fn parse(&self, text: &str) -> Result<Config, Error> {
         match Config::parse(text, &self.folder.config(), &Overrides::default()) {
             Err(ConfigError::Invalid(problems)) => {
                 let describe = |key: &str, text| format!("{}: {text}", argument_of(key));
@@ -214,7 +214,7 @@ impl ScratchPlan {
                     .iter()
                     .map(|problem| describe(&problem.key, &problem.text))
                     .collect();
-                Err(CliError::usage(problems.join("; ")).into())
+                Err(Error::Usage(problems.join("; ")))
             }
             parsed => Ok(parsed?),
         }
@@ -226,13 +226,13 @@ fn acceptable_sizes(
     explicit: Option<u64>,
     servers: u32,
     snapshots: &Snapshots,
-) -> Result<RangeInclusive<u64>, CliError> {
+) -> Result<RangeInclusive<u64>, Error> {
     let Some(resume) = &snapshots.resume else {
         return Ok(explicit.map_or(MIB..=DEFAULT_SIZE, |size| size..=size));
     };
     let needed = resume.min_server_bytes(servers);
     match explicit {
-        Some(size) if size < needed => Err(CliError::usage(format!(
+        Some(size) if size < needed => Err(Error::Usage(format!(
             "{} does not fit into {servers} servers of size {}: pass size= (--size) of at least \
              {}, or omit it",
             resume.path().display(),
@@ -260,9 +260,9 @@ fn argument_of(key: &str) -> &str {
 
 /// Quotes `path` as a TOML string. We can use the JSON encoder for this, because TOML accepts its
 /// escapes.
-fn quoted(path: &Path) -> Result<String, CliError> {
+fn quoted(path: &Path) -> Result<String, Error> {
     serde_json::to_string(path).map_err(|_| {
-        CliError::usage(format!(
+        Error::Usage(format!(
             "snapshots: {path:?} is not UTF-8: choose another folder"
         ))
     })

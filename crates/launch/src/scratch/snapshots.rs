@@ -16,8 +16,8 @@ use mcomp_wire::control::ExitSnapshot;
 use rustix::fs::{Access, Mode, OFlags};
 use uuid::Uuid;
 
-use crate::exit::{CliError, Exit};
-use crate::flags::ScratchArgs;
+use super::options::ScratchOptions;
+use crate::Error;
 use crate::scratch_folder::ScratchFolder;
 
 /// The name of the lock file in a snapshot folder. A scratch cluster's controller holds the lock
@@ -55,19 +55,19 @@ pub(super) struct Snapshots {
 
 impl Snapshots {
     /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from.
-    pub(super) fn find(args: &ScratchArgs) -> anyhow::Result<Snapshots> {
-        let folder = args.snapshots.as_deref().map(local_path).transpose()?;
-        let source = args.resume.as_deref().map(local_path).transpose()?;
+    pub(super) fn find(options: &ScratchOptions) -> Result<Snapshots, Error> {
+        let folder = options.snapshots.as_deref().map(local_path).transpose()?;
+        let source = options.resume.as_deref().map(local_path).transpose()?;
         if let Some(own_folder) = folder.as_deref().or(source.as_deref().map(folder_of)) {
-            wait_for_outer_cluster(args, own_folder)?;
+            wait_for_outer_cluster(options, own_folder)?;
         }
         let mut snapshots = match (source, folder) {
             (Some(source), folder) => Snapshots::resuming(&source, folder)?,
             (None, Some(folder)) => Snapshots::starting_empty(folder)?,
             (None, None) => Snapshots::default(),
         };
-        snapshots.keep = args.keep;
-        if let Some(outer_folder) = outer_folder(args) {
+        snapshots.keep = options.keep;
+        if let Some(outer_folder) = outer_folder(options) {
             snapshots.notes.push(format!(
                 "this new cluster hides the job's scratch cluster, so its values will not be \
                  saved to {}",
@@ -100,7 +100,7 @@ impl Snapshots {
         fs::read(self.folder.as_ref()?.join(SNAPSHOT_KEY_NAME)).ok()
     }
 
-    fn starting_empty(folder: PathBuf) -> anyhow::Result<Snapshots> {
+    fn starting_empty(folder: PathBuf) -> Result<Snapshots, Error> {
         // We ignore errors, because the folder only has to exist on the machine that writes the
         // snapshots, which might not be this one.
         let _ = fs::create_dir_all(&folder);
@@ -121,7 +121,7 @@ impl Snapshots {
         })
     }
 
-    fn resuming(source: &Path, folder: Option<PathBuf>) -> anyhow::Result<Snapshots> {
+    fn resuming(source: &Path, folder: Option<PathBuf>) -> Result<Snapshots, Error> {
         // If `source` looks like a snapshot file but doesn't exist, `Resume::find` fails here,
         // before we would create a folder with the mistyped name.
         let is_file = !source.is_dir() && Resume::find(source)?.is_some();
@@ -164,9 +164,9 @@ impl Snapshots {
 
 /// Returns the snapshot folder of the scratch cluster that our parent process uses, if there is
 /// such a cluster and it saves snapshots.
-fn outer_folder(args: &ScratchArgs) -> Option<PathBuf> {
+fn outer_folder(options: &ScratchOptions) -> Option<PathBuf> {
     let inherited = || env::var_os("MCOMP_CONFIG").map(PathBuf::from);
-    let path = args.owner_config.clone().or_else(inherited)?;
+    let path = options.owner_config.clone().or_else(inherited)?;
     // The variable might name a cluster that was killed, and whose files are still there.
     ScratchFolder::remove_all_dead();
     let outer = Config::load(&Search::of_process(Some(path))).ok()?;
@@ -179,16 +179,16 @@ fn outer_folder(args: &ScratchArgs) -> Option<PathBuf> {
 /// cluster keeps running, we fail, because its exit snapshot would supersede ours.
 ///
 /// We can see that cluster only from its own machines. Elsewhere, we rely on the folder's [`lock`].
-fn wait_for_outer_cluster(args: &ScratchArgs, own_folder: &Path) -> Result<(), CliError> {
+fn wait_for_outer_cluster(options: &ScratchOptions, own_folder: &Path) -> Result<(), Error> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
-    while outer_folder(args).is_some_and(|outer| is_same_folder(own_folder, &outer)) {
+    while outer_folder(options).is_some_and(|outer| is_same_folder(own_folder, &outer)) {
         if Instant::now() >= deadline {
             let text = format!(
                 "this job already has a scratch cluster that saves to {}, whose exit snapshot \
                  would supersede ours: use that cluster, close it first, or wait for its end",
                 own_folder.display()
             );
-            return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
+            return Err(Error::Busy(text));
         }
         thread::sleep(POLL_INTERVAL);
     }
@@ -213,7 +213,7 @@ fn is_same_folder(first: &Path, second: &Path) -> bool {
 /// Chooses a snapshot from a folder that belongs to another job. We first wait for the folder's
 /// lock, because that job might still be saving. If the wait times out, we use the snapshots that
 /// exist so far. If there are none yet, we fail rather than start with an empty cluster.
-fn find_in_other_folder(folder: &Path) -> anyhow::Result<Option<Resume>> {
+fn find_in_other_folder(folder: &Path) -> Result<Option<Resume>, Error> {
     let has_ended = lock(folder, File::try_lock, LOCK_TIMEOUT).map(drop);
     let resume = Resume::find(folder)?;
     if resume.is_none() {
@@ -224,11 +224,11 @@ fn find_in_other_folder(folder: &Path) -> anyhow::Result<Option<Resume>> {
 
 /// Makes a snapshot path absolute. Rejects URLs and paths with an unexpanded `~/`, which we would
 /// otherwise treat as relative paths and create as local folders.
-fn local_path(path: &Path) -> Result<PathBuf, CliError> {
+fn local_path(path: &Path) -> Result<PathBuf, Error> {
     let text = path.to_string_lossy();
     match std::path::absolute(path) {
         Ok(absolute) if !text.contains("://") && !text.starts_with("~/") => Ok(absolute),
-        _ => Err(CliError::usage(format!(
+        _ => Err(Error::Usage(format!(
             "cannot use {text:?} for snapshots: pass a path in the file system, without `~`"
         ))),
     }
@@ -245,7 +245,7 @@ fn lock(
     folder: &Path,
     try_lock: fn(&File) -> Result<(), TryLockError>,
     timeout: Duration,
-) -> Result<Option<File>, CliError> {
+) -> Result<Option<File>, Error> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(folder.join(LOCK_NAME), flags, Mode::RUSR | Mode::WUSR);
     let Ok(file) = opened.map(File::from) else {
@@ -271,7 +271,7 @@ fn lock(
                      one",
                     folder.display()
                 );
-                return Err(CliError::new(Exit::TRY_AGAIN, "busy", text));
+                return Err(Error::Busy(text));
             }
         }
     }
@@ -280,12 +280,12 @@ fn lock(
 /// Creates a snapshot folder and its signing key if they are missing, and returns the key's
 /// fingerprint. We do this at startup, so that a bad path fails the job before it has done any
 /// work.
-pub(super) fn prepare_folder(folder: &Path) -> anyhow::Result<String> {
+pub(super) fn prepare_folder(folder: &Path) -> Result<String, Error> {
     create_folder(folder)?;
     Ok(ensure_snapshot_key(&folder.join(SNAPSHOT_KEY_NAME))?)
 }
 
-fn create_folder(folder: &Path) -> Result<(), CliError> {
+fn create_folder(folder: &Path) -> Result<(), Error> {
     let created = match fs::create_dir_all(folder) {
         Ok(()) => rustix::fs::access(folder, Access::WRITE_OK).map_err(io::Error::from),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
@@ -294,9 +294,9 @@ fn create_folder(folder: &Path) -> Result<(), CliError> {
         Err(error) => Err(error),
     };
     created.map_err(|error| {
-        CliError::io(
+        Error::system(
             format_args!("use {} for snapshots", folder.display()),
-            &error,
+            error,
         )
     })
 }

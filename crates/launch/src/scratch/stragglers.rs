@@ -15,7 +15,7 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
 
 use super::batch;
 use super::controller::{Controller, ControllerEvent};
-use crate::exit::CliError;
+use crate::Error;
 
 /// How long we normally wait for a job's remaining processes to exit after its main process has.
 pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
@@ -82,7 +82,7 @@ impl JobEnd<'_> {
     /// If the memory is intact but can't be saved, as on a full disk or while a server is in a
     /// crash loop, we keep it and go on trying until we are told to stop. Redis refuses to shut
     /// down in the same situation.
-    pub(super) fn save(&self, controller: &mut Controller, is_clean: bool) -> Result<(), CliError> {
+    pub(super) fn save(&self, controller: &mut Controller, is_clean: bool) -> Result<(), Error> {
         let discard = match batch::slurm_job_id() {
             Some(job) => format!("scancel {job}"),
             None => format!("kill {}", std::process::id()),
@@ -104,7 +104,7 @@ impl JobEnd<'_> {
     }
 
     /// Like [`JobEnd::save`], but for a job that is still running, so it doesn't wait for the user.
-    pub(super) fn try_save(&self, controller: &mut Controller) -> Result<(), CliError> {
+    pub(super) fn try_save(&self, controller: &mut Controller) -> Result<(), Error> {
         let path = controller.save(self.config, false, |_, _| false)?;
         self.announce(controller, path);
         Ok(())

@@ -10,7 +10,7 @@
 //! as the *thread* that started the child exits.
 
 use std::fmt;
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{self, ChildStderr, ChildStdout, Command, ExitStatus, Stdio};
@@ -28,8 +28,7 @@ use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
 use super::server_line::{Departure, SavingLine};
-use crate::exit::{CliError, Exit};
-use crate::output::LossyStderr;
+use crate::Error;
 
 /// How many lines of the children's stderr [`Messages::Stored`] keeps.
 const STORED_LINES_MAX: usize = 200;
@@ -46,7 +45,7 @@ const LINE_BYTES_MAX: u64 = 4096;
     rename_all = "lowercase",
     deny_unknown_fields
 )]
-pub(crate) enum Role {
+pub enum Role {
     /// The memory server with this ID.
     Server(u32),
     /// The snapshot process of the server with this ID.
@@ -73,7 +72,7 @@ impl Role {
         }
     }
     /// Returns the `mcomp` subcommand that runs this kind of process.
-    pub(crate) fn subcommand(self) -> &'static str {
+    pub fn subcommand(self) -> &'static str {
         match self {
             Role::Server(_) => "server",
             Role::Snapshotter(_) => "snapshotter",
@@ -81,7 +80,7 @@ impl Role {
     }
 
     /// Returns the server ID, which is the index of the `[[server]]` entry in mcomp.cfg.
-    pub(crate) fn id(self) -> u32 {
+    pub fn id(self) -> u32 {
         match self {
             Role::Server(id) | Role::Snapshotter(id) => id,
         }
@@ -95,7 +94,8 @@ impl Role {
         }
     }
 
-    pub(crate) fn is_server(self) -> bool {
+    /// Whether this is a server rather than a snapshot process.
+    pub fn is_server(self) -> bool {
         matches!(self, Role::Server(_))
     }
 }
@@ -108,9 +108,9 @@ impl fmt::Display for Role {
 
 /// What to do with the lines that a child writes to stderr.
 #[derive(Clone, Debug)]
-pub(crate) enum Messages {
+pub(super) enum Messages {
     /// Print each line immediately, prefixed with the child's name.
-    Shown,
+    Shown(fn(&str)),
     /// Keep the most recent lines in a shared buffer.
     Stored(Arc<Mutex<Vec<String>>>),
 }
@@ -119,7 +119,7 @@ impl Messages {
     pub(super) fn add(&self, role: Role, line: &[u8]) {
         let line = format!("[{role}] {}", String::from_utf8_lossy(line));
         match self {
-            Messages::Shown => drop(LossyStderr.write_all(format!("{line}\n").as_bytes())),
+            Messages::Shown(print) => print(&line),
             Messages::Stored(lines) => {
                 let mut lines = lines.lock().unwrap_or_else(PoisonError::into_inner);
                 if lines.len() == STORED_LINES_MAX {
@@ -159,7 +159,7 @@ type SharedChild = Arc<Mutex<Option<process::Child>>>;
 impl Child {
     /// Spawns `command`, and a thread that watches it. The thread sends an event when the child
     /// prints its first line on stdout, and another when it exits.
-    pub(crate) fn spawn(
+    pub(super) fn spawn(
         role: Role,
         mut command: Command,
         messages: Messages,
@@ -228,9 +228,9 @@ impl Child {
 
 /// The child's side of `--die-with`: asks the kernel to send us `signal` when our parent exits.
 /// Fails if `parent` isn't our parent process.
-pub(crate) fn exit_with_parent(parent: u32, signal: Signal) -> anyhow::Result<()> {
+pub fn exit_with_parent(parent: u32, signal: Signal) -> Result<(), Error> {
     set_parent_process_death_signal(Some(signal))
-        .map_err(|errno| CliError::io("tie this process to its parent", &io::Error::from(errno)))?;
+        .map_err(|errno| Error::system("tie this process to its parent", errno.into()))?;
     // If the parent had already exited before the call above, no signal will come, so we check that
     // it is still there.
     let is_parent = getppid()
@@ -242,7 +242,7 @@ pub(crate) fn exit_with_parent(parent: u32, signal: Signal) -> anyhow::Result<()
         let text = format!(
             "process {parent} of --die-with is not the parent of this process, or it has ended"
         );
-        Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text).into())
+        Err(Error::Unavailable(text))
     }
 }
 
@@ -343,7 +343,7 @@ impl fmt::Display for ChildExit {
 }
 
 /// Formats a signal for a message, such as `SIGTERM (15)`.
-pub(crate) fn signal_name(signal: i32) -> String {
+pub fn signal_name(signal: i32) -> String {
     match signal_hook::low_level::signal_name(signal) {
         Some(name) => format!("{name} ({signal})"),
         None => format!("signal {signal}"),
@@ -372,41 +372,35 @@ pub(crate) enum LaunchError {
     Signal { signal: i32 },
 }
 
-impl LaunchError {
-    /// If the error is that a child exited on its own, returns that child's exit code.
-    pub(crate) fn exit_code_of_child(&self) -> Option<u8> {
-        match self {
-            LaunchError::Exited(exit) => {
-                exit.status.code().and_then(|code| u8::try_from(code).ok())
-            }
-            _ => None,
-        }
+/// Builds the error for a child that didn't become ready. If the child has failed on its own, we
+/// pass on its exit code. One that exits with 0 before it is ready must have been stopped by another
+/// program, which is still a failure for us.
+pub(super) fn not_ready(exit: Option<ChildExit>, text: String) -> Error {
+    let code = exit.and_then(|exit| u8::try_from(exit.status.code()?).ok());
+    Error::Caused {
+        exit_code: code.filter(|code| *code != 0).unwrap_or(69),
+        kind: "start",
+        text,
     }
 }
 
-impl From<LaunchError> for CliError {
-    fn from(error: LaunchError) -> CliError {
-        let child_code = error.exit_code_of_child();
+impl From<LaunchError> for Error {
+    fn from(error: LaunchError) -> Error {
         match error {
             LaunchError::Spawn {
                 role,
                 program,
                 source,
-            } => CliError::io(
+            } => Error::system(
                 format_args!("start {role} as {}", program.display()),
-                &source,
+                source,
             ),
             LaunchError::Exited(child) => {
-                // A child that exits with 0 before it is ready must have been stopped by another
-                // program. That is still a failure for us.
-                let exit = child_code
-                    .filter(|code| *code != 0)
-                    .map_or(Exit::UNAVAILABLE, Exit::from_code);
                 let text = format!(
                     "{child} before it was ready, so all processes were stopped: see its message \
                      for the reason"
                 );
-                CliError::new(exit, "start", text)
+                not_ready(Some(child), text)
             }
             LaunchError::Timeout { role, pid, after } => {
                 let text = format!(
@@ -416,13 +410,11 @@ impl From<LaunchError> for CliError {
                     role.subcommand(),
                     role.id()
                 );
-                CliError::new(Exit::UNAVAILABLE, "start", text)
+                not_ready(None, text)
             }
-            LaunchError::Signal { signal } => CliError::new(
-                Exit::TRY_AGAIN,
-                "interrupted",
-                format!("stopped by {}", signal_name(signal)),
-            ),
+            LaunchError::Signal { signal } => {
+                Error::Interrupted(format!("stopped by {}", signal_name(signal)))
+            }
         }
     }
 }
@@ -444,8 +436,8 @@ mod tests {
     #[test]
     fn exit_code_of_a_failed_child_is_returned() {
         let exit_code = |wait_status| {
-            let error = CliError::from(LaunchError::Exited(ended(wait_status)));
-            crate::exit::ErrorReport::of(&error.into()).exit.code()
+            let error = Error::from(LaunchError::Exited(ended(wait_status)));
+            error.exit_code_and_kind().0
         };
         assert_eq!(exit_code(78 << 8), 78);
         assert_eq!(exit_code(0), 69);

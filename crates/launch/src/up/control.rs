@@ -22,18 +22,21 @@ use mcomp_net::own_user;
 use serde::{Deserialize, Serialize};
 
 use super::Role;
-use crate::exit::Exit;
+use crate::Error;
 
-pub(super) use client::{ControlClient, ControlCommand};
+pub use client::{ControlClient, WhichServer};
 pub(super) use error::ControlError;
 pub(super) use server::ControlServer;
 
 /// A request to the running `mcomp up`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "op", rename_all = "lowercase", deny_unknown_fields)]
-pub(crate) enum ControlRequest {
+pub enum ControlRequest {
     /// Stop a server if it is running, and then start it again.
-    Restart { id: u32 },
+    Restart {
+        /// The server's ID.
+        id: u32,
+    },
     /// Kill a process with SIGKILL.
     Kill(Role),
     /// Pause a process with SIGSTOP.
@@ -74,7 +77,7 @@ pub(super) enum ControlReply {
 /// The result of a successful control request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(untagged)]
-pub(crate) enum ControlResult {
+pub enum ControlResult {
     /// The result of a restart.
     Restarted(Restarted),
     /// The result of a kill, freeze, thaw or start.
@@ -83,7 +86,7 @@ pub(crate) enum ControlResult {
 
 /// Describes a server that was restarted on request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Restarted {
+pub struct Restarted {
     pub(crate) id: u32,
     pub(crate) pid: u32,
     /// The server's previous PID, or `None` if it wasn't running.
@@ -95,7 +98,7 @@ pub(crate) struct Restarted {
 
 /// The state of a child process after a control request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct ProcessReport {
+pub struct ProcessReport {
     #[serde(flatten)]
     pub(crate) role: Role,
     /// The process's PID, or its last PID if it is dead.
@@ -117,11 +120,12 @@ pub(crate) enum ProcessState {
 }
 
 impl ControlReply {
-    pub(super) fn fail(exit: Exit, kind: &str, error: impl Into<String>) -> ControlReply {
+    pub(super) fn fail(error: &Error) -> ControlReply {
+        let (exit, kind) = error.exit_code_and_kind();
         ControlReply::Fail {
             kind: kind.to_owned(),
-            error: error.into(),
-            exit: exit.code(),
+            error: error.to_string(),
+            exit,
         }
     }
 }
@@ -234,7 +238,7 @@ mod tests {
         let line = r#"{"outcome":"ok","id":3,"pid":8,"was":7,"down_ms":21}"#;
         assert_eq!(serde_json::to_string(&done).unwrap(), line);
         assert_eq!(serde_json::from_str::<ControlReply>(line).unwrap(), done);
-        let failed = ControlReply::fail(Exit::USAGE, "usage", "no");
+        let failed = ControlReply::fail(&Error::Usage("no".into()));
         let line = r#"{"outcome":"fail","kind":"usage","error":"no","exit":64}"#;
         assert_eq!(serde_json::to_string(&failed).unwrap(), line);
         assert_eq!(serde_json::from_str::<ControlReply>(line).unwrap(), failed);

@@ -6,6 +6,7 @@
 //! `mcomp up`, we restart a process that dies (`respawn.rs`).
 
 use std::collections::BTreeSet;
+use std::ffi::OsString;
 use std::sync::{Arc, Mutex, PoisonError};
 
 use mcomp_config::Config;
@@ -16,8 +17,7 @@ use super::{
     ControlRequest, Events, Launch, LocalProcesses, Messages, Supervisor, SupervisorEvent, launch,
     open_control, ready_timeout,
 };
-use crate::exit::{CliError, Exit};
-use crate::globals::Globals;
+use crate::{Console, Error};
 
 /// Starts the servers `ids` and their snapshot processes, calls `on_start`, and then supervises
 /// them until `events` reports a stop signal. Must be called from the main thread. The processes
@@ -26,13 +26,14 @@ use crate::globals::Globals;
 ///
 /// If the start fails, the error includes what the processes wrote to stderr.
 pub(crate) fn run_servers(
-    globals: &Globals,
+    console: &dyn Console,
     config: &Config,
+    child_flags: &[OsString],
     ids: Vec<u32>,
     events: &Events,
     on_start: impl FnOnce(),
     report: &dyn Fn(RespawnReport),
-) -> Result<(), CliError> {
+) -> Result<(), Error> {
     let processes = LocalProcesses::of_servers(config, ids);
     let timeout = ready_timeout(&processes);
     let messages = Arc::new(Mutex::new(Vec::new()));
@@ -44,29 +45,29 @@ pub(crate) fn run_servers(
         .collect();
     let launch = Launch {
         hidden_variables,
-        messages: Messages::Stored(Arc::clone(&messages)),
+
         ignores_job_signals: true,
-        ..launch(globals, config)?
+        ..launch(config, child_flags, Messages::Stored(Arc::clone(&messages)))?
     };
     let mut supervisor = Supervisor::new(events, launch);
     if let Err(error) = supervisor.start(&processes.roles(), timeout) {
         let messages = messages.lock().unwrap_or_else(PoisonError::into_inner);
         let text = if messages.is_empty() {
-            CliError::from(error).to_string()
+            Error::from(error).to_string()
         } else {
             messages.join(" ")
         };
-        return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
+        return Err(Error::Unavailable(text));
     }
     let has_servers = !processes.server_ids().is_empty();
     let control = if has_servers {
-        open_control(config, events)
+        open_control(console, config, events)
     } else {
         None
     };
     on_start();
     let mut run = RunLoop {
-        globals,
+        console,
         config,
         has_control: control.is_some(),
         timeout,

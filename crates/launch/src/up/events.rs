@@ -3,8 +3,6 @@
 
 use std::io;
 use std::process::ExitStatus;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicI32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::time::{Duration, Instant};
 
@@ -22,11 +20,11 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The signal with which a supervisor stops children that ignore SIGTERM and SIGINT. We chose one
 /// that no batch system sends to a job.
-pub(crate) const PRIVATE_STOP_SIGNAL: Signal = Signal::POWER;
+pub const PRIVATE_STOP_SIGNAL: Signal = Signal::POWER;
 
 /// Returns the signals that request a graceful shutdown. They include SIGHUP, which is sent when
 /// the terminal is closed, unless it is being ignored, as under `nohup`.
-pub(crate) fn stop_signals() -> Vec<i32> {
+pub fn stop_signals() -> Vec<i32> {
     let mut signals = vec![SIGINT, SIGTERM];
     signals.extend(interrupt::unless_ignored(&[SIGHUP]));
     signals
@@ -62,45 +60,27 @@ pub(crate) enum ProcessEvent {
 pub(crate) struct Events {
     sender: Sender<ProcessEvent>,
     receiver: Receiver<ProcessEvent>,
-    /// The first stop signal that we received, or 0 if there was none. Relaxed ordering is enough,
-    /// because it doesn't guard any other data.
-    stop_signal: Arc<AtomicI32>,
     _signals: Guard,
 }
 
 impl Events {
     /// Creates the event channel, and forwards `signals` to it as events.
     pub(crate) fn listen(signals: &[i32]) -> io::Result<Events> {
-        Events::listen_with_timeout(signals, RECEIVE_TIMEOUT)
-    }
-
-    /// Like [`Events::listen`], but uses `timeout` instead of [`RECEIVE_TIMEOUT`].
-    pub(crate) fn listen_with_timeout(signals: &[i32], timeout: Duration) -> io::Result<Events> {
         let (sender, receiver) = channel();
-        let stop_signal = Arc::new(AtomicI32::new(0));
         let forward = {
             let sender = sender.clone();
-            let stop_signal = Arc::clone(&stop_signal);
             move |Caught { signal, .. }| {
-                let relaxed = Ordering::Relaxed;
-                let _ = stop_signal.compare_exchange(0, signal, relaxed, relaxed);
                 // This fails only if the receiver is gone, in which case we are shutting down
                 // anyway.
                 let _ = sender.send(ProcessEvent::Signal { signal });
-                Response::Deferred(timeout)
+                Response::Deferred(RECEIVE_TIMEOUT)
             }
         };
         Ok(Events {
             sender,
             receiver,
-            stop_signal,
             _signals: interrupt::catch(signals, forward)?,
         })
-    }
-
-    /// Returns the first stop signal that this process received, if any.
-    pub(crate) fn stop_signal(&self) -> Option<i32> {
-        Some(self.stop_signal.load(Ordering::Relaxed)).filter(|signal| *signal != 0)
     }
 
     /// Waits for the next event.

@@ -4,10 +4,10 @@ use std::fmt;
 use std::net::SocketAddr;
 
 use mcomp_config::{Config, ConfigError, format_size};
+use mcomp_monitor::phrases::{count, count_of};
 use serde_json::{Value, json};
 
 use super::Role;
-use crate::output::{count, count_of};
 
 /// The servers and snapshot processes that should run on this machine.
 #[derive(Debug)]

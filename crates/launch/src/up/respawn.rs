@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use super::child::{ChildExit, LaunchError, Role};
 use super::control::ControlError;
 use super::supervisor::Supervisor;
-use crate::exit::CliError;
+use crate::Error;
 
 const DEATHS_MAX: u32 = 20;
 const STABLE_AFTER: Duration = Duration::from_secs(10);
@@ -187,7 +187,7 @@ impl<'a> Respawner<'a> {
                 )));
             }
             Err(error) => {
-                let error: CliError = error.for_role(role, |words| format!("`mcomp {words}`"));
+                let error: Error = error.for_role(role, |words| format!("`mcomp {words}`"));
                 self.count_death(role, &error.to_string(), RETRY_DELAY);
             }
         }

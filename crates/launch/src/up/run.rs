@@ -12,13 +12,12 @@ use super::control::{
 };
 use super::server_line::Departure;
 use super::supervisor::{Supervisor, SupervisorEvent};
-use super::{Role, command, print_line};
-use crate::exit::{CliError, ErrorReport, Exit};
-use crate::globals::Globals;
+use super::{Role, command};
+use crate::{Console, Error};
 
 /// The state of `mcomp up`'s main loop.
 pub(super) struct RunLoop<'a> {
-    pub(super) globals: &'a Globals,
+    pub(super) console: &'a dyn Console,
     pub(super) config: &'a Config,
     /// Whether the control socket is open.
     pub(super) has_control: bool,
@@ -33,13 +32,13 @@ impl RunLoop<'_> {
     /// Runs the main loop, and returns the signal that stopped it. Returns `None` if the last
     /// server was removed from the cluster or has moved away. Fails if no server is left for any
     /// other reason.
-    pub(super) fn run(&mut self, supervisor: &mut Supervisor<'_>) -> Result<Option<i32>, CliError> {
+    pub(super) fn run(&mut self, supervisor: &mut Supervisor<'_>) -> Result<Option<i32>, Error> {
         loop {
             let mut has_departed = false;
             match supervisor.next() {
                 SupervisorEvent::Signal { signal } => return Ok(Some(signal)),
                 SupervisorEvent::Exited(child) => {
-                    print_line(&self.exit_message(child));
+                    self.console.warn(&self.exit_message(child));
                     has_departed = child.departure.is_some();
                 }
                 SupervisorEvent::Control(pending) => {
@@ -57,7 +56,7 @@ impl RunLoop<'_> {
                 let up = self.command("up");
                 let text =
                     format!("no server is running; the memory stays: start them again with {up}");
-                return Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text));
+                return Err(Error::Unavailable(text));
             }
         }
     }
@@ -75,9 +74,8 @@ impl RunLoop<'_> {
             }
             Err(error) => {
                 let error = error.for_role(role, |subcommand| self.command(subcommand));
-                let report = ErrorReport::of(&error.into());
-                print_line(&format!("mcomp up: {}", report.message));
-                ControlReply::fail(report.exit, report.kind, report.message)
+                self.console.warn(&format!("mcomp up: {error}"));
+                ControlReply::fail(&error)
             }
         }
     }
@@ -127,7 +125,7 @@ impl RunLoop<'_> {
     fn report(&self, result: &ControlResult) {
         match result {
             ControlResult::Restarted(restarted) => {
-                self.globals.note(format_args!("mcomp up: {restarted}"))
+                self.console.note(&format!("mcomp up: {restarted}"))
             }
             ControlResult::Process(process) if process.changed => {
                 let argument = process.role.argument();
@@ -141,8 +139,8 @@ impl RunLoop<'_> {
                     }
                     ProcessState::Running => String::new(),
                 };
-                self.globals
-                    .note(format_args!("mcomp up: {process} on request{next}"));
+                self.console
+                    .note(&format!("mcomp up: {process} on request{next}"));
             }
             ControlResult::Process(_) => {}
         }

@@ -12,47 +12,57 @@ const SAVING: &str = "takes a final snapshot";
 /// The first line that a server prints on stdout. It says that the server is ready, or why it isn't
 /// yet.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct ReadyLine {
-    pub(crate) id: u32,
-    pub(crate) address: String,
+pub struct ReadyLine {
+    /// The server's ID.
+    pub id: u32,
+    /// The address on which the server listens.
+    pub address: String,
     /// The size of the server's memory, formatted with a unit.
-    pub(crate) size: String,
-    pub(crate) segment: SegmentOrigin,
+    pub size: String,
+    /// Whether the server has created its segment.
+    pub segment: SegmentOrigin,
     /// The reason why the server isn't ready yet, or `None` if it is.
-    pub(crate) problem: Option<String>,
+    pub problem: Option<String>,
 }
 
 /// Whether a starting server created a new segment or took over an existing one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SegmentOrigin {
+pub enum SegmentOrigin {
+    /// The memory is new.
     Created,
+    /// An earlier process of this server has left the segment.
     TakenOver,
 }
 
 /// The line that a server prints before it exits because it was removed from the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct RemovedLine {
-    pub(crate) id: u32,
+pub struct RemovedLine {
+    /// The server's ID.
+    pub id: u32,
 }
 
 /// The line that a server prints before it exits because it has moved to another address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct MovedLine<'a> {
-    pub(crate) id: u32,
-    pub(crate) address: &'a str,
+pub struct MovedLine<'a> {
+    /// The server's ID.
+    pub id: u32,
+    /// The server's new address.
+    pub address: &'a str,
 }
 
 /// The line that a snapshot process prints before it exits because its server was removed or has
 /// moved.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct OrphanedLine {
-    pub(crate) id: u32,
+pub struct OrphanedLine {
+    /// The server's ID.
+    pub id: u32,
 }
 
 /// The line that a stopping snapshot process prints when it begins its final snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct SavingLine {
-    pub(crate) id: u32,
+pub struct SavingLine {
+    /// The server's ID.
+    pub id: u32,
 }
 
 /// Why a child has exited permanently and shouldn't be restarted, according to the last line that
@@ -106,7 +116,7 @@ impl ReadyLine {
 
 impl SegmentOrigin {
     /// Returns the text that stands for this value in a server's ready line, and in its JSON form.
-    pub(crate) fn name(self) -> &'static str {
+    pub fn name(self) -> &'static str {
         match self {
             SegmentOrigin::Created => "created",
             SegmentOrigin::TakenOver => "taken over",

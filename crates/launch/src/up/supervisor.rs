@@ -37,22 +37,22 @@ const FINAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The settings with which child processes are started.
 #[derive(Debug)]
-pub(crate) struct Launch {
+pub(super) struct Launch {
     /// The cluster's name.
-    pub(crate) cluster: String,
+    pub(super) cluster: String,
     /// The metadata folder, where a stopping server saves its memory if it can't leave it in
     /// /dev/shm.
-    pub(crate) metadata_dir: PathBuf,
+    pub(super) metadata_dir: PathBuf,
     /// The executable that the children run.
-    pub(crate) program: PathBuf,
+    pub(super) program: PathBuf,
     /// The flags to pass to every child, after its subcommand and server ID.
-    pub(crate) flags: Vec<OsString>,
+    pub(super) flags: Vec<OsString>,
     /// The environment variables to remove from the children's environment.
-    pub(crate) hidden_variables: Vec<OsString>,
+    pub(super) hidden_variables: Vec<OsString>,
     /// What to do with the children's stderr output.
-    pub(crate) messages: Messages,
+    pub(super) messages: Messages,
     /// Whether the children must survive a SIGTERM or SIGINT that is sent to a whole batch job.
-    pub(crate) ignores_job_signals: bool,
+    pub(super) ignores_job_signals: bool,
 }
 
 impl Launch {
@@ -64,15 +64,13 @@ impl Launch {
             Signal::TERM
         }
     }
-    fn command(&self, role: Role) -> Command {
-        self.child_command(&[role.subcommand(), "--id", &role.id().to_string()])
-    }
 
-    /// Builds the command for a child process, with `words` as its first arguments. We add
-    /// `--die-with`, so that the child exits when this process does.
-    pub(crate) fn child_command(&self, words: &[&str]) -> Command {
+    /// Builds the command for a child process. We add `--die-with`, so that the child exits when
+    /// this process does.
+    fn command(&self, role: Role) -> Command {
         let mut command = Command::new(&self.program);
-        command.args(words).args(&self.flags);
+        command.args([role.subcommand(), "--id", &role.id().to_string()]);
+        command.args(&self.flags);
         command.args(["--die-with", &std::process::id().to_string()]);
         if self.ignores_job_signals {
             command.arg("--ignore-job-signals");
@@ -143,7 +141,7 @@ impl StopDeadline {
 /// - Each role has at most one child that isn't `Gone`.
 /// - A child is added to the list as soon as it is spawned, so that we never forget to stop it.
 #[derive(Debug)]
-pub(crate) struct Supervisor<'e> {
+pub(super) struct Supervisor<'e> {
     pub(super) events: &'e Events,
     pub(super) launch: Launch,
     pub(super) children: Vec<(Child, ChildState)>,
@@ -169,7 +167,7 @@ pub(super) enum ChildState {
 
 /// An event that the supervisor passes on to the main loop.
 #[derive(Debug)]
-pub(crate) enum SupervisorEvent {
+pub(super) enum SupervisorEvent {
     /// A child has exited.
     Exited(ChildExit),
     /// A signal has asked this process to stop.
@@ -182,7 +180,7 @@ pub(crate) enum SupervisorEvent {
 
 impl<'e> Supervisor<'e> {
     /// Creates a supervisor that has no children yet.
-    pub(crate) fn new(events: &'e Events, launch: Launch) -> Supervisor<'e> {
+    pub(super) fn new(events: &'e Events, launch: Launch) -> Supervisor<'e> {
         Supervisor {
             events,
             launch,
@@ -196,7 +194,7 @@ impl<'e> Supervisor<'e> {
     /// Starts a child for each of the `roles`, servers first, and waits until all are ready. If one
     /// fails, all are stopped. Must be called from the main thread, because a child dies with the
     /// thread that started it.
-    pub(crate) fn start(&mut self, roles: &[Role], timeout: Duration) -> Result<(), LaunchError> {
+    pub(super) fn start(&mut self, roles: &[Role], timeout: Duration) -> Result<(), LaunchError> {
         let (servers, snapshotters): (Vec<Role>, Vec<Role>) =
             roles.iter().partition(|role| role.is_server());
         for group in [servers, snapshotters] {
@@ -218,7 +216,7 @@ impl<'e> Supervisor<'e> {
     }
 
     /// Returns the role and PID of each child that hasn't exited.
-    pub(crate) fn running(&self) -> impl Iterator<Item = (Role, u32)> {
+    pub(super) fn running(&self) -> impl Iterator<Item = (Role, u32)> {
         let running = self
             .children
             .iter()
@@ -227,7 +225,7 @@ impl<'e> Supervisor<'e> {
     }
 
     /// Returns the first line that a child printed on stdout, or `None` if it never got that far.
-    pub(crate) fn ready_line(&self, role: Role) -> Option<&str> {
+    pub(super) fn ready_line(&self, role: Role) -> Option<&str> {
         self.ready_lines
             .iter()
             .find(|(ready, _)| *ready == role)
@@ -235,12 +233,12 @@ impl<'e> Supervisor<'e> {
     }
 
     /// Returns the role and PID of each child that we killed because it didn't stop in time.
-    pub(crate) fn killed(&self) -> &[(Role, u32)] {
+    pub(super) fn killed(&self) -> &[(Role, u32)] {
         &self.killed
     }
 
     /// Waits for the next event that the caller has to handle.
-    pub(crate) fn next(&mut self) -> SupervisorEvent {
+    pub(super) fn next(&mut self) -> SupervisorEvent {
         if let Some(event) = self.pending.pop_front() {
             return event;
         }
@@ -253,7 +251,7 @@ impl<'e> Supervisor<'e> {
     }
 
     /// Like [`Supervisor::next`], but returns `None` when `deadline` passes.
-    pub(crate) fn next_before(&mut self, deadline: Instant) -> Option<SupervisorEvent> {
+    pub(super) fn next_before(&mut self, deadline: Instant) -> Option<SupervisorEvent> {
         if let Some(event) = self.pending.pop_front() {
             return Some(event);
         }
@@ -268,7 +266,7 @@ impl<'e> Supervisor<'e> {
     /// Stops all children gracefully, snapshot processes first, and kills those that don't exit
     /// in time. If we receive another signal while waiting, we kill the children that we are
     /// waiting for immediately.
-    pub(crate) fn stop(&mut self) {
+    pub(super) fn stop(&mut self) {
         self.thaw_all();
         for kind in ChildKind::STOP_ORDER {
             self.signal(kind, self.launch.stop_signal());
@@ -338,8 +336,7 @@ impl<'e> Supervisor<'e> {
     }
 
     /// Applies an event to the children's states, and returns it if the caller has to handle it
-    /// too. Events about unknown children, which an earlier supervisor on the same channel may have
-    /// started, are ignored.
+    /// too.
     pub(super) fn apply(&mut self, event: ProcessEvent) -> Option<SupervisorEvent> {
         match event {
             ProcessEvent::Control(pending) => Some(SupervisorEvent::Control(pending)),

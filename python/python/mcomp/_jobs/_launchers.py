@@ -22,7 +22,7 @@ from mcomp._errors import make
 TIMEOUT = 120
 """Seconds to wait for one step on another machine."""
 
-# Lines that a worker's node daemon prints; see cli/src/scratch/client_node.rs.
+# Lines that a worker's node daemon prints; see crates/launch/src/scratch/client_node.rs.
 _JOINED = b"mcomp node daemon has joined\n"
 ENDED = "the cluster has ended, or a firewall rejects all connections to it"
 

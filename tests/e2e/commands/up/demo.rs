@@ -1,5 +1,6 @@
 //! The demo: alone, twice at the same time, and interrupted. It leaves no process, segment or file.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -10,7 +11,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use super::{NO_PROCESSES, processes, segments, signal_pid, wait_for_no_process};
+use super::{NO_PROCESSES, segments, signal_pid};
 use crate::harness::{TIMEOUT, lines_of, mcomp, wait_until};
 
 /// The steps of the demo.
@@ -18,13 +19,15 @@ const STEPS: [&str; 9] = [
     "start", "store", "read", "snapshot", "stop", "restore", "compare", "share", "clean up",
 ];
 
-/// A demo with its own temporary folder. Dropping it kills the process and removes its segments.
+/// A demo with its own temporary folder. Dropping it kills the process.
 #[derive(Debug)]
 struct Demo {
     child: Child,
     lines: Receiver<String>,
     /// Taken when another demo should find this one's files.
     dir: Option<TempDir>,
+    /// The clusters whose servers we have seen running.
+    clusters: BTreeSet<String>,
 }
 
 impl Demo {
@@ -55,6 +58,7 @@ impl Demo {
             child,
             lines,
             dir: Some(dir),
+            clusters: BTreeSet::new(),
         }
     }
 
@@ -70,15 +74,42 @@ impl Demo {
         self.dir.as_ref().expect("it has not been taken").path()
     }
 
-    /// The prefix of its segment names.
-    fn segments_prefix(&self) -> String {
-        format!("mcomp.demo-{}-", self.child.id())
+    /// Returns the demo's processes, which all inherit its `$TMPDIR`, and records their clusters.
+    fn processes(&mut self) -> Vec<u32> {
+        let variable = format!("TMPDIR={}\0", self.dir().display());
+        let mut pids = Vec::new();
+        for entry in fs::read_dir("/proc").expect("every Linux has it").flatten() {
+            let read = |name| fs::read(entry.path().join(name)).unwrap_or_default();
+            if let Ok(pid) = entry.file_name().to_string_lossy().parse()
+                && String::from_utf8_lossy(&read("environ")).contains(&variable)
+            {
+                pids.push(pid);
+                if let Some((_, rest)) =
+                    String::from_utf8_lossy(&read("cmdline")).split_once("/dev/shm/mcomp-")
+                    && let Some((cluster, _)) = rest.split_once('/')
+                {
+                    self.clusters.insert(cluster.to_owned());
+                }
+            }
+        }
+        pids
+    }
+
+    /// Counts the files of the recorded clusters in /dev/shm: their segments, and their folders.
+    fn shared_files(&self) -> [usize; 2] {
+        ['.', '-'].map(|separator| {
+            let files = self.clusters.iter();
+            files
+                .flat_map(|cluster| segments(&format!("mcomp{separator}{cluster}")))
+                .count()
+        })
     }
 
     /// Waits until the demo has ended.
     fn wait(&mut self) -> ExitStatus {
         let mut status = None;
         wait_until("the demo ends", || {
+            self.processes();
             status = self.child.try_wait().expect("a child can be waited for");
             status.is_some()
         });
@@ -91,9 +122,9 @@ impl Demo {
         std::io::read_to_string(stderr).expect("messages are UTF-8")
     }
 
-    fn check_removed(&self) {
-        assert_eq!(processes(self.dir()), NO_PROCESSES, "processes");
-        assert!(segments(&self.segments_prefix()).is_empty(), "segments");
+    fn check_removed(&mut self) {
+        assert_eq!(self.processes(), NO_PROCESSES, "processes");
+        assert_eq!(self.shared_files(), [0, 0], "segments and folders");
         assert_eq!(
             fs::read_dir(self.dir())
                 .expect("the scratch folder")
@@ -108,9 +139,6 @@ impl Drop for Demo {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
-        for path in segments(&self.segments_prefix()).iter() {
-            drop(fs::remove_file(path));
-        }
     }
 }
 
@@ -125,6 +153,7 @@ fn two_demos_at_once_succeed_and_leave_nothing() {
             .find(|line| !line.starts_with(' '))
             .expect("a step");
         assert!(line.starts_with(&head), "{line} is not {head}");
+        text_demo.processes();
     }
     let report: Value = serde_json::from_str(&json_demo.line()).expect("JSON");
     let names: Vec<&str> = report["steps"]
@@ -156,13 +185,12 @@ fn two_demos_at_once_succeed_and_leave_nothing() {
     json_demo.check_removed();
 }
 
-/// Waits until the demo has completed `steps` steps, or for 0 until its first process runs.
-fn wait_for_steps(demo: &Demo, steps: usize) {
-    if steps == 0 {
-        wait_until("a server is being started", || {
-            !processes(demo.dir()).is_empty()
-        });
-    }
+/// Waits until the demo has completed `steps` steps, and at least until its first server runs.
+fn wait_for_steps(demo: &mut Demo, steps: usize) {
+    wait_until("a server is being started", || {
+        demo.processes();
+        !demo.clusters.is_empty()
+    });
     for _ in 0..steps {
         while !demo.line().starts_with('✓') {}
     }
@@ -177,9 +205,10 @@ fn an_interrupted_demo_leaves_nothing() {
         (3, Signal::INT),
         (4, Signal::INT),
         (5, Signal::INT),
+        (6, Signal::TERM),
     ] {
         let mut demo = Demo::start(&[]);
-        wait_for_steps(&demo, steps);
+        wait_for_steps(&mut demo, steps);
         signal_pid(demo.child.id(), signal);
         let status = demo.wait();
         let stderr = demo.stderr();
@@ -199,27 +228,18 @@ fn an_interrupted_demo_leaves_nothing() {
 #[test]
 fn the_next_demo_cleans_up_after_a_killed_one() {
     let mut demo = Demo::start(&[]);
-    wait_for_steps(&demo, 1);
-    assert!(
-        !processes(demo.dir()).is_empty(),
-        "the processes are seen while they run"
-    );
+    wait_for_steps(&mut demo, 1);
     assert_eq!(
-        segments(&demo.segments_prefix()).len(),
-        3,
-        "the segments are seen while they are there"
+        demo.shared_files(),
+        [3, 1],
+        "the files are seen while they are there"
     );
     signal_pid(demo.child.id(), Signal::KILL);
     assert_eq!(demo.wait().signal(), Some(9));
-    wait_for_no_process(demo.dir());
+    wait_until("no process is left", || demo.processes().is_empty());
+    assert_eq!(demo.shared_files(), [0, 0], "the memory is gone at once");
+    // The snapshot folder is left, unless another test's scratch cluster has already removed it.
     let dir = demo.dir.take().expect("the first one had it");
-    assert_eq!(
-        fs::read_dir(dir.path())
-            .expect("the scratch folder")
-            .count(),
-        1,
-        "its folder is left"
-    );
     let mut next = Demo::start_in(dir, &[]);
     // Each step has its own deadline, because all of them take long on a loaded machine.
     while next.lines.recv_timeout(TIMEOUT).is_ok() {}
@@ -229,8 +249,4 @@ fn the_next_demo_cleans_up_after_a_killed_one() {
         "no messages"
     );
     next.check_removed();
-    assert!(
-        segments(&demo.segments_prefix()).is_empty(),
-        "segments of the killed demo are left"
-    );
 }

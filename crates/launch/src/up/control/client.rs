@@ -5,105 +5,109 @@ use std::io;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_net::{Cancellation, own_user, socket_name};
+use mcomp_net::{Cancellation, is_local, own_user, socket_name};
 
 use super::line::LineStream;
 use super::{ControlReply, ControlRequest, ControlResult, socket_of};
-use crate::exit::{CliError, Exit};
-use crate::globals::Globals;
-use crate::output;
+use crate::up::supervisor::STOP_TIMEOUT;
 use crate::up::wait_ready::{stranded_segment, wait_for_server};
+use crate::up::{LocalProcesses, command, ready_timeout};
+use crate::{Console, Error};
 
 /// Timeout for connecting to the control socket.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Sends control requests to the running `mcomp up`.
 #[derive(Debug)]
-pub(in crate::up) struct ControlClient<'a> {
-    pub(in crate::up) globals: &'a Globals,
-    pub(in crate::up) config: &'a Config,
+pub struct ControlClient<'a> {
+    config: &'a Config,
+    processes: LocalProcesses<'a>,
     /// How long to wait for each reply.
-    pub(in crate::up) timeout: Duration,
-    /// The command line that starts `mcomp up`, which we suggest if it isn't running.
-    pub(in crate::up) start: &'a str,
+    timeout: Duration,
 }
 
-/// A control request, and whether the user explicitly named the process that it applies to.
-#[derive(Clone, Copy, Debug)]
-pub(in crate::up) struct ControlCommand {
-    pub(in crate::up) request: ControlRequest,
-    /// False if the request comes from expanding `all` to the servers in mcomp.cfg. Such a server
-    /// might not be a child of `mcomp up`, for example if it was added later, and we then skip it
-    /// instead of failing.
-    pub(in crate::up) is_named: bool,
+/// The servers to restart.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum WhichServer {
+    /// The server with this ID.
+    One(u32),
+    /// This machine's servers in mcomp.cfg. One of them might not be a child of `mcomp up`, for
+    /// example if it was added later, and we then skip it instead of failing.
+    All,
 }
 
-impl ControlClient<'_> {
-    /// Sends the requests one at a time and prints each result. After a restart, waits until that
-    /// server is ready before sending the next request.
-    pub(in crate::up) fn send(&self, commands: &[ControlCommand]) -> anyhow::Result<Exit> {
-        let mut lines = connect(self.config, self.start)?;
-        for ControlCommand { request, is_named } in commands {
-            if let ControlRequest::Restart { id } = request
-                && let Some(problem) = stranded_segment(self.config, *id)
-            {
-                let text = format!("server {id} was not restarted: {problem}");
-                return Err(CliError::new(Exit::TRY_AGAIN, "busy", text).into());
-            }
-            match send_one(&mut lines, request, self.timeout)? {
-                ControlReply::Ok(result) => {
-                    print(self.globals, &result)?;
-                    if let ControlResult::Restarted(restarted) = result {
-                        self.wait_until_ready(restarted.id)?;
-                    }
-                }
-                // The only usage error that a well-formed request can get is "no such child". The
-                // user didn't name this server, so we skip it.
-                ControlReply::Fail { kind, error, .. } if !is_named && kind == "usage" => {
-                    self.globals.note(format_args!("mcomp up: {error}"));
-                }
-                ControlReply::Fail { kind, error, exit } => {
-                    return Err(
-                        CliError::new(Exit::from_code(exit), known_kind(&kind), error).into(),
-                    );
-                }
-            }
-        }
-        Ok(Exit::DONE)
+impl<'a> ControlClient<'a> {
+    /// Creates a client that waits up to `timeout` for each reply. Fails if `config` has no server
+    /// on this machine.
+    pub fn new(config: &'a Config, timeout: Option<Duration>) -> Result<Self, Error> {
+        let processes = LocalProcesses::find(config, is_local)?;
+        // Allow twice the time that one request can take, because ours may be queued behind
+        // another.
+        let timeout = timeout.unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
+        Ok(ControlClient {
+            config,
+            processes,
+            timeout,
+        })
     }
 
-    /// Sends a single request and returns its result, without printing it.
-    pub(in crate::up) fn request(
+    /// Sends a single request and returns its result.
+    pub fn request(&self, request: ControlRequest) -> Result<ControlResult, Error> {
+        send_one(&mut connect(self.config)?, &request, self.timeout)
+    }
+
+    /// Restarts servers one at a time, and passes each result to `print`. Waits until a server is
+    /// ready before stopping the next one.
+    pub fn restart(
         &self,
-        request: ControlRequest,
-    ) -> Result<ControlResult, CliError> {
-        match send_one(
-            &mut connect(self.config, self.start)?,
-            &request,
-            self.timeout,
-        )? {
-            ControlReply::Ok(result) => Ok(result),
-            ControlReply::Fail { kind, error, exit } => Err(CliError::new(
-                Exit::from_code(exit),
-                known_kind(&kind),
-                error,
-            )),
+        console: &dyn Console,
+        servers: &[WhichServer],
+        print: impl Fn(&ControlResult) -> io::Result<()>,
+    ) -> Result<(), Error> {
+        let mut lines = connect(self.config)?;
+        for which in servers {
+            let ids = match which {
+                WhichServer::One(id) => &[*id],
+                WhichServer::All => self.processes.server_ids(),
+            };
+            for &id in ids {
+                if let Some(problem) = stranded_segment(self.config, id) {
+                    return Err(Error::Busy(format!(
+                        "server {id} was not restarted: {problem}"
+                    )));
+                }
+                match send_one(&mut lines, &ControlRequest::Restart { id }, self.timeout) {
+                    // The only usage error that a well-formed request can get is "no such child".
+                    Err(Error::Caused {
+                        kind: "usage",
+                        text,
+                        ..
+                    }) if *which == WhichServer::All => {
+                        console.note(&format!("mcomp up: {text}"));
+                    }
+                    result => {
+                        print(&result?)?;
+                        self.wait_until_ready(id)?;
+                    }
+                }
+            }
         }
+        Ok(())
     }
 
     /// Waits until a restarted server is ready. During a rolling restart, it isn't safe to stop the
     /// next server before then.
-    fn wait_until_ready(&self, id: u32) -> Result<(), CliError> {
+    fn wait_until_ready(&self, id: u32) -> Result<(), Error> {
         wait_for_server(self.config, id).map_err(|problem| {
             let text = format!(
                 "server {id} runs, but is not ready, so the next one was not stopped: {problem}"
             );
-            CliError::new(Exit::TRY_AGAIN, "busy", text)
+            Error::Busy(text)
         })
     }
 }
 
-fn connect(config: &Config, start: &str) -> Result<LineStream, CliError> {
+fn connect(config: &Config) -> Result<LineStream, Error> {
     let name = socket_of(config);
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     let connected = socket_name::connect(
@@ -117,18 +121,19 @@ fn connect(config: &Config, start: &str) -> Result<LineStream, CliError> {
         .map_err(|error| match error.kind() {
             io::ErrorKind::ConnectionRefused => {
                 let text = format!(
-                    "this user is not running `mcomp up` for cluster {} here: {start} starts it",
-                    config.name()
+                    "this user is not running `mcomp up` for cluster {} here: {} starts it",
+                    config.name(),
+                    command("up", config)
                 );
-                CliError::new(Exit::UNAVAILABLE, "unavailable", text)
+                Error::Unavailable(text)
             }
             io::ErrorKind::WouldBlock => {
                 let text = format!(
                     "the `mcomp up` at @{name} does not accept connections: it may be frozen"
                 );
-                CliError::new(Exit::TRY_AGAIN, "busy", text)
+                Error::Busy(text)
             }
-            _ => CliError::io(format_args!("connect to @{name}"), &error),
+            _ => Error::system(format_args!("connect to @{name}"), error),
         })
 }
 
@@ -138,18 +143,28 @@ fn send_one(
     lines: &mut LineStream,
     request: &ControlRequest,
     timeout: Duration,
-) -> Result<ControlReply, CliError> {
-    let unknown = |text: String| CliError::new(Exit::UNKNOWN, "unknown", text);
+) -> Result<ControlResult, Error> {
     lines
         .send(request)
-        .map_err(|error| unknown(format!("the request may not have arrived: {error}")))?;
+        .map_err(|error| Error::Unknown(format!("the request may not have arrived: {error}")))?;
     match lines.next(Instant::now() + timeout) {
-        Ok(Some(line)) => serde_json::from_slice(&line)
-            .map_err(|error| unknown(format!("the reply of `mcomp up` is not valid: {error}"))),
-        Ok(None) => Err(unknown("`mcomp up` exited before replying".to_owned())),
+        Ok(Some(line)) => match serde_json::from_slice(&line) {
+            Ok(ControlReply::Ok(result)) => Ok(result),
+            Ok(ControlReply::Fail { kind, error, exit }) => Err(Error::Caused {
+                exit_code: exit,
+                kind: known_kind(&kind),
+                text: error,
+            }),
+            Err(error) => Err(Error::Unknown(format!(
+                "the reply of `mcomp up` is not valid: {error}"
+            ))),
+        },
+        Ok(None) => Err(Error::Unknown(
+            "`mcomp up` exited before replying".to_owned(),
+        )),
         Err(_) => {
             let after = timeout.as_secs_f64();
-            Err(unknown(format!(
+            Err(Error::Unknown(format!(
                 "`mcomp up` did not reply within {after} s: check the processes with `mcomp \
                  status`"
             )))
@@ -173,12 +188,4 @@ fn known_kind(kind: &str) -> &'static str {
         .into_iter()
         .find(|known| *known == kind)
         .unwrap_or("refused")
-}
-
-fn print(globals: &Globals, result: &ControlResult) -> io::Result<()> {
-    if globals.json {
-        output::ok(result)
-    } else {
-        output::line(result)
-    }
 }

@@ -3,10 +3,11 @@
 use std::io;
 use std::path::PathBuf;
 
+use mcomp_monitor::phrases::id_list;
 use rustix::process::Signal;
 
-use crate::exit::{CliError, Exit};
-use crate::output::id_list;
+use crate::Error;
+use crate::up::child::not_ready;
 use crate::up::supervisor::STOP_TIMEOUT;
 use crate::up::{LaunchError, Role};
 
@@ -36,37 +37,29 @@ impl ControlError {
     /// Converts this into a user-facing error about the process `role`. `command` expands a
     /// subcommand into a full `mcomp` command line for this cluster, so that the message can
     /// suggest what to run.
-    pub(in crate::up) fn for_role(self, role: Role, command: impl Fn(&str) -> String) -> CliError {
+    pub(in crate::up) fn for_role(self, role: Role, command: impl Fn(&str) -> String) -> Error {
         let argument = role.argument();
         match self {
-            ControlError::NotFound { ids } => CliError::usage(not_found(role, &ids)),
-            ControlError::Program { path, source } => CliError::io(
+            ControlError::NotFound { ids } => Error::Usage(not_found(role, &ids)),
+            ControlError::Program { path, source } => Error::system(
                 format_args!("start {role} as {}, so it was not changed", path.display()),
-                &source,
+                source,
             ),
             ControlError::Frozen { pid } => {
                 let thaw = command(&format!("thaw {argument}"));
                 let text = format!(
                     "{role} (pid {pid}) is frozen, so it was not changed: {thaw} resumes it"
                 );
-                CliError::new(Exit::TRY_AGAIN, "busy", text)
+                Error::Busy(text)
             }
             ControlError::Dead => {
                 let start = command(&format!("start {argument}"));
-                CliError::new(
-                    Exit::UNAVAILABLE,
-                    "unavailable",
-                    format!("{role} is dead: {start} starts it again"),
-                )
+                Error::Unavailable(format!("{role} is dead: {start} starts it again"))
             }
-            ControlError::NoReaction { pid, signal } => CliError::new(
-                Exit::TRY_AGAIN,
-                "busy",
-                no_reaction(role, pid, signal, command),
-            ),
-            ControlError::Stopping => {
-                CliError::new(Exit::TRY_AGAIN, "interrupted", "`mcomp up` is stopping")
+            ControlError::NoReaction { pid, signal } => {
+                Error::Busy(no_reaction(role, pid, signal, command))
             }
+            ControlError::Stopping => Error::Interrupted("`mcomp up` is stopping".into()),
             ControlError::Launch(error) => launch_failure(role, error),
         }
     }
@@ -107,26 +100,25 @@ fn no_reaction(role: Role, pid: u32, signal: Signal, command: impl Fn(&str) -> S
 
 /// Builds the error for a restart in which the old process has exited, but the new one didn't
 /// become ready.
-fn launch_failure(role: Role, error: LaunchError) -> CliError {
+fn launch_failure(role: Role, error: LaunchError) -> Error {
     let memory = if role.is_server() {
         "; the memory stays"
     } else {
         ""
     };
-    let child_code = error.exit_code_of_child().filter(|code| *code != 0);
+
     match error {
         LaunchError::Exited(child) => {
-            let exit = child_code.map_or(Exit::UNAVAILABLE, Exit::from_code);
             let text = format!(
                 "{child} before it was ready: see its message in the output of `mcomp up`{memory}"
             );
-            CliError::new(exit, "start", text)
+            not_ready(Some(child), text)
         }
         LaunchError::Timeout { role, pid, after } => {
             let after = after.as_secs();
             let text =
                 format!("{role} (pid {pid}) was not ready within {after} s and was killed{memory}");
-            CliError::new(Exit::UNAVAILABLE, "start", text)
+            not_ready(None, text)
         }
         error => error.into(),
     }

@@ -15,7 +15,7 @@ use mcomp_net::{Endpoint, Listener, PeerProcess, Stream};
 
 use super::line::LineStream;
 use super::{ControlReply, ControlRequest, PendingControl, socket_of};
-use crate::exit::Exit;
+use crate::Error;
 use crate::up::events::ProcessEvent;
 
 /// How long a client has to send its next request before we close the connection.
@@ -71,23 +71,21 @@ fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
     let mut lines = LineStream::new(stream);
     if !peer.is_own_user() {
         let text = format!("this `mcomp up` does not belong to user {}", peer.user);
-        return lines.send(&ControlReply::fail(Exit::NOT_PERMITTED, "denied", text));
+        return lines.send(&ControlReply::fail(&Error::Denied(text)));
     }
     loop {
         let line = match lines.next(Instant::now() + LINE_TIMEOUT) {
             Ok(Some(line)) => line,
             Ok(None) => return Ok(()),
             Err(error) => {
-                return lines.send(&ControlReply::fail(Exit::USAGE, "usage", error.to_string()));
+                return lines.send(&ControlReply::fail(&Error::Usage(error.to_string())));
             }
         };
         let reply = match serde_json::from_slice(&line) {
             Ok(request) => execute(request, events),
-            Err(error) => ControlReply::fail(
-                Exit::USAGE,
-                "usage",
-                format!("the request is not valid: {error}"),
-            ),
+            Err(error) => {
+                ControlReply::fail(&Error::Usage(format!("the request is not valid: {error}")))
+            }
         };
         lines.send(&reply)?;
     }
@@ -97,13 +95,7 @@ fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
 fn execute(request: ControlRequest, events: &Sender<ProcessEvent>) -> ControlReply {
     let (sender, reply) = sync_channel(1);
     let _ = events.send(ProcessEvent::Control(PendingControl { request, sender }));
-    let stopping = || {
-        ControlReply::fail(
-            Exit::UNAVAILABLE,
-            "unavailable",
-            "this `mcomp up` is stopping",
-        )
-    };
+    let stopping = || ControlReply::fail(&Error::Unavailable("this `mcomp up` is stopping".into()));
     reply.recv().unwrap_or_else(|_| stopping())
 }
 
@@ -129,11 +121,7 @@ mod tests {
                     panic!("{pending:?}")
                 };
                 if id < 10 {
-                    pending.reply(ControlReply::fail(
-                        Exit::DONE,
-                        "test",
-                        format!("request {id}"),
-                    ));
+                    pending.reply(ControlReply::fail(&Error::Busy(format!("request {id}"))));
                 }
             }
         });

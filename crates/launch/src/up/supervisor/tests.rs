@@ -70,7 +70,10 @@ fn exit_code_of_a_failed_child_is_known() {
     ];
     let mut supervisor = supervisor(&events, &both);
     let error = supervisor.wait_ready(TIMEOUT).unwrap_err();
-    assert_eq!(error.exit_code_of_child(), Some(73));
+    assert_eq!(
+        crate::Error::from(error).exit_code_and_kind(),
+        (73, "start")
+    );
     let Messages::Stored(messages) = &supervisor.launch.messages else {
         unreachable!("as made above")
     };

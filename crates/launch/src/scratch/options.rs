@@ -1,0 +1,48 @@
+//! What the user can choose about a scratch cluster.
+
+use std::path::PathBuf;
+
+/// The settings of a scratch cluster. `mcomp scratch --help` explains them in more detail.
+#[derive(Clone, Debug, Default)]
+pub struct ScratchOptions {
+    /// The machines on which we start servers. If there are none, here or in `owner_machines`, all
+    /// servers run on this machine.
+    pub on: Option<Machines>,
+    /// The shell command that reaches those machines, instead of ssh or srun.
+    pub launcher: Option<String>,
+    /// The names of the machines on which the owning program starts the node daemons.
+    pub owner_machines: Vec<String>,
+    /// The `$MCOMP_CONFIG` of the owning program.
+    pub owner_config: Option<PathBuf>,
+    /// The network interface for the servers.
+    pub interface: Option<String>,
+    /// Whether to avoid loopback addresses, because workers on other machines will join.
+    pub remote_workers: bool,
+    /// The number of servers. The default is one per machine, or three on this machine.
+    pub servers: Option<u32>,
+    /// The memory per server, in bytes. The default depends on the free memory and on `resume`.
+    pub size: Option<u64>,
+    /// The number of copies of each block. The default is 1.
+    pub replicas: Option<u32>,
+    /// A snapshot folder that outlives the cluster.
+    pub snapshots: Option<PathBuf>,
+    /// The snapshot file to start from, or a folder in which to look for one.
+    pub resume: Option<PathBuf>,
+    /// How many exit snapshots the folder keeps. A cluster that takes one needs at least 1.
+    pub keep: u32,
+    /// Whether to leave snapshots uncompressed.
+    pub no_compress: bool,
+    /// Whether to send data in plaintext.
+    pub no_encrypt: bool,
+    /// TOML sections to append to the configuration.
+    pub sections: String,
+}
+
+/// The machines on which a scratch cluster runs.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Machines {
+    /// The nodes of the current Slurm job.
+    Slurm,
+    /// One or more hosts, without duplicates.
+    Hosts(Vec<String>),
+}

@@ -10,7 +10,7 @@ use std::time::Duration;
 use arc_swap::ArcSwap;
 use mcomp_net::{CallError, Cancelled, ConnectError};
 use mcomp_pager::MapError;
-use mcomp_wire::{FrameError, InvalidPattern, NewMemory, OutOfRange, Status};
+use mcomp_wire::{FrameError, InvalidPattern, Mismatch, OutOfRange, Status};
 
 use crate::records::Records;
 
@@ -221,6 +221,8 @@ pub enum Cause {
     Moving,
     /// The server was removed from the cluster.
     Removed,
+    /// The server's mcomp.cfg differs from this client's. Use the same file on both sides.
+    Mismatch(Mismatch),
     /// Any other reason.
     Other,
 }
@@ -267,6 +269,10 @@ impl Error {
             Error::WrongCluster(_) => "wrong_cluster",
             Error::Protocol(_) => "protocol",
             Error::Corrupt(_) => "checksum",
+            Error::Metadata {
+                status: Status::ExceedsCluster,
+                ..
+            } => "full",
             Error::Metadata { status, .. } | Error::Rejected(status, _) => status.word(),
             Error::Io { .. } | Error::File(_) => "io",
         }
@@ -366,7 +372,7 @@ impl Error {
                 Status::Invalid | Status::OutOfRange | Status::TooLarge => 64,
                 Status::BadData => 65,
                 Status::Unavailable | Status::MemoryLost => 69,
-                Status::Full => 73,
+                Status::Full | Status::ExceedsCluster => 73,
                 Status::LocalIo => 74,
                 Status::CutAborted
                 | Status::Fenced
@@ -476,10 +482,9 @@ impl ServerLabel {
 
     /// Converts the status with which the server rejected a request into an error.
     pub(crate) fn rejected(&self, status: Status, message: impl Into<String>) -> Error {
-        let message = message.into();
         let cause = match status {
             Status::Moved => Cause::Moving,
-            _ if NewMemory::parse(&message).is_some() => Cause::NewMemory,
+            Status::NewMemory => Cause::NewMemory,
             _ => Cause::Other,
         };
         let error = self.error_with(cause, message);
@@ -491,7 +496,9 @@ impl ServerLabel {
             Status::Torn => Error::Torn(error),
             Status::WrongCluster => Error::WrongCluster(error),
             Status::Denied => Error::Denied(error),
-            Status::Unavailable | Status::Stopping | Status::Moved => Error::Unavailable(error),
+            Status::Unavailable | Status::Stopping | Status::Moved | Status::NewMemory => {
+                Error::Unavailable(error)
+            }
             Status::Checksum => Error::Corrupt(error),
             // A missing allocation isn't specific to this server, so we leave the server out of the
             // message.
@@ -544,6 +551,11 @@ impl ServerLabel {
                 }
                 _ => self.unavailable(source.to_string()),
             },
+            ConnectError::Rejected {
+                mismatch: Some(mismatch),
+                message,
+                ..
+            } => Error::WrongCluster(self.error_with(Cause::Mismatch(mismatch), message)),
             ConnectError::Rejected {
                 status, message, ..
             } => self.rejected(status, message),
@@ -640,14 +652,9 @@ mod tests {
 
     #[test]
     fn a_rejection_has_the_cause_that_its_server_wrote() {
-        let cause = |message| {
-            label()
-                .rejected(Status::Unavailable, message)
-                .server_cause()
-        };
-        assert_eq!(cause(NewMemory::NotJoined.message()), Cause::NewMemory);
-        assert_eq!(cause(NewMemory::NotRebuilt.message()), Cause::NewMemory);
-        assert_eq!(cause("Connection refused"), Cause::Other);
+        let cause = |status| label().rejected(status, "because").server_cause();
+        assert_eq!(cause(Status::NewMemory), Cause::NewMemory);
+        assert_eq!(cause(Status::Unavailable), Cause::Other);
     }
 
     #[test]

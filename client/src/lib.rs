@@ -233,7 +233,9 @@ pub use mcomp_shm::set_resident_limit;
 pub use mcomp_wire::limits::MAX_AXES;
 pub use mcomp_wire::mapping::UserfaultLevel;
 pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
-pub use mcomp_wire::{ClusterSize, InvalidPattern, Pattern, Source, Status, meta, printable};
+pub use mcomp_wire::{
+    ClusterSize, InvalidPattern, Mismatch, Pattern, Source, Status, meta, printable,
+};
 pub use members::ask_seeds;
 pub use metadata::{Lock, RenewedSession, Session, SoftReference};
 pub use ops::atomics::{Exchanged, Exchanged16};

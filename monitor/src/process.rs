@@ -66,10 +66,13 @@ impl From<Error> for NoStatus {
 
 impl From<SnapshotError> for NoStatus {
     fn from(error: SnapshotError) -> NoStatus {
-        let cause = if matches!(error, SnapshotError::NotRunning { .. }) {
-            Cause::NoListener
-        } else {
-            Cause::Other
+        let cause = match error {
+            SnapshotError::NotRunning { .. } => Cause::NoListener,
+            SnapshotError::Rejected {
+                mismatch: Some(mismatch),
+                ..
+            } => Cause::Mismatch(mismatch),
+            _ => Cause::Other,
         };
         NoStatus {
             kind: error.kind(),

@@ -7,7 +7,7 @@
 use std::cell::Cell;
 use std::time::Duration;
 
-use mcomp_client::{Cancellation, Error, Outcome};
+use mcomp_client::{Cancellation, Error, Outcome, Status};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -84,7 +84,15 @@ fn run_in_call(run: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
 
 /// Converts an error of the client library to a Python exception.
 pub(crate) fn exception_of(py: Python<'_>, error: &Error) -> PyErr {
-    exception(py, error.kind(), error.outcome(), &error.to_string())
+    // Python gives different advice for this status than for other errors of the kind "full".
+    let kind = match error {
+        Error::Metadata {
+            status: status @ Status::ExceedsCluster,
+            ..
+        } => status.word(),
+        _ => error.kind(),
+    };
+    exception(py, kind, error.outcome(), &error.to_string())
 }
 
 /// Builds the Python exception for an error of this `kind`. The module `mcomp._errors` chooses the

@@ -498,7 +498,8 @@ impl ServedConnection {
 
     fn close_with(&mut self, request: Header, rejection: &Rejection) -> ConnectionEnd {
         self.context.counters.count_rejection(rejection);
-        self.reply_error(request, rejection.status, &rejection.message);
+        self.out.make_room(limits::MAX_MESSAGE);
+        rejection.emit(&mut self.out.bytes, request);
         ConnectionEnd::Rejected
     }
 

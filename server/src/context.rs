@@ -7,15 +7,14 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_config::Config;
 use mcomp_net::tls::Tls;
-use mcomp_net::{AcceptError, HandshakeLimiter, Watchdog, WatchdogLimits};
+use mcomp_net::{AcceptError, HandshakeLimiter, Rejection, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, RunningSettings, features};
-use mcomp_wire::error_texts::{Mismatch, Sides};
 use mcomp_wire::meta::Fence;
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{
-    ClusterSize, Generation, Header, NewMemory, ReplicaPlacement, Request, Space, Status, flags,
+    ClusterSize, Generation, Header, Mismatch, ReplicaPlacement, Request, Space, Status, flags,
 };
 use parking_lot::{Condvar, Mutex};
 
@@ -311,14 +310,14 @@ impl ServerContext {
     /// request, relying on the other replicas.
     #[cold]
     fn admit_without_memory(&self, rights: Rights) -> Result<(), RequestError> {
-        let reason = if !self.knows_restore_epoch() {
-            NewMemory::NotJoined
+        let message = if !self.knows_restore_epoch() {
+            "this server has not joined the replicas yet: its memory is new"
         } else if matches!(rights, Rights::Client { .. }) && self.has_lost_replicas() {
-            NewMemory::NotRebuilt
+            "this server cannot be rebuilt: its memory is new"
         } else {
             return Ok(());
         };
-        Err(RequestError::new(Status::Unavailable, reason.message()))
+        Err(RequestError::new(Status::NewMemory, message))
     }
 
     /// Revokes all mappings after this server was removed from the cluster. Otherwise, programs
@@ -342,52 +341,52 @@ impl ServerContext {
 
     /// Rejects a peer that expects a different cluster, server or memory layout, or that uses a
     /// secret when we have none. A stopping server rejects every peer.
-    pub(crate) fn check_hello(&self, hello: &Hello) -> Result<(), RequestError> {
+    pub(crate) fn check_hello(&self, hello: &Hello) -> Result<(), Rejection> {
         if self.is_stopping() {
-            return Err(RequestError::new(Status::Busy, "this server is stopping"));
+            return Err(Rejection::new(Status::Busy, "this server is stopping"));
         }
         match self.mismatch(hello) {
-            Some(mismatch) => Err(RequestError::new(
-                Status::WrongCluster,
-                mismatch.to_string(),
-            )),
+            Some((mismatch, values)) => {
+                let message = format!("{values} in the mcomp.cfg of the client");
+                Err(Rejection::wrong_cluster(mismatch, message))
+            }
             None => Ok(()),
         }
     }
 
-    /// Returns the first difference between what `hello` expects and this server's configuration. A
-    /// peer that only uses us as a seed, to discover the cluster, doesn't have to know our ID or
-    /// the cluster's name.
-    fn mismatch(&self, hello: &Hello) -> Option<Mismatch> {
+    /// Returns the first difference between what `hello` expects and this server's configuration,
+    /// and its description. A peer that only uses us as a seed, to discover the cluster, doesn't
+    /// have to know our ID or the cluster's name.
+    fn mismatch(&self, hello: &Hello) -> Option<(Mismatch, String)> {
         let is_seed = hello.features & features::SEED != 0;
         if is_seed && hello.cluster.is_empty() {
             return None;
         }
         if hello.cluster != self.cluster {
-            return Some(Mismatch::Cluster(Sides {
-                process: self.cluster.clone(),
-                client: hello.cluster.clone(),
-            }));
+            // Control characters in the peer's name could manipulate the terminal that shows it.
+            let client = hello.cluster.escape_debug();
+            let process = &self.cluster;
+            let values = format!("the cluster's name is \"{process}\" here and \"{client}\"");
+            return Some((Mismatch::Cluster, values));
         }
         if hello.server != self.id && !is_seed {
-            return Some(Mismatch::Server(Sides {
-                process: self.id,
-                client: hello.server,
-            }));
+            let values = format!("the server's id is {} here and {}", self.id, hello.server);
+            return Some((Mismatch::Id, values));
         }
-        if let Some(client) =
-            features::replicas(hello.features).filter(|replicas| *replicas != self.replica_count)
+        let process = self.replica_count;
+        if let Some(client) = features::replicas(hello.features)
+            && client != process
         {
-            return Some(Mismatch::Replicas(Sides {
-                process: self.replica_count,
-                client,
-            }));
+            let values = format!("the number of replicas is {process} here and {client}");
+            return Some((Mismatch::Replicas { process, client }, values));
         }
-        let sizes = Sides {
-            process: self.space.k(),
-            client: hello.k,
-        };
-        sizes.differ().then_some(Mismatch::Size(sizes))
+        let process = self.space.k();
+        let client = hello.k;
+        if client != process {
+            let values = format!("each server has {process} bytes here and {client} bytes");
+            return Some((Mismatch::Size { process, client }, values));
+        }
+        None
     }
 
     /// Returns the cluster's basic parameters, for a client that knows nothing but this server's

@@ -47,10 +47,12 @@ pub(crate) fn connect(
             name,
             status: Status::Busy,
             message,
+            ..
         }) if role == Role::Node => Err(SnapshotError::Rejected {
             name,
             status: Status::Stopping,
             message,
+            mismatch: None,
         }),
         connected => connected,
     }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mcomp_net::auth::SecretError;
 use mcomp_net::{CallError, ConnectError};
-use mcomp_wire::Status;
+use mcomp_wire::{Mismatch, Status};
 
 use crate::file::FileError;
 use crate::stats::MAX_WAITING;
@@ -68,6 +68,8 @@ pub enum SnapshotError {
         status: Status,
         /// The human-readable reason.
         message: String,
+        /// The setting that differs, if that process has a different mcomp.cfg.
+        mismatch: Option<Mismatch>,
     },
     /// The peer has violated the protocol.
     #[error(
@@ -199,11 +201,15 @@ impl SnapshotError {
         let name = name.into();
         match error {
             ConnectError::Rejected {
-                status, message, ..
+                status,
+                message,
+                mismatch,
+                ..
             } => SnapshotError::Rejected {
                 name,
                 status,
                 message,
+                mismatch,
             },
             ConnectError::Protocol { message, .. } => SnapshotError::Protocol {
                 name,
@@ -236,6 +242,7 @@ impl SnapshotError {
             name: THIS_PROCESS.to_owned(),
             status: Status::CutAborted,
             message,
+            mismatch: None,
         }
     }
 
@@ -246,6 +253,7 @@ impl SnapshotError {
             name: THIS_PROCESS.to_owned(),
             status: Status::Busy,
             message,
+            mismatch: None,
         }
     }
 
@@ -256,6 +264,7 @@ impl SnapshotError {
                 name,
                 status,
                 message,
+                mismatch: None,
             },
             CallError::TimedOut(_) | CallError::Lost(_) => SnapshotError::Unavailable {
                 name,

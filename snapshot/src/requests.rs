@@ -81,6 +81,7 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
                 name: "the servers".to_owned(),
                 status: Status::MemoryLost,
                 message: "most replicas of some memory are lost".to_owned(),
+                mismatch: None,
             })
         }
         // A running restore will finish, or might be aborted before it has changed anything.

@@ -15,7 +15,7 @@ use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
     AcceptError, HandshakeLimiter, PeerOrigin, Phase, ReceiveBuffer, ReceivedFrame, Rejection,
-    RejectionCause, RejectionCounters, Stream, Watch, begin_frame, error_frame, finish_frame,
+    RejectionCause, RejectionCounters, Stream, Watch, begin_frame, finish_frame,
 };
 use mcomp_shm::{STEP_BYTES, in_background};
 use mcomp_wire::control::{
@@ -420,13 +420,7 @@ impl PeerConnection {
     fn reject(&mut self, request: Header, error: &Rejection) -> io::Result<()> {
         self.service.rejections.count(error);
         let mut out = Vec::new();
-        error_frame(
-            &mut out,
-            request.kind,
-            request.request_id,
-            error.status,
-            &error.message,
-        );
+        error.emit(&mut out, request);
         self.write(&out)
     }
 
@@ -506,6 +500,7 @@ fn error_for_peer(error: &SnapshotError) -> Rejection {
             name,
             status,
             message,
+            ..
         } => Rejection::new(*status, format!("{name} refused: {message}")),
         error => Rejection::new(error.status(), error.to_string()),
     }

@@ -3,12 +3,12 @@
 
 use std::net::IpAddr;
 
+use mcomp_client::Cause;
 use mcomp_config::{Config, HostPort, ServerEntry, format_size};
 use mcomp_launch::up::Role;
 use mcomp_monitor::{ClusterProblem, NoStatus, unavailable};
 use mcomp_shm::SegmentProbe;
-use mcomp_wire::error_texts::Mismatch;
-use mcomp_wire::{ClusterProcess, ProblemKind};
+use mcomp_wire::{ClusterProcess, Mismatch, ProblemKind};
 
 use super::environment::{Environment, Local};
 use super::findings::Finding;
@@ -366,13 +366,12 @@ impl ConfigDifference {
         role: Role,
         error: &NoStatus,
     ) -> Option<ConfigDifference> {
-        if !is_wrong_cluster(error) {
+        let Cause::Mismatch(mismatch) = error.cause else {
             return None;
-        }
-        let mismatch = Mismatch::find(&error.error)?;
+        };
         Some(ConfigDifference {
-            process: describe(role, &mismatch)?,
-            fix: difference_fix(environment, role, &mismatch),
+            process: describe(role, mismatch)?,
+            fix: difference_fix(environment, role, mismatch),
         })
     }
 }
@@ -383,20 +382,17 @@ fn is_wrong_cluster(error: &NoStatus) -> bool {
 
 /// Describes how the process that we expected to be `role` differs from our configuration. Returns
 /// `None` if it belongs to another cluster.
-fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
-    let other_process = format!("another process of this cluster, not {role}");
+fn describe(role: Role, mismatch: Mismatch) -> Option<String> {
     let (theirs, ours) = match mismatch {
-        Mismatch::Cluster(_) => return None,
-        Mismatch::Snapshotter { cluster, .. } if cluster.differ() => return None,
-        Mismatch::Server(_) => return Some(other_process),
-        Mismatch::Snapshotter { id, .. } if id.differ() => return Some(other_process),
-        Mismatch::Replicas(replicas) => (
-            count(replicas.process as usize, "replica"),
-            count(replicas.client as usize, "replica"),
+        Mismatch::Cluster => return None,
+        Mismatch::Id => return Some(format!("another process of this cluster, not {role}")),
+        Mismatch::Replicas { process, client } => (
+            count(process as usize, "replica"),
+            count(client as usize, "replica"),
         ),
-        Mismatch::Size(k) | Mismatch::Snapshotter { k, .. } => (
-            format!("k = {}", format_size(k.process)),
-            format!("k = {}", format_size(k.client)),
+        Mismatch::Size { process, client } => (
+            format!("k = {}", format_size(process)),
+            format!("k = {}", format_size(client)),
         ),
     };
     Some(format!(
@@ -404,7 +400,7 @@ fn describe(role: Role, mismatch: &Mismatch) -> Option<String> {
     ))
 }
 
-fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) -> String {
+fn difference_fix(environment: &Environment, role: Role, mismatch: Mismatch) -> String {
     let config = &environment.config;
     // If the servers accept our mcomp.cfg, the file must be right, and only the snapshot process is
     // still running with an outdated copy of it.
@@ -414,9 +410,7 @@ fn difference_fix(environment: &Environment, role: Role, mismatch: &Mismatch) ->
         .iter()
         .any(|server| server.status.as_ref().is_err_and(is_wrong_cluster));
     match (role, mismatch) {
-        (Role::Snapshotter(id), Mismatch::Snapshotter { id: ids, .. })
-            if !ids.differ() && !servers_reject =>
-        {
+        (Role::Snapshotter(id), Mismatch::Size { .. }) if !servers_reject => {
             format!(
                 "stop that process; then run `{}`",
                 environment.start_command(ClusterProcess::Snapshotter(id))
@@ -434,7 +428,6 @@ mod tests {
     use std::path::Path;
 
     use mcomp_config::Overrides;
-    use mcomp_wire::error_texts::Sides;
 
     use super::super::findings::Level;
     use super::*;
@@ -480,54 +473,20 @@ mod tests {
 
     #[test]
     fn only_processes_of_this_cluster_are_described() {
-        let names = |process: &str| Sides {
-            process: process.to_owned(),
-            client: "demo".to_owned(),
-        };
-        let snapshotter = |id, cluster| {
-            let id = Sides {
-                process: id,
-                client: 0,
-            };
-            let k = Sides {
-                process: 8192,
-                client: 4096,
-            };
-            describe(
-                Role::Snapshotter(0),
-                &Mismatch::Snapshotter {
-                    id,
-                    cluster: names(cluster),
-                    k,
-                },
-            )
-        };
+        let describe = |mismatch| describe(Role::Server(0), mismatch);
+        let size = describe(Mismatch::Size {
+            process: 8192,
+            client: 4096,
+        });
         assert!(
-            snapshotter(0, "demo")
-                .unwrap()
+            size.unwrap()
                 .ends_with("it has k = 8 KiB, and this file has k = 4 KiB")
         );
         assert!(
-            snapshotter(1, "demo")
+            describe(Mismatch::Id)
                 .unwrap()
                 .starts_with("another process of this cluster")
         );
-        assert_eq!(snapshotter(0, "other"), None);
-        assert_eq!(
-            describe(Role::Server(0), &Mismatch::Cluster(names("other"))),
-            None
-        );
-        let swapped = describe(
-            Role::Server(0),
-            &Mismatch::Server(Sides {
-                process: 1,
-                client: 0,
-            }),
-        );
-        assert!(
-            swapped
-                .unwrap()
-                .starts_with("another process of this cluster")
-        );
+        assert_eq!(describe(Mismatch::Cluster), None);
     }
 }

@@ -56,7 +56,7 @@ impl Session {
     /// If [`AllocationSpec::parts`] names servers, no others are tried. The call then fails with
     /// [`Status::Full`] if one of them has no space, and with [`Status::Invalid`] if one of them
     /// doesn't exist. With [`AllocationSpec::flexible`], any other free memory is used instead of a
-    /// full server.
+    /// full server. A size above that of the whole cluster fails with [`Status::ExceedsCluster`].
     pub fn allocate(&self, spec: AllocationSpec) -> Result<Allocation, Error> {
         if spec.parts.is_empty() {
             return self.allocate_anywhere(spec);

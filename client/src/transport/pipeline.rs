@@ -842,6 +842,7 @@ pub(crate) fn is_for_other_replica(status: Status) -> bool {
     matches!(
         status,
         Status::Unavailable
+            | Status::NewMemory
             | Status::Busy
             | Status::Stopping
             | Status::Moved

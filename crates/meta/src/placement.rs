@@ -327,7 +327,8 @@ fn full(message: String) -> CommandError {
 fn alloc_error(error: AllocError) -> CommandError {
     match error {
         AllocError::Zero => invalid(error.to_string()),
-        AllocError::TooLarge { .. } | AllocError::Full { .. } => full(error.to_string()),
+        AllocError::TooLarge { .. } => CommandError::new(Status::ExceedsCluster, error.to_string()),
+        AllocError::Full { .. } => full(error.to_string()),
     }
 }
 

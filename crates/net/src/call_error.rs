@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use mcomp_wire::{FrameError, Malformed, Status};
+use mcomp_wire::{FrameError, Malformed, Mismatch, Status};
 
 use crate::Cancelled;
 
@@ -38,6 +38,9 @@ pub enum CallError {
         /// The human-readable explanation.
         message: String,
     },
+    /// The server rejected our HELLO, because its mcomp.cfg differs from ours.
+    #[error("{1}")]
+    Mismatch(Mismatch, String),
 }
 
 impl From<Malformed> for CallError {

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::{self, Hello, Welcome, features};
-use mcomp_wire::{Corrections, Header, Kind, Status, flags, limits};
+use mcomp_wire::{Corrections, Header, Kind, Mismatch, Status, flags, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -65,6 +65,8 @@ pub enum ConnectError {
         status: Status,
         /// The human-readable explanation.
         message: String,
+        /// The setting that differs, if the server has a different mcomp.cfg.
+        mismatch: Option<Mismatch>,
     },
     /// The process at the endpoint doesn't speak our protocol.
     #[error("{endpoint} is not an mcomp server of this version: {message}")]
@@ -375,6 +377,10 @@ impl Connection {
         let received = self.receive_any(deadline)?;
         match Status::from_wire(received.header.status) {
             Status::Ok => Ok(received),
+            Status::WrongCluster if received.kind() == Some(Kind::Hello) => {
+                let (mismatch, message) = Mismatch::decode(self.input.body(&received))?;
+                Err(CallError::Mismatch(mismatch, message))
+            }
             status => {
                 let message = limits::decode_message(self.input.body(&received));
                 Err(CallError::Rejected { status, message })
@@ -694,6 +700,13 @@ pub(crate) fn handshake_error(
             endpoint,
             status,
             message,
+            mismatch: None,
+        },
+        CallError::Mismatch(mismatch, message) => ConnectError::Rejected {
+            endpoint,
+            status: Status::WrongCluster,
+            message,
+            mismatch: Some(mismatch),
         },
         CallError::Cancelled(cancelled) => ConnectError::Cancelled(cancelled),
         CallError::Lost(source) if is_cancelled(&source) => ConnectError::Cancelled(Cancelled),

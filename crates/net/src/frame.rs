@@ -366,8 +366,21 @@ pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
 /// Appends an error reply to the request with this `kind` and `request_id`, truncating a long
 /// `message`. Error replies never have a checksum.
 pub fn error_frame(out: &mut Vec<u8>, kind: u8, request_id: u64, status: Status, message: &str) {
+    error_frame_with(out, kind, request_id, status, &[], message);
+}
+
+/// Like [`error_frame`], but the body starts with `values` for the receiving program.
+pub(crate) fn error_frame_with(
+    out: &mut Vec<u8>,
+    kind: u8,
+    request_id: u64,
+    status: Status,
+    values: &[u8],
+    message: &str,
+) {
     let at = begin_frame(out);
-    let len = message.floor_char_boundary(limits::MAX_MESSAGE);
+    out.extend_from_slice(values);
+    let len = message.floor_char_boundary(limits::MAX_MESSAGE - values.len());
     out.extend_from_slice(&message.as_bytes()[..len]);
     let header = Header {
         kind,

@@ -32,8 +32,7 @@
 //! - A length from a peer is checked against [`limits`] before any memory is allocated for it.
 //! - A request is validated completely before it changes anything. [`Request::parse`] checks its
 //!   form, and the server then checks its addresses.
-//! - Programs act on a status or a type, never on the text of an error message. The only exceptions
-//!   are the messages in [`error_texts`] and [`NewMemory`].
+//! - Programs act on a status or a type, never on the text of an error message.
 //! - Text from clients and peers is stored unchanged, and escaped with [`printable`] whenever it is
 //!   displayed.
 //! - Postcard identifies fields and enum variants by position, so their order is part of the
@@ -63,7 +62,6 @@ mod chunk;
 mod codec;
 pub mod control;
 mod corrections;
-pub mod error_texts;
 mod header;
 mod kind;
 pub mod limits;
@@ -71,6 +69,7 @@ pub mod lineage;
 pub mod mapping;
 pub mod members;
 pub mod meta;
+mod mismatch;
 pub mod moves;
 mod placement;
 pub mod printable;
@@ -88,8 +87,9 @@ pub use chunk::Chunk;
 pub use corrections::{CORRECTION_HEAD_LEN, Corrections};
 pub use header::{FrameError, HEADER_LEN, Header, MAGIC, VERSION, body_checksum, flags};
 pub use kind::{AccumulateOp, AtomicOp, ElementType, Kind, Role};
+pub use mismatch::Mismatch;
 pub use placement::{ClusterSize, ReplicaPlacement};
-pub use problem::{NewMemory, Problem, ProblemKind, is_ready};
+pub use problem::{Problem, ProblemKind, is_ready};
 pub use remedy::{ClusterProcess, Remedy, Supervision, shell_word};
 pub use request::{
     Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply,

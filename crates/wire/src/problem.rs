@@ -35,35 +35,6 @@ impl Problem {
     }
 }
 
-/// Why a replica that started with empty memory rejects a request. The status code doesn't convey
-/// the reason, so the server sends a fixed error message and the client parses it with this type.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum NewMemory {
-    /// The server hasn't been admitted to the set of replicas yet.
-    NotJoined,
-    /// The server's blocks can't be rebuilt, because a majority of their replicas is lost.
-    NotRebuilt,
-}
-
-impl NewMemory {
-    /// Returns the error message that the server sends.
-    pub fn message(self) -> &'static str {
-        match self {
-            NewMemory::NotJoined => {
-                "this server has not joined the replicas yet: its memory is new"
-            }
-            NewMemory::NotRebuilt => "this server cannot be rebuilt: its memory is new",
-        }
-    }
-
-    /// Returns the reason that has exactly this error message, if any.
-    pub fn parse(message: &str) -> Option<NewMemory> {
-        [NewMemory::NotJoined, NewMemory::NotRebuilt]
-            .into_iter()
-            .find(|reason| reason.message() == message)
-    }
-}
-
 /// Whether a server with these problems is *ready*, meaning that it and all its peers have their
 /// complete memory and metadata. A rolling restart waits for this before it stops the next server.
 pub fn is_ready(problems: &[Problem]) -> bool {

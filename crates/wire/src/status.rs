@@ -58,6 +58,7 @@ statuses! {
     /// with a pager. Overwriting the whole block or restoring a snapshot repairs it.
     Torn = 9 "torn",
     /// The server belongs to a different cluster, or its `mcomp.cfg` disagrees with the client's.
+    /// In reply to HELLO, the body starts with a [`Mismatch`](crate::Mismatch).
     WrongCluster = 10 "wrong_cluster",
     /// The two sides speak different protocol versions, or a server can't run the required cluster
     /// version.
@@ -122,6 +123,12 @@ statuses! {
     /// The server has moved to another address or was removed. The client should fetch the current
     /// server list, and resend the request accordingly.
     Moved = 32 "moved",
+    /// This replica started with empty memory, and either hasn't joined the other replicas yet or
+    /// can't be rebuilt from them. The client should try another replica.
+    NewMemory = 33 "new_memory",
+    /// The allocation is larger than the whole cluster. Unlike with [`Status::Full`], freeing
+    /// memory can't help.
+    ExceedsCluster = 34 "exceeds_cluster",
 }
 
 impl std::fmt::Display for Status {

@@ -144,6 +144,10 @@ _REMEDIES = {
     "full": (
         "Free memory with remove() (ls() lists the names), or pass a larger size to scratch()"
     ),
+    "exceeds_cluster": (
+        "With scratch(), pass a larger size= or more servers. "
+        "In mcomp.cfg, k is each server's memory, which is fixed at the first start"
+    ),
     "unavailable": (
         "Check the servers with status(). `mcomp start ID` restarts one that has died, and "
         "`mcomp up` starts a stopped cluster. "
@@ -170,12 +174,6 @@ def make(kind: str, message: str, is_unknown: bool = False) -> Error:
 
 def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     """Build the exception for an error from the Rust client. Called by python/src/error.rs."""
-    if kind == "full" and "exceed the cluster's total size" in message:
-        # Removing values cannot help. The protocol has no separate status for this case.
-        message = (
-            f"{message}. With scratch(), pass a larger size= or more servers. "
-            "In mcomp.cfg, k is each server's memory, which is fixed at the first start"
-        )
-    elif kind in _REMEDIES:
+    if kind in _REMEDIES:
         message = f"{message}. {_REMEDIES[kind]}"
-    return make(kind, message, is_unknown)
+    return make("full" if kind == "exceeds_cluster" else kind, message, is_unknown)

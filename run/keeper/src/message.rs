@@ -191,7 +191,7 @@ impl From<Error> for KeeperError {
         let is_full = matches!(
             error,
             Error::Metadata {
-                status: Status::Full,
+                status: Status::Full | Status::ExceedsCluster,
                 ..
             }
         );

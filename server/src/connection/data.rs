@@ -158,7 +158,10 @@ impl ServedConnection {
             out,
         );
         if !was_executed
-            && matches!(status, Status::Busy | Status::Unavailable)
+            && matches!(
+                status,
+                Status::Busy | Status::Unavailable | Status::NewMemory
+            )
             && self.context.is_stopping()
         {
             // The request was waiting for something and was interrupted by the shutdown. If we send

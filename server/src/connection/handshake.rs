@@ -28,6 +28,9 @@ impl ServedConnection {
         let hello = admit(&self.stream, &self.input, &frame)
             .map_err(|rejection| self.close_with(request, &rejection))?;
         self.register_role(request, &hello)?;
+        self.context
+            .check_hello(&hello)
+            .map_err(|rejection| self.close_with(request, &rejection))?;
         let welcome = self
             .accept_hello(&hello)
             .map_err(|error| self.reject_and_close(request, error.status, &error.message))?;
@@ -67,10 +70,8 @@ impl ServedConnection {
         }
     }
 
-    /// Checks the HELLO of an authenticated peer, creates or resumes its session, and returns our
-    /// reply.
+    /// Creates or resumes the session of an authenticated peer, and returns our reply to its HELLO.
     fn accept_hello(&mut self, hello: &Hello) -> Result<Welcome, RequestError> {
-        self.context.check_hello(hello)?;
         if hello.role != Role::Node && self.context.replicas.is_none() {
             self.context.metadata.status.await_seeds();
         }

@@ -376,6 +376,7 @@ impl PeerConnector {
                 endpoint,
                 status: Status::WrongCluster,
                 message,
+                mismatch: None,
             });
         }
         // Failing to set this socket option is harmless. We would only take longer to reconnect

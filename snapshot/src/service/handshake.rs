@@ -5,8 +5,7 @@ use std::io;
 
 use mcomp_net::{Rejection, admit, may_use_plaintext};
 use mcomp_wire::control::{Hello, Welcome, features};
-use mcomp_wire::error_texts::{Mismatch, Sides};
-use mcomp_wire::{BLOCK_SIZE, Kind, Status};
+use mcomp_wire::{BLOCK_SIZE, Kind, Mismatch};
 
 use super::PeerConnection;
 
@@ -53,26 +52,31 @@ impl PeerConnection {
 
     fn check(&self, hello: &Hello) -> Result<(), Rejection> {
         let config = &self.service.config;
-        let id = Sides {
-            process: self.service.id,
-            client: hello.server,
-        };
-        let cluster = Sides {
-            process: config.name().to_owned(),
-            client: hello.cluster.clone(),
-        };
-        let k = Sides {
-            process: config.k(),
-            client: hello.k,
-        };
+        let id = self.service.id;
         // We don't compare the number of servers, because the cluster may have been resized since
         // either side started.
-        if id.differ() || cluster.differ() || k.differ() {
-            return Err(Rejection::new(
-                Status::WrongCluster,
-                Mismatch::Snapshotter { id, cluster, k }.to_string(),
-            ));
-        }
-        Ok(())
+        let mismatch = if hello.cluster != config.name() {
+            Mismatch::Cluster
+        } else if hello.server != id {
+            Mismatch::Id
+        } else if hello.k != config.k() {
+            Mismatch::Size {
+                process: config.k(),
+                client: hello.k,
+            }
+        } else {
+            return Ok(());
+        };
+        let describe = |id: u32, cluster: &str, k: u64| {
+            // Control characters in the peer's name could manipulate the terminal that shows it.
+            let cluster = cluster.escape_debug();
+            format!("snapshot process {id} of cluster \"{cluster}\" with {k} bytes on each server")
+        };
+        let message = format!(
+            "this is {}, but the client expects {}: use the same mcomp.cfg on both sides",
+            describe(id, config.name(), config.k()),
+            describe(hello.server, &hello.cluster, hello.k)
+        );
+        Err(Rejection::wrong_cluster(mismatch, message))
     }
 }

@@ -177,8 +177,8 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "versions | lineage members printable | remedy kind limits error_texts space status | \
-         header placement problem request | codec | chunk corrections meta moves replica zones | \
+        "versions | lineage members printable | remedy kind limits space status | \
+         header placement problem request | codec mismatch | chunk corrections meta moves replica zones | \
          mapping recover | control | changes",
     ),
     (

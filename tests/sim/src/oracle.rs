@@ -221,6 +221,7 @@ impl Oracle {
             Status::Busy,
             Status::NoSession,
             Status::Full,
+            Status::ExceedsCluster,
             Status::Locked,
             Status::ResultLost,
         ];

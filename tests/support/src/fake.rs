@@ -10,13 +10,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::JoinHandle;
 
 use mcomp_net::{
-    Endpoint, Listener, ReceiveBuffer, Stream, begin_frame, error_frame, finish_frame,
+    Endpoint, Listener, ReceiveBuffer, Rejection, Stream, begin_frame, error_frame, finish_frame,
 };
 use mcomp_wire::control::{self, Hello, Introduction, Welcome, features};
 use mcomp_wire::meta::{MembersReport, QueryResult};
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{
-    AtomicReply, BLOCK_SIZE, Header, Kind, Request, Status, emit_reply_item, flags, limits,
+    AtomicReply, BLOCK_SIZE, Header, Kind, Mismatch, Request, Status, emit_reply_item, flags,
+    limits,
 };
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -202,6 +203,12 @@ impl FakeState {
                 Kind::Bye => return,
                 Kind::Hello => match &self.handshake {
                     Handshake::Accept => self.shake_hands(header, body, &mut session),
+                    Handshake::Reject(Status::WrongCluster) => {
+                        let mut out = Vec::new();
+                        Rejection::wrong_cluster(Mismatch::Cluster, "by script".into())
+                            .emit(&mut out, header);
+                        return send_last(stream, &out);
+                    }
                     Handshake::Reject(status) => {
                         return send_last(stream, &rejection(header, *status));
                     }

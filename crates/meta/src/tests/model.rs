@@ -419,7 +419,9 @@ impl Model {
         let allocation = match reply {
             Ok(CommandResult::Allocation(allocation)) => *allocation,
             Err(Status::Exists) => return assert!(is_name_taken),
-            Err(Status::Full) => return assert!(!flexible || size > free_blocks * BLOCK_SIZE),
+            Err(Status::Full | Status::ExceedsCluster) => {
+                return assert!(!flexible || size > free_blocks * BLOCK_SIZE);
+            }
             other => return assert!(!alive, "{other:?}"),
         };
         assert!(!is_name_taken);

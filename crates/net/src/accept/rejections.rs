@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use mcomp_wire::{FrameError, Status};
+use mcomp_wire::{FrameError, Header, Mismatch, Status, control};
 
 use crate::Phase;
+use crate::frame::error_frame_with;
 use crate::tls::TlsFailure;
 
 const STATUSES: usize = Status::ALL.len();
@@ -23,6 +24,7 @@ pub struct Rejection {
     pub message: String,
     /// The cause to count this rejection under, if the status code is too vague.
     cause: Option<RejectionCause>,
+    mismatch: Option<Mismatch>,
 }
 
 impl Rejection {
@@ -32,7 +34,33 @@ impl Rejection {
             status,
             message: message.into(),
             cause: None,
+            mismatch: None,
         }
+    }
+
+    /// Creates the rejection of a HELLO from a peer that has a different mcomp.cfg.
+    pub fn wrong_cluster(mismatch: Mismatch, message: String) -> Rejection {
+        Rejection {
+            mismatch: Some(mismatch),
+            ..Rejection::new(Status::WrongCluster, message)
+        }
+    }
+
+    /// Appends this rejection to `out`, as the reply to `request`.
+    pub fn emit(&self, out: &mut Vec<u8>, request: Header) {
+        let values = self
+            .mismatch
+            .as_ref()
+            .map(control::encode)
+            .unwrap_or_default();
+        error_frame_with(
+            out,
+            request.kind,
+            request.request_id,
+            self.status,
+            &values,
+            &self.message,
+        );
     }
 
     /// Creates a rejection with status DENIED that is counted under `cause`.
@@ -50,6 +78,7 @@ impl Rejection {
             status: error.status(),
             message: error.to_string(),
             cause,
+            mismatch: None,
         }
     }
 }

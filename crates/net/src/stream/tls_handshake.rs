@@ -4,7 +4,6 @@ use std::io::{self, Read, Write};
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 
-use mcomp_wire::error_texts::SECRET_REQUIRED;
 use mcomp_wire::{Kind, Role, Status, limits};
 use rustix::net::sockopt::{Timeout, socket_timeout};
 
@@ -92,7 +91,10 @@ impl Stream {
         let deadline = timeout.map(|timeout| Instant::now() + timeout);
         let Some(hello) = ClientHello::read(self, deadline)? else {
             // This client has no secret, and wouldn't understand a TLS alert.
-            self.reject_in_plaintext(Status::Denied, SECRET_REQUIRED)?;
+            // The client shows this message to its user, so "it" is the server.
+            let message = "it requires a secret, and this side has none or runs an older version: \
+                           set security.secret_file to the cluster's secret";
+            self.reject_in_plaintext(Status::Denied, message)?;
             return Err(no_key());
         };
         if let Some(message) = busy_message() {

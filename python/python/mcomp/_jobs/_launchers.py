@@ -17,14 +17,20 @@ import threading
 from collections.abc import Callable
 
 from mcomp import _command
-from mcomp._errors import make
+from mcomp._errors import UnavailableError, make
 
 TIMEOUT = 120
 """Seconds to wait for one step on another machine."""
 
 # Lines that a worker's node daemon prints; see crates/launch/src/scratch/client_node.rs.
 _JOINED = b"mcomp node daemon has joined\n"
-ENDED = "the cluster has ended, or a firewall rejects all connections to it"
+_ENDED = b"the cluster has ended, or a firewall rejects all connections to it"
+
+
+class EndedError(UnavailableError):
+    """A worker cannot join a scratch cluster, because the cluster has ended."""
+
+    kind = "unavailable"
 
 
 class LaunchSpec:
@@ -48,7 +54,10 @@ class LaunchSpec:
             output = _read(daemon, until=_JOINED)
             if not output.endswith(_JOINED):
                 reason = output.decode(errors="replace").strip() or "its node daemon was killed"
-                raise make("unavailable", f"this worker cannot join the scratch cluster: {reason}")
+                error = make(
+                    "unavailable", f"this worker cannot join the scratch cluster: {reason}"
+                )
+                raise EndedError(str(error)) if _ENDED in output else error
             stack.pop_all()
         return Membership(daemon)
 
@@ -105,7 +114,7 @@ class Membership:
         """Return whether the node daemon has exited because the cluster has ended."""
         if self.has_exited():
             self._last_output += _read(self._daemon)
-        return ENDED.encode() in self._last_output
+        return _ENDED in self._last_output
 
     def close(self) -> None:
         """Stop the node daemon, and wait until it has cleaned up."""

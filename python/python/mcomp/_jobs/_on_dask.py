@@ -15,7 +15,7 @@ from distributed.comm.addressing import get_address_host
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import Error, make
-from mcomp._jobs._launchers import ENDED, Launcher, LaunchSpec, Membership
+from mcomp._jobs._launchers import EndedError, Launcher, LaunchSpec, Membership
 
 _END_TIMEOUT = 10
 """The longest time, in seconds, that an unresponsive worker can delay the cluster's shutdown."""
@@ -106,7 +106,7 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
                 self._supply_default(self._cluster._core)
         except (Error, OSError) as error:
             logging.getLogger("distributed.worker").warning("mcomp: %s", error)
-            self._has_ended = ENDED in str(error)
+            self._has_ended = isinstance(error, EndedError)
             self._leave()
             if self._cluster is None:
                 # Tasks that need the cluster must fail, instead of using another one.

@@ -19,7 +19,7 @@ use crate::harness::{Setup, mcomp, wait_until};
 use crate::raw::{Peer, hello, tcp};
 
 /// Each error status of a server, with its exit code and its kind in JSON.
-pub(crate) const STATUSES: [(Status, i32, &str); 19] = [
+pub(crate) const STATUSES: [(Status, i32, &str); 20] = [
     (Status::Malformed, 76, "protocol"),
     (Status::UnknownKind, 76, "protocol"),
     (Status::Version, 76, "protocol"),
@@ -36,6 +36,7 @@ pub(crate) const STATUSES: [(Status, i32, &str); 19] = [
     (Status::Full, 73, "full"),
     (Status::Unavailable, 69, "unavailable"),
     (Status::Stopping, 69, "unavailable"),
+    (Status::NewMemory, 69, "unavailable"),
     (Status::LocalIo, 74, "local_io"),
     (Status::ResultLost, 2, "unknown"),
     (Status::Internal, 70, "internal"),

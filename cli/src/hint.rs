@@ -27,9 +27,7 @@ pub(crate) fn about_server(
         Cause::NoListener => about_absent(config, ClusterProcess::Server(server), address),
         // The server has lost its memory, but we can't tell from its reply whether other replicas
         // still hold the data, so we point to `mcomp health`.
-        Cause::NewMemory => {
-            Some(Installation::new(config, &[]).adapt(&Remedy::Health.to_string(), server))
-        }
+        Cause::NewMemory => Some(Installation::new(config, &[]).advice(&Remedy::Health, server)),
         _ => None,
     }
 }
@@ -61,11 +59,8 @@ fn about_absent(config: &Config, process: ClusterProcess, address: &str) -> Opti
         .ok()?
         .find(|address| mcomp_net::is_local(*address))?;
     let installation = Installation::new(config, &[]);
-    let hint = format!(
-        "it is not running: {}",
-        installation.remedy_for_absence(process)
-    );
-    Some(installation.adapt(&hint, process.id()))
+    let advice = installation.advice(&installation.remedy_for_absence(process), process.id());
+    Some(format!("it is not running: {advice}"))
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::sync::Once;
 use clap::error::ErrorKind;
 use mcomp_config::{Config, ConfigError};
 use mcomp_launch::Console;
-use mcomp_monitor::{Installation, map_commands};
+use mcomp_monitor::Installation;
 use mcomp_wire::printable;
 use serde_json::{Value, json};
 
@@ -48,15 +48,13 @@ fn missing_flags(globals: &Globals, config: &Config) -> Option<String> {
 /// paste it as is. A bare `mcomp up` is left alone, because messages use it to refer to the running
 /// process rather than to suggest a command.
 fn with_flags(message: &str, flags: &str) -> String {
-    map_commands(message, |command| {
-        let lacks_flags =
-            command.starts_with("mcomp ") && command != "mcomp up" && !command.contains("--config");
-        if lacks_flags {
-            format!("{command} {flags}")
-        } else {
-            command.to_owned()
+    let mut parts: Vec<String> = message.split('`').map(str::to_owned).collect();
+    for command in parts.iter_mut().skip(1).step_by(2) {
+        if command.starts_with("mcomp ") && command != "mcomp up" && !command.contains("--config") {
+            *command += &format!(" {flags}");
         }
-    })
+    }
+    parts.join("`")
 }
 
 fn finish_with(

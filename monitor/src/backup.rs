@@ -63,7 +63,7 @@ impl Predecessor {
         Some(Predecessor {
             cluster_id: format!("{:016x}", origin.cluster_id),
             created_us: origin.created_us,
-            remedy: installation.adapt(&Remedy::RestorePredecessor.to_string(), master),
+            remedy: installation.advice(&Remedy::RestorePredecessor, master),
         })
     }
 

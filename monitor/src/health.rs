@@ -111,6 +111,11 @@ pub struct ClusterProblem {
     pub text: String,
     /// What the operator should do next: a command to run, or an event to wait for.
     pub remedy: String,
+    /// The value from which `remedy` is made, and the text that precedes it there.
+    #[serde(skip)]
+    source: Remedy,
+    #[serde(skip)]
+    preface: &'static str,
     /// Set if the problem is that a process didn't return its status. We choose the remedy for that
     /// later, because it depends on how the cluster is installed.
     #[serde(skip)]
@@ -185,17 +190,19 @@ impl ClusterHealth {
     }
 
     /// Rewrites the commands in the remedies so that they can be run as printed on this
-    /// installation, for example by adding `--config` or `sudo`. This isn't idempotent, so call it
-    /// only once.
+    /// installation, for example by adding `--config` or `sudo`.
     pub fn adapt_remedies(&mut self, installation: &Installation) {
         for problem in &mut self.problems {
-            problem.remedy = match problem.missing_status {
-                Some(MissingStatus::Credentials) => installation.remedy_for_credentials(),
+            let advice = match problem.missing_status {
+                Some(MissingStatus::Credentials) => {
+                    installation.advice(&Remedy::CheckCredentials, problem.server)
+                }
                 Some(MissingStatus::NoReply(process, cause)) => {
                     installation.remedy_for_unresponsive(process, cause)
                 }
-                None => installation.adapt(&problem.remedy, problem.server),
+                None => installation.advice(&problem.source, problem.server),
             };
+            problem.remedy = format!("{}{advice}", problem.preface);
         }
     }
 
@@ -240,21 +247,15 @@ impl ClusterHealth {
                     // The automatic restore is waiting for a reply, so the usual remedies for lost
                     // memory are bad advice. A manual restore would fail for the same reason, and
                     // accepting the loss would cancel the automatic restore.
-                    lost.remedy = format!("see {RESTORE_WAITS}");
+                    lost.source = Remedy::Plain(format!("see {RESTORE_WAITS}"));
                 } else if is_automatic {
-                    lost.remedy = format!(
-                        "wait: once all servers run, the cluster restores the newest snapshot by \
-                         itself. If it does not, {}",
-                        lost.remedy
-                    );
+                    lost.preface = "wait: once all servers run, the cluster restores the newest \
+                                    snapshot by itself. If it does not, ";
                 }
+                lost.remedy = format!("{}{}", lost.preface, lost.source);
             }
-            let problem = |(server, RestoreBlocker { text, remedy, .. })| ClusterProblem {
-                server,
-                kind: RESTORE_WAITS,
-                text,
-                remedy,
-                missing_status: None,
+            let problem = |(server, RestoreBlocker { text, remedy, .. })| {
+                ClusterProblem::new(server, RESTORE_WAITS, text, remedy)
             };
             self.problems.extend(blockers.into_iter().map(problem));
         }
@@ -270,7 +271,7 @@ impl ClusterHealth {
         snapshotters: &[ProcessStatus<SnapshotterStatus>],
     ) {
         for (id, text) in settings::differences(operator, servers, snapshotters) {
-            let remedy = Remedy::Plain(
+            let remedy = Remedy::plain(
                 "install the current mcomp.cfg on its machine (\"mcomp bundle\", then \"mcomp \
                  join\" there), and reload the process; a new snapshot.master needs a restart",
             );
@@ -306,13 +307,7 @@ impl ClusterHealth {
 impl ClusterProblem {
     fn of(server: u32, problem: &Problem) -> ClusterProblem {
         let Problem { kind, text, remedy } = problem.clone();
-        ClusterProblem {
-            server,
-            kind: kind.word(),
-            text,
-            remedy,
-            missing_status: None,
-        }
+        ClusterProblem::new(server, kind.word(), text, remedy)
     }
 
     fn of_zones(warning: &ZoneWarning) -> Option<ClusterProblem> {
@@ -328,6 +323,8 @@ impl ClusterProblem {
             kind,
             text,
             remedy: remedy.to_string(),
+            source: remedy,
+            preface: "",
             missing_status: None,
         }
     }
@@ -402,7 +399,7 @@ fn snapshot_problems(
         problems.push(problem(
             snapshotters[0].id,
             text,
-            Remedy::Plain("restart them with the same mcomp.cfg"),
+            Remedy::plain("restart them with the same mcomp.cfg"),
         ));
     }
     problems
@@ -429,7 +426,7 @@ fn unreadable_snapshot(status: &SnapshotterStatus) -> Option<ClusterProblem> {
         return None;
     }
     let text = format!("old snapshots cannot be removed: {}", status.unreadable);
-    let remedy = Remedy::Plain(
+    let remedy = Remedy::plain(
         "make that file readable for the snapshot process, or move it to another folder",
     );
     Some(ClusterProblem::new(
@@ -474,13 +471,12 @@ fn remove_secondary_problems(problems: &mut Vec<ClusterProblem>) {
         .iter()
         .any(|kind| kind.affects_own_data() && has(kind.word()));
     let is_closed = has(ProblemKind::MemoryLost.word()) || has(ProblemKind::Restoring.word());
-    let new_snapshot = Remedy::CreateSnapshot.to_string();
     let mut seen: Vec<(&str, String)> = Vec::new();
     problems.retain(|problem| {
         let is_consequence = (has_unreachable_server
             && problem.kind == ProblemKind::PeerGone.word())
             || (has_incomplete_server && problem.kind == ProblemKind::PeerIncomplete.word())
-            || (is_closed && problem.remedy == new_snapshot);
+            || (is_closed && problem.source == Remedy::CreateSnapshot);
         let is_new = !seen
             .iter()
             .any(|(kind, text)| *kind == problem.kind && *text == problem.text);
@@ -609,7 +605,7 @@ mod tests {
             let problem = |kind: &ProblemKind| Problem {
                 kind: *kind,
                 text: kind.word().to_owned(),
-                remedy: "wait".to_owned(),
+                remedy: Remedy::plain("wait"),
             };
             ServerStatus {
                 problems: kinds.iter().map(problem).collect(),

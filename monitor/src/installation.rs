@@ -8,6 +8,7 @@
 //!
 //! These functions read /proc and systemd unit files, so don't call them while holding a lock.
 
+use std::cell::Cell;
 use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -20,24 +21,11 @@ use mcomp_net::auth::Keyring;
 use mcomp_net::{is_local, own_user};
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::Launch;
-use mcomp_wire::{ClusterProcess, Remedy, Role, Supervision, shell_word};
+use mcomp_wire::{ClusterProcess, Needs, Remedy, Role, ShellCommand, Supervision, shell_word};
 
 use crate::process::ProcessStatus;
 use crate::sockets::{abstract_names, holder_of_tcp, is_frozen};
 use crate::units;
-
-/// The `mcomp` subcommands that must be run on a server's machine, as the server's user.
-const MACHINE_SUBCOMMANDS: [&str; 7] = [
-    "server",
-    "snapshotter",
-    "up",
-    "start",
-    "thaw",
-    "purge",
-    "doctor",
-];
-/// The `mcomp` subcommands that need an admin key or access to a server's files.
-const ADMIN_SUBCOMMANDS: [&str; 4] = ["restore", "snapshot", "member", "map accept-loss"];
 
 const ROOT: u32 = 0;
 
@@ -93,7 +81,7 @@ impl Installation {
         let remedy = match self.frozen_pid(process) {
             Some(pid) => Remedy::Continue(process, self.supervision(process), pid),
             None if cause == Cause::NoListener => self.remedy_for_absence(process),
-            None => return self.adapt(&Remedy::Doctor.to_string(), process.id()),
+            None => return self.advice(&Remedy::Doctor, process.id()),
         };
         let place = if self.is_local_server(process.id()) {
             ""
@@ -106,11 +94,10 @@ impl Installation {
         } else {
             ""
         };
-        self.adapt(&format!("{remedy}{place}{join}"), process.id())
+        format!("{}{place}{join}", self.advice(&remedy, process.id()))
     }
 
-    /// Returns the remedy for a process that isn't running. The caller still has to complete its
-    /// commands with [`Installation::adapt`].
+    /// Returns the remedy for a process that isn't running.
     pub fn remedy_for_absence(&self, process: ClusterProcess) -> Remedy {
         match self.supervision(process) {
             // Suggest `mcomp up` only if no process of the cluster is running on this machine. It
@@ -124,66 +111,58 @@ impl Installation {
         }
     }
 
-    /// Returns the remedy for credentials that couldn't be loaded or were rejected. Its command
-    /// uses the configuration of the current process rather than the server's, because those are
-    /// the credentials to check.
-    pub(crate) fn remedy_for_credentials(&self) -> String {
-        map_commands(&Remedy::CheckCredentials.to_string(), |command| {
-            format!("{command} {}", self.flags())
-        })
+    /// Returns the text of `remedy`, with commands that can be run as printed. `server` is the ID
+    /// of the server or snapshot process that it is about. If a command needs admin rights that we
+    /// lack here, we append advice to run it on a server's machine. We do the same for a restore
+    /// that needs the backup.
+    pub fn advice(&self, remedy: &Remedy, server: u32) -> String {
+        let place = Cell::new(None);
+        let text = remedy.text(&|command| {
+            place.set(
+                place
+                    .get()
+                    .or_else(|| self.other_place(command.needs, server)),
+            );
+            self.command(command, server)
+        });
+        text + place.get().unwrap_or_default()
     }
 
-    /// Applies [`Installation::command`] to every command in backticks in `text`. `server` is the
-    /// ID of the server or snapshot process that the text is about. If a command needs admin rights
-    /// that we lack here, we append advice to run it on a server's machine. We do the same
-    /// for a restore that needs the backup.
-    pub fn adapt(&self, text: &str, server: u32) -> String {
-        let adapted = map_commands(text, |command| self.command(command, server));
-        if text.contains("`mcomp restore") && self.lacks_backup_access(server) {
-            return format!(
-                "{adapted}; run the restore as root on a server's machine, which can read the \
-                 backup"
-            );
+    /// Returns the advice to run an administrative command elsewhere, if it would fail here.
+    fn other_place(&self, needs: Needs, server: u32) -> Option<&'static str> {
+        match needs {
+            Needs::Backup if self.lacks_backup_access(server) => {
+                Some("; run the restore as root on a server's machine, which can read the backup")
+            }
+            Needs::Admin | Needs::Backup if !self.is_admin() && !self.is_local_server(server) => {
+                Some(", on the machine of a server")
+            }
+            _ => None,
         }
-        let needs_admin = ADMIN_SUBCOMMANDS
-            .iter()
-            .any(|subcommand| text.contains(&format!("`mcomp {subcommand}")));
-        if needs_admin && !self.is_admin() && !self.is_local_server(server) {
-            return format!("{adapted}, on the machine of a server");
-        }
-        adapted
     }
 
     /// Completes a shell command with the configuration flags and the `sudo` prefix that it needs.
     /// `server` is the ID of the server or snapshot process that the command is about.
-    pub fn command(&self, command: &str, server: u32) -> String {
-        let Some(arguments) = command.strip_prefix("mcomp ") else {
-            return self.with_sudo_if_needed(command);
+    pub fn command(&self, ShellCommand { line, needs }: ShellCommand, server: u32) -> String {
+        let needs_server_setup = match needs {
+            Needs::Client => false,
+            Needs::Admin => !self.is_admin(),
+            Needs::Backup => !self.is_admin() || self.lacks_backup_access(server),
+            Needs::Machine => true,
+            Needs::Signal if self.other_user().is_none() => return line,
+            Needs::Signal | Needs::Root if own_user() == ROOT => return line,
+            Needs::Signal | Needs::Root => return format!("sudo {line}"),
         };
-        let needs_server_setup = has_subcommand(arguments, &MACHINE_SUBCOMMANDS)
-            || (has_subcommand(arguments, &ADMIN_SUBCOMMANDS) && !self.is_admin())
-            || (has_subcommand(arguments, &["restore"]) && self.lacks_backup_access(server));
         if !needs_server_setup {
-            return format!("{command} {}", self.flags());
+            return format!("{line} {}", self.flags());
         }
-        let command = match self.flags_of_servers(server) {
-            Some(flags) => format!("{command} {flags}"),
-            None => command.to_owned(),
+        let line = match self.flags_of_servers(server) {
+            Some(flags) => format!("{line} {flags}"),
+            None => line,
         };
         match self.other_user() {
-            Some(user) if self.is_local_server(server) => as_user(user, &command),
-            _ => command,
-        }
-    }
-
-    /// Prefixes a command other than `mcomp` with `sudo`, if it needs root and we aren't root.
-    fn with_sudo_if_needed(&self, command: &str) -> String {
-        let signals_other_user = command.starts_with("kill ") && self.other_user().is_some();
-        let needs_root = command.starts_with("systemctl ") || signals_other_user;
-        if needs_root && own_user() != ROOT {
-            format!("sudo {command}")
-        } else {
-            command.to_owned()
+            Some(user) if self.is_local_server(server) => as_user(user, &line),
+            _ => line,
         }
     }
 
@@ -371,14 +350,6 @@ fn is_whole_secret(file: &Path) -> bool {
         .all(|role| keyring.of(*role).next().is_some())
 }
 
-/// Whether the `arguments` of an `mcomp` command start with one of `subcommands`.
-fn has_subcommand(arguments: &str, subcommands: &[&str]) -> bool {
-    subcommands
-        .iter()
-        .filter_map(|subcommand| arguments.strip_prefix(subcommand))
-        .any(|rest| rest.is_empty() || rest.starts_with(' '))
-}
-
 /// Whether any process on this machine listens on one of the addresses in mcomp.cfg. If we can't
 /// read the kernel's socket table, we assume so.
 fn has_listener(config: &Config) -> bool {
@@ -417,21 +388,6 @@ fn name_in(passwd: &str, user: u32) -> Option<&str> {
             .is_some_and(|id| id.parse() == Ok(user))
     };
     passwd.lines().find(has_id)?.split(':').next()
-}
-
-/// Applies `replace` to each part of `text` that is enclosed in backticks, keeping the backticks.
-pub fn map_commands(text: &str, replace: impl Fn(&str) -> String) -> String {
-    let parts = text.split('`').enumerate();
-    let parts: Vec<String> = parts
-        .map(|(at, part)| {
-            if at % 2 == 1 {
-                replace(part)
-            } else {
-                part.to_owned()
-            }
-        })
-        .collect();
-    parts.join("`")
 }
 
 fn flags(config: &str, base_dir: Option<&str>) -> String {
@@ -502,10 +458,15 @@ mod tests {
 
     #[test]
     fn commands_of_an_admin_get_the_configuration_of_the_servers() {
+        let advice = |remedy| seen_by_a_client(None).advice(&remedy, 0);
         assert_eq!(
-            seen_by_a_client(None).adapt("`mcomp ls`, `mcomp snapshot create`", 0),
-            "`mcomp ls --config '/a b/mcomp.cfg'`, `mcomp snapshot create --config \
-             /srv/mcomp.cfg`, on the machine of a server"
+            advice(Remedy::Health),
+            "wait, or run `mcomp health --config '/a b/mcomp.cfg'` for the reason"
+        );
+        assert_eq!(
+            advice(Remedy::CreateSnapshot),
+            "run `mcomp snapshot create --config /srv/mcomp.cfg`, and see the log of the snapshot \
+             master, on the machine of a server"
         );
     }
 }

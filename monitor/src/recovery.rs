@@ -37,7 +37,7 @@ pub(crate) fn blockers(
                     "the restore of lost memory waits for snapshot process {id}, which is the \
                      master"
                 );
-                let remedy = Remedy::AwaitSnapshots("bring it back").to_string();
+                let remedy = Remedy::AwaitSnapshots("bring it back".to_owned());
                 blockers.push((
                     id,
                     RestoreBlocker {

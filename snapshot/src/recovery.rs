@@ -136,7 +136,7 @@ impl<'a> Recovery<'a> {
         tracing::error!(%error, "lost memory cannot be restored");
         let remedy = match error {
             SnapshotError::NewestUnknown { fallback, .. } => wait_or_skip("wait", fallback.clone()),
-            _ => Remedy::Plain("remove the cause; the master tries again within a minute"),
+            _ => Remedy::plain("remove the cause; the master tries again within a minute"),
         };
         self.blocker = Some(blocker(
             &format!("lost memory cannot be restored: {error}"),
@@ -363,10 +363,10 @@ impl<'a> Recovery<'a> {
 /// Returns the advice for an operator when a restore is waiting for an unavailable snapshot
 /// location. `first` is the option that loses no data. If `fallback` describes a snapshot that
 /// could be restored right away (see [`Search::advisable`]), we also offer to skip the location.
-fn wait_or_skip(first: &'static str, fallback: Option<String>) -> Remedy {
+fn wait_or_skip(first: &str, fallback: Option<String>) -> Remedy {
     match fallback {
-        Some(origin) => Remedy::SkipUnavailable(first, origin),
-        None => Remedy::AwaitSnapshots(first),
+        Some(origin) => Remedy::SkipUnavailable(first.to_owned(), origin),
+        None => Remedy::AwaitSnapshots(first.to_owned()),
     }
 }
 
@@ -377,7 +377,7 @@ fn blocker(text: &str, remedy: &Remedy) -> RestoreBlocker {
     );
     RestoreBlocker {
         text: limits::truncate_message(text).to_owned(),
-        remedy: remedy.to_string(),
+        remedy: remedy.clone(),
         is_waiting,
     }
 }

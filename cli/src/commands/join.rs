@@ -213,7 +213,7 @@ fn start_commands(contents: &Contents, destination: &Destination) -> Vec<String>
     let command = |process: ClusterProcess| {
         let command = format!(
             "{} --config {config}",
-            Supervision::None.start_command(process)
+            Supervision::None.start_command(process).line
         );
         destination
             .service_user()

@@ -372,7 +372,7 @@ impl Announcement {
             format!(
                 "{}: {}",
                 problem.text,
-                self.installation.adapt(&problem.remedy, self.line.id)
+                self.installation.advice(&problem.remedy, self.line.id)
             )
         };
         let line = ReadyLine {

@@ -266,7 +266,7 @@ impl<'a> LocalProcess<'a> {
             .installation
             .supervision(self.process())
             .start_command(self.process());
-        self.installation.command(&command, self.role.id())
+        self.installation.command(command, self.role.id())
     }
 
     fn thaw(&self, pid: u32) -> String {
@@ -274,7 +274,7 @@ impl<'a> LocalProcess<'a> {
             .installation
             .supervision(self.process())
             .continue_command(self.process(), pid);
-        self.installation.command(&command, self.role.id())
+        self.installation.command(command, self.role.id())
     }
 
     /// Builds the finding for an address that we failed to bind with `errno`. `error` is the reason

@@ -8,7 +8,7 @@ use mcomp_config::{Config, HostPort, ServerEntry, format_size};
 use mcomp_launch::up::Role;
 use mcomp_monitor::{ClusterProblem, NoStatus, unavailable};
 use mcomp_shm::SegmentProbe;
-use mcomp_wire::{ClusterProcess, Mismatch, ProblemKind};
+use mcomp_wire::{ClusterProcess, Mismatch, Needs, ProblemKind};
 
 use super::environment::{Environment, Local};
 use super::findings::Finding;
@@ -105,12 +105,14 @@ fn local_servers(environment: &Environment) -> Finding {
                 .first()
                 .copied()
                 .unwrap_or(0);
-            let doctor = environment.installation.adapt("`mcomp doctor`", server);
+            let doctor = environment
+                .installation
+                .command(Needs::Machine.command("mcomp doctor"), server);
             Finding::skipped(
                 SERVERS,
                 subject,
                 format!(
-                    "this user or this secret is a client of its servers; {doctor} checks them"
+                    "this user or this secret is a client of its servers; `{doctor}` checks them"
                 ),
             )
         }
@@ -304,7 +306,9 @@ pub(super) fn check_reach(environment: &Environment) -> Vec<Finding> {
         .filter_map(|(role, id, address, error)| Some((role, id, address, (*error)?)));
     let findings: Vec<Finding> = failed
         .map(|(role, id, address, error)| {
-            let doctor = environment.installation.command("mcomp doctor", *id);
+            let doctor = environment
+                .installation
+                .command(Needs::Machine.command("mcomp doctor"), *id);
             reach_finding(
                 &environment.flags,
                 &doctor,

@@ -176,13 +176,11 @@ impl Environment {
 
     /// Returns the shell command that starts one of this machine's processes.
     pub(super) fn start_command(&self, process: ClusterProcess) -> String {
-        self.installation.command(
-            &self
-                .installation
-                .supervision(process)
-                .start_command(process),
-            process.id(),
-        )
+        let command = self
+            .installation
+            .supervision(process)
+            .start_command(process);
+        self.installation.command(command, process.id())
     }
 
     /// Whether any server answered our status request.

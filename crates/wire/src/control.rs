@@ -36,7 +36,7 @@ use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
 use crate::moves::MoveProgress;
 use crate::versions::VersionRange;
-use crate::{ClusterSize, Problem, Role, Supervision};
+use crate::{ClusterSize, Problem, Remedy, Role, Supervision};
 
 /// The feature bits that are negotiated in the handshake. The client requests features in its
 /// [`Hello`], and the server's [`Welcome`] contains those that it accepts.
@@ -754,7 +754,8 @@ pub struct RestoreBlocker {
     /// A description for the operator, including the relevant values.
     pub text: String,
     /// What the operator should do next.
-    pub remedy: String,
+    #[serde(serialize_with = "Remedy::serialize_field")]
+    pub remedy: Remedy,
     /// Whether the restore is merely waiting, for example for an unreachable snapshot location, as
     /// opposed to having failed.
     pub is_waiting: bool,

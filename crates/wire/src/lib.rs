@@ -90,7 +90,7 @@ pub use kind::{AccumulateOp, AtomicOp, ElementType, Kind, Role};
 pub use mismatch::Mismatch;
 pub use placement::{ClusterSize, ReplicaPlacement};
 pub use problem::{Problem, ProblemKind, is_ready};
-pub use remedy::{ClusterProcess, Remedy, Supervision, shell_word};
+pub use remedy::{ClusterProcess, Needs, Remedy, ShellCommand, Supervision, shell_word};
 pub use request::{
     Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply,
     DecodedRanges, Generation, ITEM_HEADER, InvalidPattern, Malformed, Pattern, Ranges,

@@ -14,24 +14,25 @@ pub struct Problem {
     pub kind: ProblemKind,
     /// A description for the operator, including the relevant values.
     pub text: String,
-    /// What the operator should do next: a formatted [`Remedy`].
-    pub remedy: String,
+    /// What the operator should do next.
+    #[serde(serialize_with = "Remedy::serialize_field")]
+    pub remedy: Remedy,
 }
 
 impl Problem {
-    /// Creates a problem, formatting `remedy` as text.
+    /// Creates a problem.
     pub fn new(kind: ProblemKind, text: impl Into<String>, remedy: Remedy) -> Problem {
         Problem {
             kind,
             text: text.into(),
-            remedy: remedy.to_string(),
+            remedy,
         }
     }
 
     /// Whether the memory is closed because a restore was interrupted. A running restore has the
     /// same kind, but a different remedy.
     pub fn is_interrupted_restore(&self) -> bool {
-        self.kind == ProblemKind::Restoring && self.remedy == Remedy::RepeatRestore.to_string()
+        self.kind == ProblemKind::Restoring && self.remedy == Remedy::RepeatRestore
     }
 }
 

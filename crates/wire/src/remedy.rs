@@ -1,20 +1,23 @@
 //! The remedies that mcomp suggests for problems. Each one tells the operator what to do next, and
 //! keeping them all in one enum lets us test them.
 //!
-//! - Every command in a remedy is enclosed in backticks, and contains no placeholders. The program
-//!   that prints the remedy adds whatever flags or `sudo` the local installation needs
-//!   (`mcomp_monitor::Installation`). `tests/e2e/monitoring/remedies.rs` executes all of these commands.
+//! - A remedy travels as a value, and becomes text in the program that prints it. That program adds
+//!   whatever flags or `sudo` the local installation needs to each command
+//!   (`mcomp_monitor::Installation`). Commands contain no placeholders, and
+//!   `tests/e2e/monitoring/remedies.rs` executes all of them.
 //! - We suggest a command that discards data only when data is already lost or unreachable, and the
 //!   text says what will be discarded.
 
 use std::fmt;
 
+use serde::{Deserialize, Serialize, Serializer};
+
 /// What an operator should do about a problem: run a command, or wait for something. `Display`
-/// prints the advice.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// prints the advice without completing its commands.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Remedy {
     /// Advice in plain text, without a command to run.
-    Plain(&'static str),
+    Plain(String),
     /// Start a process that isn't running.
     Start(ClusterProcess, Supervision),
     /// Start a process by hand, or start the whole cluster with `mcomp up`. We suggest this only if
@@ -39,12 +42,12 @@ pub enum Remedy {
     Restore,
     /// Bring an unreachable snapshot folder or backup back online, because the reachable locations
     /// have no snapshot that is worth restoring. The string tells the operator how.
-    AwaitSnapshots(&'static str),
+    AwaitSnapshots(String),
     /// Restore without waiting for an unreachable snapshot location, even though it might hold
     /// newer snapshots. The first string describes a safer alternative, which we suggest before
     /// this one. The second string names the cluster and the time of the snapshot that would be
     /// restored.
-    SkipUnavailable(&'static str, String),
+    SkipUnavailable(String, String),
     /// Restore a snapshot that was taken by an earlier cluster with the same name.
     RestorePredecessor,
     /// Run an interrupted restore again.
@@ -73,7 +76,7 @@ pub enum Remedy {
 }
 
 /// A server or a snapshot process, identified by its server ID.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ClusterProcess {
     /// A memory server, which is run by `mcomp server`.
     Server(u32),
@@ -83,7 +86,7 @@ pub enum ClusterProcess {
 
 /// The supervisor that manages a process. It determines which commands a remedy suggests for
 /// starting, resuming or reloading the process.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Supervision {
     /// The process has no supervisor that we know of.
     None,
@@ -91,6 +94,42 @@ pub enum Supervision {
     Up,
     /// The process is managed by systemd, as the unit with this name.
     Systemd(String),
+}
+
+/// A shell command that we suggest, before it is completed for a particular installation.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ShellCommand {
+    /// The command, without configuration flags or `sudo`.
+    pub line: String,
+    /// What it takes to run the command.
+    pub needs: Needs,
+}
+
+/// The rights and the place that a [`ShellCommand`] needs.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Needs {
+    /// An `mcomp` command that any client can run.
+    Client,
+    /// An `mcomp` command that needs an admin key, or access to a server's files.
+    Admin,
+    /// Like `Admin`, but the command also reads the backup.
+    Backup,
+    /// An `mcomp` command that must run on a server's machine, as the server's user.
+    Machine,
+    /// Another program, which sends a signal to a process of the server's user.
+    Signal,
+    /// Another program, which must run as root.
+    Root,
+}
+
+impl Needs {
+    /// Returns the command `line` with these needs.
+    pub fn command(self, line: impl Into<String>) -> ShellCommand {
+        ShellCommand {
+            line: line.into(),
+            needs: self,
+        }
+    }
 }
 
 impl ClusterProcess {
@@ -121,127 +160,173 @@ impl ClusterProcess {
 
 impl Supervision {
     /// Returns the shell command that starts `process` under this supervisor.
-    pub fn start_command(&self, process: ClusterProcess) -> String {
+    pub fn start_command(&self, process: ClusterProcess) -> ShellCommand {
         match self {
-            Supervision::None => format!("mcomp {} --id {}", process.subcommand(), process.id()),
-            Supervision::Up => format!("mcomp start {}", process.arguments()),
-            Supervision::Systemd(unit) => format!("systemctl start {}", shell_word(unit)),
+            Supervision::None => Needs::Machine.command(format!(
+                "mcomp {} --id {}",
+                process.subcommand(),
+                process.id()
+            )),
+            Supervision::Up => {
+                Needs::Machine.command(format!("mcomp start {}", process.arguments()))
+            }
+            Supervision::Systemd(unit) => systemctl("start", unit),
         }
     }
 
     /// Returns the shell command that resumes `process` after a signal has stopped it.
-    pub fn continue_command(&self, process: ClusterProcess, pid: u32) -> String {
+    pub fn continue_command(&self, process: ClusterProcess, pid: u32) -> ShellCommand {
         match self {
-            Supervision::None => format!("kill -CONT {pid}"),
-            Supervision::Up => format!("mcomp thaw {}", process.arguments()),
-            Supervision::Systemd(unit) => {
-                format!("systemctl kill --signal CONT {}", shell_word(unit))
+            Supervision::None => Needs::Signal.command(format!("kill -CONT {pid}")),
+            Supervision::Up => {
+                Needs::Machine.command(format!("mcomp thaw {}", process.arguments()))
             }
+            Supervision::Systemd(unit) => systemctl("kill --signal CONT", unit),
         }
     }
 
-    fn reload_command(&self, pid: u32) -> String {
+    fn reload_command(&self, pid: u32) -> ShellCommand {
         match self {
-            Supervision::None | Supervision::Up => format!("kill -HUP {pid}"),
-            Supervision::Systemd(unit) => format!("systemctl reload {}", shell_word(unit)),
+            Supervision::None | Supervision::Up => {
+                Needs::Signal.command(format!("kill -HUP {pid}"))
+            }
+            Supervision::Systemd(unit) => systemctl("reload", unit),
+        }
+    }
+}
+
+fn systemctl(action: &str, unit: &str) -> ShellCommand {
+    Needs::Root.command(format!("systemctl {action} {}", shell_word(unit)))
+}
+
+impl Remedy {
+    /// Creates a [`Remedy::Plain`].
+    pub fn plain(text: &str) -> Remedy {
+        Remedy::Plain(text.to_owned())
+    }
+
+    /// Returns the advice as text. Each command appears in backticks, in the form that `complete`
+    /// gives it.
+    pub fn text(&self, complete: &dyn Fn(ShellCommand) -> String) -> String {
+        let quote = |command| format!("`{}`", complete(command));
+        let client = |line| quote(Needs::Client.command(line));
+        let admin = |line: &str| quote(Needs::Admin.command(line));
+        let restore = |flag| quote(Needs::Backup.command(format!("mcomp restore latest{flag}")));
+        let doctor = || quote(Needs::Machine.command("mcomp doctor"));
+        let roll_back = || {
+            format!(
+                "run {}, which rolls all servers back to the newest snapshot",
+                restore("")
+            )
+        };
+        match self {
+            Remedy::Plain(text) => text.clone(),
+            Remedy::Start(process, by) => {
+                format!("start it with {}", quote(by.start_command(*process)))
+            }
+            Remedy::StartOneOrAll(process) => format!(
+                "{}, or all processes with {}",
+                Remedy::Start(*process, Supervision::None).text(complete),
+                quote(Needs::Machine.command("mcomp up"))
+            ),
+            Remedy::Continue(process, by, pid) => format!(
+                "a signal has stopped process {pid}: continue it with {}",
+                quote(by.continue_command(*process, *pid))
+            ),
+            Remedy::NameSegment(by, pid) => format!(
+                "run {} on its machine, which keeps the memory; do not kill it",
+                quote(by.reload_command(*pid))
+            ),
+            Remedy::Doctor => format!(
+                "check its machine and the network, and run {} there",
+                doctor()
+            ),
+            // The credentials to check are those of the current process rather than the server's.
+            Remedy::CheckCredentials => format!(
+                "it may be healthy: check the credentials here with {}",
+                client("mcomp doctor")
+            ),
+            Remedy::Health => format!("wait, or run {} for the reason", client("mcomp health")),
+            Remedy::RestoreOrAcceptLoss(id) => format!(
+                "{}; or accept the empty memory with {}",
+                roll_back(),
+                admin(&format!("mcomp member accept-loss {id}"))
+            ),
+            Remedy::Restore => format!("start all servers, and {}", roll_back()),
+            Remedy::AwaitSnapshots(first) => format!(
+                "{first}; if the missing snapshots are gone for good, {} says what is left",
+                restore(" --dry-run")
+            ),
+            Remedy::SkipUnavailable(first, origin) => format!(
+                "{first}; if the missing snapshots are gone for good, {} goes back to a snapshot \
+                 {origin}",
+                restore(" --skip-unavailable")
+            ),
+            Remedy::RestorePredecessor => format!(
+                "run {} to replace all memory with that cluster's",
+                restore("")
+            ),
+            Remedy::RepeatRestore => format!("repeat that restore, or {}", roll_back()),
+            Remedy::RecoverMetadata => format!(
+                "put the files of metadata.dir back; or run {}, which continues with the best log \
+                 that is left, and discards the entries that no server has",
+                admin("mcomp member recover")
+            ),
+            Remedy::AcceptLostBlocks => format!(
+                "overwrite each of these blocks completely; {} accepts the older bytes of lost \
+                 blocks",
+                admin("mcomp map accept-loss")
+            ),
+            Remedy::ExpelPagers => format!(
+                "wait for that machine, or run {}, which expels all expired pagers, discards \
+                 their last stores, and terminates their programs",
+                admin("mcomp map accept-loss")
+            ),
+            Remedy::ListMappings => format!(
+                "resume or terminate the programs: {} lists them",
+                client("mcomp map ls")
+            ),
+            Remedy::CreateSnapshot => format!(
+                "run {}, and see the log of the snapshot master",
+                admin("mcomp snapshot create")
+            ),
+            Remedy::ReplacePoisonedSnapshot => format!(
+                "run {} when all blocks can be read; {} shows older snapshots without poisoned \
+                 blocks",
+                admin("mcomp snapshot create"),
+                admin("mcomp snapshot ls")
+            ),
+            Remedy::AwaitCopies => format!(
+                "if access is denied, correct the credentials and restart the snapshot process. \
+                 Otherwise it retries by itself; on its machine, {} tries the backup",
+                doctor()
+            ),
+            Remedy::FreeMemory => format!(
+                "free allocations, or add a server: {} lists them, and {} lists those without an \
+                 owner",
+                client("mcomp ls"),
+                client("mcomp gc --dry-run")
+            ),
+            Remedy::SpreadZones(remedy) => format!(
+                "{remedy}; {} shows how servers are moved and added",
+                admin("mcomp member --help")
+            ),
+        }
+    }
+
+    /// Serializes a remedy as a value on the wire, but as its text in JSON.
+    pub(crate) fn serialize_field<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() {
+            serializer.collect_str(self)
+        } else {
+            self.serialize(serializer)
         }
     }
 }
 
 impl fmt::Display for Remedy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        const RESTORE: &str =
-            "run `mcomp restore latest`, which rolls all servers back to the newest snapshot";
-        match self {
-            Remedy::Plain(text) => f.write_str(text),
-            Remedy::Start(process, by) => {
-                write!(f, "start it with `{}`", by.start_command(*process))
-            }
-            Remedy::StartOneOrAll(process) => {
-                write!(
-                    f,
-                    "{}, or all processes with `mcomp up`",
-                    Remedy::Start(*process, Supervision::None)
-                )
-            }
-            Remedy::Continue(process, by, pid) => {
-                write!(
-                    f,
-                    "a signal has stopped process {pid}: continue it with `{}`",
-                    by.continue_command(*process, *pid)
-                )
-            }
-            Remedy::NameSegment(by, pid) => {
-                write!(
-                    f,
-                    "run `{}` on its machine, which keeps the memory; do not kill it",
-                    by.reload_command(*pid)
-                )
-            }
-            Remedy::Doctor => {
-                f.write_str("check its machine and the network, and run `mcomp doctor` there")
-            }
-            Remedy::CheckCredentials => {
-                f.write_str("it may be healthy: check the credentials here with `mcomp doctor`")
-            }
-            Remedy::Health => f.write_str("wait, or run `mcomp health` for the reason"),
-            Remedy::RestoreOrAcceptLoss(id) => {
-                write!(
-                    f,
-                    "{RESTORE}; or accept the empty memory with `mcomp member accept-loss {id}`"
-                )
-            }
-            Remedy::Restore => write!(f, "start all servers, and {RESTORE}"),
-            Remedy::AwaitSnapshots(first) => write!(
-                f,
-                "{first}; if the missing snapshots are gone for good, `mcomp restore latest \
-                 --dry-run` says what is left"
-            ),
-            Remedy::SkipUnavailable(first, origin) => write!(
-                f,
-                "{first}; if the missing snapshots are gone for good, `mcomp restore latest \
-                 --skip-unavailable` goes back to a snapshot {origin}"
-            ),
-            Remedy::RestorePredecessor => {
-                f.write_str("run `mcomp restore latest` to replace all memory with that cluster's")
-            }
-            Remedy::RepeatRestore => write!(f, "repeat that restore, or {RESTORE}"),
-            Remedy::RecoverMetadata => f.write_str(
-                "put the files of metadata.dir back; or run `mcomp member recover`, which \
-                 continues with the best log that is left, and discards the entries that no \
-                 server has",
-            ),
-            Remedy::AcceptLostBlocks => f.write_str(
-                "overwrite each of these blocks completely; `mcomp map accept-loss` accepts the \
-                 older bytes of lost blocks",
-            ),
-            Remedy::ExpelPagers => f.write_str(
-                "wait for that machine, or run `mcomp map accept-loss`, which expels all expired \
-                 pagers, discards their last stores, and terminates their programs",
-            ),
-            Remedy::ListMappings => {
-                f.write_str("resume or terminate the programs: `mcomp map ls` lists them")
-            }
-            Remedy::CreateSnapshot => {
-                f.write_str("run `mcomp snapshot create`, and see the log of the snapshot master")
-            }
-            Remedy::ReplacePoisonedSnapshot => f.write_str(
-                "run `mcomp snapshot create` when all blocks can be read; `mcomp snapshot ls` \
-                 shows older snapshots without poisoned blocks",
-            ),
-            Remedy::AwaitCopies => f.write_str(
-                "if access is denied, correct the credentials and restart the snapshot process. \
-                 Otherwise it retries by itself; on its machine, `mcomp doctor` tries the backup",
-            ),
-            Remedy::FreeMemory => f.write_str(
-                "free allocations, or add a server: `mcomp ls` lists them, and `mcomp gc \
-                 --dry-run` lists those without an owner",
-            ),
-            Remedy::SpreadZones(remedy) => write!(
-                f,
-                "{remedy}; `mcomp member --help` shows how servers are moved and added"
-            ),
-        }
+        f.write_str(&self.text(&|command| command.line))
     }
 }
 

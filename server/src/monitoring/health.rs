@@ -24,10 +24,8 @@ use crate::monitoring::pager_health::PagerHealth;
 use crate::peers::backoff::interval_factor;
 
 /// The remedy if we can't connect to a server because our secrets differ.
-const SHARE_SECRET: Remedy = Remedy::Plain(
-    "give all servers the same secret, and reload them; see \"Other secret\" in \
-     docs/operate/runbook.md",
-);
+const SHARE_SECRET: &str = "give all servers the same secret, and reload them; see \"Other \
+                            secret\" in docs/operate/runbook.md";
 
 /// How often a server that isn't ready re-checks its health. This also limits how often a server
 /// announces health changes to the others.
@@ -66,11 +64,11 @@ impl ServerContext {
             add(
                 ProblemKind::Stopping,
                 "this server is stopping",
-                Remedy::Plain("wait until it has exited, and start it again"),
+                Remedy::plain("wait until it has exited, and start it again"),
             );
         }
         if self.is_removed {
-            let remedy = Remedy::Plain("wait: it exits by itself when the other servers are ready");
+            let remedy = Remedy::plain("wait: it exits by itself when the other servers are ready");
             add(ProblemKind::Stopping, "this server was removed", remedy);
             return problems;
         }
@@ -84,13 +82,13 @@ impl ServerContext {
             add(
                 ProblemKind::Restoring,
                 "a restore is running",
-                Remedy::Plain("wait until it has finished"),
+                Remedy::plain("wait until it has finished"),
             );
         }
         if let Some((text, remedy)) = self.closed_by_move() {
-            add(ProblemKind::Joining, text, Remedy::Plain(remedy));
+            add(ProblemKind::Joining, text, Remedy::plain(remedy));
         } else if let Some(address) = self.moves.move_status().replaced_by {
-            let remedy = Remedy::Plain("stop this process, and correct the address in mcomp.cfg");
+            let remedy = Remedy::plain("stop this process, and correct the address in mcomp.cfg");
             add(
                 ProblemKind::Joining,
                 &format!("server {} has moved to {address}", self.id),
@@ -102,7 +100,7 @@ impl ServerContext {
                 MemoryState::New => add(
                     ProblemKind::Joining,
                     "the memory is empty, and the other servers must confirm that nothing was lost",
-                    Remedy::Plain("wait, and start the other servers"),
+                    Remedy::plain("wait, and start the other servers"),
                 ),
                 MemoryState::Lost => {
                     let text = format!(
@@ -124,7 +122,7 @@ impl ServerContext {
                 add(ProblemKind::MemoryLost, text, Remedy::Restore);
             } else if !replicas.is_member() {
                 let remedy =
-                    Remedy::Plain("wait, and start the other servers: a majority must accept it");
+                    Remedy::plain("wait, and start the other servers: a majority must accept it");
                 add(
                     ProblemKind::Joining,
                     "this server has not joined the replicas yet",
@@ -137,7 +135,7 @@ impl ServerContext {
                 add(
                     ProblemKind::Rebuilding,
                     &text,
-                    Remedy::Plain("wait for the rest"),
+                    Remedy::plain("wait for the rest"),
                 );
             }
         }
@@ -147,7 +145,7 @@ impl ServerContext {
             let text = "too many servers have lost their metadata, so they cannot elect a leader";
             add(ProblemKind::LogFailed, text, Remedy::RecoverMetadata);
         } else if log == LogStatus::Stuck {
-            let remedy = Remedy::Plain("see the log of this server, and make room on its disk");
+            let remedy = Remedy::plain("see the log of this server, and make room on its disk");
             add(
                 ProblemKind::LogFailed,
                 "the metadata log of this server cannot be written",
@@ -155,14 +153,14 @@ impl ServerContext {
             );
         } else if !driver.has_leader() {
             let mut text = "the metadata has no leader that this server can reach".to_owned();
-            let mut remedy = Remedy::Plain(
+            let mut remedy = Remedy::plain(
                 "start the other servers, because a majority must run, and check the network \
                  between them; if their machines are lost, see \"Lost metadata\" in \
                  docs/operate/runbook.md",
             );
             if let Some(denied) = self.metadata.peers.denied().first() {
                 text += &format!(", and server {denied} has another secret");
-                remedy = SHARE_SECRET;
+                remedy = Remedy::plain(SHARE_SECRET);
             }
             add(ProblemKind::NoLeader, &text, remedy);
         }
@@ -174,7 +172,7 @@ impl ServerContext {
             add(
                 ProblemKind::LogBehind,
                 text,
-                Remedy::Plain("wait, and start the other servers"),
+                Remedy::plain("wait, and start the other servers"),
             );
         }
         problems
@@ -229,10 +227,10 @@ impl ServerContext {
                 "no messages arrive from server {first}{}",
                 and_others(gone.len())
             );
-            let mut remedy = Remedy::Plain("check that server, and the network between the two");
+            let mut remedy = Remedy::plain("check that server, and the network between the two");
             if self.metadata.peers.denied().contains(first) {
                 text += &format!(", and server {first} has another secret");
-                remedy = SHARE_SECRET;
+                remedy = Remedy::plain(SHARE_SECRET);
             }
             problems.push(Problem::new(ProblemKind::PeerGone, text, remedy));
         }
@@ -241,7 +239,7 @@ impl ServerContext {
                 "memory or metadata are incomplete at server {first}{}",
                 and_others(incomplete.len())
             );
-            let remedy = Remedy::Plain(
+            let remedy = Remedy::plain(
                 "wait until that server is ready; its own problems and its log have the reason",
             );
             problems.push(Problem::new(ProblemKind::PeerIncomplete, text, remedy));
@@ -252,7 +250,7 @@ impl ServerContext {
             problems.push(Problem::new(
                 ProblemKind::PeerIncomplete,
                 text,
-                Remedy::Plain("wait, and stop no server"),
+                Remedy::plain("wait, and stop no server"),
             ));
         }
         if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
@@ -261,7 +259,7 @@ impl ServerContext {
             problems.push(Problem::new(
                 ProblemKind::PeerIncomplete,
                 text,
-                Remedy::Plain("wait, and stop no server"),
+                Remedy::plain("wait, and stop no server"),
             ));
         }
         problems
@@ -275,7 +273,7 @@ impl ServerContext {
             "server {} has rejected a reload, and its next start would use those files",
             self.id
         );
-        let remedy = Remedy::Plain(
+        let remedy = Remedy::plain(
             "see its log for the reason; put the files from before back, or correct them and \
              reload again",
         );
@@ -327,7 +325,7 @@ impl ServerContext {
             Problem::new(
                 ProblemKind::SegmentStranded,
                 format!("{text}; {effect}; {reason}"),
-                Remedy::Plain(remedy),
+                Remedy::plain(remedy),
             )
         };
         Some(match self.segment.check_regain_name(&self.cluster) {

@@ -87,7 +87,7 @@ impl PagerHealth {
             "the pager of machine {machine:?} has not written back a store made {} s ago",
             age_ms / 1000
         );
-        let remedy = Remedy::Plain(
+        let remedy = Remedy::plain(
             "check the network of that machine, or let its programs store less or call sync",
         );
         (age_ms > STORE_AGE_MAX_MS).then(|| Problem::new(ProblemKind::SlowWriteBack, text, remedy))

@@ -38,8 +38,8 @@ situations! {
     Remedy::Doctor => || harms_nothing(|_| Remedy::Doctor),
     Remedy::CheckCredentials => || harms_nothing(|_| Remedy::CheckCredentials),
     Remedy::AwaitCopies => || harms_nothing(|_| Remedy::AwaitCopies),
-    Remedy::AwaitSnapshots(_) => || harms_nothing(|_| Remedy::AwaitSnapshots("wait")),
-    Remedy::SkipUnavailable(..) => || harms_nothing(|_| Remedy::SkipUnavailable("", String::new())),
+    Remedy::AwaitSnapshots(_) => || harms_nothing(|_| Remedy::AwaitSnapshots(String::new())),
+    Remedy::SkipUnavailable(..) => || harms_nothing(|_| Remedy::SkipUnavailable(String::new(), String::new())),
     Remedy::RestorePredecessor => || harms_nothing(|_| Remedy::RestorePredecessor),
     Remedy::Health => || harms_nothing(|_| Remedy::Health),
     Remedy::RepeatRestore => || harms_nothing(|_| Remedy::RepeatRestore),
@@ -175,8 +175,7 @@ fn harms_nothing(remedy: fn(&Cluster) -> Remedy) {
     let cluster = saved(setup(1));
     let config =
         Config::load(&Search::of_process(Some(odd_config(&cluster)))).expect("a configuration");
-    let commands =
-        commands_in(&Installation::new(&config, &[]).adapt(&remedy(&cluster).to_string(), 0));
+    let commands = commands_in(&Installation::new(&config, &[]).advice(&remedy(&cluster), 0));
     assert!(!commands.is_empty());
     for command in commands.iter() {
         run(command);

@@ -174,7 +174,7 @@ fn check(config: &Config, servers: &[u32]) -> Result<ClusterReadiness, NotReady>
             .iter()
             .find(|problem| problem.kind.prevents_ready())
         {
-            let remedy = Installation::new(config, &[]).adapt(&problem.remedy, id);
+            let remedy = Installation::new(config, &[]).advice(&problem.remedy, id);
             let reason = NotReady::Problem {
                 id,
                 kind: problem.kind,

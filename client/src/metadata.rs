@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::CallError;
 use mcomp_wire::meta::{Allocation, ConsensusReport, LockReport, Query, QueryResult, SpaceReport};
+use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{Kind, Status, control};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -28,9 +29,6 @@ pub use renewed_session::RenewedSession;
 pub use session::{Lock, Session};
 pub use soft_reference::SoftReference;
 
-/// The longest that we wait for one server before trying the next. It is slightly longer than the
-/// server's own timeout for a metadata request.
-const TIMEOUT: Duration = Duration::from_millis(2500);
 /// The shortest that we wait for one server, because sockets don't accept a timeout of zero.
 const MIN_TIMEOUT: Duration = Duration::from_millis(10);
 /// Timeout for asking a server who the Raft leader is. It can be short, because that server has
@@ -266,8 +264,12 @@ impl Cluster {
             // can't use all of it.
             let left = deadline.saturating_duration_since(Instant::now());
             let may_be_done = matches!(failed, Some(MetadataCallError::NoReply(_)));
-            let error = match self.ask_server(server, kind, &encode(), TIMEOUT.min(left / untried))
-            {
+            let error = match self.ask_server(
+                server,
+                kind,
+                &encode(),
+                METADATA_REPLY_TIMEOUT.min(left / untried),
+            ) {
                 Ok(reply) => {
                     pool.preferred.store(server, Relaxed);
                     if failed.is_some() {

@@ -32,6 +32,7 @@ use mcomp_wire::Status;
 use mcomp_wire::control::{
     CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync, CutSynced,
 };
+use mcomp_wire::timeouts::SWITCH_TIMEOUT;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use uuid::Uuid;
 
@@ -40,10 +41,6 @@ use crate::memory::RequestError;
 use crate::metadata::LogControl;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
-
-/// How long we wait for the master's next message after the drain or prepare step, if programs that
-/// map the memory are blocked in the meantime.
-const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The snapshot cut can't be interrupted right now, because one of its steps is executing.
 #[derive(Debug, thiserror::Error)]

@@ -22,6 +22,7 @@ use mcomp_net::is_loopback;
 use mcomp_shm::{MemoryState, ReplicaState, SegmentReader, ShmError};
 use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
+use mcomp_wire::timeouts::LOG_TIMEOUT;
 use mcomp_wire::{Remedy, Status};
 use uuid::Uuid;
 
@@ -29,7 +30,6 @@ use crate::context::ServerContext;
 use crate::memory::RequestError;
 use crate::metadata::{LogStatus, was_log_used};
 use crate::restore::reason_if_closed;
-use crate::session::deferred_reply::TIMEOUT;
 
 impl ServerContext {
     /// Closes a newly created segment to requests, until the metadata log confirms that it doesn't
@@ -111,7 +111,7 @@ impl ServerContext {
         if self.segment.memory_state() != MemoryState::New || self.moves.check().is_err() {
             return;
         }
-        let deadline = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + LOG_TIMEOUT;
         let mut guard = self.pause.lock();
         while self.segment.memory_state() == MemoryState::New && !self.is_stopping() {
             if self.resume.wait_until(&mut guard, deadline).timed_out() {

@@ -51,6 +51,7 @@ use mcomp_wire::meta::{
     CommandReply, CommandRequest, MembersReport, PeerFragment, Query, QueryResult,
 };
 use mcomp_wire::recover::{LogReport, RecoverStep};
+use mcomp_wire::timeouts::{LOG_TIMEOUT, RECOVER_TIMEOUT};
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{ReplicaPlacement, Space, Status, limits};
 use parking_lot::Mutex;
@@ -63,7 +64,7 @@ use crate::move_state::MoveState;
 use crate::options::{OnMoved, OnRemoved, OnResized};
 use crate::peers::peer_connect::PeerConnector;
 use crate::replica::{MetadataAccess, NewOwner, Replicas};
-use crate::session::deferred_reply::{DeferredReply, METADATA_TIMEOUT, TIMEOUT};
+use crate::session::deferred_reply::{DeferredReply, METADATA_TIMEOUT};
 use crate::threads::SpawnThread;
 
 use apply::Applier;
@@ -85,9 +86,6 @@ const CATCH_UP_DELAY: Duration = Duration::from_secs(1);
 /// While waiting for a log entry, we check this many times whether the memory has moved to another
 /// process, in which case the entry would never be applied here.
 const AWAIT_STEPS: u32 = 50;
-/// Timeout for one step of `mcomp member recover`, which might have to apply a whole log and
-/// persist the resulting state.
-const RECOVER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Limit on the number of disk IDs per server for which we remember the newest connection.
 const MAX_DISKS: usize = 8;
 
@@ -458,7 +456,9 @@ impl Metadata {
             drop((driver, received));
             return Err(error.into());
         }
-        metadata.fences.wait_for_fences_of(applied_index, TIMEOUT);
+        metadata
+            .fences
+            .wait_for_fences_of(applied_index, LOG_TIMEOUT);
         let driver =
             spawn("raft", Box::new(move || driver.run(&received))).map_err(StartError::Thread)?;
         metadata.threads.lock().push(driver);
@@ -567,7 +567,7 @@ impl Metadata {
         event: DriverEvent,
         result: &Receiver<Result<T, CommandError>>,
     ) -> Result<T, RequestError> {
-        self.wait_at_most(TIMEOUT, event, result)
+        self.wait_at_most(LOG_TIMEOUT, event, result)
     }
 
     fn wait_at_most<T>(
@@ -612,7 +612,7 @@ impl Metadata {
         self.hurry_to(index);
         for _ in 0..AWAIT_STEPS {
             moves.check_after_decision()?;
-            if self.fences.wait_for_index(index, TIMEOUT / AWAIT_STEPS) {
+            if self.fences.wait_for_index(index, LOG_TIMEOUT / AWAIT_STEPS) {
                 return Ok(());
             }
         }
@@ -636,7 +636,7 @@ impl Metadata {
         };
         self.hurry_to(index);
         // Wait until we have the entry ourselves, or the list below would be missing its ranges.
-        if !self.fences.wait_for_fences_of(index, TIMEOUT) {
+        if !self.fences.wait_for_fences_of(index, LOG_TIMEOUT) {
             return Err(not_yet());
         }
         let (sender, result) = sync_channel(1);

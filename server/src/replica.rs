@@ -93,9 +93,6 @@ use throttle::Throttle;
 use timer::Timer;
 use written::AllocatedBlocks;
 
-/// How long this server works on an operation before giving up. The client can then retry at
-/// another replica.
-const OP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// We resend a message that has had no reply for this long.
 const RESEND_AFTER: Duration = Duration::from_millis(40);
 /// Range of the random backoff after losing a Paxos round to another coordinator, in microseconds.

@@ -15,6 +15,7 @@ use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect
 use mcomp_shm::{Kept, Opened, SavedMemory, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::MappingSpec;
+use mcomp_wire::timeouts::DRAIN_TIMEOUT;
 use mcomp_wire::{Problem, Role, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
@@ -28,9 +29,6 @@ use crate::restore::reason_if_closed;
 use crate::threads::{SpawnThread, ThreadPool, spawn};
 use crate::{accept, preflight};
 
-/// How long a stopping server waits for running requests on replicated memory to finish. This is
-/// longer than the timeout of a replicated operation.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a stopping server gives its clients to read their last replies before it shuts their
 /// sockets down.
 const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);

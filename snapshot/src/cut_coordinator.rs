@@ -50,6 +50,7 @@ use mcomp_wire::control::{
     self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch,
     CutSync, CutSynced,
 };
+use mcomp_wire::timeouts::{DRAIN_INTERVAL, PREPARE_TIMEOUT};
 use mcomp_wire::{Kind, Role, Status, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -59,13 +60,6 @@ use crate::SnapshotError;
 use crate::allocation_table::LogPosition;
 use crate::connect::{connect, connect_within};
 use crate::deadline::Deadline;
-
-/// How long a server may take to prepare for a cut, which includes updating its replicated blocks.
-const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-
-/// How often we renew the drain request while servers are fetching dirty blocks from their pagers.
-/// A server lets its pagers resume if it hears nothing from us for 10 s.
-const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Timeout for reporting a failed snapshot to a server. It is short because that server may well be
 /// the cause of the failure.

@@ -9,9 +9,10 @@ use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Publication, Query, Replaces};
+use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{Kind, Status, control, limits};
 
-use super::{Session, TIMEOUT};
+use super::Session;
 use crate::cluster::immutable;
 use crate::handle::{Handle, is_immutable};
 use crate::layout::Located;
@@ -580,7 +581,8 @@ impl Cluster {
         let began = Instant::now();
         let mut deadline = began + timeout;
         loop {
-            let timeout = TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+            let timeout =
+                METADATA_REPLY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             match self.call_outside_pool(server, Kind::Await, &body, timeout) {
                 // The server is moving to another machine. Extend the deadline, so that the move
                 // doesn't count against its time.

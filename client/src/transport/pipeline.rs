@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::CallError;
 use mcomp_wire::control::Abandoned;
+use mcomp_wire::timeouts::SLOW_REPLICA_TIMEOUT;
 use mcomp_wire::{Kind, Status, limits};
 
 use crate::transport::pool::{OpenError, Pool, PooledConnection, REPLICA_TIMEOUT, Reopen};
@@ -47,17 +48,6 @@ const MAX_GRACE: Duration = Duration::from_secs(1);
 /// The lowest throughput that we expect from a replica when it receives a request and forwards it
 /// to the others. We use it to scale the timeout with the request's size.
 const MIN_BYTES_PER_SECOND: u64 = 512 << 10;
-/// The longer timeout for a replica that was too slow on our previous attempt, and for requests
-/// that are expected to be slow.
-///
-/// It exceeds the server's own timeout for an operation. With the short timeout, the clients of an
-/// overloaded block would abandon each replica just before it replies, and their retries would keep
-/// the block overloaded.
-///
-/// Replicas that haven't been slow keep the short timeout, even after many failures. One that has
-/// just restarted might lose every Paxos round against the block's busy home server, so waiting
-/// longer for it wouldn't help.
-pub(crate) const SLOW_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Sends a stream of requests to one server, with several in flight at a time.
 ///

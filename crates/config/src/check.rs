@@ -5,6 +5,8 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use mcomp_wire::timeouts::COMMAND_TIMEOUT;
+
 use crate::config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
     ServerEntry, SnapshotConfig, Spin,
@@ -28,8 +30,6 @@ const COUNT_MAX: i64 = 1_000_000;
 const BUFFER_BUDGET_BYTES_MIN: u64 = 1 << 20;
 
 const TIMEOUT: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(86_400);
-/// The default of [`ClientConfig::command_timeout`].
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 const EVERY: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(365 * 86_400);
 const SPIN: RangeInclusive<Duration> = Duration::from_micros(1)..=Duration::from_millis(1);

@@ -8,12 +8,13 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use mcomp_coherence::overlap;
+use mcomp_wire::timeouts::PIN_TIME_MAX;
 use parking_lot::{Condvar, Mutex};
 
 /// Returns how long a program can keep pages pinned. Recalls have to wait for pins, so this is
-/// shorter than the server's recall timeout, and well below the pager's lease period.
+/// well below the pager's lease period.
 pub(crate) fn pin_time(lease: Duration) -> Duration {
-    Duration::from_millis(1500).min(lease * 2 / 5)
+    PIN_TIME_MAX.min(lease * 2 / 5)
 }
 
 #[derive(Debug, Default)]

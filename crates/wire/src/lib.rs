@@ -24,7 +24,7 @@
 //! The crate also contains the few calculations on which all processes must agree: how addresses
 //! map to servers ([`Space`]), which bytes a strided request selects ([`Pattern`]), where replicas
 //! are stored ([`ReplicaPlacement`], [`zones`]), and which problems a server can report
-//! ([`Problem`], [`Remedy`]).
+//! ([`Problem`], [`Remedy`]). [`timeouts`] has the timeouts whose order matters across crates.
 //!
 //! # Rules
 //!
@@ -80,6 +80,7 @@ pub mod replica;
 mod request;
 mod space;
 mod status;
+pub mod timeouts;
 pub mod versions;
 pub mod zones;
 

@@ -14,6 +14,7 @@ use mcomp_net::{ReceivedFrame, begin_frame};
 use mcomp_shm::Progress;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::{BlockFence, RetryId};
+use mcomp_wire::timeouts::{FENCE_TIMEOUT, LATE_FENCE_TIMEOUT};
 use mcomp_wire::{Generation, HEADER_LEN, Header, Malformed, Request, Role, Status, flags, limits};
 
 use super::{ConnectionEnd, ServedConnection};
@@ -24,16 +25,9 @@ use crate::memory::{self, CheckItem, ConnectionMemory, DataError, RequestError};
 use crate::replica::{Replicas, Requester};
 use crate::session::reply_cache::{CachedReply, Lookup};
 
-/// How long a request waits for this server to apply the log entry that issued the request's
-/// allocation generation or fencing token.
-const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
 /// We split `FENCE_TIMEOUT` into this many steps, and check before each step whether the server's
 /// memory has moved to another process.
 const FENCE_WAIT_STEPS: u32 = 25;
-/// How much longer a request waits after `FENCE_TIMEOUT`, while we catch up with the Raft leader.
-/// This applies only to unreplicated memory, where no other server could answer. The two timeouts
-/// together stay below the clients' default timeout.
-const LATE_FENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long we try to catch up with the metadata log before we reject a write to leased memory.
 /// With replicas, a client waits only 500 ms before it tries another server.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);

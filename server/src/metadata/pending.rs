@@ -14,11 +14,12 @@ use std::sync::mpsc::SyncSender;
 
 use mcomp_meta::{CommandError, CommandKey};
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Query, QueryResult};
+use mcomp_wire::timeouts::LOG_TIMEOUT;
 use parking_lot::Mutex;
 
 use super::log_control::MAX_PAUSE;
 use crate::peers::backoff::interval_factor;
-use crate::session::deferred_reply::{DeferredReply, TIMEOUT};
+use crate::session::deferred_reply::DeferredReply;
 
 /// We resubmit a command that has no result after this long. In large clusters, the delay doubles
 /// with each attempt, up to a limit.
@@ -253,7 +254,7 @@ impl PendingRequests {
             .retain(|_, command| now_ms < command.requested_ms + KEEP_MS);
         self.queries
             .retain(|_, queries| now_ms < queries.requested_ms + KEEP_MS);
-        let timeout_ms = TIMEOUT.as_millis() as u64;
+        let timeout_ms = LOG_TIMEOUT.as_millis() as u64;
         let mut commands = Vec::new();
         for command in self.commands.values_mut() {
             // Dropping a target sends the timeout reply to its client.

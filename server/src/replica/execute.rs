@@ -10,6 +10,7 @@ use std::time::Instant;
 
 use mcomp_quorum::Replica;
 use mcomp_wire::replica::{BLOCK_LEN, RetryId};
+use mcomp_wire::timeouts::OP_TIMEOUT;
 use mcomp_wire::{
     AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Kind, Ranges,
     ReadReplicaReply, Request, Space, Status, StridedRange, emit_reply_item, limits,
@@ -20,7 +21,7 @@ use super::block_contents::{BlockContents, BlockOpReply, GENERATION, Op, Vectore
 use super::operations::{BlockOpResult, StartedOps};
 use super::retry_id::{Requester, retry_expired};
 use super::throttle::{Admitted, FEW};
-use super::{BlockOp, OP_TIMEOUT, Replicas};
+use super::{BlockOp, Replicas};
 use crate::memory::{self, CheckItem, RequestError};
 
 /// Maximum number of blocks whose operations we run concurrently for one request. This is as many

@@ -21,6 +21,7 @@ use mcomp_quorum::Replica;
 use mcomp_shm::mutant;
 use mcomp_wire::Status;
 use mcomp_wire::replica::{BlockMessage, DIGEST_BLOCKS, Envelope, ReplicaMessage};
+use mcomp_wire::timeouts::EARLY_SYNC_TIMEOUT;
 use parking_lot::{Condvar, Mutex};
 
 use super::operations::BlockOpResult;
@@ -31,8 +32,6 @@ use crate::memory::RequestError;
 /// of blocks. If they don't arrive, we fall back to reading the blocks.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(15);
 const RANGE_TIMEOUT: Duration = Duration::from_micros(20);
-/// Time limit for catching up before a snapshot cut. Whatever remains is done during the cut.
-const EARLY_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for reading one range of blocks while catching up before a snapshot cut.
 const EARLY_RANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often we check whether the operations in progress have finished.

@@ -16,15 +16,13 @@ use std::time::Duration;
 
 use mcomp_meta::CommandError;
 use mcomp_net::{FrameEncoder, RejectionCause, Stream, WriteProgress, begin_frame, error_frame};
+use mcomp_wire::timeouts::LOG_TIMEOUT;
 use mcomp_wire::{Header, Status, control};
 use parking_lot::{Condvar, Mutex};
 use serde::Serialize;
 
 use crate::counters::LiveCounters;
 use crate::memory::RequestError;
-
-/// How long a request waits for a result from the metadata log.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The error reply that we send if a deferred request's result doesn't arrive in time.
 #[derive(Clone, Copy, Debug)]
@@ -40,7 +38,7 @@ pub(crate) struct TimeoutReply {
 pub(crate) const METADATA_TIMEOUT: TimeoutReply = TimeoutReply {
     status: Status::Unavailable,
     message: "no reply yet: a majority of the servers must agree, and may be down",
-    timeout: TIMEOUT,
+    timeout: LOG_TIMEOUT,
 };
 
 /// The fallback reply to a replicated write. There is no timeout here, because the write has its

@@ -15,7 +15,7 @@ fn root() -> PathBuf {
 /// The crates of this workspace that each crate may import.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
     ("crates/wire", &[]),
-    ("crates/config", &[]),
+    ("crates/config", &["wire"]),
     ("crates/mutant", &[]),
     ("crates/meta", &["mutant", "wire"]),
     ("crates/quorum", &["mutant"]),
@@ -177,7 +177,7 @@ fn only_shared_memory_needs_unsafe_code() {
 const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
-        "versions | lineage members printable | remedy kind limits space status | \
+        "timeouts versions | lineage members printable | remedy kind limits space status | \
          header placement problem request | codec mismatch | chunk corrections meta moves replica zones | \
          mapping recover | control | changes",
     ),

@@ -21,6 +21,7 @@ use mcomp_net::{Connection, Credentials, Dialer, PeerAddress, Timeouts, in_effec
 use mcomp_wire::control::{Hello, features};
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
 use mcomp_wire::recover::{Contents, LogReport, RecoverStep, newest_memory, process_of};
+use mcomp_wire::timeouts::RECOVER_REPLY_TIMEOUT;
 use mcomp_wire::{Kind, Role};
 use serde_json::json;
 
@@ -30,8 +31,6 @@ use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::output;
 
-/// Timeout for a recovery step that writes to disk, and for electing a leader in the new log.
-const STEP_TIMEOUT: Duration = Duration::from_secs(35);
 /// How long we wait for processes that are no longer servers to receive the new log. The leader
 /// doesn't wait for them either.
 const FORMER_TIMEOUT: Duration = Duration::from_secs(3);
@@ -168,7 +167,7 @@ impl Process {
         let QueryResult::Members(list) = connection.call(Kind::Query, &Query::LocalMembers)? else {
             anyhow::bail!("its reply is not a list of servers");
         };
-        connection.set_request_timeout(STEP_TIMEOUT)?;
+        connection.set_request_timeout(RECOVER_REPLY_TIMEOUT)?;
         Ok(Process {
             connection,
             report,
@@ -326,7 +325,7 @@ fn await_processes(
 ) -> Result<(), CliError> {
     let (servers, others): (Vec<&LogReport>, Vec<_>) =
         left.iter().partition(|report| is_server(report));
-    let deadline = Instant::now() + STEP_TIMEOUT;
+    let deadline = Instant::now() + RECOVER_REPLY_TIMEOUT;
     for report in servers {
         if !follows_by(config, report, true, deadline) {
             return Err(unavailable(format!(

@@ -20,6 +20,7 @@ use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{
     MappingInfo, MappingReport, MappingSpec, MappingsReport, Mode, PagerReport, PagerState, ToPager,
 };
+use mcomp_wire::timeouts::RECALL_TIMEOUT;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
 use crate::areas::{self, AREA_BLOCKS};
@@ -36,9 +37,6 @@ mod link;
 pub use leases::LeaseRules;
 pub use link::{LinkError, PagerLink};
 
-/// How long the server waits for recalled blocks if no pager makes any progress. This is shorter
-/// than the clients' request timeout, so that they receive our error.
-const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
 /// How many 1 MiB areas we recall at a time when collecting dirty blocks for a snapshot.
 const CUT_AREAS: usize = 4;
 /// The number of writable blocks (4 MiB) that a pager can keep until a snapshot cut begins. Writers

@@ -24,12 +24,11 @@ use mcomp_wire::mapping::{
     self, Attach, Attached, Fetch, MappingInfo, Message, Mode, PagerState, ToHome, ToPager,
     Transfer,
 };
+use mcomp_wire::timeouts::RECALL_TIMEOUT;
 use mcomp_wire::{BLOCK_SIZE, Status, control};
 
 use super::leases::LEASE_TICKS;
-use super::{
-    Directory, DirectoryState, EXPELLED_TOKEN, RECALL_TIMEOUT, RemoteMapping, RemotePager,
-};
+use super::{Directory, DirectoryState, EXPELLED_TOKEN, RemoteMapping, RemotePager};
 use crate::areas::areas_of;
 use crate::error::Rejection;
 use crate::event::{self, Waker};

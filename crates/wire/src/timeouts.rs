@@ -1,0 +1,85 @@
+//! The timeouts whose order matters across crates. An assertion states each order and its reason.
+//!
+//! The usual rule is that a server gives up before its client does. The client then receives an
+//! error that says what happened, instead of timing out with an unknown outcome.
+
+use std::time::Duration;
+
+/// How long the `mcomp` command waits for a reply, unless `client.timeout` is set. Programs wait
+/// longer by default.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a server lets a request wait for a result from the metadata log.
+pub const LOG_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a client waits for one server's reply to a metadata request, before it tries the next.
+pub const METADATA_REPLY_TIMEOUT: Duration = Duration::from_millis(2500);
+// A server that can't reach the leader must have time to say so.
+const _: () = assert!(is_shorter(LOG_TIMEOUT, METADATA_REPLY_TIMEOUT));
+
+/// How long a request waits for its server to apply the log entry that issued the request's
+/// allocation generation or fencing token.
+pub const FENCE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much longer that request waits while the server catches up with the Raft leader. This
+/// applies only to unreplicated memory, where no other server could answer.
+pub const LATE_FENCE_TIMEOUT: Duration = Duration::from_secs(3);
+// The client must learn that its request had no effect.
+const _: () = assert!(is_shorter(
+    FENCE_TIMEOUT.saturating_add(LATE_FENCE_TIMEOUT),
+    COMMAND_TIMEOUT
+));
+
+/// The longest that a program can keep pages pinned.
+pub const PIN_TIME_MAX: Duration = Duration::from_millis(1500);
+/// How long a server waits for recalled blocks if no pager makes any progress.
+pub const RECALL_TIMEOUT: Duration = Duration::from_secs(2);
+// A recall has to wait for pins, and a pin alone must not make it fail.
+const _: () = assert!(is_shorter(PIN_TIME_MAX, RECALL_TIMEOUT));
+// The client must receive the error that names the pager.
+const _: () = assert!(is_shorter(RECALL_TIMEOUT, COMMAND_TIMEOUT));
+
+/// How long a server works on an operation on replicated memory before giving up. The client can
+/// then retry at another replica.
+pub const OP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How long a client waits for a replica that was too slow on the previous attempt, and for
+/// requests that are expected to be slow.
+///
+/// Replicas that haven't been slow keep a short timeout, even after many failures. One that has
+/// just restarted might lose every Paxos round against the block's busy home server, so waiting
+/// longer for it wouldn't help.
+pub const SLOW_REPLICA_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a stopping server waits for running requests on replicated memory to finish.
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
+// Otherwise the clients of an overloaded block would abandon each replica just before it replies,
+// and their retries would keep the block overloaded.
+const _: () = assert!(is_shorter(OP_TIMEOUT, SLOW_REPLICA_TIMEOUT));
+// A clean stop must not cut an operation short.
+const _: () = assert!(is_shorter(OP_TIMEOUT, DRAIN_TIMEOUT));
+
+/// How often the snapshot master renews its drain request while servers are fetching dirty blocks
+/// from their pagers.
+pub const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
+/// How long a server waits for the master's next message after the drain or prepare step, if
+/// programs that map the memory are blocked in the meantime.
+pub const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
+// A server that has drained must not let its pagers resume while the others are still draining.
+const _: () = assert!(is_shorter(DRAIN_INTERVAL, SWITCH_TIMEOUT));
+
+/// A replica's time limit for catching up before a cut. Whatever remains is done during the cut.
+pub const EARLY_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long the snapshot master lets a server prepare for a cut.
+pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
+// Catching up is part of preparing.
+const _: () = assert!(is_shorter(EARLY_SYNC_TIMEOUT, PREPARE_TIMEOUT));
+
+/// A server's timeout for one step of `mcomp member recover`, which might have to apply a whole log
+/// and persist the resulting state.
+pub const RECOVER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long that command waits for a step that writes to disk, and for a leader of the new log.
+pub const RECOVER_REPLY_TIMEOUT: Duration = Duration::from_secs(35);
+// The operator must see the server's own error.
+const _: () = assert!(is_shorter(RECOVER_TIMEOUT, RECOVER_REPLY_TIMEOUT));
+
+/// `Duration`'s own comparison isn't available in constants.
+const fn is_shorter(first: Duration, second: Duration) -> bool {
+    first.as_nanos() < second.as_nanos()
+}

@@ -12,10 +12,9 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use mcomp_net::bundle::MAX_BYTES;
-use mcomp_net::own_user;
-use rustix::fs::{AtFlags, Mode, OFlags, openat, renameat, unlinkat};
+use mcomp_net::{AtomicFile, own_user};
+use rustix::fs::{Mode, OFlags, openat};
 use rustix::io::Errno;
-use uuid::Uuid;
 
 use crate::exit::{CliError, Exit};
 
@@ -182,28 +181,16 @@ impl KeyFolder {
         text: &str,
         access: Access,
     ) -> Result<PathBuf, CliError> {
-        let temporary = format!(".{}.part", Uuid::new_v4().simple());
         let write = || {
-            let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-            let mut file = File::from(openat(
-                &self.folder,
-                &temporary,
-                flags,
-                Mode::RUSR | Mode::WUSR,
-            )?);
+            let new = AtomicFile::create_in(&self.folder, name.as_ref(), 0o600)?;
+            let mut file = new.file();
             file.write_all(text.as_bytes())?;
-            fchown(&file, None, access.group)?;
+            fchown(file, None, access.group)?;
             file.set_permissions(Permissions::from_mode(access.mode))?;
-            file.sync_all()?;
-            renameat(&self.folder, &temporary, &self.folder, name)?;
-            self.folder.sync_all()
+            new.commit()
         };
         let path = self.path.join(name);
-        if let Err(error) = write() {
-            // Ignore errors, because we may have failed before creating the temporary file.
-            let _ = unlinkat(&self.folder, &temporary, AtFlags::empty());
-            return Err(failed("write", &path)(error));
-        }
+        write().map_err(failed("write", &path))?;
         Ok(path)
     }
 }

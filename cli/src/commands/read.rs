@@ -76,10 +76,10 @@ fn to_file(globals: &Globals, range: &ReadRange, path: &Path) -> anyhow::Result<
     let failed = |verb: &str, error: std::io::Error| {
         CliError::io(format!("{verb} {}", path.display()), &error)
     };
-    let mut file = Replacement::create(path).map_err(|error| failed("create", error))?;
+    let file = Replacement::create(path).map_err(|error| failed("create", error))?;
     let format = range.format.unwrap_or(Format::Raw);
     let mut bar = progress::bar("reading", globals);
-    let copied = stream(range, format, false, &mut file, |done| {
+    let copied = stream(range, format, false, &mut file.file(), |done| {
         bar(done, range.place.len)
     });
     copied.with_context(|| format!("reading to {}", path.display()))?;

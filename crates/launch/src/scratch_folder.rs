@@ -15,7 +15,7 @@
 //! and the node daemons write the folder again.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
-use std::io;
+use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::thread;
@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::{SCRATCH_DIGITS, SCRATCH_PREFIX, is_scratch_name};
 use mcomp_net::auth::{Key, Keyring};
-use mcomp_net::own_user;
+use mcomp_net::{AtomicFile, own_user};
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
 use rustix::process::{FlockType, Signal, fcntl_getlk, kill_process};
 
@@ -304,9 +304,9 @@ impl Presence {
         }
         if !self.folder.config().exists() {
             // Programs take no lock, so they must never see a partial file.
-            let partial = self.folder.config().with_extension("tmp");
-            fs::write(&partial, config)?;
-            fs::rename(partial, self.folder.config())?;
+            let new = AtomicFile::create_as_sole_writer(&self.folder.config(), "tmp", 0o666)?;
+            new.file().write_all(config.as_bytes())?;
+            new.commit()?;
         }
         Ok(())
     }

@@ -17,8 +17,8 @@
 //! 5. The client sends requests through its [`Connection`]. Both sides parse frames with a
 //!    [`ReceiveBuffer`] and build them with a [`FrameEncoder`].
 //!
-//! The crate also reads secret files and [`bundle`]s, and contains a minimal [`http`] server for
-//! metrics.
+//! The crate also reads secret files and [`bundle`]s, replaces files safely ([`AtomicFile`]), and
+//! contains a minimal [`http`] server for metrics.
 //!
 //! # Guarantees
 //!
@@ -46,6 +46,7 @@
 //!   remembers the secret that the process has validated.
 
 mod accept;
+mod atomic_file;
 pub mod auth;
 pub mod bundle;
 mod call_error;
@@ -81,6 +82,7 @@ pub use accept::listener::{
 pub use accept::rejections::{Rejection, RejectionCause, RejectionCounters};
 pub use accept::waiting_room::Accepted;
 pub use accept::watchdog::{Phase, Watch, Watchdog, WatchdogLimits};
+pub use atomic_file::AtomicFile;
 pub use call_error::CallError;
 pub use cancel::{Cancellation, Cancelled, HelperThreads};
 pub use clock::boot_time;

@@ -7,7 +7,7 @@
 
 use std::any::Any;
 use std::cell::Cell;
-use std::fs::{DirBuilder, File};
+use std::fs::DirBuilder;
 use std::io;
 use std::ops::Deref;
 use std::os::unix::fs::DirBuilderExt;
@@ -17,6 +17,7 @@ use std::path::{Path, PathBuf};
 use mcomp_consensus::wal::decode_records;
 use mcomp_consensus::{Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
 use mcomp_meta::CorruptState;
+use mcomp_net::AtomicFile;
 use mcomp_net::private::open_own;
 use mcomp_wire::control;
 use mcomp_wire::versions::Formats;
@@ -98,17 +99,17 @@ impl LogStore {
             Ok(file) => file.len() == 0,
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
-        let unfinished = path.with_extension("new");
         let folder_error = |source| MetadataError::Folder {
             path: path.to_owned(),
             source,
         };
-        let file = if is_new {
-            open_own(&unfinished, OFlags::TRUNC)
-        } else {
-            open_own(path, OFlags::empty())
+        let new = is_new.then(|| AtomicFile::create_as_sole_writer(path, "new", 0o600));
+        let new = new.transpose().map_err(folder_error)?;
+        let file = match &new {
+            Some(new) => new.file().try_clone(),
+            None => open_own(path, OFlags::empty()).map_err(io::Error::from),
         };
-        let file = file.map_err(|error| folder_error(error.into()))?;
+        let file = file.map_err(folder_error)?;
         let backend = FileBackend::new(file).map_err(|error| failed(path, error.into()))?;
         let create = || {
             Ok(Database::builder()
@@ -136,10 +137,8 @@ impl LogStore {
         catch_panic(|| store.begin())
             .map_err(|error| failed(path, error))?
             .map_err(corrupt)?;
-        if is_new {
-            let renamed =
-                std::fs::rename(&unfinished, path).and_then(|()| File::open(folder)?.sync_all());
-            renamed.map_err(folder_error)?;
+        if let Some(new) = new {
+            new.commit().map_err(folder_error)?;
         }
         let recovered = catch_panic(|| store.read())
             .map_err(|error| failed(path, error))?

@@ -1,7 +1,6 @@
 //! Reads and writes the file that stores the cluster's secret keys. We refuse to read a file that
 //! other users can access, and create new files with mode 0600.
 
-use std::fs::File;
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::path::{Path, PathBuf};
 use rustix::fs::{Mode, OFlags};
 
 use super::keyring::{BadSecret, Keyring, SecretProblem};
+use crate::AtomicFile;
 use crate::bundle::{self, Part};
 use crate::private::{self, UnsafeFile};
 
@@ -160,44 +160,21 @@ impl Keyring {
             return Err(unwritable(io::Error::other(reason)));
         }
         let target = path.canonicalize().unwrap_or_else(|_| path.to_owned());
-        let mut beside = target.as_os_str().to_owned();
-        // Give the temporary file a random name. The PID wouldn't be unique across containers.
-        let random = getrandom::u64().map_err(|error| unwritable(io::Error::other(error)))?;
-        beside.push(format!(".{random:016x}.tmp"));
-        let beside = PathBuf::from(beside);
-        let flags =
-            OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let opened = rustix::fs::open(&beside, flags, Mode::RUSR | Mode::WUSR);
-        let mut file = File::from(opened.map_err(|errno| unwritable(errno.into()))?);
-        let text: String = head.lines().map(|line| format!("# {line}\n")).collect();
-        let mut write_and_publish = || -> io::Result<()> {
+        let head: String = head.lines().map(|line| format!("# {line}\n")).collect();
+        let write = || {
+            let new = AtomicFile::create(&target, 0o600)?;
             if replace {
-                private::inherit_access(&file, path)?;
+                private::inherit_access(new.file(), path)?;
             }
-            file.write_all(format!("{text}{}", self.to_text()).as_bytes())?;
-            file.sync_all()?;
+            new.file().write_all((head + &self.to_text()).as_bytes())?;
             if replace {
-                return std::fs::rename(&beside, &target);
+                new.commit()
+            } else {
+                new.commit_new()
             }
-            // Publish the file with a hard link. Unlike a rename, this fails if another process has
-            // created the file in the meantime.
-            std::fs::hard_link(&beside, path)?;
-            std::fs::remove_file(&beside)
         };
-        if let Err(error) = write_and_publish() {
-            let _ = std::fs::remove_file(&beside);
-            return Err(unwritable(error));
-        }
-        sync_folder_of(&target).map_err(unwritable)
+        write().map_err(unwritable)
     }
-}
-
-/// Syncs the directory that contains `path`, so that the file's new name survives a power failure.
-fn sync_folder_of(path: &Path) -> io::Result<()> {
-    let folder = path
-        .parent()
-        .filter(|folder| !folder.as_os_str().is_empty());
-    File::open(folder.unwrap_or(Path::new(".")))?.sync_all()
 }
 
 fn secret_error(path: &Path, error: UnsafeFile) -> SecretError {
@@ -280,14 +257,6 @@ mod tests {
             .unwrap_err();
         assert!(error.to_string().contains("it is a bundle"), "{error}");
         assert_eq!(std::fs::read_to_string(&path).unwrap(), bundle);
-    }
-
-    /// A path without a folder means the working folder, which is synced as well.
-    #[test]
-    fn a_name_without_a_folder_syncs_the_working_folder() {
-        sync_folder_of(Path::new("mcomp.secret")).unwrap();
-        let missing = sync_folder_of(&folder().path().join("missing/mcomp.secret")).unwrap_err();
-        assert_eq!(missing.kind(), io::ErrorKind::NotFound);
     }
 
     #[test]

@@ -25,8 +25,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{
-    AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, PinnedPages, Place,
-    ask_seeds,
+    AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, Pattern,
+    PinnedPages, Place, ask_seeds,
 };
 use mcomp_config::{Config, HostPort, Search, parse_seeds};
 
@@ -280,9 +280,14 @@ unsafe extern "C" fn mcomp_accumulate(
         let element = constant(element, ElementType::from_wire, "element")?;
         let offsets = buffer(offsets, count, "offsets")?;
         let data = buffer(data, count.saturating_mul(len), "data")?;
+        if len == 0 {
+            return Ok(());
+        }
+        let run = Pattern::new(len as u64, &[])?;
         // SAFETY: the caller guarantees that both buffers are readable during this call. If they
         // lie in mapped cluster memory, the client reads them before the servers can modify them.
-        unsafe { cluster.accumulate_runs(op, element, offsets.as_ref(), len, data.as_ref()) }
+        let (offsets, data) = unsafe { (offsets.as_ref(), data.as_ref()) };
+        cluster.accumulate_strided(op, element, offsets, &run, data.into())
     })
 }
 

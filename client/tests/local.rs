@@ -80,11 +80,9 @@ fn reads_on_this_machine_send_no_requests() {
             "{addr} {len}"
         );
     }
-    let (mut head, mut tail) = ([0; 16], [0; 100]);
-    cluster
-        .read_vectored(&mut [(8, &mut head), (K - 50, &mut tail)])
-        .unwrap();
-    assert!(head == bytes[8..24] && tail == bytes[K as usize - 50..][..100]);
+    let mut rows = [0; 200];
+    cluster.gather(&[8, K - 50], 100, &mut rows).unwrap();
+    assert!(rows[..100] == bytes[8..108] && rows[100..] == bytes[K as usize - 50..][..100]);
     assert_eq!(
         (executed(&cluster, "read"), executed(&cluster, "readv")),
         (0, 0)

@@ -490,7 +490,7 @@ fn buffers_of_calls_may_be_mapped() {
     let other = 16 * BLOCK;
     let writes: [&WriteCall<'_>; 5] = [
         &|data| cluster.write_at(other, data).unwrap(),
-        &|data| cluster.write_vectored(&[(other, data)]).unwrap(),
+        &|data| cluster.scatter(&[other], LEN, data).unwrap(),
         &|data| {
             let mut batch = cluster.batch();
             batch.write(other, data);
@@ -518,7 +518,7 @@ fn buffers_of_calls_may_be_mapped() {
 
     let reads: [&ReadCall<'_>; 3] = [
         &|buffer| cluster.read_at(other, buffer).unwrap(),
-        &|buffer| cluster.read_vectored(&mut [(other, buffer)]).unwrap(),
+        &|buffer| cluster.gather(&[other], LEN, buffer).unwrap(),
         &|buffer| {
             let mut batch = cluster.batch();
             batch.read_into(other, buffer);

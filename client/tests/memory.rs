@@ -105,30 +105,19 @@ pub(crate) fn apply(cluster: &Cluster, model: &mut [u8], op: &Op, seed: u64) {
     }
 }
 
+/// Scatters to the ranges and gathers them again, all cut to the length of the shortest.
 fn vectors(cluster: &Cluster, model: &mut [u8], list: &[(u64, u64)], seed: u64) {
-    let data: Vec<_> = list
-        .iter()
-        .zip(seed..)
-        .map(|(&(_, len), seed)| pattern(len as usize, seed))
-        .collect();
-    let writes: Vec<_> = list
-        .iter()
-        .zip(&data)
-        .map(|((addr, _), data)| (*addr, data.as_slice()))
-        .collect();
-    cluster.write_vectored(&writes).unwrap();
-    for (addr, data) in writes {
-        model[span(addr, data.len() as u64)].copy_from_slice(data);
+    let (offsets, lens): (Vec<u64>, Vec<u64>) = list.iter().copied().unzip();
+    let len = lens.into_iter().min().unwrap_or(0);
+    let mut data = pattern(offsets.len() * len as usize, seed);
+    cluster.scatter(&offsets, len as usize, &data).unwrap();
+    for (index, addr) in (0..).zip(&offsets) {
+        model[span(*addr, len)].copy_from_slice(&data[span(index * len, len)]);
     }
-    let mut buffers: Vec<_> = list.iter().map(|&(_, len)| vec![0; len as usize]).collect();
-    let mut reads: Vec<_> = list
-        .iter()
-        .zip(&mut buffers)
-        .map(|((addr, _), b)| (*addr, b.as_mut_slice()))
-        .collect();
-    cluster.read_vectored(&mut reads).unwrap();
-    for (addr, buffer) in reads {
-        assert_eq!(*buffer, model[span(addr, buffer.len() as u64)]);
+    data.fill(0);
+    cluster.gather(&offsets, len as usize, &mut data).unwrap();
+    for (index, addr) in (0..).zip(&offsets) {
+        assert_eq!(data[span(index * len, len)], model[span(*addr, len)]);
     }
 }
 

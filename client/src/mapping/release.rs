@@ -145,11 +145,7 @@ impl ReleaseMapping {
         if ranges.is_empty() {
             return Ok(0);
         }
-        let writes: Vec<_> = ranges
-            .iter()
-            .map(|range| (addr + range.start as u64, &local[range.clone()]))
-            .collect();
-        self.cluster.write_vectored(&writes)?;
+        self.cluster.write_ranges(addr, local, &ranges)?;
         let twin = &mut self.twin[step];
         for range in &ranges {
             twin[range.clone()].copy_from_slice(&local[range.clone()]);

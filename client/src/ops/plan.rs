@@ -21,12 +21,12 @@ use crate::{Cluster, Error};
 /// is reserved for the fields around them.
 const MAX_CONTENTS: usize = limits::MAX_BODY - Ranges::MAX_HEAD_LEN - 256;
 
-/// What a call does with its ranges. The sources are indexed by [`Part::buffer`].
+/// What a call does with its ranges.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Action<'a> {
     Read,
-    Write(&'a [Source<'a>]),
-    Accumulate(Accumulation, &'a [Source<'a>]),
+    Write(Source<'a>),
+    Accumulate(Accumulation, Source<'a>),
 }
 
 /// The bounds-checked ranges of one call, grouped by server.
@@ -46,15 +46,13 @@ pub(crate) struct TransferPlan<'a> {
 }
 
 /// A range that lies on one server and fits into one request, together with the location of its
-/// bytes in the caller's buffers. `addr`, `len` and `skip` are the fields of a [`StridedRange`]
+/// bytes in the caller's buffer. `addr`, `len` and `skip` are the fields of a [`StridedRange`]
 /// with the plan's pattern.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
     addr: u64,
     len: u64,
     skip: u64,
-    /// Which of the caller's buffers holds the bytes.
-    pub(crate) buffer: usize,
     /// The offset of the bytes within the caller's buffer.
     at: u64,
 }
@@ -82,10 +80,10 @@ impl<'a> Action<'a> {
         }
     }
 
-    fn sources(self) -> &'a [Source<'a>] {
+    fn source(self) -> Option<Source<'a>> {
         match self {
-            Action::Read => &[],
-            Action::Write(sources) | Action::Accumulate(_, sources) => sources,
+            Action::Read => None,
+            Action::Write(source) | Action::Accumulate(_, source) => Some(source),
         }
     }
 }
@@ -131,33 +129,19 @@ impl<'a> TransferPlan<'a> {
         }
         cluster.reconnect_epoch()?;
         for (index, start) in (0..).zip(starts) {
-            self.add(cluster, *start, len, 0, index * len)?;
+            self.add(cluster, *start, len, index * len)?;
         }
         Ok(())
     }
 
-    /// Adds ranges given as `(address, length)` pairs. Each range has its own buffer.
-    pub(crate) fn add_buffers(
-        &mut self,
-        cluster: &Cluster,
-        ranges: impl Iterator<Item = (u64, usize)>,
-    ) -> Result<(), Error> {
-        cluster.reconnect_epoch()?;
-        for (buffer, (addr, len)) in ranges.enumerate() {
-            self.add(cluster, addr, len as u64, buffer, 0)?;
-        }
-        Ok(())
-    }
-
-    /// Checks one range, whose bytes are at offset `at` of a buffer, and divides it among the
+    /// Checks one range, whose bytes are at offset `at` of the buffer, and divides it among the
     /// servers. If `cluster` is a handle to an allocation, `start` is relative to that allocation.
     #[inline]
-    fn add(
+    pub(crate) fn add(
         &mut self,
         cluster: &Cluster,
         start: u64,
         len: u64,
-        buffer: usize,
         at: u64,
     ) -> Result<(), Error> {
         let mut rest = StridedRange {
@@ -178,8 +162,8 @@ impl<'a> TransferPlan<'a> {
                 share.addr = extent.addr + (share.addr - extent_start);
                 while share.len > 0 {
                     let part_at = at + share.skip;
-                    let range = share.split_off(self.part_len(share, buffer, part_at));
-                    self.push(extent.server, Part::new(range, buffer, part_at));
+                    let range = share.split_off(self.part_len(share, part_at));
+                    self.push(extent.server, Part::new(range, part_at));
                 }
             }
             extent_start = extent_end;
@@ -191,12 +175,12 @@ impl<'a> TransferPlan<'a> {
     /// broadcast from a small buffer, we only send that buffer, so the result can be much more than
     /// a request's payload.
     #[inline]
-    fn part_len(&self, range: StridedRange<'_>, buffer: usize, at: u64) -> u64 {
+    fn part_len(&self, range: StridedRange<'_>, at: u64) -> u64 {
         if range.span() <= BLOCK_SIZE {
             return range.len;
         }
         let max_blocks = self.max_blocks.unwrap_or(u64::MAX);
-        if let Some(source) = self.action.sources().get(buffer)
+        if let Some(source) = self.action.source()
             && (source.buffer().len() as u64) < source.len()
         {
             let mut len = range.prefix_len(limits::MAX_SPAN, max_blocks);
@@ -264,7 +248,7 @@ impl<'a> TransferPlan<'a> {
             for part in &self.parts[server] {
                 for range in self.range_of(part).per_block(BLOCK_SIZE) {
                     let at = part.at + (range.skip - part.skip);
-                    pieces.push(Part::new(range, part.buffer, at));
+                    pieces.push(Part::new(range, at));
                 }
             }
             pieces.sort_by_key(Part::block);
@@ -341,12 +325,11 @@ impl<'a> TransferPlan<'a> {
 
 impl Part {
     #[inline]
-    fn new(range: StridedRange<'_>, buffer: usize, at: u64) -> Part {
+    fn new(range: StridedRange<'_>, at: u64) -> Part {
         Part {
             addr: range.addr,
             len: range.len,
             skip: range.skip,
-            buffer,
             at,
         }
     }
@@ -365,7 +348,7 @@ impl Part {
     /// both in memory and in the caller's buffer, and the result must fit into one request.
     fn can_merge(&self, next: Part) -> bool {
         let follows_in_memory = self.addr + self.len == next.addr;
-        let follows_in_buffer = self.buffer == next.buffer && self.at + self.len == next.at;
+        let follows_in_buffer = self.at + self.len == next.at;
         // A nonzero `skip` means that `next` is the remainder of a range that we have just split on
         // purpose, so we must not merge it back.
         next.skip == 0 && follows_in_memory && follows_in_buffer && self.len + next.len <= MAX_PART
@@ -382,13 +365,12 @@ impl Frame<'_> {
         let ranges = self.parts.iter().map(|part| self.plan.range_of(part));
         let broadcast = self.broadcast_source();
         Ranges::emit_strided(ranges, broadcast, &mut body);
-        let sources = self.plan.action.sources();
-        if broadcast.is_none() && !sources.is_empty() {
+        if broadcast.is_none()
+            && let Some(source) = self.plan.action.source()
+        {
             body.reserve(self.total as usize);
             for part in self.parts {
-                sources[part.buffer]
-                    .slice(part.at, part.len)
-                    .append_to(&mut body);
+                source.slice(part.at, part.len).append_to(&mut body);
             }
         }
         body
@@ -397,9 +379,7 @@ impl Frame<'_> {
     /// Returns this frame's data as a single broadcast source, if the source's buffer is smaller
     /// than the expanded data. We then send the buffer and let the server expand it.
     fn broadcast_source(&self) -> Option<Source<'_>> {
-        let [source] = self.plan.action.sources() else {
-            return None;
-        };
+        let source = self.plan.action.source()?;
         let data = source.concat(self.parts.iter().map(|part| (part.at, part.len)))?;
         ((data.buffer().len() as u64) < data.len()).then_some(data)
     }

@@ -103,8 +103,7 @@ impl Cluster {
         counters.check_mutable()?;
         let counter = counters.locate_atomic(signal.addr, 8)?;
         let label = counters.pool(counter.server).label();
-        let sources = [data];
-        let mut plan = cluster.new_plan(Action::Write(&sources), pattern);
+        let mut plan = cluster.new_plan(Action::Write(data), pattern);
         plan.add_equal_ranges(&cluster, starts, len, data.len())?;
         if cluster.shares_frames_with(&counters)
             && let [(server, frames)] = &plan.shares()[..]

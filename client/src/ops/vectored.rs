@@ -12,6 +12,8 @@
 //! (see [`crate::transport::scattered`]). The ranges are then sorted by block, so that each round
 //! touches few blocks. Accesses to the same block keep their order.
 
+use std::ops::Range;
+
 use mcomp_pager::{is_mapped_read_only, mapped_address};
 use mcomp_wire::{Kind, Pattern, Source};
 
@@ -105,33 +107,20 @@ impl Cluster {
         self.write_equal_ranges(starts, pattern, pattern.selected_len(), data)
     }
 
-    /// Reads many ranges in one call. Each entry of `ranges` is a start address and the buffer to
-    /// fill from there.
-    ///
-    /// The call as a whole is not atomic: another program can write between the reads of two
-    /// ranges.
-    ///
-    /// ```no_run
-    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
-    /// let (mut head, mut tail) = ([0; 16], [0; 16]);
-    /// cluster.read_vectored(&mut [(0, &mut head), (4096, &mut tail)])?;
-    /// # Ok(()) }
-    /// ```
-    pub fn read_vectored(&self, ranges: &mut [(u64, &mut [u8])]) -> Result<(), Error> {
-        let mut plan = self.new_plan(Action::Read, &Pattern::CONTIGUOUS);
-        plan.add_buffers(
-            self,
-            ranges.iter().map(|(addr, buffer)| (*addr, buffer.len())),
-        )?;
-        self.read_planned(plan, ranges)
-    }
-
-    /// Writes many ranges in one call. Each entry of `ranges` is a start address and the bytes to
-    /// write there. If ranges overlap, the last one wins.
-    pub fn write_vectored(&self, ranges: &[(u64, &[u8])]) -> Result<(), Error> {
-        let sources: Vec<Source<'_>> = ranges.iter().map(|(_, data)| (*data).into()).collect();
-        let mut plan = self.new_plan(Action::Write(&sources), &Pattern::CONTIGUOUS);
-        plan.add_buffers(self, ranges.iter().map(|(addr, data)| (*addr, data.len())))?;
+    /// Like [`Cluster::write_at`], but only writes the given `ranges` of `data`, each at its offset
+    /// from `addr`.
+    pub(crate) fn write_ranges(
+        &self,
+        addr: u64,
+        data: &[u8],
+        ranges: &[Range<usize>],
+    ) -> Result<(), Error> {
+        self.reconnect_epoch()?;
+        let mut plan = self.new_plan(Action::Write(data.into()), &Pattern::CONTIGUOUS);
+        for range in ranges {
+            let at = range.start as u64;
+            plan.add(self, addr + at, range.len() as u64, at)?;
+        }
         self.write_planned(plan)
     }
 
@@ -155,13 +144,13 @@ impl Cluster {
         let mut plan = self.new_plan(Action::Read, pattern);
         plan.add_equal_ranges(self, starts, len, into.len() as u64)?;
         if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
-            return self.read_planned(plan, &mut [(0, into)]);
+            return self.read_planned(plan, into);
         }
         if is_mapped_read_only(into.as_ptr()) {
             return Err(Error::read_only_buffer());
         }
         let mut copy = zeros(into.len() as u64)?;
-        self.read_planned(plan, &mut [(0, &mut copy)])?;
+        self.read_planned(plan, &mut copy)?;
         into.copy_from_slice(&copy);
         Ok(())
     }
@@ -174,26 +163,20 @@ impl Cluster {
         data: Source<'_>,
     ) -> Result<(), Error> {
         let mut copy = Vec::new();
-        let sources = [unmapped(data, &mut copy)];
-        let mut plan = self.new_plan(Action::Write(&sources), pattern);
+        let source = unmapped(data, &mut copy);
+        let mut plan = self.new_plan(Action::Write(source), pattern);
         plan.add_equal_ranges(self, starts, len, data.len())?;
         self.write_planned(plan)
     }
 
-    fn read_planned(
-        &self,
-        mut plan: TransferPlan<'_>,
-        buffers: &mut [(u64, &mut [u8])],
-    ) -> Result<(), Error> {
+    fn read_planned(&self, mut plan: TransferPlan<'_>, into: &mut [u8]) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         let read = self
-            .read_from_segments(&mut plan, buffers)
-            .and_then(|()| self.send_planned(plan, |shares| self.read_frames(shares, buffers)))
+            .read_from_segments(&mut plan, into)
+            .and_then(|()| self.send_planned(plan, |shares| self.read_frames(shares, into)))
             .and_then(|()| self.check_epoch(reconnect_epoch));
         if read.is_err() {
-            for (_, buffer) in buffers {
-                self.discard_read(buffer);
-            }
+            self.discard_read(into);
         }
         read
     }
@@ -203,7 +186,7 @@ impl Cluster {
     fn read_from_segments(
         &self,
         plan: &mut TransferPlan<'_>,
-        buffers: &mut [(u64, &mut [u8])],
+        into: &mut [u8],
     ) -> Result<(), Error> {
         for index in 0..plan.parts.len() {
             let server = index as u32;
@@ -211,7 +194,7 @@ impl Cluster {
                 continue;
             }
             for part in std::mem::take(&mut plan.parts[index]) {
-                let target = &mut buffers[part.buffer].1[part.bytes()];
+                let target = &mut into[part.bytes()];
                 if !self.read_segment(server, plan.range_of(&part), target)? {
                     plan.parts[index].push(part);
                 }
@@ -220,11 +203,7 @@ impl Cluster {
         Ok(())
     }
 
-    fn read_frames(
-        &self,
-        shares: &[Share<'_>],
-        buffers: &mut [(u64, &mut [u8])],
-    ) -> Result<(), Error> {
+    fn read_frames(&self, shares: &[Share<'_>], into: &mut [u8]) -> Result<(), Error> {
         let requests = shares.iter().zip(0..).map(|((server, frames), share)| {
             let tags = (0..).map(move |index| FrameReader::tag(share, index));
             let requests = frames
@@ -233,7 +212,7 @@ impl Cluster {
                 .map(|(frame, tag)| frame.request(tag));
             (*server, requests)
         });
-        self.call_many(requests, &mut FrameReader { shares, buffers })
+        self.call_many(requests, &mut FrameReader { shares, into })
     }
 
     fn write_planned(&self, plan: TransferPlan<'_>) -> Result<(), Error> {
@@ -318,13 +297,13 @@ pub(crate) fn unmapped<'a>(source: Source<'a>, copy: &'a mut Vec<u8>) -> Source<
     source.with_buffer(copy)
 }
 
-/// Stores the replies to a read's frames in the caller's buffers.
-struct FrameReader<'r, 'p, 'b> {
+/// Stores the replies to a read's frames in the caller's buffer.
+struct FrameReader<'r, 'p> {
     shares: &'r [Share<'p>],
-    buffers: &'r mut [(u64, &'b mut [u8])],
+    into: &'r mut [u8],
 }
 
-impl<'p> FrameReader<'_, 'p, '_> {
+impl<'p> FrameReader<'_, 'p> {
     /// Returns the request tag that identifies frame number `index` of `shares[share]`.
     fn tag(share: u32, index: u32) -> u64 {
         (u64::from(share) << 32) | u64::from(index)
@@ -335,12 +314,10 @@ impl<'p> FrameReader<'_, 'p, '_> {
     }
 }
 
-impl ReplySink for FrameReader<'_, '_, '_> {
+impl ReplySink for FrameReader<'_, '_> {
     fn buffer_for(&mut self, tag: u64, len: usize) -> Option<&mut [u8]> {
         match self.frame(tag).parts {
-            [part] if len > MAX_COPIED_REPLY => {
-                Some(&mut self.buffers[part.buffer].1[part.bytes()])
-            }
+            [part] if len > MAX_COPIED_REPLY => Some(&mut self.into[part.bytes()]),
             _ => None,
         }
     }
@@ -348,7 +325,7 @@ impl ReplySink for FrameReader<'_, '_, '_> {
     fn deliver(&mut self, _: usize, tag: u64, mut body: &[u8]) -> Result<(), Error> {
         for part in self.frame(tag).parts {
             let (bytes, rest) = body.split_at(part.bytes().len());
-            self.buffers[part.buffer].1[part.bytes()].copy_from_slice(bytes);
+            self.into[part.bytes()].copy_from_slice(bytes);
             body = rest;
         }
         Ok(())

@@ -36,7 +36,14 @@ fn add(client: &Client, offsets: &[u64], len: usize, values: &[f64]) -> Result<(
         .iter()
         .flat_map(|value| value.to_le_bytes())
         .collect();
-    client.accumulate_runs(AccumulateOp::Add, ElementType::F64, offsets, len, &operands)
+    let run = Pattern::new(len as u64, &[])?;
+    client.accumulate_strided(
+        AccumulateOp::Add,
+        ElementType::F64,
+        offsets,
+        &run,
+        operands[..].into(),
+    )
 }
 
 fn floats(client: &Client) -> Vec<f64> {

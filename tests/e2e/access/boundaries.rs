@@ -188,20 +188,14 @@ fn results(client: &Client, addr: u64, len: u64) -> Vec<(&'static str, Result<()
         ),
     ];
     if bytes.len() as u64 == len {
-        let good = [0xEE; 8];
+        let mut twice = bytes.repeat(2);
         let of_batch = |mut outcomes: Vec<Result<_, Error>>| outcomes.remove(0).map(drop);
         results.extend([
             ("write", client.write_at(addr, &bytes)),
             ("read", client.read_at(addr, &mut buffer)),
             ("compare", client.compare(addr, &bytes).map(drop)),
-            (
-                "write_vectored",
-                client.write_vectored(&[(0, &good), (addr, &bytes)]),
-            ),
-            (
-                "read_vectored",
-                client.read_vectored(&mut [(0, &mut [0; 8]), (addr, &mut buffer)]),
-            ),
+            ("scatter", client.scatter(&[0, addr], bytes.len(), &twice)),
+            ("gather", client.gather(&[0, addr], bytes.len(), &mut twice)),
         ]);
         let mut batch = client.batch();
         batch.write(addr, bytes.as_slice());

@@ -108,12 +108,12 @@ const OPERATIONS: &[Operation] = &[
     ("vectored", vectored),
     ("strided", strided),
     ("accumulate", |c| {
-        c.cluster.accumulate_runs(
+        c.cluster.accumulate_strided(
             AccumulateOp::Add,
             ElementType::F32,
             &[c.addr(), c.addr()],
-            8,
-            &[1; 16],
+            &Pattern::new(8, &[])?,
+            [1; 16][..].into(),
         )
     }),
     ("queries", queries),
@@ -263,16 +263,15 @@ fn batch(caller: &Caller) -> Result<(), Error> {
 }
 
 fn vectored(caller: &Caller) -> Result<(), Error> {
-    let (mut one, mut other) = ([0; 100], [0; 5000]);
-    let (first, second) = (caller.addr(), caller.addr());
-    caller
-        .cluster
-        .read_vectored(&mut [(first, &mut one), (second, &mut other)])?;
-    caller.cluster.gather(&[first, second], 50, &mut one)?;
-    caller.cluster.scatter(&[first, second], 50, &one)?;
-    caller
-        .cluster
-        .write_vectored(&[(first, &one), (second, &other)])
+    let mut buffer = [0; 10_000];
+    let starts = [caller.addr(), caller.addr()];
+    for len in [50, 5000] {
+        caller
+            .cluster
+            .gather(&starts, len, &mut buffer[..2 * len])?;
+        caller.cluster.scatter(&starts, len, &buffer[..2 * len])?;
+    }
+    Ok(())
 }
 
 fn strided(caller: &Caller) -> Result<(), Error> {

@@ -31,7 +31,7 @@ fn write_block(client: &Client, random: &mut fastrand::Rng) -> Result<(), Error>
     match random.u32(..5) {
         0 | 1 => client.write_at(addr, &bytes),
         2 => client.fill(addr, BLOCK as u64, byte),
-        3 => client.write_vectored(&[(addr, &bytes)]),
+        3 => client.scatter(&[addr], BLOCK, &bytes),
         _ => {
             let mut batch = client.batch();
             batch.write(addr, &bytes[..]);
@@ -55,14 +55,13 @@ fn check_blocks(client: &Client, random: &mut fastrand::Rng, sums: &[u32]) {
             );
         }
         1 => {
-            let (mut first, mut second) = (vec![0; BLOCK], vec![0; BLOCK]);
-            let mut ranges = [
-                (block, &mut first[..]),
-                ((BLOCKS - 1) * BLOCK as u64, &mut second[..]),
-            ];
-            client.read_vectored(&mut ranges).expect("a vectored read");
-            check_uniform(&first);
-            check_uniform(&second);
+            let mut blocks = vec![0; 2 * BLOCK];
+            let starts = [block, (BLOCKS - 1) * BLOCK as u64];
+            client
+                .gather(&starts, BLOCK, &mut blocks)
+                .expect("a gather");
+            check_uniform(&blocks[..BLOCK]);
+            check_uniform(&blocks[BLOCK..]);
         }
         2 => check_uniform(&client.read_vec(block, BLOCK as u64).expect("a read")),
         _ => check_uniform(

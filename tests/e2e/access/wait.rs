@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{
     AccumulateOp, AtomicOp, Cancellation, Cluster as Client, ElementType, Error, Options, Outcome,
-    Signal,
+    Pattern, Signal,
 };
 use mcomp_wire::control::{Until, Wait, encode};
 use mcomp_wire::{BatchItems, Kind, Request, Role, Status, emit_item, set_batch_stops};
@@ -76,10 +76,12 @@ const INCREMENTS: [Increment; 8] = [
     },
     |client, value| client.write_at(WORD, &(value + 1).to_le_bytes()),
     |client, _| {
-        client.accumulate(
+        client.accumulate_strided(
             AccumulateOp::Add,
             ElementType::U64,
-            &[(WORD, &1u64.to_le_bytes())],
+            &[WORD],
+            &Pattern::new(8, &[])?,
+            1u64.to_le_bytes()[..].into(),
         )
     },
     |client, _| {

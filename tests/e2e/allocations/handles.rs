@@ -38,11 +38,11 @@ const CALLS: &[Call] = &[
     ("compare_exchange_16", |handle| {
         handle.compare_exchange_16(16, 0, 1).map(drop)
     }),
-    ("read_vectored", |handle| {
-        handle.read_vectored(&mut [(0, &mut [0; 8]), (handle.size() - 8, &mut [0; 8])])
+    ("gather", |handle| {
+        handle.gather(&[0, handle.size() - 8], 8, &mut [0; 16])
     }),
-    ("write_vectored", |handle| {
-        handle.write_vectored(&[(0, &[1; 8]), (handle.size() - 8, &[1; 8])])
+    ("scatter", |handle| {
+        handle.scatter(&[0, handle.size() - 8], 8, &[1; 16])
     }),
     ("batch read", |handle| {
         only_result(handle, |batch| batch.read(0, 8))

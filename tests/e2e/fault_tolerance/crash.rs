@@ -233,10 +233,8 @@ fn changes(client: &Client, addr: u64) -> Vec<(&'static str, Error)> {
         ("fill", client.fill(addr, BLOCK, 0xEE).expect_err("a fill")),
         ("copy", client.copy(addr, addr + 8, 8).expect_err("a copy")),
         (
-            "write_vectored",
-            client
-                .write_vectored(&[(addr, &[0xEE])])
-                .expect_err("a vectored write"),
+            "scatter",
+            client.scatter(&[addr], 1, &[0xEE]).expect_err("a scatter"),
         ),
         ("batch", of_batch),
     ]

@@ -68,7 +68,13 @@ fn a_change_whose_reply_died_with_its_server_is_not_repeated() {
         ("copy", |client| client.copy(BLOCK, 0, 8)),
         ("scatter", |client| client.scatter(&[0, BLOCK], 8, &[7; 16])),
         ("accumulation", |client| {
-            client.accumulate(AccumulateOp::Add, ElementType::U8, &[(0, &[7])])
+            client.accumulate_strided(
+                AccumulateOp::Add,
+                ElementType::U8,
+                &[0],
+                &Pattern::new(1, &[])?,
+                [7][..].into(),
+            )
         }),
         ("signal", |client| {
             let counters = client;

@@ -36,7 +36,7 @@ mod tags;
 
 use std::collections::BTreeSet;
 
-use mcomp_client::{AccumulateOp, Cluster as Client, ElementType};
+use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Pattern};
 use mcomp_net::auth::Keyring;
 use mcomp_wire::mapping::PagerReport;
 use serde_json::{Value, json};
@@ -136,7 +136,13 @@ fn accumulations_see_the_stores_of_all_machines() {
     for (value, writer) in [(1000, 0), (2000, 1), (3000, 0)] {
         programs[writer].ok(&format!("fill 4 {value}"));
         client
-            .accumulate(AccumulateOp::Add, ElementType::U64, &[(0, &ones)])
+            .accumulate_strided(
+                AccumulateOp::Add,
+                ElementType::U64,
+                &[0],
+                &Pattern::new(4 * BLOCK, &[]).expect("a run"),
+                ones[..].into(),
+            )
             .expect("an accumulation");
         for program in programs.iter_mut() {
             program.ok(&format!("check 4 {}", value + 1));

@@ -8,7 +8,7 @@ use std::fs;
 use std::sync::Barrier;
 
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{AccumulateOp, Cluster as Client, ElementType};
+use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Pattern};
 use mcomp_wire::members::{RemovedServer, ServerMove};
 use mcomp_wire::moves::{CopyRequest, MovePhase};
 use mcomp_wire::{Accumulation, Kind, Request, Role, Status, control};
@@ -266,10 +266,12 @@ fn stored_replies_come_first_and_progress_records_move() {
     );
     let client = cluster.client();
     client
-        .accumulate(
+        .accumulate_strided(
             AccumulateOp::Add,
             ElementType::U64,
-            &[(K, &1u64.to_le_bytes())],
+            &[K],
+            &Pattern::new(8, &[]).expect("a run"),
+            1u64.to_le_bytes()[..].into(),
         )
         .expect("an accumulation");
     assert_eq!(client.fetch_add(K, 0).expect("the sum"), 6);

@@ -93,11 +93,10 @@ fn run_writer(client: &Client, remote: &Client, me: usize, writers: &Writers) {
 /// The newest count in the ring of a writer.
 fn newest_count(client: &Client, of: usize) -> u64 {
     let mut counts = [[0; 8]; RING as usize];
-    let mut ranges: Vec<(u64, &mut [u8])> = (0..)
-        .zip(&mut counts)
-        .map(|(block, count)| (address(of, block), &mut count[..]))
-        .collect();
-    client.read_vectored(&mut ranges).expect("the ring is read");
+    let starts: Vec<u64> = (0..RING).map(|block| address(of, block)).collect();
+    client
+        .gather(&starts, 8, counts.as_flattened_mut())
+        .expect("the ring is read");
     counts
         .into_iter()
         .map(u64::from_le_bytes)

@@ -25,7 +25,7 @@ impl<'a> Batch<'a> {
         pattern: &Pattern,
         data: Source<'_>,
     ) -> &mut Self {
-        self.add_planned(Action::Write(&[data]), starts, pattern, data.len(), &mut [])
+        self.add_planned(Action::Write(data), starts, pattern, data.len(), &mut [])
     }
 
     /// Adds an accumulation like
@@ -39,7 +39,7 @@ impl<'a> Batch<'a> {
         pattern: &Pattern,
         operands: Source<'_>,
     ) -> &mut Self {
-        let action = Action::Accumulate(Accumulation { op, element }, &[operands]);
+        let action = Action::Accumulate(Accumulation { op, element }, operands);
         self.add_planned(action, starts, pattern, operands.len(), &mut [])
     }
 

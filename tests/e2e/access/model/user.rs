@@ -1,6 +1,8 @@
 //! A user of the memory that sends random requests and compares the results with a vector.
 
-use mcomp_client::{AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error};
+use mcomp_client::{
+    AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Pattern,
+};
 
 use super::BLOCK;
 use super::rules::{OPS, exchange, exchange_16, fetch, wide_of, word_of};
@@ -35,8 +37,8 @@ impl User {
             7 => self.checksum(),
             8 => self.atomic(),
             9 => self.cas16(),
-            10 if self.random.bool() => self.read_vectored(),
-            10 => self.write_vectored(),
+            10 if self.random.bool() => self.gather(),
+            10 => self.scatter(),
             11 => self.accumulate(),
             _ => self.batch(),
         }
@@ -146,23 +148,16 @@ impl User {
         self.check_atomic(span, done, |model| exchange_16(model, expected, new));
     }
 
-    fn read_vectored(&mut self) {
-        let spans = self.spans();
-        let mut buffers: Vec<Vec<u8>> = spans
-            .iter()
-            .map(|span| vec![0x77; span.len as usize])
-            .collect();
-        let mut ranges: Vec<(u64, &mut [u8])> = spans
-            .iter()
-            .zip(&mut buffers)
-            .map(|(span, buffer)| (span.addr, &mut buffer[..]))
-            .collect();
-        let done = self.client.read_vectored(&mut ranges);
-        if self.check_ranges(&spans, done) {
-            for (span, buffer) in spans.iter().zip(buffers) {
+    fn gather(&mut self) {
+        let (starts, len) = self.equal_ranges();
+        let mut buffer = vec![0x77; starts.len() * len as usize];
+        let done = self.client.gather(&starts, len as usize, &mut buffer);
+        if self.check_ranges(&starts, len, done) {
+            for (index, &addr) in starts.iter().enumerate() {
+                let bytes = &buffer[index * len as usize..][..len as usize];
                 assert!(
-                    self.expected(*span) == buffer,
-                    "read_vectored {span:?} of {spans:?}"
+                    self.expected(Span { addr, len }) == bytes,
+                    "gather {len} bytes at {addr} of {starts:?}"
                 );
             }
         }
@@ -170,48 +165,38 @@ impl User {
 
     /// Overlapping ranges all count.
     fn accumulate(&mut self) {
-        let spans = self.spans();
-        let parts: Vec<Vec<u8>> = spans
-            .iter()
-            .map(|span| self.random_bytes(span.len))
-            .collect();
-        let ranges: Vec<(u64, &[u8])> = spans
-            .iter()
-            .map(|span| span.addr)
-            .zip(parts.iter().map(Vec::as_slice))
-            .collect();
+        let (starts, len) = self.equal_ranges();
+        let Ok(run) = Pattern::new(len, &[]) else {
+            return; // A pattern can't be empty.
+        };
+        let operands = self.random_bytes(starts.len() as u64 * len);
         let (op, combine): (_, fn(u8, u8) -> u8) = match self.random.u8(..3) {
             0 => (AccumulateOp::Add, u8::wrapping_add),
             1 => (AccumulateOp::Min, u8::min),
             _ => (AccumulateOp::Max, u8::max),
         };
-        let done = self.client.accumulate(op, ElementType::U8, &ranges);
-        if self.check_ranges(&spans, done) {
-            for (span, operands) in spans.into_iter().zip(parts) {
-                let bytes = self.expected_mut(span).iter_mut();
+        let done =
+            self.client
+                .accumulate_strided(op, ElementType::U8, &starts, &run, operands[..].into());
+        if self.check_ranges(&starts, len, done) {
+            for (addr, operands) in starts.into_iter().zip(operands.chunks(len as usize)) {
+                let bytes = self.expected_mut(Span { addr, len }).iter_mut();
                 for (byte, operand) in bytes.zip(operands) {
-                    *byte = combine(*byte, operand);
+                    *byte = combine(*byte, *operand);
                 }
             }
         }
     }
 
     /// Overlapping ranges are written in the given order.
-    fn write_vectored(&mut self) {
-        let spans = self.spans();
-        let parts: Vec<Vec<u8>> = spans
-            .iter()
-            .map(|span| self.random_bytes(span.len))
-            .collect();
-        let ranges: Vec<(u64, &[u8])> = spans
-            .iter()
-            .zip(&parts)
-            .map(|(span, bytes)| (span.addr, bytes.as_slice()))
-            .collect();
-        let done = self.client.write_vectored(&ranges);
-        if self.check_ranges(&spans, done) {
-            for (span, bytes) in spans.into_iter().zip(&parts) {
-                self.expected_mut(span).copy_from_slice(bytes);
+    fn scatter(&mut self) {
+        let (starts, len) = self.equal_ranges();
+        let data = self.random_bytes(starts.len() as u64 * len);
+        let done = self.client.scatter(&starts, len as usize, &data);
+        if self.check_ranges(&starts, len, done) {
+            for (index, &addr) in starts.iter().enumerate() {
+                let bytes = &data[index * len as usize..][..len as usize];
+                self.expected_mut(Span { addr, len }).copy_from_slice(bytes);
             }
         }
     }
@@ -342,7 +327,8 @@ impl User {
 
     /// Whether all ranges of a call are inside of the memory. Otherwise the whole call must have
     /// failed.
-    fn check_ranges(&self, spans: &[Span], done: Result<(), Error>) -> bool {
+    fn check_ranges(&self, starts: &[u64], len: u64, done: Result<(), Error>) -> bool {
+        let spans: Vec<Span> = starts.iter().map(|&addr| Span { addr, len }).collect();
         let is_inside = spans.iter().all(|&span| self.contains(span));
         match done {
             Ok(()) => assert!(is_inside, "{spans:?} went through"),
@@ -354,8 +340,11 @@ impl User {
         is_inside
     }
 
-    fn spans(&mut self) -> Vec<Span> {
-        (0..self.random.usize(..6)).map(|_| self.span()).collect()
+    /// The starts of a few ranges, and their common length.
+    fn equal_ranges(&mut self) -> (Vec<u64>, u64) {
+        let spans: Vec<Span> = (0..self.random.usize(..6)).map(|_| self.span()).collect();
+        let len = spans.iter().map(|span| span.len).min().unwrap_or(1);
+        (spans.iter().map(|span| span.addr).collect(), len)
     }
 
     /// A range within one of the fields. Without fields, a range anywhere, often near a block

@@ -248,13 +248,11 @@ impl Worker {
         let array = self.choose_array();
         let range = self.choose_range(&array);
         let bytes = array.contents.bytes(&range);
-        let (head, tail) = bytes.split_at(self.random.usize(..=bytes.len()));
-        let middle = range.start + head.len() as u64;
         let written = match self.random.u32(..3) {
             0 => array.handle.write_at(range.start, &bytes),
             1 => array
                 .handle
-                .write_vectored(&[(middle, tail), (range.start, head)]),
+                .scatter(&[range.start; 2], bytes.len(), &bytes.repeat(2)),
             _ => {
                 let mut batch = self.client.batch();
                 batch.on(&array.handle).write(range.start, &bytes);
@@ -278,7 +276,9 @@ impl Worker {
             0 => ("plain", array.handle.read_at(range.start, &mut buffer)),
             1 => (
                 "vectored",
-                self.read_vectored(&array, range.start, &mut buffer),
+                array
+                    .handle
+                    .gather(&[range.start], buffer.len(), &mut buffer),
             ),
             _ => (
                 "batch",
@@ -307,19 +307,6 @@ impl Worker {
                 .check_rejection(&array, error)
                 .map(|()| Event::ReadRejected),
         }
-    }
-
-    fn read_vectored(
-        &mut self,
-        array: &Array,
-        offset: u64,
-        buffer: &mut [u8],
-    ) -> Result<(), Error> {
-        let (head, tail) = buffer.split_at_mut(self.random.usize(..=buffer.len()));
-        let middle = offset + head.len() as u64;
-        array
-            .handle
-            .read_vectored(&mut [(middle, tail), (offset, head)])
     }
 
     /// Reads in a batch that also has an item for another handle, which may have ended or not.

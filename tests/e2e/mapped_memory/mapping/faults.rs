@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
-use mcomp_client::{AccumulateOp, ElementType};
+use mcomp_client::{AccumulateOp, ElementType, Pattern};
 use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, prlimit};
 
 use super::machines::Machines;
@@ -112,10 +112,13 @@ fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Pr
         .dies_of("load 8192", "the block at 8192 is lost");
 
     let cluster = &machines.cluster;
-    let sum =
-        cluster
-            .client()
-            .accumulate(AccumulateOp::Add, ElementType::U8, &[(8192, &[1; 4096])]);
+    let sum = cluster.client().accumulate_strided(
+        AccumulateOp::Add,
+        ElementType::U8,
+        &[8192],
+        &Pattern::new(4096, &[]).expect("a run"),
+        [1; 4096][..].into(),
+    );
     assert_eq!(
         sum.expect_err("an accumulation does not replace a lost block")
             .kind(),

@@ -9,7 +9,8 @@ use std::thread::ScopedJoinHandle;
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{
-    AccumulateOp, Cluster as Client, ElementType, Error, Mapping, Options, ReleaseMapping, Session,
+    AccumulateOp, Cluster as Client, ElementType, Error, Mapping, Options, Pattern, ReleaseMapping,
+    Session,
 };
 
 use super::machines::start_pager;
@@ -278,9 +279,14 @@ impl Worker {
             copy.release()?;
         } else if let Kind::Add = self.kind {
             assert_eq!(share.handle.fetch_add(0, 1)? + 1, share.count);
-            share
-                .handle
-                .accumulate(AccumulateOp::Add, ElementType::U64, &[(8, &words(1)[8..])])?;
+            let ones = &words(1)[8..];
+            share.handle.accumulate_strided(
+                AccumulateOp::Add,
+                ElementType::U64,
+                &[8],
+                &Pattern::new(ones.len() as u64, &[])?,
+                ones.into(),
+            )?;
         } else {
             share.handle.write_at(0, &words(share.count))?;
         }

@@ -9,6 +9,7 @@ mod dedicated;
 mod history;
 mod members;
 mod pager;
+mod recovery;
 mod restore;
 mod status;
 
@@ -25,6 +26,7 @@ pub use history::AllocationHistory;
 pub use mcomp_pager::MachinePager;
 pub use mcomp_wire::control::{Activity, ServerState, ServerStatus, Welcome};
 pub use mcomp_wire::mapping::{BusyBlock, MappingReport, MappingsReport, PagerReport};
+pub use recovery::{InspectError, Recovered, Recovery, RecoveryError};
 pub use restore::AllocationRestore;
 
 /// The administrative methods of a [`Cluster`]. They are [not stable](self).

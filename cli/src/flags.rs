@@ -210,7 +210,7 @@ pub(crate) enum Command {
     Lease(LeaseArgs),
     /// Run a command while holding a lock
     Lock(LockArgs),
-    /// Run an unmodified program on the cluster's memory
+    /// Run an unmodified program on the cluster's memory (unstable)
     Run(RunArgs),
     /// List and end client sessions
     Session(SessionArgs),
@@ -228,7 +228,7 @@ pub(crate) enum Command {
     /// Check whether the cluster works, and print problems and remedies
     #[command(after_help = HEALTH_EXAMPLES)]
     Health,
-    /// Watch the memory, servers, locks and snapshots live
+    /// Watch the memory, servers, locks and snapshots live (unstable)
     #[command(after_help = TOP_EXAMPLES)]
     Top,
     /// Check whether servers or a zone can safely be stopped now
@@ -247,7 +247,7 @@ pub(crate) enum Command {
     /// Start a dead process again
     #[command(after_help = process::START_EXAMPLES)]
     Start(ProcessArgs),
-    /// Measure latency and throughput
+    /// Measure latency and throughput (unstable)
     Bench(BenchArgs),
     /// Create, check or show the configuration
     Config(ConfigArgs),
@@ -265,7 +265,7 @@ pub(crate) enum Command {
     /// Run commands interactively, with history and completion
     #[command(after_help = process::REPL_EXAMPLES)]
     Repl,
-    /// Execute JSON requests from a program, one per line
+    /// Execute JSON requests from a program, one per line (unstable)
     #[command(after_help = SHELL_EXAMPLES)]
     Shell,
     /// Print a shell completion script

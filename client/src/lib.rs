@@ -139,7 +139,7 @@
 //! | read and write | [`Cluster::read_at`], [`Cluster::write_at`] |
 //! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
 //! | a tile, a column or a channel | [`Cluster::read_strided`], [`Cluster::write_strided`] |
-//! | sums, minima and maxima from many writers, including floats | [`Cluster::accumulate_strided`] |
+//! | sums, minima and maxima from many writers | [`Cluster::accumulate_strided`] |
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
 //! | plain pointers to the memory | [`Cluster::map`] |
 //! | a plain slice with many writers, synchronized at locks and barriers | [`Cluster::map_release`] |

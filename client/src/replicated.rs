@@ -11,7 +11,7 @@
 
 use std::time::{Duration, Instant};
 
-use mcomp_net::{CallError, HelperThreads, ReceivedFrame};
+use mcomp_net::{Backoff, CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
 use mcomp_wire::timeouts::SLOW_REPLICA_TIMEOUT;
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
@@ -24,10 +24,10 @@ use crate::transport::retry_ids::RetryIds;
 use crate::transport::transfer::{OnFailure, combined_result, deliver, run_pipelines};
 use crate::{Cause, Cluster, Error, Outcome};
 
-/// Range of the random backoff after all replicas have failed, before we try them again.
-const RETRY_DELAY_MS: std::ops::RangeInclusive<u64> = 5..=25;
-/// How many times the backoff doubles as further rounds fail.
-const MAX_DOUBLINGS: u32 = 3;
+/// The delays between rounds in which all replicas have failed. They grow so that a crowd of
+/// waiting clients doesn't take the CPU away from restarting servers.
+const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(25), Duration::from_millis(200)).with_jitter(0.8);
 /// Replicas deduplicate a resent request by looking it up in their history of results. If that
 /// history has a gap, a replica can't tell whether the request was executed, and answers "retry ID
 /// expired". Trying again can help, because each attempt makes the replica fill one more gap from
@@ -285,7 +285,7 @@ impl Cluster {
             return Ok(false);
         }
         let reason = format_args!("most replicas of server {home}'s memory are away or busy");
-        Ok(outages.pause_for(retry_delay(rounds), began, &reason)?)
+        Ok(outages.pause_for(BACKOFF.delay_after(rounds), began, &reason)?)
     }
 }
 
@@ -327,13 +327,6 @@ fn no_majority(
     let reason = not_done.or(unknown).expect("a replica was tried");
     let message = format!("no majority of the replicas replied in time; last error: {reason}");
     Error::Unavailable(label.error_with(reason.server_cause(), message))
-}
-
-/// Returns the backoff after `rounds` earlier rounds in which all replicas failed. It grows
-/// exponentially, so that a crowd of waiting clients doesn't take the CPU away from restarting
-/// servers.
-fn retry_delay(rounds: u32) -> Duration {
-    Duration::from_millis(fastrand::u64(RETRY_DELAY_MS) << rounds.min(MAX_DOUBLINGS))
 }
 
 /// Sends a request to one replica and classifies the result. A replica that rejects the request's

@@ -8,8 +8,8 @@ use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts,
-    in_effect,
+    Backoff, Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets,
+    Timeouts, in_effect,
 };
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::{Hello, features};
@@ -18,9 +18,8 @@ use mcomp_wire::{Role, Status};
 use crate::SnapshotError;
 use crate::file::{FileKeys, SNAPSHOT_KEY_NAME, SnapshotKey};
 
-/// Initial and maximum backoff when a snapshot process has reached its connection limit.
-const MIN_BUSY_DELAY: Duration = Duration::from_millis(5);
-const MAX_BUSY_DELAY: Duration = Duration::from_millis(200);
+/// The delays between attempts while a snapshot process is at its connection limit.
+const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 /// Connects to a server or snapshot process. `name` identifies the peer in error messages.
 pub(crate) fn connect(
@@ -254,7 +253,7 @@ pub(crate) fn connect_cancellable(
         _ => SnapshotError::connect(&name, error),
     };
     let began = Instant::now();
-    let mut delay = MIN_BUSY_DELAY;
+    let mut backoff = BUSY_BACKOFF;
     loop {
         match connect_with(
             config,
@@ -269,8 +268,7 @@ pub(crate) fn connect_cancellable(
                 status: Status::Busy,
                 ..
             }) if began.elapsed() < config.client().command_timeout => {
-                std::thread::sleep(delay);
-                delay = MAX_BUSY_DELAY.min(2 * delay);
+                std::thread::sleep(backoff.next_delay());
             }
             connected => return Ok((name, connected?)),
         }

@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
+use mcomp_net::Backoff;
 use mcomp_wire::control::{RecoveryStatus, RestoreBlocker, ServerStatus};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
 use mcomp_wire::{ProblemKind, Remedy, Role, limits};
@@ -73,7 +74,7 @@ pub(crate) struct Recovery<'a> {
     blocker: Option<RestoreBlocker>,
     confirmation: ConfirmationTimer,
     began: Instant,
-    retry_delay: Duration,
+    backoff: Backoff,
 }
 
 impl<'a> Recovery<'a> {
@@ -92,7 +93,7 @@ impl<'a> Recovery<'a> {
             blocker: None,
             confirmation: ConfirmationTimer::default(),
             began: Instant::now(),
-            retry_delay: Duration::ZERO,
+            backoff: Backoff::new(CHECK_INTERVAL, MAX_RETRY_DELAY),
         }
     }
 
@@ -128,8 +129,7 @@ impl<'a> Recovery<'a> {
             }
         };
         self.publish();
-        self.retry_delay = (2 * self.retry_delay).clamp(CHECK_INTERVAL, max_delay);
-        self.retry_delay
+        self.backoff.next_delay_up_to(max_delay)
     }
 
     fn note_failure(&mut self, error: &SnapshotError) {

@@ -35,7 +35,7 @@ pub(crate) use reply::is_outage;
 use reply::{ListPage, ObjectPart, StoreError};
 pub use signature::has_store_credentials;
 pub use store::wait_for_object_store;
-pub(crate) use store::{Backoff, Store};
+pub(crate) use store::{BACKOFF, MAX_OUTAGE_DELAY, Store};
 use store::{Call, RetryPolicy};
 pub use variables::{unreadable_credentials, use_variables_of_units};
 

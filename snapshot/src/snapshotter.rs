@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::{
-    AcceptError, Accepted, ConnectionHandler, ConnectionLimiter, ConnectionPermit,
+    AcceptError, Accepted, Backoff, ConnectionHandler, ConnectionLimiter, ConnectionPermit,
     HandshakeLimiter, KeptListeners, ListenError, ListenScope, Listener, PeerOrigin, Phase,
     RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits, unix_name,
 };
@@ -57,6 +57,7 @@ const FIRST_DELAY: Duration = Duration::from_secs(1);
 /// The maximum backoff after failed snapshots. It is also how often we recompute the next
 /// snapshot's due time, if we have found that it isn't due yet.
 const MAX_DELAY: Duration = Duration::from_secs(300);
+const BACKOFF: Backoff = Backoff::new(FIRST_DELAY, MAX_DELAY);
 
 /// A standby process checks on the process that makes the scheduled snapshots whenever the next
 /// snapshot is due. This is the minimum time between those checks, unless the schedule's interval
@@ -301,7 +302,7 @@ impl SnapshotterContext {
             master,
             ..
         } = &*self.service;
-        let mut retry_delay = FIRST_DELAY;
+        let mut backoff = BACKOFF;
         // When this thread started its last successful snapshot.
         let mut last: Option<Instant> = None;
         let learn_cluster = || {
@@ -349,11 +350,10 @@ impl SnapshotterContext {
             let began = Instant::now();
             if self.make_scheduled() {
                 last = Some(began);
-                retry_delay = FIRST_DELAY;
+                backoff = BACKOFF;
                 self.pause(every.saturating_sub(began.elapsed()));
             } else {
-                self.pause(retry_delay.min(every));
-                retry_delay = MAX_DELAY.min(2 * retry_delay);
+                self.pause(backoff.next_delay().min(every));
             }
         }
     }

@@ -21,6 +21,7 @@ use mcomp_client::Cluster;
 use mcomp_client::admin::{MachinePager, PagerRequest};
 use mcomp_config::Config;
 use mcomp_launch::ScratchFolder;
+use mcomp_net::Backoff;
 use rustix::thread::{CpuSet, sched_setaffinity};
 use sd_notify::NotifyState;
 use serde_json::json;
@@ -40,10 +41,8 @@ const NOTICE_DELAY: Duration = Duration::from_secs(1);
 /// How often the long-running pager daemon refreshes its list of servers, and checks whether
 /// mcomp.cfg now points to a different cluster.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// The bounds of the exponential back-off between the pager's attempts to reach the cluster at
-/// startup.
-const RETRY_DELAY_MIN: Duration = Duration::from_millis(20);
-const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
+/// The delays between the pager's attempts to reach the cluster at startup.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(2));
 
 pub(crate) fn run(globals: &Globals, args: &PagerArgs) -> anyhow::Result<Exit> {
     let mut signals = StopSignals::catch(ParentFlag::default())?;
@@ -114,7 +113,7 @@ impl Service {
         globals: &Globals,
         signals: &mut StopSignals,
     ) -> anyhow::Result<Option<Service>> {
-        let mut delay = RETRY_DELAY_MIN;
+        let mut backoff = BACKOFF;
         let mut notice_at = Some(Instant::now() + NOTICE_DELAY);
         loop {
             let config = globals.config()?;
@@ -136,10 +135,9 @@ impl Service {
                 }
                 Err(_) => {}
             }
-            if let Some(Wakeup::Stop { .. }) = signals.next(Some(delay)) {
+            if let Some(Wakeup::Stop { .. }) = signals.next(Some(backoff.next_delay())) {
                 return Ok(None);
             }
-            delay = (delay * 2).min(RETRY_DELAY_MAX);
         }
     }
 

@@ -28,7 +28,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use mcomp_net::CallError;
+use mcomp_net::{Backoff, CallError};
 use mcomp_wire::control::Abandoned;
 use mcomp_wire::timeouts::SLOW_REPLICA_TIMEOUT;
 use mcomp_wire::{Kind, Status, limits};
@@ -38,6 +38,10 @@ use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::scattered::PIPELINE_DEPTH;
 use crate::{Error, Outcome};
 
+/// The delays while a server's move is still undecided. They start at a few milliseconds, because
+/// they add to the downtime that the program sees.
+const MOVED_BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(3), Duration::from_millis(48)).with_jitter(0.33);
 /// A write request of at least this many bytes is probably the first part of a much longer write.
 const PART_OF_LONG_WRITE: usize = 256 << 10;
 /// The number of bytes that we send to one server before we move on to the next server of the same
@@ -735,9 +739,10 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         let pool = self.pool();
         let is_in_time = match self.attempts {
             0 => true,
-            attempts if is_moved => pool
-                .outages()
-                .pause_for(moved_delay(attempts), began, last)?,
+            attempts if is_moved => {
+                pool.outages()
+                    .pause_for(MOVED_BACKOFF.delay_after(attempts), began, last)?
+            }
             _ => pool.outages().pause(began, last)?,
         };
         if is_in_time && is_moved {
@@ -781,12 +786,6 @@ fn moved_error() -> CallError {
         status: Status::Moved,
         message: "it is being moved: see `mcomp member ls`".to_owned(),
     }
-}
-
-/// Returns the backoff after `attempts` tries have found a server's move still undecided. It starts
-/// at a few milliseconds, because any delay here adds to the downtime that the program sees.
-fn moved_delay(attempts: u32) -> Duration {
-    Duration::from_millis(fastrand::u64(2..=3) << attempts.min(4))
 }
 
 /// Checks that a reply's body has the length that the request calls for, and returns the body.

@@ -18,7 +18,7 @@
 //!    [`ReceiveBuffer`] and build them with a [`FrameEncoder`].
 //!
 //! The crate also reads secret files and [`bundle`]s, replaces files safely ([`AtomicFile`]), and
-//! contains a minimal [`http`] server for metrics.
+//! contains a minimal [`http`] server for metrics and the [`Backoff`] of all retry loops.
 //!
 //! # Guarantees
 //!
@@ -48,6 +48,7 @@
 mod accept;
 mod atomic_file;
 pub mod auth;
+mod backoff;
 pub mod bundle;
 mod call_error;
 mod cancel;
@@ -83,6 +84,7 @@ pub use accept::rejections::{Rejection, RejectionCause, RejectionCounters};
 pub use accept::waiting_room::Accepted;
 pub use accept::watchdog::{Phase, Watch, Watchdog, WatchdogLimits};
 pub use atomic_file::AtomicFile;
+pub use backoff::Backoff;
 pub use call_error::CallError;
 pub use cancel::{Cancellation, Cancelled, HelperThreads};
 pub use clock::boot_time;

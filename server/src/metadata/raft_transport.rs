@@ -16,7 +16,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_consensus::{Links, PeerMessage, RaftPeer};
-use mcomp_net::{CallError, Connection, begin_frame};
+use mcomp_net::{Backoff, CallError, Connection, begin_frame};
 use mcomp_wire::meta::{MembersReport, PeerFragment};
 use mcomp_wire::{Kind, limits};
 use parking_lot::{Condvar, Mutex};
@@ -30,9 +30,10 @@ use crate::threads::SpawnThread;
 const QUEUE: usize = 1024;
 /// We coalesce queued messages into writes of about this many bytes.
 const GROUP_BYTES: usize = 64 << 10;
-/// Initial and maximum delay between connection attempts. The delay starts short and doubles,
-/// because servers are often started at nearly the same time.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(200)];
+/// The longest delay between connection attempts, and the delay after a connection has broken.
+const MAX_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// The first delays are short, because servers are often started at nearly the same time.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), MAX_RETRY_DELAY);
 /// Timeout for connecting, and for sending to a peer that has stopped reading.
 const TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -278,7 +279,7 @@ impl PeerSender {
     }
 
     fn run(&self) {
-        let [mut delay, longest] = RETRY_DELAYS;
+        let mut backoff = BACKOFF;
         let TransportContext {
             connector, states, ..
         } = &*self.context;
@@ -307,7 +308,7 @@ impl PeerSender {
                             disk,
                         },
                     );
-                    delay = longest;
+                    backoff = Backoff::new(MAX_RETRY_DELAY, MAX_RETRY_DELAY);
                 }
                 Err(error) => {
                     tracing::debug!(peer = self.server, %error, "cannot connect for the metadata");
@@ -317,8 +318,7 @@ impl PeerSender {
                         .try_send(DriverEvent::Refused(self.server));
                 }
             }
-            self.wait(delay);
-            delay = longest.min(2 * delay);
+            self.wait(backoff.next_delay());
         }
         states.set_denied(self.server, false);
     }

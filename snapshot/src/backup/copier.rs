@@ -34,14 +34,12 @@ use crate::file::{
     Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState,
 };
 use crate::members::{Members, cluster_id, is_member};
-use crate::s3::{Backoff, SnapshotPath, is_in_object_store, is_outage};
+use crate::s3::{BACKOFF, MAX_OUTAGE_DELAY, SnapshotPath, is_in_object_store, is_outage};
 
 /// Time between rounds when nothing is failing.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// How often we read back the backup copies of the newest snapshot's chain.
 const REREAD_INTERVAL: Duration = Duration::from_secs(24 * 3600);
-/// Maximum backoff after a failure that is not an outage, and so probably needs an operator.
-const MAX_RETRY_DELAY: Duration = Duration::from_secs(30);
 /// How long we wait before pruning again after the backup denied a removal. The denial may be
 /// deliberate, and each attempt is expensive because it opens every copy.
 const DENIED_INTERVAL: Duration = Duration::from_secs(3600);
@@ -105,20 +103,18 @@ impl Copier {
     }
 
     pub(super) fn run(mut self) {
-        let mut backoff = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             let delay = match self.round() {
                 // The round was skipped because another process held the folder lock. That process
                 // may have fixed our last failure, so check again soon.
-                Ok(()) if self.with_state(|state| state.error.is_some()) => {
-                    backoff.next_delay(MAX_RETRY_DELAY)
-                }
+                Ok(()) if self.with_state(|state| state.error.is_some()) => backoff.next_delay(),
                 Ok(()) => {
-                    backoff = Backoff::default();
+                    backoff = BACKOFF;
                     CHECK_INTERVAL
                 }
-                Err(error) if is_in_outage(&error) => backoff.next_delay(Backoff::OUTAGE),
-                Err(_) => backoff.next_delay(MAX_RETRY_DELAY),
+                Err(error) if is_in_outage(&error) => backoff.next_delay_up_to(MAX_OUTAGE_DELAY),
+                Err(_) => backoff.next_delay(),
             };
             let mut state = self.shared.state.lock();
             state.busy_since = None;

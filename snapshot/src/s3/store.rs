@@ -16,6 +16,7 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use mcomp_config::StoreEndpoint;
+use mcomp_net::Backoff;
 use md5::{Digest, Md5};
 use parking_lot::{Condvar, Mutex};
 use rustls_native_certs::{load_certs_from_paths, load_native_certs};
@@ -28,6 +29,12 @@ use super::signature::{Credentials, RequestHead};
 use super::variables::{unreadable_credentials, variable};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delays between attempts of a failed request or backup. Only failures that probably need an
+/// operator reach the maximum.
+pub(crate) const BACKOFF: Backoff =
+    Backoff::new(Duration::from_millis(200), Duration::from_secs(30)).with_jitter(0.5);
+/// The maximum delay between attempts while the object store is down.
+pub(crate) const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(8);
 /// How long a single socket read or write may block.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
@@ -203,7 +210,7 @@ impl Store {
             parse(reply)
         };
         let began = Instant::now();
-        let mut backoff = Backoff::default();
+        let mut backoff = BACKOFF;
         loop {
             let result = attempt();
             if let Err(error) = &result
@@ -216,7 +223,7 @@ impl Store {
                 Err(error)
                     if began.elapsed() < policy.limit(error.cause) && !retries.is_stopped =>
                 {
-                    let delay = backoff.next_delay(Backoff::OUTAGE);
+                    let delay = backoff.next_delay_up_to(MAX_OUTAGE_DELAY);
                     self.stopped
                         .wait_while_for(&mut retries, |retries| !retries.is_stopped, delay);
                 }
@@ -274,23 +281,6 @@ impl Store {
                 }
             }
         }
-    }
-}
-
-/// Exponential backoff with jitter, so that clients don't all retry at the same moment.
-#[derive(Debug, Default)]
-pub(crate) struct Backoff {
-    last: Duration,
-}
-
-impl Backoff {
-    const FIRST: Duration = Duration::from_millis(200);
-    /// The maximum delay between retries while the object store is down.
-    pub(crate) const OUTAGE: Duration = Duration::from_secs(8);
-
-    pub(crate) fn next_delay(&mut self, max: Duration) -> Duration {
-        self.last = (2 * self.last).clamp(Backoff::FIRST, max);
-        self.last.mul_f64(0.5 + fastrand::f64() / 2.0)
     }
 }
 

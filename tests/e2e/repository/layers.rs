@@ -222,7 +222,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/net",
-        "atomic_file bundle cancel clock copy_speed private | auth call_error socket | frame \
+        "atomic_file backoff bundle cancel clock copy_speed private | auth call_error socket | frame \
          server_trust | tls | credentials in_effect stream waits | peer spinning | plaintext | \
          connection origin socket_name | accept dialer probe | http",
     ),

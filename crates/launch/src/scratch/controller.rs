@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
-use mcomp_net::is_local;
+use mcomp_net::{Backoff, is_local};
 use mcomp_snapshot::{SnapshotError, create_exit_snapshot, find_lost_majority};
 use mcomp_wire::Status;
 use mcomp_wire::control::ExitSnapshot;
@@ -58,9 +58,8 @@ const SIGNAL_DELAY: Duration = Duration::from_secs(1);
 /// again. The servers might have to elect a leader first.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
 const SAVE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Limits the delay between attempts while we wait for the user to fix a problem such as a full
-/// disk.
-const SAVE_RETRY_DELAY_MAX: Duration = Duration::from_secs(60);
+/// The delays between attempts while we wait for the user to fix a problem such as a full disk.
+const SAVE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 /// How many attempts in a row we blame on restarts before we report the failure. The exit snapshot
 /// itself might be killing a process, by using too much memory.
 const SAVE_ATTEMPTS_MAX: u32 = 40;
@@ -405,7 +404,7 @@ impl Controller {
         mut should_wait: impl FnMut(&'static str, &str) -> bool,
     ) -> Result<PathBuf, Error> {
         let mut attempts = 1;
-        let mut delay = SAVE_RETRY_DELAY;
+        let mut backoff = SAVE_BACKOFF;
         loop {
             self.check_time()?;
             let began = Instant::now();
@@ -427,7 +426,8 @@ impl Controller {
                 .is_some_and(|at| began < at + RECOVERY_TIME);
             if is_recovering && attempts < SAVE_ATTEMPTS_MAX {
                 attempts += 1;
-                delay = SAVE_RETRY_DELAY;
+                backoff = SAVE_BACKOFF;
+                self.pause_saving(SAVE_RETRY_DELAY)?;
             } else {
                 let mut reason = error.to_string();
                 if let Some(failure) = &self.failure {
@@ -440,9 +440,8 @@ impl Controller {
                     return Err(error.into());
                 }
                 attempts = 1;
-                delay = SAVE_RETRY_DELAY_MAX.min(2 * delay);
+                self.pause_saving(backoff.next_delay())?;
             }
-            self.pause_saving(delay)?;
         }
     }
 

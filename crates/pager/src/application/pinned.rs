@@ -7,6 +7,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
+use mcomp_net::Backoff;
 use mcomp_process::process_identity;
 use mcomp_wire::mapping::UserfaultLevel;
 
@@ -17,11 +18,9 @@ use crate::message::{PinReply, ProgramMessage};
 
 /// How long we keep trying to make all pages of a pin writable at the same time.
 const PIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Initial delay between attempts to pin. It doubles after each attempt, so that many retrying
-/// threads don't starve the pager of CPU time.
-const RETRY_DELAY: Duration = Duration::from_micros(200);
-/// Upper limit for the delay between attempts to pin.
-const MAX_RETRY_DELAY: Duration = Duration::from_millis(25);
+/// The delays between attempts to pin. They grow so that many retrying threads don't starve the
+/// pager of CPU time.
+const BACKOFF: Backoff = Backoff::new(Duration::from_micros(200), Duration::from_millis(25));
 /// Delay between attempts to pin while the server is taking a snapshot cut.
 const CUT_DELAY: Duration = Duration::from_millis(5);
 
@@ -69,7 +68,7 @@ impl MappedMemory {
             .addr();
         let addresses = first as u64..(first + bytes.len()) as u64;
         let mut deadline = None;
-        let mut delay = RETRY_DELAY;
+        let mut backoff = BACKOFF;
         loop {
             self.check()?;
             for byte in self.byte_of_each_page(bytes.clone())? {
@@ -94,8 +93,7 @@ impl MappedMemory {
                     "others need them all the time, or they exceed the cache",
                 ));
             }
-            self.options.cancellation.sleep(delay)?;
-            delay = MAX_RETRY_DELAY.min(2 * delay);
+            self.options.cancellation.sleep(backoff.next_delay())?;
         }
     }
 

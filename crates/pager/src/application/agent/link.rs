@@ -18,6 +18,7 @@ use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use mcomp_net::Backoff;
 use mcomp_process::Descriptor;
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::UserfaultLevel;
@@ -33,10 +34,9 @@ use crate::event;
 use crate::message::{PagerMessage, ProgramMessage, Registration};
 use crate::userfault::Userfault;
 
-/// Bounds of the exponential backoff for reconnecting to a restarted server. They are short,
-/// because the new server can't use our mapped blocks until we have registered with it.
-const RETRY_MIN: Duration = Duration::from_millis(1);
-const RETRY_MAX: Duration = Duration::from_millis(50);
+/// The delays for reconnecting to a restarted server. They are short, because the new server can't
+/// use our mapped blocks until we have registered with it.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(1), Duration::from_millis(50));
 /// How often we drop our page table entries again while the pager's lease timer is expired. Once
 /// isn't enough, because the pager could have been installing a page at just that moment.
 const HIDE_INTERVAL: Duration = Duration::from_millis(250);
@@ -55,9 +55,9 @@ pub(super) struct Link {
     parts: BTreeMap<u64, LinkedPart>,
     /// Inode of the mapped file, which lets us detect that the server's segment was replaced.
     inode: u64,
-    /// While reconnecting: the time of the next attempt, and the delay to use if that attempt
-    /// fails.
-    retry: Option<(Instant, Duration)>,
+    /// While reconnecting: the time of the next attempt.
+    retry_at: Option<Instant>,
+    backoff: Backoff,
     /// The lease timer that `mcomp pager` sent us. It is expired (readable) whenever we must not
     /// access the cached pages.
     timer: Option<Descriptor<OwnedFd>>,
@@ -114,7 +114,8 @@ impl Link {
             channel: None,
             parts: BTreeMap::new(),
             inode: 0,
-            retry: None,
+            retry_at: None,
+            backoff: BACKOFF,
             timer: None,
             hide_due: None,
             shared_timers: BTreeSet::new(),
@@ -212,7 +213,7 @@ impl Link {
     /// instead cancel the part's pins, so that a thread waiting for a pin reply sees a rejection.
     pub(super) fn send(&self, part: &Part, message: &ProgramMessage) {
         match &self.channel {
-            Some(channel) if self.retry.is_none() => channel.send(message),
+            Some(channel) if self.retry_at.is_none() => channel.send(message),
             _ => part.change(|state| state.pins.clear()),
         }
     }
@@ -277,10 +278,7 @@ impl Link {
 
     /// Returns the earliest time at which [`Link::handle_deadlines`] has work to do.
     pub(super) fn due(&self) -> Option<Instant> {
-        let retry = match self.retry {
-            Some((at, _)) if self.channel.is_none() => Some(at),
-            _ => None,
-        };
+        let retry = self.retry_at.filter(|_| self.channel.is_none());
         [
             retry,
             self.flush_deadline(),
@@ -313,11 +311,11 @@ impl Link {
                 self.hide_due = None;
             }
         }
-        if let Some((at, delay)) = self.retry
+        if let Some(at) = self.retry_at
             && self.channel.is_none()
             && now >= at
         {
-            self.find_next_server(delay);
+            self.find_next_server();
         }
         if self
             .flush_deadline()
@@ -408,7 +406,8 @@ impl Link {
             PagerMessage::Welcome { flush_timeout } => {
                 self.flush_timeout = flush_timeout;
                 self.timer = file.map(Descriptor::from);
-                self.retry = None;
+                self.retry_at = None;
+                self.backoff = BACKOFF;
                 for linked in self.parts_in(PartStage::Mapped) {
                     self.tell(&linked.registration());
                 }
@@ -651,21 +650,21 @@ impl Link {
         }
         self.shared_timers.clear();
         self.note_progress();
-        self.retry_after(self.retry.map_or(RETRY_MIN, |(_, delay)| delay));
+        self.retry_later();
     }
 
-    fn find_next_server(&mut self, delay: Duration) {
+    fn find_next_server(&mut self) {
         match self.connect() {
             Ok(()) => {}
             Err(_) if self.backing.is_replaced(self.inode) => {
                 self.end("the segment of its server was removed or replaced")
             }
-            Err(_) => self.retry_after(delay),
+            Err(_) => self.retry_later(),
         }
     }
 
-    fn retry_after(&mut self, delay: Duration) {
-        self.retry = Some((Instant::now() + delay, RETRY_MAX.min(2 * delay)));
+    fn retry_later(&mut self) {
+        self.retry_at = Some(Instant::now() + self.backoff.next_delay());
     }
 
     fn has_timer_expired(&self) -> bool {

@@ -41,21 +41,17 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
     }
     let stop_signal = Arc::new(OnceLock::new());
     let first_signal = Arc::clone(&stop_signal);
-    let guard = interrupt::catch(
-        &[SIGINT, SIGTERM, SIGHUP],
-        move |Caught { signal, .. }| {
-            first_signal.get_or_init(|| signal);
-            Response::Deferred(STEP_TIMEOUT)
-        },
-    )
-    .map_err(|error| CliError::io("listen for signals", &error))?;
+    let record = move |Caught { signal, .. }| {
+        first_signal.get_or_init(|| signal);
+        Response::Deferred(STEP_TIMEOUT)
+    };
+    let guard = interrupt::catch(&[SIGINT, SIGTERM, SIGHUP], record)
+        .map_err(|error| CliError::io("listen for signals", &error))?;
     let mut report = DemoReport::new(globals.json);
     let result = DemoSteps::new(&stop_signal).and_then(|steps| steps.run(&mut report));
     drop(guard);
-    match (
-        result.and_then(|()| report.finish()),
-        stop_signal.get().copied(),
-    ) {
+    let result = result.and_then(|()| report.finish());
+    match (result, stop_signal.get().copied()) {
         (Err(_), Some(signal)) => {
             globals.note(format_args!(
                 "mcomp demo: stopped by {}; everything was removed",

@@ -1,8 +1,8 @@
 //! Exit codes, and the mapping from errors to exit codes.
 //!
-//! Scripts depend on the exit codes, so they never change. The client, snapshot and launch libraries
-//! choose the codes for their own errors, including 124 for a timeout, and 126 and 127 for a
-//! program that cannot be run.
+//! Scripts depend on the exit codes, so they never change. The client, snapshot and launch
+//! libraries choose the codes for their own errors, including 124 for a timeout, and 126 and 127
+//! for a program that cannot be run.
 //!
 //! Every error has a message, a stable *kind* (a keyword such as `"busy"`) and an outcome. Stderr
 //! shows only the message, whereas `--json` and `mcomp shell` report all three. The outcome is

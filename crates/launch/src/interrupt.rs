@@ -7,11 +7,11 @@
 //! and passes each one to the most recently created [`Guard`] that is interested in it:
 //!
 //! - Without a guard, the signal terminates the process, as it would without a handler.
-//! - [`on_termination`] adds cleanup that runs first, for at most [`CLEANUP_TIMEOUT`].
+//! - [`on_termination`] adds cleanup that runs first, for at most `CLEANUP_TIMEOUT`.
 //! - [`catch`] lets a command react in its own way. If it leaves that to its main thread, and the
 //!   main thread doesn't [`acknowledge`] the signal in time, we terminate the process anyway.
 //!
-//! A second signal during either timeout shortens the remaining time to [`REPEAT_TIMEOUT`]. We
+//! A second signal during either timeout shortens the remaining time to `REPEAT_TIMEOUT`. We
 //! terminate by re-raising the signal instead of exiting, because a shell aborts a script only if
 //! the command was really killed by the signal.
 

@@ -8,7 +8,7 @@
 //! The rules:
 //!
 //! - Servers, snapshot processes and node daemons are new instances of the `mcomp` executable
-//!   ([`arguments::executable`]), and none of them outlives the process that started it.
+//!   ([`arguments::executable`]), and they exit when their supervisor does, even if it is killed.
 //! - We signal a child only before it has been reaped, so that we never hit a reused PID.
 //! - Only [`interrupt`] listens for signals, and a signal ends every long wait.
 //! - This crate parses no flags, and leaves printing to the caller's [`Console`]. The exception is

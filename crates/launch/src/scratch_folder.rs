@@ -361,9 +361,9 @@ impl Presence {
     }
 }
 
-/// A private folder in `$TMPDIR`, for snapshots that must outlive one scratch cluster. Dropping this
-/// deletes the folder. It is registered like the snapshot folder of a cluster without servers, so
-/// if we are killed, this user's next scratch cluster on the machine deletes it.
+/// A private folder in `$TMPDIR`, for snapshots that must outlive one scratch cluster. Dropping
+/// this deletes the folder. It is registered like the snapshot folder of a cluster without servers,
+/// so if we are killed, this user's next scratch cluster on the machine deletes it.
 #[derive(Debug)]
 pub struct TemporaryFolder {
     path: PathBuf,

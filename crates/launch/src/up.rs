@@ -87,7 +87,6 @@ pub fn run(console: &dyn Console, config: &Config, options: &UpOptions) -> Resul
     let events = Events::listen(&stop_signals())
         .map_err(|error| Error::system("listen for signals", error))?;
     let existing = ExistingSegments::find(config)?;
-
     let messages = Messages::Shown(options.print_child_line);
     let launch = launch(config, &options.child_flags, messages)?;
     let mut supervisor = Supervisor::new(&events, launch);

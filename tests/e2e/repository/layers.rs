@@ -246,8 +246,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "monitor",
         "age catalog history mapped phrases process sockets units | installation pagers recovery \
-         settings topology | backup members | health server | current_members | status | results | live | \
-         monitor",
+         settings topology | backup members | health server | current_members | status | results | \
+         live | monitor",
     ),
     (
         "gateway",
@@ -260,8 +260,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "position | flags hint operations repl_session | globals | output | exit | exposed report | \
-         secret_file | bench commands demo doctor | shell | repl",
+        "position | flags hint operations repl_session | globals | output | exit | \
+         exposed report | secret_file | bench commands demo doctor | shell | repl",
     ),
     (
         "run/keeper",

@@ -257,8 +257,8 @@ impl Controller {
             // Sending can only fail if the process is already exiting.
             let _ = events.send(ControllerEvent::Signal(caught));
             // Only SIGINT starts the termination timeout. Batch schedulers send other signals
-            // repeatedly as warnings, and terminating on one of those would lose the snapshot that we
-            // take when the user's command exits.
+            // repeatedly as warnings, and terminating on one of those would lose the snapshot that
+            // we take when the user's command exits.
             if caught.signal == SIGINT {
                 Response::Deferred(RECEIVE_TIMEOUT)
             } else {

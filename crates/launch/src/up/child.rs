@@ -373,8 +373,8 @@ pub(crate) enum LaunchError {
 }
 
 /// Builds the error for a child that didn't become ready. If the child has failed on its own, we
-/// pass on its exit code. One that exits with 0 before it is ready must have been stopped by another
-/// program, which is still a failure for us.
+/// pass on its exit code. One that exits with 0 before it is ready must have been stopped by
+/// another program, which is still a failure for us.
 pub(super) fn not_ready(exit: Option<ChildExit>, text: String) -> Error {
     let code = exit.and_then(|exit| u8::try_from(exit.status.code()?).ok());
     Error::Caused {

@@ -27,9 +27,11 @@ jobs:
         include:
           - { part: python, machine: ubuntu-24.04 }
           - { part: python, machine: ubuntu-24.04-arm }
-          # The C library of these two machines is older than that of Debian 12.
+          # The C library of these machines is older than that of Debian 12.
           - { part: debian, machine: ubuntu-22.04 }
           - { part: debian, machine: ubuntu-22.04-arm }
+          - { part: c, machine: ubuntu-22.04 }
+          - { part: c, machine: ubuntu-22.04-arm }
           - { part: image, machine: ubuntu-24.04 }
           - { part: crates, machine: ubuntu-24.04 }
           - { part: site, machine: ubuntu-24.04 }

@@ -24,10 +24,7 @@ CAPI = ROOT / "capi"
 
 
 def needs(program):
-    return pytest.mark.skipif(
-        not (shutil.which(program) or os.getenv("MCOMP_TEST_ALL")),
-        reason=f"{program} is not installed",
-    )
+    return pytest.mark.skipif(not shutil.which(program), reason=f"{program} is not installed")
 
 
 @pytest.fixture(scope="module")

@@ -194,13 +194,18 @@ def test_a_filler_starts_again_after_a_replacement(model):
     assert not Path(f"{path}-new").exists()
 
 
+@pytest.mark.root("only root can give a file to another user")
 @pytest.mark.parametrize("suffix", ["", "-new"])
 def test_files_and_links_of_strangers_are_left_alone(model, suffix):
     def foreign_file():
         planted.touch(0o600)
         os.truncate(planted, victim.stat().st_size)
-        # Only root can give a file away.
-        os.chown(planted, 65534, -1) if os.geteuid() == 0 else planted.chmod(0o666)
+        os.chown(planted, 65534, -1)
+
+    def open_file():
+        planted.touch()
+        os.truncate(planted, victim.stat().st_size)
+        planted.chmod(0o666)
 
     name, path = model
     planted, victim = Path(f"{path}{suffix}"), Path(f"/dev/shm/victim-of-{path.name}")
@@ -209,6 +214,7 @@ def test_files_and_links_of_strangers_are_left_alone(model, suffix):
         os.truncate(victim, len(mcomp.raw.read(name)))
         for plant in (
             foreign_file,
+            open_file,
             lambda: planted.symlink_to(victim),
             lambda: planted.hardlink_to(victim),
         ):
@@ -237,9 +243,7 @@ with warnings.catch_warnings(record=True) as caught:
     assert list(path.parent.glob(f"{path.name}*")) == []
 
 
-@pytest.mark.skipif(
-    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a mount needs root"
-)
+@pytest.mark.root("a mount needs root")
 def test_a_small_folder_gives_a_private_copy(model):
     code = """if True:
         import mcomp, os, subprocess, sys

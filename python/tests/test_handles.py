@@ -182,14 +182,12 @@ def test_a_scratch_cluster_has_a_private_secret(name, cluster, tmp_path):
         mcomp.connect(without).raw.read(0, 1)
 
 
-def test_a_pickle_obeys_no_file_that_another_user_has_planted(cluster, tmp_path, monkeypatch):
+@pytest.mark.root("only root can give a file to another user")
+def test_a_pickle_obeys_no_file_that_another_user_has_planted(cluster, tmp_path):
     shared = tmp_path / "tmp"
     shared.mkdir()
     shared.chmod(0o1777)
     config = shutil.copy(cluster.config, shared)
     pickled = pickle.dumps(mcomp.connect(config))
-    if os.geteuid() == 0:
-        os.chown(config, 54321, -1)
-    else:
-        monkeypatch.setattr(os, "geteuid", lambda: 54321)
+    os.chown(config, 54321, -1)
     assert pickle.loads(pickled).config != config

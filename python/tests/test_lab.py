@@ -17,9 +17,7 @@ BENCHMARKS = ROOT / "bench/lab"
 sys.path.append(str(BENCHMARKS))
 import lab  # noqa: E402
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
-)
+pytestmark = pytest.mark.root("a lab needs root")
 
 
 @pytest.fixture(autouse=True)

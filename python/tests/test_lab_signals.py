@@ -12,9 +12,7 @@ from support import ROOT, TIMEOUT
 sys.path.append(str(ROOT / "bench/lab"))
 import lab
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
-)
+pytestmark = pytest.mark.root("a lab needs root")
 
 PARTIES = 4
 

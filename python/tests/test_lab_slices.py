@@ -12,9 +12,7 @@ import lab
 import slices
 from relay import Relay
 
-pytestmark = pytest.mark.skipif(
-    os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
-)
+pytestmark = pytest.mark.root("a lab needs root")
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,7 @@
-"""The source package and the wheel are complete. scripts/packaging/wheel also compiles and installs them."""
+"""The source package and the wheel are complete.
+
+scripts/packaging/wheel also compiles and installs them.
+"""
 
 import re
 import shutil

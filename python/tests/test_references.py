@@ -1,6 +1,5 @@
 """The manual's references have an entry for every command, flag, exit code, key and C name."""
 
-import os
 import re
 import runpy
 import shutil
@@ -10,10 +9,7 @@ from support import ROOT, command
 
 references = runpy.run_path(ROOT / "docs/_site/references.py")
 
-needs_doxygen = pytest.mark.skipif(
-    not (shutil.which("doxygen") or os.getenv("MCOMP_TEST_ALL")),
-    reason="doxygen is not installed",
-)
+needs_doxygen = pytest.mark.skipif(not shutil.which("doxygen"), reason="doxygen is not installed")
 
 
 def page(name):

@@ -280,8 +280,6 @@ def flip(folder, offset):
 
 
 def give_away(folder):
-    if os.geteuid() != 0:
-        pytest.skip("only root can give a file to another user")
     os.chown(folder / KEY, 12345, -1)
 
 
@@ -299,7 +297,12 @@ def link_key(folder):
         pytest.param(lambda folder: (folder / KEY).write_text("1" * 64), "not signed", id="key"),
         pytest.param(lambda folder: (folder / KEY).unlink(), KEY, id="no key"),
         pytest.param(lambda folder: (folder / KEY).chmod(0o644), "chmod 600", id="mode"),
-        pytest.param(give_away, "belongs to user 12345", id="owner"),
+        pytest.param(
+            give_away,
+            "belongs to user 12345",
+            id="owner",
+            marks=pytest.mark.root("only root can give a file to another user"),
+        ),
         pytest.param(link_key, "not a regular file", id="link"),
     ],
 )

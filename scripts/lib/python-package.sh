@@ -44,3 +44,29 @@ enter_environment() {
     wheel pack "$work/wheel" --dest-dir "$work" >/dev/null
     add "$1" --no-cache --reinstall "$work"/*.whl
 }
+
+# With MCOMP_TEST_ALL=1, as in CI, root runs tests behind this command, unless they are marked `root`.
+as_user=()
+if [ "${MCOMP_TEST_ALL:-}" = 1 ] && [ "$(id -u)" -eq 0 ]; then
+    as_user=("$PWD/scripts/lib/as-user")
+fi
+
+# run_pytest ARGUMENTS...: runs the tests of the ordinary user and those of root side by side.
+run_pytest() {
+    if ((${#as_user[@]} == 0)); then
+        pytest --quiet "$@"
+        return
+    fi
+    local root_pass user_status=0 root_status=0
+    pytest --quiet -m root "$@" >"$work/root.log" 2>&1 &
+    root_pass=$!
+    "${as_user[@]}" pytest --quiet -m "not root" "$@" || user_status=$?
+    wait $root_pass || root_status=$?
+    echo "As root:"
+    cat "$work/root.log"
+    # The status 5 means that the arguments select no test of that pass.
+    case $user_status,$root_status in
+    0,0 | 0,5 | 5,0) return 0 ;;
+    *) return 1 ;;
+    esac
+}

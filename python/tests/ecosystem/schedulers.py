@@ -17,9 +17,7 @@ USER_ID = 54321
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--size=1MiB"]
 
 MARKS = [
-    pytest.mark.skipif(
-        os.geteuid() != 0 and not os.getenv("MCOMP_TEST_ALL"), reason="a lab needs root"
-    ),
+    pytest.mark.root("a lab needs root"),
     pytest.mark.timeout(lab.TIMEOUT_S + 30),
 ]
 """The `pytestmark` of a module whose tests run in labs."""

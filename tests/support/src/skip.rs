@@ -12,6 +12,10 @@ const PROGRAMS: &str = include_str!("../programs");
 /// The report goes to stderr, or to the file in `MCOMP_TEST_SKIPPED`, from which scripts/test
 /// prints its summary. With `MCOMP_TEST_ALL=1` the test fails instead, so that CI notices a missing
 /// program or right.
+///
+/// This call is also how a test declares that it needs root: CI runs all tests as an ordinary user,
+/// and then the skipped ones as root. It finds them by the name of the calling thread, so call this
+/// from the test's own thread, and before any slow work.
 pub fn skip(reason: &str) {
     let runs_all = std::env::var_os("MCOMP_TEST_ALL").is_some_and(|value| value == "1");
     assert!(
@@ -19,7 +23,8 @@ pub fn skip(reason: &str) {
         "MCOMP_TEST_ALL=1 requires all tests, but {reason}"
     );
     let thread = std::thread::current();
-    let line = format!("skipped {}: {reason}\n", thread.name().unwrap_or("a test"));
+    let test = thread.name().expect("the thread of a test has its name");
+    let line = format!("skipped {test}: {reason}\n");
     let written = match std::env::var_os("MCOMP_TEST_SKIPPED") {
         Some(path) => File::options()
             .append(true)

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use rustix::process::Signal;
 
 use crate::commands::up::Up;
-use crate::harness::{Cluster, Setup, private_mounts, wait_until};
+use crate::harness::{Cluster, Setup, is_root_or_skip, private_mounts, wait_until};
 
 const K: usize = 2 << 20;
 
@@ -188,7 +188,7 @@ fn a_stop_keeps_the_memory_whose_name_is_taken() {
     let remedy = format!("mv {0} {0}.displaced", path.display());
     assert!(failed_start(&cluster, 74).contains(&remedy));
     drop(other);
-    if rustix::process::geteuid().is_root() {
+    if is_root_or_skip("only root can give a file to another user") {
         std::os::unix::fs::chown(&path, Some(65534), None).expect("another owner");
         assert!(failed_start(&cluster, 74).contains(&remedy));
         assert!(String::from_utf8_lossy(&cluster.exits(1, &["doctor"]).stdout).contains(&remedy));

@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, geteuid, kill_process_group};
+use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -49,11 +49,10 @@ impl Browser {
         let turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
         let home = tempfile::tempdir().expect("a scratch folder");
         let mut command = Command::new("sh");
-        // Chromium has no sandbox for root.
+        // Chromium has no sandbox for root, and that of other users needs user namespaces, which
+        // some distributions forbid. The browser loads only our own page.
         command
-            .args(["-c", SCRIPT, "sh"])
-            .args(geteuid().is_root().then_some("--no-sandbox"));
-        command
+            .args(["-c", SCRIPT, "sh", "--no-sandbox"])
             .current_dir(&home)
             .envs(["HOME", "TMPDIR"].map(|name| (name, home.path())))
             .process_group(0);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use mcomp_config::{Config, ServerEntry, format_size};
-use mcomp_launch::up::{MovedLine, ReadyLine, RemovedLine, SegmentOrigin};
+use mcomp_launch::up::SegmentOrigin;
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
 use mcomp_server::{OnInvited, OnMoved, OnRemoved, OnResized, ReadyWait, Server, ServerOptions};
@@ -51,6 +51,10 @@ const NEEDS_HELP: [ProblemKind; 5] = [
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> {
+    let globals = &Globals {
+        json: globals.json || args.parent.json_status,
+        ..globals.clone()
+    };
     let daemon = Daemon::new(globals, args.parent)?;
     let id = own_id(daemon.config(), args.id)?;
     raise_open_files();
@@ -107,7 +111,7 @@ impl ServerProcess<'_> {
             linger(self.daemon.config().clone(), id, &mut self.daemon.signals);
         }
         if let Some(to) = moved_to.get() {
-            let text = MovedLine { id, address: to }.to_string();
+            let text = format!("mcomp server {id} was replaced: it has moved to {to}");
             print_status(self.globals, &text, &json!({"replaced": id, "address": to}));
         }
         let is_exiting = matches!(wakeup, Wakeup::Stop { .. }) || moved_to.get().is_some();
@@ -225,7 +229,7 @@ impl ServerProcess<'_> {
         let id = self.id;
         purge::delete_files_of(self.daemon.config(), id)?;
         if saw_removal || self.is_announced {
-            let text = RemovedLine { id }.to_string();
+            let text = format!("mcomp server {id} was removed from the cluster");
             print_status(self.globals, &text, &json!({"removed": id}));
             return Ok(AfterStop::Exit);
         }
@@ -297,7 +301,9 @@ impl Service for Server {
 struct Announcement {
     globals: Globals,
     installation: Installation,
-    line: ReadyLine,
+    id: u32,
+    address: String,
+    segment: SegmentOrigin,
     /// The size of the server's memory, in bytes.
     k: u64,
 }
@@ -314,17 +320,12 @@ impl Announcement {
             Opened::Created => SegmentOrigin::Created,
             Opened::TakenOver { .. } => SegmentOrigin::TakenOver,
         };
-        let line = ReadyLine {
-            id,
-            address,
-            size: format_size(config.k()),
-            segment,
-            problem: None,
-        };
         Ok(Announcement {
             globals: globals.clone(),
             installation: Installation::new(config, &[]),
-            line,
+            id,
+            address,
+            segment,
             k: config.k(),
         })
     }
@@ -363,27 +364,33 @@ impl Announcement {
     }
 
     fn print_line(&self, problem: Option<&Problem>) {
-        let state = if problem.is_none() {
-            "ready"
-        } else {
-            "not_ready"
+        let Announcement {
+            id,
+            address,
+            segment,
+            k,
+            ..
+        } = self;
+        let origin = match segment {
+            SegmentOrigin::Created => "created",
+            SegmentOrigin::TakenOver => "taken over",
         };
-        let text = |problem: &Problem| {
-            format!(
-                "{}: {}",
-                problem.text,
-                self.installation.advice(&problem.remedy, self.line.id)
-            )
-        };
-        let line = ReadyLine {
-            problem: problem.map(text),
-            ..self.line.clone()
+        let place = format!("on {address} ({}, segment {origin})", format_size(*k));
+        let (state, text) = match problem {
+            None => ("ready", format!("mcomp server {id} ready {place}")),
+            Some(Problem { text, remedy, .. }) => {
+                let advice = self.installation.advice(remedy, *id);
+                (
+                    "not_ready",
+                    format!("mcomp server {id} runs {place}, but is not ready: {text}: {advice}"),
+                )
+            }
         };
         let fields = json!({
-            state: "server", "id": line.id, "address": line.address, "k": self.k,
-            "segment": line.segment.name(), "pid": std::process::id(),
+            state: "server", "id": id, "address": address, "k": k, "segment": segment,
+            "pid": std::process::id(),
         });
-        print_status(&self.globals, &line.to_string(), &fields);
+        print_status(&self.globals, &text, &fields);
     }
 }
 

@@ -2,7 +2,6 @@
 //! that server is removed or moves to another machine.
 
 use mcomp_config::ServerEntry;
-use mcomp_launch::up::{OrphanedLine, SavingLine};
 use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
 use serde_json::json;
@@ -19,6 +18,10 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
     // Each snapshot runs on new threads that allocate large buffers. With several malloc arenas,
     // each arena would keep those buffers after they are freed, and the process would keep growing.
     mcomp_process::use_one_malloc_arena();
+    let globals = &Globals {
+        json: globals.json || args.parent.json_status,
+        ..globals.clone()
+    };
     let mut daemon = Daemon::new(globals, args.parent)?;
     daemon.check_whole_secret()?;
     let id = own_id(daemon.config(), args.id)?;
@@ -56,11 +59,8 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         snapshotter.watch_departure(move || waker.wake())?;
         let wakeup = daemon.wait(&snapshotter);
         if wakeup == Wakeup::Woken {
-            print_status(
-                globals,
-                &OrphanedLine { id }.to_string(),
-                &json!({"orphaned": id}),
-            );
+            let text = format!("mcomp snapshotter {id} ends: its server was removed or has moved");
+            print_status(globals, &text, &json!({"orphaned": id}));
         }
         // A final snapshot needs the snapshot processes of all servers, but `mcomp up` stops them
         // all at once. So under `mcomp up`, we take one only in a single-server cluster. It matters
@@ -69,7 +69,7 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
         if let Wakeup::Stop { may_linger } = wakeup
             && (may_linger || is_only_child)
         {
-            let text = SavingLine { id }.to_string();
+            let text = format!("mcomp snapshotter {id} takes a final snapshot");
             snapshotter.save_for_reboot(|| print_status(globals, &text, &json!({"saving": id})));
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());

@@ -189,4 +189,7 @@ pub(crate) struct ParentFlag {
     /// SIGPWR instead
     #[arg(long, hide = true, requires = "die_with")]
     pub(crate) ignore_job_signals: bool,
+    /// Print status lines as JSON for the parent, but errors as text for its user
+    #[arg(long, hide = true, requires = "die_with")]
+    pub(crate) json_status: bool,
 }

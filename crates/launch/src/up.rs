@@ -36,7 +36,7 @@ mod wait_ready;
 pub use child::{Role, exit_with_parent, signal_name};
 pub use control::{ControlClient, ControlRequest, ControlResult, WhichServer};
 pub use events::{PRIVATE_STOP_SIGNAL, stop_signals};
-pub use server_line::{MovedLine, OrphanedLine, ReadyLine, RemovedLine, SavingLine, SegmentOrigin};
+pub use server_line::SegmentOrigin;
 
 pub(crate) use child::{LaunchError, wait_for_exit};
 pub(crate) use embedded::run_servers;

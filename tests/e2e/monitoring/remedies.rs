@@ -39,7 +39,9 @@ situations! {
     Remedy::CheckCredentials => || harms_nothing(|_| Remedy::CheckCredentials),
     Remedy::AwaitCopies => || harms_nothing(|_| Remedy::AwaitCopies),
     Remedy::AwaitSnapshots(_) => || harms_nothing(|_| Remedy::AwaitSnapshots(String::new())),
-    Remedy::SkipUnavailable(..) => || harms_nothing(|_| Remedy::SkipUnavailable(String::new(), String::new())),
+    Remedy::SkipUnavailable(..) => || {
+        harms_nothing(|_| Remedy::SkipUnavailable(String::new(), String::new()))
+    },
     Remedy::RestorePredecessor => || harms_nothing(|_| Remedy::RestorePredecessor),
     Remedy::Health => || harms_nothing(|_| Remedy::Health),
     Remedy::RepeatRestore => || harms_nothing(|_| Remedy::RepeatRestore),

@@ -178,8 +178,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
         "timeouts versions | lineage members printable | remedy kind limits space status | \
-         header placement problem request | codec mismatch | chunk corrections meta moves replica zones | \
-         mapping recover | control | changes",
+         header placement problem request | codec mismatch | chunk corrections meta moves replica \
+         zones | mapping recover | control | changes",
     ),
     (
         "crates/config",

@@ -27,7 +27,7 @@ use rustix::process::{
 use serde::{Deserialize, Serialize};
 
 use super::events::ProcessEvent;
-use super::server_line::{Departure, SavingLine};
+use super::server_line::{Departure, StatusLine};
 use crate::Error;
 
 /// How many lines of the children's stderr [`Messages::Stored`] keeps.
@@ -260,8 +260,8 @@ pub(crate) fn wait_for_exit(pid: Pid) -> io::Result<()> {
 }
 
 /// Reads a child's stdout to the end, so that the child never blocks on a full pipe. The first line
-/// is reported as a `Ready` event, and a [`SavingLine`] as a `Saving` event. If a line announces
-/// that the server was removed or has moved, that reason is returned.
+/// is reported as a `Ready` event, and the start of a final snapshot as a `Saving` event. If a line
+/// announces that the server was removed or has moved, that reason is returned.
 fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> Option<Departure> {
     let mut stdout = BufReader::new(stdout);
     let mut next_line = || {
@@ -271,17 +271,17 @@ fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> 
             .take(LINE_BYTES_MAX)
             .read_until(b'\n', &mut line)
             .unwrap_or(0);
-        (length > 0).then(|| String::from_utf8_lossy(&line).into_owned())
+        (length > 0).then(|| serde_json::from_slice::<StatusLine>(&line).unwrap_or_default())
     };
-    if let Some(line) = next_line() {
-        let _ = events.send(ProcessEvent::Ready { pid, line });
+    if let Some(StatusLine { segment, .. }) = next_line() {
+        let _ = events.send(ProcessEvent::Ready { pid, segment });
     }
     let mut departure = None;
     while let Some(line) = next_line() {
-        if SavingLine::matches(&line) {
+        if line.saving.is_some() {
             let _ = events.send(ProcessEvent::Saving { pid });
         }
-        departure = Departure::parse(&line).or(departure);
+        departure = line.departure().or(departure);
     }
     departure
 }

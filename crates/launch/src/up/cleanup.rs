@@ -13,7 +13,7 @@ use std::path::PathBuf;
 use mcomp_config::Config;
 use mcomp_shm::{PurgeOutcome, SavedMemory, SegmentReader, ShmError, list, purge_those};
 
-use super::{ReadyLine, Role, SegmentOrigin, Supervisor};
+use super::{Role, Supervisor};
 
 /// Records which of the cluster's segments existed before `mcomp up` started its servers.
 #[derive(Debug)]
@@ -61,11 +61,7 @@ impl ExistingSegments {
         let is_whole = (0..self.config.n()).all(|id| roles.contains(&Role::Server(id)));
         let is_new_cluster = is_whole && self.ids.is_empty() && !self.has_metadata;
         let is_new = |id: u32| {
-            let ready_line = supervisor
-                .ready_line(Role::Server(id))
-                .and_then(ReadyLine::parse);
-            let is_taken_over =
-                ready_line.is_some_and(|line| line.segment == SegmentOrigin::TakenOver);
+            let is_taken_over = supervisor.taken_over.contains(&Role::Server(id));
             let is_recorded =
                 SegmentReader::open(cluster, id).is_ok_and(|segment| segment.is_accepted());
             let is_of_start = !self.ids.contains(&id) && !is_taken_over;

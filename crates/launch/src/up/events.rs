@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::control::PendingControl;
-use super::server_line::Departure;
+use super::server_line::{Departure, SegmentOrigin};
 use crate::interrupt::{self, Caught, Guard, Response};
 
 /// How long the main thread has to take a signal from the event channel. After that we assume that
@@ -35,7 +35,10 @@ pub fn stop_signals() -> Vec<i32> {
 #[derive(Debug)]
 pub(crate) enum ProcessEvent {
     /// A child has printed its first line on stdout, which means that it has started up.
-    Ready { pid: u32, line: String },
+    Ready {
+        pid: u32,
+        segment: Option<SegmentOrigin>,
+    },
     /// A stopping snapshot process has begun its final snapshot.
     Saving { pid: u32 },
     /// A child has exited and been reaped.

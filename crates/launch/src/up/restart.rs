@@ -81,10 +81,10 @@ impl Supervisor<'_> {
         timeout: Duration,
     ) -> Result<u32, ControlError> {
         let pid = self.spawn(role).map_err(ControlError::Launch)?;
-        // Forget the previous child with this role, and the ready line that it printed.
+        // Forget the previous child with this role, and what it reported about its segment.
         self.children
             .retain(|(child, _)| child.role() != role || child.pid() == pid);
-        self.ready_lines.retain(|(ready, _)| *ready != role);
+        self.taken_over.retain(|other| *other != role);
         self.wait_ready_again(role, pid, timeout)?;
         Ok(pid)
     }

@@ -24,6 +24,7 @@ use mcomp_shm::SavedMemory;
 use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
 use super::control::PendingControl;
 use super::events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent};
+use super::server_line::SegmentOrigin;
 
 /// How long children get to stop gracefully before we kill them. This applies first to the snapshot
 /// processes, and then again to the servers.
@@ -71,6 +72,7 @@ impl Launch {
         let mut command = Command::new(&self.program);
         command.args([role.subcommand(), "--id", &role.id().to_string()]);
         command.args(&self.flags);
+        command.arg("--json-status");
         command.args(["--die-with", &std::process::id().to_string()]);
         if self.ignores_job_signals {
             command.arg("--ignore-job-signals");
@@ -145,8 +147,8 @@ pub(super) struct Supervisor<'e> {
     pub(super) events: &'e Events,
     pub(super) launch: Launch,
     pub(super) children: Vec<(Child, ChildState)>,
-    /// The first line that each ready child printed on stdout.
-    pub(super) ready_lines: Vec<(Role, String)>,
+    /// The servers that have reported taking over an existing segment when they started.
+    pub(super) taken_over: Vec<Role>,
     /// Events that arrived while we were waiting for something else, such as a restart.
     /// [`Supervisor::next`] returns them first.
     pub(super) pending: VecDeque<SupervisorEvent>,
@@ -185,7 +187,7 @@ impl<'e> Supervisor<'e> {
             events,
             launch,
             children: Vec::new(),
-            ready_lines: Vec::new(),
+            taken_over: Vec::new(),
             pending: VecDeque::new(),
             killed: Vec::new(),
         }
@@ -222,14 +224,6 @@ impl<'e> Supervisor<'e> {
             .iter()
             .filter(|(_, state)| *state != ChildState::Gone);
         running.map(|(child, _)| (child.role(), child.pid()))
-    }
-
-    /// Returns the first line that a child printed on stdout, or `None` if it never got that far.
-    pub(super) fn ready_line(&self, role: Role) -> Option<&str> {
-        self.ready_lines
-            .iter()
-            .find(|(ready, _)| *ready == role)
-            .map(|(_, line)| line.as_str())
     }
 
     /// Returns the role and PID of each child that we killed because it didn't stop in time.
@@ -342,11 +336,13 @@ impl<'e> Supervisor<'e> {
             ProcessEvent::Control(pending) => Some(SupervisorEvent::Control(pending)),
             ProcessEvent::Revive => Some(SupervisorEvent::Revive),
             ProcessEvent::Signal { signal } => Some(SupervisorEvent::Signal { signal }),
-            ProcessEvent::Ready { pid, line } => {
+            ProcessEvent::Ready { pid, segment } => {
                 let (child, state) = self.living(pid)?;
                 *state = ChildState::Ready;
                 let role = child.role();
-                self.ready_lines.push((role, line));
+                if segment == Some(SegmentOrigin::TakenOver) {
+                    self.taken_over.push(role);
+                }
                 None
             }
             ProcessEvent::Saving { pid } => {

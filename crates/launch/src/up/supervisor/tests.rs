@@ -3,7 +3,6 @@
 use std::path::Path;
 
 use super::*;
-use crate::up::SavingLine;
 
 /// Longer than any test needs.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -54,7 +53,6 @@ fn ready_children_run_until_they_are_stopped() {
     supervisor.wait_ready(TIMEOUT).unwrap();
     let pids = pids(&supervisor);
     assert_eq!(pids.len(), 2);
-    assert_eq!(supervisor.ready_line(Role::Server(0)), Some("ready\n"));
     supervisor.stop();
     assert!(supervisor.killed().is_empty());
     assert_eq!(supervisor.running().count(), 0);
@@ -167,7 +165,7 @@ fn a_server_is_not_killed_while_its_segment_grows() {
 /// Stops a snapshot process that runs the shell command `snapshot` as its final snapshot. Returns
 /// whether the supervisor killed it.
 fn is_killed_during(snapshot: &str) -> bool {
-    let line = SavingLine { id: 0 };
+    let line = r#""{\"saving\":0}""#;
     let script = format!(
         "trap 'echo {line}; {snapshot}; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
     );

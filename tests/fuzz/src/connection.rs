@@ -10,10 +10,11 @@ use std::io::{Read, Write};
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    CallError, ConnectError, Connection, Credentials, Endpoint, Listener, Timeouts, error_frame,
+    CallError, ConnectError, Connection, Credentials, Endpoint, Listener, Rejection, Timeouts,
+    error_frame,
 };
 use mcomp_wire::control::{ServerStatus, encode};
-use mcomp_wire::{Header, Kind, Status, flags, limits};
+use mcomp_wire::{Header, Kind, Mismatch, Status, flags, limits};
 
 use crate::Seed;
 use crate::control::{a_hello, a_status, a_welcome};
@@ -188,6 +189,13 @@ pub fn connection_seeds() -> Vec<Seed> {
         &[b'x'; 2000],
         false,
     );
+    let mut other_size = Vec::new();
+    let mismatch = Mismatch::Size {
+        process: 8192,
+        client: 4096,
+    };
+    Rejection::wrong_cluster(mismatch, "k differs".into())
+        .emit(&mut other_size, reply(Kind::Hello, 1, 0));
     let seed = |corrected: u8, stream: &[u8]| [&[corrected], stream].concat();
     vec![
         ("all_is_well", seed(1, &[&asked[..], &read].concat())),
@@ -214,6 +222,7 @@ pub fn connection_seeds() -> Vec<Seed> {
             "refused",
             seed(1, &rejection(Kind::Hello, 1, "too many connections")),
         ),
+        ("other_size", seed(1, &other_size)),
         ("refused_at_length", seed(1, &long)),
         ("welcome_only", seed(1, &welcome)),
         ("plaintext_instead_of_tls", seed(3, &asked)),

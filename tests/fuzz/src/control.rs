@@ -14,7 +14,7 @@ use mcomp_wire::control::{
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{BLOCK_SIZE, Role, limits};
+use mcomp_wire::{BLOCK_SIZE, Problem, ProblemKind, Remedy, Role, Supervision, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -198,6 +198,11 @@ pub(crate) fn a_status() -> ServerStatus {
         pid: 4711,
         k: 64 << 20,
         counters,
+        problems: vec![Problem::new(
+            ProblemKind::SegmentUnlinked,
+            "its file is gone",
+            Remedy::NameSegment(Supervision::Systemd("mcomp-server".into()), 4711),
+        )],
         ..Default::default()
     }
 }

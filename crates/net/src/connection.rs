@@ -4,6 +4,8 @@
 //! The client library, the snapshot processes and the `mcomp` command all use it. It never
 //! reconnects or retries, because only the caller knows whether that is safe.
 
+pub(crate) mod probe;
+
 use std::io::{self, IoSlice, Read, Write};
 use std::os::fd::OwnedFd;
 use std::sync::Arc;

@@ -46,7 +46,6 @@
 //!   remembers the secret that the process has validated.
 
 mod accept;
-mod atomic_file;
 pub mod auth;
 mod backoff;
 pub mod bundle;
@@ -64,7 +63,6 @@ mod origin;
 mod peer;
 mod plaintext;
 pub mod private;
-mod probe;
 mod server_trust;
 mod socket;
 pub mod socket_name;
@@ -83,11 +81,11 @@ pub use accept::listener::{
 pub use accept::rejections::{Rejection, RejectionCause, RejectionCounters};
 pub use accept::waiting_room::Accepted;
 pub use accept::watchdog::{Phase, Watch, Watchdog, WatchdogLimits};
-pub use atomic_file::AtomicFile;
 pub use backoff::Backoff;
 pub use call_error::CallError;
 pub use cancel::{Cancellation, Cancelled, HelperThreads};
 pub use clock::boot_time;
+pub use connection::probe::{Acceptance, probe};
 pub use connection::{ConnectError, Connection, HandshakeInfo, Timeouts};
 pub use credentials::Credentials;
 pub use dialer::{Dialer, PeerAddress, Sockets};
@@ -97,7 +95,7 @@ pub use frame::{
 pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, own_user};
 pub use plaintext::may_use_plaintext;
-pub use probe::{Acceptance, probe};
+pub use private::atomic_file::AtomicFile;
 pub use server_trust::ServerTrust;
 pub use socket::dial::resolve;
 pub use socket::local::{is_local, is_loopback, is_open_to_others, unix_name};

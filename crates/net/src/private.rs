@@ -5,6 +5,8 @@
 //! the use achieves nothing. When we replace a file, the new one inherits its owner and
 //! permissions.
 
+pub(crate) mod atomic_file;
+
 use std::fs::{File, Metadata};
 use std::io::{self, Read};
 use std::os::unix::fs::{MetadataExt, fchown};

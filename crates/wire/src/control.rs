@@ -24,6 +24,8 @@
 //! A restore starts with [`RestoreBegin`], overwrites the memory with ordinary data requests, and
 //! finishes with [`RestoreEnd`].
 
+pub(crate) mod mismatch;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;

@@ -178,7 +178,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
         "timeouts versions | lineage members printable | remedy kind limits space status | \
-         header placement problem request | codec mismatch | chunk corrections meta moves replica \
+         header placement problem request | codec | chunk corrections meta moves replica \
          zones | mapping recover | control | changes",
     ),
     (
@@ -222,9 +222,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/net",
-        "atomic_file backoff bundle cancel clock copy_speed private | auth call_error socket | frame \
+        "backoff bundle cancel clock copy_speed private | auth call_error socket | frame \
          server_trust | tls | credentials in_effect stream waits | peer spinning | plaintext | \
-         connection origin socket_name | accept dialer probe | http",
+         connection origin socket_name | accept dialer | http",
     ),
     (
         "server",

@@ -1,4 +1,6 @@
-"""A soak test: arrays, mappings, snapshots, moves and kills together. scripts/stress/soak runs this file.
+"""A soak test: arrays, mappings, snapshots, moves and kills together.
+
+scripts/stress/soak runs this file.
 
 Two clusters run side by side, each in its own lab: one without replicas, whose memory can be
 mapped, and one with three. The programs of soak_work.py run on all machines. Meanwhile we repeat a

@@ -18,9 +18,9 @@
 //! - Nothing in this crate modifies the cluster.
 //!
 //! Each problem comes with a *remedy*, which tells the operator what to do next. Remedies are
-//! defined by [`mcomp_wire::Remedy`], and `tests/e2e/monitoring/remedies.rs` runs their commands to check that
-//! they work. We advise a command that discards data only when the data is already known to be
-//! lost.
+//! defined by [`mcomp_wire::Remedy`], and `tests/e2e/monitoring/remedies.rs` runs their commands to
+//! check that they work. We advise a command that discards data only when the data is already known
+//! to be lost.
 //!
 //! This crate knows nothing about terminals or HTTP. Its types serialize to JSON, and the callers
 //! render them.

@@ -1,4 +1,5 @@
-//! Tests of TLS streams over socket pairs. Attacks on whole processes are in `tests/e2e/hardening/security`.
+//! Tests of TLS streams over socket pairs. Attacks on whole processes are in
+//! `tests/e2e/hardening/security`.
 
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::os::unix::net::UnixStream;

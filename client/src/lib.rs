@@ -136,6 +136,7 @@
 //!
 //! | task | start with |
 //! |---|---|
+//! | arrays with a dtype and a shape, shared with Python, C and Fortran | [`array`](mod@array) |
 //! | read and write | [`Cluster::read_at`], [`Cluster::write_at`] |
 //! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
 //! | a tile, a column or a channel | [`Cluster::read_strided`], [`Cluster::write_strided`] |
@@ -176,6 +177,7 @@
 // | `SessionInner::is_closing` | whether the session is being closed |
 // | `RenewedSession::current`, one per process | the current session |
 // | `MetadataPool::reference_session` | the session that holds our mappings' references |
+// | `MetadataPool::append_session` | the session that holds the locks of our appends |
 // | `ReferenceSession::references` | the references to reacquire if that session expires |
 // | `Reference::held`, one per mapping | the reference as registered with the servers |
 //
@@ -218,6 +220,9 @@ mod replicated;
 
 // Administration, which is not part of the stable interface.
 pub mod admin;
+
+// Arrays, which are built on all of the above.
+pub mod array;
 
 pub use cluster::Cluster;
 pub use error::{Cause, Error, Outcome, ServerError};

@@ -136,14 +136,16 @@ impl Cluster {
         row_bytes: u64,
         servers: &[u32],
     ) -> Result<Vec<(u32, u64)>, Error> {
+        split_rows(self.space_with(servers)?, rows, row_bytes, servers)
+    }
+
+    /// Returns the address space. We ask the servers for it, unless we know all that are listed.
+    pub(crate) fn space_with(&self, servers: &[u32]) -> Result<Space, Error> {
         let known = self.space();
-        let are_known = servers.iter().max().is_some_and(|last| *last < known.n());
-        let space = if are_known {
-            known
-        } else {
-            self.present_space()?
-        };
-        split_rows(space, rows, row_bytes, servers)
+        if servers.iter().max().is_some_and(|last| *last < known.n()) {
+            return Ok(known);
+        }
+        self.present_space()
     }
 
     /// Returns which server stores which bytes of this [handle](Cluster::open)'s allocation, in the

@@ -1,5 +1,7 @@
 //! Tests of the client library with real servers, and with one that fails on purpose.
 
+/// Arrays: their labels, selections and appends.
+mod arrays;
 /// Calls that the program cancels.
 mod cancel;
 /// Clients of a server whose faults the test scripts.

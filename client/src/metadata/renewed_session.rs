@@ -7,7 +7,7 @@ use mcomp_process::PerProcess;
 
 use super::Session;
 use crate::lock::{Mutex, MutexGuard};
-use crate::{Cluster, Error};
+use crate::{Cluster, Error, Status};
 
 /// A [`Session`] that is opened on first use, and reopened after it has been lost.
 ///
@@ -50,6 +50,18 @@ impl RenewedSession {
         drop(current);
         drop(before);
         Ok(session)
+    }
+
+    /// Runs a command in this process's session. If the session turns out to be gone, for example
+    /// because a snapshot was restored, we retry once in a new session.
+    pub fn run<T>(&self, command: impl Fn(&Arc<Session>) -> Result<T, Error>) -> Result<T, Error> {
+        match command(&self.current()?) {
+            Err(Error::Metadata {
+                status: Status::NoSession,
+                ..
+            }) => command(&self.current()?),
+            result => result,
+        }
     }
 
     /// Frees the current session's allocations that carry this label and have neither a name nor a

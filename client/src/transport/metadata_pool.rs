@@ -39,6 +39,8 @@ pub(crate) struct MetadataPool {
     /// reference cycle, and type-erased to avoid an import cycle. We never acquire another lock
     /// while holding this one.
     pub(crate) reference_session: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
+    /// Like `reference_session`, for the session in which our arrays lock their appends.
+    pub(crate) append_session: Mutex<Option<Weak<dyn Any + Send + Sync>>>,
 }
 
 impl Default for MetadataPool {
@@ -50,6 +52,7 @@ impl Default for MetadataPool {
                 .map(|_| SingleFlight::new())
                 .collect(),
             reference_session: Mutex::default(),
+            append_session: Mutex::default(),
         }
     }
 }

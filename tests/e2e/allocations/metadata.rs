@@ -4,6 +4,9 @@
 //! Leaves out clocks that run too fast or too slow, and disks that lose data: the simulator covers
 //! them (crate `sim`).
 
+/// An appender that loses its lock while a server lags behind.
+mod appends;
+
 /// A clock that jumps on one server.
 mod clocks;
 

@@ -106,8 +106,8 @@ fn the_program_of_the_rust_page_is_an_example() {
         panic!("the page has one program")
     };
     assert!(
-        read("client/examples/counter.rs").ends_with(&format!("\n\n{program}")),
-        "counter.rs differs"
+        read("client/examples/grid.rs").ends_with(&format!("\n\n{program}")),
+        "grid.rs differs"
     );
 
     let dependencies = blocks(&page, "toml")
@@ -165,20 +165,6 @@ pub(crate) fn output(commands: impl IntoIterator<Item = Command>) -> Vec<String>
         String::from_utf8(output.stdout).expect("text")
     });
     output.collect()
-}
-
-#[test]
-fn the_counter_example_counts_each_run_once() {
-    if !has_examples() {
-        return;
-    }
-    let cluster = Setup::new(2, "1MiB").start_servers();
-    let mut printed = output((0..8).map(|_| example(&cluster, "counter", &[])));
-    printed.sort();
-    let expected: Vec<String> = (0..8)
-        .map(|run| format!("hello from Rust\nruns before this one: {run}\n"))
-        .collect();
-    assert_eq!(printed, expected);
 }
 
 #[test]

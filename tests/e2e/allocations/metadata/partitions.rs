@@ -15,13 +15,13 @@ use crate::harness::{Cluster, Rule, Setup, TIMEOUT, pause_between_polls, wait_un
 const K: u64 = 64 << 10;
 
 /// How long a client waits for a reply that should not arrive.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What happens to messages between the sides.
 const PARTINGS: [Rule; 3] = [Rule::Hold, Rule::Lose, Rule::Refuse];
 
 /// A client that reaches only these servers.
-fn client_of(cluster: &Cluster, servers: &[u32], timeout: Duration) -> Client {
+pub(super) fn client_of(cluster: &Cluster, servers: &[u32], timeout: Duration) -> Client {
     let mut options = Options::from_config(&cluster.config());
     for id in (0..cluster.n).filter(|id| !servers.contains(id)) {
         let ip = cluster

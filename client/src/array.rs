@@ -1,0 +1,379 @@
+//! Arrays: allocations with a dtype and a shape, which Python, C and Fortran can use too.
+//!
+//! [`Array::create`] and [`Array::attach`] return an [`Array`]. You select some of its elements,
+//! either a rectangular *patch* or a list of rows, and then read, write or add to that
+//! [`Selection`]. Each of these calls checks that your element type is the array's dtype.
+//!
+//! ```no_run
+//! use mcomp_client::array::{Array, ArraySpec, Placement};
+//!
+//! # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+//! let spec = ArraySpec {
+//!     placement: Placement::Split(Vec::new()),
+//!     ..ArraySpec::of::<f32>(&[1_000_000, 3])
+//! };
+//! let table = Array::create(cluster, "table", &spec)?;
+//! table.rows(&[7, 99])?.add(&[1f32, 2., 3., 4., 5., 6.])?;
+//! let last_column: Vec<f32> = table.patch(&[0, 2], &[100, 1])?.to_vec()?;
+//! # Ok(()) }
+//! ```
+//!
+//! Servers know nothing about arrays. An array is an allocation with a label that describes its
+//! [`Layout`]. This module is the only code that reads or writes that label, in any language, and
+//! `docs/internals/arrays.md` specifies it.
+
+mod annotations;
+mod dtype;
+mod growth;
+mod layout;
+#[cfg(feature = "ndarray")]
+mod ndarray_views;
+mod selection;
+mod shards;
+mod spec;
+
+use std::any::Any;
+use std::ops::Range;
+use std::sync::{Arc, Weak};
+
+use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Replaces};
+
+pub use annotations::{dims_label, dims_of, fill_value_label, fill_value_of};
+pub use dtype::{Dtype, Element};
+pub use growth::{Append, Growth};
+pub use layout::{LABEL, Layout, MAX_DIMS, Order};
+pub use selection::{Runs, Selection};
+pub use shards::Placement;
+pub use spec::ArraySpec;
+
+use crate::{Cluster, Error, RenewedSession, Session, Status};
+
+/// The keys of all labels that belong to an array, and which [`summary`] replaces in a listing.
+pub const LABELS: [&str; 4] = [LABEL, annotations::DIMS, "attrs", annotations::FILL_VALUE];
+
+/// The label that marks an array as empty, because an allocation always has at least one byte.
+const EMPTY: (&str, &str) = ("length", "0");
+
+/// An array in a cluster's memory, shared by every process that attaches to its name.
+///
+/// Clones are cheap, and any number of threads can use one array. Once the array has been freed or
+/// replaced, all calls fail with [`Status::NotFound`].
+///
+/// If the array can grow, [`Array::shape`], [`Array::shards`] and each selection first read its
+/// length, which costs a round trip.
+#[derive(Clone, Debug)]
+pub struct Array {
+    handle: Cluster,
+    layout: Arc<Layout>,
+    /// The session that holds the lock during an append. It is only opened by the first append.
+    session: Arc<RenewedSession>,
+}
+
+impl Array {
+    /// Creates an array whose elements are zero. It exists until some program frees it.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Usage`]: `spec` contradicts itself.
+    /// - [`Status::Exists`]: the name is taken, and [`ArraySpec::replace`] is false.
+    /// - [`Status::Full`]: the cluster, or a server that `spec` names, has too little free memory.
+    pub fn create(cluster: &Cluster, name: &str, spec: &ArraySpec) -> Result<Array, Error> {
+        let layout = spec.layout()?;
+        let mut labels = vec![(LABEL.to_owned(), layout.label())];
+        if let Some(dims) = &spec.dims {
+            labels.push(dims_label(dims, &layout)?);
+        }
+        if layout.allocation_size() == 0 {
+            labels.push((EMPTY.0.to_owned(), EMPTY.1.to_owned()));
+        }
+        // Until it is published, nobody can see the allocation, and it is freed with its session.
+        // So an earlier failure certainly has no effect.
+        let (session, draft) =
+            allocate_draft(cluster, name, spec, &layout).map_err(Error::of_unsent_request)?;
+        let replaces = if spec.replace {
+            Replaces::Anything
+        } else {
+            Replaces::Nothing
+        };
+        let published = session.publish(&draft, name, labels, replaces)?;
+        Array::open(cluster.open_allocation(&published)?)
+    }
+
+    /// Opens the array that currently has this name, whichever language has created it.
+    ///
+    /// # Errors
+    ///
+    /// [`Status::NotFound`] if the name doesn't exist, and [`Error::Usage`] if it is not an array.
+    pub fn attach(cluster: &Cluster, name: &str) -> Result<Array, Error> {
+        Array::open(cluster.open(name)?)
+    }
+
+    /// Like [`Array::attach`], for a [handle](Cluster::open). This sends no message.
+    pub fn open(handle: Cluster) -> Result<Array, Error> {
+        let Some(allocation) = handle.allocation() else {
+            return Err(Error::Usage(
+                "the whole cluster is not an array: open the array's name first".to_owned(),
+            ));
+        };
+        Ok(Array {
+            layout: Arc::new(Layout::of(allocation)?),
+            session: append_session(&handle),
+            handle,
+        })
+    }
+
+    /// Returns the name that the array had when it was opened.
+    pub fn name(&self) -> &str {
+        name_of(&self.handle)
+    }
+
+    /// Returns the handle for the array's bytes, for atomics, waits and mappings.
+    pub fn handle(&self) -> &Cluster {
+        &self.handle
+    }
+
+    /// Returns the dtype, order and strides.
+    pub fn layout(&self) -> &Layout {
+        &self.layout
+    }
+
+    /// Returns the number of elements that each dimension has now.
+    pub fn shape(&self) -> Result<Vec<u64>, Error> {
+        let mut shape = self.layout.maxshape().to_vec();
+        if let Some(offset) = self.layout.length_offset() {
+            let mut word = [0; 8];
+            self.handle.read_at(offset, &mut word)?;
+            shape[0] = self.layout.length_from(word, self.name())?;
+        }
+        Ok(shape)
+    }
+
+    /// Returns the names of the dimensions, or `None` if the array was created without them.
+    pub fn dims(&self) -> Result<Option<Vec<String>>, Error> {
+        dims_of(self.allocation(), &self.layout)
+    }
+
+    /// Returns the ID of each server that holds a part of the array, together with that part's
+    /// positions along [`Layout::split_axis`]. This is Python's `Array.shards`.
+    pub fn shards(&self) -> Result<Vec<(u32, Range<u64>)>, Error> {
+        let shape = self.shape()?;
+        let rows = shape.get(self.layout.split_axis()).copied().unwrap_or(1);
+        Ok(self.layout.shards(&self.handle, 0..rows))
+    }
+
+    /// Selects the whole array.
+    pub fn all(&self) -> Result<Selection<'_>, Error> {
+        let shape = self.shape()?;
+        Selection::patch(&self.handle, &self.layout, &vec![0; shape.len()], &shape)
+    }
+
+    /// Selects the patch that has `count[d]` elements in dimension `d`, beginning at the index
+    /// `start[d]`. It can be empty.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`] unless both lists have one number for each dimension, and the patch lies
+    /// within the array.
+    pub fn patch(&self, start: &[u64], count: &[u64]) -> Result<Selection<'_>, Error> {
+        self.check_ndim(start.len())?;
+        self.check_ndim(count.len())?;
+        let shape = self.shape()?;
+        for axis in 0..shape.len() {
+            if start[axis].saturating_add(count[axis]) > shape[axis] {
+                // We speak of an offset and not of an index, because Fortran's indices start at 1.
+                return Err(Error::Usage(format!(
+                    "the patch of {count:?} elements at the offset {start:?} reaches outside {:?}: \
+                     keep it within the shape {shape:?}",
+                    self.name()
+                )));
+            }
+        }
+        Selection::patch(&self.handle, &self.layout, start, count)
+    }
+
+    /// Selects the rows at these positions of the first dimension, like `a[positions]` in NumPy. If
+    /// a position is repeated, the last write wins, and additions accumulate.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`] if a row doesn't exist.
+    pub fn rows(&self, positions: &[u64]) -> Result<Selection<'_>, Error> {
+        let shape = self.shape()?;
+        let Some(&length) = shape.first() else {
+            return Err(Error::Usage(format!(
+                "{:?} has no dimensions, and so no rows: select all of it",
+                self.name()
+            )));
+        };
+        if let Some(position) = positions.iter().find(|position| **position >= length) {
+            return Err(Error::Usage(format!(
+                "{:?} has no row {position}: use positions below {length}",
+                self.name()
+            )));
+        }
+        Selection::rows(&self.handle, &self.layout, positions)
+    }
+
+    /// Adds one or more rows to the end of an array that was created with
+    /// [`ArraySpec::maxshape`], and returns their positions. `values` is in row-major order.
+    ///
+    /// The call is atomic: readers and snapshots see either all of the new rows or none. Appenders
+    /// in all languages take turns through a lock, which costs five round trips per call. If one of
+    /// them is stopped or killed, the others continue after at most 10 seconds.
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Usage`]: `values` is not a whole number of rows of the array's dtype, or the
+    ///   array has no room for them.
+    /// - [`Status::Fenced`]: this process was stopped for so long that it lost its turn.
+    ///
+    /// Unless the error's [outcome](Error::outcome) is unknown, no rows were added.
+    pub fn append<T: Element>(&self, values: &[T]) -> Result<Range<u64>, Error> {
+        self.layout.check_dtype(&Dtype::of::<T>(), self.name())?;
+        let row_len: u64 = self.layout.maxshape().iter().skip(1).product();
+        let len = values.len() as u64;
+        if !len.is_multiple_of(row_len) {
+            return Err(Error::Usage(format!(
+                "cannot append {len} elements to {:?}: pass whole rows of {row_len} elements",
+                self.name()
+            )));
+        }
+        let count = len.checked_div(row_len).unwrap_or(0);
+        self.grow(Growth::By(count), |rows| rows.write(values))
+    }
+
+    /// Grows the array to `length` rows. The new elements get the array's fill value, which is zero
+    /// unless Python has chosen another. Atomicity and errors are those of [`Array::append`], and
+    /// the array can't shrink.
+    pub fn resize(&self, length: u64) -> Result<(), Error> {
+        let element = fill_value_of(self.allocation(), &self.layout)?;
+        self.grow(Growth::To(length), |rows| rows.fill(&element))?;
+        Ok(())
+    }
+
+    /// Like [`Array::append`], but calls `write` for the new rows while it holds the lock. `write`
+    /// must write every element, because the rows can contain the remains of a failed append.
+    pub fn grow(
+        &self,
+        growth: Growth,
+        write: impl FnOnce(&Selection<'_>) -> Result<(), Error>,
+    ) -> Result<Range<u64>, Error> {
+        if self.handle.fence().is_some() {
+            return Err(Error::Usage(format!(
+                "{:?} was opened with a fencing token: call Append::begin with the session that \
+                 holds that lock",
+                self.name()
+            )));
+        }
+        // Before the commit, no failure has an effect: nobody will ever see the rows.
+        let append = self
+            .session
+            .run(|session| Append::begin(&self.handle, &self.layout, session, growth))
+            .map_err(Error::of_unsent_request)?;
+        write(&append.selection()?).map_err(Error::of_unsent_request)?;
+        append.commit()
+    }
+
+    /// Fails with [`Error::Usage`] unless the array has `ndim` dimensions.
+    pub fn check_ndim(&self, ndim: usize) -> Result<(), Error> {
+        let own = self.layout.maxshape().len();
+        if ndim == own {
+            return Ok(());
+        }
+        Err(Error::Usage(format!(
+            "{:?} has shape {:?}, not {ndim} dimensions: access it with {own} dimensions",
+            self.name(),
+            self.shape()?
+        )))
+    }
+
+    /// Fails with [`Error::Usage`] unless the array's rows have the shape `row_shape`.
+    pub fn check_row_shape(&self, row_shape: &[u64]) -> Result<(), Error> {
+        let own = self.layout.maxshape().get(1..).unwrap_or_default();
+        if row_shape == own {
+            return Ok(());
+        }
+        Err(Error::Usage(format!(
+            "the rows of {:?} have shape {own:?}, not {row_shape:?}: pass whole rows",
+            self.name()
+        )))
+    }
+
+    fn allocation(&self) -> &Allocation {
+        self.handle.allocation().expect("`open` has checked this")
+    }
+}
+
+/// Describes an array in one line, as in `float32 (time: 12, lat: 180)`. Returns `None` if the
+/// allocation is not a valid array. The result can contain control characters.
+///
+/// The current length of an array that can grow is not in its labels, so we show its limit instead,
+/// as in `<=1000`. We mention the order only if it is not the default, "C".
+pub fn summary(allocation: &Allocation) -> Option<String> {
+    let layout = Layout::of(allocation).ok()?;
+    let dims = dims_of(allocation, &layout).ok()?;
+    let mut axes: Vec<String> = layout.maxshape().iter().map(u64::to_string).collect();
+    if layout.can_grow() {
+        axes[0].insert_str(0, "<=");
+    }
+    for (axis, dim) in axes.iter_mut().zip(dims.unwrap_or_default()) {
+        *axis = format!("{dim}: {axis}");
+    }
+    let order = match layout.order() {
+        Order::C => "",
+        Order::F => " order F",
+    };
+    Some(format!("{} ({}){order}", layout.dtype(), axes.join(", ")))
+}
+
+/// Allocates and initializes the memory of a new array, without a name and in a new session.
+fn allocate_draft(
+    cluster: &Cluster,
+    name: &str,
+    spec: &ArraySpec,
+    layout: &Layout,
+) -> Result<(Session, Allocation), Error> {
+    let parts = layout.parts(cluster, &spec.placement)?;
+    // Without this check, a cluster that has no room for a second copy would report that it is full.
+    if !spec.replace && cluster.allocation_named(name)?.is_some() {
+        return Err(Error::Metadata {
+            status: Status::Exists,
+            message: format!("{name:?} already exists: attach to it, free it, or replace it"),
+        });
+    }
+    let session = cluster.session()?;
+    let draft = session.allocate(AllocationSpec {
+        size: layout.allocation_size().max(1),
+        labels: vec![(EPHEMERAL.0.to_owned(), EPHEMERAL.1.to_owned())],
+        parts,
+        flexible: spec.placement.is_flexible(),
+        ..AllocationSpec::default()
+    })?;
+    if layout.can_grow() {
+        layout.set_initial_length(&cluster.open_allocation(&draft)?, spec.shape[0])?;
+    }
+    Ok((session, draft))
+}
+
+/// Returns the session that all arrays of a client share, so that a program needs only one
+/// heartbeat thread however many arrays it appends to. It closes with the last of those arrays.
+fn append_session(handle: &Cluster) -> Arc<RenewedSession> {
+    let mut shared = handle.metadata_pool().append_session.lock();
+    if let Some(session) = shared.as_ref().and_then(Weak::upgrade) {
+        return session.downcast().expect("only this function stores it");
+    }
+    let session = Arc::new(RenewedSession::new(handle.whole().with_fence(None)));
+    *shared = Some(Arc::downgrade(&session) as Weak<dyn Any + Send + Sync>);
+    session
+}
+
+/// Returns the name of a handle's allocation, for error messages.
+fn name_of(handle: &Cluster) -> &str {
+    let name = handle.allocation().and_then(|own| own.name.as_deref());
+    name.unwrap_or_default()
+}
+
+fn find_label<'a>(allocation: &'a Allocation, wanted: &str) -> Option<&'a str> {
+    let (_, text) = allocation.labels.iter().find(|(key, _)| key == wanted)?;
+    Some(text)
+}

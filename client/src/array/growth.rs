@@ -1,0 +1,216 @@
+//! Arrays that grow along their first dimension, and the protocol for appending to them.
+//!
+//! The allocation has room for `maxshape` from the start. After those rows comes one more block,
+//! whose first 8 bytes hold the current length as a little-endian integer. Unlike a label, this
+//! word is ordinary memory, so a snapshot captures it at the same instant as the rows.
+//!
+//! An appender acquires a lock, reads the length, writes its rows beyond that length, and commits
+//! the rows by increasing the length. Readers take no lock. They never look beyond the length, so
+//! they see neither the rows of an append in progress nor the bytes that a failed append left
+//! behind.
+//!
+//! An appender can be stopped at any point, lose the lock, and continue much later. All its
+//! requests carry the lock's fencing token, but a server might not know yet that the lock has a new
+//! holder. The guarantee is only that a block rejects the old token once a request with a newer
+//! token has reached it. Two rules make that sufficient, whichever servers hold the rows and the
+//! length:
+//!
+//! - We read the length by adding 0 to it. That request makes the length's block start rejecting
+//!   older tokens. The previous lock holder has then either committed already, in which case we see
+//!   its length, or can never commit.
+//! - We write every row that we commit, even if it is all zeros. A late write by the previous
+//!   holder then either comes first and is overwritten, or is rejected, or lands beyond the length.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use mcomp_wire::meta::Fence;
+
+use super::{Layout, Selection, name_of};
+use crate::{Cluster, Error, Lock, Session, Status};
+
+/// The longest wait of a single request for the lock. We then ask again.
+const LOCK_WAIT: Duration = Duration::from_secs(600);
+
+/// How many rows an array is to have after an append.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Growth {
+    /// This many more than it has.
+    By(u64),
+    /// This many in total.
+    To(u64),
+}
+
+/// An append in progress, which holds the array's lock. Dropping it leaves the array as it was.
+///
+/// Most programs call [`Array::append`](super::Array::append), which takes all the steps.
+#[derive(Debug)]
+pub struct Append {
+    lock: Lock,
+    /// The array's handle, with the lock's fencing token.
+    handle: Cluster,
+    layout: Layout,
+    length_offset: u64,
+    rows: Range<u64>,
+}
+
+impl Append {
+    /// Waits for the array's lock, and reserves rows at its end. The caller must write all of them
+    /// before it commits. `layout` must describe the allocation of `handle`.
+    ///
+    /// If `handle` carries the fencing token of another lock, `session` must hold that lock.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`] if the array has a fixed size, would exceed its `maxshape`, or would
+    /// shrink. No error has an unknown outcome.
+    pub fn begin(
+        handle: &Cluster,
+        layout: &Layout,
+        session: &Session,
+        growth: Growth,
+    ) -> Result<Append, Error> {
+        // Neither a lock nor an addition of 0 changes the array.
+        Append::reserve(handle, layout, session, growth).map_err(Error::of_unsent_request)
+    }
+
+    fn reserve(
+        handle: &Cluster,
+        layout: &Layout,
+        session: &Session,
+        growth: Growth,
+    ) -> Result<Append, Error> {
+        let name = name_of(handle);
+        let (Some(allocation), Some(length_offset)) = (handle.allocation(), layout.length_offset())
+        else {
+            return Err(Error::Usage(format!(
+                "{name:?} has a fixed size: create it with a maxshape"
+            )));
+        };
+        // Unlike the array's name, its generation survives a rename and is never reused.
+        let lock = wait_for_lock(session, &format!("mcomp.append/{}", allocation.generation))?;
+        let fenced = handle.fenced(lock.fence());
+        let start = layout.length_from(fenced.fetch_add(length_offset, 0)?.to_le_bytes(), name)?;
+        if handle.fence().is_some() {
+            // Two locks are involved: the caller's own lock, under which the array was opened, and
+            // the one that we just acquired. A request can carry only one fencing token, so we
+            // check the caller's token once, with this read. After that, our token is enough,
+            // because both locks belong to one session and expire together.
+            handle.read_at(length_offset, &mut [0; 8])?;
+        }
+        let end = match growth {
+            Growth::By(count) => start.saturating_add(count),
+            Growth::To(length) => length,
+        };
+        if end < start {
+            return Err(Error::Usage(format!(
+                "{name:?} has {start} rows, and cannot shrink to {end}"
+            )));
+        }
+        if end > layout.maxshape()[0] {
+            return Err(Error::Usage(format!(
+                "{end} rows would exceed the maxshape {:?} of {name:?}: copy it into an array with \
+                 a larger maxshape",
+                layout.maxshape()
+            )));
+        }
+        Ok(Append {
+            lock,
+            handle: fenced,
+            layout: layout.clone(),
+            length_offset,
+            rows: start..end,
+        })
+    }
+
+    /// Returns the positions of the new rows.
+    pub fn rows(&self) -> Range<u64> {
+        self.rows.clone()
+    }
+
+    /// Returns the fencing token that each write to the new rows must carry.
+    pub fn fence(&self) -> Fence {
+        self.lock.fence()
+    }
+
+    /// Selects the new rows, with the fencing token.
+    pub fn selection(&self) -> Result<Selection<'_>, Error> {
+        let mut count = self.layout.maxshape().to_vec();
+        count[0] = self.rows.end - self.rows.start;
+        let mut start = vec![0; count.len()];
+        start[0] = self.rows.start;
+        Selection::patch(&self.handle, &self.layout, &start, &count)
+    }
+
+    /// Makes the new rows visible, releases the lock, and returns their positions.
+    ///
+    /// # Errors
+    ///
+    /// Unless the error's [outcome](Error::outcome) is unknown, no rows were added.
+    pub fn commit(self) -> Result<Range<u64>, Error> {
+        let name = name_of(&self.handle);
+        let Range { start, end } = self.rows;
+        let exchanged = match self.handle.compare_exchange(self.length_offset, start, end) {
+            Err(Error::Unknown(mut error)) => {
+                error.message = format!(
+                    "the rows {start}:{end} may or may not have been added to {name:?} ({}): check \
+                     what these rows contain before you repeat the call",
+                    error.message
+                );
+                return Err(Error::Unknown(error));
+            }
+            result => result?,
+        };
+        if !exchanged.swapped {
+            return Err(Error::Usage(format!(
+                "the length of {name:?} changed from {start} to {} during an append: don't write \
+                 to its raw bytes",
+                exchanged.previous
+            )));
+        }
+        // The commit alone decides the outcome. If we reported that the lock was lost after the
+        // commit, the caller would retry and append the same rows again.
+        let _ = self.lock.unlock();
+        Ok(start..end)
+    }
+}
+
+fn wait_for_lock(session: &Session, name: &str) -> Result<Lock, Error> {
+    loop {
+        match session.lock(name, LOCK_WAIT) {
+            Err(Error::Metadata {
+                status: Status::Locked,
+                ..
+            }) => {}
+            result => return result,
+        }
+    }
+}
+
+impl Layout {
+    /// Stores the length of a new array that no other process can see yet. This does nothing if
+    /// the array's size is fixed.
+    pub fn set_initial_length(&self, handle: &Cluster, length: u64) -> Result<(), Error> {
+        match self.length_offset() {
+            Some(offset) => handle.write_at(offset, &length.to_le_bytes()),
+            None => Ok(()),
+        }
+    }
+
+    /// Decodes the word at [`Layout::length_offset`], which any client could have overwritten.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`] if the length exceeds `maxshape`. The message calls the array `name`.
+    pub fn length_from(&self, word: [u8; 8], name: &str) -> Result<u64, Error> {
+        let length = u64::from_le_bytes(word);
+        if length <= self.rows().0 {
+            return Ok(length);
+        }
+        Err(Error::Usage(format!(
+            "{name:?} is damaged, because its length {length} exceeds its maxshape {:?}: restore \
+             it from a snapshot",
+            self.maxshape()
+        )))
+    }
+}

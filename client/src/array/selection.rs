@@ -1,0 +1,292 @@
+//! Reading, writing and accumulating a patch or a list of rows, each with one strided call.
+//!
+//! A strided call needs the elements back to back, in the sequence in which they lie in the array.
+//! We call that form *packed*. If the caller's buffer has another order, we copy through a
+//! temporary buffer.
+
+use std::borrow::Cow;
+
+use mcomp_wire::limits::MAX_AXES;
+use mcomp_wire::{AccumulateOp, Pattern, Source};
+
+use super::{Dtype, Element, Layout, Order, name_of};
+use crate::{Cluster, Error};
+
+/// Some elements of an [`Array`](super::Array): a patch, or a list of rows.
+///
+/// Slices hold the elements in row-major order, whatever the array's order is. So a value has the
+/// same indices in every language. With an array in order "F", that costs a copy.
+///
+/// The servers expand a patch, so only its own bytes cross the network. Each number is accessed
+/// atomically, but a call as a whole is not atomic.
+///
+/// # Errors
+///
+/// Besides the errors of a [`Cluster`], a call fails with [`Error::Usage`] unless the buffer has
+/// the array's dtype and exactly the selected number of elements.
+#[derive(Debug)]
+pub struct Selection<'a> {
+    handle: &'a Cluster,
+    layout: &'a Layout,
+    shape: Vec<u64>,
+    /// The dimensions in the sequence of the packed form, slowest first.
+    axes: Vec<usize>,
+    /// The offsets at which `pattern` starts. There are none if the selection is empty.
+    starts: Vec<u64>,
+    pattern: Pattern,
+}
+
+impl<'a> Selection<'a> {
+    /// Selects a patch that lies within the array.
+    pub(super) fn patch(
+        handle: &'a Cluster,
+        layout: &'a Layout,
+        start: &[u64],
+        count: &[u64],
+    ) -> Result<Selection<'a>, Error> {
+        let mut offsets = Vec::new();
+        if !count.contains(&0) {
+            let steps = start.iter().zip(layout.strides());
+            offsets.push(steps.map(|(index, stride)| index * stride).sum());
+        }
+        Selection::new(handle, layout, count.to_vec(), 0, offsets)
+    }
+
+    /// Selects rows that exist.
+    pub(super) fn rows(
+        handle: &'a Cluster,
+        layout: &'a Layout,
+        positions: &[u64],
+    ) -> Result<Selection<'a>, Error> {
+        let mut shape = layout.maxshape().to_vec();
+        shape[0] = positions.len() as u64;
+        // A list can repeat rows, so it might be larger than the array.
+        Layout::dense(layout.dtype().clone(), &shape, Order::C)?;
+        let offsets = positions.iter().map(|row| row * layout.strides()[0]);
+        Selection::new(handle, layout, shape, 1, offsets.collect())
+    }
+
+    /// Selects the dimensions from `first_axis` on at each of the `offsets`, which stand for the
+    /// dimensions before it.
+    fn new(
+        handle: &'a Cluster,
+        layout: &'a Layout,
+        shape: Vec<u64>,
+        first_axis: usize,
+        offsets: Vec<u64>,
+    ) -> Result<Selection<'a>, Error> {
+        let mut axes: Vec<usize> = (0..shape.len()).collect();
+        if layout.order() == Order::F {
+            axes[first_axis..].reverse();
+        }
+        let mut starts = Vec::new();
+        let mut pattern = Pattern::new(1, &[])?;
+        if !shape.contains(&0) {
+            let itemsize = layout.dtype().itemsize();
+            let runs = Runs::new(itemsize, &axes[first_axis..], &shape, layout.strides());
+            // Axes for which a pattern has no room become further starts.
+            let (outer, inner) = runs.axes.split_at(runs.axes.len().saturating_sub(MAX_AXES));
+            for offset in offsets {
+                visit_axes(outer, offset, &mut |start| starts.push(start));
+            }
+            pattern = Pattern::new(runs.len, inner)?;
+        }
+        Ok(Selection {
+            handle,
+            layout,
+            shape,
+            axes,
+            starts,
+            pattern,
+        })
+    }
+
+    /// Returns the number of selected elements in each dimension.
+    pub fn shape(&self) -> &[u64] {
+        &self.shape
+    }
+
+    /// Reads the elements into a new vector.
+    pub fn to_vec<T: Element>(&self) -> Result<Vec<T>, Error> {
+        self.check_type::<T>()?;
+        let mut values = zeroed(self.nbytes() / size_of::<T>())?;
+        self.read(&mut values)?;
+        Ok(values)
+    }
+
+    /// Reads the elements into `into`.
+    pub fn read<T: Element>(&self, into: &mut [T]) -> Result<(), Error> {
+        let runs = self.runs_in_slice(into)?;
+        T::read_with(into, |bytes| {
+            if runs.is_contiguous() {
+                return self.read_packed(bytes);
+            }
+            let mut packed = self.packed_buffer()?;
+            self.read_packed(&mut packed)?;
+            runs.visit(|at, from, len| bytes[at..][..len].copy_from_slice(&packed[from..][..len]));
+            Ok(())
+        })
+    }
+
+    /// Overwrites the elements. When the call returns, every process sees the new values.
+    pub fn write<T: Element>(&self, values: &[T]) -> Result<(), Error> {
+        self.write_packed(&self.pack(values)?)
+    }
+
+    /// Adds `values` to the elements, like `numpy.add.at`. The servers compute the sums, so
+    /// concurrent additions are never lost. Integers wrap around, and NaN propagates.
+    pub fn add<T: Element>(&self, values: &[T]) -> Result<(), Error> {
+        self.accumulate(AccumulateOp::Add, values)
+    }
+
+    /// Like [`Selection::add`], but can also keep the minimum or the maximum. Complex numbers only
+    /// support additions, and `bool` supports no operation.
+    pub fn accumulate<T: Element>(&self, op: AccumulateOp, values: &[T]) -> Result<(), Error> {
+        self.accumulate_packed(op, &self.pack(values)?)
+    }
+
+    /// Reads the bytes of elements of any dtype, in the packed form that [`Selection::runs_in`]
+    /// describes.
+    pub fn read_packed(&self, into: &mut [u8]) -> Result<(), Error> {
+        self.handle.read_strided(&self.starts, &self.pattern, into)
+    }
+
+    /// The reverse of [`Selection::read_packed`].
+    pub fn write_packed(&self, data: &[u8]) -> Result<(), Error> {
+        self.handle
+            .write_strided(&self.starts, &self.pattern, data.into())
+    }
+
+    /// Like [`Selection::accumulate`], with operands in the packed form.
+    pub fn accumulate_packed(&self, op: AccumulateOp, operands: &[u8]) -> Result<(), Error> {
+        let element = self.layout.dtype().element_for(op)?;
+        if self.starts.is_empty() && operands.is_empty() {
+            return Ok(());
+        }
+        self.handle
+            .accumulate_strided(op, element, &self.starts, &self.pattern, operands.into())
+    }
+
+    /// Sets every element to the same bytes, which we send only once per request.
+    pub(super) fn fill(&self, element: &[u8]) -> Result<(), Error> {
+        if self.starts.is_empty() {
+            return Ok(());
+        }
+        let count = self.shape.iter().product();
+        let repeated = Pattern::new(element.len() as u64, &[(count, 0)])?;
+        let data = Source::broadcast(element, &repeated).expect("the pattern reads one element");
+        self.handle.write_strided(&self.starts, &self.pattern, data)
+    }
+
+    /// Returns the total size of the elements in bytes.
+    pub fn nbytes(&self) -> usize {
+        (self.shape.iter().product::<u64>() * self.layout.dtype().itemsize()) as usize
+    }
+
+    /// Returns zeroed memory for the packed form. Unlike `vec!`, this doesn't abort the program if
+    /// there is not enough memory.
+    pub fn packed_buffer(&self) -> Result<Vec<u8>, Error> {
+        zeroed(self.nbytes())
+    }
+
+    /// Relates the packed form to a buffer with these strides in bytes, one for each dimension.
+    pub fn runs_in(&self, strides: &[u64]) -> Runs {
+        let itemsize = self.layout.dtype().itemsize();
+        Runs::new(itemsize, &self.axes, &self.shape, strides)
+    }
+
+    fn check_type<T: Element>(&self) -> Result<(), Error> {
+        self.layout
+            .check_dtype(&Dtype::of::<T>(), name_of(self.handle))
+    }
+
+    fn runs_in_slice<T: Element>(&self, values: &[T]) -> Result<Runs, Error> {
+        self.check_type::<T>()?;
+        if size_of_val(values) != self.nbytes() {
+            return Err(Error::Usage(format!(
+                "the slice has {} elements, but the selection of {:?} has shape {:?}: pass {}",
+                values.len(),
+                name_of(self.handle),
+                self.shape,
+                self.nbytes() / size_of::<T>()
+            )));
+        }
+        let row_major = Layout::dense(Dtype::of::<T>(), &self.shape, Order::C)?;
+        Ok(self.runs_in(row_major.strides()))
+    }
+
+    fn pack<'v, T: Element>(&self, values: &'v [T]) -> Result<Cow<'v, [u8]>, Error> {
+        let runs = self.runs_in_slice(values)?;
+        let bytes = T::bytes_of(values);
+        if runs.is_contiguous() {
+            return Ok(Cow::Borrowed(bytes));
+        }
+        let mut packed = self.packed_buffer()?;
+        runs.visit(|at, to, len| packed[to..][..len].copy_from_slice(&bytes[at..][..len]));
+        Ok(Cow::Owned(packed))
+    }
+}
+
+fn zeroed<T: Element>(len: usize) -> Result<Vec<T>, Error> {
+    let mut values = Vec::new();
+    if values.try_reserve_exact(len).is_err() {
+        return Err(Error::Usage(format!(
+            "there is not enough memory for a copy of the selection ({} bytes): select fewer \
+             elements at a time",
+            len * size_of::<T>()
+        )));
+    }
+    values.resize(len, T::default());
+    Ok(values)
+}
+
+/// Where the elements of a [`Selection`] lie in some memory: contiguous runs at regular distances.
+#[derive(Debug)]
+pub struct Runs {
+    /// The length of a run in bytes.
+    len: u64,
+    /// The count and the stride in bytes of each axis, outermost first.
+    axes: Vec<(u64, u64)>,
+}
+
+impl Runs {
+    /// Takes the dimensions in the sequence of `axes`, and merges the innermost ones into the run
+    /// for as long as their elements are adjacent.
+    fn new(itemsize: u64, axes: &[usize], shape: &[u64], strides: &[u64]) -> Runs {
+        let axes = axes.iter().map(|&axis| (shape[axis], strides[axis]));
+        let mut axes: Vec<(u64, u64)> = axes.filter(|(count, _)| *count != 1).collect();
+        let mut len = itemsize;
+        while let Some(&(count, stride)) = axes.last()
+            && (stride == len || shape.contains(&0))
+        {
+            len *= count;
+            axes.pop();
+        }
+        Runs { len, axes }
+    }
+
+    /// Whether the memory has the packed form already.
+    pub fn is_contiguous(&self) -> bool {
+        self.axes.is_empty()
+    }
+
+    /// Calls `action` for each run with its offset in the memory, its offset in the packed form,
+    /// and its length, all in bytes.
+    pub fn visit(&self, mut action: impl FnMut(usize, usize, usize)) {
+        let len = self.len as usize;
+        let mut packed = 0;
+        visit_axes(&self.axes, 0, &mut |offset| {
+            action(offset as usize, packed, len);
+            packed += len;
+        });
+    }
+}
+
+fn visit_axes(axes: &[(u64, u64)], offset: u64, action: &mut impl FnMut(u64)) {
+    let Some((&(count, stride), inner)) = axes.split_first() else {
+        return action(offset);
+    };
+    for index in 0..count {
+        visit_axes(inner, offset + index * stride, action);
+    }
+}

@@ -1,0 +1,269 @@
+//! Arrays agree with `ndarray` in every layout, and their labels with the shared examples.
+
+use std::fs;
+use std::thread;
+
+use mcomp_client::array::{Array, ArraySpec, Dtype, Growth, Layout, Order, Placement};
+use mcomp_client::{AccumulateOp, Error};
+use ndarray::{ArrayD, Axis, IxDyn, Slice};
+use serde_json::Value;
+
+use crate::real::TestCluster;
+
+fn examples(group: &str) -> Vec<Value> {
+    let path = concat!(
+        env!("CARGO_MANIFEST_DIR"),
+        "/../tests/data/array-labels.json"
+    );
+    let file: Value = serde_json::from_str(&fs::read_to_string(path).unwrap()).unwrap();
+    file[group].as_array().unwrap().clone()
+}
+
+fn parse(label: &Value) -> Result<Layout, Error> {
+    Layout::parse(&label.as_str().map_or(label.to_string(), str::to_owned))
+}
+
+#[track_caller]
+fn assert_refused<T>(result: Result<T, Error>, words: &str) {
+    match result {
+        Err(Error::Usage(message)) => assert!(message.contains(words), "{message}"),
+        Err(error) => panic!("{error:?}"),
+        Ok(_) => panic!("accepted instead of {words:?}"),
+    }
+}
+
+#[test]
+fn labels_are_read_as_the_examples_say() {
+    for example in examples("valid") {
+        let layout = parse(&example["label"]).unwrap();
+        let number = layout.dtype().name().map(|name| name.to_str().unwrap());
+        assert_eq!(number, example["number"].as_str(), "{example}");
+        assert_eq!(Value::from(layout.strides()), example["strides"]);
+        assert_eq!(layout.allocation_size(), example["size"], "{example}");
+        let written: Value = serde_json::from_str(&layout.label()).unwrap();
+        assert_eq!(written, example["label"]);
+    }
+    for label in examples("invalid") {
+        assert!(parse(&label).is_err(), "{label}");
+    }
+    for label in examples("unknown_dtypes") {
+        assert_eq!(parse(&label).unwrap().dtype().name(), None, "{label}");
+    }
+}
+
+fn random_values(random: &mut fastrand::Rng, shape: &[u64]) -> ArrayD<i32> {
+    let shape: Vec<usize> = shape.iter().map(|length| *length as usize).collect();
+    ArrayD::from_shape_simple_fn(IxDyn(&shape), || random.i32(-999..999))
+}
+
+#[test]
+fn patches_and_rows_agree_with_ndarray() {
+    let servers = TestCluster::start(1 << 20, 3, "");
+    let cluster = servers.client();
+    let mut random = fastrand::Rng::with_seed(1);
+    // The last shape has more axes than one request can describe.
+    let shapes: [&[u64]; 7] = [
+        &[],
+        &[5000],
+        &[0, 3],
+        &[3, 0],
+        &[70, 50],
+        &[23, 11, 19],
+        &[3; 10],
+    ];
+    for shape in shapes {
+        for (order, align_rows) in [(Order::C, false), (Order::F, false), (Order::C, true)] {
+            if align_rows && !(1..=3).contains(&shape.len()) {
+                continue;
+            }
+            let mut spec = ArraySpec {
+                order,
+                align_rows,
+                replace: true,
+                ..ArraySpec::of::<i32>(shape)
+            };
+            if !shape.is_empty() {
+                spec.placement = Placement::Split(Vec::new());
+            }
+            let array = Array::create(&cluster, "array", &spec).unwrap();
+            let mut model = random_values(&mut random, shape);
+            array.all().unwrap().write_view(model.view()).unwrap();
+            for _ in 0..8 {
+                change_a_patch(&array, &mut model, &mut random);
+                if shape.first().is_some_and(|rows| *rows > 0) {
+                    change_rows(&array, &mut model, &mut random);
+                }
+                let attached = Array::attach(&cluster, "array").unwrap();
+                assert_eq!(attached.all().unwrap().to_ndarray().unwrap(), model);
+            }
+        }
+    }
+}
+
+fn change_a_patch(array: &Array, model: &mut ArrayD<i32>, random: &mut fastrand::Rng) {
+    let mut start = Vec::new();
+    let mut count = Vec::new();
+    for length in array.shape().unwrap() {
+        let skipped = random.u64(0..=length / 2);
+        let first = random.u64(0..=skipped);
+        start.push(first);
+        count.push(length - skipped);
+    }
+    let mut part = model.slice_each_axis_mut(|axis| {
+        let axis = axis.axis.index();
+        Slice::from(start[axis] as usize..(start[axis] + count[axis]) as usize)
+    });
+    let patch = array.patch(&start, &count).unwrap();
+    // A transposed view is not contiguous in row-major order.
+    let reversed: Vec<u64> = count.iter().rev().copied().collect();
+    let mut values = random_values(random, &reversed).reversed_axes();
+    if random.bool() {
+        patch.write_view(values.view()).unwrap();
+        part.assign(&values);
+    } else {
+        patch.add_view(values.view()).unwrap();
+        part += &values;
+    }
+    patch.read_view(values.view_mut()).unwrap();
+    assert_eq!(values, part);
+}
+
+fn change_rows(array: &Array, model: &mut ArrayD<i32>, random: &mut fastrand::Rng) {
+    let length = model.len_of(Axis(0));
+    let positions: Vec<usize> = (0..random.usize(0..6))
+        .map(|_| random.usize(0..length))
+        .collect();
+    let listed: Vec<u64> = positions.iter().map(|row| *row as u64).collect();
+    let rows = array.rows(&listed).unwrap();
+    let values = random_values(random, rows.shape());
+    let is_write = random.bool();
+    if is_write {
+        rows.write(values.as_slice().unwrap()).unwrap();
+    } else {
+        rows.add(values.as_slice().unwrap()).unwrap();
+    }
+    for (position, value) in positions.iter().zip(values.outer_iter()) {
+        let mut row = model.index_axis_mut(Axis(0), *position);
+        if is_write {
+            row.assign(&value);
+        } else {
+            row += &value;
+        }
+    }
+    assert_eq!(
+        rows.to_ndarray().unwrap(),
+        model.select(Axis(0), &positions)
+    );
+}
+
+#[test]
+fn wrong_types_and_shapes_are_refused() {
+    let servers = TestCluster::start(1 << 20, 1, "");
+    let cluster = servers.client();
+    let spec = ArraySpec {
+        maxshape: Some(vec![3, 2]),
+        ..ArraySpec::of::<f32>(&[2, 2])
+    };
+    let array = Array::create(&cluster, "array", &spec).unwrap();
+    let all = array.all().unwrap();
+    assert_refused(all.write(&[1i32; 4]), r#"has dtype "float32", not "int32""#);
+    assert_refused(all.to_vec::<f64>(), "has dtype");
+    assert_refused(all.add(&[1f32; 5]), "has 5 elements");
+    assert_refused(all.write_view(ndarray::aview1(&[1f32; 4])), "has shape [4]");
+    assert_refused(array.patch(&[1, 0], &[2, 1]), "outside");
+    assert_refused(array.patch(&[0], &[1, 1]), "not 1 dimensions");
+    assert_refused(array.rows(&[0, 2]), "no row 2");
+    assert_refused(array.append(&[1u32; 2]), "has dtype");
+    assert_refused(array.append(&[1f32; 3]), "whole rows");
+    assert_refused(
+        array.append_view(ndarray::aview2(&[[1f32], [2.]])),
+        "whole rows",
+    );
+    assert_refused(array.append(&[1f32; 4]), "exceed");
+    assert_refused(array.resize(1), "cannot shrink");
+    assert_eq!(array.all().unwrap().to_vec::<f32>().unwrap(), [0.; 4]);
+
+    let taken = Array::create(&cluster, "array", &spec).unwrap_err();
+    assert_eq!(taken.kind(), "exists");
+    let session = cluster.session().unwrap();
+    let lock = session.lock("own", std::time::Duration::MAX).unwrap();
+    let fenced = Array::attach(&cluster.fenced(lock.fence()), "array").unwrap();
+    assert_refused(fenced.append(&[1f32; 2]), "fencing token");
+
+    let text = ArraySpec::new(Dtype::from_json(r#""|S4""#, 4).unwrap(), &[1]);
+    let text = Array::create(&cluster, "text", &text).unwrap();
+    assert_refused(text.all().unwrap().to_vec::<u32>(), "|S4");
+    assert_refused(text.resize(2), "fixed size");
+}
+
+#[test]
+fn booleans_and_complex_numbers() {
+    let servers = TestCluster::start(1 << 20, 1, "");
+    let cluster = servers.client();
+    let mask = Array::create(&cluster, "mask", &ArraySpec::of::<bool>(&[3])).unwrap();
+    mask.rows(&[0]).unwrap().write(&[true]).unwrap();
+    mask.handle().write_at(2, &[7]).unwrap();
+    let all = mask.all().unwrap();
+    assert_eq!(all.to_vec::<bool>().unwrap(), [true, false, true]);
+    assert_refused(all.add(&[true; 3]), "can't accumulate");
+
+    let waves = Array::create(&cluster, "waves", &ArraySpec::of::<[f64; 2]>(&[1])).unwrap();
+    let twice = waves.rows(&[0, 0]).unwrap();
+    twice.add(&[[1., 2.], [3., 4.]]).unwrap();
+    assert_eq!(
+        waves.all().unwrap().to_vec::<[f64; 2]>().unwrap(),
+        [[4., 6.]]
+    );
+    assert_refused(
+        twice.accumulate(AccumulateOp::Max, &[[0f64; 2]; 2]),
+        "no minimum",
+    );
+}
+
+#[test]
+fn a_failed_append_leaves_nothing_behind() {
+    let servers = TestCluster::start(1 << 20, 1, "");
+    let spec = ArraySpec {
+        maxshape: Some(vec![4]),
+        ..ArraySpec::of::<u8>(&[1])
+    };
+    let array = Array::create(&servers.client(), "array", &spec).unwrap();
+    let failed = array.grow(Growth::By(2), |rows| {
+        rows.write(&[7u8, 7])?;
+        Err(Error::Usage("the caller gives up".to_owned()))
+    });
+    assert_refused(failed, "gives up");
+    array.resize(3).unwrap();
+    assert_eq!(array.append(&[5u8]).unwrap(), 3..4);
+    assert_eq!(array.all().unwrap().to_vec::<u8>().unwrap(), [0, 0, 0, 5]);
+}
+
+#[test]
+fn many_threads_append_through_one_session() {
+    const THREADS: u64 = 200;
+    const WIDTH: usize = 700;
+    let servers = TestCluster::start(1 << 20, 3, "");
+    let cluster = servers.client();
+    let spec = ArraySpec {
+        maxshape: Some(vec![THREADS, WIDTH as u64]),
+        placement: Placement::Split(Vec::new()),
+        ..ArraySpec::of::<u64>(&[0, WIDTH as u64])
+    };
+    let array = Array::create(&cluster, "array", &spec).unwrap();
+    thread::scope(|scope| {
+        for value in 0..THREADS {
+            let cluster = &cluster;
+            scope.spawn(move || {
+                let own = Array::attach(cluster, "array").unwrap();
+                let added = own.append(&[value; WIDTH]).unwrap();
+                let row = own.rows(&[added.start]).unwrap().to_vec::<u64>().unwrap();
+                assert_eq!(row, [value; WIDTH]);
+            });
+        }
+    });
+    let first_column = array.patch(&[0, 0], &[THREADS, 1]).unwrap();
+    let mut values = first_column.to_vec::<u64>().unwrap();
+    values.sort_unstable();
+    assert_eq!(values, Vec::from_iter(0..THREADS));
+    assert_eq!(cluster.admin().sessions().unwrap().len(), 1);
+}

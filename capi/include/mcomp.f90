@@ -24,10 +24,13 @@ module mcomp
     private :: accumulate_patch, accumulate_int8, accumulate_int16, accumulate_int32, &
         accumulate_int64, accumulate_float32, accumulate_float64, accumulate_complex64, &
         accumulate_complex128
+    private :: append, append_int8, append_int16, append_int32, append_int64, append_float32, &
+        append_float64, append_complex64, append_complex128
+    private :: mcomp_replace, mcomp_split
 
     ! A timeout that never expires.
     integer(c_int64_t), parameter :: mcomp_forever = -1
-    integer(c_int), parameter :: mcomp_max_dims = 32
+    integer(c_int), parameter :: mcomp_max_dims = 64
 
     ! The codes that functions return.
     integer(c_int), parameter :: mcomp_ok = 0, mcomp_no = 1, mcomp_unknown = 2, mcomp_usage = 64, &
@@ -40,6 +43,9 @@ module mcomp
     integer(c_int), parameter :: mcomp_int8 = 1, mcomp_int16 = 2, mcomp_int32 = 3, &
         mcomp_int64 = 4, mcomp_uint8 = 5, mcomp_uint16 = 6, mcomp_uint32 = 7, mcomp_uint64 = 8, &
         mcomp_float32 = 9, mcomp_float64 = 10
+
+    ! The flags of mcomp_create_array_with.
+    integer(c_int), parameter :: mcomp_replace = 1, mcomp_split = 2
 
     ! Read, overwrite or update the patch array(lo(1):hi(1), lo(2):hi(2), ...):
     !
@@ -65,6 +71,18 @@ module mcomp
     interface mcomp_accumulate_patch
         module procedure accumulate_int8, accumulate_int16, accumulate_int32, accumulate_int64, &
             accumulate_float32, accumulate_float64, accumulate_complex64, accumulate_complex128
+    end interface
+
+    ! Atomically add rows to the end of an array that was created with `maxshape`:
+    !
+    !     code = mcomp_append(array, values)
+    !     code = mcomp_append(array, values, first)      ! also returns the first new index
+    !
+    ! An array grows in its first dimension. If it has the shape (n, nx, ny), `values` is either one
+    ! row of shape (nx, ny), or m rows of shape (m, nx, ny).
+    interface mcomp_append
+        module procedure append_int8, append_int16, append_int32, append_int64, append_float32, &
+            append_float64, append_complex64, append_complex128
     end interface
 
     interface
@@ -206,26 +224,19 @@ module mcomp
             character(kind=c_char), intent(in) :: name(*)
             type(c_ptr), intent(out) :: handle
         end function
-        integer(c_int) function c_create_array(cluster, name, dtype, order, ndim, lengths, handle) &
-                bind(c, name="mcomp_create_array")
-            import
-            type(c_ptr), value :: cluster
-            character(kind=c_char), intent(in) :: name(*), dtype(*)
-            integer(c_signed_char), value :: order
-            integer(c_size_t), value :: ndim
-            integer(c_int64_t), intent(in) :: lengths(*)
-            type(c_ptr), intent(out) :: handle
-        end function
-        integer(c_int) function c_create_array_on(cluster, name, dtype, order, ndim, lengths, &
-                servers, count, handle) &
-                bind(c, name="mcomp_create_array_on")
+        integer(c_int) function c_create_array(cluster, name, dtype, order, ndim, lengths, &
+                maxshape, dims, servers, count, flags, handle) &
+                bind(c, name="mcomp_create_array_with")
             import
             type(c_ptr), value :: cluster
             character(kind=c_char), intent(in) :: name(*), dtype(*)
             integer(c_signed_char), value :: order
             integer(c_size_t), value :: ndim, count
             integer(c_int64_t), intent(in) :: lengths(*)
+            integer(c_int64_t), intent(in), optional :: maxshape(*)
+            type(c_ptr), intent(in), optional :: dims(*)
             integer(c_int32_t), intent(in) :: servers(*)
+            integer(c_int), value :: flags
             type(c_ptr), intent(out) :: handle
         end function
         integer(c_int) function c_open_array(cluster, name, dtype, order, ndim, lengths, handle) &
@@ -244,7 +255,13 @@ module mcomp
             type(c_ptr), value :: handle
             type(c_ptr), intent(out) :: dtype
             integer(c_size_t), intent(out) :: ndim
-            integer(c_int64_t), intent(out) :: lengths(*), strides(*)
+            integer(c_int64_t), intent(out), optional :: lengths(*), strides(*)
+        end function
+        integer(c_int) function c_dim_name(array, axis, name) bind(c, name="mcomp_dim_name")
+            import
+            type(c_ptr), value :: array
+            integer(c_size_t), value :: axis
+            type(c_ptr), intent(out) :: name
         end function
         integer(c_int) function c_get_patch(array, dtype, order, ndim, start, count, into, ld) &
                 bind(c, name="mcomp_get_patch")
@@ -273,6 +290,21 @@ module mcomp
             integer(c_signed_char), value :: order
             integer(c_size_t), value :: ndim
             integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
+        end function
+        integer(c_int) function c_append(array, dtype, order, ndim, count, values, ld, first) &
+                bind(c, name="mcomp_append")
+            import
+            type(c_ptr), value :: array, values, ld
+            character(kind=c_char), intent(in) :: dtype(*)
+            integer(c_signed_char), value :: order
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(in) :: count(*)
+            integer(c_int64_t), intent(out) :: first
+        end function
+        integer(c_int) function c_snapshot(cluster, path) bind(c, name="mcomp_snapshot")
+            import
+            type(c_ptr), value :: cluster
+            type(c_ptr), intent(out) :: path
         end function
         integer(c_int) function c_local_patch(array, ndim, start, count) &
                 bind(c, name="mcomp_local_patch")
@@ -350,30 +382,53 @@ contains
     ! With `servers`, the array is placed on those servers, as with mcomp_create_array_on. With
     ! split=.true., it is divided among all servers. In order "F", each server then holds a range of
     ! the last index.
+    !
+    ! With `maxshape`, which requires order="C", mcomp_append can grow the first dimension.
+    ! `dims` names the dimensions. With replace=.true., the array atomically replaces any allocation
+    ! that has the name.
     integer(c_int) function mcomp_create_array(cluster, name, dtype, lengths, handle, order, &
-            servers, split) result(code)
+            servers, split, maxshape, dims, replace) result(code)
         type(c_ptr), intent(in) :: cluster
         character(*), intent(in) :: name, dtype
         integer(c_int64_t), intent(in) :: lengths(:)
         type(c_ptr), intent(out) :: handle
         character, intent(in), optional :: order
         integer(c_int32_t), intent(in), optional :: servers(:)
-        logical, intent(in), optional :: split
-        integer(c_size_t) :: ndim
-        logical :: is_split
-        ndim = size(lengths)
-        is_split = .false.
-        if (present(split)) is_split = split
-        if (present(servers)) then
-            code = c_create_array_on(cluster, text(name), text(dtype), order_or_f(order), ndim, &
-                lengths, servers, size(servers, kind=c_size_t), handle)
-        else if (is_split) then
-            code = c_create_array_on(cluster, text(name), text(dtype), order_or_f(order), ndim, &
-                lengths, [integer(c_int32_t) ::], 0_c_size_t, handle)
-        else
-            code = c_create_array(cluster, text(name), text(dtype), order_or_f(order), ndim, &
-                lengths, handle)
+        logical, intent(in), optional :: split, replace
+        integer(c_int64_t), intent(in), optional :: maxshape(:)
+        character(*), intent(in), optional :: dims(:)
+        integer(c_int) :: flags
+        integer(c_int32_t), allocatable :: listed_servers(:)
+        ! An unallocated array counts as an absent argument, and reaches C as NULL.
+        type(c_ptr), allocatable :: addresses(:)
+        character(kind=c_char), allocatable, target :: names(:, :)
+        integer :: axis
+
+        handle = c_null_ptr
+        if (present(maxshape)) then
+            code = check_ranks("lengths and maxshape", size(lengths), size(maxshape))
+            if (code /= mcomp_ok) return
         end if
+        if (present(dims)) then
+            code = check_ranks("lengths and dims", size(lengths), size(dims))
+            if (code /= mcomp_ok) return
+            allocate (names(len(dims) + 1, size(dims)), addresses(size(dims)))
+            do axis = 1, size(dims)
+                names(:len_trim(dims(axis)) + 1, axis) = transfer(text(dims(axis)), [c_null_char])
+                addresses(axis) = c_loc(names(1, axis))
+            end do
+        end if
+        flags = 0
+        if (present(replace)) flags = merge(mcomp_replace, 0_c_int, replace)
+        if (present(split)) flags = flags + merge(mcomp_split, 0_c_int, split)
+        allocate (listed_servers(0))
+        if (present(servers)) then
+            listed_servers = servers
+            flags = ior(flags, mcomp_split)
+        end if
+        code = c_create_array(cluster, text(name), text(dtype), order_or_f(order), &
+            size(lengths, kind=c_size_t), lengths, maxshape, addresses, listed_servers, &
+            size(listed_servers, kind=c_size_t), flags, handle)
     end function
 
     ! Opens a handle for an existing array, and stores its dimensions in `lengths`. Fails unless the
@@ -402,6 +457,28 @@ contains
         if (present(dtype)) dtype = string_at(name)
         if (present(lengths)) lengths = all_lengths(:ndim)
         if (present(strides)) strides = all_strides(:ndim)
+    end function
+
+    ! Finds the name of the dimension `dim`, which counts from 1. It is empty if the array has no
+    ! dimension names.
+    integer(c_int) function mcomp_dim_name(array, dim, name) result(code)
+        type(c_ptr), intent(in) :: array
+        integer, intent(in) :: dim
+        character(:), allocatable, intent(out) :: name
+        type(c_ptr) :: address
+        name = ""
+        code = c_dim_name(array, int(dim - 1, c_size_t), address)
+        if (code /= mcomp_ok) return
+        if (c_associated(address)) name = string_at(address)
+    end function
+
+    ! Saves all of the cluster's memory to a file, whose path is on the machine that wrote it.
+    integer(c_int) function mcomp_snapshot(cluster, path) result(code)
+        type(c_ptr), intent(in) :: cluster
+        character(:), allocatable, intent(out), optional :: path
+        type(c_ptr) :: address
+        code = c_snapshot(cluster, address)
+        if (code == mcomp_ok .and. present(path)) path = string_at(address)
     end function
 
     ! Finds the bounds of the patch that the servers on this machine hold. If they hold nothing,
@@ -476,11 +553,13 @@ contains
         listed = trim(listed) // "]"
     end function
 
-    integer(c_int) function check_ranks(lo_size, hi_size) result(code)
-        integer, intent(in) :: lo_size, hi_size
+    ! Checks that two arguments, which the message calls `names`, have the same size.
+    integer(c_int) function check_ranks(names, first_size, second_size) result(code)
+        character(*), intent(in) :: names
+        integer, intent(in) :: first_size, second_size
         code = mcomp_ok
-        if (lo_size /= hi_size) code = c_usage_error(text("lo and hi have the sizes " // &
-            trim(listed([integer(c_int64_t) :: lo_size, hi_size])) // &
+        if (first_size /= second_size) code = c_usage_error(text(names // " have the sizes " // &
+            trim(listed([integer(c_int64_t) :: first_size, second_size])) // &
             ": give each one element for each dimension of the array"))
     end function
 
@@ -488,7 +567,7 @@ contains
     integer(c_int) function store_bounds(start, count, lo, hi) result(code)
         integer(c_int64_t), intent(in) :: start(:), count(:)
         integer(c_int64_t), intent(out) :: lo(:), hi(:)
-        code = check_ranks(size(lo), size(hi))
+        code = check_ranks("lo and hi", size(lo), size(hi))
         if (code /= mcomp_ok) return
         lo = start + 1
         hi = start + count
@@ -503,7 +582,7 @@ contains
         integer(c_int64_t) :: extents(rank(values))
         logical :: fits
 
-        code = check_ranks(size(lo), size(hi))
+        code = check_ranks("lo and hi", size(lo), size(hi))
         if (code /= mcomp_ok) return
         if (any(lo < 1)) then
             code = c_usage_error(text("lo is " // trim(listed(lo)) // ": indices start at 1"))
@@ -577,6 +656,26 @@ contains
         if (code /= mcomp_ok) return
         code = c_accumulate_patch(array, op_or_add, text(dtype), order_or_f(), &
             size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
+    end function
+
+    integer(c_int) function append(array, dtype, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        character(*), intent(in) :: dtype
+        type(*), intent(in), contiguous, target :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        type(c_ptr) :: own_dtype
+        integer(c_size_t) :: ndim
+        integer(c_int64_t) :: count(0:rank(values)), start
+        integer :: from
+        code = c_describe_array(array, own_dtype, ndim)
+        if (code /= mcomp_ok) return
+        ! A single row gets a first dimension of length 1.
+        count(0) = 1
+        count(1:) = shape(values, c_int64_t)
+        from = merge(0, 1, rank(values) == ndim - 1)
+        code = c_append(array, text(dtype), order_or_f(), size(count(from:), kind=c_size_t), &
+            count(from:), address_of(values), c_null_ptr, start)
+        if (code == mcomp_ok .and. present(first)) first = start + 1
     end function
 
     ! The rest of this file lets the compiler choose the dtype from the type of `values`. Fortran
@@ -756,5 +855,61 @@ contains
         complex(c_double_complex), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         code = accumulate_patch(array, "complex128", lo, hi, values, op)
+    end function
+
+    integer(c_int) function append_int8(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int8_t), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "int8", values, first)
+    end function
+
+    integer(c_int) function append_int16(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int16_t), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "int16", values, first)
+    end function
+
+    integer(c_int) function append_int32(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int32_t), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "int32", values, first)
+    end function
+
+    integer(c_int) function append_int64(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "int64", values, first)
+    end function
+
+    integer(c_int) function append_float32(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        real(c_float), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "float32", values, first)
+    end function
+
+    integer(c_int) function append_float64(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        real(c_double), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "float64", values, first)
+    end function
+
+    integer(c_int) function append_complex64(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        complex(c_float_complex), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "complex64", values, first)
+    end function
+
+    integer(c_int) function append_complex128(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        complex(c_double_complex), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "complex128", values, first)
     end function
 end module

@@ -200,7 +200,7 @@ int mcomp_local_server(const mcomp *cluster, uint32_t *server);
 /* --- Arrays --- */
 
 /** The maximum number of dimensions of an array. */
-#define MCOMP_MAX_DIMS 32
+#define MCOMP_MAX_DIMS 64
 
 /** Allocates a zeroed array that Python can attach, and opens a handle for it. `shape` holds the
  * lengths of the `ndim` dimensions, in elements. `order` is 'C' for row-major or 'F' for
@@ -220,13 +220,35 @@ int mcomp_create_array_on(const mcomp *cluster, const char *name, const char *dt
                           size_t ndim, const uint64_t *shape, const uint32_t *servers, size_t count,
                           mcomp **handle);
 
+/** Like mcomp_create_array_on(), with more options. Without any `servers`, the cluster chooses as
+ * in mcomp_create_array(), unless `flags` includes MCOMP_SPLIT.
+ *
+ * Unless `maxshape` is NULL, the array can grow up to these `ndim` lengths with mcomp_append().
+ * They can differ from `shape` only in the first dimension, and `order` must be 'C'. All the memory
+ * is reserved at once.
+ *
+ * Unless `dims` is NULL, it holds a name for each dimension, which Python and xarray see too. */
+int mcomp_create_array_with(const mcomp *cluster, const char *name, const char *dtype, char order,
+                            size_t ndim, const uint64_t *shape, const uint64_t *maxshape,
+                            const char *const *dims, const uint32_t *servers, size_t count,
+                            int flags, mcomp **handle);
+
+/** The flags for mcomp_create_array_with(). Combine them with `|`, or pass 0. */
+enum {
+    /** Atomically replaces any allocation that has the name. The cluster briefly needs room for
+     * both, and handles for the old one then fail with the error kind "not_found". */
+    MCOMP_REPLACE = 1,
+    /** Divides the array among all servers, if none are listed. */
+    MCOMP_SPLIT = 2
+};
+
 /** Like mcomp_open(), but for an array, whose `ndim` lengths are stored in `shape`. Returns
  * MCOMP_USAGE unless the array has this dtype and number of dimensions, and its elements are
  * contiguous in this order.
  *
- * Python can append rows to an array that it has created with `maxshape`. For such a growing array,
- * this function, mcomp_describe_array() and the patch functions first read the current length,
- * which costs a round trip. They report that length, and reject a patch that reaches beyond it. */
+ * For an array that was created with `maxshape`, this function, mcomp_describe_array() and the
+ * patch functions first read the current length, which costs a round trip. They report that length,
+ * and reject a patch that reaches beyond it. */
 int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, char order,
                      size_t ndim, uint64_t *shape, mcomp **handle);
 
@@ -236,6 +258,10 @@ int mcomp_open_array(const mcomp *cluster, const char *name, const char *dtype, 
  * (i, j) is at the offset `i * strides[0] + j * strides[1]`. */
 int mcomp_describe_array(const mcomp *handle, const char **dtype, size_t *ndim, uint64_t *shape,
                          uint64_t *strides);
+
+/** Finds the name of an array's dimension `axis`, which counts from 0. `*name` receives a string
+ * that is valid until you close the handle, or NULL if the array has no dimension names. */
+int mcomp_dim_name(const mcomp *array, size_t axis, const char **name);
 
 /* --- Reads and writes --- */
 
@@ -341,6 +367,20 @@ int mcomp_accumulate_patch(const mcomp *array, int op, const char *dtype, char o
                            const uint64_t *start, const uint64_t *count, const void *data,
                            const uint64_t *ld);
 
+/** Adds `count[0]` rows to the end of an array that was created with `maxshape`, and stores the
+ * index of the first one in `*first`. The other lengths in `count` must be those of the array. The
+ * buffer is described as for mcomp_put_patch().
+ *
+ * The call is atomic: readers and snapshots see either all of the new rows or none. Appenders in
+ * all languages take turns through a lock, which costs five round trips per call. If one of them is
+ * stopped or killed, the others continue after at most 10 s, and a stopped one later fails with the
+ * error kind "fenced". Returns MCOMP_USAGE if the rows would exceed `maxshape`.
+ *
+ * The first call starts a thread, which keeps this client's turn alive. mcomp_close() of the
+ * client's last array stops it, and waits for the servers to confirm that. */
+int mcomp_append(const mcomp *array, const char *dtype, char order, size_t ndim,
+                 const uint64_t *count, const void *data, const uint64_t *ld, uint64_t *first);
+
 /** Finds the patch of an array that the servers on this machine hold. `start` and `count` each
  * receive `ndim` numbers. The patch is a range of the dimension along which the array is split (see
  * mcomp_create_array_on()), and its count there can be 0. A row or column that spans two servers
@@ -397,6 +437,19 @@ int mcomp_notify(const mcomp *cluster, uint64_t addr);
  * be reused for any number of rounds. After MCOMP_TIMED_OUT, the caller's arrival has been
  * withdrawn, so the call can be retried. */
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
+
+/* --- Snapshots --- */
+
+/** Saves all of the cluster's memory to a file, and waits until that is done. The file shows a
+ * single instant, and includes earlier stores to mappings. Other processes keep running, so for a
+ * checkpoint, let them wait at a barrier.
+ *
+ * `*path` receives the file's path on the machine that wrote it. The string belongs to the library,
+ * and stays valid until the thread's next snapshot or its exit.
+ *
+ * Returns MCOMP_NOT_PERMITTED unless the client has the admin role, and MCOMP_BAD_DATA if a failure
+ * has left the file incomplete. A call that fails can still leave a file. */
+int mcomp_snapshot(const mcomp *cluster, const char **path);
 
 /* --- Mappings --- */
 

@@ -1,13 +1,20 @@
 //! Converts errors and panics to C return codes, and keeps each thread's last error for
-//! `mcomp_error`.
+//! `mcomp_error`. `mcomp_cancel` makes blocked calls fail.
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use mcomp_client::{Cluster, Error, printable};
+use mcomp_client::{Cancellation, Cluster, Error, printable};
+use mcomp_snapshot::SnapshotError;
 
 use crate::arguments::{Text, required};
+use crate::client::Client;
+
+/// Set by `mcomp_cancel` to cancel all blocked calls in the process. Relaxed, because it guards no
+/// other data.
+static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
 
 /// A failed call. `code` is the exit code that the `mcomp` command uses for the same error.
 #[derive(Default)]
@@ -34,12 +41,31 @@ impl Failure {
     pub(crate) fn timeout(message: &str) -> Failure {
         Failure::new(124, "timeout", message)
     }
+
+    pub(crate) fn bad_data(message: &str) -> Failure {
+        Failure::new(65, "bad_data", message)
+    }
 }
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
         Failure::new(error.exit_code(), error.kind(), &error.to_string())
     }
+}
+
+impl From<SnapshotError> for Failure {
+    fn from(error: SnapshotError) -> Failure {
+        Failure::new(error.exit_code(), error.kind(), &error.to_string())
+    }
+}
+
+pub(crate) fn cancellation() -> Cancellation {
+    Cancellation::when(|| IS_CANCELLED.load(Ordering::Relaxed))
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_cancel(is_cancelled: c_int) {
+    IS_CANCELLED.store(is_cancelled != 0, Ordering::Relaxed);
 }
 
 /// Runs the body of an exported function and returns its C return code. Catches panics, and saves
@@ -62,10 +88,10 @@ pub(crate) fn code_of(call: impl FnOnce() -> Result<(), Failure>) -> c_int {
 
 /// Like [`code_of`], but also checks that the function's `cluster` argument isn't NULL.
 pub(crate) fn with(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     call: impl FnOnce(&Cluster) -> Result<(), Error>,
 ) -> c_int {
-    code_of(|| Ok(call(required(cluster, "cluster")?)?))
+    code_of(|| Ok(call(&required(cluster, "cluster")?.cluster)?))
 }
 
 #[unsafe(no_mangle)]

@@ -10,32 +10,30 @@
 
 mod arguments;
 mod array;
+mod client;
 mod failure;
-mod label;
 mod patch;
 mod placement;
 mod signal;
+mod snapshot;
 
 use std::ffi::{OsStr, c_int};
 use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::ptr::NonNull;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{
-    AccumulateOp, Cancellation, Cluster, ElementType, Error, Mapping, Options, Pattern,
-    PinnedPages, Place, ask_seeds,
+    AccumulateOp, Cluster, ElementType, Error, Mapping, Options, Pattern, PinnedPages, Place,
+    ask_seeds,
 };
 use mcomp_config::{Config, HostPort, Search, parse_seeds};
 
 use crate::arguments::{Out, Text, buffer, constant, required};
-use crate::failure::{code_of, with};
-
-/// Set by `mcomp_cancel` to cancel all blocked calls in the process. Relaxed, because it guards no
-/// other data.
-static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
+use crate::client::Client;
+use crate::failure::{cancellation, code_of, with};
 
 fn find(cluster: &Cluster, name: &Text) -> Result<Allocation, Error> {
     Place::Named {
@@ -75,66 +73,65 @@ extern "C" fn mcomp_abi_version() -> u32 {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_connect(config: Text, cluster: Out<'_, Option<Box<Cluster>>>) -> c_int {
+extern "C" fn mcomp_connect(config: Text, cluster: Out<'_, Option<Box<Client>>>) -> c_int {
     code_of(|| {
         let handle = required(cluster.0, "cluster")?.write(None);
         let search = Search::of_process(config.bytes().map(|path| OsStr::from_bytes(path).into()));
-        *handle = Some(Box::new(connect(Vec::new(), &search)?));
+        *handle = Some(connect(Vec::new(), &search)?);
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_connect_seeds(seeds: Text, cluster: Out<'_, Option<Box<Cluster>>>) -> c_int {
+extern "C" fn mcomp_connect_seeds(seeds: Text, cluster: Out<'_, Option<Box<Client>>>) -> c_int {
     code_of(|| {
         let handle = required(cluster.0, "cluster")?.write(None);
         let seeds = parse_seeds(seeds.required("seeds")?)
             .map_err(|error| Error::Usage(error.to_string()))?;
-        *handle = Some(Box::new(connect(seeds, &Search::of_process(None))?));
+        *handle = Some(connect(seeds, &Search::of_process(None))?);
         Ok(())
     })
 }
 
-fn connect(seeds: Vec<HostPort>, search: &Search) -> Result<Cluster, Error> {
+fn connect(seeds: Vec<HostPort>, search: &Search) -> Result<Box<Client>, Error> {
     let config =
         Config::of_client(seeds, search).map_err(|error| Error::Options(error.to_string()))?;
-    let cancellation = Cancellation::when(|| IS_CANCELLED.load(Ordering::Relaxed));
-    let config = ask_seeds(config, &cancellation)?;
-    Cluster::with_options(Options {
-        cancellation,
+    let config = ask_seeds(config, &cancellation())?;
+    let cluster = Cluster::with_options(Options {
+        cancellation: cancellation(),
         ..Options::from_config(&config)
-    })
+    })?;
+    Ok(Client::new(cluster, Arc::new(config)))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_open(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     name: Text,
-    handle: Out<'_, Option<Box<Cluster>>>,
+    handle: Out<'_, Option<Box<Client>>>,
 ) -> c_int {
     code_of(|| {
         let handle = required(handle.0, "handle")?.write(None);
-        *handle = Some(Box::new(
-            required(cluster, "cluster")?.open(name.required("name")?)?,
-        ));
+        let client = required(cluster, "cluster")?;
+        *handle = Some(client.with_handle(client.cluster.open(name.required("name")?)?));
         Ok(())
     })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_size(cluster: Option<&Cluster>) -> u64 {
-    cluster.map_or(0, |cluster| {
+extern "C" fn mcomp_size(cluster: Option<&Client>) -> u64 {
+    cluster.map_or(0, |Client { cluster, .. }| {
         cluster.present_size().unwrap_or_else(|_| cluster.size())
     })
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_close(cluster: Option<Box<Cluster>>) {
+extern "C" fn mcomp_close(cluster: Option<Box<Client>>) {
     release(cluster);
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_reconnect(cluster: Option<&Cluster>) -> c_int {
+extern "C" fn mcomp_reconnect(cluster: Option<&Client>) -> c_int {
     with(cluster, |cluster| {
         cluster.reconnect();
         Ok(())
@@ -142,13 +139,8 @@ extern "C" fn mcomp_reconnect(cluster: Option<&Cluster>) -> c_int {
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_cancel(is_cancelled: c_int) {
-    IS_CANCELLED.store(is_cancelled != 0, Ordering::Relaxed);
-}
-
-#[unsafe(no_mangle)]
 extern "C" fn mcomp_alloc(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     name: Text,
     size: u64,
     addr: Out<'_, u64>,
@@ -171,7 +163,7 @@ extern "C" fn mcomp_alloc(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_find(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     name: Text,
     addr: Out<'_, u64>,
     size: Out<'_, u64>,
@@ -190,7 +182,7 @@ extern "C" fn mcomp_find(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_free(cluster: Option<&Cluster>, name: Text) -> c_int {
+extern "C" fn mcomp_free(cluster: Option<&Client>, name: Text) -> c_int {
     with(cluster, |cluster| {
         let allocation = find_or_own(cluster, &name)?;
         cluster
@@ -202,7 +194,7 @@ extern "C" fn mcomp_free(cluster: Option<&Cluster>, name: Text) -> c_int {
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_read(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     into: Option<NonNull<u8>>,
     len: usize,
@@ -216,7 +208,7 @@ unsafe extern "C" fn mcomp_read(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_write(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     data: Option<NonNull<u8>>,
     len: usize,
@@ -230,7 +222,7 @@ unsafe extern "C" fn mcomp_write(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_gather(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     offsets: Option<NonNull<u64>>,
     count: usize,
     len: usize,
@@ -250,7 +242,7 @@ unsafe extern "C" fn mcomp_gather(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_scatter(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     offsets: Option<NonNull<u64>>,
     count: usize,
     len: usize,
@@ -267,7 +259,7 @@ unsafe extern "C" fn mcomp_scatter(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_accumulate(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     op: c_int,
     element: c_int,
     offsets: Option<NonNull<u64>>,
@@ -292,13 +284,13 @@ unsafe extern "C" fn mcomp_accumulate(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_fill(cluster: Option<&Cluster>, addr: u64, len: u64, byte: u8) -> c_int {
+extern "C" fn mcomp_fill(cluster: Option<&Client>, addr: u64, len: u64, byte: u8) -> c_int {
     with(cluster, |cluster| cluster.fill(addr, len, byte))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_fetch_add(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     delta: u64,
     previous: Out<'_, u64>,
@@ -311,7 +303,7 @@ extern "C" fn mcomp_fetch_add(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_compare_exchange(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     expected: u64,
     desired: u64,
@@ -326,7 +318,7 @@ extern "C" fn mcomp_compare_exchange(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_map(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     place: Text,
     mapping: Out<'_, Option<Box<Mapping>>>,
     data: Out<'_, *mut u8>,
@@ -345,7 +337,7 @@ extern "C" fn mcomp_map(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_map_read_only(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     place: Text,
     mapping: Out<'_, Option<Box<Mapping>>>,
     data: Out<'_, *mut u8>,
@@ -364,7 +356,7 @@ extern "C" fn mcomp_map_read_only(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_map_at(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     place: Text,
     start: *mut u8,
     mapping: Out<'_, Option<Box<Mapping>>>,
@@ -399,7 +391,7 @@ extern "C" fn mcomp_renew_after_fork(mapping: Option<&mut Mapping>) -> c_int {
 }
 
 fn map_with(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     place: Text,
     mapping: Out<'_, Option<Box<Mapping>>>,
     data: Out<'_, *mut u8>,

@@ -4,16 +4,18 @@
 use std::ffi::c_int;
 use std::ptr::NonNull;
 
+use mcomp_client::array::Array;
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Error, Status};
+use mcomp_client::{Error, Status};
 
 use crate::arguments::{Out, Text, required};
-use crate::array::{check_ndim, layout_of, name_of, store};
+use crate::array::store;
+use crate::client::Client;
 use crate::failure::code_of;
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_alloc_on(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     name: Text,
     rows: u64,
     row_bytes: u64,
@@ -21,7 +23,7 @@ unsafe extern "C" fn mcomp_alloc_on(
     count: usize,
 ) -> c_int {
     code_of(|| {
-        let cluster = required(cluster, "cluster")?;
+        let cluster = &required(cluster, "cluster")?.cluster;
         let space = if count > cluster.space().n() as usize {
             cluster.present_space()?
         } else {
@@ -56,20 +58,20 @@ unsafe extern "C" fn mcomp_alloc_on(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_shard_count(handle: Option<&Cluster>) -> usize {
-    handle.map_or(0, |handle| handle.shards().len())
+extern "C" fn mcomp_shard_count(handle: Option<&Client>) -> usize {
+    handle.map_or(0, |handle| handle.cluster.shards().len())
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_shard(
-    handle: Option<&Cluster>,
+    handle: Option<&Client>,
     index: usize,
     server: Out<'_, u32>,
     offset: Out<'_, u64>,
     len: Out<'_, u64>,
 ) -> c_int {
     code_of(|| {
-        let shards = required(handle, "handle")?.shards();
+        let shards = required(handle, "handle")?.cluster.shards();
         let missing = || {
             Error::Usage(format!(
                 "there is no shard {index}: use an index below {}",
@@ -85,9 +87,9 @@ extern "C" fn mcomp_shard(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_local_server(cluster: Option<&Cluster>, server: Out<'_, u32>) -> c_int {
+extern "C" fn mcomp_local_server(cluster: Option<&Client>, server: Out<'_, u32>) -> c_int {
     code_of(|| {
-        let cluster = required(cluster, "cluster")?;
+        let cluster = &required(cluster, "cluster")?.cluster;
         let none = || Error::Metadata {
             status: Status::NotFound,
             message: "no server is on this machine".to_owned(),
@@ -99,14 +101,14 @@ extern "C" fn mcomp_local_server(cluster: Option<&Cluster>, server: Out<'_, u32>
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_local_patch(
-    array: Option<&Cluster>,
+    array: Option<&Client>,
     ndim: usize,
     start: Option<NonNull<u64>>,
     count: Option<NonNull<u64>>,
 ) -> c_int {
     code_of(|| {
-        let array = required(array, "array")?;
-        let is_local = |server| array.is_on_this_machine(server);
+        let array = required(array, "array")?.array()?;
+        let is_local = |server| array.handle().is_on_this_machine(server);
         // SAFETY: the caller provides room for `ndim` numbers at each pointer.
         Ok(unsafe { store_patch_of(array, is_local, ndim, start, count) }?)
     })
@@ -114,16 +116,16 @@ unsafe extern "C" fn mcomp_local_patch(
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_server_patch(
-    array: Option<&Cluster>,
+    array: Option<&Client>,
     server: u32,
     ndim: usize,
     start: Option<NonNull<u64>>,
     count: Option<NonNull<u64>>,
 ) -> c_int {
     code_of(|| {
-        let array = required(array, "array")?;
-        if server >= array.space().n() {
-            let n = array.present_space()?.n();
+        let array = required(array, "array")?.array()?;
+        if server >= array.handle().space().n() {
+            let n = array.handle().present_space()?.n();
             if server >= n {
                 let message = format!("there is no server {server}: use an ID below {n}");
                 return Err(Error::Usage(message).into());
@@ -134,48 +136,27 @@ unsafe extern "C" fn mcomp_server_patch(
     })
 }
 
-/// Finds the patch that the chosen servers hold, and stores it in `start` and `count`. As in
-/// Python's `_shards.py`, a row belongs to the server that holds its first byte.
+/// Finds the patch that the chosen servers hold, and stores it in `start` and `count`.
 ///
 /// # Safety
 /// `start` and `count` must each be NULL or have room for `ndim` numbers.
 unsafe fn store_patch_of(
-    array: &Cluster,
+    array: &Array,
     is_chosen: impl Fn(u32) -> Result<bool, Error>,
     ndim: usize,
     start: Option<NonNull<u64>>,
     count: Option<NonNull<u64>>,
 ) -> Result<(), Error> {
-    let layout = layout_of(array)?;
-    check_ndim(array, &layout, ndim)?;
-    let axis = layout.split_axis()?;
-    let mut lengths = layout.current_shape(array)?;
-    let rows_starting_before = |offset: u64| match layout.strides[axis] {
-        // The rows are empty, so they all start at offset 0.
-        0 if offset == 0 => 0,
-        0 => lengths[axis],
-        stride => offset.div_ceil(stride).min(lengths[axis]),
+    array.check_ndim(ndim)?;
+    let layout = array.layout();
+    let axis = layout.split_axis();
+    let mut lengths = array.shape()?;
+    let Some(&rows) = lengths.get(axis) else {
+        return Err(Error::Usage(
+            "an array without dimensions is not divided into patches: use mcomp_shard".to_owned(),
+        ));
     };
-
-    let mut found = 0..0;
-    for shard in array.shards() {
-        let rows = rows_starting_before(shard.bytes.start)..rows_starting_before(shard.bytes.end);
-        if rows.is_empty() || !is_chosen(shard.server)? {
-            continue;
-        }
-        if found.is_empty() {
-            found = rows;
-        } else if found.end == rows.start {
-            found.end = rows.end;
-        } else {
-            return Err(Error::Usage(format!(
-                "the shards {found:?} and {rows:?} of {:?} are not adjacent, so they are not one \
-                 patch: list them with mcomp_shard",
-                name_of(array)
-            )));
-        }
-    }
-
+    let found = layout.joined_shards(array.handle(), 0..rows, is_chosen)?;
     let mut corner = vec![0; ndim];
     corner[axis] = found.start;
     lengths[axis] = found.end - found.start;

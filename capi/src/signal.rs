@@ -4,23 +4,24 @@ use std::ffi::c_int;
 use std::ptr::NonNull;
 use std::time::Duration;
 
-use mcomp_client::{Cluster, Signal};
+use mcomp_client::Signal;
 
 use crate::arguments::{Out, buffer, required};
+use crate::client::Client;
 use crate::failure::{Failure, code_of, with};
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_write_signal(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     data: Option<NonNull<u8>>,
     len: usize,
-    counters: Option<&Cluster>,
+    counters: Option<&Client>,
     counter: u64,
 ) -> c_int {
     with(cluster, |cluster| {
         let signal = Signal {
-            counters: required(counters, "counters")?,
+            counters: &required(counters, "counters")?.cluster,
             addr: counter,
         };
         // SAFETY: the caller guarantees `len` readable bytes at `data` during this call. If they
@@ -31,15 +32,18 @@ unsafe extern "C" fn mcomp_write_signal(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_wait(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     seen: u64,
     timeout_ms: u64,
     value: Out<'_, u64>,
 ) -> c_int {
     code_of(|| {
-        let changed =
-            required(cluster, "cluster")?.wait(addr, seen, Duration::from_millis(timeout_ms))?;
+        let changed = required(cluster, "cluster")?.cluster.wait(
+            addr,
+            seen,
+            Duration::from_millis(timeout_ms),
+        )?;
         let timeout = || {
             Failure::timeout(&format!(
                 "the word at {addr} is still {seen} after {timeout_ms} ms"
@@ -52,14 +56,14 @@ extern "C" fn mcomp_wait(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_wait_at_least(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     minimum: u64,
     timeout_ms: u64,
     value: Out<'_, u64>,
 ) -> c_int {
     code_of(|| {
-        let reached = required(cluster, "cluster")?.wait_at_least(
+        let reached = required(cluster, "cluster")?.cluster.wait_at_least(
             addr,
             minimum,
             Duration::from_millis(timeout_ms),
@@ -75,13 +79,13 @@ extern "C" fn mcomp_wait_at_least(
 }
 
 #[unsafe(no_mangle)]
-extern "C" fn mcomp_notify(cluster: Option<&Cluster>, addr: u64) -> c_int {
+extern "C" fn mcomp_notify(cluster: Option<&Client>, addr: u64) -> c_int {
     with(cluster, |cluster| cluster.notify(addr).map(drop))
 }
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_barrier(
-    cluster: Option<&Cluster>,
+    cluster: Option<&Client>,
     addr: u64,
     parties: u32,
     timeout_ms: u64,

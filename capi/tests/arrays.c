@@ -27,6 +27,9 @@ static void create(void) {
     CHECK(!mcomp_create_array_on(cluster, "c/all", "f4", 'C', 2, rows, NULL, 0, &array));
 
     CHECK(mcomp_create_array(cluster, "c/c", "i4", 'C', 2, shape, &array) == MCOMP_NO && !array);
+    REJECTED(mcomp_create_array_with(cluster, "c/c", "i4", 'C', 2, shape, NULL, NULL, NULL, 0, 4,
+                                     &array),
+             "`flags` is 4");
     REJECTED(mcomp_create_array(cluster, "c/bad", ">f8", 'C', 2, shape, &array), "not a dtype");
     REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'A', 2, shape, &array), "not an order");
     REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', 3, huge, &array), "too large");
@@ -48,7 +51,7 @@ static void open_and_describe(void) {
     REJECTED(mcomp_open_array(cluster, "py/matrix", "f8", 'C', 1, shape, &array), "[4, 3]");
     REJECTED(mcomp_open_array(cluster, "py/matrix", "f8", 'F', 2, shape, &array), "order C");
     REJECTED(mcomp_open_array(cluster, "py/aligned", "f8", 'C', 2, shape, &array), "padded");
-    REJECTED(mcomp_open_array(cluster, "py/swapped", "f8", 'C', 1, shape, &array), "plain numbers");
+    REJECTED(mcomp_open_array(cluster, "py/swapped", "f8", 'C', 1, shape, &array), ">f8");
     REJECTED(mcomp_open_array(cluster, "py/bytes", "u1", 'C', 1, shape, &array), "not an array");
     REJECTED(mcomp_describe_array(cluster, NULL, NULL, NULL, NULL), "not an array");
 

@@ -8,7 +8,6 @@
 //! Unlike `println!`, nothing here panics when a stream is closed. Writing to a closed stdout
 //! returns an error that wraps [`ReaderGone`].
 
-pub(crate) mod array;
 mod hexdump;
 mod log_file;
 pub(crate) mod logging;

@@ -66,7 +66,7 @@ type Counter<'py> = (Bound<'py, Cluster>, u64);
 /// >>> mcomp.raw.write((allocation, 8), b"hi")
 /// >>> mcomp.raw.free(allocation)
 #[pyclass(frozen, module = "mcomp._core")]
-pub(crate) struct Allocation(meta::Allocation);
+pub(crate) struct Allocation(pub(crate) meta::Allocation);
 
 #[pymethods]
 impl Allocation {
@@ -134,7 +134,7 @@ impl Cluster {
 
     /// Runs a memory operation without the GIL. If it fails because the allocation no longer
     /// exists, the exception names the allocation.
-    fn access<T: Send>(
+    pub(crate) fn access<T: Send>(
         &self,
         py: Python<'_>,
         run: impl FnOnce(&Client) -> Result<T, Error> + Send,
@@ -204,20 +204,13 @@ impl Cluster {
         })
     }
 
-    /// Runs a metadata command in this process's session, without the GIL. If the session turns out
-    /// to be gone, for example because a snapshot was restored, we retry once in a new session.
+    /// Runs a metadata command in this process's session, without the GIL.
     fn command<T: Send>(
         &self,
         py: Python<'_>,
         run: impl Fn(&Arc<Session>) -> Result<T, Error> + Sync,
     ) -> PyResult<T> {
-        call(py, || match run(&self.session.current()?) {
-            Err(Error::Metadata {
-                status: Status::NoSession,
-                ..
-            }) => run(&self.session.current()?),
-            result => result,
-        })
+        call(py, || self.session.run(&run))
     }
 }
 
@@ -306,26 +299,21 @@ impl Cluster {
         }
     }
 
-    /// Divides `rows` rows of `row_bytes` bytes evenly among `servers`, or among all servers if
-    /// that list is empty. Returns each part's server and size in bytes.
-    fn split_rows(
+    /// Divides `size` bytes evenly among `servers`, or among all servers if that list is empty.
+    /// Returns each part's server and size in bytes.
+    fn split_bytes(
         &self,
         py: Python<'_>,
-        rows: u64,
-        row_bytes: u64,
+        size: u64,
         servers: Vec<u32>,
     ) -> PyResult<Vec<(u32, u64)>> {
-        call(py, || self.client.split_rows(rows, row_bytes, &servers))
+        call(py, || self.client.split_rows(size, 1, &servers))
     }
 
-    /// Returns the server and the end offset of each shard, in order. A shard is a contiguous part
-    /// of the allocation that is stored on one server.
-    fn shard_ends(&self) -> Vec<(u32, u64)> {
-        self.client
-            .shards()
-            .into_iter()
-            .map(|shard| (shard.server, shard.bytes.end))
-            .collect()
+    /// Returns the servers that store the allocation, in the order of its contents.
+    fn servers(&self) -> Vec<u32> {
+        let shards = self.client.shards().into_iter();
+        shards.map(|shard| shard.server).collect()
     }
 
     /// Returns the server addresses that this client has learned at run time, beyond those it was

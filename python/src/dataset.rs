@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use mcomp_client::Outcome;
 use mcomp_config::{Config, ConfigError, Search};
 use mcomp_snapshot::file::{Chain, FileError, FileKeys, Unsigned};
-use mcomp_snapshot::{PrefixRestore, SnapshotError, create_cancellable, keys_for_file};
+use mcomp_snapshot::{PrefixRestore, SnapshotError, create_for_program, flaw_of, keys_for_file};
 use pyo3::prelude::*;
 
 use crate::buffer::Buffer;
@@ -29,12 +29,8 @@ pub(crate) struct Created {
     master: String,
     /// The ID of the snapshot's cut, the instant that it captures.
     cut: String,
-    /// Whether the snapshot has an allocation table, which it lacks if the metadata was
-    /// unavailable.
-    has_names: bool,
-    /// The number of blocks that were unreadable (half written or lost) when the snapshot was
-    /// taken.
-    poisoned_blocks: u64,
+    /// What is missing from the snapshot, if anything.
+    flaw: Option<String>,
 }
 
 /// Creates a full (not incremental) snapshot. `progress` is called with the number of bytes saved
@@ -46,22 +42,18 @@ pub(crate) fn create_snapshot(
     progress: Py<PyAny>,
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
-        let client = &cluster.client;
-        client
-            .admin()
-            .retry_during_outage(SnapshotError::is_outage, || {
-                let config = client.admin().current_config(&cluster.settings);
-                create_cancellable(&config, false, &cancellation(), &mut |at| {
-                    report(&progress, at.done, at.total)
-                })
-            })
+        create_for_program(
+            &cluster.client,
+            &cluster.settings,
+            &cancellation(),
+            &mut |at| report(&progress, at.done, at.total),
+        )
     })?;
     Ok(Created {
+        flaw: flaw_of(&created),
         path: created.path.into(),
         master,
         cut: created.cut.to_string(),
-        has_names: created.allocations.is_some(),
-        poisoned_blocks: created.poisoned_blocks,
     })
 }
 

@@ -1,5 +1,5 @@
 //! The native extension of the Python package, `mcomp._core`. It exposes a cluster's memory,
-//! atomics, allocations, locks and snapshots.
+//! atomics, allocations, array layouts, locks and snapshots.
 //!
 //! Programs use the Python module `mcomp` in `python/mcomp`, which is built on this one. This crate
 //! only converts arguments, releases the global interpreter lock (GIL) during each blocking call,
@@ -8,6 +8,7 @@
 //! Only `buffer.rs` and `subclass.rs` contain `unsafe` code, because they use Python's C API for
 //! buffers and classes.
 
+mod array;
 #[expect(
     unsafe_code,
     reason = "the memory of buffers belongs to the interpreter"
@@ -29,6 +30,8 @@ use pyo3::types::PyString;
 /// The extension module.
 #[pymodule]
 mod _core {
+    #[pymodule_export]
+    use super::array::{Append, Layout};
     #[pymodule_export]
     use super::buffer::{Mapping, Pinned, ReleaseMapping, Unbuffered, address_of};
     #[pymodule_export]

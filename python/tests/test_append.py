@@ -4,6 +4,7 @@ import contextlib
 import copy
 import json
 import multiprocessing
+import operator
 import os
 import pickle
 import signal
@@ -30,7 +31,6 @@ WIDTH = 700
 
 APPENDER = """
 import os, signal, numpy as np
-from mcomp._array import _growth
 
 array = mcomp.attach(sys.argv[1])
 author = int(sys.argv[2])
@@ -41,35 +41,36 @@ def append(serial):
 """
 
 STOPS = """
-original = getattr(_growth, sys.argv[3])
+module, function = sys.argv[3].split(".")
+module = getattr(mcomp._array, module)
+original = getattr(module, function)
 
 def stop_first(*arguments):
     os.kill(os.getpid(), signal.SIGSTOP)
     return original(*arguments)
 
-setattr(_growth, sys.argv[3], stop_first)
+setattr(module, function, stop_first)
 try:
     append(0)
 except mcomp.Error as error:
     print(type(error).__name__, error.outcome)
 """
 
-# The functions of `_growth` that an appender calls just before each of its steps.
-BEFORE_WRITE = "_check_growth"
-BEFORE_COMMIT = "_commit"
-BEFORE_RELEASE = "_release"
+# The functions below `mcomp._array` with which an appender begins each of its steps.
+BEFORE_WRITE = "_transfer.write"
+BEFORE_COMMIT = "_growth._commit"
 
 
 def before(monkeypatch, step, action):
     """Make the next append of this process call `action` before one of its steps."""
-    original = getattr(_growth, step)
+    original = operator.attrgetter(step)(mcomp._array)
 
     def once(*arguments):
-        monkeypatch.setattr(_growth, step, original)
+        monkeypatch.setattr(f"mcomp._array.{step}", original)
         action()
         return original(*arguments)
 
-    monkeypatch.setattr(_growth, step, once)
+    monkeypatch.setattr(f"mcomp._array.{step}", once)
 
 
 @contextlib.contextmanager
@@ -159,7 +160,7 @@ def test_rows_from_files_and_other_packages(name, tmp_path):
     ],
 )
 def test_an_invalid_maxshape_creates_nothing(name, shape, options):
-    with pytest.raises(ValueError, match="maxshape"):
+    with pytest.raises(ValueError, match="maxshape|negative"):
         mcomp.create(name, shape, **options)
     assert mcomp.ls(name) == []
 
@@ -185,6 +186,7 @@ def test_the_format(name):
     label = json.loads(dict(array._allocation.labels)["array"])
     assert label == {
         "dtype": "|u1",
+        "itemsize": 1,
         "maxshape": [1025, 3],
         "order": "C",
         "row_stride": 4,
@@ -196,26 +198,6 @@ def test_the_format(name):
     for call in (array.read, lambda: array.append([1, 2, 3])):
         with pytest.raises(ValueError, match="damaged"):
             call()
-
-
-@pytest.mark.parametrize(
-    "keys",
-    [
-        {"shape": [8], "later": 1},
-        {"shape": [8], "length_offset": 4096},
-        {"shape": [8], "maxshape": [8], "length_offset": 4096},
-        {"maxshape": [8]},
-        {"maxshape": [8], "length_offset": 0},
-        {"maxshape": [], "length_offset": 4096},
-        {"maxshape": [8], "length_offset": 4096, "order": "F"},
-        {"maxshape": [8192], "length_offset": 8192},
-    ],
-)
-def test_an_invalid_label_is_rejected(cluster, name, keys):
-    label = json.dumps({"dtype": "|u1", "order": "C", **keys})
-    cluster._core.allocate(8192, name, [("array", label)], False)
-    with pytest.raises(ValueError, match="invalid array label|too few"):
-        mcomp.attach(name)
 
 
 def released(array):
@@ -436,22 +418,17 @@ class TestConcurrentAppenders:
             starts = list(pool.map(append, range(40)))
         assert array[starts, 0].tolist() == list(range(40))
 
-    @pytest.mark.parametrize("step", [BEFORE_WRITE, BEFORE_COMMIT, BEFORE_RELEASE])
+    @pytest.mark.parametrize("step", [BEFORE_WRITE, BEFORE_COMMIT])
     def test_an_appender_wakes_up_during_the_append_of_its_successor(self, name, step, monkeypatch):
         array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(30, WIDTH), split=True)
-        assert array.shards[0].server != array._handle.shard_ends()[-1][0]
+        assert array.shards[0].server != array._handle.servers()[-1]
         outputs = []
         with stopped_appender(name, 1, step) as late:
             expire(lock_holder())
             before(monkeypatch, BEFORE_COMMIT, lambda: outputs.append(resume(late)))
             array.resize(len(array) + 1)
-        if step == BEFORE_RELEASE:
-            assert outputs == ["0 1000000"]
-            expected = [1_000_000, 1_000_000, 0]
-        else:
-            assert outputs == ["LockLostError fail"]
-            expected = [0]
-        assert_array_equal(array[...].T, [expected] * WIDTH)
+        assert outputs == ["LockLostError fail"]
+        assert_array_equal(array[...], np.zeros((1, WIDTH)))
 
     def test_three_appenders_a_stopped_and_a_killed_one(self, name, replicas):
         array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(400, WIDTH), split=True)

@@ -32,7 +32,7 @@ def build(tmp_path_factory):
     prefix = tmp_path_factory.mktemp("capi")
     run(CAPI / "install", prefix, os.environ.get("MCOMP_TEST_LIBRARIES", ROOT / "target/debug"))
 
-    def build(compiler, source, is_static=False):
+    def build(compiler, source, *options, is_static=False):
         flags = run(
             "pkg-config", "--cflags", "--libs", "--static", prefix / "lib/pkgconfig/mcomp.pc"
         )
@@ -41,7 +41,7 @@ def build(tmp_path_factory):
             if is_static
             else f"{flags} -Wl,-rpath,{prefix}/lib"
         )
-        options = "-Wall", "-Wextra", "-Werror", "-Wl,--as-needed"
+        options += "-Wall", "-Wextra", "-Werror", "-Wl,--as-needed"
         run(compiler, *options, CAPI / source, *flags.split(), "-o", prefix / "program", cwd=prefix)
         return prefix / "program"
 
@@ -51,7 +51,7 @@ def build(tmp_path_factory):
 
 @pytest.mark.parametrize("is_static", [False, True])
 def test_forked_processes_fill_an_array(build, is_static):
-    assert int(run(build("cc", "examples/squares.c", is_static))) == sum(i * i for i in range(4000))
+    assert int(run(build("cc", "examples/squares.c", is_static=is_static))) == sum(i * i for i in range(4000))
 
 
 @pytest.mark.parametrize("source", ["tests/contract.c", "tests/guest.c"])
@@ -128,7 +128,7 @@ def test_an_ordinary_user_protects_pins_and_passes_mapped_memory(build, machine)
 
 @pytest.mark.parametrize("is_static", [False, True])
 def test_the_exit_delivers_the_stores(build, is_static):
-    check_exit_waits_for_the_pager(build("cc", "tests/exit.c", is_static))
+    check_exit_waits_for_the_pager(build("cc", "tests/exit.c", is_static=is_static))
 
 
 @MACHINES
@@ -190,7 +190,7 @@ def test_patches_in_c(build, replicas):
     with mcomp.scratch(3, "2MiB", replicas=replicas):
         mcomp.create("py/padded", (23, 11, 19), "i4", align_rows=True, split=True)
         mcomp.put("py/immutable", [2.5])
-        label = json.dumps({"dtype": "|u1", "shape": [3 * 4096], "order": "C"})
+        label = json.dumps({"dtype": "|u1", "itemsize": 1, "shape": [3 * 4096], "order": "C"})
         allocate("py/scattered", label, [(0, 4096), (1, 4096), (0, 4096)])
         # The last row holds the operands for the sum, the minimum and the maximum in the others.
         numbers = np.array([[1, -2, 100]] * 3 + [[-1, 3, 100]])
@@ -276,21 +276,21 @@ def test_c_follows_the_length_of_a_growing_array(build):
     mcomp.remove("rows")
 
 
-def test_c_rejects_invalid_growing_arrays(build):
-    program = build("cc", "tests/growing.c")
-    valid = {"dtype": "<i8", "maxshape": [9, 2], "order": "C", "length_offset": 4096}
-    for changes, size, length, words in [
-        ({}, 4104, 9, "lengths 9 9 9"),
-        ({}, 4104, 10, "its length 10 exceeds"),
-        ({}, 4096, None, "resize it to 4104 bytes"),
-        ({"length_offset": 144}, 4104, 1, "does not describe"),
-        ({"length_offset": 2**64 - 1}, 4104, 1, "does not describe"),
-        ({"order": "F"}, 4104, 1, "does not describe"),
-        ({"maxshape": []}, 4104, 1, "does not describe"),
-        ({"shape": [9, 2]}, 4104, 1, "does not describe"),
-    ]:
-        allocate("rows", json.dumps(valid | changes), [(0, size)])
-        if length is not None:
-            mcomp.raw.write(("rows", 4096), length.to_bytes(8, "little"))
-        assert words in run(program, input="\n", timeout=TIMEOUT)
-        mcomp.remove("rows")
+def test_c_rejects_a_length_beyond_maxshape(build):
+    mcomp.create("rows", (0, 2), "i8", maxshape=(9, 2))
+    mcomp.raw.write(("rows", 4096), (10).to_bytes(8, "little"))
+    output = run(build("cc", "tests/growing.c"), input="\n", timeout=TIMEOUT)
+    assert "its length 10 exceeds" in output
+    mcomp.remove("rows")
+
+
+@needs("gfortran")
+def test_fortran_appends_and_takes_a_snapshot(build):
+    with mcomp.scratch(3, "1MiB"):
+        # Programs that use Global Arrays need 64-bit default integers.
+        program = build("gfortran", "tests/series.f90", "-fdefault-integer-8")
+        path = run(program, timeout=TIMEOUT)
+        field = np.arange(1, 7).reshape(2, 3, order="F")
+        for series in mcomp.attach("series"), mcomp.open_snapshot(path)["series"]:
+            assert (series.dims, series.maxshape) == (("time", "x", "y"), (4, 2, 3))
+            np.testing.assert_array_equal(series[...], [field, 10 * field, 100 * field])

@@ -25,7 +25,7 @@ RUST_TYPES = {
     "u64": "uint64_t",
     "usize": "size_t",
     "Text": "char*",
-    "Cluster": "mcomp",
+    "Client": "mcomp",
     "Mapping": "mcomp_mapping",
     "PinnedPages": "mcomp_pinned",
 }
@@ -49,7 +49,7 @@ FORTRAN_TYPES = {
 NOT_IN_FORTRAN = {
     "mcomp_abi_version", "mcomp_error_kind", "mcomp_reconnect", "mcomp_cancel", "mcomp_alloc",
     "mcomp_alloc_on", "mcomp_find", "mcomp_map_read_only", "mcomp_map_at", "mcomp_renew_after_fork",
-    "mcomp_prefetch", "mcomp_pin", "mcomp_unpin",
+    "mcomp_prefetch", "mcomp_pin", "mcomp_unpin", "mcomp_create_array", "mcomp_create_array_on",
 }  # fmt: skip
 
 
@@ -122,7 +122,9 @@ def test_all_structs_are_opaque():
 def test_the_header_has_the_constants_of_the_library():
     wire = (ROOT / "crates/wire/src/kind.rs").read_text()
     expected = {"OK": 0, "FOREVER": -1, "CANCELLED": 130}
-    expected["MAX_DIMS"] = re.search(r"const MAX_DIMS: usize = (\d+)", LIBRARY)[1]
+    layout = (ROOT / "client/src/array/layout.rs").read_text()
+    expected["MAX_DIMS"] = re.search(r"const MAX_DIMS: usize = (\d+)", layout)[1]
+    expected.update(re.findall(r"const (\w+): c_int = (\d+)", LIBRARY))
     expected["ABI_VERSION"] = re.search(r"so\.(\d+)", (ROOT / "capi/build.rs").read_text())[1]
     for enum, name_of in ("AccumulateOp", str), ("ElementType", lambda code: np.dtype(code).name):
         body = re.search(rf"    {enum} \{{(.*?)\}}", wire, re.DOTALL)[1]

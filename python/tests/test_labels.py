@@ -136,7 +136,7 @@ def test_an_object_takes_no_labels(name):
     ids=lambda text: text[:10],
 )
 def test_a_forged_label_raises_but_leaves_the_elements_readable(cluster, name, key, text):
-    layout = "array", '{"dtype":"|u1","shape":[1],"order":"C"}'
+    layout = "array", '{"dtype":"|u1","itemsize":1,"shape":[1],"order":"C"}'
     _values.store(cluster._core, name, b"\7", 1, (layout, (key, text)))
     array = mcomp.attach(name)
     with pytest.raises(ValueError, match=f"invalid {key} label"):

@@ -233,51 +233,6 @@ def test_put_accepts_values_that_stay(name):
     mcomp.remove(other.name)
 
 
-def test_a_label_cannot_lead_outside_the_allocation(name):
-    def record(*field):
-        return {"fields": [["a", *field]], "itemsize": 8, "aligned": False, "record": False}
-
-    shapes = [
-        [9],
-        [-1],
-        [-2, -4],
-        [2**61, 8],
-        [2**32, 2**32],
-        [0, 2**63],
-        [1.0],
-        [True],
-        1,
-        "1",
-        None,
-        [1] * 65,
-    ]
-    dtypes = [
-        "O", "T", "S0", "V-8", "(9,)f8", "V2147483647,V9", "nothing", 8, None,
-        {"name": "object", "byteorder": "|"}, {"base": "f8", "shape": [9]},
-        {"base": "O", "shape": [1]}, record("f8", 1), record("f8", -8), record("O", 0),
-        record("f8", 2**32), "M8[s/0]", "<m8[0s]", {"name": "M8[s/0]", "byteorder": "<"},
-        record("m8[D/0]", 0), "U1073741825",
-    ]  # fmt: skip
-    valid = {"dtype": "<f8", "shape": [8], "order": "C"}
-    changes = (
-        [{"shape": shape} for shape in shapes]
-        + [{"dtype": dtype} for dtype in dtypes]
-        + [{"order": "K"}]
-    )
-    for text in [
-        "",
-        "{",
-        "[]",
-        "{}",
-        "[" * 4000,
-        *(json.dumps(valid | change) for change in changes),
-    ]:
-        mcomp._default._core.allocate(64, name, [("array", text)], False)
-        with pytest.raises(mcomp.errors.UsageError, match=name):
-            mcomp.attach(name)
-        mcomp.remove(name)
-
-
 @pytest.mark.parametrize("part", [8192, 64 << 20])
 def test_source_and_target_may_overlap(name, part, monkeypatch):
     monkeypatch.setattr(mcomp._display, "PART", part)

@@ -514,17 +514,18 @@ def forged(value, leaves=(), buffers=(64,)):
 
 def test_a_forged_tree_is_rejected():
     def array(dtype, shape):
+        layout = {"dtype": dtype, "itemsize": 8, "shape": shape, "order": "C"}
         return {
             "kind": "array",
             "buffer": 0,
-            "layout": json.dumps({"dtype": dtype, "shape": shape, "order": "C"}),
+            "layout": json.dumps(layout),
         }
 
     assert _codec.decode(forged(["leaf", 0], [array("<i8", [8])]), False).tolist() == [0] * 8
     leaves = [
         array("<i8", [9]),
-        array("O", [8]),
-        array("M8[s/0]", [8]),
+        array("|O", [8]),
+        array("<M8[s/0]", [8]),
         array("u1", [-64]),
         {"kind": "os.system"},
         1,

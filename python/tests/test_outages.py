@@ -263,6 +263,7 @@ class CUser(User):
         self.library.mcomp_error.restype = ctypes.c_char_p
         self.cluster = self.opens("connect", bytes(servers.config))
         self.handle = self.opens("open", self.cluster, name.encode())
+        self.rows = self.opens("open", self.cluster, self.growing.name.encode())
         self.result = c_uint64()
 
     def call(self, function, *arguments, allowed=(0,)):
@@ -285,6 +286,10 @@ class CUser(User):
 
     def returns_count(self, function, *arguments):
         self.call(function, self.handle, *arguments, byref(self.result))
+        self.expect(self.result.value, self.count)
+
+    def appends(self):
+        self.call("append", self.rows, *ARRAY, words(1), self.next(), None, byref(self.result))
         self.expect(self.result.value, self.count)
 
     def stores(self, function, *arguments, index=0):
@@ -330,6 +335,13 @@ C = {
     "create_array_on": lambda u: u.named(
         lambda name: u.open_and_close("create_array_on", name, *ARRAY, words(9), None, 0)
     ),
+    "create_array_with": lambda u: u.named(
+        lambda name: u.open_and_close(
+            "create_array_with", name, *ARRAY, words(2), words(9), None, None, 0, 0
+        )
+    ),
+    "append": CUser.appends,
+    "snapshot": lambda u: u.call("snapshot", u.cluster, None),
     "read": lambda u: u.call("read", u.handle, 0, words(0), 8),
     "gather": lambda u: u.call("gather", u.handle, *ENDS, words(0, 0)),
     "get_patch": lambda u: u.call("get_patch", u.handle, *PATCH, words(0), None),
@@ -355,7 +367,7 @@ C_WITHOUT_REPLICAS = {
 # A new client fails at once, a fork has rules of its own, and the others send nothing.
 C_EXEMPT = """
     connect connect_seeds renew_after_fork close reconnect cancel error error_kind usage_error
-    abi_version shard_count shard describe_array local_patch server_patch
+    abi_version shard_count shard describe_array dim_name local_patch server_patch
 """
 
 

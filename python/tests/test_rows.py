@@ -109,23 +109,6 @@ def test_only_rows_inside_a_block_can_be_aligned(name):
         mcomp.remove(name)
 
 
-def test_the_stride_of_a_label_is_checked(name):
-    for size, stride in (
-        (63, 32),
-        (64, 24),
-        (64, 16),
-        (64, -32),
-        (64, "32"),
-        (64, None),
-        (128, 64),
-    ):
-        label = {"dtype": "<f8", "shape": [2, 3], "order": "C", "row_stride": stride}
-        mcomp._default._core.allocate(size, name, [("array", json.dumps(label))], False)
-        with pytest.raises(mcomp.errors.UsageError, match=name):
-            mcomp.attach(name)
-        mcomp.remove(name)
-
-
 @pytest.mark.parametrize(
     ("rows", "length"), [(3, 512), (5, 100), (40, 4096), (200, 400), (40, 3000)]
 )

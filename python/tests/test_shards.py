@@ -104,15 +104,6 @@ def test_an_object_is_placed_by_its_bytes():
         assert mcomp.get("object") == value
 
 
-def test_local_rows_must_be_adjacent(name):
-    array = mcomp.create(name, (3, 512), split=True)
-    handle = mock.Mock(
-        shard_ends=array._handle.shard_ends, is_on_this_machine=lambda server: server != 1
-    )
-    with pytest.raises(ValueError, match="0:1, 2:3 .* not adjacent"):
-        _shards.local_rows(handle, array._whole, "C", name)
-
-
 def test_replicated_arrays_are_split_by_home_server():
     with mcomp.scratch(3, "1MiB", replicas=3):
         data = numbers(300, 50)

@@ -32,7 +32,7 @@ add_torch() {
 # enter_environment ENVIRONMENT GROUP: like enter_group, and installs a new wheel of a debug build.
 enter_environment() {
     # With a test among the targets, all crates have the features of scripts/test, so its build is reused.
-    cargo build --workspace --lib --test client --test lab --locked --quiet
+    cargo build --workspace --lib --examples --test client --test lab --locked --quiet
     enter_group "$1" "$2"
 
     # `maturin build` would compile everything again with other features. scripts/packaging/wheel tests that build.

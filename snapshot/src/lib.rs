@@ -128,7 +128,8 @@ pub use file::SNAPSHOT_KEY_NAME;
 pub use latest::{Latest, Resume};
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
-    create, create_cancellable, create_exit_snapshot, find_lost_majority, list, snapshotter_status,
+    create, create_exit_snapshot, create_for_program, find_lost_majority, flaw_of, list,
+    snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{

@@ -36,28 +36,51 @@ pub fn create(
     incremental: bool,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<SnapshotCreated, SnapshotError> {
-    create_cancellable(config, incremental, &Cancellation::default(), progress)
-        .map(|(_, created)| created)
-}
-
-/// Like [`create`], but the caller can cancel the wait. Also returns the name of the snapshot
-/// process whose folder holds the new file.
-///
-/// # Errors
-///
-/// The same as for [`create`].
-pub fn create_cancellable(
-    config: &Config,
-    incremental: bool,
-    cancellation: &Cancellation,
-    progress: &mut dyn FnMut(SnapshotProgress),
-) -> Result<(String, SnapshotCreated), SnapshotError> {
     let request = if incremental {
         SnapshotCreate::Incremental
     } else {
         SnapshotCreate::Full
     };
-    request_snapshot(config, &request, cancellation, progress)
+    let (_, created) = request_snapshot(config, &request, &Cancellation::default(), progress)?;
+    Ok(created)
+}
+
+/// Creates a full snapshot for a program that uses `cluster`, and waits out an outage as that
+/// client's other calls do. Also returns the name of the snapshot process whose folder holds the
+/// new file.
+///
+/// # Errors
+///
+/// The same as for [`create`].
+pub fn create_for_program(
+    cluster: &Cluster,
+    config: &Config,
+    cancellation: &Cancellation,
+    progress: &mut dyn FnMut(SnapshotProgress),
+) -> Result<(String, SnapshotCreated), SnapshotError> {
+    let admin = cluster.admin();
+    admin.retry_during_outage(SnapshotError::is_outage, || {
+        let config = admin.current_config(config);
+        request_snapshot(&config, &SnapshotCreate::Full, cancellation, progress)
+    })
+}
+
+/// Describes what is missing from a new snapshot and what to do, or returns `None` if it is
+/// complete.
+pub fn flaw_of(created: &SnapshotCreated) -> Option<String> {
+    let path = &created.path;
+    if created.allocations.is_none() {
+        return Some(format!(
+            "the snapshot {path} contains no names, because the metadata was unavailable: take \
+             another snapshot"
+        ));
+    }
+    let blocks = created.poisoned_blocks;
+    (blocks > 0).then(|| {
+        format!(
+            "the snapshot {path} has {blocks} poisoned (torn or lost) blocks: run `mcomp health`"
+        )
+    })
 }
 
 /// Takes an exit snapshot: a full snapshot after a job's processes have exited, which replaces the

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+use mcomp_client::array;
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, is_plain_name};
 use mcomp_config::{format_duration, format_size};
 use mcomp_monitor::{ClusterHealth, CurrentMembers, Installation, Topology};
@@ -14,7 +15,7 @@ use crate::exit::{CliError, Exit};
 use crate::flags::{AllocArgs, FreeArgs, GcArgs, ListArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;
 use crate::operations::{self, AllocationReply, ListReply, SpaceReply, WholeAllocation};
-use crate::output::{self, array, table};
+use crate::output::{self, table};
 use crate::position::addr_of;
 
 /// How long `mcomp ls` waits for each server's status when it checks for lost memory.
@@ -179,11 +180,11 @@ pub(crate) fn print_allocations(
 }
 
 fn row(allocation: &Allocation, k: u64) -> Vec<String> {
-    let description = array::describe(&allocation.labels);
+    let description = array::summary(allocation);
     let is_array = description.is_some();
     let mut labels = Vec::from_iter(description);
     for (key, value) in &allocation.labels {
-        if !(is_array && array::KEYS.contains(&key.as_str())) {
+        if !(is_array && array::LABELS.contains(&key.as_str())) {
             labels.push(format!("{key}={value}"));
         }
     }

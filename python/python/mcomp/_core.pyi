@@ -12,9 +12,11 @@ from mcomp._errors import Error
 
 __all__ = [
     "Allocation",
+    "Append",
     "Cluster",
     "Created",
     "Dataset",
+    "Layout",
     "Lock",
     "Mapping",
     "Pinned",
@@ -38,6 +40,7 @@ _BatchItem: TypeAlias = (
     | tuple[Literal["write_strided"], Cluster, _Selection, _Data]
     | tuple[Literal["add_strided"], Cluster, _Selection, tuple[str, _Data]]
 )
+_Rows: TypeAlias = tuple[int, int]
 _Draft: TypeAlias = tuple[Allocation, str, list[tuple[str, str]]]
 
 @final
@@ -69,10 +72,8 @@ class Cluster:
     def open(self, allocation: Allocation) -> Cluster: ...
     def learned_addresses(self) -> list[str]: ...
     def suggest_addresses(self, addresses: list[str]) -> None: ...
-    def split_rows(
-        self, rows: int, row_bytes: int, servers: list[int]
-    ) -> list[tuple[int, int]]: ...
-    def shard_ends(self) -> list[tuple[int, int]]: ...
+    def split_bytes(self, size: int, servers: list[int]) -> list[tuple[int, int]]: ...
+    def servers(self) -> list[int]: ...
     def host(self, server: int) -> str: ...
     def is_on_this_machine(self, server: int) -> bool: ...
     def local_server(self) -> int | None: ...
@@ -132,14 +133,60 @@ class Cluster:
     def close(self) -> None: ...
 
 @final
+class Layout:
+    """The contents of an array's label. `dtype` is in JSON."""
+
+    label: str
+    dtype: str
+    itemsize: int
+    maxshape: list[int]
+    strides: list[int]
+    order: Literal["C", "F"]
+    split_axis: int
+    allocation_size: int
+    length_offset: int | None
+    def __new__(
+        cls,
+        dtype: str,
+        itemsize: int,
+        shape: Sequence[int],
+        maxshape: Sequence[int] | None,
+        order: str,
+        align_rows: bool,
+    ) -> Layout: ...
+    @staticmethod
+    def of(allocation: Allocation) -> Layout: ...
+    @staticmethod
+    def parse(label: str) -> Layout: ...
+    def length_from(self, word: bytes, name: str) -> int: ...
+    def set_initial_length(self, handle: Cluster, length: int) -> None: ...
+    def annotations(self, dims: list[str] | None, fill_value: bytes) -> list[tuple[str, str]]: ...
+    def dims(self, allocation: Allocation) -> list[str] | None: ...
+    def fill_value(self, allocation: Allocation) -> bytes: ...
+    def parts(
+        self, cluster: Cluster, servers: list[int], is_split: bool
+    ) -> list[tuple[int, int]]: ...
+    def shards(self, handle: Cluster, rows: _Rows) -> list[tuple[int, _Rows]]: ...
+    def local_rows(self, handle: Cluster, rows: _Rows) -> _Rows: ...
+    def begin_append(self, handle: Cluster, rows: int, is_total: bool) -> Append: ...
+
+@final
+class Append:
+    """An append in progress. `handle` carries the fencing token of the array's lock."""
+
+    rows: _Rows
+    handle: Cluster
+    def commit(self) -> None: ...
+    def discard(self) -> None: ...
+
+@final
 class Created:
     """The result of taking a snapshot: where its file is, and what is missing from it."""
 
     path: os.PathLike[str]
     master: str
     cut: str
-    has_names: bool
-    poisoned_blocks: int
+    flaw: str | None
 
 @final
 class Dataset:

@@ -46,7 +46,7 @@ class SavedArray(Array):
         self._rows = None
         self._reference = None
         self._open(dataset)
-        self._set_layout(_label.decode(self._allocation))
+        self._set_layout(_label.layout_of(self._allocation))
 
     def _open(self, dataset: _core.Dataset) -> None:
         self._allocation = dataset.find(self._name)

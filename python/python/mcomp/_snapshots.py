@@ -292,11 +292,8 @@ def create(client: Client) -> Snapshot:
     core = client.core
     with _progress("snapshot") as report:
         created = _core.create_snapshot(core, report)
-    flaw = _flaw_of(created)
-    if flaw is not None:
-        warnings.warn(
-            _core.printable(f"the snapshot {created.path} {flaw}"), RuntimeWarning, stacklevel=3
-        )
+    if created.flaw is not None:
+        warnings.warn(_core.printable(created.flaw), RuntimeWarning, stacklevel=3)
     files = _Unopened(created, core)
     try:
         return Snapshot(files.open(), client, False)
@@ -334,15 +331,6 @@ def _accept(dataset: _core.Dataset, core: _core.Cluster | None, unsigned: bool) 
     dataset.authenticate(core, unsigned)
     _pickles.remember_snapshot(dataset)
     return dataset
-
-
-def _flaw_of(created: _core.Created) -> str | None:
-    """Describe what is missing from a new snapshot and how to fix it, or return None."""
-    if not created.has_names:
-        return "contains no names, because the metadata was unavailable: take another snapshot"
-    if created.poisoned_blocks:
-        return f"has {created.poisoned_blocks} poisoned (torn or lost) blocks: run `mcomp health`"
-    return None
 
 
 @contextlib.contextmanager

@@ -95,7 +95,7 @@ def add_object(
     pieces = _codec.encode(value, allow_pickle)
     labels = (_values.OBJECT, os.urandom(16).hex()), _values.IMMUTABLE, *extra_labels
     size = sum(map(len, pieces))
-    parts = placement.parts(drafts.core, size, 1)
+    parts = placement.parts_of_bytes(drafts.core, size)
     draft = drafts.add(name, size, labels, parts, placement.is_flexible)
     _values.write(drafts.core.open(draft), pieces, name)
 

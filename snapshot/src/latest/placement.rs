@@ -14,10 +14,10 @@
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
+use mcomp_client::array::{self, Layout};
 use mcomp_client::{Space, split_rows};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::meta::Allocation;
-use serde_json::Value;
 
 /// The server ID and size in bytes of each part of an allocation, in the order of its contents.
 pub(super) type Parts = Vec<(u32, u64)>;
@@ -91,7 +91,7 @@ fn place_inflexible(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
 /// Arrays and objects are accessed through handles, which work with any extents.
 fn must_stay_contiguous(allocation: &Allocation) -> bool {
     let mut keys = allocation.labels.iter().map(|(key, _)| key);
-    let is_value = keys.any(|key| key == "array" || key == "object");
+    let is_value = keys.any(|key| key == array::LABEL || key == "object");
     !is_value && !allocation.is_split() && allocation.size > BLOCK_SIZE
 }
 
@@ -106,28 +106,24 @@ fn place_split(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
             // Keep the extents, so that a later resume on more servers spreads it again.
             return allocation.ranges().map(|(_, size)| (0, size)).collect();
         }
-        let rows = rows_of(allocation).unwrap_or(allocation.size);
-        split_rows(space, rows, allocation.size / rows, &[]).expect("the size fits into 64 bits")
+        let parts = match layout_to_split(allocation) {
+            Some(layout) => layout.split(space, &[]),
+            None => split_rows(space, allocation.size, 1, &[]),
+        };
+        parts.expect("the size fits into 64 bits")
     };
     allocations.iter().map(parts_of).collect()
 }
 
-/// Returns the number of rows if the allocation is an array that can have been split by rows. In
-/// order "F", we mean the steps along its last axis. The label's format is defined in
-/// `python/python/mcomp/_array/_label.py`.
-fn rows_of(allocation: &Allocation) -> Option<u64> {
-    let (_, text) = allocation.labels.iter().find(|(key, _)| key == "array")?;
-    let label: Value = serde_json::from_str(text).ok()?;
-    let shape = label["shape"].as_array()?;
-    let slowest_axis = if label["order"] == "F" {
-        shape.last()
-    } else {
-        shape.first()
-    };
-    let rows = slowest_axis?.as_u64()?;
+/// Returns the allocation's layout if it is an array that can have been split by rows. An array
+/// with more extents than rows was scattered for lack of room, and its rows might not fit on a
+/// server.
+fn layout_to_split(allocation: &Allocation) -> Option<Layout> {
+    let layout = Layout::of(allocation).ok()?;
+    let rows = *layout.maxshape().get(layout.split_axis())?;
     let is_split_by_rows =
-        rows >= allocation.extents.len() as u64 && allocation.size.is_multiple_of(rows);
-    is_split_by_rows.then_some(rows)
+        rows >= allocation.extents.len() as u64 && layout.allocation_size() == allocation.size;
+    is_split_by_rows.then_some(layout)
 }
 
 /// Groups the freely placeable allocations into units of whole blocks, largest first. The
@@ -186,6 +182,7 @@ fn emptiest(free: &[u64]) -> usize {
 
 #[cfg(test)]
 mod tests {
+    use mcomp_client::array::ArraySpec;
     use mcomp_meta::allocator::{Allocator, FitPolicy};
     use mcomp_wire::meta::Extent;
     use proptest::prelude::*;
@@ -202,7 +199,7 @@ mod tests {
         let choices = (size, 0..3u64, 0..3usize, any::<bool>());
         choices.prop_map(|(size, server, kind, is_split)| {
             let addr = server * SAVED_K;
-            let array = format!(r#"{{"shape": [{size}], "order": "C"}}"#);
+            let array = ArraySpec::of::<u8>(&[size]).layout().unwrap().label();
             let key = ["object", "raw", "array"][kind];
             let mut saved = SavedAllocation {
                 addr,

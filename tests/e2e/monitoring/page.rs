@@ -48,7 +48,10 @@ fn allocations_are_found_by_mouse_and_by_keys() {
     };
     let labels = [
         ("unit", "kelvin\u{202e}"),
-        ("array", r#"{"dtype":"<f4","shape":[256,256],"order":"C"}"#),
+        (
+            "array",
+            r#"{"dtype":"<f4","itemsize":4,"shape":[256,256],"order":"C"}"#,
+        ),
         ("dims", r#"["y","x"]"#),
     ];
     let labels = Vec::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));

@@ -72,7 +72,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         ],
     ),
     ("python", &["config", "client", "snapshot", "cli"]),
-    ("capi", &["config", "client"]),
+    ("capi", &["config", "client", "snapshot"]),
     ("tests/support", &["wire", "config", "net"]),
     (
         "tests/sim",
@@ -235,7 +235,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "client",
         "health | records | error handle lock | layout options | transport | cluster | \
-         members metadata ops place placement replicated | mapping | admin",
+         members metadata ops place placement replicated | mapping | admin array",
     ),
     (
         "snapshot",
@@ -275,11 +275,11 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "python",
-        "error resident subclass | buffer | strided | cluster | dataset",
+        "error resident subclass | buffer | strided | cluster | array dataset",
     ),
     (
         "capi",
-        "arguments label | failure | array signal | patch placement",
+        "arguments client | failure | array signal snapshot | patch placement",
     ),
     (
         "bench",

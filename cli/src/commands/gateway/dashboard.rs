@@ -3,6 +3,7 @@
 
 use std::collections::HashMap;
 
+use mcomp_client::array;
 use mcomp_config::Config;
 use mcomp_gateway::{Action, ActionError, Dashboard};
 use mcomp_launch::up::{ControlRequest, Role};
@@ -15,7 +16,6 @@ use crate::commands::up;
 use crate::exit::ErrorReport;
 use crate::flags::Buttons;
 use crate::globals::Globals;
-use crate::output::array;
 
 /// How many bytes from the start of an allocation the web page shows.
 const SHOWN_BYTES: u64 = 128;
@@ -149,7 +149,7 @@ impl Dashboard for ClusterDashboard {
         let bytes = self.monitor.first_bytes(allocation, SHOWN_BYTES);
         Some(to_json(&json!({
             "addr": addr,
-            "array": array::describe(&allocation.labels),
+            "array": array::summary(&allocation),
             "labels": allocation.labels,
             "lease_s": catalog.lease_left_s(allocation),
             "bytes": bytes.as_ref().ok(),

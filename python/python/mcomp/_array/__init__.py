@@ -43,7 +43,7 @@ from mcomp._array import (
 )
 from mcomp._array._index import Kind
 from mcomp._array._operators import Operators, read_only
-from mcomp._array._view import View, is_element
+from mcomp._array._view import View, is_element, split_subarray
 from mcomp._errors import Error, MapError, NotFoundError, make
 from mcomp._places import find, handle_of
 
@@ -105,6 +105,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         "_allocation",
         "_capacity",
         "_handle",
+        "_layout",
         "_mode",
         "_name",
         "_order",
@@ -114,7 +115,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     )
 
     def __init__(self, core: _core.Cluster, allocation: _core.Allocation, mode: str) -> None:
-        layout = _label.decode(allocation)
+        layout = _label.layout_of(allocation)
         self._handle = handle_of(core, allocation)
         self._allocation = allocation
         self._name = allocation.name or ""
@@ -142,7 +143,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         def __getattr__(self, name: str) -> Any:
             if name == "_whole" and self._capacity is not None:
                 return self._current_rows(self._capacity)
-            if name in ("_allocation", "_capacity", "_handle", "_order", "_whole"):
+            if name in ("_allocation", "_capacity", "_handle", "_layout", "_order", "_whole"):
                 self._fill_slots(needs_connection=name in ("_allocation", "_handle"))
                 return object.__getattribute__(self, name)
             return super().__getattr__(name)
@@ -158,23 +159,32 @@ class Array(Operators):  # numpydoc ignore=PR01
             return
         if reference.label is None or needs_connection:
             self._connect(reference)
-            self._set_layout(_label.decode(self._allocation))
+            self._set_layout(_label.layout_of(self._allocation))
             self._reference = None
         else:
-            self._set_layout(_label.layout_of(self._name, reference.label))
+            self._set_layout(_core.Layout.parse(reference.label))
 
-    def _set_layout(self, layout: _label.Layout) -> None:
+    def _set_layout(self, layout: _core.Layout) -> None:
+        view = _label.view_of(layout, self._name)
+        can_grow = layout.length_offset is not None
+        self._layout = layout
         self._order = layout.order
         if self._rows is not None:
-            self._whole = _shards.select_rows(layout.view, layout.order, slice(*self._rows))
-        elif not layout.can_grow:
-            self._whole = layout.view
+            self._whole = self._select_rows(view, slice(*self._rows))
+        elif not can_grow:
+            self._whole = view
         # If this array can grow, the view of all rows of `maxshape`. A shard never grows.
-        self._capacity = layout.view if layout.can_grow and self._rows is None else None
+        self._capacity = view if can_grow and self._rows is None else None
+
+    def _select_rows(self, view: View, rows: slice) -> View:
+        """Select a range along the split axis. A 0-dimensional array counts as one row."""
+        if not view.shape:
+            view = view.select(None)  # like np.newaxis
+        return view.select((slice(None),) * self._layout.split_axis + (rows,))
 
     def _current_rows(self, capacity: View) -> View:
         """Read the length of an array that can grow, and return the view of that many rows."""
-        length = _growth.read_length(self._handle, capacity, self._name)
+        length = _growth.read_length(self._handle, self._layout, self._name)
         return View(capacity.dtype, (length, *capacity.shape[1:]), capacity.strides)
 
     def _frozen(self) -> Array:
@@ -217,10 +227,14 @@ class Array(Operators):  # numpydoc ignore=PR01
         allocation = self._allocation
         return _pickles.identity_of(self._handle), allocation.addr, allocation.generation
 
+    def _stored_rows(self) -> tuple[int, int]:
+        """Return the start and end of the rows that we cover, within the stored array."""
+        return self._rows or (0, self.shape[self._layout.split_axis] if self.shape else 1)
+
     def _with_rows(self, rows: slice) -> Array:
         """Return an array that shares our handle, but covers only these consecutive rows."""
-        axis = _shards.split_axis(self._whole, self._order)
-        if (rows.start, rows.stop) == (0, self.shape[axis] if self.shape else 1):
+        start, end = self._stored_rows()
+        if (rows.start, rows.stop) == (0, end - start):
             return self
         return self._part(self._whole, rows)
 
@@ -233,7 +247,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         part._capacity = None
         first = self._rows[0] if self._rows else 0
         part._rows = (first + rows.start, first + rows.stop)
-        part._whole = _shards.select_rows(view, self._order, rows)
+        part._whole = self._select_rows(view, rows)
         return part
 
     def _bytes(self) -> tuple[int, int]:
@@ -250,7 +264,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     @property
     def order(self) -> Literal["C", "F"]:
         """The memory layout: "C" for row-major, or "F" for column-major."""
-        return cast(Literal["C", "F"], self._order)
+        return self._order
 
     @property
     def dtype(self) -> np.dtype[Any]:
@@ -270,7 +284,8 @@ class Array(Operators):  # numpydoc ignore=PR01
     @property
     def dims(self) -> tuple[str, ...] | None:
         """The names of the dimensions, or None if the array was created without `dims`."""
-        return _annotations.dims_of(self._allocation, self.ndim)
+        dims = self._layout.dims(self._allocation)
+        return None if dims is None else tuple(dims)
 
     @property
     def attrs(self) -> Mapping[str, Any]:
@@ -280,7 +295,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     @property
     def fill_value(self) -> Any:
         """The value of elements that have never been written, as a NumPy scalar."""
-        return _annotations.fill_value_of(self._allocation, self.dtype)
+        return np.ndarray((), self.dtype, bytearray(self._layout.fill_value(self._allocation)))[()]
 
     @property
     def ndim(self) -> int:
@@ -323,11 +338,13 @@ class Array(Operators):  # numpydoc ignore=PR01
         2 slice(4, 6, None)
         """
         array = self._frozen()
-        axis = _shards.split_axis(array._whole, self._order)
-        found = _shards.rows_by_server(self._handle, array._whole, self._order)
-        return tuple(
-            _shards.Shard(server, axis, rows, array._with_rows(rows)) for server, rows in found
-        )
+        stored = array._stored_rows()
+        shards = []
+        for server, (start, end) in self._layout.shards(self._handle, stored):
+            rows = slice(start - stored[0], end - stored[0])
+            part = array._with_rows(rows)
+            shards.append(_shards.Shard(server, self._layout.split_axis, rows, part))
+        return tuple(shards)
 
     @property
     def local(self) -> Array:
@@ -350,9 +367,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         ...
         """
         array = self._frozen()
-        return array._with_rows(
-            _shards.local_rows(self._handle, array._whole, self._order, self._name)
-        )
+        stored = array._stored_rows()
+        start, end = self._layout.local_rows(self._handle, stored)
+        return array._with_rows(slice(start - stored[0], end - stored[0]))
 
     def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
         """Wrap this array in a Dask array, which reads the elements when it is computed.
@@ -454,11 +471,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         # only holds the tail of a row and so has no shard.
         facts: dict[str, object] = {}
         if self._rows:
-            axis = _shards.split_axis(self._whole, self._order)
-            facts["columns" if axis else "rows"] = "{}:{}".format(*self._rows)
+            facts["columns" if self._layout.split_axis else "rows"] = "{}:{}".format(*self._rows)
             servers = [shard.server for shard in self.shards]
         else:
-            servers = [server for server, _ in self._handle.shard_ends()]
+            servers = self._handle.servers()
         view = self._whole
         facts["shape"] = view.shape
         facts.update(self._label_facts())
@@ -754,7 +770,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         We zero it because NumPy never writes the padding bytes of records, which would otherwise
         keep whatever was on the heap.
         """
-        return np.zeros(view.shape, view.dtype, self._order)  # type: ignore[call-overload]
+        return np.zeros(view.shape, view.dtype, self._order)
 
     def _assignment(self, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
         """Return the view that an assignment selects, and the elements to store there.
@@ -871,7 +887,7 @@ class Array(Operators):  # numpydoc ignore=PR01
                 # Computing under the lock could deadlock, because all of Dask's threads might be
                 # running tasks that wait for the same lock.
                 rows = cast(Any, cleanup.enter_context(self._computed(source, self.dtype)))
-            return self._grow(capacity, lambda length: length + count, rows)
+            return self._grow(capacity, count, rows, is_total=False)
 
     def resize(self, length: int) -> None:
         """Grow an array that was created with `maxshape`, filling the new rows with `fill_value`.
@@ -900,7 +916,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         if np.iterable(length):
             raise TypeError(f"invalid length {length!r}: pass only the new number of rows")
         (stop,) = _lengths(length)
-        self._grow(capacity, lambda _: stop, self.fill_value)
+        self._grow(capacity, stop, self.fill_value, is_total=True)
 
     def _capacity_to_fill(self) -> View:
         """Return `_capacity`, or raise if we cannot add rows through this array."""
@@ -911,10 +927,11 @@ class Array(Operators):  # numpydoc ignore=PR01
             raise make("usage", f"a shard of {self.name!r} cannot grow: use the whole array")
         raise make("usage", f"{self.name!r} has a fixed size: create it with maxshape=")
 
-    def _grow(self, capacity: View, new_length: Callable[[int], int], value: Any) -> slice:
-        """Grow to ``new_length(current length)`` rows, and assign `value` to the new ones."""
-        generation = self._allocation.generation
-        reservation = _growth.new_rows(self._handle, generation, capacity, self._name, new_length)
+    def _grow(self, capacity: View, count: int, value: Any, *, is_total: bool) -> slice:
+        """Grow by `count` rows, or to that many, and assign `value` to the new ones."""
+        reservation = _growth.new_rows(
+            self._handle, self._layout, self._name, count, is_total=is_total
+        )
         with reservation as (fenced, rows):
             part = self._part(capacity, rows)
             part._handle = fenced
@@ -1466,36 +1483,27 @@ def create(
     if lifetime not in ("forever", "process"):
         raise make("usage", f"invalid lifetime {lifetime!r}: use 'forever' or 'process'")
     shape = _lengths(shape)
-    can_grow = maxshape is not None
-    if can_grow:
+    if maxshape is not None:
         if np.iterable(maxshape) and None in maxshape:
             raise make(
                 "usage", f"maxshape {maxshape} is unlimited: choose the most rows to reserve"
             )
         maxshape = _lengths(maxshape)
-        _growth.check_shapes(shape, maxshape)
-    view = View.dense(np.dtype(dtype), maxshape if can_grow else shape, order)
-    if align_rows:
-        view = view.with_aligned_rows(order)
-    labels = [
-        _label.encode(view, order, can_grow),
-        *_annotations.encode(view, dims, attrs, fill_value),
-    ]
-    parts = placement.parts_of_array(core, view, order)
-    size = view.padded_bytes
-    if can_grow:
-        size, parts = _growth.with_length_block(view, parts)
-    needs_length = can_grow and shape[0] > 0
-    fill = _annotations.fill_element(view.dtype, fill_value)
-    needs_fill = 0 not in shape and _transfer.bytes_of(fill).any()
+    dtype = np.dtype(dtype)
+    element, inner = split_subarray(dtype)
+    layout = _label.new_layout(dtype, shape, order, maxshape=maxshape, align_rows=align_rows)
+    fill = _annotations.fill_element(element, fill_value)
+    labels = [(_values.ARRAY, layout.label), *_annotations.encode(layout, dims, attrs, fill)]
     if lifetime == "process":
         labels.append(_values.EPHEMERAL)
+    parts = layout.parts(core, placement.servers, placement.is_split)
+    shape += inner
     with _values.Drafts(core, replace) as drafts:
-        draft = drafts.add(name, size, labels, parts, placement.is_flexible)
+        draft = drafts.add(name, layout.allocation_size, labels, parts, placement.is_flexible)
         with _values.filling(name):
-            if needs_length:
-                _growth.set_initial_length(core.open(draft), view, shape[0])
-            if needs_fill:
+            if maxshape is not None and shape[0] > 0:
+                layout.set_initial_length(core.open(draft), shape[0])
+            if 0 not in shape and _transfer.bytes_of(fill).any():
                 _open_draft(core, draft, name)[...] = fill
         return Array(core, drafts.publish(), "r+")
 
@@ -1517,17 +1525,18 @@ def add_draft(
     """
     source = _source_of(value)
     order = "C" if align_rows else source.order
-    view = View.dense(source.dtype, source.shape, order)
-    if align_rows:
-        view = view.with_aligned_rows(order)
+    layout = _label.new_layout(source.dtype, source.shape, order, align_rows=align_rows)
+    view = _label.view_of(layout, name)
     dims = source.dims if dims is None else dims
     attrs = source.attrs if attrs is None else attrs
     fill_value = value.fill_value if isinstance(value, Array) else 0
-    labels = [_label.encode(view, order), *_annotations.encode(view, dims, attrs, fill_value)]
+    fill = _annotations.fill_element(view.dtype, fill_value)
+    labels = [(_values.ARRAY, layout.label), *_annotations.encode(layout, dims, attrs, fill)]
     if is_immutable:
         labels.append(_values.IMMUTABLE)
-    parts = placement.parts_of_array(drafts.core, view, order)
-    allocation = drafts.add(name, view.padded_bytes, labels, parts, placement.is_flexible)
+    size = layout.allocation_size
+    parts = layout.parts(drafts.core, placement.servers, placement.is_split)
+    allocation = drafts.add(name, size, labels, parts, placement.is_flexible)
 
     def copy() -> Array:
         draft = _open_draft(drafts.core, allocation, name)
@@ -1536,7 +1545,8 @@ def add_draft(
                 source.copy_to(_Selection(draft, view), name, is_draft=True)
         elif view.size > 0:
             data = _sources.in_memory(source.data, view.dtype)
-            _values.write(draft._handle, _transfer.padded(*view.in_memory_order(data, order)), name)
+            stored = _transfer.padded(*view.in_memory_order(data, order), size)
+            _values.write(draft._handle, stored, name)
         return draft
 
     return copy
@@ -1621,7 +1631,10 @@ def _lengths(shape: Any) -> tuple[int, ...]:
     is_unordered = isinstance(shape, (set, frozenset, dict))
     if is_unordered or any(isinstance(length, (bool, np.bool_)) for length in lengths):
         raise TypeError(f"invalid shape {shape!r}: use an integer or a tuple of integers")
-    return tuple(map(operator.index, lengths))
+    lengths = tuple(map(operator.index, lengths))
+    if not all(0 <= length < 2**64 for length in lengths):
+        raise make("usage", f"{lengths} has a negative or huge length: use lengths from 0 to 2**63")
+    return lengths
 
 
 def _to_bits(view: View, value: int) -> int:

@@ -1,18 +1,12 @@
 """The optional labels of an array: its dimension names, attributes and fill value.
 
-    "dims"          a JSON list with one string per dimension
-    "attrs"         a JSON object, in which we also allow NaN and the infinities
-    "fill_value"    the bytes of one element in hexadecimal, without trailing zero bytes
-
-Each label is omitted if the array has no dimension names, no attributes, or a fill value of zero,
-respectively. These labels are separate from the label "array" (see `_label`), because they don't
-affect the layout, so a client that doesn't know them can safely ignore them.
-
-Any client can write a label, so the functions that read one treat it as untrusted input.
+The Rust client encodes the names and the fill value. The attributes are a JSON object in which we
+also allow NaN and the infinities, and only Python reads them. See docs/internals/arrays.md.
 """
 
 from __future__ import annotations
 
+import contextlib
 import json
 from collections.abc import Iterable, Mapping
 from typing import Any
@@ -20,29 +14,22 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._array import _transfer
-from mcomp._array._view import View
-from mcomp._core import Allocation
-from mcomp._errors import Error, make
+from mcomp._core import Allocation, Layout
+from mcomp._errors import make
 
 _MAX_LABEL = 4096
 """The cluster's limit for the key and value of one label, in bytes."""
 
 
 def encode(
-    view: View, dims: Iterable[str] | None, attrs: Mapping[str, Any] | None, fill_value: Any = 0
+    layout: Layout, dims: Iterable[str] | None, attrs: Mapping[str, Any] | None, fill: NDArray[Any]
 ) -> list[tuple[str, str]]:
     """Validate the arguments of `create` or `put`, and return the labels that store them."""
-    labels = []
-    if dims is not None:
-        labels.append(("dims", _to_json(_checked_dims(dims, view.shape))))
+    labels = layout.annotations(None if dims is None else _checked_dims(dims), fill.tobytes())
     if attrs is not None and not isinstance(attrs, Mapping):
         raise TypeError(f"attrs has type {type(attrs).__name__}: pass a dict")
     if attrs:
         labels.append(("attrs", _to_json(_plain(attrs, "attrs"))))
-    fill_bytes = fill_element(view.dtype, fill_value).tobytes().rstrip(b"\0")
-    if fill_bytes:
-        labels.append(("fill_value", fill_bytes.hex()))
 
     for key, text in labels:
         size = len(text.encode())
@@ -86,46 +73,25 @@ def fill_element(dtype: np.dtype[Any], fill_value: Any) -> NDArray[Any]:
     return element
 
 
-def dims_of(allocation: Allocation, ndim: int) -> tuple[str, ...] | None:
-    """Return an array's dimension names, or None if it has none."""
-    dims = _from_json(allocation, "dims")
-    if dims is None:
-        return None
-    if type(dims) is not list or len(dims) != ndim or any(type(dim) is not str for dim in dims):
-        raise _invalid(allocation, "dims")
-    return tuple(dims)
-
-
 def attrs_of(allocation: Allocation) -> dict[str, Any]:
-    """Return a new dict with an array's attributes."""
-    attrs = _from_json(allocation, "attrs")
-    if attrs is None:
-        return {}
-    if type(attrs) is not dict:
-        raise _invalid(allocation, "attrs")
-    return attrs
+    """Return a new dict with an array's attributes. Any client can have written the label."""
+    text = dict(allocation.labels).get("attrs", "{}")
+    with contextlib.suppress(ValueError, RecursionError):
+        attrs = json.loads(text)
+        if type(attrs) is dict:
+            return attrs
+    raise make(
+        "usage",
+        f"{allocation.name!r} has an invalid attrs label, {text!r:.80}: "
+        "copy its elements to a new array",
+    )
 
 
-def fill_value_of(allocation: Allocation, dtype: np.dtype[Any]) -> Any:
-    """Return an array's fill value as a NumPy scalar."""
-    element = np.zeros((), dtype)
-    try:
-        stored = bytes.fromhex(dict(allocation.labels).get("fill_value", ""))
-    except ValueError as error:
-        raise _invalid(allocation, "fill_value") from error
-    if len(stored) > dtype.itemsize:
-        raise _invalid(allocation, "fill_value")
-    _transfer.bytes_of(element)[: len(stored)] = list(stored)
-    return element[()]
-
-
-def _checked_dims(dims: Iterable[str], shape: tuple[int, ...]) -> list[str]:
+def _checked_dims(dims: Iterable[str]) -> list[str]:
     # As in xarray, a single string names the only dimension.
     names = [dims] if isinstance(dims, str) else list(dims)
     if isinstance(dims, (set, frozenset)) or not all(isinstance(name, str) for name in names):
         raise TypeError(f"invalid dims {dims!r}: use a tuple of strings")
-    if len(names) != len(shape):
-        raise make("usage", f"dims {dims!r} do not match shape {shape}: name each dimension")
     return names
 
 
@@ -158,19 +124,3 @@ def _to_json(value: Any) -> str:
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
     # UTF-8 cannot encode a lone surrogate, but Python's escape sequence for one is valid JSON.
     return text.encode(errors="backslashreplace").decode()
-
-
-def _from_json(allocation: Allocation, key: str) -> Any:
-    try:
-        return json.loads(dict(allocation.labels).get(key, "null"))
-    except (ValueError, RecursionError) as error:
-        raise _invalid(allocation, key) from error
-
-
-def _invalid(allocation: Allocation, key: str) -> Error:
-    text = dict(allocation.labels)[key]
-    return make(
-        "usage",
-        f"{allocation.name!r} has an invalid {key} label, {text!r:.80}: "
-        "put() a copy of a[...] to drop it",
-    )

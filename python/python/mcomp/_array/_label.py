@@ -1,22 +1,9 @@
-"""The label that marks an allocation as an array, and stores its dtype, shape and order.
+"""The dtype within an array's label, which is the only part that Python has to interpret.
 
-Labels are key-value pairs in an allocation's metadata. This one has the key "array", and a JSON
-object with "dtype", "shape" and "order" as its value. An array with padded rows also has
-"row_stride", the row size in bytes rounded up to a power of two.
+The Rust client reads and writes the label, as a `_core.Layout`. It knows the numeric types, and
+treats any other dtype as opaque JSON with a size. docs/internals/arrays.md specifies both parts.
 
-An array that can grow has "maxshape" instead of "shape", so that a reader that knows nothing about
-growth rejects it. It also has "length_offset", the byte offset of its current length (see
-`_growth`). That is always the padded size of "maxshape", rounded up to a whole block.
-
-The dtype takes one of these forms:
-
-    "<f4"                                      a built-in NumPy type
-    {"name": "bfloat16", "byteorder": "<"}     a type registered by another package
-    {"base": DTYPE, "shape": [3]}              a subarray within a field
-    {"fields": [[NAME, DTYPE, OFFSET, TITLE], ...],
-     "itemsize": 12, "aligned": true, "record": false}     a structured type; TITLE is optional
-
-Any client can write a label, so `decode` treats it as untrusted input.
+Any client can write a label, so we treat its dtype as untrusted input.
 """
 
 from __future__ import annotations
@@ -24,66 +11,56 @@ from __future__ import annotations
 import contextlib
 import importlib
 import json
-import math
 import re
-import sys
-from typing import Any, NamedTuple
+from typing import Any
 
 import numpy as np
 
-from mcomp._array import _growth
-from mcomp._array._view import View
-from mcomp._core import Allocation
+from mcomp._array._view import View, split_subarray
+from mcomp._core import Allocation, Layout
 from mcomp._errors import make
-from mcomp._values import ARRAY, DATASET, OBJECT
+from mcomp._values import DATASET, OBJECT
 
-_TYPE = re.compile(r"[<>|]?([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
+_TYPE = re.compile(r"[<>|]([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
 """Matches the strings that `dtype.str` can produce.
 
 NumPy's own parser accepts more, and crashes the process on some inputs, such as "M8[s/0]".
 """
 
-_FIXED_KEYS = {"dtype", "shape", "order", "row_stride"}
-_GROWING_KEYS = {"dtype", "maxshape", "order", "row_stride", "length_offset"}
-
 _MALFORMED = (ValueError, TypeError, LookupError, OverflowError, RecursionError)
 """The exceptions that `json` and NumPy raise for an invalid description."""
 
 
-class Layout(NamedTuple):
-    """The contents of a label. If the array can grow, `view` covers all rows of its `maxshape`."""
-
-    view: View
-    order: str
-    can_grow: bool
-
-
-def encode(view: View, order: str, can_grow: bool = False) -> tuple[str, str]:
-    """Return the key and value of the label that describes an array's layout.
-
-    Raises `TypeError` if parsing the label would not give back exactly this view.
-    """
-    _check(view, order, can_grow)
-    shape_key = "maxshape" if can_grow else "shape"
-    description = {"dtype": _describe(view.dtype), shape_key: view.shape, "order": order}
-    if view != View.dense(view.dtype, view.shape, order):
-        description["row_stride"] = view.strides[0]
-    if can_grow:
-        description["length_offset"] = _growth.length_offset(view)
-    with contextlib.suppress(*_MALFORMED):
-        text = json.dumps(description, separators=(",", ":"))
-        if parse(text).view == view:
-            return ARRAY, text
-    raise TypeError(
-        f"{view.dtype!r} cannot be stored exactly: store a view() with a different dtype"
-    )
+def new_layout(
+    dtype: np.dtype[Any],
+    shape: tuple[int, ...],
+    order: str,
+    *,
+    maxshape: tuple[int, ...] | None = None,
+    align_rows: bool = False,
+) -> Layout:
+    """Lay out a new array. Raises `TypeError` if its label would not give back this dtype."""
+    dtype, inner = split_subarray(dtype)
+    if dtype.hasobject:
+        raise TypeError(
+            f"dtype {dtype} contains Python objects, which cannot be shared between processes: "
+            "use a fixed-size dtype"
+        )
+    if dtype.itemsize <= 0:
+        raise make(
+            "usage", f"dtype {dtype} has an item size of zero: specify a length, as in 'S16'"
+        )
+    _check_ndim(len(shape + inner))
+    if maxshape is not None:
+        maxshape += inner
+    description = _to_json(dtype)
+    return Layout(description, dtype.itemsize, shape + inner, maxshape, order, bool(align_rows))
 
 
-def decode(allocation: Allocation) -> Layout:
+def layout_of(allocation: Allocation) -> Layout:
     """Return the layout of the array in an allocation, checking that it fits inside."""
     labels = dict(allocation.labels)
-    text = labels.get(ARRAY)
-    if DATASET in allocation.labels:
+    if DATASET in labels.items():
         raise make(
             "usage",
             f"{allocation.name!r} is a dataset, not an array: open it with mcomp.xarray.attach()",
@@ -94,86 +71,34 @@ def decode(allocation: Allocation) -> Layout:
             f"{allocation.name!r} is an immutable object, not an array: load it with get(). To "
             "store a mutable array, put() an ndarray, such as tensor.detach().numpy()",
         )
-    if text is None:
-        raise make("usage", f"{allocation.name!r} is not an array: use read() to get its bytes")
-    layout = layout_of(allocation.name, text)
-    view = layout.view
-    size = view.padded_bytes
-    if layout.can_grow:
-        size = _growth.length_offset(view) + _growth.LENGTH_BYTES
-    if size > allocation.size:
-        problem = (
-            f"{allocation.name!r} has {allocation.size} bytes, too few for its shape {view.shape}"
-        )
-        raise make(
-            "usage",
-            f"{problem}: resize it to {size} bytes, or get its bytes with read()",
-        )
-    return layout
+    return Layout.of(allocation)
 
 
-def layout_of(name: str | None, text: str) -> Layout:
-    """Like `parse`, but reports an invalid label as an error about the array `name`."""
+def view_of(layout: Layout, name: str) -> View:
+    """Return the view of all elements up to `maxshape`. Error messages call the array `name`."""
     try:
-        return parse(text)
+        dtype = _dtype_of(json.loads(layout.dtype))
+        if dtype.itemsize != layout.itemsize or dtype.subdtype is not None or dtype.hasobject:
+            raise ValueError(f"{dtype} is not a type for elements of {layout.itemsize} bytes")
+        shape = tuple(layout.maxshape)
+        _check_ndim(len(shape))
     except _MALFORMED as error:
         raise make("usage", f"{name!r} has an invalid array label: {error}") from error
+    return View(dtype, shape, tuple(layout.strides))
 
 
-def parse(text: str) -> Layout:
-    """Return the layout that a label's JSON text describes."""
-    description = json.loads(text)
-    can_grow = "maxshape" in description
-    shape = _shape_of(description["maxshape" if can_grow else "shape"])
-    # A key from a later version could change what the bytes mean, so we must not ignore it.
-    unknown = description.keys() - (_GROWING_KEYS if can_grow else _FIXED_KEYS)
-    if unknown:
-        raise ValueError(f"unexpected keys {sorted(unknown)}")
-    order = description["order"]
-    view = View.dense(_dtype_of(description["dtype"]), shape, order)
-    _check(view, order, can_grow)
-    if "row_stride" in description:
-        view = view.with_aligned_rows(order)
-        if description["row_stride"] != view.strides[0]:
-            raise ValueError(
-                f"row_stride is {description['row_stride']!r}, "
-                f"but these rows need {view.strides[0]}"
-            )
-    if can_grow and description["length_offset"] != _growth.length_offset(view):
-        raise ValueError(
-            f"length_offset is {description['length_offset']!r}, "
-            f"but this maxshape needs {_growth.length_offset(view)}"
-        )
-    return Layout(view, order, can_grow)
+def _check_ndim(ndim: int) -> None:
+    """Let NumPy check the number of dimensions, because NumPy 1 allows fewer than a label."""
+    np.empty((0,) * ndim)
 
 
-def _check(view: View, order: str, can_grow: bool) -> None:
-    """Raise unless this is a valid NumPy array whose elements can live in shared memory."""
-    dtype = view.dtype
-    shape = view.shape
-    if dtype.hasobject:
-        raise TypeError(
-            f"dtype {dtype} contains Python objects, which cannot be shared between processes: "
-            "use a fixed-size dtype"
-        )
-    if dtype.itemsize <= 0:
-        raise make(
-            "usage", f"dtype {dtype} has an item size of zero: specify a length, as in 'S16'"
-        )
-    if order not in ("C", "F"):
-        raise make("usage", f"invalid order {order!r}: use 'C' or 'F'")
-    if can_grow and (order != "C" or not shape):
-        raise make(
-            "usage",
-            f"an array of maxshape {shape} in order {order!r} cannot grow: "
-            "use order 'C' and at least one dimension",
-        )
-    if any(length < 0 for length in shape):
-        raise make("usage", f"shape {shape} has a negative dimension: use lengths of 0 or more")
-    if math.prod(max(length, 1) for length in shape) * dtype.itemsize > sys.maxsize:
-        raise make("usage", f"shape {shape} is too large for NumPy: use smaller lengths")
-    # Let NumPy check the number of dimensions, because the limit depends on its version.
-    np.empty((0,) * len(shape))
+def _to_json(dtype: np.dtype[Any]) -> str:
+    description = _describe(dtype)
+    with contextlib.suppress(*_MALFORMED):
+        text = json.dumps(description, separators=(",", ":"), allow_nan=False)
+        if _dtype_of(json.loads(text)) == dtype:
+            return text
+    raise TypeError(f"{dtype!r} cannot be stored exactly: store a view() with a different dtype")
 
 
 def _describe(dtype: np.dtype[Any]) -> Any:
@@ -212,6 +137,8 @@ def _dtype_of(described: Any) -> np.dtype[Any]:
             return _single(described)
         case {"name": str(name), "byteorder": "<" | ">" | "|" as byteorder} if name.isidentifier():
             dtype = _registered(name)
+            if dtype.type.__module__ == "numpy":
+                raise ValueError(f"the built-in type {name} must be given by its code")
             return dtype if dtype.str[0] == byteorder else dtype.newbyteorder(byteorder)
         case {"base": base, "shape": shape}:
             return np.dtype((_dtype_of(base), _shape_of(shape)))
@@ -229,7 +156,7 @@ def _dtype_of(described: Any) -> np.dtype[Any]:
 def _single(name: str) -> np.dtype[Any]:
     dtype = np.dtype(name)
     # In NumPy 1, the item size of a type such as "U1073741825" silently overflows.
-    if dtype.itemsize < 0 or name.lstrip("<>|") not in (dtype.str[1:], dtype.name):
+    if dtype.itemsize < 0 or name not in (dtype.str, dtype.name):
         raise ValueError(f"{name!r} is not the exact name of a type")
     return dtype
 

@@ -144,14 +144,14 @@ def bytes_of(array: NDArray[Any]) -> NDArray[np.uint8]:
     return np.ndarray(array.nbytes, "u1", array)
 
 
-def padded(view: View, data: NDArray[Any]) -> NDArray[np.uint8]:
-    """Return the bytes to store for a view of whole rows: `data`, with zeros as any row padding.
+def padded(view: View, data: NDArray[Any], size: int) -> NDArray[np.uint8]:
+    """Return the `size` bytes to store for a whole array: `data`, with zeros as any row padding.
 
     The caller must have transposed `view` and `data` with `View.in_memory_order`.
     """
-    if view.padded_bytes == view.nbytes:
+    if size == view.nbytes:
         return bytes_of(data if data.flags.c_contiguous else copy_of(data))
-    memory = np.zeros(view.padded_bytes, "u1")
+    memory = np.zeros(size, "u1")
     np.ndarray(view.shape, view.dtype, memory, 0, view.strides)[...] = data
     return memory
 

@@ -17,10 +17,6 @@ from numpy.typing import NDArray
 from mcomp import _core
 from mcomp._array import _index
 from mcomp._array._index import Kind, Lookup
-from mcomp._errors import make
-
-BLOCK = 4096
-"""The size of a block in bytes. Accesses within one block are atomic."""
 
 MAX_AXES = 8
 """The maximum number of strided axes in a request."""
@@ -42,39 +38,6 @@ class View:
     lookups: tuple[Lookup, ...] = ()
     kind: Kind = Kind.BASIC
 
-    @classmethod
-    def dense(cls, dtype: np.dtype[Any], shape: tuple[int, ...], order: str) -> View:
-        """Lay out a whole array without padding.
-
-        As in NumPy, the dimensions of a subarray dtype such as "(3,)f4" are appended to the shape.
-        """
-        while dtype.subdtype is not None:
-            dtype, inner = dtype.subdtype
-            shape += inner
-        strides = []
-        for axis in range(len(shape)):
-            faster_axes = shape[axis + 1 :] if order == "C" else shape[:axis]
-            strides.append(dtype.itemsize * math.prod(faster_axes))
-        return cls(dtype, shape, tuple(strides))
-
-    def with_aligned_rows(self, order: str) -> View:
-        """Pad each row to a power of two in bytes, so that no row crosses a block boundary."""
-        if order != "C" or not self.shape:
-            raise make(
-                "usage",
-                f"shape {self.shape} in order {order!r} has no rows to align: "
-                "use order 'C' and at least one dimension",
-            )
-        row = self.strides[0]
-        if row > BLOCK:
-            raise make(
-                "usage",
-                f"rows of {row} bytes are larger than a block ({BLOCK} bytes): "
-                "omit align_rows, and protect the rows with a lock",
-            )
-        stride = 1 << (row - 1).bit_length() if row > 0 else row
-        return View(self.dtype, self.shape, (stride, *self.strides[1:]))
-
     @property
     def size(self) -> int:
         """The number of elements."""
@@ -84,13 +47,6 @@ class View:
     def nbytes(self) -> int:
         """The size of the elements in bytes."""
         return math.prod(self.shape) * self.dtype.itemsize
-
-    @property
-    def padded_bytes(self) -> int:
-        """The size in bytes including row padding, for a view of whole rows."""
-        if not self.shape or self.size == 0:
-            return self.nbytes
-        return max(self.nbytes, self.shape[0] * self.strides[0])
 
     def select(self, index: Any) -> View:
         """Return the view that an index selects. `self` must not use index arrays itself.
@@ -118,13 +74,9 @@ class View:
         if name not in self.dtype.fields:
             raise ValueError(f"there is no field {name!r}: use one of {self.dtype.names}")
         dtype, offset, *_ = self.dtype.fields[name]
-        inner = View.dense(dtype, (), "C")
-        return View(
-            inner.dtype,
-            self.shape + inner.shape,
-            self.strides + inner.strides,
-            self.offset + offset,
-        )
+        base, shape = split_subarray(dtype)
+        strides = [base.itemsize * math.prod(shape[axis + 1 :]) for axis in range(len(shape))]
+        return View(base, self.shape + shape, (*self.strides, *strides), self.offset + offset)
 
     def in_memory_order(self, array: NDArray[Any], order: str) -> tuple[View, NDArray[Any]]:
         """Make the strides positive and decreasing, in this view and an array of the same shape.
@@ -256,6 +208,18 @@ class View:
         return replace(
             self, shape=shape, strides=strides, offset=self.offset + offset, lookups=tuple(lookups)
         )
+
+
+def split_subarray(dtype: np.dtype[Any]) -> tuple[np.dtype[Any], tuple[int, ...]]:
+    """Return the element type and the dimensions of a dtype such as "(3,)f4".
+
+    As in NumPy, those dimensions are appended to an array's shape.
+    """
+    shape: tuple[int, ...] = ()
+    while dtype.subdtype is not None:
+        dtype, inner = dtype.subdtype
+        shape += inner
+    return dtype, shape
 
 
 def is_element(index: Any, view: View) -> bool:

@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp._array import _label, _transfer
-from mcomp._array._view import View
+from mcomp._core import Layout
 from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 
 
@@ -38,7 +38,7 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
         )
     order = _transfer.order_of(array)
     try:
-        _, layout = _label.encode(View.dense(array.dtype, array.shape, order), order)
+        layout = _label.new_layout(array.dtype, array.shape, order).label
     except (TypeError, ValueError) as error:
         raise UnsupportedError(str(error)) from error
     buffer = buffers.add(memory_of(array))
@@ -54,8 +54,9 @@ def _is_same_scalar(value: Any, kept: Any) -> bool:
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
     """Decode the scalar or array that `leaf` describes. Arrays are views of a buffer."""
-    view, _, can_grow = _label.parse(leaf["layout"])
-    if can_grow:
+    layout = Layout.parse(leaf["layout"])
+    view = _label.view_of(layout, leaf["kind"])
+    if layout.length_offset is not None:
         raise ValueError("an array within an object cannot have a maxshape")
     memory = buffers.take(leaf["buffer"])
     bounds = view.bounds() if view.size > 0 else (0, 0)

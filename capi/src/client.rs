@@ -1,0 +1,60 @@
+//! The object behind a C caller's `mcomp *`.
+
+use std::ffi::CString;
+use std::sync::Arc;
+
+use mcomp_client::array::Array;
+use mcomp_client::{Cluster, Error};
+use mcomp_config::Config;
+
+/// A client for the whole cluster, or a handle for one allocation.
+pub(crate) struct Client {
+    pub(crate) cluster: Cluster,
+    /// The configuration, which tells us where the snapshot processes are.
+    pub(crate) config: Arc<Config>,
+    /// The allocation as an array, or the error for a call that treats it as one.
+    array: Result<Array, Error>,
+    /// The array's dimension names, to which `mcomp_dim_name` returns pointers.
+    dims: Result<Option<Vec<CString>>, Error>,
+}
+
+impl Client {
+    pub(crate) fn new(cluster: Cluster, config: Arc<Config>) -> Box<Client> {
+        let array = Array::open(cluster.clone());
+        let dims = array.clone().and_then(|array| dims_of(&array));
+        Box::new(Client {
+            cluster,
+            config,
+            array,
+            dims,
+        })
+    }
+
+    /// Wraps a handle that was opened through this client.
+    pub(crate) fn with_handle(&self, handle: Cluster) -> Box<Client> {
+        Client::new(handle, Arc::clone(&self.config))
+    }
+
+    pub(crate) fn array(&self) -> Result<&Array, Error> {
+        self.array.as_ref().map_err(Error::clone)
+    }
+
+    pub(crate) fn dims(&self) -> Result<Option<&[CString]>, Error> {
+        let dims = self.dims.as_ref().map_err(Error::clone)?;
+        Ok(dims.as_deref())
+    }
+}
+
+fn dims_of(array: &Array) -> Result<Option<Vec<CString>>, Error> {
+    let to_c = |dim: String| {
+        CString::new(dim).map_err(|_| {
+            Error::Usage(format!(
+                "a dimension name of {:?} contains a NUL, which ends a string in C: choose another",
+                array.name()
+            ))
+        })
+    };
+    let dims = array.dims()?;
+    dims.map(|dims| dims.into_iter().map(to_c).collect())
+        .transpose()
+}

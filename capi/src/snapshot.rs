@@ -1,0 +1,39 @@
+//! The C function that takes a snapshot.
+
+use std::cell::RefCell;
+use std::ffi::{CString, c_char, c_int};
+
+use mcomp_snapshot::{create_for_program, flaw_of};
+
+use crate::arguments::{Out, required};
+use crate::client::Client;
+use crate::failure::{Failure, cancellation, code_of};
+
+thread_local! {
+    /// The path of the calling thread's last snapshot.
+    static PATH: RefCell<CString> = RefCell::default();
+}
+
+#[unsafe(no_mangle)]
+extern "C" fn mcomp_snapshot(cluster: Option<&Client>, path: Out<'_, *const c_char>) -> c_int {
+    code_of(|| {
+        let client = required(cluster, "cluster")?;
+        let (_, created) = create_for_program(
+            &client.cluster,
+            &client.config,
+            &cancellation(),
+            &mut |_| {},
+        )?;
+        // C has no warnings, and a program must not mistake such a file for its checkpoint.
+        if let Some(flaw) = flaw_of(&created) {
+            return Err(Failure::bad_data(&flaw));
+        }
+        // The thread-local might already be destroyed if we are called from an `atexit` handler.
+        let stored = PATH.try_with(|last| {
+            last.replace(CString::new(created.path).unwrap_or_default());
+            last.borrow().as_ptr()
+        });
+        path.set(stored.unwrap_or(c"".as_ptr()));
+        Ok(())
+    })
+}

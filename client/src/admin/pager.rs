@@ -53,7 +53,8 @@ impl Admin<'_> {
 
     /// Creates a pager that listens on the socket `name`. For the long-running pager that serves
     /// all of a user's programs, pass the result of `service_pager_name`. For a pager that a
-    /// program starts on demand, pass the name in that program's [`PagerRequest`].
+    /// program starts on demand, pass the name in that program's
+    /// [`PagerRequest`](super::PagerRequest).
     ///
     /// # Errors
     ///

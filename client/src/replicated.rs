@@ -13,12 +13,12 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::{Backoff, CallError, HelperThreads, ReceivedFrame};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
-use mcomp_wire::timeouts::SLOW_REPLICA_TIMEOUT;
+use mcomp_wire::timeouts::{REPLICA_TIMEOUT, SLOW_REPLICA_TIMEOUT};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
 use crate::error::ServerLabel;
 use crate::transport::pipeline::{Pipeline, is_for_other_replica, replica_timeout};
-use crate::transport::pool::{Pool, PooledConnection, REPLICA_TIMEOUT};
+use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::retry_ids::RetryIds;
 use crate::transport::transfer::{OnFailure, combined_result, deliver, run_pipelines};

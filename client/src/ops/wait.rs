@@ -11,10 +11,10 @@
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::{self, Notify, Until, Wait};
+use mcomp_wire::timeouts::REPLICA_TIMEOUT;
 use mcomp_wire::{Kind, ServerRange, limits};
 
 use crate::transport::connection::SessionConnection;
-use crate::transport::pool::REPLICA_TIMEOUT;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 

@@ -30,10 +30,10 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::{Backoff, CallError};
 use mcomp_wire::control::Abandoned;
-use mcomp_wire::timeouts::SLOW_REPLICA_TIMEOUT;
+use mcomp_wire::timeouts::{REPLICA_TIMEOUT, SLOW_REPLICA_TIMEOUT};
 use mcomp_wire::{Kind, Status, limits};
 
-use crate::transport::pool::{OpenError, Pool, PooledConnection, REPLICA_TIMEOUT, Reopen};
+use crate::transport::pool::{OpenError, Pool, PooledConnection, Reopen};
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::scattered::PIPELINE_DEPTH;
 use crate::{Error, Outcome};

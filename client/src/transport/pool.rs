@@ -43,9 +43,6 @@ use thread_cache::{IdleConnection, ThreadCache};
 pub(crate) use checkout::{PooledConnection, Reopen};
 pub(crate) use connect::OpenError;
 
-/// How long we wait for one replica before we fail over to the next.
-pub(crate) const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
-
 /// The client's connections to one server, and what it has learned about that server.
 #[derive(Debug)]
 pub(crate) struct Pool {

@@ -37,6 +37,14 @@ const _: () = assert!(is_shorter(PIN_TIME_MAX, RECALL_TIMEOUT));
 // The client must receive the error that names the pager.
 const _: () = assert!(is_shorter(RECALL_TIMEOUT, COMMAND_TIMEOUT));
 
+/// How long a server tries to catch up with the metadata log before it rejects a write to leased
+/// memory.
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
+/// How long a client waits for one replica before it fails over to the next.
+pub const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
+// The client must receive the rejection.
+const _: () = assert!(is_shorter(CATCH_UP_TIMEOUT, REPLICA_TIMEOUT));
+
 /// How long a server works on an operation on replicated memory before giving up. The client can
 /// then retry at another replica.
 pub const OP_TIMEOUT: Duration = Duration::from_millis(1500);

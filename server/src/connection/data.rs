@@ -14,7 +14,7 @@ use mcomp_net::{ReceivedFrame, begin_frame};
 use mcomp_shm::Progress;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::{BlockFence, RetryId};
-use mcomp_wire::timeouts::{FENCE_TIMEOUT, LATE_FENCE_TIMEOUT};
+use mcomp_wire::timeouts::{CATCH_UP_TIMEOUT, FENCE_TIMEOUT, LATE_FENCE_TIMEOUT};
 use mcomp_wire::{Generation, HEADER_LEN, Header, Malformed, Request, Role, Status, flags, limits};
 
 use super::{ConnectionEnd, ServedConnection};
@@ -28,9 +28,6 @@ use crate::session::reply_cache::{CachedReply, Lookup};
 /// We split `FENCE_TIMEOUT` into this many steps, and check before each step whether the server's
 /// memory has moved to another process.
 const FENCE_WAIT_STEPS: u32 = 25;
-/// How long we try to catch up with the metadata log before we reject a write to leased memory.
-/// With replicas, a client waits only 500 ms before it tries another server.
-const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(300);
 
 /// The optional fields that precede the body of a data request. Flags in the header say which of
 /// them are present.

@@ -6,10 +6,11 @@ use std::time::Duration;
 
 use mcomp_net::{ConnectError, Connection};
 use mcomp_wire::control::Hello;
+use mcomp_wire::timeouts::REPLICA_TIMEOUT;
 use mcomp_wire::{BLOCK_SIZE, Status};
 use uuid::Uuid;
 
-use super::{Pool, REPLICA_TIMEOUT};
+use super::Pool;
 use crate::Error;
 use crate::records::ServerAddress;
 use crate::transport::server_list::SeedOrder;

@@ -12,7 +12,7 @@ use pyo3::prelude::*;
 
 use crate::buffer::Buffer;
 use crate::cluster::{Allocation, Cluster};
-use crate::error::{call_with, cancellation, exception, report};
+use crate::error::{call_with, cancellation, exception, kind_of, report};
 use crate::strided::Selection;
 
 /// An open snapshot, from which we can read named allocations without a running cluster. Its files
@@ -247,6 +247,7 @@ fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
         {
             "denied"
         }
+        SnapshotError::Cluster(error) => kind_of(error),
         error => error.kind(),
     };
     exception(py, kind, outcome, &message)

@@ -84,15 +84,19 @@ fn run_in_call(run: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
 
 /// Converts an error of the client library to a Python exception.
 pub(crate) fn exception_of(py: Python<'_>, error: &Error) -> PyErr {
-    // Python gives different advice for this status than for other errors of the kind "full".
-    let kind = match error {
+    exception(py, kind_of(error), error.outcome(), &error.to_string())
+}
+
+/// Like [`Error::kind`], but singles out an allocation that exceeds the whole cluster, because
+/// Python's usual advice for the kind "full" can't help there.
+pub(crate) fn kind_of(error: &Error) -> &'static str {
+    match error {
         Error::Metadata {
             status: status @ Status::ExceedsCluster,
             ..
         } => status.word(),
         _ => error.kind(),
-    };
-    exception(py, kind, error.outcome(), &error.to_string())
+    }
 }
 
 /// Builds the Python exception for an error of this `kind`. The module `mcomp._errors` chooses the

@@ -315,16 +315,8 @@ fn of_gateway(error: &GatewayError) -> (Exit, &'static str) {
 }
 
 fn of_shm(error: &ShmError) -> (Exit, &'static str) {
-    match error {
-        ShmError::Full { .. } => (Exit::FULL, "full"),
-        ShmError::Busy { .. } | ShmError::Unfinished { .. } | ShmError::Saving { .. } => {
-            (Exit::TRY_AGAIN, "busy")
-        }
-        ShmError::Foreign { .. } => (Exit::NOT_PERMITTED, "denied"),
-        ShmError::Layout { .. } => (Exit::VERSION, "version"),
-        ShmError::Mismatch { .. } | ShmError::Spec(_) => (Exit::CONFIG, "config"),
-        _ => (Exit::LOCAL_IO, "io"),
-    }
+    let (code, kind) = error.exit_code_and_kind();
+    (Exit::from_code(code), kind)
 }
 
 /// Classifies an I/O error. If it merely wraps an error from the client library, the wrapped error

@@ -88,8 +88,9 @@ impl Error {
             }
             Error::CannotRun { .. } => (126, "io"),
             Error::Secret(error) if error.is_io() => (74, "io"),
-            Error::Config(_) | Error::Secret(_) | Error::Shm(ShmError::Spec(_)) => (78, "config"),
-            Error::System { .. } | Error::Io(_) | Error::Shm(_) => (74, "io"),
+            Error::Config(_) | Error::Secret(_) => (78, "config"),
+            Error::System { .. } | Error::Io(_) => (74, "io"),
+            Error::Shm(error) => error.exit_code_and_kind(),
             Error::Snapshot(error) if error.outcome_unknown() => (2, error.kind()),
             Error::Snapshot(error) => (error.exit_code(), error.kind()),
         }

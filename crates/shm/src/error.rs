@@ -218,6 +218,21 @@ pub enum ShmError {
 }
 
 impl ShmError {
+    /// Returns the exit code of the `mcomp` command for this error, and the keyword that scripts
+    /// match on. The codes follow sysexits(3).
+    pub fn exit_code_and_kind(&self) -> (u8, &'static str) {
+        match self {
+            ShmError::Full { .. } => (73, "full"),
+            ShmError::Busy { .. } | ShmError::Unfinished { .. } | ShmError::Saving { .. } => {
+                (75, "busy")
+            }
+            ShmError::Foreign { .. } => (77, "denied"),
+            ShmError::Layout { .. } => (76, "version"),
+            ShmError::Mismatch { .. } | ShmError::Spec(_) => (78, "config"),
+            _ => (74, "io"),
+        }
+    }
+
     pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, errno: Errno) -> ShmError {
         ShmError::Io {
             action,

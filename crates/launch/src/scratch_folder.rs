@@ -350,7 +350,7 @@ impl Presence {
     pub(crate) fn create_snapshots(&mut self) -> Result<PathBuf, Error> {
         let failure = |error| Error::system("create a folder in $TMPDIR", error);
         let name = format!("{FOLDER_PREFIX}snapshots-{}", random_digits()?);
-        let path = Path::new("/").join(std::env::temp_dir()).join(name);
+        let path = std::path::absolute(std::env::temp_dir().join(name)).map_err(failure)?;
         DirBuilder::new()
             .mode(0o700)
             .create(&path)

@@ -194,9 +194,12 @@ def test_a_filler_starts_again_after_a_replacement(model):
     assert not Path(f"{path}-new").exists()
 
 
-@pytest.mark.root("only root can give a file to another user")
+ONLY_ROOT = pytest.mark.root("only root can give a file to another user")
+
+
+@pytest.mark.parametrize("is_foreign", [False, pytest.param(True, marks=ONLY_ROOT)])
 @pytest.mark.parametrize("suffix", ["", "-new"])
-def test_files_and_links_of_strangers_are_left_alone(model, suffix):
+def test_files_and_links_of_strangers_are_left_alone(model, suffix, is_foreign):
     def foreign_file():
         planted.touch(0o600)
         os.truncate(planted, victim.stat().st_size)
@@ -213,8 +216,7 @@ def test_files_and_links_of_strangers_are_left_alone(model, suffix):
         victim.touch(0o600)
         os.truncate(victim, len(mcomp.raw.read(name)))
         for plant in (
-            foreign_file,
-            open_file,
+            foreign_file if is_foreign else open_file,
             lambda: planted.symlink_to(victim),
             lambda: planted.hardlink_to(victim),
         ):

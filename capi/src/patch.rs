@@ -4,8 +4,8 @@
 //! The client library needs the patch's elements back to back, in the array's order. If the
 //! caller's buffer has that form, we pass it on. Otherwise we copy through a temporary buffer. The
 //! caller's buffer can be a section of a larger local array, whose lengths (the *leading
-//! dimensions*) are passed in `ld`. Other threads might be using the rest of that array, so we never
-//! touch the gaps between the patch's elements, nor create a reference that covers them.
+//! dimensions*) are passed in `ld`. Other threads might be using the rest of that array, so we
+//! never touch the gaps between the patch's elements, nor create a reference that covers them.
 
 use std::borrow::Cow;
 use std::ffi::{c_char, c_int};

@@ -94,7 +94,7 @@ fn patches_and_rows_agree_with_ndarray() {
                     change_rows(&array, &mut model, &mut random);
                 }
                 let attached = Array::attach(&cluster, "array").unwrap();
-                assert_eq!(attached.all().unwrap().to_ndarray().unwrap(), model);
+                assert_eq!(attached.all().unwrap().to_ndarray::<i32>().unwrap(), model);
             }
         }
     }
@@ -151,7 +151,7 @@ fn change_rows(array: &Array, model: &mut ArrayD<i32>, random: &mut fastrand::Rn
         }
     }
     assert_eq!(
-        rows.to_ndarray().unwrap(),
+        rows.to_ndarray::<i32>().unwrap(),
         model.select(Axis(0), &positions)
     );
 }

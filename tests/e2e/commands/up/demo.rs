@@ -154,6 +154,7 @@ fn two_demos_at_once_succeed_and_leave_nothing() {
             .expect("a step");
         assert!(line.starts_with(&head), "{line} is not {head}");
         text_demo.processes();
+        json_demo.processes();
     }
     let report: Value = serde_json::from_str(&json_demo.line()).expect("JSON");
     let names: Vec<&str> = report["steps"]

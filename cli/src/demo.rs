@@ -4,7 +4,8 @@
 //!   result ends the demo with an error.
 //! - The demo cleans up after itself, even after an error, a panic, SIGINT, SIGTERM or SIGHUP. Its
 //!   two clusters are scratch clusters, so not even SIGKILL leaves their memory behind. It does
-//!   leave the snapshot file, which the same user's next scratch cluster or demo removes.
+//!   leave the snapshot file and a link to it in /dev/shm, which the same user's next scratch
+//!   cluster or demo removes.
 //! - Other clusters are unaffected. The demo uses fresh names, ports and folders, and ignores
 //!   mcomp.cfg and the `MCOMP_*` environment variables.
 

@@ -77,6 +77,7 @@ impl Array {
     /// - [`Error::Usage`]: `spec` contradicts itself.
     /// - [`Status::Exists`]: the name is taken, and [`ArraySpec::replace`] is false.
     /// - [`Status::Full`]: the cluster, or a server that `spec` names, has too little free memory.
+    /// - [`Status::ExceedsCluster`]: even an empty cluster would be too small.
     pub fn create(cluster: &Cluster, name: &str, spec: &ArraySpec) -> Result<Array, Error> {
         let layout = spec.layout()?;
         let mut labels = vec![(LABEL.to_owned(), layout.label())];
@@ -334,7 +335,8 @@ fn allocate_draft(
     layout: &Layout,
 ) -> Result<(Session, Allocation), Error> {
     let parts = layout.parts(cluster, &spec.placement)?;
-    // Without this check, a cluster that has no room for a second copy would report that it is full.
+    // Without this check, a cluster that has no room for a second copy would report that it is
+    // full.
     if !spec.replace && cluster.allocation_named(name)?.is_some() {
         return Err(Error::Metadata {
             status: Status::Exists,

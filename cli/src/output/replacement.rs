@@ -1,6 +1,7 @@
 //! Replaces an output file atomically.
 //!
-//! After an error or a signal, any existing file is left unchanged, and no temporary file remains.
+//! After an error or a signal, the file is either the old or the complete new one, and no temporary
+//! file remains.
 //! The new file inherits the old one's owner, group and mode. Devices and pipes, such as
 //! `/dev/null`, are written directly.
 

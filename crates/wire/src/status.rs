@@ -3,7 +3,7 @@
 macro_rules! statuses {
     ($($(#[$meta:meta])* $variant:ident = $number:literal $text:literal,)*) => {
         /// The status code of a reply. With any status other than `Ok`, the body is an error
-        /// message.
+        /// message. Only a HELLO's [`Status::WrongCluster`] puts the mismatch before that message.
         ///
         /// An error normally means that the request had no effect. The exceptions are
         /// [`Status::ResultLost`], [`Status::Unknown`] and [`Status::RetryExpired`], and also

@@ -26,6 +26,7 @@ module mcomp
         accumulate_complex128
     private :: append, append_int8, append_int16, append_int32, append_int64, append_float32, &
         append_float64, append_complex64, append_complex128
+    private :: get_bool, put_bool, append_bool
     private :: mcomp_replace, mcomp_split
 
     ! A timeout that never expires.
@@ -62,11 +63,11 @@ module mcomp
     ! The array can have either order. Its element (i, j) is always [i - 1, j - 1] in Python.
     interface mcomp_get_patch
         module procedure get_int8, get_int16, get_int32, get_int64, get_float32, get_float64, &
-            get_complex64, get_complex128
+            get_complex64, get_complex128, get_bool
     end interface
     interface mcomp_put_patch
         module procedure put_int8, put_int16, put_int32, put_int64, put_float32, put_float64, &
-            put_complex64, put_complex128
+            put_complex64, put_complex128, put_bool
     end interface
     interface mcomp_accumulate_patch
         module procedure accumulate_int8, accumulate_int16, accumulate_int32, accumulate_int64, &
@@ -82,7 +83,7 @@ module mcomp
     ! row of shape (nx, ny), or m rows of shape (m, nx, ny).
     interface mcomp_append
         module procedure append_int8, append_int16, append_int32, append_int64, append_float32, &
-            append_float64, append_complex64, append_complex128
+            append_float64, append_complex64, append_complex128, append_bool
     end interface
 
     interface
@@ -672,6 +673,10 @@ contains
         ! A single row gets a first dimension of length 1.
         count(0) = 1
         count(1:) = shape(values, c_int64_t)
+        if (any(count < 0)) then
+            code = c_usage_error(text("values has no last extent: pass a section of it"))
+            return
+        end if
         from = merge(0, 1, rank(values) == ndim - 1)
         code = c_append(array, text(dtype), order_or_f(), size(count(from:), kind=c_size_t), &
             count(from:), address_of(values), c_null_ptr, start)
@@ -737,6 +742,13 @@ contains
         code = get_patch(array, "complex128", lo, hi, values)
     end function
 
+    integer(c_int) function get_bool(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        logical(c_bool), intent(inout), contiguous :: values(..)
+        code = get_patch(array, "bool", lo, hi, values)
+    end function
+
     integer(c_int) function put_int8(array, lo, hi, values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
@@ -791,6 +803,13 @@ contains
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         complex(c_double_complex), intent(in), contiguous :: values(..)
         code = put_patch(array, "complex128", lo, hi, values)
+    end function
+
+    integer(c_int) function put_bool(array, lo, hi, values) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: lo(:), hi(:)
+        logical(c_bool), intent(in), contiguous :: values(..)
+        code = put_patch(array, "bool", lo, hi, values)
     end function
 
     integer(c_int) function accumulate_int8(array, lo, hi, values, op) result(code)
@@ -911,5 +930,12 @@ contains
         complex(c_double_complex), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         code = append(array, "complex128", values, first)
+    end function
+
+    integer(c_int) function append_bool(array, values, first) result(code)
+        type(c_ptr), intent(in) :: array
+        logical(c_bool), intent(in), contiguous :: values(..)
+        integer(c_int64_t), intent(out), optional :: first
+        code = append(array, "bool", values, first)
     end function
 end module

@@ -10,6 +10,7 @@ program series
     integer(c_int64_t) :: first
     integer :: i
     real(c_double) :: field(2, 3), fields(2, 2, 3)
+    logical(c_bool) :: mask(2) = [.true., .false.]
     character(:), allocatable :: text
     type(c_ptr) :: cluster, old, array
 
@@ -39,6 +40,14 @@ program series
     if (mcomp_append(array, transpose(field)) /= mcomp_usage) error stop "transposed"
     if (mcomp_append(array, real(field, c_float)) /= mcomp_usage) error stop "float32"
     if (mcomp_append(array, fields) /= mcomp_usage) error stop "beyond maxshape"
+
+    call check(mcomp_create_array(cluster, "mask", "bool", empty(:1), array, order="C", &
+        maxshape=limits(:1)))
+    call check(mcomp_append(array, mask))
+    call check(mcomp_put_patch(array, [first], [first], mask(1)))
+    call check(mcomp_get_patch(array, [first - 1], [first], mask))
+    if (.not. all(mask)) error stop "mask"
+
     call check(mcomp_snapshot(cluster))
     call check(mcomp_snapshot(cluster, text))
     print "(a)", text

@@ -51,7 +51,9 @@ def build(tmp_path_factory):
 
 @pytest.mark.parametrize("is_static", [False, True])
 def test_forked_processes_fill_an_array(build, is_static):
-    assert int(run(build("cc", "examples/squares.c", is_static=is_static))) == sum(i * i for i in range(4000))
+    assert int(run(build("cc", "examples/squares.c", is_static=is_static))) == sum(
+        i * i for i in range(4000)
+    )
 
 
 @pytest.mark.parametrize("source", ["tests/contract.c", "tests/guest.c"])

@@ -3,12 +3,10 @@
 import os
 import pickle
 from concurrent.futures import ThreadPoolExecutor
-from unittest import mock
 
 import mcomp
 import numpy as np
 import pytest
-from mcomp import _shards
 from support import MACHINES, TIMEOUT, command, program, wait_until
 
 
@@ -187,9 +185,11 @@ def test_one_pointer_outlasts_a_removal_and_a_fork(name, machine):
 
 
 def test_a_shard_is_mapped_while_another_server_is_down():
-    with mcomp.scratch(3, "1MiB"):
+    # Each attempt to map the whole array waits for the dead server until the timeout.
+    with mcomp.scratch(3, "1MiB") as cluster, mcomp.connect(cluster.config, timeout=3) as hasty:
         model = numbers(300, 50)
-        array = mcomp.put("array", model, split=[2, 0, 1])
+        mcomp.put("array", model, split=[2, 0, 1])
+        array = hasty.attach("array")
         shard = array.shards[2]
         command("kill", "2")
         wait_until(lambda: "error" in mcomp.status()[2])
@@ -199,7 +199,7 @@ def test_a_shard_is_mapped_while_another_server_is_down():
             memory += 1
             assert np.shares_memory(memory, shard.array.mapped("r"))
             with pytest.warns(mcomp.errors.OverlapWarning):
-                mcomp.attach("array", mode="r").shards[2].array.mapped()
+                hasty.attach("array", mode="r").shards[2].array.mapped()
         assert (array[shard.rows] == model[shard.rows] + 1).all()
 
 
@@ -277,7 +277,4 @@ def test_a_shard_of_columns_is_an_array_of_the_same_memory(name):
     assert "columns=103:205" in repr(part)
     with pytest.raises(ValueError, match="order 'F'.*`index`"):
         _ = shard.rows
-
-    with mock.patch.object(array, "_handle", wraps=array._handle) as handle:
-        handle.is_on_this_machine = lambda server: server > 0
-        np.testing.assert_array_equal(array.local[...], model[:, 103:])
+    np.testing.assert_array_equal(part.local[...], model[:, 103:205])

@@ -8,7 +8,7 @@
 //! are issued through the metadata log, so this server may have to catch up with the log before it
 //! can validate them.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mcomp_net::{ReceivedFrame, begin_frame};
 use mcomp_shm::Progress;

@@ -1,7 +1,7 @@
 //! An appender that has lost its lock can't damage the rows of its successor, even at a server that
 //! hasn't heard of that loss.
 
-use mcomp_client::Error;
+use mcomp_client::Outcome;
 use mcomp_client::array::{Append, Array, ArraySpec, Growth, Placement};
 
 use super::leader::one_leader;
@@ -26,7 +26,8 @@ fn the_length_is_not_read_from_a_server_that_accepts_the_previous_appender() {
         ..ArraySpec::of::<u64>(&[0, WIDTH as u64])
     };
     let array = Array::create(&client, "log", &spec).expect("an array");
-    let late_session = session_of(&client);
+    let majority = client_of(&cluster, &[0, 1], TIMEOUT);
+    let late_session = session_of(&majority);
     let late = Append::begin(array.handle(), array.layout(), &late_session, Growth::By(1));
     let late = late.expect("the lock is free");
     let row = late.selection().expect("one row");
@@ -36,20 +37,20 @@ fn the_length_is_not_read_from_a_server_that_accepts_the_previous_appender() {
         .network()
         .split(&[&[0, 1], &[2]], Rule::LoseMetadata);
     one_leader(&client, &[0, 1]);
-    let majority = client_of(&cluster, &[0, 1], TIMEOUT);
-    let ended = majority.admin().end_session(late_session.id());
-    ended.expect("the majority ends the session");
+    late_session.abandon().expect("the majority ends it");
 
     let hasty = client_of(&cluster, &[0, 1, 2], REQUEST_TIMEOUT);
     let handle = hasty.open_allocation(array.handle().allocation().expect("a handle"));
     let handle = handle.expect("a handle");
     let session = session_of(&majority);
     let successor = Append::begin(&handle, array.layout(), &session, Growth::By(1));
-    assert!(
-        matches!(successor, Err(Error::Busy(_) | Error::Timeout(_))),
-        "{:?}",
-        successor.map(|append| append.rows())
+    let error = successor.expect_err("server 2 doesn't know the new token");
+    assert_eq!(
+        error.server().map(|failed| failed.server),
+        Some(2),
+        "{error}"
     );
+    assert_eq!(error.outcome(), Outcome::Fail);
     // The commit decides the outcome, although releasing the lock fails.
     assert_eq!(late.commit().expect("server 2 still accepts it"), 0..1);
 

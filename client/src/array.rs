@@ -111,13 +111,8 @@ impl Array {
 
     /// Like [`Array::attach`], for a [handle](Cluster::open). This sends no message.
     pub fn open(handle: Cluster) -> Result<Array, Error> {
-        let Some(allocation) = handle.allocation() else {
-            return Err(Error::Usage(
-                "the whole cluster is not an array: open the array's name first".to_owned(),
-            ));
-        };
         Ok(Array {
-            layout: Arc::new(Layout::of(allocation)?),
+            layout: Arc::new(Layout::of(allocation_of(&handle)?)?),
             session: append_session(&handle),
             handle,
         })
@@ -151,7 +146,7 @@ impl Array {
 
     /// Returns the names of the dimensions, or `None` if the array was created without them.
     pub fn dims(&self) -> Result<Option<Vec<String>>, Error> {
-        dims_of(self.allocation(), &self.layout)
+        dims_of(allocation_of(&self.handle)?, &self.layout)
     }
 
     /// Returns the ID of each server that holds a part of the array, together with that part's
@@ -247,7 +242,7 @@ impl Array {
     /// unless Python has chosen another. Atomicity and errors are those of [`Array::append`], and
     /// the array can't shrink.
     pub fn resize(&self, length: u64) -> Result<(), Error> {
-        let element = fill_value_of(self.allocation(), &self.layout)?;
+        let element = fill_value_of(allocation_of(&self.handle)?, &self.layout)?;
         self.grow(Growth::To(length), |rows| rows.fill(&element))?;
         Ok(())
     }
@@ -298,10 +293,6 @@ impl Array {
             "the rows of {:?} have shape {own:?}, not {row_shape:?}: pass whole rows",
             self.name()
         )))
-    }
-
-    fn allocation(&self) -> &Allocation {
-        self.handle.allocation().expect("`open` has checked this")
     }
 }
 
@@ -367,6 +358,13 @@ fn append_session(handle: &Cluster) -> Arc<RenewedSession> {
     let session = Arc::new(RenewedSession::new(handle.whole().with_fence(None)));
     *shared = Some(Arc::downgrade(&session) as Weak<dyn Any + Send + Sync>);
     session
+}
+
+fn allocation_of(handle: &Cluster) -> Result<&Allocation, Error> {
+    let problem = "the whole cluster is not an array: open the array's name first";
+    handle
+        .allocation()
+        .ok_or_else(|| Error::Usage(problem.to_owned()))
 }
 
 /// Returns the name of a handle's allocation, for error messages.

@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use mcomp_wire::meta::Fence;
 
-use super::{Layout, Selection, name_of};
+use super::{Layout, Selection, allocation_of, name_of};
 use crate::{Cluster, Error, Lock, Session, Status};
 
 /// The longest wait of a single request for the lock. We then ask again.
@@ -81,12 +81,12 @@ impl Append {
         growth: Growth,
     ) -> Result<Append, Error> {
         let name = name_of(handle);
-        let (Some(allocation), Some(length_offset)) = (handle.allocation(), layout.length_offset())
-        else {
+        let Some(length_offset) = layout.length_offset() else {
             return Err(Error::Usage(format!(
                 "{name:?} has a fixed size: create it with a maxshape"
             )));
         };
+        let allocation = allocation_of(handle)?;
         // Unlike the array's name, its generation survives a rename and is never reused.
         let lock = wait_for_lock(session, &format!("mcomp.append/{}", allocation.generation))?;
         let fenced = handle.fenced(lock.fence());

@@ -186,7 +186,7 @@ impl Layout {
         }
         let label: Label =
             serde_json::from_str(text).map_err(|error| invalid(&error.to_string()))?;
-        let ((Some(shape), None) | (None, Some(shape))) = (&label.shape, &label.maxshape) else {
+        let Some(shape) = label.shape.as_ref().xor(label.maxshape.as_ref()) else {
             return Err(invalid("it needs exactly one of shape and maxshape"));
         };
         let dtype = Dtype::from_json(label.dtype.get(), label.itemsize)?;

@@ -149,7 +149,7 @@ impl Dashboard for ClusterDashboard {
         let bytes = self.monitor.first_bytes(allocation, SHOWN_BYTES);
         Some(to_json(&json!({
             "addr": addr,
-            "array": array::summary(&allocation),
+            "array": array::summary(allocation),
             "labels": allocation.labels,
             "lease_s": catalog.lease_left_s(allocation),
             "bytes": bytes.as_ref().ok(),

@@ -142,8 +142,8 @@ impl Dtype {
         }
     }
 
-    /// Returns the type with which servers apply `op` to elements of this type. They add complex
-    /// numbers as pairs of floats, which wouldn't give a minimum or a maximum.
+    /// Returns the type with which servers apply `op` to elements of this type. They treat a
+    /// complex number as a pair of floats, so they can only add such numbers.
     pub(super) fn element_for(&self, op: AccumulateOp) -> Result<ElementType, Error> {
         let Kind::Number(&Number {
             element: Some(element),

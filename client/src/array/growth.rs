@@ -70,7 +70,7 @@ impl Append {
         session: &Session,
         growth: Growth,
     ) -> Result<Append, Error> {
-        // Neither a lock nor an addition of 0 changes the array.
+        // `reserve` only locks and reads the length, so a failure never changes the array.
         Append::reserve(handle, layout, session, growth).map_err(Error::of_unsent_request)
     }
 

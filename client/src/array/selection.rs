@@ -14,11 +14,11 @@ use crate::{Cluster, Error};
 
 /// Some elements of an [`Array`](super::Array): a patch, or a list of rows.
 ///
-/// Slices hold the elements in row-major order, whatever the array's order is. So a value has the
-/// same indices in every language. With an array in order "F", that costs a copy.
+/// Your buffers hold the elements in row-major order, whatever the array's order is. So a value has
+/// the same indices in every language. With an array in order "F", that costs a copy.
 ///
-/// The servers expand a patch, so only its own bytes cross the network. Each number is accessed
-/// atomically, but a call as a whole is not atomic.
+/// The servers locate the selected elements, so only those cross the network. Each number is
+/// accessed atomically, but a call as a whole is not atomic.
 ///
 /// # Errors
 ///
@@ -37,7 +37,7 @@ pub struct Selection<'a> {
 }
 
 impl<'a> Selection<'a> {
-    /// Selects a patch that lies within the array.
+    /// Selects a patch, which must be in bounds.
     pub(super) fn patch(
         handle: &'a Cluster,
         layout: &'a Layout,
@@ -52,7 +52,7 @@ impl<'a> Selection<'a> {
         Selection::new(handle, layout, count.to_vec(), 0, offsets)
     }
 
-    /// Selects rows that exist.
+    /// Selects the rows at `positions`, which must be in bounds.
     pub(super) fn rows(
         handle: &'a Cluster,
         layout: &'a Layout,
@@ -60,7 +60,7 @@ impl<'a> Selection<'a> {
     ) -> Result<Selection<'a>, Error> {
         let mut shape = layout.maxshape().to_vec();
         shape[0] = positions.len() as u64;
-        // A list can repeat rows, so it might be larger than the array.
+        // Repeated rows can make the selection larger than the array, so check its size too.
         Layout::dense(layout.dtype().clone(), &shape, Order::C)?;
         let offsets = positions.iter().map(|row| row * layout.strides()[0]);
         Selection::new(handle, layout, shape, 1, offsets.collect())

@@ -22,12 +22,12 @@ pub enum Placement {
     /// The server with this ID holds the whole array.
     On(u32),
     /// The array is divided evenly among the servers with these IDs, in this order. An empty list
-    /// means all servers, and lets the others take what a full server has no room for.
+    /// means all servers, and if one of them is full, the rest take its excess.
     Split(Vec<u32>),
 }
 
 impl Placement {
-    /// Whether any free memory will do. Only servers that the caller has named are a demand.
+    /// Whether any free memory will do. Only servers that the caller has named are required.
     pub fn is_flexible(&self) -> bool {
         match self {
             Placement::Anywhere => true,

@@ -84,11 +84,7 @@ impl ShellState {
     /// reconnect, so that the caller sees that error once and later requests use the restored
     /// memory.
     pub(super) fn run(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {
-        let reply = if needs_session(&request) {
-            self.run_in_session(request)
-        } else {
-            self.run_alone(request)
-        };
+        let reply = self.execute(request);
         if reply
             .as_ref()
             .is_err_and(|error| matches!(error.downcast_ref(), Some(Error::StaleEpoch { .. })))
@@ -109,7 +105,8 @@ impl ShellState {
         Ok(session)
     }
 
-    fn run_in_session(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {
+    fn execute(&mut self, request: ShellRequest) -> anyhow::Result<ShellReply> {
+        let cluster = &self.cluster;
         Ok(match request {
             ShellRequest::Alloc {
                 size,
@@ -125,11 +122,11 @@ impl ShellState {
                 ShellReply::Allocation(operations::alloc(&*self.session()?, spec)?)
             }
             ShellRequest::Free { addr } => {
-                let target = WholeAllocation::find(&self.cluster, &addr, self.fence)?;
+                let target = WholeAllocation::find(cluster, &addr, self.fence)?;
                 ShellReply::Freed(operations::free(&*self.session()?, target, None)?)
             }
             ShellRequest::Realloc { addr, size } => {
-                let target = WholeAllocation::find(&self.cluster, &addr, self.fence)?;
+                let target = WholeAllocation::find(cluster, &addr, self.fence)?;
                 ShellReply::Allocation(operations::realloc(&*self.session()?, &target, size)?)
             }
             ShellRequest::Renew { lease, lease_ms } => {
@@ -157,13 +154,6 @@ impl ShellState {
                 lock.unlock()?;
                 ShellReply::Fence { fence }
             }
-            _ => unreachable!("`needs_session` selects the requests"),
-        })
-    }
-
-    fn run_alone(&self, request: ShellRequest) -> anyhow::Result<ShellReply> {
-        let cluster = &self.cluster;
-        Ok(match request {
             ShellRequest::Read { addr, len } => {
                 let OpenPlace {
                     memory,
@@ -218,7 +208,6 @@ impl ShellState {
                 let created = mcomp_snapshot::create(&config, incremental, &mut |_| ())?;
                 ShellReply::Snapshot(SnapshotReply::of(&created))
             }
-            _ => unreachable!("`needs_session` selects the other requests"),
         })
     }
 }
@@ -251,19 +240,4 @@ fn change_memory(cluster: &Cluster, change: MemoryChange) -> anyhow::Result<Shel
         }
     }
     Ok(ShellReply::Nothing {})
-}
-
-/// Whether the request changes allocations, leases or locks, all of which require a session.
-fn needs_session(request: &ShellRequest) -> bool {
-    use ShellRequest::{Alloc, Free, Lock, Realloc, Release, Renew, Unlock};
-    matches!(
-        request,
-        Alloc { .. }
-            | Free { .. }
-            | Realloc { .. }
-            | Renew { .. }
-            | Release { .. }
-            | Lock { .. }
-            | Unlock { .. }
-    )
 }

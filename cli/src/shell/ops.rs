@@ -172,6 +172,36 @@ const LOCK: Field = required("name", FieldType::Name, "name of the lock");
 const OLD_VALUE: ReplyField = reply("value", "number", "value before the change");
 const DEADLINE: &str = "lease expiry, in milliseconds on the cluster's clock";
 const LOCK_TOKEN: ReplyField = reply("fence", "number", "fencing token of the lock");
+const START: ReplyField = reply(
+    "addr",
+    "number or null",
+    "start address; null if the allocation is split",
+);
+const CAPACITY: ReplyField = reply(
+    "capacity",
+    "number",
+    "number of reserved bytes, at least size",
+);
+const OWNER: ReplyField = reply(
+    "owner",
+    "string or null",
+    "session that owns the allocation, or \"orphaned\"",
+);
+const LEASE_LEFT: ReplyField = reply(
+    "remaining_ms",
+    "number or null",
+    "time until the lease expires",
+);
+const SHARED: ReplyField = reply(
+    "shared",
+    "boolean or null",
+    "whether writes without the lease are allowed",
+);
+const CREATED: ReplyField = reply(
+    "created_ms",
+    "number",
+    "creation time, in milliseconds on the cluster's clock",
+);
 const EXTENTS: ReplyField = reply(
     "extents",
     "list",
@@ -179,41 +209,17 @@ const EXTENTS: ReplyField = reply(
      allocation is split",
 );
 const ALLOCATED: &[ReplyField] = &[
-    reply(
-        "addr",
-        "number or null",
-        "start address; null if the allocation is split",
-    ),
+    START,
     reply("size", "number", "number of bytes"),
-    reply(
-        "capacity",
-        "number",
-        "number of reserved bytes, at least size",
-    ),
+    CAPACITY,
     reply("generation", "number", "unique number of this allocation"),
     reply("name", "string or null", "name of the allocation"),
-    reply(
-        "owner",
-        "string or null",
-        "session that owns the allocation, or \"orphaned\"",
-    ),
+    OWNER,
     reply("lease", "string or null", "lease ID"),
     reply("fence", "number or null", "fencing token of the lease"),
-    reply(
-        "remaining_ms",
-        "number or null",
-        "time until the lease expires",
-    ),
-    reply(
-        "shared",
-        "boolean or null",
-        "whether writes without the lease are allowed",
-    ),
-    reply(
-        "created_ms",
-        "number",
-        "creation time, in milliseconds on the cluster's clock",
-    ),
+    LEASE_LEFT,
+    SHARED,
+    CREATED,
     reply("labels", "object", "labels with their values"),
     reply("servers", "list", "home servers of the memory"),
     EXTENTS,
@@ -365,45 +371,21 @@ pub(super) const OPERATIONS: &[Operation] = &[
             "address in the allocation, or its name",
         )],
         reply: &[
-            reply(
-                "addr",
-                "number or null",
-                "start address; null if the allocation is split",
-            ),
+            START,
             reply(
                 "size",
                 "number",
                 "number of bytes; without addr, the size of the whole memory",
             ),
-            reply(
-                "capacity",
-                "number",
-                "number of reserved bytes, at least size",
-            ),
+            CAPACITY,
             reply("generation", "number", "unique number of this allocation"),
             reply("name", "string or null", "name of the allocation"),
-            reply(
-                "owner",
-                "string or null",
-                "session that owns the allocation, or \"orphaned\"",
-            ),
+            OWNER,
             reply("lease", "string or null", "lease ID"),
             reply("fence", "number or null", "fencing token of the lease"),
-            reply(
-                "remaining_ms",
-                "number or null",
-                "time until the lease expires",
-            ),
-            reply(
-                "shared",
-                "boolean or null",
-                "whether writes without the lease are allowed",
-            ),
-            reply(
-                "created_ms",
-                "number",
-                "creation time, in milliseconds on the cluster's clock",
-            ),
+            LEASE_LEFT,
+            SHARED,
+            CREATED,
             reply("labels", "object", "labels with their values"),
             EXTENTS,
             reply("requested", "number", "without addr: sum of all sizes"),

@@ -115,20 +115,11 @@ fn write(words: &[&str]) -> Result<ReplCommand, CliError> {
         (Ok(_), _) => Err(CliError::usage(format!(
             "data with spaces needs quotes, such as 'a b': write {WRITE_USAGE}"
         ))),
-        (Err(_), []) => Ok(ReplCommand::WriteFile {
+        (Err(_), _) => Ok(ReplCommand::WriteFile {
             place,
             path: second.into(),
-            len: None,
+            len: file_size(second, rest, WRITE_USAGE)?,
         }),
-        (Err(_), [size]) => {
-            let len = parse_size(second, size, WRITE_USAGE)?;
-            Ok(ReplCommand::WriteFile {
-                place,
-                path: second.into(),
-                len: Some(len),
-            })
-        }
-        (Err(_), _) => Err(wrong_arguments(WRITE_USAGE)),
     }
 }
 
@@ -146,29 +137,24 @@ fn read(words: &[&str]) -> Result<ReplCommand, CliError> {
             );
             Err(CliError::usage(text))
         }
-        (Err(_), []) => Ok(ReplCommand::ReadFile {
+        (Err(_), _) => Ok(ReplCommand::ReadFile {
             place,
             path: second.into(),
-            len: None,
+            len: file_size(second, rest, READ_USAGE)?,
         }),
-        (Err(_), [size]) => {
-            let len = parse_size(second, size, READ_USAGE)?;
-            Ok(ReplCommand::ReadFile {
-                place,
-                path: second.into(),
-                len: Some(len),
-            })
-        }
-        (Err(_), _) => Err(wrong_arguments(READ_USAGE)),
     }
 }
 
-/// Parses the SIZE that follows a file name. `file` and the usage summary `form` only appear in the
-/// error message.
-fn parse_size(file: &str, size: &str, form: &str) -> Result<u64, CliError> {
-    value::size(size).map_err(|message| {
-        CliError::usage(format!("{file:?} is a file, and {message}: write {form}"))
-    })
+/// Parses the optional SIZE in `rest`, the words after a file name. `file` and the usage summary
+/// `form` only appear in the error message.
+fn file_size(file: &str, rest: &[&str], form: &str) -> Result<Option<u64>, CliError> {
+    match rest {
+        [] => Ok(None),
+        [size] => value::size(size).map(Some).map_err(|message| {
+            CliError::usage(format!("{file:?} is a file, and {message}: write {form}"))
+        }),
+        _ => Err(wrong_arguments(form)),
+    }
 }
 
 /// Pads `data` with zeros to `len` bytes. Fails if the data is longer than that, or if `len` is too

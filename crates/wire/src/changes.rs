@@ -29,37 +29,19 @@ pub struct MemberChange {
     pub state: String,
 }
 
-/// The kind of a [`MemberChange`].
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ChangeKind {
-    /// A server is being moved to another address.
-    Move,
-    /// A server is being added.
-    Add,
-    /// The server with the highest ID is being removed.
-    Remove,
-    /// A server has been moved or removed, but its old process is still a Raft member.
-    Leave,
-}
-
-impl ChangeKind {
-    /// Every kind of change.
-    pub const ALL: [ChangeKind; 4] = [
-        ChangeKind::Move,
-        ChangeKind::Add,
-        ChangeKind::Remove,
-        ChangeKind::Leave,
-    ];
-
-    /// Returns the name used in JSON and metrics.
-    pub fn word(self) -> &'static str {
-        match self {
-            ChangeKind::Move => "move",
-            ChangeKind::Add => "add",
-            ChangeKind::Remove => "remove",
-            ChangeKind::Leave => "leave",
-        }
+crate::numbered! {
+    /// The kind of a [`MemberChange`].
+    #[derive(Serialize)]
+    #[serde(rename_all = "snake_case")]
+    ChangeKind {
+        /// A server is being moved to another address.
+        Move = 0 "move",
+        /// A server is being added.
+        Add = 1 "add",
+        /// The server with the highest ID is being removed.
+        Remove = 2 "remove",
+        /// A server has been moved or removed, but its old process is still a Raft member.
+        Leave = 3 "leave",
     }
 }
 

@@ -5,6 +5,8 @@
 
 use serde::{Deserialize, Serialize};
 
+/// Defines an enum whose variants each have a one-byte code and a name.
+#[macro_export]
 macro_rules! numbered {
     (
         $(#[$meta:meta])*

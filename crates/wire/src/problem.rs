@@ -42,110 +42,64 @@ pub fn is_ready(problems: &[Problem]) -> bool {
     !problems.iter().any(|problem| problem.kind.prevents_ready())
 }
 
-/// The kinds of health problem, ordered from most to least severe. Both the wire encoding and
-/// [`ProblemKind::prevents_ready`] depend on this order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum ProblemKind {
-    /// The server is shutting down.
-    Stopping,
-    /// The memory is unavailable because a restore is running or was interrupted.
-    Restoring,
-    /// Memory has been lost, and can't be rebuilt from other servers.
-    MemoryLost,
-    /// The server can't read or write its metadata log.
-    LogFailed,
-    /// The server is waiting for the other servers to accept its memory, or can't serve it because
-    /// of a move to another address.
-    Joining,
-    /// The server is copying its blocks from the other replicas.
-    Rebuilding,
-    /// The server's copy of the metadata log hasn't caught up yet.
-    LogBehind,
-    /// The server can't reach a Raft leader for the metadata.
-    NoLeader,
-    /// Another server has stopped responding.
-    PeerGone,
-    /// Another server is missing part of its memory or metadata.
-    PeerIncomplete,
-    /// Some blocks are unreadable, because a crash left them half-written or their latest contents
-    /// were lost.
-    TornBlocks,
-    /// The last snapshot failed.
-    Snapshots,
-    /// A program that maps the server's memory is not responding, and others are waiting for it.
-    UnresponsiveProgram,
-    /// A pager's lease has expired while it was caching blocks that may be dirty.
-    ExpiredPager,
-    /// A pager is still in contact with the server, but has kept a dirty block for much longer than
-    /// write-back should take.
-    SlowWriteBack,
-    /// The server has rejected a configuration reload, so it is running with settings that differ
-    /// from its configuration files.
-    ReloadRejected,
-    /// The server's segment file was deleted or replaced. A clean restart preserves the memory, but
-    /// killing the server would lose it.
-    SegmentUnlinked,
-    /// Like [`ProblemKind::SegmentUnlinked`], but even a clean restart could fail, or would revoke
-    /// programs' mappings.
-    SegmentStranded,
-    /// Almost all of the cluster's memory is allocated.
-    NearlyFull,
-    /// A single failure zone contains a majority of the Raft voters, or of some blocks' replicas.
-    Zones,
+crate::numbered! {
+    /// The kinds of health problem, ordered from most to least severe. Both the wire encoding and
+    /// [`ProblemKind::prevents_ready`] depend on this order.
+    #[derive(Serialize, Deserialize)]
+    #[serde(rename_all = "snake_case")]
+    ProblemKind {
+        /// The server is shutting down.
+        Stopping = 0 "stopping",
+        /// The memory is unavailable because a restore is running or was interrupted.
+        Restoring = 1 "restoring",
+        /// Memory has been lost, and can't be rebuilt from other servers.
+        MemoryLost = 2 "memory_lost",
+        /// The server can't read or write its metadata log.
+        LogFailed = 3 "log_failed",
+        /// The server is waiting for the other servers to accept its memory, or can't serve it
+        /// because of a move to another address.
+        Joining = 4 "joining",
+        /// The server is copying its blocks from the other replicas.
+        Rebuilding = 5 "rebuilding",
+        /// The server's copy of the metadata log hasn't caught up yet.
+        LogBehind = 6 "log_behind",
+        /// The server can't reach a Raft leader for the metadata.
+        NoLeader = 7 "no_leader",
+        /// Another server has stopped responding.
+        PeerGone = 8 "peer_gone",
+        /// Another server is missing part of its memory or metadata.
+        PeerIncomplete = 9 "peer_incomplete",
+        /// Some blocks are unreadable, because a crash left them half-written or their latest
+        /// contents were lost.
+        TornBlocks = 10 "torn_blocks",
+        /// The last snapshot failed.
+        Snapshots = 11 "snapshots",
+        /// A program that maps the server's memory is not responding, and others are waiting for
+        /// it.
+        UnresponsiveProgram = 12 "unresponsive_program",
+        /// A pager's lease has expired while it was caching blocks that may be dirty.
+        ExpiredPager = 13 "expired_pager",
+        /// A pager is still in contact with the server, but has kept a dirty block for much longer
+        /// than write-back should take.
+        SlowWriteBack = 14 "slow_write_back",
+        /// The server has rejected a configuration reload, so it is running with settings that
+        /// differ from its configuration files.
+        ReloadRejected = 15 "reload_rejected",
+        /// The server's segment file was deleted or replaced. A clean restart preserves the memory,
+        /// but killing the server would lose it.
+        SegmentUnlinked = 16 "segment_unlinked",
+        /// Like [`ProblemKind::SegmentUnlinked`], but even a clean restart could fail, or would
+        /// revoke programs' mappings.
+        SegmentStranded = 17 "segment_stranded",
+        /// Almost all of the cluster's memory is allocated.
+        NearlyFull = 18 "nearly_full",
+        /// A single failure zone contains a majority of the Raft voters, or of some blocks'
+        /// replicas.
+        Zones = 19 "zones",
+    }
 }
 
 impl ProblemKind {
-    /// Every kind of problem, from most to least severe.
-    pub const ALL: [ProblemKind; 20] = [
-        ProblemKind::Stopping,
-        ProblemKind::Restoring,
-        ProblemKind::MemoryLost,
-        ProblemKind::LogFailed,
-        ProblemKind::Joining,
-        ProblemKind::Rebuilding,
-        ProblemKind::LogBehind,
-        ProblemKind::NoLeader,
-        ProblemKind::PeerGone,
-        ProblemKind::PeerIncomplete,
-        ProblemKind::TornBlocks,
-        ProblemKind::Snapshots,
-        ProblemKind::UnresponsiveProgram,
-        ProblemKind::ExpiredPager,
-        ProblemKind::SlowWriteBack,
-        ProblemKind::ReloadRejected,
-        ProblemKind::SegmentUnlinked,
-        ProblemKind::SegmentStranded,
-        ProblemKind::NearlyFull,
-        ProblemKind::Zones,
-    ];
-
-    /// Returns the name used in JSON and metrics.
-    pub fn word(self) -> &'static str {
-        match self {
-            ProblemKind::Stopping => "stopping",
-            ProblemKind::Restoring => "restoring",
-            ProblemKind::MemoryLost => "memory_lost",
-            ProblemKind::LogFailed => "log_failed",
-            ProblemKind::Joining => "joining",
-            ProblemKind::Rebuilding => "rebuilding",
-            ProblemKind::LogBehind => "log_behind",
-            ProblemKind::NoLeader => "no_leader",
-            ProblemKind::PeerGone => "peer_gone",
-            ProblemKind::PeerIncomplete => "peer_incomplete",
-            ProblemKind::TornBlocks => "torn_blocks",
-            ProblemKind::Snapshots => "snapshots",
-            ProblemKind::UnresponsiveProgram => "unresponsive_program",
-            ProblemKind::ExpiredPager => "expired_pager",
-            ProblemKind::SlowWriteBack => "slow_write_back",
-            ProblemKind::ReloadRejected => "reload_rejected",
-            ProblemKind::SegmentUnlinked => "segment_unlinked",
-            ProblemKind::SegmentStranded => "segment_stranded",
-            ProblemKind::NearlyFull => "nearly_full",
-            ProblemKind::Zones => "zones",
-        }
-    }
-
     /// Whether this problem means that the reporting server itself can't fully serve its memory or
     /// metadata. Such a server tells its peers that it is incomplete.
     pub fn affects_own_data(self) -> bool {

@@ -52,7 +52,7 @@ fn state(context: &ServerContext, page: &mut MetricsPage) {
     page.gauge("ready", "Whether the server is ready, as /readyz says")
         .value(u8::from(is_ready(&problems)));
     page.gauge("problem", "Whether the server has a problem of this kind")
-        .by("kind", ProblemKind::ALL.map(has));
+        .by("kind", ProblemKind::ALL.iter().copied().map(has));
     page.gauge(
         "incarnation",
         "Number of starts of a server on this segment",
@@ -170,7 +170,7 @@ fn members(context: &ServerContext, page: &mut MetricsPage) {
         "member_change",
         "Whether a change of this kind is in progress",
     )
-    .by("kind", ChangeKind::ALL.map(has));
+    .by("kind", ChangeKind::ALL.iter().copied().map(has));
     let percent = changes
         .iter()
         .map(|change| change.percent)

@@ -83,81 +83,47 @@ impl Rejection {
     }
 }
 
-/// Why a peer was rejected, for cases that no status code describes. Either no reply was sent, or
-/// its status is too vague: BUSY, for example, has several causes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum RejectionCause {
-    /// The process had reached its connection limit.
-    MaxConnections,
-    /// The peer's network address or local user had reached its connection limit.
-    MaxConnectionsPerAddress,
-    /// The peer's network address or local user had started too many handshakes that didn't
-    /// succeed.
-    FailedHandshakes,
-    /// The process had run out of file descriptors.
-    OpenFiles,
-    /// The process could not start a thread for a connection.
-    Threads,
-    /// The memory budget for large connection buffers was exhausted.
-    BufferBudget,
-    /// The handshake took too long.
-    HandshakeTimeout,
-    /// The peer started a frame but didn't finish it in time.
-    FrameTimeout,
-    /// The peer didn't send its next request in time.
-    RequestTimeout,
-    /// The peer did not read its replies in time.
-    WriteTimeout,
-    /// The peer sent bytes that aren't a valid frame.
-    BadFrame,
-    /// Authentication was required, but the peer didn't use TLS or presented no key.
-    NoKey,
-    /// One side rejected the other's key, or the peer requested a role that its key doesn't grant.
-    WrongKey,
-    /// The peer violated the TLS protocol, or a record was modified in transit.
-    BadTls,
+mcomp_wire::numbered! {
+    /// Why a peer was rejected, for cases that no status code describes. Either no reply was sent,
+    /// or its status is too vague: BUSY, for example, has several causes.
+    ///
+    /// If a setting in the configuration's `[limits]` section controls the exceeded limit, the
+    /// cause has the name of that setting.
+    RejectionCause {
+        /// The process had reached its connection limit.
+        MaxConnections = 0 "max_connections",
+        /// The peer's network address or local user had reached its connection limit.
+        MaxConnectionsPerAddress = 1 "max_connections_per_address",
+        /// The peer's network address or local user had started too many handshakes that didn't
+        /// succeed.
+        FailedHandshakes = 2 "failed_handshakes",
+        /// The process had run out of file descriptors.
+        OpenFiles = 3 "open_files",
+        /// The process could not start a thread for a connection.
+        Threads = 4 "threads",
+        /// The memory budget for large connection buffers was exhausted.
+        BufferBudget = 5 "buffer_budget",
+        /// The handshake took too long.
+        HandshakeTimeout = 6 "handshake_timeout",
+        /// The peer started a frame but didn't finish it in time.
+        FrameTimeout = 7 "frame_timeout",
+        /// The peer didn't send its next request in time.
+        RequestTimeout = 8 "request_timeout",
+        /// The peer did not read its replies in time.
+        WriteTimeout = 9 "write_timeout",
+        /// The peer sent bytes that aren't a valid frame.
+        BadFrame = 10 "bad_frame",
+        /// Authentication was required, but the peer didn't use TLS or presented no key.
+        NoKey = 11 "no_key",
+        /// One side rejected the other's key, or the peer requested a role that its key doesn't
+        /// grant.
+        WrongKey = 12 "wrong_key",
+        /// The peer violated the TLS protocol, or a record was modified in transit.
+        BadTls = 13 "bad_tls",
+    }
 }
 
 impl RejectionCause {
-    const ALL: [RejectionCause; 14] = [
-        RejectionCause::MaxConnections,
-        RejectionCause::MaxConnectionsPerAddress,
-        RejectionCause::FailedHandshakes,
-        RejectionCause::OpenFiles,
-        RejectionCause::Threads,
-        RejectionCause::BufferBudget,
-        RejectionCause::HandshakeTimeout,
-        RejectionCause::FrameTimeout,
-        RejectionCause::RequestTimeout,
-        RejectionCause::WriteTimeout,
-        RejectionCause::BadFrame,
-        RejectionCause::NoKey,
-        RejectionCause::WrongKey,
-        RejectionCause::BadTls,
-    ];
-
-    /// Returns the stable name of this cause in metrics and status reports. If a setting in the
-    /// configuration's `[limits]` section controls the exceeded limit, this is the name of that
-    /// setting.
-    pub fn word(self) -> &'static str {
-        match self {
-            RejectionCause::MaxConnections => "max_connections",
-            RejectionCause::MaxConnectionsPerAddress => "max_connections_per_address",
-            RejectionCause::FailedHandshakes => "failed_handshakes",
-            RejectionCause::OpenFiles => "open_files",
-            RejectionCause::Threads => "threads",
-            RejectionCause::BufferBudget => "buffer_budget",
-            RejectionCause::HandshakeTimeout => "handshake_timeout",
-            RejectionCause::FrameTimeout => "frame_timeout",
-            RejectionCause::RequestTimeout => "request_timeout",
-            RejectionCause::WriteTimeout => "write_timeout",
-            RejectionCause::BadFrame => "bad_frame",
-            RejectionCause::NoKey => "no_key",
-            RejectionCause::WrongKey => "wrong_key",
-            RejectionCause::BadTls => "bad_tls",
-        }
-    }
-
     /// Returns the cause to count for a connection that failed with `error`, or `None` if the error
     /// didn't come from the TLS layer.
     pub fn of_tls_error(error: &io::Error) -> Option<RejectionCause> {
@@ -234,8 +200,8 @@ impl RejectionCounters {
             errors.map(move |&status| (status.word(), load(&self.statuses[status as usize])));
         statuses.chain(
             RejectionCause::ALL
-                .into_iter()
-                .map(move |cause| (cause.word(), load(&self.causes[cause as usize]))),
+                .iter()
+                .map(move |&cause| (cause.word(), load(&self.causes[cause as usize]))),
         )
     }
 }
@@ -248,7 +214,7 @@ mod tests {
     fn each_cause_has_its_own_counter_and_word() {
         let counters = RejectionCounters::default();
         assert!(counters.report().is_empty());
-        for (at, cause) in RejectionCause::ALL.into_iter().enumerate() {
+        for (at, &cause) in RejectionCause::ALL.iter().enumerate() {
             assert_eq!(cause as usize, at, "{cause:?}");
             counters.count_cause(cause);
         }

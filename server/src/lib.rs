@@ -157,7 +157,7 @@ pub use metadata::{
     check_log_of, check_log_opens, check_noted_version, is_reading_damage, noted_version,
 };
 pub use monitoring::health::ReadyWait;
-pub use options::{OnInvited, OnMoved, OnRemoved, OnResized, ServerOptions};
+pub use options::{Callback, OnInvited, OnMoved, OnRemoved, OnResized, ServerOptions};
 pub use preflight::{CONNECTION_FILES, OTHER_FILES};
 pub use server::{Server, check_keys, segment_spec};
 pub use threads::STACK_BYTES;

@@ -194,7 +194,7 @@ impl ServerContext {
                 if left.is_none()
                     && let Some(on_moved) = on_moved
                 {
-                    on_moved.call(address);
+                    on_moved.call(address.to_owned());
                 }
                 left
             }

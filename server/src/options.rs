@@ -54,14 +54,12 @@ pub struct ServerOptions {
 
 /// A callback that must stop the server, because another process has replaced it. The argument is
 /// that process's address. It can be called more than once.
-#[derive(Clone)]
-pub struct OnMoved(Arc<dyn Fn(&str) + Send + Sync>);
+pub type OnMoved = Callback<String>;
 
 /// A callback that must stop the server and delete its segment and log, because it was removed from
 /// the cluster. The argument is true if the server's own log records the removal, and false if it
 /// missed the removal, for example because it was down. It can be called more than once.
-#[derive(Clone)]
-pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
+pub type OnRemoved = Callback<bool>;
 
 /// A callback that must restart the server with the same mcomp.cfg, because a server was added to
 /// or removed from the cluster. It can be called more than once.
@@ -72,79 +70,30 @@ pub struct OnRemoved(Arc<dyn Fn(bool) + Send + Sync>);
 ///
 /// The callback is also called if the cluster is upgraded to a version that this server doesn't
 /// support. The restart then fails with an error.
-#[derive(Clone)]
-pub struct OnResized(Arc<dyn Fn() + Send + Sync>);
+pub type OnResized = Callback<()>;
 
 /// A callback that must restart the server with [`ServerOptions::is_invited`] set, so that it can
 /// join an existing cluster. It can be called more than once.
+pub type OnInvited = Callback<()>;
+
+/// A function that the server calls with an argument of type `A`.
 #[derive(Clone)]
-pub struct OnInvited(Arc<dyn Fn() + Send + Sync>);
+pub struct Callback<A>(Arc<dyn Fn(A) + Send + Sync>);
 
-impl OnMoved {
+impl<A> Callback<A> {
     /// Wraps a function as the callback.
-    pub fn new(act: impl Fn(&str) + Send + Sync + 'static) -> OnMoved {
-        OnMoved(Arc::new(act))
+    pub fn new(act: impl Fn(A) + Send + Sync + 'static) -> Callback<A> {
+        Callback(Arc::new(act))
     }
 
-    pub(crate) fn call(&self, address: &str) {
-        (self.0)(address);
-    }
-}
-
-impl OnRemoved {
-    /// Wraps a function as the callback.
-    pub fn new(act: impl Fn(bool) + Send + Sync + 'static) -> OnRemoved {
-        OnRemoved(Arc::new(act))
-    }
-
-    pub(crate) fn call(&self, was_there: bool) {
-        (self.0)(was_there);
+    pub(crate) fn call(&self, argument: A) {
+        (self.0)(argument);
     }
 }
 
-impl OnResized {
-    /// Wraps a function as the callback.
-    pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnResized {
-        OnResized(Arc::new(act))
-    }
-
-    pub(crate) fn call(&self) {
-        (self.0)();
-    }
-}
-
-impl OnInvited {
-    /// Wraps a function as the callback.
-    pub fn new(act: impl Fn() + Send + Sync + 'static) -> OnInvited {
-        OnInvited(Arc::new(act))
-    }
-
-    pub(crate) fn call(&self) {
-        (self.0)();
-    }
-}
-
-impl fmt::Debug for OnInvited {
+impl<A> fmt::Debug for Callback<A> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OnInvited")
-    }
-}
-
-impl fmt::Debug for OnMoved {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OnMoved")
-    }
-}
-
-impl fmt::Debug for OnRemoved {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OnRemoved")
-    }
-}
-
-impl fmt::Debug for OnResized {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str("OnResized")
+        f.write_str("Callback")
     }
 }
 

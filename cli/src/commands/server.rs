@@ -402,7 +402,7 @@ fn on_moved(moved_to: &Arc<OnceLock<String>>, signals: &StopSignals) -> OnMoved 
     OnMoved::new(move |address| {
         // The callback fires again for every log entry applied afterwards, so the address may
         // already be set.
-        let _ = moved_to.set(address.to_owned());
+        let _ = moved_to.set(address);
         waker.wake();
     })
 }
@@ -426,7 +426,7 @@ fn on_removed(removed: &Arc<OnceLock<bool>>, signals: &StopSignals) -> OnRemoved
 fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited {
     let is_invited = Arc::clone(is_invited);
     let waker = signals.waker();
-    OnInvited::new(move || {
+    OnInvited::new(move |()| {
         is_invited.store(true, Ordering::SeqCst);
         waker.wake();
     })
@@ -439,5 +439,5 @@ fn on_invited(is_invited: &Arc<AtomicBool>, signals: &StopSignals) -> OnInvited 
 /// restart then fails, and the process exits with that error.
 fn on_resized(signals: &StopSignals) -> OnResized {
     let waker = signals.waker();
-    OnResized::new(move || waker.wake())
+    OnResized::new(move |()| waker.wake())
 }

@@ -309,7 +309,7 @@ impl Driver {
                 if matches!(error, MetadataError::Version { .. })
                     && let Some(on_resized) = &self.on_resized
                 {
-                    on_resized.call();
+                    on_resized.call(());
                 }
                 return;
             }
@@ -562,7 +562,7 @@ impl Driver {
             Some(address) if self.replicas.is_none() => self.moves.note_replaced(address),
             Some(address) => {
                 if let Some(on_moved) = &self.on_moved {
-                    on_moved.call(address);
+                    on_moved.call(address.to_owned());
                 }
             }
             None if list.removed.iter().any(|removed| removed.server == own) => {
@@ -788,7 +788,7 @@ impl Driver {
         if cluster_size(self.node.state().members()) != self.size
             && let Some(on_resized) = &self.on_resized
         {
-            on_resized.call();
+            on_resized.call(());
         }
         self.transport.link(self.node.links());
         Ok(())

@@ -97,7 +97,7 @@ impl ServerContext {
                     "this process belongs to another cluster: it abandons the empty cluster that \
                      it has bootstrapped"
                 );
-                on_invited.call();
+                on_invited.call(());
                 return Ok(());
             }
             self.segment.set_memory_state(state);

@@ -21,7 +21,7 @@ const KINDS: usize = 32;
 const SLOW_LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Totals since the server started. All atomics are Relaxed, because they are only statistics.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct LiveCounters {
     ops: [AtomicU64; KINDS],
     rejections: RejectionCounters,
@@ -35,7 +35,7 @@ pub(crate) struct LiveCounters {
     durations: Box<[Histogram; KINDS]>,
     wants_durations: AtomicBool,
     /// Requests that take at least this long count as slow.
-    slow_from: Duration,
+    slow_from: Option<Duration>,
     slow: AtomicU64,
     /// When we last logged a slow request. No other lock is acquired while this one is held.
     slow_logged: Mutex<Option<Instant>>,
@@ -54,7 +54,7 @@ pub(crate) struct LastSnapshot {
 }
 
 /// What one connection has counted since it last added its counts to the server's totals.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct ConnectionCounters {
     ops: [u32; KINDS],
     read_bytes: u64,
@@ -70,37 +70,6 @@ const _: () = assert!(KINDS <= u32::BITS as usize, "each kind has a bit");
 pub(crate) struct Burst {
     ops: [u32; KINDS],
     kinds: u32,
-}
-
-impl Default for LiveCounters {
-    fn default() -> LiveCounters {
-        LiveCounters {
-            ops: [const { AtomicU64::new(0) }; KINDS],
-            rejections: RejectionCounters::default(),
-            read_bytes: AtomicU64::new(0),
-            written_bytes: AtomicU64::new(0),
-            snapshots_ok: AtomicU64::new(0),
-            snapshots_aborted: AtomicU64::new(0),
-            holds: Histogram::default(),
-            durations: Box::default(),
-            wants_durations: AtomicBool::new(false),
-            slow_from: Duration::MAX,
-            slow: AtomicU64::new(0),
-            slow_logged: Mutex::default(),
-            last_snapshot: Mutex::default(),
-        }
-    }
-}
-
-impl Default for ConnectionCounters {
-    fn default() -> ConnectionCounters {
-        ConnectionCounters {
-            ops: [0; KINDS],
-            read_bytes: 0,
-            written_bytes: 0,
-            kinds: 0,
-        }
-    }
 }
 
 impl ConnectionCounters {
@@ -125,7 +94,7 @@ impl LiveCounters {
     pub(crate) fn new(with_durations: bool, slow_from: Option<Duration>) -> LiveCounters {
         LiveCounters {
             wants_durations: AtomicBool::new(with_durations || slow_from.is_some()),
-            slow_from: slow_from.unwrap_or(Duration::MAX),
+            slow_from,
             ..LiveCounters::default()
         }
     }
@@ -173,7 +142,7 @@ impl LiveCounters {
         for kind in bits(burst.kinds) {
             self.durations[kind].observe(duration, burst.ops[kind].into());
         }
-        if duration >= self.slow_from && burst.kinds != 0 {
+        if self.slow_from.is_some_and(|from| duration >= from) && burst.kinds != 0 {
             self.add_slow(burst, duration, origin);
         }
     }

@@ -203,12 +203,14 @@ impl Backups {
         };
         let copied = self.wait_for(&created.name, timeout, is_wanted);
         self.state.lock().requests.remove(&created.name);
-        copied.map_err(|why| SnapshotError::Unavailable {
-            name: "the backup".to_owned(),
-            reason: format!(
-                "{why}; the snapshot is only in {}, and will be copied later",
-                created.path
-            ),
+        copied.map_err(|why| {
+            SnapshotError::unavailable(
+                "the backup",
+                format!(
+                    "{why}; the snapshot is only in {}, and will be copied later",
+                    created.path
+                ),
+            )
         })
     }
 

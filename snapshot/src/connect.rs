@@ -47,12 +47,7 @@ pub(crate) fn connect(
             status: Status::Busy,
             message,
             ..
-        }) if role == Role::Node => Err(SnapshotError::Rejected {
-            name,
-            status: Status::Stopping,
-            message,
-            mismatch: None,
-        }),
+        }) if role == Role::Node => Err(SnapshotError::rejected(name, Status::Stopping, message)),
         connected => connected,
     }
 }

@@ -160,12 +160,8 @@ impl CutCoordinator {
     ) -> Result<(), SnapshotError> {
         if self.cluster_ids().min() != self.cluster_ids().max() {
             let reason = "they belong to two clusters of the same name: correct the addresses in \
-                          mcomp.cfg"
-                .to_owned();
-            return Err(SnapshotError::Unavailable {
-                name: "the servers".to_owned(),
-                reason,
-            });
+                          mcomp.cfg";
+            return Err(SnapshotError::unavailable("the servers", reason));
         }
         let id = self.id;
         let timeout = self.timeout;
@@ -490,10 +486,7 @@ fn sources(
 }
 
 fn unavailable(home: u32, reason: &str) -> SnapshotError {
-    SnapshotError::Unavailable {
-        name: format!("the memory of server {home}"),
-        reason: reason.to_owned(),
-    }
+    SnapshotError::unavailable(format!("the memory of server {home}"), reason)
 }
 
 impl CutServer {

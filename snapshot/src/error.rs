@@ -187,6 +187,26 @@ pub enum SnapshotError {
 }
 
 impl SnapshotError {
+    pub(crate) fn unavailable(name: impl Into<String>, reason: impl Into<String>) -> SnapshotError {
+        SnapshotError::Unavailable {
+            name: name.into(),
+            reason: reason.into(),
+        }
+    }
+
+    pub(crate) fn rejected(
+        name: impl Into<String>,
+        status: Status,
+        message: impl Into<String>,
+    ) -> SnapshotError {
+        SnapshotError::Rejected {
+            name: name.into(),
+            status,
+            message: message.into(),
+            mismatch: None,
+        }
+    }
+
     /// The error for a snapshot process that has no secret but would listen on an address reachable
     /// from other machines.
     pub(crate) fn exposed(id: u32, address: &str) -> SnapshotError {
@@ -215,20 +235,13 @@ impl SnapshotError {
                 name,
                 reason: message,
             },
-            error => SnapshotError::Unavailable {
-                name,
-                reason: error.to_string(),
-            },
+            error => SnapshotError::unavailable(name, error.to_string()),
         }
     }
 
     /// The error for a snapshot that was aborted because this process is shutting down.
     pub(crate) fn stopped() -> SnapshotError {
-        let name = THIS_PROCESS.to_owned();
-        SnapshotError::Unavailable {
-            name,
-            reason: "it was stopped".to_owned(),
-        }
+        SnapshotError::unavailable(THIS_PROCESS, "it was stopped")
     }
 
     /// The error for a snapshot that exceeded the master's time limit. It uses the same status as a
@@ -238,38 +251,24 @@ impl SnapshotError {
             "the snapshot took longer than {time_limit:?}: increase snapshot.time_limit in \
              mcomp.cfg"
         );
-        SnapshotError::Rejected {
-            name: THIS_PROCESS.to_owned(),
-            status: Status::CutAborted,
-            message,
-            mismatch: None,
-        }
+        SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)
     }
 
     /// The error for a request that arrives while too many snapshots are already queued.
     pub(crate) fn queue_full() -> SnapshotError {
         let message = format!("{MAX_WAITING} snapshots are waiting already: try again later");
-        SnapshotError::Rejected {
-            name: THIS_PROCESS.to_owned(),
-            status: Status::Busy,
-            message,
-            mismatch: None,
-        }
+        SnapshotError::rejected(THIS_PROCESS, Status::Busy, message)
     }
 
     pub(crate) fn call(name: impl Into<String>, error: CallError) -> SnapshotError {
         let name = name.into();
         match error {
-            CallError::Rejected { status, message } => SnapshotError::Rejected {
-                name,
-                status,
-                message,
-                mismatch: None,
-            },
-            CallError::TimedOut(_) | CallError::Lost(_) => SnapshotError::Unavailable {
-                name,
-                reason: error.to_string(),
-            },
+            CallError::Rejected { status, message } => {
+                SnapshotError::rejected(name, status, message)
+            }
+            CallError::TimedOut(_) | CallError::Lost(_) => {
+                SnapshotError::unavailable(name, error.to_string())
+            }
             error => SnapshotError::Protocol {
                 name,
                 reason: error.to_string(),

@@ -194,9 +194,11 @@ impl<'a> Search<'a> {
             .dedicated(0)?
             .welcome()
             .cluster_id()
-            .ok_or_else(|| SnapshotError::Unavailable {
-                name: "server 0".to_owned(),
-                reason: "it does not have the metadata yet: try again".to_owned(),
+            .ok_or_else(|| {
+                SnapshotError::unavailable(
+                    "server 0",
+                    "it does not have the metadata yet: try again",
+                )
             })?;
         let survey = Survey {
             cluster_id,

@@ -293,10 +293,8 @@ impl SnapshotAttempt<'_> {
         copiers: &[Option<CopyStream>],
         metadata: &Cluster,
     ) -> Result<(CutCoordinator, Option<Vec<SavedAllocation>>), SnapshotError> {
-        let unavailable = |reason: String| SnapshotError::Unavailable {
-            name: "the allocation table".to_owned(),
-            reason,
-        };
+        let unavailable =
+            |reason: String| SnapshotError::unavailable("the allocation table", reason);
         let deadline = Instant::now() + self.config.client().command_timeout;
         let is_for_job = self.request.exit_kind().is_some() || is_scratch_name(self.config.name());
         let mut attempts = 1;

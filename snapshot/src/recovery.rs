@@ -243,11 +243,8 @@ impl<'a> Recovery<'a> {
         };
         let begin = |statuses: &[ServerStatus]| {
             if !self.is_lost(config, statuses) {
-                let reason = "the servers no longer report a loss".to_owned();
-                return Err(SnapshotError::Unavailable {
-                    name: "the automatic restore".to_owned(),
-                    reason,
-                });
+                let reason = "the servers no longer report a loss";
+                return Err(SnapshotError::unavailable("the automatic restore", reason));
             }
             self.is_recovering = true;
             Ok(cluster.admin().record(SnapshotEvent::Recovering(true))?)

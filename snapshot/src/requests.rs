@@ -100,19 +100,18 @@ pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathB
         Ok((_, created)) => Ok(created.path.into()),
         // The master reports lost replicas as an outage, which our caller would wait out forever.
         Err(error) if error.is_outage() && are_replicas_lost(config) => {
-            Err(SnapshotError::Rejected {
-                name: "the servers".to_owned(),
-                status: Status::MemoryLost,
-                message: "most replicas of some memory are lost".to_owned(),
-                mismatch: None,
-            })
+            Err(SnapshotError::rejected(
+                "the servers",
+                Status::MemoryLost,
+                "most replicas of some memory are lost",
+            ))
         }
         // A running restore will finish, or might be aborted before it has changed anything.
         Err(error) if error.status() == Status::Restoring && !is_restore_interrupted(config) => {
-            Err(SnapshotError::Unavailable {
-                name: "the memory".to_owned(),
-                reason: "a restore is running, or must be repeated".to_owned(),
-            })
+            Err(SnapshotError::unavailable(
+                "the memory",
+                "a restore is running, or must be repeated",
+            ))
         }
         Err(error) => Err(error),
     }
@@ -166,10 +165,10 @@ fn check_servers_run(config: &Config) -> Result<(), SnapshotError> {
     })
     .map_err(SnapshotError::Thread)?;
     match find_lost_majority(config, |id| down[id as usize]) {
-        Some((home, server)) => Err(SnapshotError::Unavailable {
-            name: format!("the memory of server {home}"),
-            reason: format!("server {server} does not run"),
-        }),
+        Some((home, server)) => Err(SnapshotError::unavailable(
+            format!("the memory of server {home}"),
+            format!("server {server} does not run"),
+        )),
         None => Ok(()),
     }
 }
@@ -291,14 +290,14 @@ fn backup_mismatch(config: &Config, status: &SnapshotterStatus) -> Option<String
 /// Returns the error for a snapshot that was created but not copied to the backup that we expect.
 /// `mismatch` comes from [`backup_mismatch`].
 fn not_copied(process: &str, mismatch: &str, created: &SnapshotCreated) -> SnapshotError {
-    SnapshotError::Unavailable {
-        name: "the backup".to_owned(),
-        reason: format!(
+    SnapshotError::unavailable(
+        "the backup",
+        format!(
             "{process} {mismatch}, so the snapshot {} was not copied there: install the same \
              settings on both machines, and restart that process",
             created.path
         ),
-    }
+    )
 }
 
 /// Connects to the master, or failing that to the next snapshot process that responds. Returns its

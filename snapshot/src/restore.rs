@@ -417,10 +417,10 @@ fn check_one_cluster(links: &[DedicatedConnection]) -> Result<(), SnapshotError>
         "it is of another cluster with the same name as server {first}: correct the addresses in \
          mcomp.cfg"
     );
-    Err(SnapshotError::Unavailable {
-        name: format!("server {other}"),
+    Err(SnapshotError::unavailable(
+        format!("server {other}"),
         reason,
-    })
+    ))
 }
 
 /// Connects to server `id`, retrying until it has a restore epoch. A server that started with empty
@@ -437,12 +437,8 @@ fn connect_when_joined(
         }
         if Instant::now() >= deadline {
             let reason = "it has not joined the replicas: start all servers, and see `mcomp \
-                          health`"
-                .to_owned();
-            return Err(SnapshotError::Unavailable {
-                name: format!("server {id}"),
-                reason,
-            });
+                          health`";
+            return Err(SnapshotError::unavailable(format!("server {id}"), reason));
         }
         std::thread::sleep(POLL_INTERVAL);
     }
@@ -457,10 +453,7 @@ pub(crate) fn no_majority(error: Error) -> SnapshotError {
                  changed. If most servers have lost their metadata: stop all servers, run `mcomp \
                  purge` on each machine, start them, and restore"
             );
-            SnapshotError::Unavailable {
-                name: "the metadata".to_owned(),
-                reason,
-            }
+            SnapshotError::unavailable("the metadata", reason)
         }
         error => error.into(),
     }
@@ -513,10 +506,7 @@ impl RestoreTarget {
             std::thread::sleep(POLL_INTERVAL);
         }
         let reason = format!("its rebuild took longer than {time_limit:?} (snapshot.time_limit)");
-        Err(SnapshotError::Unavailable {
-            name: "a replica".to_owned(),
-            reason,
-        })
+        Err(SnapshotError::unavailable("a replica", reason))
     }
 
     /// Closes the memory to other clients on all servers. If one server fails, we reopen those

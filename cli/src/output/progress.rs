@@ -24,9 +24,6 @@ const FRACTION_STEPS: u64 = 1000;
 pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<> {
     let bar = new_bar(TEMPLATE, label, None, globals);
     move |done, total| {
-        // This makes the closure capture the whole guard rather than just its field, so that
-        // dropping the closure erases the bar.
-        let ErasedBar(bar) = &bar;
         // Wait until the total is known, because a bar of length zero would be drawn as full.
         if total > 0 {
             bar.set_length(total);
@@ -39,14 +36,13 @@ pub(crate) fn bar(label: &str, globals: &Globals) -> impl FnMut(u64, u64) + use<
 pub(crate) fn fraction_bar(globals: &Globals) -> impl FnMut(&str, f64) + use<> {
     let bar = new_bar(FRACTION_TEMPLATE, "", Some(FRACTION_STEPS), globals);
     move |label, fraction| {
-        let ErasedBar(bar) = &bar;
         bar.set_message(label.to_owned());
         bar.set_position((fraction * FRACTION_STEPS as f64) as u64);
     }
 }
 
-/// Creates a progress bar, which stays invisible until its first update.
-fn new_bar(template: &str, label: &str, len: Option<u64>, globals: &Globals) -> ErasedBar {
+/// Creates a progress bar, which stays invisible until its first update. Dropping it erases it.
+fn new_bar(template: &str, label: &str, len: Option<u64>, globals: &Globals) -> ProgressBar {
     let target = if globals.shows_progress() {
         ProgressDrawTarget::stderr()
     } else {
@@ -60,22 +56,12 @@ fn new_bar(template: &str, label: &str, len: Option<u64>, globals: &Globals) -> 
     let style = ProgressStyle::with_template(template)
         .expect("the template is right")
         .progress_chars("=> ");
-    let bar = ProgressBar::with_draw_target(len, target)
+    ProgressBar::with_draw_target(len, target)
         .with_style(style)
-        .with_message(label.to_owned());
-    ErasedBar(bar)
+        .with_message(label.to_owned())
 }
 
 /// Returns the width of the terminal on stderr.
 fn columns() -> u16 {
     tcgetwinsize(std::io::stderr()).map_or(COLUMNS_WANTED, |size| size.ws_col)
-}
-
-/// A progress bar that is erased from the terminal when it is dropped.
-struct ErasedBar(ProgressBar);
-
-impl Drop for ErasedBar {
-    fn drop(&mut self) {
-        self.0.finish_and_clear();
-    }
 }

@@ -36,74 +36,56 @@ pub(crate) fn save(
     path: Option<&Path>,
     format: Option<Format>,
 ) -> anyhow::Result<Exit> {
-    let range = ReadRange { place, format };
     match path {
-        Some(path) if !output::is_stdout(path) => to_file(globals, &range, path)?,
-        _ if globals.json => to_json(&range)?,
-        _ => to_stdout(globals, &range)?,
+        Some(path) if !output::is_stdout(path) => to_file(globals, &place, format, path)?,
+        _ if globals.json => to_json(&place, format)?,
+        _ => to_stdout(globals, &place, format)?,
     }
     Ok(Exit::DONE)
-}
-
-/// The memory to read, and the output format that the user asked for.
-struct ReadRange {
-    place: OpenPlace,
-    format: Option<Format>,
-}
-
-impl ReadRange {
-    fn first(&self) -> Position {
-        Position::of(&self.place)
-    }
 }
 
 /// Prints the memory at `place` for the REPL. Text output always ends with a newline, even if
 /// stdout isn't a terminal.
 pub(crate) fn show(globals: &Globals, place: OpenPlace, format: Format) -> anyhow::Result<Exit> {
-    let range = ReadRange {
-        place,
-        format: None,
-    };
     if globals.json {
-        to_json(&range)?;
+        to_json(&place, None)?;
     } else {
-        stream(&range, format, true, &mut Stdout::lock(), |_| ())?;
+        stream(&place, format, true, &mut Stdout::lock(), |_| ())?;
     }
     Ok(Exit::DONE)
 }
 
-fn to_file(globals: &Globals, range: &ReadRange, path: &Path) -> anyhow::Result<()> {
+fn to_file(
+    globals: &Globals,
+    place: &OpenPlace,
+    format: Option<Format>,
+    path: &Path,
+) -> anyhow::Result<()> {
     let failed = |verb: &str, error: std::io::Error| {
         CliError::io(format!("{verb} {}", path.display()), &error)
     };
     let file = Replacement::create(path).map_err(|error| failed("create", error))?;
-    let format = range.format.unwrap_or(Format::Raw);
+    let format = format.unwrap_or(Format::Raw);
     let mut bar = progress::bar("reading", globals);
-    let copied = stream(range, format, false, &mut file.file(), |done| {
-        bar(done, range.place.len)
+    let copied = stream(place, format, false, &mut file.file(), |done| {
+        bar(done, place.len)
     });
     copied.with_context(|| format!("reading to {}", path.display()))?;
     file.finish().map_err(|error| failed("write", error))?;
     if globals.json {
         let path = path.display().to_string();
-        let addr = range.first().addr();
-        output::json(
-            &json!({"outcome": "ok", "addr": addr, "len": range.place.len, "path": path}),
-        )?;
+        let addr = Position::of(place).addr();
+        output::json(&json!({"outcome": "ok", "addr": addr, "len": place.len, "path": path}))?;
     }
     Ok(())
 }
 
-fn to_json(range: &ReadRange) -> anyhow::Result<()> {
-    let OpenPlace {
-        ref memory,
-        offset,
-        len,
-    } = range.place;
-    if range.format.is_some() {
+fn to_json(place: &OpenPlace, format: Option<Format>) -> anyhow::Result<()> {
+    if format.is_some() {
         let text = "--json prints bytes as base64: remove --format, or write to a file with -o";
         return Err(CliError::usage(text).into());
     }
+    let len = place.len;
     if len > JSON_LEN_MAX {
         let text = format!(
             "{len} bytes do not fit into one JSON object (at most {JSON_LEN_MAX}): use a file \
@@ -111,34 +93,34 @@ fn to_json(range: &ReadRange) -> anyhow::Result<()> {
         );
         return Err(CliError::new(Exit::USAGE, "too_large", text).into());
     }
-    let bytes = memory.read_vec(offset, len)?;
+    let bytes = place.memory.read_vec(place.offset, place.len)?;
     let data = STANDARD.encode(bytes);
     Ok(output::json(
-        &json!({"outcome": "ok", "addr": range.first().addr(), "len": len, "data": data}),
+        &json!({"outcome": "ok", "addr": Position::of(place).addr(), "len": len, "data": data}),
     )?)
 }
 
-fn to_stdout(globals: &Globals, range: &ReadRange) -> anyhow::Result<()> {
+fn to_stdout(globals: &Globals, place: &OpenPlace, format: Option<Format>) -> anyhow::Result<()> {
     let mut stdout = Stdout::lock();
     let is_terminal = stdout.is_terminal();
-    let format = range.format.unwrap_or(if is_terminal {
+    let format = format.unwrap_or(if is_terminal {
         Format::Hex
     } else {
         Format::Raw
     });
     if is_terminal {
-        return stream(range, format, true, &mut stdout, |_| ());
+        return stream(place, format, true, &mut stdout, |_| ());
     }
     let mut bar = progress::bar("reading", globals);
-    stream(range, format, false, &mut stdout, |done| {
-        bar(done, range.place.len)
+    stream(place, format, false, &mut stdout, |done| {
+        bar(done, place.len)
     })
 }
 
 /// Streams the memory to `out` in the given format. If `is_terminal` is set, text output gets a
 /// final newline when it lacks one.
 fn stream(
-    range: &ReadRange,
+    place: &OpenPlace,
     format: Format,
     is_terminal: bool,
     out: &mut impl Write,
@@ -148,14 +130,14 @@ fn stream(
         ref memory,
         offset,
         len,
-    } = range.place;
+    } = *place;
     match format {
         Format::Raw => {
             memory.copy_to(offset, len, &mut *out, progress)?;
             out.flush()?;
         }
         Format::Hex => {
-            let mut hexdump = Hexdump::new(BufWriter::new(out), range.first().number());
+            let mut hexdump = Hexdump::new(BufWriter::new(out), Position::of(place).number());
             memory.copy_to(offset, len, &mut hexdump, progress)?;
             hexdump.finish()?;
         }

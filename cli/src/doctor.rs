@@ -72,11 +72,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
             .flat_map(|check| check(&environment))
             .collect(),
     );
-    if globals.json {
-        output::json(&output::OkReply::with(&report))?;
-    } else {
-        output::line(report.text(globals.quiet))?;
-    }
+    output::reply(globals.json, &report, report.text(globals.quiet))?;
     Ok(if report.is_ok() {
         Exit::DONE
     } else {

@@ -23,6 +23,6 @@ pub(crate) use log_file::LogFile;
 pub(crate) use mcomp_monitor::phrases::{count, count_of, id_list, shell_quoted};
 pub(crate) use replacement::Replacement;
 pub(crate) use stderr::LossyStderr;
-pub(crate) use stdout::{OkReply, ReaderGone, Stdout, is_stdout, json, line, ok, suppress};
+pub(crate) use stdout::{ReaderGone, Stdout, either, is_stdout, json, line, ok, reply, suppress};
 pub(crate) use table::table;
 pub(crate) use text::Text;

@@ -110,11 +110,7 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
     let session = globals.session(&cluster)?;
     let allocation = operations::realloc(&session, &target, args.size)?;
     session.close()?;
-    if globals.json {
-        output::ok(&allocation)?;
-    } else {
-        output::line(place_of(&allocation))?;
-    }
+    output::reply(globals.json, &allocation, place_of(&allocation))?;
     Ok(Exit::DONE)
 }
 
@@ -300,12 +296,8 @@ pub(crate) fn gc(globals: &Globals, args: &GcArgs) -> anyhow::Result<Exit> {
     let session = globals.session(&cluster)?;
     let (allocations, bytes) = session.free_orphans()?;
     session.close()?;
-    if globals.json {
-        output::json(&json!({"outcome": "ok", "allocations": allocations, "bytes": bytes}))?;
-    } else {
-        output::line(format_args!(
-            "freed {allocations} allocations, {bytes} bytes"
-        ))?;
-    }
+    let value = json!({"outcome": "ok", "allocations": allocations, "bytes": bytes});
+    let text = format!("freed {allocations} allocations, {bytes} bytes");
+    output::either(globals.json, &value, text)?;
     Ok(Exit::DONE)
 }

@@ -68,11 +68,8 @@ pub(crate) fn run(globals: &Globals, args: &BundleArgs) -> anyhow::Result<Exit> 
         .iter()
         .map(|path| path.display().to_string())
         .collect();
-    if globals.json {
-        output::json(&json!({"outcome": "ok", "bundles": paths}))?;
-    } else {
-        output::line(paths.join("\n"))?;
-    }
+    let value = json!({"outcome": "ok", "bundles": paths});
+    output::either(globals.json, &value, paths.join("\n"))?;
     Ok(Exit::DONE)
 }
 

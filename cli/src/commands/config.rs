@@ -39,11 +39,7 @@ pub(crate) fn run(globals: &Globals, args: &ConfigArgs) -> anyhow::Result<Exit> 
 
 fn show(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
-    if globals.json {
-        output::json(&shown_json(&config))?;
-    } else {
-        output::line(shown_text(&config))?;
-    }
+    output::either(globals.json, &shown_json(&config), shown_text(&config))?;
     Ok(Exit::DONE)
 }
 
@@ -61,11 +57,8 @@ fn check(globals: &Globals) -> anyhow::Result<Exit> {
         .chain(zone_warning(&Topology::listed(&config)))
         .collect();
     let warning = (!warnings.is_empty()).then(|| warnings.join("; "));
-    if globals.json {
-        output::json(&checked_json(&config, warning.as_deref()))?;
-    } else {
-        output::line(checked_text(&config))?;
-    }
+    let value = checked_json(&config, warning.as_deref());
+    output::either(globals.json, &value, checked_text(&config))?;
     for warning in &warnings {
         globals.note(warning);
     }

@@ -49,11 +49,8 @@ fn grant(globals: &Globals, size: u64, ttl: Duration) -> anyhow::Result<Exit> {
     };
     let allocation = operations::alloc(&session, spec)?;
     session.close()?;
-    if globals.json {
-        output::ok(allocation)?;
-    } else {
-        output::line(allocation.details.lease.expect("the request has a lease"))?;
-    }
+    let lease = allocation.details.lease.expect("the request has a lease");
+    output::reply(globals.json, allocation, lease)?;
     Ok(Exit::DONE)
 }
 

@@ -81,11 +81,8 @@ fn refuse_scratch(config: &Config) -> Result<(), CliError> {
 
 fn accept_loss(globals: &Globals, id: u32) -> anyhow::Result<Exit> {
     admin(&globals.config()?)?.admin().accept_loss(id)?;
-    if globals.json {
-        output::json(&json!({ "outcome": "ok", "server": id }))?;
-    } else {
-        output::line(format_args!("server {id} has accepted the loss"))?;
-    }
+    let text = format!("server {id} has accepted the loss");
+    output::either(globals.json, &json!({"outcome": "ok", "server": id}), text)?;
     Ok(Exit::DONE)
 }
 

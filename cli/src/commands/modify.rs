@@ -6,17 +6,13 @@ use serde_json::json;
 use crate::exit::Exit;
 use crate::flags::{AddArgs, CasArgs, CopyArgs, FillArgs, SwapArgs};
 use crate::globals::Globals;
-use crate::operations::{self, ValueReply};
+use crate::operations;
 use crate::output;
 use crate::position::Position;
 
 pub(crate) fn cas(globals: &Globals, args: &CasArgs) -> anyhow::Result<Exit> {
     let exchanged = operations::cas(&globals.cluster()?, &args.addr, args.old, args.new)?;
-    if globals.json {
-        output::ok(&exchanged)?;
-    } else {
-        output::line(exchanged.value)?;
-    }
+    output::reply(globals.json, &exchanged, exchanged.value)?;
     Ok(if exchanged.swapped {
         Exit::DONE
     } else {
@@ -25,25 +21,14 @@ pub(crate) fn cas(globals: &Globals, args: &CasArgs) -> anyhow::Result<Exit> {
 }
 
 pub(crate) fn add(globals: &Globals, args: &AddArgs) -> anyhow::Result<Exit> {
-    print_previous(
-        globals,
-        operations::add(&globals.cluster()?, &args.addr, args.delta)?,
-    )
+    let previous = operations::add(&globals.cluster()?, &args.addr, args.delta)?;
+    output::reply(globals.json, &previous, previous.value)?;
+    Ok(Exit::DONE)
 }
 
 pub(crate) fn swap(globals: &Globals, args: &SwapArgs) -> anyhow::Result<Exit> {
-    print_previous(
-        globals,
-        operations::swap(&globals.cluster()?, &args.addr, args.new)?,
-    )
-}
-
-fn print_previous(globals: &Globals, previous: ValueReply) -> anyhow::Result<Exit> {
-    if globals.json {
-        output::ok(previous)?;
-    } else {
-        output::line(previous.value)?;
-    }
+    let previous = operations::swap(&globals.cluster()?, &args.addr, args.new)?;
+    output::reply(globals.json, &previous, previous.value)?;
     Ok(Exit::DONE)
 }
 

@@ -248,11 +248,7 @@ pub(crate) fn print_status(globals: &Globals, text: &str, fields: &impl Serializ
     if retry_on_intr(|| poll(&mut writable, Some(&PRINT_TIMEOUT))) == Ok(0) {
         return tracing::warn!("stdout is full, so this line is missing there: {text}");
     }
-    let _ = if globals.json {
-        output::ok(fields)
-    } else {
-        output::line(text)
-    };
+    let _ = output::reply(globals.json, fields, text);
 }
 
 /// Raises the soft limit on open files to the hard limit. The default soft limit exists to protect

@@ -198,11 +198,8 @@ fn export(globals: &Globals, from: &SecretPath, args: &SecretExport) -> anyhow::
 }
 
 fn print_path(globals: &Globals, path: &Path) -> anyhow::Result<Exit> {
-    if globals.json {
-        output::json(&json!({"outcome": "ok", "path": path.display().to_string()}))?;
-    } else {
-        output::line(path.display())?;
-    }
+    let value = json!({"outcome": "ok", "path": path.display().to_string()});
+    output::either(globals.json, &value, path.display())?;
     Ok(Exit::DONE)
 }
 

@@ -176,11 +176,7 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     if which.backup {
         created.path = folder.join(&created.name).display().to_string();
     }
-    if globals.json {
-        output::ok(SnapshotReply::of(&created))?;
-    } else {
-        output::line(&created.path)?;
-    }
+    output::reply(globals.json, SnapshotReply::of(&created), &created.path)?;
     globals.note_on_terminal(created_note(&created, args.incremental));
     if let Some(warning) = created_warning(&created) {
         globals.note(warning);

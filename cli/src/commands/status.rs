@@ -25,11 +25,7 @@ pub(crate) fn run(globals: &Globals) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let cluster = Cluster::for_command(&config)?;
     let status = ClusterStatus::request(&config, &cluster);
-    if globals.json {
-        output::ok(&status)?;
-    } else {
-        output::line(text(&status))?;
-    }
+    output::reply(globals.json, &status, text(&status))?;
     if let Some(hint) = hint_without_servers(&config, &status) {
         globals.note(hint);
     }

@@ -56,9 +56,5 @@ pub(super) fn request(globals: &Globals, request: ControlRequest) -> anyhow::Res
 }
 
 fn print(globals: &Globals, result: &ControlResult) -> io::Result<()> {
-    if globals.json {
-        output::ok(result)
-    } else {
-        output::line(result)
-    }
+    output::reply(globals.json, result, result)
 }

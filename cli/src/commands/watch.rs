@@ -43,13 +43,10 @@ pub(crate) fn run(globals: &Globals, args: &WatchArgs) -> anyhow::Result<Exit> {
         let words = (0..).step_by(8).zip(before.iter().zip(&now));
         for (at, (previous, value)) in words.filter(|(_, (previous, value))| previous != value) {
             let addr = first.after(at);
-            if globals.json {
-                output::json(
-                    &json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value}),
-                )?;
-            } else {
-                output::line(format_args!("{addr}: {previous} -> {value}"))?;
-            }
+            let change =
+                json!({"outcome": "ok", "addr": addr, "previous": previous, "value": value});
+            let text = format!("{addr}: {previous} -> {value}");
+            output::either(globals.json, &change, text)?;
             printed += 1;
             if args.count == Some(printed) {
                 return Ok(Exit::DONE);

@@ -83,19 +83,10 @@ fn describe(error: io::Error) -> io::Error {
 
 /// The JSON output of a successful command: `"outcome": "ok"`, followed by the fields of `T`.
 #[derive(Debug, Serialize)]
-pub(crate) struct OkReply<T> {
+struct OkReply<T> {
     outcome: &'static str,
     #[serde(flatten)]
     fields: T,
-}
-
-impl<T: Serialize> OkReply<T> {
-    pub(crate) fn with(fields: T) -> OkReply<T> {
-        OkReply {
-            outcome: "ok",
-            fields,
-        }
-    }
 }
 
 /// Prints `text` and a newline, escaping all control characters except newlines. To keep untrusted
@@ -107,7 +98,28 @@ pub(crate) fn line(text: impl fmt::Display) -> io::Result<()> {
 
 /// Prints a successful command's result as one line of JSON, adding `"outcome": "ok"`.
 pub(crate) fn ok(reply: impl Serialize) -> io::Result<()> {
-    json(&OkReply::with(reply))
+    json(&OkReply {
+        outcome: "ok",
+        fields: reply,
+    })
+}
+
+/// Prints a command's result: `value` as with [`json`] if `is_json`, and otherwise the line `text`.
+pub(crate) fn either(
+    is_json: bool,
+    value: &impl Serialize,
+    text: impl fmt::Display,
+) -> io::Result<()> {
+    if is_json { json(value) } else { line(text) }
+}
+
+/// Like [`either`], but the JSON is that of [`ok`].
+pub(crate) fn reply(
+    is_json: bool,
+    fields: impl Serialize,
+    text: impl fmt::Display,
+) -> io::Result<()> {
+    if is_json { ok(fields) } else { line(text) }
 }
 
 /// Prints a value as one line of JSON.

@@ -10,7 +10,8 @@
 use std::collections::BTreeMap;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Extent, Fence, Owner, SpaceReport};
-use mcomp_client::{Cluster, Error, OpenPlace, Place, Session};
+use mcomp_client::{Cluster, Error, OpenPlace, Options, Place, Role, Session};
+use mcomp_config::Config;
 use mcomp_wire::control::SnapshotCreated;
 use serde::Serialize;
 use uuid::Uuid;
@@ -151,6 +152,14 @@ pub(crate) struct WholeAllocation {
     /// allocation ID) with the request, so that we cannot hit a newer allocation that has reused
     /// the address.
     found: Option<Allocation>,
+}
+
+/// Creates a client with the admin role.
+pub(crate) fn admin(config: &Config) -> Result<Cluster, Error> {
+    Cluster::with_options(Options {
+        role: Role::Admin,
+        ..Options::for_command(config)
+    })
 }
 
 pub(crate) fn cas(

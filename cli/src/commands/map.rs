@@ -7,7 +7,6 @@ use std::collections::BTreeSet;
 
 use mcomp_client::admin::{BusyBlock, MappingsReport, PagerReport};
 use mcomp_client::meta::Allocation;
-use mcomp_client::{Cluster, Options, Role};
 use mcomp_config::format_size;
 use mcomp_monitor::CurrentMembers;
 use serde_json::json;
@@ -15,6 +14,7 @@ use serde_json::json;
 use crate::exit::Exit;
 use crate::flags::{MapArgs, MapCommand};
 use crate::globals::Globals;
+use crate::operations::admin;
 use crate::output::{self, count, table};
 use crate::position::offset_in;
 use crate::report;
@@ -288,10 +288,7 @@ fn top(globals: &Globals, survey: &Survey) -> anyhow::Result<()> {
 }
 
 fn accept_loss(globals: &Globals) -> anyhow::Result<()> {
-    let cluster = Cluster::with_options(Options {
-        role: Role::Admin,
-        ..Options::for_command(&globals.config()?)
-    })?;
+    let cluster = admin(&globals.config()?)?;
     let mut blocks = 0;
     let mut machines = BTreeSet::new();
     for server in 0..cluster.present_space()?.n() {

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::admin::{ServerState, ServerStatus};
 use mcomp_client::meta::MembersReport;
-use mcomp_client::{Cluster, Error, Options, Role};
+use mcomp_client::{Cluster, Error};
 use mcomp_config::{Config, is_scratch_name};
 use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
@@ -25,6 +25,7 @@ use after_change::finish;
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;
+use crate::operations::admin;
 use crate::output;
 
 /// How often we poll the servers while a membership change is in progress.
@@ -91,13 +92,6 @@ fn connect(config: &Config) -> anyhow::Result<(Cluster, MembersReport)> {
     let cluster = admin(config)?;
     let report = cluster.admin().members()?;
     Ok((cluster, report))
-}
-
-fn admin(config: &Config) -> Result<Cluster, Error> {
-    Cluster::with_options(Options {
-        role: Role::Admin,
-        ..Options::for_command(config)
-    })
 }
 
 fn state(status: Option<ServerStatus>) -> String {

@@ -1,22 +1,19 @@
 //! `mcomp session`: lists the clients' sessions, or forcibly ends them.
 
-use mcomp_client::{Cluster, Options, Role};
 use mcomp_config::format_duration;
 use serde_json::json;
 
 use crate::exit::Exit;
 use crate::flags::{SessionArgs, SessionCommand};
 use crate::globals::Globals;
+use crate::operations::admin;
 use crate::output::{self, table};
 
 pub(crate) fn run(globals: &Globals, args: &SessionArgs) -> anyhow::Result<Exit> {
     match &args.command {
         SessionCommand::Ls => ls(globals),
         SessionCommand::End { ids } => {
-            let cluster = Cluster::with_options(Options {
-                role: Role::Admin,
-                ..Options::for_command(&globals.config()?)
-            })?;
+            let cluster = admin(&globals.config()?)?;
             for id in ids {
                 cluster.admin().end_session(*id)?;
             }

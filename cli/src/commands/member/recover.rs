@@ -6,10 +6,10 @@ use std::io::{self, IsTerminal};
 use mcomp_client::admin::{Recovered, RecoveryError};
 use serde_json::json;
 
-use super::admin;
 use crate::commands::confirmation;
 use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
+use crate::operations::admin;
 use crate::output;
 
 pub(super) fn recover(globals: &Globals, gone: &[u32], yes: bool) -> anyhow::Result<Exit> {

@@ -46,10 +46,10 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
         "dir = \"...\" in [metadata] of {}, on another disk",
         shell_quoted(environment.config.path())
     );
-    let mut findings = match dir.symlink_metadata() {
+    let mut findings = vec![match dir.symlink_metadata() {
         Ok(_) => existing(dir, &other_disk, &environment.flags),
         Err(_) => missing(dir, &other_disk),
-    };
+    }];
     for local in &environment.locals {
         let path = environment.config.metadata_file(local.id);
         // We check only stopped servers' files for damage, because a running server could be
@@ -72,7 +72,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
 }
 
 /// Checks a metadata folder that doesn't exist yet, and that the first server will have to create.
-fn missing(dir: &Path, other_disk: &str) -> Vec<Finding> {
+fn missing(dir: &Path, other_disk: &str) -> Finding {
     let parent = existing_parent(dir);
     match check_writable(parent) {
         Ok(()) => disk(
@@ -86,27 +86,22 @@ fn missing(dir: &Path, other_disk: &str) -> Vec<Finding> {
                 "it cannot be created in {}, so servers do not start: {error}",
                 parent.display()
             );
-            vec![Finding::fail(
-                METADATA,
-                dir.display(),
-                what,
-                create_command(dir),
-            )]
+            Finding::fail(METADATA, dir.display(), what, create_command(dir))
         }
     }
 }
 
-fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
+fn existing(dir: &Path, other_disk: &str, flags: &str) -> Finding {
     let stat = match check_writable(dir).and_then(|()| rustix::fs::stat(dir)) {
         Ok(stat) => stat,
         Err(error) => {
             let what = format!("the metadata cannot be written, so servers do not start: {error}");
-            return vec![Finding::fail(
+            return Finding::fail(
                 METADATA,
                 dir.display(),
                 what,
                 repair_command(dir, error, flags),
-            )];
+            );
         }
     };
     let mode = stat.st_mode & 0o7777;
@@ -117,21 +112,21 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
             "it belongs to user {owner}, and servers run as user {user}: processes of user \
              {owner} can delete the metadata"
         );
-        return vec![Finding::warn(
+        return Finding::warn(
             METADATA,
             dir.display(),
             what,
             repair_command(dir, Errno::ACCESS, flags),
-        )];
+        );
     }
     if mode & OTHERS_WRITE != 0 {
         let what = format!("its mode is {mode:04o}: any user can delete the metadata");
-        return vec![Finding::warn(
+        return Finding::warn(
             METADATA,
             dir.display(),
             what,
             format!("chmod 700 {}", shell_quoted(dir)),
-        )];
+        );
     }
     disk(
         dir,
@@ -144,23 +139,18 @@ fn existing(dir: &Path, other_disk: &str, flags: &str) -> Vec<Finding> {
 /// Checks that the metadata folder `dir` is on a persistent file system with enough free space. We
 /// examine `folder`, which is `dir` itself or its closest existing ancestor. `state` is the text to
 /// report if all is well.
-fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding> {
+fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Finding {
     let Disk {
         free_bytes,
         is_memory,
     } = match Disk::of(folder) {
         Ok(disk) => disk,
         Err(error) => {
-            return vec![Finding::fail(
-                METADATA,
-                dir.display(),
-                error,
-                create_command(dir),
-            )];
+            return Finding::fail(METADATA, dir.display(), error, create_command(dir));
         }
     };
     let free = format!("{} free", BinaryBytes(free_bytes));
-    let finding = if free_bytes == 0 {
+    if free_bytes == 0 {
         Finding::fail(METADATA, dir.display(), "the disk is full", other_disk)
     } else if free_bytes < SPACE_BYTES {
         let what = format!(
@@ -173,8 +163,7 @@ fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Vec<Finding
         Finding::warn(METADATA, dir.display(), what, other_disk)
     } else {
         Finding::ok(METADATA, dir.display(), format!("{state}; {free}"))
-    };
-    vec![finding]
+    }
 }
 
 /// Checks that an existing metadata file is writable by us and private.
@@ -315,24 +304,24 @@ mod tests {
     fn folder_must_be_writable_and_private() {
         let folder = tempfile::tempdir().unwrap();
         let dir = folder.path().join("deep/metadata");
-        assert_ne!(missing(&dir, "elsewhere")[0].level, Level::Fail);
+        assert_ne!(missing(&dir, "elsewhere").level, Level::Fail);
         assert!(
             !dir.exists() && !folder.path().join("deep").exists(),
             "the check creates nothing"
         );
         write(folder.path().join("file"), "").unwrap();
         assert_eq!(
-            existing(&folder.path().join("file"), "elsewhere", "")[0].level,
+            existing(&folder.path().join("file"), "elsewhere", "").level,
             Level::Fail
         );
         let below = missing(&folder.path().join("file/metadata"), "elsewhere");
-        assert_eq!(below[0].level, Level::Fail, "{below:?}");
+        assert_eq!(below.level, Level::Fail, "{below:?}");
         create_dir(folder.path().join("deep")).unwrap();
         set_permissions(folder.path().join("deep"), Permissions::from_mode(0o777)).unwrap();
         let open = existing(&folder.path().join("deep"), "elsewhere", "");
-        assert_eq!(open[0].level, Level::Warn);
+        assert_eq!(open.level, Level::Warn);
         assert!(
-            open[0].fix.as_deref().unwrap().starts_with("chmod 700 "),
+            open.fix.as_deref().unwrap().starts_with("chmod 700 "),
             "{open:?}"
         );
     }
@@ -354,12 +343,12 @@ mod tests {
 
     #[test]
     fn metadata_in_memory_is_a_problem() {
-        let finding = &disk(
+        let finding = disk(
             Path::new("/x"),
             Path::new("/dev/shm"),
             "it exists",
             "elsewhere",
-        )[0];
+        );
         // If /dev/shm is full or small, the finding is about that.
         assert_ne!(finding.level, Level::Ok, "{finding:?}");
     }

@@ -26,7 +26,6 @@ use crate::flags::PurgeArgs;
 use crate::globals::Globals;
 use crate::{output, report};
 
-use copies::ObjectCopy;
 use metadata::MetadataFile;
 
 pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
@@ -63,13 +62,21 @@ pub(crate) fn run(globals: &Globals, args: &PurgeArgs) -> anyhow::Result<Exit> {
         output::json(&summary)?;
     } else {
         for copy in &copies {
-            output::line(removed_copy_line(copy))?;
+            let what = "unused copy of an object";
+            output::line(deleted_line(&copy.path, what, copy.bytes))?;
         }
         for segment in &removed {
-            output::line(removed_line(segment))?;
+            let what = format!("server {}", segment.id);
+            output::line(deleted_line(&segment.path, &what, segment.allocated_bytes))?;
         }
         for file in &metadata {
-            output::line(removed_metadata_line(file))?;
+            let kind = if file.is_memory() {
+                "saved memory"
+            } else {
+                "metadata"
+            };
+            let what = format!("{kind} of server {}", file.id);
+            output::line(deleted_line(&file.path, &what, file.bytes))?;
         }
         if removed.is_empty() && metadata.is_empty() && rejections.is_empty() {
             globals.note(format_args!(
@@ -213,40 +220,9 @@ impl Rejection {
     }
 }
 
-fn removed_line(segment: &PurgeResult) -> String {
-    let PurgeResult {
-        id,
-        path,
-        allocated_bytes,
-        ..
-    } = segment;
-    format!(
-        "deleted {} (server {id}, {})",
-        path.display(),
-        format_size(*allocated_bytes)
-    )
-}
-
-fn removed_copy_line(copy: &ObjectCopy) -> String {
-    format!(
-        "deleted {} (unused copy of an object, {})",
-        copy.path.display(),
-        format_size(copy.bytes)
-    )
-}
-
-fn removed_metadata_line(file: &MetadataFile) -> String {
-    let what = if file.is_memory() {
-        "saved memory"
-    } else {
-        "metadata"
-    };
-    format!(
-        "deleted {} ({what} of server {}, {})",
-        file.path.display(),
-        file.id,
-        format_size(file.bytes)
-    )
+fn deleted_line(path: &Path, what: &str, bytes: u64) -> String {
+    let size = format_size(bytes);
+    format!("deleted {} ({what}, {size})", path.display())
 }
 
 /// Builds the error that explains why a segment wasn't deleted.
@@ -334,7 +310,7 @@ mod tests {
 
     #[test]
     fn deleted_segment_is_printed_with_its_size() {
-        let line = removed_line(&segment(PurgeOutcome::Removed));
+        let line = deleted_line("/dev/shm/mcomp.demo.1".as_ref(), "server 1", 64 << 20);
         assert_eq!(line, "deleted /dev/shm/mcomp.demo.1 (server 1, 64 MiB)");
     }
 }

@@ -44,7 +44,7 @@ pub(crate) use data::{
 pub(crate) use gateway::{Buttons, GatewayArgs};
 pub(crate) use install::{BundleArgs, InitArgs, JoinArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
-pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs, ZoneFlag};
+pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
 pub(crate) use run::{HeapFork, RunArgs};
 pub(crate) use scratch::ScratchArgs;

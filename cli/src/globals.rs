@@ -48,30 +48,18 @@ pub(crate) struct Globals {
 
 impl From<GlobalFlags> for Globals {
     fn from(flags: GlobalFlags) -> Globals {
-        let GlobalFlags {
-            config,
-            seed,
-            base_dir,
-            json,
-            timeout,
-            remote,
-            fence,
-            quiet,
-            verbose,
-            log_format,
-        } = flags;
         Globals {
-            config_path: config,
-            seeds: seed,
+            config_path: flags.config,
+            seeds: flags.seed,
             seed_config: None,
-            base_dir,
-            json,
-            timeout,
-            remote,
-            fence,
-            quiet,
-            verbose,
-            log_format,
+            base_dir: flags.base_dir,
+            json: flags.json,
+            timeout: flags.timeout,
+            remote: flags.remote,
+            fence: flags.fence,
+            quiet: flags.quiet,
+            verbose: flags.verbose,
+            log_format: flags.log_format,
             repl: None,
         }
     }

@@ -389,29 +389,17 @@ fn fraction(part: u64, whole: u64) -> f64 {
 
 impl SnapshotReply {
     pub(crate) fn of(created: &SnapshotCreated) -> SnapshotReply {
-        let SnapshotCreated {
-            cut,
-            name,
-            path,
-            full,
-            memory_bytes: bytes,
-            file_bytes,
-            hold_us,
-            took_us,
-            allocations,
-            poisoned_blocks,
-        } = created.clone();
         SnapshotReply {
-            path,
-            name,
-            cut,
-            full,
-            bytes,
-            file_bytes,
-            hold_us,
-            took_us,
-            allocations,
-            poisoned_blocks,
+            path: created.path.clone(),
+            name: created.name.clone(),
+            cut: created.cut,
+            full: created.full,
+            bytes: created.memory_bytes,
+            file_bytes: created.file_bytes,
+            hold_us: created.hold_us,
+            took_us: created.took_us,
+            allocations: created.allocations,
+            poisoned_blocks: created.poisoned_blocks,
         }
     }
 }

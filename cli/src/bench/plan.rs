@@ -8,6 +8,7 @@ use fastrand::Rng;
 use mcomp_client::meta::Fence;
 use mcomp_client::{Error, Space};
 use mcomp_config::format_size;
+use serde::Serialize;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::BenchArgs;
@@ -35,7 +36,7 @@ pub(super) struct BenchPlan {
 }
 
 /// The parameters that vary between benchmark runs.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct RunShape {
     pub(super) size_bytes: u64,
     /// Number of requests per batch. At depth 1, requests are sent individually.

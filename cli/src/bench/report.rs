@@ -173,9 +173,8 @@ fn row(run: &MeasuredRun, reads_percent: u8) -> Vec<String> {
 /// The JSON report of one benchmark run. Scripts rely on the field names, so they must not change.
 #[derive(Debug, Serialize)]
 struct Figures {
-    size_bytes: u64,
-    depth: u32,
-    connections: u32,
+    #[serde(flatten)]
+    shape: RunShape,
     reads_percent: u8,
     complete: bool,
     elapsed_us: f64,
@@ -207,20 +206,13 @@ fn figures(run: &MeasuredRun, reads_percent: u8) -> Figures {
         shape,
         measurements,
     } = run;
-    let RunShape {
-        size_bytes,
-        depth,
-        connections,
-    } = *shape;
     let operations_per_s = per_second(measurements.operations(), measurements);
     let mut errors_by_kind = Vec::new();
     for (kind, ErrorCount { count, first }) in &measurements.errors {
         errors_by_kind.push(json!({"kind": kind, "count": count, "first": first}));
     }
     Figures {
-        size_bytes,
-        depth,
-        connections,
+        shape: *shape,
         reads_percent,
         complete: measurements.is_complete,
         elapsed_us: us(measurements.elapsed()),
@@ -229,7 +221,7 @@ fn figures(run: &MeasuredRun, reads_percent: u8) -> Figures {
         writes: measurements.writes,
         warm_up_operations: measurements.warm_up_operations,
         operations_per_s,
-        bytes_per_s: operations_per_s * size_bytes as f64,
+        bytes_per_s: operations_per_s * shape.size_bytes as f64,
         latency: Latencies::of(&measurements.latencies_ns),
         errors: measurements.errors(),
         errors_by_kind,

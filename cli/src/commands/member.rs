@@ -21,6 +21,7 @@ use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
 
 use after_change::finish;
+use new_host::NewServer;
 
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
@@ -40,7 +41,9 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
     match &args.command {
         MemberCommand::Ls => ls::ls(globals),
         MemberCommand::Replace(args) => {
-            let has_bundle = new_host::prepare_move(globals, args.id, &args.address, &args.zone)?;
+            let address = &args.address;
+            let zone = args.zone.zone.as_deref();
+            let has_bundle = new_host::prepare_move(globals, args.id, NewServer { address, zone })?;
             let exit = replace::replace(globals, args, has_bundle)?;
             Ok(finish(globals, exit, args.no_wait))
         }
@@ -49,7 +52,8 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
             zone,
             no_wait,
         } => {
-            new_host::prepare_addition(globals, address, zone, *no_wait)?;
+            let zone = zone.zone.as_deref();
+            new_host::prepare_addition(globals, NewServer { address, zone }, *no_wait)?;
             let exit = add::add(globals, address, *no_wait)?;
             Ok(finish(globals, exit, *no_wait))
         }

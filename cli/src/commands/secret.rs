@@ -14,23 +14,13 @@ use crate::globals::Globals;
 use crate::{output, secret_file};
 
 pub(crate) fn run(globals: &Globals, args: &SecretArgs) -> anyhow::Result<Exit> {
+    let find = |file: &Option<PathBuf>| SecretPath::find(globals, file.as_deref());
     match &args.command {
-        SecretCommand::Create(target) => {
-            create(globals, &SecretPath::find(globals, target.file.as_deref())?)
-        }
-        SecretCommand::Rotate(target) => {
-            rotate(globals, &SecretPath::find(globals, target.file.as_deref())?)
-        }
-        SecretCommand::Retire(target) => {
-            retire(globals, &SecretPath::find(globals, target.file.as_deref())?)
-        }
-        SecretCommand::Show(target) => {
-            show(globals, &SecretPath::find(globals, target.file.as_deref())?)
-        }
-        SecretCommand::Export(export) => {
-            let from = SecretPath::find(globals, export.file.as_deref())?;
-            self::export(globals, &from, export)
-        }
+        SecretCommand::Create(target) => create(globals, &find(&target.file)?),
+        SecretCommand::Rotate(target) => rotate(globals, &find(&target.file)?),
+        SecretCommand::Retire(target) => retire(globals, &find(&target.file)?),
+        SecretCommand::Show(target) => show(globals, &find(&target.file)?),
+        SecretCommand::Export(args) => export(globals, &find(&args.file)?, args),
     }
 }
 

@@ -17,7 +17,6 @@ use crate::commands::bundle::{self, BundleMaker};
 use crate::commands::config::zone_warning;
 use crate::commands::key_folder::Access;
 use crate::exit::{CliError, Exit};
-use crate::flags::ZoneFlag;
 use crate::globals::Globals;
 
 /// How long `mcomp member add` waits for the operator to start the new server, unless `--timeout`
@@ -26,23 +25,18 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// The new server's address and zone, as given on the command line.
 #[derive(Clone, Copy)]
-struct NewServer<'a> {
-    address: &'a HostPort,
-    zone: Option<&'a str>,
+pub(super) struct NewServer<'a> {
+    pub(super) address: &'a HostPort,
+    pub(super) zone: Option<&'a str>,
 }
 
 /// Writes the bundle for a server that is about to be added, and waits until the operator has
 /// installed it and the server is running. This doesn't change the cluster.
 pub(super) fn prepare_addition(
     globals: &Globals,
-    address: &HostPort,
-    zone: &ZoneFlag,
+    new: NewServer<'_>,
     no_wait: bool,
 ) -> anyhow::Result<()> {
-    let new = NewServer {
-        address,
-        zone: zone.zone.as_deref(),
-    };
     let config = globals.config()?;
     let Some(maker) = maker(&config, new)? else {
         return Ok(());
@@ -77,16 +71,7 @@ pub(super) fn prepare_addition(
 
 /// Writes the bundle for the host that server `id` is about to move to, and returns whether it
 /// wrote one. We don't wait for the host here, because the move itself does.
-pub(super) fn prepare_move(
-    globals: &Globals,
-    id: u32,
-    address: &HostPort,
-    zone: &ZoneFlag,
-) -> anyhow::Result<bool> {
-    let new = NewServer {
-        address,
-        zone: zone.zone.as_deref(),
-    };
+pub(super) fn prepare_move(globals: &Globals, id: u32, new: NewServer<'_>) -> anyhow::Result<bool> {
     let config = globals.config()?;
     let Some(maker) = maker(&config, new)? else {
         return Ok(false);

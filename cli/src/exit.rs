@@ -17,7 +17,7 @@ use std::io;
 use std::os::unix::process::ExitStatusExt;
 use std::process::ExitStatus;
 
-use mcomp_client::{OpenPlace, Outcome};
+use mcomp_client::OpenPlace;
 use mcomp_config::ConfigError;
 use mcomp_gateway::GatewayError;
 use mcomp_net::auth::SecretError;
@@ -140,8 +140,6 @@ pub(crate) struct ErrorReport {
     pub(crate) exit: Exit,
     /// The stable keyword that scripts match on, such as `"busy"`.
     pub(crate) kind: &'static str,
-    /// Whether the failed command might still have modified memory.
-    pub(crate) unknown: bool,
     /// The human-readable message, including any context about the failed operation.
     pub(crate) message: String,
 }
@@ -157,11 +155,9 @@ impl ErrorReport {
         for cause in error.chain() {
             message.push(cause.to_string());
             if let Some((exit, kind)) = classify(cause) {
-                let unknown = exit == Exit::UNKNOWN;
                 return ErrorReport {
                     exit,
                     kind,
-                    unknown,
                     message: message.join(": "),
                 };
             }
@@ -169,14 +165,17 @@ impl ErrorReport {
         ErrorReport {
             exit: Exit::BUG,
             kind: "bug",
-            unknown: false,
             message: message.join(": "),
         }
     }
 
     /// The value of the `outcome` field in JSON output.
     pub(crate) fn outcome(&self) -> &'static str {
-        if self.unknown { "unknown" } else { "fail" }
+        if self.exit == Exit::UNKNOWN {
+            "unknown"
+        } else {
+            "fail"
+        }
     }
 }
 
@@ -208,7 +207,7 @@ fn classify(error: &(dyn std::error::Error + 'static)) -> Option<(Exit, &'static
         return Some((Exit::from_code(code), kind));
     }
     if let Some(error) = error.downcast_ref::<SnapshotError>() {
-        return Some(of_snapshot(error));
+        return Some((Exit::from_code(error.exit_code()), error.kind()));
     }
     if let Some(error) = error.downcast_ref::<FileError>() {
         return Some(of_file(error));
@@ -232,18 +231,7 @@ fn classify(error: &(dyn std::error::Error + 'static)) -> Option<(Exit, &'static
 }
 
 fn of_client(error: &mcomp_client::Error) -> (Exit, &'static str) {
-    match error.outcome() {
-        Outcome::Unknown => (Exit::UNKNOWN, error.kind()),
-        Outcome::Fail => (Exit::from_code(error.exit_code()), error.kind()),
-    }
-}
-
-fn of_snapshot(error: &SnapshotError) -> (Exit, &'static str) {
-    if error.outcome_unknown() {
-        (Exit::UNKNOWN, error.kind())
-    } else {
-        (Exit::from_code(error.exit_code()), error.kind())
-    }
+    (Exit::from_code(error.exit_code()), error.kind())
 }
 
 fn of_file(error: &FileError) -> (Exit, &'static str) {

@@ -91,7 +91,6 @@ impl Error {
             Error::Config(_) | Error::Secret(_) => (78, "config"),
             Error::System { .. } | Error::Io(_) => (74, "io"),
             Error::Shm(error) => error.exit_code_and_kind(),
-            Error::Snapshot(error) if error.outcome_unknown() => (2, error.kind()),
             Error::Snapshot(error) => (error.exit_code(), error.kind()),
         }
     }

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::commands::snapshot::created_warning;
 use crate::commands::up;
-use crate::exit::ErrorReport;
+use crate::exit::{ErrorReport, Exit};
 use crate::flags::Buttons;
 use crate::globals::Globals;
 
@@ -173,16 +173,11 @@ impl Dashboard for ClusterDashboard {
         }
         tracing::warn!(?action, "a client of the gateway has requested an action");
         self.execute(action).map_err(|error| {
-            let ErrorReport {
-                kind,
-                unknown,
-                message,
-                ..
-            } = ErrorReport::of(&error);
+            let report = ErrorReport::of(&error);
             ActionError {
-                kind,
-                is_unknown: unknown,
-                text: message,
+                kind: report.kind,
+                is_unknown: report.exit == Exit::UNKNOWN,
+                text: report.message,
             }
         })
     }

@@ -133,11 +133,7 @@ fn spawn(config: &Config, program: usize) -> Result<Child, CliError> {
         .map_err(|error| CliError::io("find this executable", &error))?;
     let mut command = Command::new(executable);
     // The user set the `MCOMP_*` variables for some other cluster.
-    for (name, _) in std::env::vars_os() {
-        if name.as_encoded_bytes().starts_with(b"MCOMP_") {
-            command.env_remove(name);
-        }
-    }
+    mcomp_launch::arguments::hide_variables(&mut command, "MCOMP_");
     command.args(["demo", "--config"]).arg(config.path());
     command.args(["--die-with", &std::process::id().to_string()]);
     command.args(["--program", &program.to_string()]);

@@ -9,6 +9,7 @@ use std::env;
 use std::ffi::OsString;
 use std::io;
 use std::path::PathBuf;
+use std::process::Command;
 use std::sync::OnceLock;
 
 static ARGUMENTS: OnceLock<Vec<OsString>> = OnceLock::new();
@@ -41,5 +42,14 @@ pub fn executable() -> io::Result<PathBuf> {
     match all().next() {
         Some(script) if is_inside_interpreter => std::path::absolute(script)?.canonicalize(),
         _ => env::current_exe(),
+    }
+}
+
+/// Keeps `command` from inheriting the environment variables whose names start with `prefix`.
+pub fn hide_variables(command: &mut Command, prefix: &str) {
+    for (name, _) in env::vars_os() {
+        if name.as_encoded_bytes().starts_with(prefix.as_bytes()) {
+            command.env_remove(name);
+        }
     }
 }

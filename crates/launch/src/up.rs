@@ -169,7 +169,6 @@ fn launch(config: &Config, child_flags: &[OsString], messages: Messages) -> Resu
         metadata_dir,
         program,
         flags,
-        hidden_variables: Vec::new(),
         messages,
         ignores_job_signals: false,
     })

@@ -19,6 +19,7 @@ use super::addresses::host_name;
 use super::launch_spec::{self, LaunchSpec, Launcher};
 use super::options::{Machines, ScratchOptions};
 use crate::Error;
+use crate::arguments::hide_variables;
 
 const NODE_DAEMON: [&str; 2] = ["scratch", "--node-daemon"];
 
@@ -131,14 +132,8 @@ impl Machine {
         };
         // Inherited `MCOMP_*` settings belong to another cluster, so the node daemon must not see
         // them. An inherited Slurm CPU binding may not fit the job step that we are about to start.
-        for (name, _) in env::vars_os() {
-            if ["MCOMP_", "SLURM_CPU_BIND"]
-                .iter()
-                .any(|prefix| name.as_encoded_bytes().starts_with(prefix.as_bytes()))
-            {
-                command.env_remove(name);
-            }
-        }
+        hide_variables(&mut command, "MCOMP_");
+        hide_variables(&mut command, "SLURM_CPU_BIND");
         let (reader, writer) = io::pipe()?;
         command
             .stdin(Stdio::piped())

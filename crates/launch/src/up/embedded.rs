@@ -37,15 +37,7 @@ pub(crate) fn run_servers(
     let processes = LocalProcesses::of_servers(config, ids);
     let timeout = ready_timeout(&processes);
     let messages = Arc::new(Mutex::new(Vec::new()));
-    // Hide the `MCOMP_*` environment variables from the children, because the user set them for
-    // some other cluster.
-    let variables = std::env::vars_os().map(|(name, _)| name);
-    let hidden_variables = variables
-        .filter(|name| name.as_encoded_bytes().starts_with(b"MCOMP_"))
-        .collect();
     let launch = Launch {
-        hidden_variables,
-
         ignores_job_signals: true,
         ..launch(config, child_flags, Messages::Stored(Arc::clone(&messages)))?
     };

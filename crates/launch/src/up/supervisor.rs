@@ -25,6 +25,7 @@ use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
 use super::control::PendingControl;
 use super::events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent};
 use super::server_line::SegmentOrigin;
+use crate::arguments::hide_variables;
 
 /// How long children get to stop gracefully before we kill them. This applies first to the snapshot
 /// processes, and then again to the servers.
@@ -48,11 +49,10 @@ pub(super) struct Launch {
     pub(super) program: PathBuf,
     /// The flags to pass to every child, after its subcommand and server ID.
     pub(super) flags: Vec<OsString>,
-    /// The environment variables to remove from the children's environment.
-    pub(super) hidden_variables: Vec<OsString>,
     /// What to do with the children's stderr output.
     pub(super) messages: Messages,
     /// Whether the children must survive a SIGTERM or SIGINT that is sent to a whole batch job.
+    /// That is the case in a scratch cluster.
     pub(super) ignores_job_signals: bool,
 }
 
@@ -76,9 +76,8 @@ impl Launch {
         command.args(["--die-with", &std::process::id().to_string()]);
         if self.ignores_job_signals {
             command.arg("--ignore-job-signals");
-        }
-        for name in &self.hidden_variables {
-            command.env_remove(name);
+            // The user has set these variables for another cluster than this scratch cluster.
+            hide_variables(&mut command, "MCOMP_");
         }
         command
     }

@@ -20,7 +20,6 @@ fn supervisor<'e>(events: &'e Events, scripts: &[(Role, &str)]) -> Supervisor<'e
         cluster: "supervisor-test".to_owned(),
         program: "/bin/sh".into(),
         flags: Vec::new(),
-        hidden_variables: Vec::new(),
         messages: Messages::Stored(Default::default()),
         ignores_job_signals: false,
     };

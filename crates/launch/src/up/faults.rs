@@ -79,26 +79,19 @@ impl Supervisor<'_> {
         role: Role,
         timeout: Duration,
     ) -> Result<ProcessReport, ControlError> {
-        let (pid, state) = self.last_of(role)?;
-        if state != ChildState::Gone {
-            return if self.is_frozen(pid) {
-                Err(ControlError::Frozen { pid })
-            } else {
-                Ok(ProcessReport {
-                    role,
-                    pid,
-                    state: ProcessState::Running,
-                    changed: false,
-                })
-            };
+        let (mut pid, state) = self.last_of(role)?;
+        let changed = state == ChildState::Gone;
+        if changed {
+            self.check_program()?;
+            pid = self.start_again(role, timeout)?;
+        } else if self.is_frozen(pid) {
+            return Err(ControlError::Frozen { pid });
         }
-        self.check_program()?;
-        let pid = self.start_again(role, timeout)?;
         Ok(ProcessReport {
             role,
             pid,
             state: ProcessState::Running,
-            changed: true,
+            changed,
         })
     }
 

@@ -7,9 +7,7 @@ use std::time::Duration;
 use mcomp_config::Config;
 
 use super::child::ChildExit;
-use super::control::{
-    ControlError, ControlReply, ControlRequest, ControlResult, ProcessReport, ProcessState,
-};
+use super::control::{ControlError, ControlReply, ControlRequest, ControlResult, ProcessState};
 use super::server_line::Departure;
 use super::supervisor::{Supervisor, SupervisorEvent};
 use super::{Role, command};
@@ -85,7 +83,6 @@ impl RunLoop<'_> {
         supervisor: &mut Supervisor<'_>,
         request: ControlRequest,
     ) -> Result<ControlResult, ControlError> {
-        let role = request.role();
         let result = match request {
             ControlRequest::Restart { id } => supervisor
                 .restart(id, self.timeout)
@@ -97,36 +94,21 @@ impl RunLoop<'_> {
             ControlRequest::Freeze(role) => supervisor.freeze(role).map(ControlResult::Process)?,
             ControlRequest::Thaw(role) => supervisor.thaw(role).map(ControlResult::Process)?,
         };
-        self.update_killed(role, &result);
-        Ok(result)
-    }
-
-    fn update_killed(&mut self, role: Role, result: &ControlResult) {
-        let is_dead = matches!(
-            result,
-            ControlResult::Process(ProcessReport {
-                state: ProcessState::Dead,
-                ..
-            })
-        );
-        match role {
-            Role::Server(id) if is_dead => {
+        if let Role::Server(id) = request.role() {
+            if matches!(request, ControlRequest::Kill(_)) {
                 self.killed.insert(id);
-            }
-            Role::Server(id) => {
+            } else {
                 self.killed.remove(&id);
             }
-            Role::Snapshotter(_) => {}
         }
+        Ok(result)
     }
 
     /// Also prints a control request's result in the terminal of `mcomp up` itself, so that anyone
     /// watching it sees what happened.
     fn report(&self, result: &ControlResult) {
         match result {
-            ControlResult::Restarted(restarted) => {
-                self.console.note(&format!("mcomp up: {restarted}"))
-            }
+            ControlResult::Restarted(_) => self.console.note(&result.to_string()),
             ControlResult::Process(process) if process.changed => {
                 let argument = process.role.argument();
                 let next = match process.state {

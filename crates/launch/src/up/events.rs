@@ -3,7 +3,7 @@
 
 use std::io;
 use std::process::ExitStatus;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
@@ -86,29 +86,18 @@ impl Events {
         })
     }
 
-    /// Waits for the next event.
-    pub(crate) fn next(&self) -> ProcessEvent {
-        acknowledged(self.receiver.recv().expect("this struct holds a sender"))
-    }
-
     /// Waits for the next event, or returns `None` when `deadline` passes.
     pub(crate) fn next_before(&self, deadline: Instant) -> Option<ProcessEvent> {
         let left = deadline.saturating_duration_since(Instant::now());
-        match self.receiver.recv_timeout(left) {
-            Ok(event) => Some(acknowledged(event)),
-            Err(RecvTimeoutError::Timeout) => None,
-            Err(RecvTimeoutError::Disconnected) => unreachable!("this struct holds a sender"),
+        // This struct holds a sender, so the only error is the timeout.
+        let event = self.receiver.recv_timeout(left).ok()?;
+        if matches!(event, ProcessEvent::Signal { .. }) {
+            interrupt::acknowledge();
         }
+        Some(event)
     }
 
     pub(crate) fn sender(&self) -> Sender<ProcessEvent> {
         self.sender.clone()
     }
-}
-
-fn acknowledged(event: ProcessEvent) -> ProcessEvent {
-    if matches!(event, ProcessEvent::Signal { .. }) {
-        interrupt::acknowledge();
-    }
-    event
 }

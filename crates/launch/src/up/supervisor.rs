@@ -232,12 +232,9 @@ impl<'e> Supervisor<'e> {
 
     /// Waits for the next event that the caller has to handle.
     pub(super) fn next(&mut self) -> SupervisorEvent {
-        if let Some(event) = self.pending.pop_front() {
-            return event;
-        }
         loop {
-            let event = self.events.next();
-            if let Some(event) = self.apply(event) {
+            // Any deadline will do, because we wait again after it.
+            if let Some(event) = self.next_before(Instant::now() + FINAL_SNAPSHOT_TIMEOUT) {
                 return event;
             }
         }

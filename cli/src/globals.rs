@@ -11,12 +11,11 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mcomp_client::meta::Fence;
-use mcomp_client::{Cancellation, Cluster, Error, RenewedSession, ask_seeds};
+use mcomp_client::{Cancellation, Cluster, Error, RenewedSession, Session, ask_seeds};
 use mcomp_config::{Config, ConfigError, HostPort, Search, format_duration};
 use mcomp_wire::printable;
 
 use crate::flags::{Command, GlobalFlags, LogFormat};
-use crate::repl_session::CommandSession;
 
 /// The global flags in effect for one command.
 #[derive(Clone, Debug)]
@@ -210,12 +209,24 @@ impl Globals {
         })
     }
 
-    /// Opens a session for one command, or borrows the REPL's session inside the REPL. The command
-    /// should call [`CommandSession::close`] when it is done.
-    pub(crate) fn session(&self, cluster: &Cluster) -> Result<CommandSession, Error> {
+    /// Returns the session for a command's allocations, leases and locks. The caller should pass it
+    /// to [`Globals::close`] when it is done.
+    ///
+    /// A standalone command opens its own session. In the REPL, the lines share one (unless their
+    /// flags change the connection settings), so the servers see a single program. Their
+    /// allocations then have the same owner, and are orphaned only if that session is lost.
+    pub(crate) fn session(&self, cluster: &Cluster) -> Result<Arc<Session>, Error> {
         match &self.repl {
-            Some(repl) => repl.current().map(CommandSession::Repl),
-            None => cluster.session().map(CommandSession::Own),
+            Some(repl) => repl.current(),
+            None => cluster.session().map(Arc::new),
+        }
+    }
+
+    /// Closes `session`, unless it belongs to the REPL.
+    pub(crate) fn close(&self, session: Arc<Session>) -> Result<(), Error> {
+        match Arc::into_inner(session) {
+            Some(session) if self.repl.is_none() => session.close(),
+            _ => Ok(()),
         }
     }
 

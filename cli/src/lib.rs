@@ -32,7 +32,6 @@ mod operations;
 mod output;
 mod position;
 mod repl;
-mod repl_session;
 mod report;
 mod secret_file;
 mod shell;

@@ -2,7 +2,7 @@
 //!
 //! A line is either an `mcomp` subcommand that finishes by itself, or one of the short commands
 //! that `h` lists. A failed line does not stop the REPL. The lines share one session with the
-//! servers; see [`crate::repl_session`].
+//! servers; see [`Globals::session`].
 //!
 //! On a terminal, the REPL exits with 0 even if lines have failed. Without a terminal, it prints no
 //! prompt and exits with the code of the first line that failed. If the reader closes stdout, the

@@ -57,7 +57,7 @@ pub(crate) fn alloc(globals: &Globals, args: AllocArgs) -> anyhow::Result<Exit> 
         ..AllocationSpec::default()
     };
     let allocation = operations::alloc(&session, spec)?;
-    session.close()?;
+    globals.close(session)?;
     if globals.json {
         output::ok(allocation)?;
         return Ok(Exit::DONE);
@@ -91,7 +91,7 @@ pub(crate) fn free(globals: &Globals, args: &FreeArgs) -> anyhow::Result<Exit> {
     let target = WholeAllocation::find(&cluster, &args.place, globals.fence)?;
     let session = globals.session(&cluster)?;
     let freed = operations::free(&session, target, args.generation)?;
-    session.close()?;
+    globals.close(session)?;
     if globals.json {
         output::ok(freed)?;
     } else {
@@ -109,7 +109,7 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
     let target = WholeAllocation::find(&cluster, &args.place, globals.fence)?;
     let session = globals.session(&cluster)?;
     let allocation = operations::realloc(&session, &target, args.size)?;
-    session.close()?;
+    globals.close(session)?;
     output::reply(globals.json, &allocation, place_of(&allocation))?;
     Ok(Exit::DONE)
 }
@@ -295,7 +295,7 @@ pub(crate) fn gc(globals: &Globals, args: &GcArgs) -> anyhow::Result<Exit> {
     }
     let session = globals.session(&cluster)?;
     let (allocations, bytes) = session.free_orphans()?;
-    session.close()?;
+    globals.close(session)?;
     let value = json!({"outcome": "ok", "allocations": allocations, "bytes": bytes});
     let text = format!("freed {allocations} allocations, {bytes} bytes");
     output::either(globals.json, &value, text)?;

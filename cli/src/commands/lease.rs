@@ -48,7 +48,7 @@ fn grant(globals: &Globals, size: u64, ttl: Duration) -> anyhow::Result<Exit> {
         ..AllocationSpec::default()
     };
     let allocation = operations::alloc(&session, spec)?;
-    session.close()?;
+    globals.close(session)?;
     let lease = allocation.details.lease.expect("the request has a lease");
     output::reply(globals.json, allocation, lease)?;
     Ok(Exit::DONE)
@@ -137,7 +137,7 @@ fn bytes_of(source: InputSource, max: u64) -> anyhow::Result<Vec<u8>> {
 fn renew(globals: &Globals, id: Uuid, ttl: Duration) -> anyhow::Result<Exit> {
     let session = globals.session(&globals.cluster()?)?;
     let renewed = operations::renew(&session, id, ttl.as_millis() as u64)?;
-    session.close()?;
+    globals.close(session)?;
     if globals.json {
         output::ok(renewed)?;
     }
@@ -147,7 +147,7 @@ fn renew(globals: &Globals, id: Uuid, ttl: Duration) -> anyhow::Result<Exit> {
 fn release(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
     let session = globals.session(&globals.cluster()?)?;
     let released = operations::release(&session, id)?;
-    session.close()?;
+    globals.close(session)?;
     if globals.json {
         output::ok(released)?;
     }

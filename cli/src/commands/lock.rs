@@ -10,7 +10,6 @@ use mcomp_launch::{forward, interrupt};
 use crate::exit::Exit;
 use crate::flags::LockArgs;
 use crate::globals::Globals;
-use crate::repl_session::CommandSession;
 
 /// How long we wait for the lock if `--timeout` isn't given. One day is the most that the servers
 /// accept.
@@ -35,14 +34,14 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
         ..globals.clone()
     }
     .with_seeds()?;
-    let session = Arc::new(for_requests.session(&for_requests.cluster()?)?);
+    let session = for_requests.session(&for_requests.cluster()?)?;
     let wait = globals.timeout.unwrap_or(LOCK_TIMEOUT_MAX);
     // If a signal terminates us, close the session so that the servers immediately release the
     // lock, or remove us from its wait queue. If we only borrowed the REPL's session, the REPL
     // closes it.
-    let closing = Arc::clone(&session);
+    let own_session = globals.repl.is_none().then(|| Arc::clone(&session));
     let guard = interrupt::on_termination(move |_| {
-        if let CommandSession::Own(session) = &*closing {
+        if let Some(session) = own_session {
             let _ = session.abandon();
         }
     })?;
@@ -59,9 +58,7 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
     let _ = lock.unlock();
     let is_lost = session.is_lost();
     drop(guard);
-    if let Some(session) = Arc::into_inner(session) {
-        session.close()?;
-    }
+    globals.close(session)?;
     let status = status?;
     if is_lost {
         globals.note(format_args!(

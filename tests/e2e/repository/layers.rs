@@ -260,7 +260,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "cli",
-        "position | flags hint operations repl_session | globals | output | exit | \
+        "position | flags hint operations | globals | output | exit | \
          exposed report | secret_file | bench commands demo doctor | shell | repl",
     ),
     (

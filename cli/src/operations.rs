@@ -154,6 +154,12 @@ pub(crate) struct WholeAllocation {
     found: Option<Allocation>,
 }
 
+/// Returns the ID of the cluster that `server` belongs to, if it replies and knows one.
+pub(crate) fn cluster_id_at(cluster: &Cluster, server: u32) -> Option<u64> {
+    let connection = cluster.admin().dedicated(server).ok()?;
+    connection.welcome().cluster_id()
+}
+
 /// Creates a client with the admin role.
 pub(crate) fn admin(config: &Config) -> Result<Cluster, Error> {
     Cluster::with_options(Options {

@@ -18,13 +18,12 @@ use crate::backup::{self, BackupSummary};
 use crate::installation::Installation;
 use crate::members::MemberSummary;
 use crate::pagers::PagerSummary;
-use crate::process::{NoStatus, ProcessStatus};
+use crate::phrases::count;
+use crate::process::{NoStatus, ProcessStatus, UNREACHABLE};
 use crate::recovery::{blockers, recent_rollback};
 use crate::settings;
 use crate::topology::Topology;
 
-/// Problem kind: a server didn't return its status.
-const UNREACHABLE: &str = "unreachable";
 /// Problem kind: a snapshot process is unreachable, its last snapshot failed, or several processes
 /// claim to be the master.
 const SNAPSHOTS: &str = "snapshots";
@@ -410,9 +409,8 @@ fn backup_problem((server, text): (u32, String)) -> ClusterProblem {
 }
 
 fn poisoned_snapshot(server: u32, blocks: u64) -> ClusterProblem {
-    let plural = if blocks == 1 { "" } else { "s" };
-    let text =
-        format!("the newest snapshot has {blocks} poisoned block{plural}, torn or lost at the cut");
+    let blocks = count(blocks as usize, "poisoned block");
+    let text = format!("the newest snapshot has {blocks}, torn or lost at the cut");
     ClusterProblem::new(
         server,
         POISONED_SNAPSHOT,

@@ -381,7 +381,7 @@ pub fn as_user(user: u32, command: &str) -> String {
 }
 
 /// Looks up the name for a user ID in `passwd`, the contents of /etc/passwd.
-fn name_in(passwd: &str, user: u32) -> Option<&str> {
+pub fn name_in(passwd: &str, user: u32) -> Option<&str> {
     let has_id = |line: &&str| {
         line.split(':')
             .nth(2)

@@ -53,7 +53,7 @@ pub use catalog::{AllocatedRange, Catalog};
 pub use current_members::CurrentMembers;
 pub use health::{ClusterHealth, ClusterProblem, Level, unavailable};
 pub use history::{History, Rates};
-pub use installation::{Installation, OPERATOR_MARKER, as_user, is_operator_config};
+pub use installation::{Installation, OPERATOR_MARKER, as_user, is_operator_config, name_in};
 pub use live::{LiveServer, LiveState, LockOrLease};
 pub use mapped::MappedRange;
 pub use members::MemberSummary;

@@ -165,12 +165,11 @@ fn warning(exposed: &[String], path: &Path) -> Option<String> {
 }
 
 fn checked_text(config: &Config) -> String {
-    let n = config.n();
+    let servers = output::count(config.n() as usize, "server");
     let k = format_size(config.k());
     let size = format_size(config.space());
-    let servers = if n == 1 { "server" } else { "servers" };
     format!(
-        "{} is valid: {n} {servers} x {k} = {size}",
+        "{} is valid: {servers} x {k} = {size}",
         config.path().display()
     )
 }

@@ -26,7 +26,7 @@ use new_host::NewServer;
 use crate::exit::{CliError, Exit};
 use crate::flags::{MemberArgs, MemberCommand};
 use crate::globals::Globals;
-use crate::operations::admin;
+use crate::operations::{admin, cluster_id_at};
 use crate::output;
 
 /// How often we poll the servers while a membership change is in progress.
@@ -125,18 +125,11 @@ fn check_serving(
 /// Fails if the new process for server `id`, which we reach through the client `newcomer`, already
 /// belongs to a different cluster with the same name.
 fn check_same_cluster(cluster: &Cluster, newcomer: &Cluster, id: u32) -> Result<(), CliError> {
-    let id_at = |cluster: &Cluster, server| {
-        cluster
-            .admin()
-            .dedicated(server)
-            .ok()?
-            .welcome()
-            .cluster_id()
-    };
-    let Some(theirs) = id_at(newcomer, id) else {
+    let Some(theirs) = cluster_id_at(newcomer, id) else {
         return Ok(());
     };
-    let ours = (0..cluster.admin().server_count()).find_map(|server| id_at(cluster, server));
+    let ours =
+        (0..cluster.admin().server_count()).find_map(|server| cluster_id_at(cluster, server));
     if ours.is_none_or(|ours| ours == theirs) {
         return Ok(());
     }

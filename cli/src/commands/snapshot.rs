@@ -34,7 +34,7 @@ use crate::flags::{
     VerifyArgs,
 };
 use crate::globals::Globals;
-use crate::operations::SnapshotReply;
+use crate::operations::{SnapshotReply, cluster_id_at};
 use crate::output::{self, progress};
 
 /// If `snapshot create` has run this long and is only waiting for the backup, it prints the
@@ -372,8 +372,7 @@ fn verify(globals: &Globals, which: FolderFlag, args: &VerifyArgs) -> anyhow::Re
 
 /// Asks each server in turn for the cluster's ID, and returns the first answer.
 pub(crate) fn known_cluster_id(cluster: &Cluster) -> Option<u64> {
-    (0..cluster.space().n())
-        .find_map(|id| cluster.admin().dedicated(id).ok()?.welcome().cluster_id())
+    (0..cluster.space().n()).find_map(|id| cluster_id_at(cluster, id))
 }
 
 /// Like [`known_cluster_id`], but fails if no server answers. We need the ID to tell which files in
@@ -465,7 +464,8 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
     }
     let mut bar = progress::bar("Exporting", globals);
     if to_stdout {
-        return export_to_stdout(&chain, &mut bar);
+        chain.export_stream(&mut output::Stdout::lock(), Path::new("stdout"), &mut bar)?;
+        return Ok(Exit::DONE);
     }
     let folder = folder_of(&args.out);
     // Delete partial files that killed exports have left behind. We ignore errors here, because the
@@ -493,11 +493,6 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
             BinaryBytes(bytes)
         ));
     }
-    Ok(Exit::DONE)
-}
-
-fn export_to_stdout(chain: &Chain, bar: &mut dyn FnMut(u64, u64)) -> anyhow::Result<Exit> {
-    chain.export_stream(&mut output::Stdout::lock(), Path::new("stdout"), bar)?;
     Ok(Exit::DONE)
 }
 

@@ -306,11 +306,7 @@ fn logind_files(root: &Path) -> Vec<PathBuf> {
 /// user's services and shared memory after logout.
 fn lingers(root: &Path, user: u32) -> bool {
     let passwd = fs::read_to_string(root.join("etc/passwd")).unwrap_or_default();
-    let name = passwd.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)?.parse() == Ok(user)).then_some(name)
-    });
+    let name = mcomp_monitor::name_in(&passwd, user);
     name.is_some_and(|name| root.join("var/lib/systemd/linger").join(name).exists())
 }
 

@@ -98,7 +98,7 @@ pub struct GatewayOptions {
 pub struct Gateway {
     listener: Arc<Listener>,
     context: Arc<GatewayContext>,
-    acceptor: Option<JoinHandle<()>>,
+    acceptor: JoinHandle<()>,
     token_file: Option<PathBuf>,
 }
 
@@ -153,7 +153,7 @@ impl Gateway {
         Ok(Gateway {
             listener,
             context,
-            acceptor: Some(acceptor),
+            acceptor,
             token_file: options.token_file,
         })
     }
@@ -181,13 +181,11 @@ impl Gateway {
 
     /// Shuts down gracefully, after finishing the requests in progress. Returns whether all
     /// connections closed before the shutdown timed out.
-    pub fn stop(mut self) -> bool {
+    pub fn stop(self) -> bool {
         self.context.is_stopping.store(true, Ordering::SeqCst);
         self.listener.close();
-        if let Some(acceptor) = self.acceptor.take() {
-            // If the thread panicked, the panic message has already been printed to stderr.
-            let _ = acceptor.join();
-        }
+        // If the thread panicked, the panic message has already been printed to stderr.
+        let _ = self.acceptor.join();
         self.context.watchdog.finish_reading_all();
         if self.context.limiter.wait_until_none(STOP_TIMEOUT) {
             return true;

@@ -175,7 +175,7 @@ pub(crate) fn put(
         ));
     }
     let target = narrow(open(cluster, place, head)?, 0, body.len() as u64)?;
-    write(&target, &Condition::of(head), body, timeout)
+    write(&target, head, body, timeout)
 }
 
 /// Handles PATCH: writes the request body at the offset given by `Content-Range`, relative to the
@@ -201,45 +201,27 @@ pub(crate) fn patch(
         return Err(Problem::usage(detail));
     }
     let target = narrow(open(cluster, place, head)?, first, len)?;
-    write(&target, &Condition::of(head), body, timeout)
+    write(&target, head, body, timeout)
 }
 
-/// The HTTP preconditions of a write. They refer to the ETag of the bytes that would be
+/// Checks the HTTP preconditions of a write. They refer to the ETag of `bytes`, which would be
 /// overwritten.
-struct Condition<'a> {
-    if_match: Option<&'a str>,
-    if_none_match: Option<&'a str>,
-}
-
-impl<'a> Condition<'a> {
-    fn of(head: &'a RequestHead) -> Condition<'a> {
-        Condition {
-            if_match: head.field("if-match"),
-            if_none_match: head.field("if-none-match"),
-        }
-    }
-
-    fn is_none(&self) -> bool {
-        self.if_match.is_none() && self.if_none_match.is_none()
-    }
-
-    fn check(&self, bytes: &[u8]) -> Result<(), Problem> {
-        let tag = tag_of(bytes);
-        let matches = self.if_match.is_none_or(|list| range::has_tag(list, &tag));
-        let is_excluded = self
-            .if_none_match
-            .is_some_and(|list| range::has_tag_weakly(list, &tag));
-        if matches && !is_excluded {
-            Ok(())
-        } else {
-            Err(precondition_failed(&tag))
-        }
+fn check_conditions(head: &RequestHead, bytes: &[u8]) -> Result<(), Problem> {
+    let tag = tag_of(bytes);
+    let if_match = head.field("if-match");
+    let if_none_match = head.field("if-none-match");
+    let matches = if_match.is_none_or(|list| range::has_tag(list, &tag));
+    let is_excluded = if_none_match.is_some_and(|list| range::has_tag_weakly(list, &tag));
+    if matches && !is_excluded {
+        Ok(())
+    } else {
+        Err(precondition_failed(&tag))
     }
 }
 
 fn write(
     target: &OpenPlace,
-    condition: &Condition<'_>,
+    head: &RequestHead,
     body: &[u8],
     timeout: Duration,
 ) -> Result<HttpResponse, Problem> {
@@ -249,7 +231,7 @@ fn write(
         len,
     } = *target;
     let written = with_generation(HttpResponse::empty(204), target).with("etag", tag_of(body));
-    if condition.is_none() {
+    if head.field("if-match").is_none() && head.field("if-none-match").is_none() {
         memory.write_at(offset, body)?;
         return Ok(written);
     }
@@ -259,25 +241,25 @@ fn write(
             &target.padded_memory()?,
             offset - at as u64,
             at,
-            condition,
+            head,
             body,
             timeout,
         )?;
         return Ok(written.with("mcomp-if-match", "atomic"));
     }
-    condition.check(&memory.read_vec(offset, len)?)?;
+    check_conditions(head, &memory.read_vec(offset, len)?)?;
     memory.write_at(offset, body)?;
     Ok(written.with("mcomp-if-match", "checked"))
 }
 
-/// Atomically checks `condition` and writes `body`, which starts `at` bytes into the 16-byte word
+/// Atomically checks the condition and writes `body`, which starts `at` bytes into the 16-byte word
 /// at `offset`. If another client changes the word concurrently, we check the condition again and
 /// retry the compare-and-swap until `timeout` expires.
 fn write_atomically(
     memory: &Cluster,
     offset: u64,
     at: usize,
-    condition: &Condition<'_>,
+    head: &RequestHead,
     body: &[u8],
     timeout: Duration,
 ) -> Result<(), Problem> {
@@ -285,7 +267,7 @@ fn write_atomically(
     let mut current = [0; WORD];
     memory.read_at(offset, &mut current)?;
     loop {
-        condition.check(&current[at..at + body.len()])?;
+        check_conditions(head, &current[at..at + body.len()])?;
         let mut new = current;
         new[at..at + body.len()].copy_from_slice(body);
         let expected = u128::from_le_bytes(current);
@@ -338,7 +320,7 @@ mod tests {
     #[test]
     fn conditions_compare_the_tag_of_the_bytes() {
         let tag = tag_of(b"hello");
-        let holds = |fields: &str| Condition::of(&head(fields)).check(b"hello").is_ok();
+        let holds = |fields: &str| check_conditions(&head(fields), b"hello").is_ok();
         assert!(
             holds("") && holds("If-Match: *\r\n") && holds(&format!("If-Match: \"x\", {tag}\r\n"))
         );

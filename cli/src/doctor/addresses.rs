@@ -219,11 +219,7 @@ impl<'a> LocalProcess<'a> {
         if self.endpoint.ip().is_some() || !first.ip().is_loopback() {
             return None;
         }
-        let host = self
-            .endpoint
-            .as_str()
-            .rsplit_once(':')
-            .map_or("", |(host, _)| host);
+        let host = self.endpoint.host();
         let what = format!(
             "{host} is the loopback address {} here, which other machines cannot reach",
             first.ip()

@@ -146,10 +146,7 @@ fn unknown_hosts(config: &Config) -> Vec<Finding> {
     let unknown = endpoints(config)
         .filter_map(|(key, endpoint)| Some((key, endpoint, endpoint.resolve().err()?)));
     let finding = |(key, endpoint, error): (String, &HostPort, _)| {
-        let host = endpoint
-            .as_str()
-            .rsplit_once(':')
-            .map_or("", |(host, _)| host);
+        let host = endpoint.host();
         Finding::warn(
             SERVERS,
             key,

@@ -54,7 +54,8 @@ use mcomp_config::Config;
 use crate::{Console, Error};
 use controller::{Controller, ControllerEvent};
 
-pub use node_daemon::{NodeDaemonEnd, run_node_daemon};
+pub use client_node::NodeDaemonEnd;
+pub use node_daemon::run_node_daemon;
 pub use options::{Machines, ScratchOptions};
 
 /// Starts a cluster, runs the *job* (a program and its arguments) to completion, and removes the

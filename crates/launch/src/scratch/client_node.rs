@@ -31,14 +31,22 @@ const READY: &str = "mcomp node daemon has joined";
 const ENDED: &str = "the cluster has ended, or a firewall rejects all connections to it";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Maintains the cluster's folder until we must leave. Returns false if the cluster had already
-/// ended before we could join it.
+/// How a node daemon has ended.
+#[derive(Clone, Copy, Debug)]
+pub enum NodeDaemonEnd {
+    /// It has done its work, or has sent its error to the controller.
+    Done,
+    /// The cluster that it was to join had already ended, and it has said so on stdout.
+    TooLate,
+}
+
+/// Maintains the cluster's folder until we must leave.
 pub(super) fn run(
     console: &dyn Console,
     cluster: &RunningCluster,
     keyring: &Keyring,
     events: &Events,
-) -> Result<bool, Error> {
+) -> Result<NodeDaemonEnd, Error> {
     let folder = ScratchFolder::named(&cluster.name)?;
     // The check stops at the first live address, so a random order spreads out the checks of many
     // workers.
@@ -46,7 +54,7 @@ pub(super) fn run(
     fastrand::shuffle(&mut addresses);
     if has_ended(&addresses) {
         console.line(ENDED)?;
-        return Ok(false);
+        return Ok(NodeDaemonEnd::TooLate);
     }
     let stop = events.sender();
     thread::Builder::new().name("stdin".into()).spawn(move || {
@@ -65,11 +73,11 @@ pub(super) fn run(
             .is_some();
         if has_ended(&addresses) {
             console.line(ENDED)?;
-            return Ok(true);
+            return Ok(NodeDaemonEnd::Done);
         }
         if must_leave {
             presence.spare_pagers();
-            return Ok(true);
+            return Ok(NodeDaemonEnd::Done);
         }
         presence.repair(console, keyring, &cluster.config);
     }

@@ -24,8 +24,9 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::addresses::{self, ReservedPort};
 use super::channel::{Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, Outgoing};
+use super::client_node::{self, NodeDaemonEnd};
 use super::launch_spec::{self, LaunchSpec, Launcher};
-use super::{client_node, snapshots};
+use super::snapshots;
 use crate::interrupt::{self, Response};
 use crate::scratch_folder::{Presence, REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
@@ -37,15 +38,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// waiting for its requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LAUNCH_SPEC_BYTES_MAX: u64 = 1 << 20;
-
-/// How a node daemon has ended.
-#[derive(Clone, Copy, Debug)]
-pub enum NodeDaemonEnd {
-    /// It has done its work, or has sent its error to the controller.
-    Done,
-    /// The cluster that it was to join had already ended, and it has said so on stdout.
-    TooLate,
-}
 
 /// Runs the node daemon that the launch spec on stdin describes. Must be called from the main
 /// thread. `host` is this machine's name as the launcher knows it, and the servers and snapshot
@@ -71,12 +63,7 @@ pub fn run_node_daemon(
     ScratchFolder::remove_all_dead();
     if let Some(cluster) = &spec.running {
         let events = listen_for_signals(&spec, || {})?;
-        let has_joined = client_node::run(console, cluster, &keyring, &events)?;
-        return Ok(if has_joined {
-            NodeDaemonEnd::Done
-        } else {
-            NodeDaemonEnd::TooLate
-        });
+        return client_node::run(console, cluster, &keyring, &events);
     }
     let listeners = addresses::listen(launcher, &spec.network, host)
         .map_err(|error| Error::system("listen for the controller", error))?;

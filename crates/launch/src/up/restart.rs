@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_monitor::sockets::is_frozen;
 use rustix::process::Signal;
 
-use super::child::{Child, ChildExit, LaunchError, Role};
+use super::child::{ChildExit, LaunchError, Role};
 use super::control::{ControlError, Restarted};
 use super::program;
 use super::supervisor::{ChildState, StopDeadline, Supervisor, SupervisorEvent};
@@ -143,21 +143,14 @@ impl Supervisor<'_> {
 
     /// Whether a child is currently paused by SIGSTOP or a similar signal, whoever sent it.
     pub(super) fn is_frozen(&self, pid: u32) -> bool {
-        self.child_of(pid).is_some() && is_frozen(pid)
+        self.state_of(pid).is_some() && is_frozen(pid)
     }
 
     /// Sends a signal to a child, unless it has already exited.
     pub(super) fn send(&self, pid: u32, signal: Signal) {
-        if let Some(child) = self.child_of(pid) {
+        if let Some((child, _)) = self.children.iter().find(|(child, _)| child.pid() == pid) {
             child.signal(signal);
         }
-    }
-
-    fn child_of(&self, pid: u32) -> Option<&Child> {
-        self.children
-            .iter()
-            .find(|(child, _)| child.pid() == pid)
-            .map(|(child, _)| child)
     }
 
     /// Waits for one event, until `deadline`. The exit of child `pid` is returned to the caller,

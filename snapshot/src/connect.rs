@@ -21,21 +21,20 @@ use crate::file::{FileKeys, SNAPSHOT_KEY_NAME, SnapshotKey};
 /// The delays between attempts while a snapshot process is at its connection limit.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
-/// Connects to a server or snapshot process. `name` identifies the peer in error messages.
+/// Connects to a server in the node role. `name` identifies it in error messages.
 pub(crate) fn connect(
     config: &Config,
-    address: String,
     server: u32,
-    role: Role,
     name: &str,
 ) -> Result<Connection, SnapshotError> {
+    let address = config.servers()[server as usize].address.to_string();
     let to_error = |error| SnapshotError::connect(name, error);
     let cancellation = Cancellation::default();
     match connect_with(
         config,
         address,
         (server, config.n()),
-        role,
+        Role::Node,
         timeouts(config),
         &cancellation,
         to_error,
@@ -47,36 +46,23 @@ pub(crate) fn connect(
             status: Status::Busy,
             message,
             ..
-        }) if role == Role::Node => Err(SnapshotError::rejected(name, Status::Stopping, message)),
+        }) => Err(SnapshotError::rejected(name, Status::Stopping, message)),
         connected => connected,
     }
 }
 
 /// Connects to server `id` without requiring it to agree with us on the number of servers.
 pub(crate) fn connect_any_size(config: &Config, id: u32) -> Result<Connection, SnapshotError> {
-    let address = config.servers()[id as usize].address.to_string();
-    connect_with(
-        config,
-        address,
-        (id, 0),
-        Role::Node,
-        timeouts(config),
-        &Cancellation::default(),
-        unnamed_server_error,
-    )
+    connect_within(config, id, timeouts(config))
 }
 
-/// Like [`connect_any_size`], but uses `timeout` for connecting and for each request.
+/// Like [`connect_any_size`], but with the given timeouts.
 pub(crate) fn connect_within(
     config: &Config,
     id: u32,
-    timeout: Duration,
+    timeouts: Timeouts,
 ) -> Result<Connection, SnapshotError> {
     let address = config.servers()[id as usize].address.to_string();
-    let timeouts = Timeouts {
-        connect: timeout,
-        request: timeout,
-    };
     connect_with(
         config,
         address,
@@ -84,12 +70,8 @@ pub(crate) fn connect_within(
         Role::Node,
         timeouts,
         &Cancellation::default(),
-        unnamed_server_error,
+        |error| SnapshotError::connect("a server", error),
     )
-}
-
-fn unnamed_server_error(error: ConnectError) -> SnapshotError {
-    SnapshotError::connect("a server", error)
 }
 
 fn connect_with(

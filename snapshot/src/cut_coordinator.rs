@@ -44,14 +44,14 @@ use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_net::{CallError, Connection};
+use mcomp_net::{CallError, Connection, Timeouts};
 use mcomp_shm::mutant;
 use mcomp_wire::control::{
     self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch,
     CutSync, CutSynced,
 };
 use mcomp_wire::timeouts::{DRAIN_INTERVAL, PREPARE_TIMEOUT};
-use mcomp_wire::{Kind, Role, Status, limits};
+use mcomp_wire::{Kind, Status, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -520,8 +520,7 @@ impl CutServer {
     /// Checks that the server is alive by opening a new connection to it. Even a rejection counts
     /// as a sign of life.
     fn check_alive(&self, config: &Config) -> Result<(), SnapshotError> {
-        let address = config.servers()[self.id as usize].address.to_string();
-        match connect(config, address, self.id, Role::Node, &self.name) {
+        match connect(config, self.id, &self.name) {
             Err(error @ SnapshotError::Unavailable { .. }) => Err(error),
             _ => Ok(()),
         }
@@ -567,8 +566,12 @@ pub(crate) fn report_failure(config: &Config, error: &SnapshotError) {
         cut: Uuid::nil(),
         failure,
     });
+    let timeouts = Timeouts {
+        connect: REPORT_TIMEOUT,
+        request: REPORT_TIMEOUT,
+    };
     let report = |id| {
-        let mut connection = connect_within(config, id, REPORT_TIMEOUT).ok()?;
+        let mut connection = connect_within(config, id, timeouts).ok()?;
         connection.start(Kind::CutEnd, &body).ok()?;
         connection.next_reply().ok().map(drop)
     };
@@ -603,9 +606,8 @@ pub(crate) fn is_worth_retrying(error: &SnapshotError) -> bool {
 
 fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
     let connect_one = |(id, entry): (u32, &mcomp_config::ServerEntry)| {
-        let address = entry.address.to_string();
-        let name = format!("server {id} ({address})");
-        let connection = connect(config, address, id, Role::Node, &name)?;
+        let name = format!("server {id} ({})", entry.address);
+        let connection = connect(config, id, &name)?;
         Ok(CutServer {
             id,
             name,

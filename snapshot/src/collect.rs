@@ -21,7 +21,9 @@ use mcomp_wire::{Kind, Space};
 use uuid::Uuid;
 
 use crate::connect::connect_any_size;
-use crate::file::{BLOCK_BYTES, BlockRange, Chunker, EncodedChunk, FileError, MAX_CHUNK_BLOCKS};
+use crate::file::{
+    BLOCK_BYTES, BlockRange, Chunker, EncodedChunk, FileError, MAX_CHUNK_BLOCKS, chunk_ranges,
+};
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
@@ -304,13 +306,10 @@ impl CollectWork {
         copied: &mut CopiedBlocks,
         parts: &SyncSender<CollectedItem>,
     ) -> Result<bool, CollectError> {
-        let mut chunker = Chunker::new();
-        let mut ranges = Vec::new();
-        for (block, meta) in blocks {
-            ranges.extend(chunker.push(*block, meta.change_epoch >= self.request.since));
-        }
-        ranges.extend(chunker.finish());
-        for range in ranges {
+        let changed = blocks
+            .iter()
+            .filter(|(_, meta)| meta.change_epoch >= self.request.since);
+        for range in chunk_ranges(changed.map(|(block, _)| *block)) {
             copied.keep_from(None);
             for block in range.first..range.first + range.blocks {
                 self.copy_block(block, copied)?;

@@ -295,12 +295,6 @@ impl Stream {
                 .intersects(flags | PollFlags::HUP | PollFlags::ERR | PollFlags::NVAL)
     }
 
-    /// Whether the peer is connected over a Unix socket or a loopback address, and must therefore
-    /// be on this machine.
-    pub fn is_same_machine(&self) -> bool {
-        self.is_unix || self.peer_addr().is_ok_and(|peer| peer.ip().is_loopback())
-    }
-
     /// Describes the peer's address for logs and error messages.
     pub fn peer(&self) -> String {
         if self.is_unix {

@@ -1195,9 +1195,6 @@ pub struct PeerFragment<'a> {
 }
 
 impl<'a> PeerFragment<'a> {
-    /// The number of bytes that precede `bytes` in an encoded fragment.
-    pub const OVERHEAD: usize = 8;
-
     /// Appends the encoded fragment to `out`: four bytes each for `from` and `more`, followed by
     /// `bytes`.
     pub fn emit(&self, out: &mut Vec<u8>) {

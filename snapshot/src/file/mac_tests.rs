@@ -20,7 +20,7 @@ pub(super) fn keys(nodes: &[&str]) -> FileKeys {
 
 /// Writes a signed snapshot of the given chunks, each with address and memory.
 fn signed(dir: &Dir, meta: &Meta, keys: &FileKeys, chunks: &[(u64, &[u8])]) -> FinishedSnapshot {
-    let mut writer = SnapshotWriter::create_signed(dir, meta.clone(), keys).unwrap();
+    let mut writer = SnapshotWriter::begin(dir, meta.clone(), Some(keys), None).unwrap();
     for (address, memory) in chunks {
         writer
             .append(&EncodedChunk::encode(meta.cut, *address, memory, 1).unwrap())
@@ -189,7 +189,7 @@ fn a_key_is_accepted_while_it_is_in_the_secret() {
         [&old, &new, &plain].map(|snapshot| snapshot.mac(None)),
         [Mac::NotChecked, Mac::NotChecked, Mac::None]
     );
-    let unsigned = SnapshotWriter::create_signed(&dir, full(4, 8), &keys(&[])).unwrap_err();
+    let unsigned = SnapshotWriter::begin(&dir, full(4, 8), Some(&keys(&[])), None).unwrap_err();
     assert!(unsigned.to_string().contains("no node key"), "{unsigned}");
 }
 

@@ -53,8 +53,6 @@ pub struct FinishedSnapshot {
     pub file_bytes: u64,
     /// Total uncompressed size of the file's chunks, in bytes.
     pub memory_bytes: u64,
-    /// Total encoded size of the file's chunks in bytes, excluding their headers.
-    pub stored_bytes: u64,
     /// Number of chunks in the file.
     pub chunks: u64,
     /// Number of poisoned blocks.
@@ -72,28 +70,14 @@ impl SnapshotWriter {
         SnapshotWriter::begin(dir, meta, None, None)
     }
 
-    /// Starts writing a snapshot file in `dir` that will be signed with the first of `keys`.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`FileError::Rejected`] if `keys` is empty. See [`SnapshotWriter::create`] for other
-    /// errors.
-    pub fn create_signed(
-        dir: &Dir,
-        meta: Meta,
-        keys: &FileKeys,
-    ) -> Result<SnapshotWriter, FileError> {
-        SnapshotWriter::begin(dir, meta, Some(keys), None)
-    }
-
     /// Starts writing a snapshot file in `dir`. If `keys` is given, the file will be signed with
     /// the first key. If `allocations` is given, it must be sorted by address, and becomes the
     /// file's allocation table.
     ///
     /// # Errors
     ///
-    /// Returns [`FileError::Rejected`] if the allocation table is invalid. See
-    /// [`SnapshotWriter::create_signed`] for other errors.
+    /// Returns [`FileError::Rejected`] if `keys` is empty or the allocation table is invalid. See
+    /// [`SnapshotWriter::create`] for other errors.
     pub fn begin(
         dir: &Dir,
         meta: Meta,
@@ -239,7 +223,6 @@ impl SnapshotWriter {
             name,
             file_bytes,
             memory_bytes: totals.memory_bytes,
-            stored_bytes: totals.stored_bytes,
             chunks: totals.count,
             poisoned_blocks: poison.count(),
         })

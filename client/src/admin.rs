@@ -18,6 +18,7 @@ use std::fmt::Display;
 use mcomp_wire::meta::{Allocation, Command, CommandRequest, Query, QueryResult, SessionReport};
 use uuid::Uuid;
 
+use crate::metadata::all_pages;
 use crate::{Cluster, Error};
 
 pub use crate::mapping::pager::PagerRequest;
@@ -47,18 +48,12 @@ impl Cluster {
 impl Admin<'_> {
     /// Returns all sessions, sorted by ID.
     pub fn sessions(&self) -> Result<Vec<SessionReport>, Error> {
-        let mut all = Vec::new();
-        let mut from = Some(Uuid::nil());
-        while let Some(at) = from {
-            let QueryResult::Sessions { sessions, next } =
-                self.cluster.query(&Query::Sessions { from: at })?
-            else {
-                return Err(self.cluster.unexpected_reply());
-            };
-            all.extend(sessions);
-            from = next;
-        }
-        Ok(all)
+        all_pages(Uuid::nil(), |from| {
+            match self.cluster.query(&Query::Sessions { from })? {
+                QueryResult::Sessions { sessions, next } => Ok((sessions, next)),
+                _ => Err(self.cluster.unexpected_reply()),
+            }
+        })
     }
 
     /// Terminates any client's session as if it had expired: its locks are released, and its

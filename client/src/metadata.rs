@@ -119,36 +119,23 @@ impl Cluster {
     /// Returns all allocations, sorted by address. A long list is fetched in pages, so it isn't
     /// necessarily a consistent view if allocations change in the meantime.
     pub fn allocations(&self) -> Result<Vec<Allocation>, Error> {
-        let mut all = Vec::new();
-        let mut from = Some(0);
-        while let Some(at) = from {
-            let QueryResult::Allocations { allocations, next } =
-                self.query(&Query::Allocations { from: at })?
-            else {
-                return Err(self.unexpected_reply());
-            };
-            all.extend(allocations);
-            from = next;
-        }
-        Ok(all)
+        all_pages(0, |from| {
+            match self.query(&Query::Allocations { from })? {
+                QueryResult::Allocations { allocations, next } => Ok((allocations, next)),
+                _ => Err(self.unexpected_reply()),
+            }
+        })
     }
 
     /// Returns the allocations whose names start with `prefix`, sorted by name.
     pub fn allocations_with_prefix(&self, prefix: &str) -> Result<Vec<Allocation>, Error> {
-        let mut all = Vec::new();
-        let mut from = Some(String::new());
-        while let Some(at) = from {
-            let query = Query::Names {
-                prefix: prefix.to_owned(),
-                from: at,
-            };
-            let QueryResult::Names { allocations, next } = self.query(&query)? else {
-                return Err(self.unexpected_reply());
-            };
-            all.extend(allocations);
-            from = next;
-        }
-        Ok(all)
+        all_pages(String::new(), |from| {
+            let prefix = prefix.to_owned();
+            match self.query(&Query::Names { prefix, from })? {
+                QueryResult::Names { allocations, next } => Ok((allocations, next)),
+                _ => Err(self.unexpected_reply()),
+            }
+        })
     }
 
     /// Returns the allocation that contains `addr`, if there is one.
@@ -201,16 +188,12 @@ impl Cluster {
 
     /// Returns all locks, semaphores and barriers, sorted by name.
     pub fn locks(&self) -> Result<Vec<LockReport>, Error> {
-        let mut all = Vec::new();
-        let mut from = Some(String::new());
-        while let Some(at) = from {
-            let QueryResult::Locks { locks, next } = self.query(&Query::Locks { from: at })? else {
-                return Err(self.unexpected_reply());
-            };
-            all.extend(locks);
-            from = next;
-        }
-        Ok(all)
+        all_pages(String::new(), |from| {
+            match self.query(&Query::Locks { from })? {
+                QueryResult::Locks { locks, next } => Ok((locks, next)),
+                _ => Err(self.unexpected_reply()),
+            }
+        })
     }
 
     pub(crate) fn query(&self, query: &Query) -> Result<QueryResult, Error> {
@@ -443,6 +426,22 @@ impl Cluster {
             ))),
         }
     }
+}
+
+/// Collects a list that the servers send in pages. `fetch` returns the page that starts at a key,
+/// and the key of the next page if there is one.
+pub(crate) fn all_pages<K, T>(
+    first: K,
+    fetch: impl Fn(K) -> Result<(Vec<T>, Option<K>), Error>,
+) -> Result<Vec<T>, Error> {
+    let mut all = Vec::new();
+    let mut from = Some(first);
+    while let Some(key) = from {
+        let (page, next) = fetch(key)?;
+        all.extend(page);
+        from = next;
+    }
+    Ok(all)
 }
 
 /// Adjusts `error` for an earlier failure of the same call. If that attempt got no reply, the

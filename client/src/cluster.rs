@@ -17,7 +17,7 @@ use mcomp_net::Cancellation;
 use mcomp_pager::mapped_address;
 use mcomp_process::PerProcess;
 use mcomp_wire::meta::{Allocation, Fence};
-use mcomp_wire::{Generation, Kind, Request, ServerRange, Space, Status, control, limits};
+use mcomp_wire::{Generation, Kind, Request, ServerRange, Space, control, limits};
 
 use crate::handle::Handle;
 use crate::layout::{Layout, Located};
@@ -357,7 +357,7 @@ impl Cluster {
             )
         };
         self.call_parts(range, MAX_PART, make, |tag, body| {
-            let index = u64_of(body);
+            let index = u64::from_le_bytes(fixed_reply(body));
             if index != u64::MAX {
                 let found = tag.saturating_add(index);
                 first = Some(first.map_or(found, |first: u64| first.min(found)));
@@ -376,7 +376,7 @@ impl Cluster {
             OutgoingRequest::new(at, Request::Checksum { addr, len })
         };
         self.call_parts(range, limits::MAX_SPAN, make, |tag, body| {
-            sums.push((tag, u32_of(body)));
+            sums.push((tag, u32::from_le_bytes(fixed_reply(body))));
             Ok(())
         })?;
         // Replies from different servers arrive in any order, but the partial checksums must be
@@ -765,10 +765,7 @@ impl Cluster {
 fn allocation_on_removed_server(server: u32) -> Error {
     let message =
         format!("the allocation was on server {server}, which has left the cluster: open it again");
-    Error::Metadata {
-        status: Status::NotFound,
-        message,
-    }
+    Error::not_found(message)
 }
 
 fn ignore_removed(error: Error) -> Result<(), Error> {
@@ -811,16 +808,7 @@ pub(crate) fn zeros(len: u64) -> Result<Vec<u8>, Error> {
     Ok(vec![0; len])
 }
 
-fn u64_of(body: &[u8]) -> u64 {
-    u64::from_le_bytes(
-        body.try_into()
-            .expect("the length of the reply was checked"),
-    )
-}
-
-fn u32_of(body: &[u8]) -> u32 {
-    u32::from_le_bytes(
-        body.try_into()
-            .expect("the length of the reply was checked"),
-    )
+fn fixed_reply<const LEN: usize>(body: &[u8]) -> [u8; LEN] {
+    body.try_into()
+        .expect("the length of the reply was checked")
 }

@@ -240,6 +240,13 @@ pub enum Outcome {
 const _: () = assert!(size_of::<Error>() <= 32);
 
 impl Error {
+    pub(crate) fn not_found(message: String) -> Error {
+        Error::Metadata {
+            status: Status::NotFound,
+            message,
+        }
+    }
+
     /// Builds the error for a read whose destination buffer lies in a read-only mapping.
     pub(crate) fn read_only_buffer() -> Error {
         Error::Usage(

@@ -108,10 +108,9 @@ impl Cluster {
     /// [`Error::Metadata`] with [`Status::NotFound`] if no allocation has this name.
     pub fn open(&self, name: &str) -> Result<Cluster, Error> {
         let Some(allocation) = self.allocation_named(name)? else {
-            return Err(Error::Metadata {
-                status: Status::NotFound,
-                message: format!("nothing is named {name:?}: `mcomp ls` lists the names"),
-            });
+            return Err(Error::not_found(format!(
+                "nothing is named {name:?}: `mcomp ls` lists the names"
+            )));
         };
         self.open_allocation(&allocation)
     }

@@ -236,10 +236,7 @@ impl Place {
                 format!("nothing is named {name:?}: `mcomp ls` lists the names"),
             ),
         };
-        found.ok_or(Error::Metadata {
-            status: Status::NotFound,
-            message: missing,
-        })
+        found.ok_or(Error::not_found(missing))
     }
 }
 

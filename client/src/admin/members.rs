@@ -154,16 +154,13 @@ impl Admin<'_> {
         epoch: u64,
     ) -> Result<(), Error> {
         let location = ServerLocation::at(address);
-        self.cluster
-            .session()?
-            .command(Command::AddServer {
-                server,
-                location,
-                versions,
-                replicas,
-                epoch,
-            })
-            .map(drop)
+        self.command(Command::AddServer {
+            server,
+            location,
+            versions,
+            replicas,
+            epoch,
+        })
     }
 
     /// Starts removing the server with the highest ID; docs/internals/replication.md describes the
@@ -181,15 +178,12 @@ impl Admin<'_> {
         discard: bool,
         epoch: u64,
     ) -> Result<(), Error> {
-        self.cluster
-            .session()?
-            .command(Command::RemoveServer {
-                server,
-                replicas,
-                discard,
-                epoch,
-            })
-            .map(drop)
+        self.command(Command::RemoveServer {
+            server,
+            replicas,
+            discard,
+            epoch,
+        })
     }
 
     /// Raises the cluster version to `version`, which must be the successor of the active version.
@@ -200,10 +194,7 @@ impl Admin<'_> {
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn upgrade(&self, version: u16) -> Result<(), Error> {
-        self.cluster
-            .session()?
-            .command(Command::Upgrade { version })
-            .map(drop)
+        self.command(Command::Upgrade { version })
     }
 
     /// Announces that a server is moving to another address. Passing `None` or the current address
@@ -214,12 +205,14 @@ impl Admin<'_> {
     ///
     /// [`Role::Admin`]: crate::Role::Admin
     pub fn move_server(&self, server: u32, address: Option<&str>) -> Result<(), Error> {
-        self.cluster
-            .session()?
-            .command(Command::Move {
-                server,
-                location: address.map(ServerLocation::at),
-            })
-            .map(drop)
+        self.command(Command::Move {
+            server,
+            location: address.map(ServerLocation::at),
+        })
+    }
+
+    /// Runs a command in a session of its own.
+    fn command(&self, command: Command) -> Result<(), Error> {
+        self.cluster.session()?.command(command).map(drop)
     }
 }

@@ -325,10 +325,7 @@ impl Session {
         new: &Allocation,
     ) -> Result<Allocation, Error> {
         let cluster = self.cluster();
-        let missing = || Error::Metadata {
-            status: Status::NotFound,
-            message: format!("nothing is allocated at {addr}"),
-        };
+        let missing = || Error::not_found(format!("nothing is allocated at {addr}"));
         let old = cluster
             .allocation_at(addr)?
             .filter(|old| is_identified_by(old, addr, generation))
@@ -435,10 +432,7 @@ impl Cluster {
             "the allocation at {addr} was freed, replaced, moved or shrunk after its lookup: open \
              it again"
         );
-        Err(Error::Metadata {
-            status: Status::NotFound,
-            message,
-        })
+        Err(Error::not_found(message))
     }
 
     /// Waits until the part of the allocation in `server`'s address range has been zeroed. With

@@ -198,10 +198,7 @@ impl Referent {
             "the allocation at {} was freed or resized, or its lease has ended",
             self.addr
         );
-        Error::Metadata {
-            status: Status::NotFound,
-            message,
-        }
+        Error::not_found(message)
     }
 }
 

@@ -79,13 +79,10 @@ impl SoftReference {
         // handles rule that out by checking that their allocation still exists. Our allocation
         // might already have been freed, so we check that the soft reference still exists instead.
         if own.replicas() > 1 && !self.exists()? {
-            return Err(Error::Metadata {
-                status: Status::NotFound,
-                message: format!(
-                    "the soft reference to the allocation at {} was revoked: look it up again",
-                    self.allocation.addr
-                ),
-            });
+            return Err(Error::not_found(format!(
+                "the soft reference to the allocation at {} was revoked: look it up again",
+                self.allocation.addr
+            )));
         }
         cluster.open_allocation(&Allocation {
             generation: self.generation,

@@ -116,12 +116,6 @@ impl Allocation {
     }
 }
 
-impl From<meta::Allocation> for Allocation {
-    fn from(allocation: meta::Allocation) -> Allocation {
-        Allocation(allocation)
-    }
-}
-
 impl Cluster {
     /// Returns a clone whose requests carry `fence`, the fencing token of a lock or a lease.
     pub(crate) fn fenced(&self, fence: Fence) -> Cluster {
@@ -622,7 +616,7 @@ impl Cluster {
                 .current()?
                 .publish(&allocation.0, name, labels, replaces)
         })
-        .map(Allocation::from)
+        .map(Allocation)
     }
 
     /// Like `publish`, but for several allocations in one atomic step.
@@ -666,7 +660,7 @@ impl Cluster {
 
     /// Returns the allocation with this name, if there is one.
     fn find(&self, py: Python<'_>, name: &str) -> PyResult<Option<Allocation>> {
-        Ok(call(py, || self.client.allocation_named(name))?.map(Allocation::from))
+        Ok(call(py, || self.client.allocation_named(name))?.map(Allocation))
     }
 
     /// Like `find`, but keeps the allocation readable even if it is replaced or removed.
@@ -677,13 +671,13 @@ impl Cluster {
 
     /// Returns the allocation that contains `addr`, if there is one.
     fn find_at(&self, py: Python<'_>, addr: u64) -> PyResult<Option<Allocation>> {
-        Ok(call(py, || self.client.allocation_at(addr))?.map(Allocation::from))
+        Ok(call(py, || self.client.allocation_at(addr))?.map(Allocation))
     }
 
     /// Returns the allocations whose names start with `prefix`, sorted by name.
     fn with_prefix(&self, py: Python<'_>, prefix: &str) -> PyResult<Vec<Allocation>> {
         let found = call(py, || self.client.allocations_with_prefix(prefix))?;
-        Ok(found.into_iter().map(Allocation::from).collect())
+        Ok(found.into_iter().map(Allocation).collect())
     }
 
     /// Acquires the lock `name`, waiting for at most `wait` seconds.

@@ -131,7 +131,7 @@ impl Dataset {
     fn find(&self, py: Python<'_>, name: &str) -> PyResult<Allocation> {
         self.0
             .find(name)
-            .map(|found| found.clone().into())
+            .map(|found| Allocation(found.clone()))
             .map_err(|error| exception_of(py, &error))
     }
 

@@ -8,10 +8,10 @@ use mcomp_client::array::Array;
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Error, Status};
 
-use crate::arguments::{Out, Text, required};
+use crate::arguments::{Out, Text, buffer, required};
 use crate::array::store;
 use crate::client::Client;
-use crate::failure::code_of;
+use crate::failure::{code_of, with};
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_alloc_on(
@@ -22,8 +22,7 @@ unsafe extern "C" fn mcomp_alloc_on(
     servers: Option<NonNull<u32>>,
     count: usize,
 ) -> c_int {
-    code_of(|| {
-        let cluster = &required(cluster, "cluster")?.cluster;
+    with(cluster, |cluster| {
         let space = if count > cluster.space().n() as usize {
             cluster.present_space()?
         } else {
@@ -33,16 +32,10 @@ unsafe extern "C" fn mcomp_alloc_on(
         if count > n as usize {
             return Err(Error::Usage(format!(
                 "{count} servers are listed, but this cluster has only {n}"
-            ))
-            .into());
+            )));
         }
-        let first = if count == 0 {
-            NonNull::dangling()
-        } else {
-            required(servers, "servers")?
-        };
         // SAFETY: the caller guarantees that `servers` holds `count` IDs during this call.
-        let servers = unsafe { NonNull::slice_from_raw_parts(first, count).as_ref() };
+        let servers = unsafe { buffer(servers, count, "servers")?.as_ref() };
         let parts = cluster.split_rows(rows, row_bytes, servers)?;
         let name = Some(name.required("name")?.to_owned());
         let spec = AllocationSpec {
@@ -88,8 +81,7 @@ extern "C" fn mcomp_shard(
 
 #[unsafe(no_mangle)]
 extern "C" fn mcomp_local_server(cluster: Option<&Client>, server: Out<'_, u32>) -> c_int {
-    code_of(|| {
-        let cluster = &required(cluster, "cluster")?.cluster;
+    with(cluster, |cluster| {
         let none = || Error::Metadata {
             status: Status::NotFound,
             message: "no server is on this machine".to_owned(),

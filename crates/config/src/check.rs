@@ -413,7 +413,7 @@ impl Checker {
         range: RangeInclusive<Duration>,
     ) -> Option<Option<Duration>> {
         self.read(dotted, |scalar| {
-            let duration = scalar.duration_or_off(range)?;
+            let duration = scalar.or_off(|value| value.duration(range))?;
             let shown = duration.map_or("off".into(), format_duration);
             Ok((duration, Value::String(shown)))
         })
@@ -437,7 +437,7 @@ impl Checker {
         range: RangeInclusive<i64>,
     ) -> Option<Option<u32>> {
         self.read(dotted, |scalar| {
-            let Some(number) = scalar.integer_or_off(range)? else {
+            let Some(number) = scalar.or_off(|value| value.integer(range))? else {
                 return Ok((None, Value::String("off".into())));
             };
             let fits = u32::try_from(number).map_err(|_| ValueError::Overflow(scalar.clone()))?;

@@ -98,10 +98,7 @@ fn open_found(path: &Path) -> io::Result<Result<File, SkipReason>> {
 }
 
 fn folder(path: &Path, base_dir: Option<&Path>) -> Result<PathBuf, ConfigError> {
-    let unreadable = |source| ConfigError::Unreadable {
-        path: path.into(),
-        source,
-    };
+    let unreadable = |source| unreadable(path, source);
     if let Some(base_dir) = base_dir {
         return std::path::absolute(base_dir).map_err(unreadable);
     }

@@ -167,18 +167,17 @@ impl Scalar {
         }
     }
 
-    /// Like [`Scalar::integer`], but also accepts `"off"`, for which it returns `None`.
-    pub(crate) fn integer_or_off(
+    /// Returns `None` for `"off"`, and otherwise what `read` makes of the value.
+    pub(crate) fn or_off<T>(
         &self,
-        range: RangeInclusive<i64>,
-    ) -> Result<Option<i64>, ValueError> {
-        if self.is_off() {
+        read: impl FnOnce(&Scalar) -> Result<T, ValueError>,
+    ) -> Result<Option<T>, ValueError> {
+        if self.text() == Ok("off") {
             return Ok(None);
         }
-        match self.integer(range) {
-            Ok(number) => Ok(Some(number)),
-            Err(error) => Err(ValueError::NotOffEither(Box::new(error))),
-        }
+        read(self)
+            .map(Some)
+            .map_err(|error| ValueError::NotOffEither(Box::new(error)))
     }
 
     pub(crate) fn size(&self) -> Result<u64, ValueError> {
@@ -217,20 +216,6 @@ impl Scalar {
         Ok(duration)
     }
 
-    /// Like [`Scalar::duration`], but also accepts `"off"`, for which it returns `None`.
-    pub(crate) fn duration_or_off(
-        &self,
-        range: RangeInclusive<Duration>,
-    ) -> Result<Option<Duration>, ValueError> {
-        if self.is_off() {
-            return Ok(None);
-        }
-        match self.duration(range) {
-            Ok(duration) => Ok(Some(duration)),
-            Err(error) => Err(ValueError::NotOffEither(Box::new(error))),
-        }
-    }
-
     pub(crate) fn boolean(&self) -> Result<bool, ValueError> {
         match self {
             Self::Boolean(yes) => Ok(*yes),
@@ -239,10 +224,6 @@ impl Scalar {
             Self::Text(_) => Err(ValueError::QuotedBoolean(self.clone())),
             _ => Err(ValueError::NotBoolean(self.clone())),
         }
-    }
-
-    fn is_off(&self) -> bool {
-        matches!(self.text(), Ok("off"))
     }
 }
 
@@ -259,9 +240,18 @@ mod tests {
         assert_eq!(untyped(" 3 ").integer(1..=5), Ok(3));
         assert_eq!(untyped("64K").size(), Ok(65536));
         assert_eq!(untyped("true").boolean(), Ok(true));
-        assert_eq!(untyped("off").duration_or_off(second()), Ok(None));
-        assert_eq!(untyped("off").integer_or_off(1..=5), Ok(None));
-        assert_eq!(untyped("3").integer_or_off(1..=5), Ok(Some(3)));
+        assert_eq!(
+            untyped("off").or_off(|value| value.duration(second())),
+            Ok(None)
+        );
+        assert_eq!(
+            untyped("off").or_off(|value| value.integer(1..=5)),
+            Ok(None)
+        );
+        assert_eq!(
+            untyped("3").or_off(|value| value.integer(1..=5)),
+            Ok(Some(3))
+        );
     }
 
     #[test]
@@ -286,7 +276,7 @@ mod tests {
         );
         assert!(Scalar::Other("array").size().is_err());
         let number = Scalar::Integer(0)
-            .integer_or_off(1..=5)
+            .or_off(|value| value.integer(1..=5))
             .unwrap_err()
             .to_string();
         assert!(number.contains("from 1 to 5, or \"off\""), "{number}");

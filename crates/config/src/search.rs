@@ -78,13 +78,14 @@ impl Search {
 
     /// Returns the file that the user named with `--config` or `$MCOMP_CONFIG`, if any.
     pub(crate) fn named(&self) -> Option<PathBuf> {
-        self.explicit.clone().or_else(|| self.named_by_variable())
+        let by_variable = self.variable(CONFIG_VARIABLE).map(PathBuf::from);
+        self.explicit.clone().or(by_variable)
     }
 
-    fn named_by_variable(&self) -> Option<PathBuf> {
+    /// Returns the value of an environment variable, unless it is unset or empty.
+    pub(crate) fn variable(&self, wanted: &str) -> Option<&OsString> {
         let mut environment = self.overrides.environment.iter();
-        let (_, path) =
-            environment.find(|(name, path)| name == CONFIG_VARIABLE && !path.is_empty())?;
-        Some(PathBuf::from(path))
+        let (_, value) = environment.find(|(name, value)| name == wanted && !value.is_empty())?;
+        Some(value)
     }
 }

@@ -88,10 +88,7 @@ impl Config {
 }
 
 fn seeds_of_variable(search: &Search) -> Result<Vec<HostPort>, ConfigError> {
-    let mut environment = search.overrides.environment.iter();
-    let Some((_, text)) =
-        environment.find(|(name, text)| name == SEEDS_VARIABLE && !text.is_empty())
-    else {
+    let Some(text) = search.variable(SEEDS_VARIABLE) else {
         return Ok(Vec::new());
     };
     parse_seeds(&text.to_string_lossy()).map_err(|error| {

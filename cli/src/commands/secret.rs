@@ -3,6 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
+use mcomp_config::Config;
 use mcomp_net::auth::{Key, Keyring, PublicKey};
 use mcomp_net::bundle::Bundle;
 use mcomp_wire::Role;
@@ -32,25 +33,18 @@ struct SecretPath {
 
 impl SecretPath {
     fn find(globals: &Globals, typed: Option<&Path>) -> anyhow::Result<SecretPath> {
-        let config = match (globals.config(), typed) {
-            (Ok(config), _) => Some(config),
-            // With an explicit path we don't need mcomp.cfg, so the secret can be created before
-            // the configuration exists.
-            (Err(_), Some(_)) => None,
-            (Err(error), None) => return Err(error.into()),
-        };
-        let configured = config.as_ref().and_then(|config| config.secret_file());
-        let path = match (typed, configured, &config) {
-            (Some(typed), _, _) => typed.to_path_buf(),
-            (None, Some(configured), _) => configured.to_path_buf(),
-            (None, None, Some(config)) => {
-                std::path::absolute(config.path())?.with_file_name(secret_file::NAME)
-            }
-            (None, None, None) => secret_file::NAME.into(),
+        let config = globals.config();
+        let configured = config.as_ref().ok().and_then(Config::secret_file);
+        let is_configured = configured.is_some();
+        // With an explicit path we don't need mcomp.cfg, so the secret can be created before the
+        // configuration exists.
+        let path = match typed.or(configured) {
+            Some(path) => path.to_path_buf(),
+            None => std::path::absolute(config?.path())?.with_file_name(secret_file::NAME),
         };
         Ok(SecretPath {
             path,
-            is_configured: configured.is_some(),
+            is_configured,
         })
     }
 

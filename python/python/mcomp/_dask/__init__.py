@@ -30,6 +30,8 @@ from dask.array.core import getter, normalize_chunks, slices_from_chunks
 from dask.task_spec import DataNode, Task
 from numpy.typing import NDArray
 
+from mcomp._shards import Shard
+
 
 class Array(Protocol):
     """What we need from `mcomp.Array`, which imports this module."""
@@ -41,17 +43,6 @@ class Array(Protocol):
     @property
     def order(self) -> str: ...
     def read(self, index: Any = ...) -> NDArray[Any]: ...
-
-
-class Shard(Protocol):
-    """What we need from `mcomp.Shard`."""
-
-    @property
-    def axis(self) -> int: ...
-    @property
-    def span(self) -> slice: ...
-    @property
-    def host(self) -> str: ...
 
 
 def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.Array:

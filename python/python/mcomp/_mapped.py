@@ -298,16 +298,9 @@ def to_dlpack(source: Source, dtype: np.dtype[Any], copy: bool | None, **options
     return memory.__dlpack__(**options)
 
 
-def _map_again(
-    source: Source,
-    mode: Literal["r+", "r"],
-    dtype: np.dtype[Any],
-    shape: tuple[int, ...],
-    strides: tuple[int, ...],
-    offset: int,
-) -> MappedArray | UnmappedView:
+def _map_again(*fields: Any) -> MappedArray | UnmappedView:
     """Load a pickled view. Stored pickles refer to this function by module and name."""
-    place = _Place(source, mode, dtype, shape, strides, offset)
+    place = _Place(*fields)
     if _is_dask_scheduler() or time.monotonic() < _outage_ends.get(place.cluster, 0):
         return UnmappedView(place)
     try:

@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import os
 import queue
+import sys
 import threading
 import time
 import weakref
@@ -310,3 +311,8 @@ def _parts_of(pieces: list[memoryview]) -> Iterator[bytes | memoryview]:
             size += len(piece)
     if small:
         yield b"".join(small)
+
+
+def is_instance(value: Any, package: str, name: str) -> bool:
+    """Check `isinstance` without importing the package. If it isn't loaded, it has no instances."""
+    return isinstance(value, getattr(sys.modules.get(package), name, ()))

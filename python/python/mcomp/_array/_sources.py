@@ -26,6 +26,7 @@ from mcomp import _display
 from mcomp._array import _transfer
 from mcomp._array._view import View
 from mcomp._errors import Error, make
+from mcomp._values import is_instance
 
 _SLAB_BYTES = 8 << 20
 """The size of a slab, unless a single compressed chunk is larger."""
@@ -88,7 +89,7 @@ class Source:
     @property
     def is_dask(self) -> bool:
         """Whether the elements are the result of a Dask computation."""
-        return _is_instance(self.data, "dask.array", "Array")
+        return is_instance(self.data, "dask.array", "Array")
 
     @property
     def is_in_memory(self) -> bool:
@@ -116,7 +117,7 @@ class Source:
             # `might_contain` searches unknown objects by pickling them, and assumes a match if that
             # fails. An open file cannot be pickled, but it cannot refer to the target array either,
             # so we rule it out here.
-            if _is_instance(value, "h5py", "Dataset") or _is_instance(value, "netCDF4", "Variable"):
+            if is_instance(value, "h5py", "Dataset") or is_instance(value, "netCDF4", "Variable"):
                 return False
             return is_target(value)
 
@@ -253,24 +254,24 @@ def is_source(value: Any) -> bool:
     # Every assignment passes through here, so the usual values skip the search.
     if isinstance(value, (np.ndarray, np.generic, int, float, list)):
         return False
-    return isinstance(value, Source) or any(_is_instance(value, *kind) for kind in _TYPES)
+    return isinstance(value, Source) or any(is_instance(value, *kind) for kind in _TYPES)
 
 
 def source_of(value: Any) -> Source:
     """Describe an ndarray, or a value that `is_source` accepts."""
     if isinstance(value, Source):
         return value
-    if _is_instance(value, "xarray", "DataArray"):
+    if is_instance(value, "xarray", "DataArray"):
         return _of_xarray(value.variable)
-    if _is_instance(value, "xarray", "Variable"):
+    if is_instance(value, "xarray", "Variable"):
         return _of_xarray(value)
-    if _is_instance(value, "netCDF4", "Variable"):
+    if is_instance(value, "netCDF4", "Variable"):
         return _of_netcdf(value)
-    if _is_instance(value, "h5py", "Dataset"):
+    if is_instance(value, "h5py", "Dataset"):
         return _of_hdf5(value, value)
-    if _is_instance(value, "h5py._hl.dataset", "AbstractView"):
+    if is_instance(value, "h5py._hl.dataset", "AbstractView"):
         return _of_hdf5(value._dset, value)
-    if _is_instance(value, "zarr", "Array"):
+    if is_instance(value, "zarr", "Array"):
         # Format 2 of zarr has no dimension names, so xarray keeps them in an attribute.
         names = getattr(getattr(value, "metadata", None), "dimension_names", None)
         dims = _complete_dims(names or value.attrs.get("_ARRAY_DIMENSIONS"), value.shape)
@@ -296,7 +297,7 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
         value = source_of(value).load()
     if isinstance(value, (list, tuple)) and dtype.names is None and _might_hide_masks(value):
         return [in_memory(item, dtype) for item in value]
-    if not _is_instance(value, "numpy.ma", "MaskedArray"):
+    if not is_instance(value, "numpy.ma", "MaskedArray"):
         return value
     # The mask of a record has one flag for each field.
     if not np.ascontiguousarray(value.mask).view(bool).any():
@@ -401,7 +402,3 @@ def _has_filters(settings: Mapping[str, Any]) -> bool:
     """Return False if netCDF4's settings of a variable show that its chunks are stored verbatim."""
     filters = "zlib", "szip", "zstd", "bzip2", "blosc", "shuffle", "fletcher32"
     return any(settings.get(name, True) for name in filters)
-
-
-def _is_instance(value: Any, package: str, name: str) -> bool:
-    return isinstance(value, getattr(sys.modules.get(package), name, ()))

@@ -46,7 +46,7 @@ from mcomp import _pickles
 from mcomp._errors import Error, make
 from mcomp._objects import _tables, _tensors
 from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError, aligned
-from mcomp._values import OBJECT
+from mcomp._values import OBJECT, is_instance
 
 __all__ = ["OBJECT", "decode", "encode"]
 
@@ -203,20 +203,20 @@ class _Encoder:
     def _describe(self, value: Any) -> Leaf:
         if type(value) is bytes:
             return {"kind": "bytes", "buffer": self._buffers.add(value)}
-        if _is_instance(value, "numpy", "ndarray") or _is_instance(value, "numpy", "generic"):
+        if is_instance(value, "numpy", "ndarray") or is_instance(value, "numpy", "generic"):
             from mcomp._objects import _ndarrays
 
             return _ndarrays.describe(value, self._buffers)
-        if _is_instance(value, "torch", "Tensor"):
+        if is_instance(value, "torch", "Tensor"):
             leaf = _tensors.describe(value)
             self._tensors.append((leaf, value))
             return leaf
-        if _is_instance(value, "pyarrow", "Table"):
+        if is_instance(value, "pyarrow", "Table"):
             return _tables.describe(value, self._buffers)
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
         _check_holds_its_data(value)
-        if _is_instance(value, "xarray", "Dataset"):
+        if is_instance(value, "xarray", "Dataset"):
             remedy = "use mcomp.xarray.put()"
         elif hasattr(kind, "__array__"):
             remedy = "convert it with np.asarray()"
@@ -266,7 +266,7 @@ class _Pickler(pickle.Pickler):
         """Pickle a mapped array by value. A reference would let an immutable object change."""
         value = _pickles.unwrap(value)
         _check_holds_its_data(value)
-        if _is_instance(value, "numpy", "ndarray"):
+        if is_instance(value, "numpy", "ndarray"):
             from mcomp._array import _transfer
 
             if _transfer.is_plain(value):
@@ -292,11 +292,6 @@ class _Unpickler(pickle.Unpickler):
         return self._leaves[index]
 
 
-def _is_instance(value: Any, package: str, name: str) -> bool:
-    """Check `isinstance` without importing the package. If it isn't loaded, it has no instances."""
-    return isinstance(value, getattr(sys.modules.get(package), name, ()))
-
-
 def _check_holds_its_data(value: Any) -> None:
     """Reject a value whose elements are in a file, or have not been computed yet.
 
@@ -306,12 +301,12 @@ def _check_holds_its_data(value: Any) -> None:
     kind = type(value)
     if kind.__module__.partition(".")[0] not in ("dask", "h5py", "netCDF4", "xarray", "zarr"):
         return
-    if _is_instance(value, "xarray", "Dataset"):
+    if is_instance(value, "xarray", "Dataset"):
         is_lazy = not all(variable._in_memory for variable in value.variables.values())
-    elif _is_instance(value, "xarray", "DataArray") or _is_instance(value, "xarray", "Variable"):
+    elif is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable"):
         is_lazy = not value._in_memory
     else:
-        is_lazy = any(_is_instance(value, package, name) for package, name in _LAZY_TYPES)
+        is_lazy = any(is_instance(value, package, name) for package, name in _LAZY_TYPES)
     if is_lazy:
         raise TypeError(
             f"this {kind.__module__.partition('.')[0]} {kind.__name__} only refers to its data, so "
@@ -321,7 +316,7 @@ def _check_holds_its_data(value: Any) -> None:
 
 
 def _is_frame(value: Any) -> bool:
-    return _is_instance(value, "pandas", "DataFrame") or _is_instance(value, "pandas", "Series")
+    return is_instance(value, "pandas", "DataFrame") or is_instance(value, "pandas", "Series")
 
 
 def _split(memory: memoryview) -> tuple[Any, Buffers]:

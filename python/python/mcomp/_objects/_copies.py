@@ -74,7 +74,9 @@ def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview
             f"because {FOLDER} cannot hold a shared copy: {error}"
         )
         warnings.warn(_core.printable(text), CopyWarning, stacklevel=6)
-    return _private(handle, allocation)
+    memory = _anonymous(allocation.size)
+    _display.transfer(handle.read_into, 0, memory, allocation.name or "")
+    return memory
 
 
 def remove_unused(but: str | None = None) -> None:
@@ -239,12 +241,6 @@ def _write_and_close(file: int, part: memoryview, offset: int) -> None:
             done += os.pwrite(file, part[done:], offset + done)
     finally:
         os.close(file)
-
-
-def _private(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview:
-    memory = _anonymous(allocation.size)
-    _display.transfer(handle.read_into, 0, memory, allocation.name or "")
-    return memory
 
 
 def _anonymous(size: int) -> memoryview:

@@ -27,6 +27,7 @@ class RayLauncher(Launcher):
             if node["Alive"]:
                 self._nodes.append((node["NodeManagerAddress"], node["NodeID"]))
         self._nodes.sort()
+        self.node_ids = frozenset(node for _, node in self._nodes)
         super().__init__(*(f"--machine={host}" for host, _ in self._nodes))
 
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
@@ -35,10 +36,6 @@ class RayLauncher(Launcher):
         # The task reserves no CPU, so it runs even if the node is full.
         task = ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=_on_node(node, soft=False))
         return ray.get(task(_start_node_daemon).remote(launch_spec, host), timeout=TIMEOUT)
-
-    def node_ids(self) -> frozenset[str]:
-        """Return the IDs of the Ray nodes on which we start node daemons."""
-        return frozenset(node for _, node in self._nodes)
 
 
 def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
@@ -62,7 +59,7 @@ def shared(launcher: Launcher, config: str, join_spec: LaunchSpec) -> Iterator[N
     """Make a cluster the default in the job's present and future workers, in a `with` block."""
     ray = import_ray()
     pid = os.getpid()
-    nodes = launcher.node_ids() if isinstance(launcher, RayLauncher) else frozenset()
+    nodes = launcher.node_ids if isinstance(launcher, RayLauncher) else frozenset()
     # The actor runs next to us if it can, because any other node might leave.
     actor = ray.remote(
         num_cpus=0,

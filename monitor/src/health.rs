@@ -42,26 +42,17 @@ const OVERDUE_SNAPSHOT: &str = "overdue_snapshot";
 /// process.
 const SETTINGS_DIFFER: &str = "settings_differ";
 
-/// The overall health of a cluster, ordered from best to worst.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-#[serde(rename_all = "UPPERCASE")]
-pub enum Level {
-    /// There are no problems.
-    Ok,
-    /// The cluster is available, but something needs attention.
-    Degraded,
-    /// Part of the memory, or the metadata service, is unavailable.
-    Down,
-}
-
-impl Level {
-    /// Returns the level's name in uppercase, as it appears in JSON.
-    pub fn word(self) -> &'static str {
-        match self {
-            Level::Ok => "OK",
-            Level::Degraded => "DEGRADED",
-            Level::Down => "DOWN",
-        }
+mcomp_wire::numbered! {
+    /// The overall health of a cluster, ordered from best to worst.
+    #[derive(Serialize)]
+    #[serde(rename_all = "UPPERCASE")]
+    Level {
+        /// There are no problems.
+        Ok = 0 "OK",
+        /// The cluster is available, but something needs attention.
+        Degraded = 1 "DEGRADED",
+        /// Part of the memory, or the metadata service, is unavailable.
+        Down = 2 "DOWN",
     }
 }
 

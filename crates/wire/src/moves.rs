@@ -7,7 +7,6 @@
 //! blocks that changed since they were last sent on this connection. The source stops serving only
 //! for the final pass. The `moves` crate has the rules for the switchover.
 
-use std::fmt;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -170,36 +169,21 @@ impl MoveProgress {
     }
 }
 
-/// The phases of moving a server from its old process (the source) to a new one (the target).
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum MovePhase {
-    /// The move has been announced, but copying hasn't started yet.
-    #[default]
-    Waiting,
-    /// The target is copying the memory while the source continues to serve it.
-    Copying,
-    /// The source has stopped serving. The memory stays unavailable until an entry in the metadata
-    /// log commits or cancels the move.
-    Closed,
-    /// The move is complete, and the target is now the server.
-    Done,
-}
-
-impl MovePhase {
-    /// Returns the name used in JSON and metrics.
-    pub fn word(self) -> &'static str {
-        match self {
-            MovePhase::Waiting => "waiting",
-            MovePhase::Copying => "copying",
-            MovePhase::Closed => "closed",
-            MovePhase::Done => "done",
-        }
-    }
-}
-
-impl fmt::Display for MovePhase {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.word())
+crate::numbered! {
+    /// The phases of moving a server from its old process (the source) to a new one (the
+    /// target).
+    #[derive(Default, Serialize, Deserialize)]
+    MovePhase {
+        /// The move has been announced, but copying hasn't started yet.
+        #[default]
+        Waiting = 0 "waiting",
+        /// The target is copying the memory while the source continues to serve it.
+        Copying = 1 "copying",
+        /// The source has stopped serving. The memory stays unavailable until an entry in the
+        /// metadata log commits or cancels the move.
+        Closed = 2 "closed",
+        /// The move is complete, and the target is now the server.
+        Done = 3 "done",
     }
 }
 

@@ -18,32 +18,26 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::{PeerOrigin, Stream};
 
-/// What a connection's thread is waiting for. This determines which timeout the watchdog applies.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[repr(u64)]
-pub enum Phase {
-    /// No timeout applies: the thread is handling a request, or is allowed to wait indefinitely for
-    /// the next one.
-    Idle = 0,
-    /// Waiting for the peer to complete the handshake.
-    Handshake = 1,
-    /// Waiting for the rest of a partially received frame.
-    Frame = 2,
-    /// Waiting for the peer to read our replies.
-    Write = 3,
-    /// Waiting for the next request, on a connection that is closed if it stays idle for too long.
-    Request = 4,
+mcomp_wire::numbered! {
+    /// What a connection's thread is waiting for. This determines which timeout the watchdog
+    /// applies.
+    Phase {
+        /// No timeout applies: the thread is handling a request, or is allowed to wait indefinitely
+        /// for the next one.
+        Idle = 0 "idle",
+        /// Waiting for the peer to complete the handshake.
+        Handshake = 1 "handshake",
+        /// Waiting for the rest of a partially received frame.
+        Frame = 2 "frame",
+        /// Waiting for the peer to read our replies.
+        Write = 3 "write",
+        /// Waiting for the next request, on a connection that is closed if it stays idle for too
+        /// long.
+        Request = 4 "request",
+    }
 }
 
 impl Phase {
-    const ALL: [Phase; 5] = [
-        Phase::Idle,
-        Phase::Handshake,
-        Phase::Frame,
-        Phase::Write,
-        Phase::Request,
-    ];
-
     fn of(word: u64) -> Phase {
         Phase::ALL[(word & PHASE_MASK) as usize % Phase::ALL.len()]
     }
@@ -344,7 +338,11 @@ mod tests {
         let (_keep, idle) = UnixStream::pair().unwrap();
         let mut idle = Stream::from(idle);
         let idle_watch = watchdog.watch(&idle, ORIGIN, Phase::Idle);
-        for phase in Phase::ALL.into_iter().filter(|&phase| phase != Phase::Idle) {
+        for phase in Phase::ALL
+            .iter()
+            .copied()
+            .filter(|&phase| phase != Phase::Idle)
+        {
             let (_keep, slow) = UnixStream::pair().unwrap();
             let mut slow = Stream::from(slow);
             let mut watch = watchdog.watch(&slow, ORIGIN, Phase::Idle);

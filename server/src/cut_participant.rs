@@ -137,11 +137,6 @@ impl CutParticipant {
         hold_max: Duration,
         time_limit: Duration,
     ) -> Arc<CutParticipant> {
-        let control = Mutex::default();
-        let hold = Mutex::default();
-        let released = Condvar::new();
-        let timer = Condvar::new();
-        let stopping = AtomicBool::new(false);
         Arc::new(CutParticipant {
             segment,
             replicas,
@@ -150,12 +145,12 @@ impl CutParticipant {
             log,
             hold_max,
             time_limit,
-            control,
-            hold,
+            control: Mutex::default(),
+            hold: Mutex::default(),
             master: AtomicU64::new(0),
-            stopping,
-            released,
-            timer,
+            stopping: AtomicBool::new(false),
+            released: Condvar::new(),
+            timer: Condvar::new(),
         })
     }
 

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
-use mcomp_net::{ConnectionLimiter, ConnectionPermit, LimitReached, PeerOrigin, Watchdog};
+use mcomp_net::{AcceptError, ConnectionLimiter, ConnectionPermit, PeerOrigin, Watchdog};
 use mcomp_wire::Generation;
 use parking_lot::Mutex;
 
@@ -125,7 +125,7 @@ impl Connections {
         self: &Arc<Connections>,
         origin: PeerOrigin,
         watchdog: &Watchdog,
-    ) -> Result<ConnectionGuard, LimitReached> {
+    ) -> Result<ConnectionGuard, AcceptError> {
         let permit = self.all.take_or_evict(origin, watchdog)?;
         // Relaxed, because the ID only has to be unique.
         let id = self.next_id.fetch_add(1, Ordering::Relaxed);
@@ -198,7 +198,7 @@ impl Connections {
 
 impl ConnectionGuard {
     /// Counts this as a client or admin connection. Fails if their limit is reached.
-    pub(crate) fn register_client(&mut self) -> Result<(), LimitReached> {
+    pub(crate) fn register_client(&mut self) -> Result<(), AcceptError> {
         self.client = Some(self.connections.clients.take(self.origin)?);
         Ok(())
     }

@@ -73,7 +73,7 @@ mod waits;
 
 pub use accept::acceptor::{AcceptError, ConnectionHandler, accept};
 pub use accept::admission::admit;
-pub use accept::connection_limit::{ConnectionLimiter, ConnectionPermit, LimitReached};
+pub use accept::connection_limit::{ConnectionLimiter, ConnectionPermit};
 pub use accept::handshake_limit::HandshakeLimiter;
 pub use accept::listener::{
     KeptListeners, ListenError, ListenScope, Listener, is_absent_address, listen_advice,

@@ -54,7 +54,7 @@ impl ServedConnection {
             return Ok(());
         }
         if let Err(limit) = self.guard.register_client() {
-            let message = self.context.reject_connection(&limit.into());
+            let message = self.context.reject_connection(&limit);
             self.reply_error(request, Status::Busy, &message);
             return Err(ConnectionEnd::Rejected);
         }

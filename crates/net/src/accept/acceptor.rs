@@ -17,7 +17,6 @@ use mcomp_wire::Status;
 use rustix::io::Errno;
 
 use crate::PeerOrigin;
-use crate::accept::connection_limit::LimitReached;
 use crate::accept::waiting_room::{Accepted, WaitingRoom};
 use crate::{Listener, RejectionCause, SocketState, Stream};
 
@@ -106,15 +105,6 @@ impl AcceptError {
             AcceptError::FailedHandshakes { .. } => RejectionCause::FailedHandshakes,
             AcceptError::OpenFiles => RejectionCause::OpenFiles,
             AcceptError::Thread(_) => RejectionCause::Threads,
-        }
-    }
-}
-
-impl From<LimitReached> for AcceptError {
-    fn from(reached: LimitReached) -> AcceptError {
-        match reached {
-            LimitReached::All { max } => AcceptError::Full { max },
-            LimitReached::PerOrigin { origin, max } => AcceptError::FullForOrigin { origin, max },
         }
     }
 }

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::{PeerOrigin, Phase, Watchdog};
+use crate::{AcceptError, PeerOrigin, Phase, Watchdog};
 
 /// After a failed search for a connection to evict, new connections from the same origin skip the
 /// search for up to this long. The search scans all connections, so a flood would otherwise delay
@@ -42,23 +42,6 @@ pub struct ConnectionPermit {
     limiter: Arc<ConnectionLimiter>,
 }
 
-/// The limit that a new connection would exceed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LimitReached {
-    /// The limit on all connections to this process.
-    All {
-        /// Maximum number of connections in total.
-        max: usize,
-    },
-    /// The limit on connections from one network address or local user.
-    PerOrigin {
-        /// The address or user that has too many connections.
-        origin: PeerOrigin,
-        /// Maximum number of connections per address or user.
-        max: usize,
-    },
-}
-
 impl ConnectionLimiter {
     /// Creates a limiter that allows `max` connections in total and `max_per_origin` from each
     /// origin.
@@ -77,7 +60,7 @@ impl ConnectionLimiter {
     pub fn take(
         self: &Arc<ConnectionLimiter>,
         origin: PeerOrigin,
-    ) -> Result<ConnectionPermit, LimitReached> {
+    ) -> Result<ConnectionPermit, AcceptError> {
         self.take_within(self.max, origin)
     }
 
@@ -85,14 +68,14 @@ impl ConnectionLimiter {
         self: &Arc<ConnectionLimiter>,
         max: usize,
         origin: PeerOrigin,
-    ) -> Result<ConnectionPermit, LimitReached> {
+    ) -> Result<ConnectionPermit, AcceptError> {
         let mut open = self.open.lock();
         if open.all >= max {
-            return Err(LimitReached::All { max: self.max });
+            return Err(AcceptError::Full { max: self.max });
         }
         let of_origin = open.by_origin.get(&origin).copied().unwrap_or(0);
         if of_origin >= self.max_per_origin {
-            return Err(LimitReached::PerOrigin {
+            return Err(AcceptError::FullForOrigin {
                 origin,
                 max: self.max_per_origin,
             });
@@ -114,9 +97,9 @@ impl ConnectionLimiter {
         self: &Arc<ConnectionLimiter>,
         origin: PeerOrigin,
         watchdog: &Watchdog,
-    ) -> Result<ConnectionPermit, LimitReached> {
+    ) -> Result<ConnectionPermit, AcceptError> {
         let taken = self.take(origin);
-        if !matches!(taken, Err(LimitReached::All { .. })) || !self.make_room(origin, watchdog) {
+        if !matches!(taken, Err(AcceptError::Full { .. })) || !self.make_room(origin, watchdog) {
             return taken;
         }
         self.take_within(usize::MAX, origin)
@@ -196,18 +179,15 @@ mod tests {
         let limiter = ConnectionLimiter::new(3, 2);
         let one = address("192.0.2.1");
         let mut held: Vec<ConnectionPermit> = (0..2).map(|_| limiter.take(one).unwrap()).collect();
-        assert_eq!(
+        assert!(matches!(
             limiter.take(address("::ffff:192.0.2.1")).unwrap_err(),
-            LimitReached::PerOrigin {
-                origin: one,
-                max: 2
-            }
-        );
+            AcceptError::FullForOrigin { origin, max: 2 } if origin == one
+        ));
         held.push(limiter.take(PeerOrigin::User(7)).unwrap());
-        assert_eq!(
+        assert!(matches!(
             limiter.take(PeerOrigin::User(8)).unwrap_err(),
-            LimitReached::All { max: 3 }
-        );
+            AcceptError::Full { max: 3 }
+        ));
         held.remove(0);
         held.push(limiter.take(one).unwrap());
         assert_eq!(limiter.count(), 3);

@@ -67,6 +67,7 @@ def test_the_errors_page_shows_the_exit_codes_of_the_client():
         kinds[f"Status::{status}"] = kind
     # The client reports these statuses as `Error::Protocol`.
     kinds["Status::Malformed"] = kinds["Status::UnknownKind"] = "protocol"
+    kinds["Status::ExceedsCluster"] = "full"
 
     codes = collections.defaultdict(set)
     for variant, code in match_arms("exit_code"):

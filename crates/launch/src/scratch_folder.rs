@@ -350,7 +350,9 @@ impl Presence {
     pub(crate) fn create_snapshots(&mut self) -> Result<PathBuf, Error> {
         let failure = |error| Error::system("create a folder in $TMPDIR", error);
         let name = format!("{FOLDER_PREFIX}snapshots-{}", random_digits()?);
-        let path = std::path::absolute(std::env::temp_dir().join(name)).map_err(failure)?;
+        let parent = std::env::var_os("TMPDIR").filter(|parent| !parent.is_empty());
+        let parent = PathBuf::from(parent.unwrap_or("/tmp".into()));
+        let path = std::path::absolute(parent.join(name)).map_err(failure)?;
         DirBuilder::new()
             .mode(0o700)
             .create(&path)

@@ -220,7 +220,8 @@ impl Array {
     /// # Errors
     ///
     /// - [`Error::Usage`]: `values` is not a whole number of rows of the array's dtype, or the
-    ///   array has no room for them.
+    ///   array has no room for them. Also if the array was opened with a fencing token: use
+    ///   [`Append::begin`] then.
     /// - [`Status::Fenced`]: this process was stopped for so long that it lost its turn.
     ///
     /// Unless the error's [outcome](Error::outcome) is unknown, no rows were added.

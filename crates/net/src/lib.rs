@@ -71,14 +71,14 @@ mod stream;
 pub mod tls;
 mod waits;
 
-pub use accept::acceptor::{AcceptError, ConnectionHandler, accept};
+pub use accept::acceptor::{ConnectionHandler, accept};
 pub use accept::admission::admit;
 pub use accept::connection_limit::{ConnectionLimiter, ConnectionPermit};
 pub use accept::handshake_limit::HandshakeLimiter;
 pub use accept::listener::{
     KeptListeners, ListenError, ListenScope, Listener, is_absent_address, listen_advice,
 };
-pub use accept::rejections::{Rejection, RejectionCause, RejectionCounters};
+pub use accept::rejections::{AcceptError, Rejection, RejectionCause, RejectionCounters};
 pub use accept::waiting_room::Accepted;
 pub use accept::watchdog::{Phase, Watch, Watchdog, WatchdogLimits};
 pub use backoff::Backoff;

@@ -316,7 +316,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/net",
         "accept",
-        "listener watchdog | connection_limit rejections waiting_room | acceptor admission | \
+        "listener watchdog | rejections waiting_room | connection_limit | acceptor admission | \
          handshake_limit",
     ),
     (

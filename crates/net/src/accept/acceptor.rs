@@ -16,9 +16,8 @@ use std::time::{Duration, Instant};
 use mcomp_wire::Status;
 use rustix::io::Errno;
 
-use crate::PeerOrigin;
 use crate::accept::waiting_room::{Accepted, WaitingRoom};
-use crate::{Listener, RejectionCause, SocketState, Stream};
+use crate::{AcceptError, Listener, PeerOrigin, SocketState, Stream};
 
 /// Number of rejected sockets that we keep open so that their peers can read the rejection. Closing
 /// a socket that has unread input resets the connection, which can discard our reply.
@@ -56,57 +55,6 @@ pub trait ConnectionHandler {
 
     /// Sleeps for `duration`, but wakes early if the process shuts down.
     fn pause(&self, duration: Duration);
-}
-
-/// Why the accept loop rejected a connection.
-#[derive(Debug, thiserror::Error)]
-pub enum AcceptError {
-    /// The process has reached its connection limit.
-    #[error("all {max} connections of this process are in use: try again later")]
-    Full {
-        /// Maximum number of connections to this process.
-        max: usize,
-    },
-    /// The peer's address or local user has reached the per-origin connection limit.
-    #[error(
-        "{origin} has {max} connections to this process, which is the limit: close some of them"
-    )]
-    FullForOrigin {
-        /// The network address or local user that has too many connections.
-        origin: PeerOrigin,
-        /// Maximum number of connections from one address or local user.
-        max: usize,
-    },
-    /// The peer's address or local user has started too many TLS handshakes that didn't succeed.
-    #[error(
-        "{origin} has started too many handshakes that failed or are unfinished: try again later"
-    )]
-    FailedHandshakes {
-        /// The network address or local user that started the handshakes.
-        origin: PeerOrigin,
-    },
-    /// The process has run out of file descriptors.
-    #[error("this process is out of file descriptors (ulimit -n): try again later")]
-    OpenFiles,
-    /// The process cannot start a thread for the connection.
-    #[error(
-        "this process cannot start another thread (ulimit -u, or a limit on tasks): {0}: try \
-         again later"
-    )]
-    Thread(#[source] io::Error),
-}
-
-impl AcceptError {
-    /// Returns the cause under which this rejection is counted in the metrics.
-    pub fn cause(&self) -> RejectionCause {
-        match self {
-            AcceptError::Full { .. } => RejectionCause::MaxConnections,
-            AcceptError::FullForOrigin { .. } => RejectionCause::MaxConnectionsPerAddress,
-            AcceptError::FailedHandshakes { .. } => RejectionCause::FailedHandshakes,
-            AcceptError::OpenFiles => RejectionCause::OpenFiles,
-            AcceptError::Thread(_) => RejectionCause::Threads,
-        }
-    }
 }
 
 /// Accepts connections until the listener is closed.

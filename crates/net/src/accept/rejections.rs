@@ -9,9 +9,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_wire::{FrameError, Header, Mismatch, Status, control};
 
-use crate::Phase;
 use crate::frame::error_frame_with;
 use crate::tls::TlsFailure;
+use crate::{PeerOrigin, Phase};
 
 const STATUSES: usize = Status::ALL.len();
 
@@ -79,6 +79,57 @@ impl Rejection {
             message: error.to_string(),
             cause,
             mismatch: None,
+        }
+    }
+}
+
+/// Why the accept loop rejected a connection.
+#[derive(Debug, thiserror::Error)]
+pub enum AcceptError {
+    /// The process has reached its connection limit.
+    #[error("all {max} connections of this process are in use: try again later")]
+    Full {
+        /// Maximum number of connections to this process.
+        max: usize,
+    },
+    /// The peer's address or local user has reached the per-origin connection limit.
+    #[error(
+        "{origin} has {max} connections to this process, which is the limit: close some of them"
+    )]
+    FullForOrigin {
+        /// The network address or local user that has too many connections.
+        origin: PeerOrigin,
+        /// Maximum number of connections from one address or local user.
+        max: usize,
+    },
+    /// The peer's address or local user has started too many TLS handshakes that didn't succeed.
+    #[error(
+        "{origin} has started too many handshakes that failed or are unfinished: try again later"
+    )]
+    FailedHandshakes {
+        /// The network address or local user that started the handshakes.
+        origin: PeerOrigin,
+    },
+    /// The process has run out of file descriptors.
+    #[error("this process is out of file descriptors (ulimit -n): try again later")]
+    OpenFiles,
+    /// The process cannot start a thread for the connection.
+    #[error(
+        "this process cannot start another thread (ulimit -u, or a limit on tasks): {0}: try \
+         again later"
+    )]
+    Thread(#[source] io::Error),
+}
+
+impl AcceptError {
+    /// Returns the cause under which this rejection is counted in the metrics.
+    pub fn cause(&self) -> RejectionCause {
+        match self {
+            AcceptError::Full { .. } => RejectionCause::MaxConnections,
+            AcceptError::FullForOrigin { .. } => RejectionCause::MaxConnectionsPerAddress,
+            AcceptError::FailedHandshakes { .. } => RejectionCause::FailedHandshakes,
+            AcceptError::OpenFiles => RejectionCause::OpenFiles,
+            AcceptError::Thread(_) => RejectionCause::Threads,
         }
     }
 }

@@ -46,8 +46,8 @@ pub(crate) use mcomp_test_support::skip::{
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
-    Process, await_blocked, await_frozen, copy_program, freeze, lines_of, mcomp, preloadable,
-    private_mounts, send_signal, wait_for_exit, with_prefix, without_root_access,
+    Process, as_stranger, await_blocked, await_frozen, copy_program, freeze, lines_of, mcomp,
+    preloadable, private_mounts, send_signal, wait_for_exit, with_prefix, without_root_access,
 };
 pub(crate) use target::{Target, fixed_client};
 

@@ -2,14 +2,13 @@
 //! while the cluster runs, and removed.
 
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
 use std::path::Path;
 
 use mcomp_net::auth::Keyring;
 use mcomp_wire::Role;
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Setup, is_root_or_skip, mcomp};
+use crate::harness::{Cluster, Setup, as_stranger, is_root_or_skip, mcomp};
 
 /// Runs a command that must exit with `code`, and returns stdout, and for errors also stderr.
 fn run(cluster: &Cluster, args: &[&str], code: i32) -> String {
@@ -245,10 +244,7 @@ fn without_a_secret_another_user_is_told_the_owner() {
     for path in [cluster.dir.path(), cluster.config_path()] {
         std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o755)).unwrap();
     }
-    let output = cluster
-        .command(&["snapshot", "create"])
-        .uid(54321)
-        .gid(54321)
+    let output = as_stranger(cluster.command(&["snapshot", "create"]))
         .output()
         .expect("mcomp runs");
     let message = String::from_utf8_lossy(&output.stderr);

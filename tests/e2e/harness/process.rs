@@ -58,6 +58,13 @@ pub(crate) fn with_prefix(prefix: &[&str], command: Command) -> Command {
     prefixed
 }
 
+/// The same command as a user who has no account. Unlike `CommandExt::uid`, `setpriv` can still
+/// start a program that lies below a closed folder such as /root.
+pub(crate) fn as_stranger(command: Command) -> Command {
+    let ids = ["--reuid=54321", "--regid=54321", "--clear-groups"];
+    with_prefix(&[&["setpriv"], &ids[..]].concat(), command)
+}
+
 /// The prefix that gives a process its own mounts, for example a small /dev/shm. Skips the test if
 /// there is none.
 pub(crate) fn private_mounts() -> Option<Vec<&'static str>> {

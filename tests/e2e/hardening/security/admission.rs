@@ -4,7 +4,6 @@ use std::fs::{self, Permissions};
 use std::io::{Read, Write};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
-use std::os::unix::process::CommandExt;
 use std::time::{Duration, Instant};
 
 use mcomp_client::Error;
@@ -14,7 +13,7 @@ use mcomp_wire::control::{CutPrepare, RestoreBegin};
 use uuid::Uuid;
 
 use super::*;
-use crate::harness::is_root_or_skip;
+use crate::harness::{as_stranger, is_root_or_skip};
 use crate::raw::{Peer, tcp, unix};
 
 #[track_caller]
@@ -172,11 +171,11 @@ fn another_user_of_the_machine_reads_through_the_socket() {
         ops.get("read").copied().unwrap_or(0)
     };
     // One process reads ten times, because its first read always needs a request.
-    let requests_of = |user: Option<u32>| {
+    let requests_of = |is_stranger: bool| {
         let before = requests();
         let mut command = cluster.command(&["shell"]);
-        if let Some(user) = user {
-            command.uid(user).gid(user);
+        if is_stranger {
+            command = as_stranger(command);
         }
         command.stdin(Stdio::piped()).stdout(Stdio::piped());
         let mut shell = command.spawn().expect("mcomp runs");
@@ -188,12 +187,12 @@ fn another_user_of_the_machine_reads_through_the_socket() {
         assert_eq!(output.matches("Zm9yIGFsbA==").count(), 10, "{output}");
         requests() - before
     };
-    assert!(requests_of(None) < 10);
+    assert!(requests_of(false) < 10);
     if is_root_or_skip("only root can run a command as another user") {
         for path in [cluster.dir.path(), cluster.config_path()] {
             fs::set_permissions(path, Permissions::from_mode(0o755)).unwrap();
         }
-        assert_eq!(requests_of(Some(STRANGER)), 10);
+        assert_eq!(requests_of(true), 10);
     }
 }
 

@@ -656,8 +656,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         **Index arrays and masks.** All servers are asked at once, so a call takes one round trip
         for up to 8,192 indices and 64 MiB, or for up to a million rows of at least 128 bytes. With
         replicas, a round trip covers at most 1,024 blocks per server. Larger calls work in pieces,
-        and need little memory besides their result. A mask needs 8 bytes for each selected position
-        and dimension.
+        and need little memory besides their result. That includes a mask, unless the same index
+        has further arrays: it then needs 8 bytes for each selected position and dimension.
 
         **Local reads.** From a server on this machine, the elements are copied directly out of its
         memory. A sequential read leaves about 16 MiB of it resident in this process. Pages that you

@@ -11,12 +11,16 @@ exactly NumPy's errors, we replay a rejected index on a dummy ndarray with zero-
 from __future__ import annotations
 
 import enum
+import math
 import operator
+from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from mcomp._array._mask import PackedMask, is_worth_packing
 
 
 class Kind(enum.Enum):
@@ -47,6 +51,23 @@ class Lookup:
         """Return this lookup with new positions: a subset, copy or transpose of the old ones."""
         return Lookup(positions, self.stride, self.period)
 
+    @property
+    def size(self) -> int:
+        """The number of positions."""
+        return self.positions.size
+
+    def transposed(self, axes: Sequence[int]) -> Lookup:
+        """Return the lookup for a result whose axes are permuted, as by `numpy.transpose`."""
+        return self.with_positions(self.positions.transpose(axes))
+
+    def piece(self, index: tuple[slice, ...]) -> Lookup:
+        """Return the lookup for the part of the result that `index` selects."""
+        own = (
+            part if length > 1 else slice(None)
+            for part, length in zip(index, self.positions.shape, strict=False)
+        )
+        return self.with_positions(self.positions[tuple(own)])
+
     def offsets(self) -> NDArray[np.int64]:
         """Return the positions as byte offsets, in a new C-ordered array."""
         offsets: NDArray[np.int64] = np.multiply(
@@ -55,6 +76,47 @@ class Lookup:
         if self.period:
             offsets %= self.period
         return offsets
+
+
+class MaskLookup(Lookup):
+    """The lookup for a large mask, which computes `positions` only when they are used.
+
+    A transfer first cuts its view into pieces, so only the positions of one piece exist at a time.
+    One lookup covers all axes of the mask, and `stride` is a common divisor of their strides.
+    """
+
+    __slots__ = ("_mask", "_ndim", "_ranks", "axis")
+
+    def __init__(self, mask: PackedMask, stride: int, ranks: range, axis: int, ndim: int) -> None:
+        """Select the mask's positions with these ranks, along `axis` of a result's `ndim` axes."""
+        self.stride = stride
+        self.period = 0
+        self.axis = axis
+        self._mask = mask
+        self._ranks = ranks
+        self._ndim = ndim
+
+    def __getattr__(self, name: str) -> NDArray[Any]:
+        # Python calls this method for a slot that is still empty.
+        if name != "positions":
+            raise AttributeError(name)
+        shape = [-1 if axis == self.axis else 1 for axis in range(self._ndim)]
+        self.positions = self._mask.positions(self._ranks).reshape(shape)
+        return self.positions
+
+    @property
+    def size(self) -> int:
+        """The number of positions."""
+        return len(self._ranks)
+
+    def transposed(self, axes: Sequence[int]) -> Lookup:
+        """Like `Lookup.transposed`, without computing any positions."""
+        return MaskLookup(self._mask, self.stride, self._ranks, axes.index(self.axis), self._ndim)
+
+    def piece(self, index: tuple[slice, ...]) -> Lookup:
+        """Like `Lookup.piece`, without computing any positions. The mask's axis needs step 1."""
+        ranks = self._ranks[index[self.axis]] if self.axis < len(index) else self._ranks
+        return MaskLookup(self._mask, self.stride, ranks, self.axis, self._ndim)
 
 
 Selection = tuple[tuple[int, ...], tuple[int, ...], int, tuple[Lookup, ...], Kind]
@@ -116,7 +178,13 @@ def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sel
     if not arrays:
         return basic
     is_mask = len(parts) == 1 and parts[0].dtype == bool and parts[0].shape == shape
-    return _with_arrays(basic, arrays, _are_adjacent(parts), Kind.MASK if is_mask else Kind.ARRAYS)
+    kind = Kind.MASK if is_mask else Kind.ARRAYS
+    # As in NumPy, the dimensions of the index arrays replace the indexed axes if the arrays are
+    # adjacent in the index, and otherwise come first.
+    at = arrays[0].at if _are_adjacent(parts) else 0
+    if len(arrays) == 1 and arrays[0].is_large_mask():
+        return _with_large_mask(basic, arrays[0], at, kind)
+    return _with_arrays(basic, arrays, at, kind)
 
 
 @dataclass(slots=True)
@@ -129,6 +197,11 @@ class _IndexArray:
     strides: tuple[int, ...]
     at: int
     """The number of result dimensions produced by the basic indices that precede this array."""
+
+    def is_large_mask(self) -> bool:
+        """Return whether this is a valid mask whose positions we shouldn't compute all at once."""
+        array = self.array
+        return array.dtype == bool and array.shape == self.lengths and is_worth_packing(array)
 
     def positions(self) -> tuple[tuple[int, ...], tuple[NDArray[Any], ...]]:
         """Return the shape of the selected positions, and one position array per indexed axis."""
@@ -163,18 +236,11 @@ class _IndexArray:
         return Lookup(positions, stride, length * stride if lowest < 0 else 0)
 
 
-def _with_arrays(
-    basic: Selection, arrays: list[_IndexArray], are_adjacent: bool, kind: Kind
-) -> Selection:
-    """Add the index arrays' broadcast dimensions to the selection made by the basic indices.
-
-    As in NumPy, these dimensions replace the indexed axes if the arrays are adjacent in the index,
-    and otherwise come first.
-    """
+def _with_arrays(basic: Selection, arrays: list[_IndexArray], at: int, kind: Kind) -> Selection:
+    """Insert the index arrays' broadcast dimensions at axis `at` of the basic selection."""
     lengths, steps, offset, _, _ = basic
     shapes, positions = zip(*(array.positions() for array in arrays), strict=True)
     common = shapes[0] if len(shapes) == 1 else np.broadcast_shapes(*shapes)
-    at = arrays[0].at if are_adjacent else 0
     shape = (*lengths[:at], *common, *lengths[at:])
     strides = (*steps[:at], *[0] * len(common), *steps[at:])
     if 0 in common:
@@ -192,6 +258,20 @@ def _with_arrays(
             else:
                 lookups.append(lookup)
     return shape, strides, offset, tuple(lookups), kind
+
+
+def _with_large_mask(basic: Selection, array: _IndexArray, at: int, kind: Kind) -> Selection:
+    """Like `_with_arrays`, for an index whose only array is a large mask."""
+    lengths, steps, offset, _, _ = basic
+    unit = math.gcd(*array.strides) or 1
+    mask = PackedMask(array.array, tuple(stride // unit for stride in array.strides))
+    shape = (*lengths[:at], mask.count, *lengths[at:])
+    strides = (*steps[:at], 0, *steps[at:])
+    lookup = MaskLookup(mask, unit, range(mask.count), at, len(shape))
+    # The count can only be this low if another process has just changed a mapped mask.
+    if mask.count < 2:
+        return shape, strides, offset + int(lookup.offsets().sum()), (), kind
+    return shape, strides, offset, (lookup,), kind
 
 
 def _part(part: Any) -> Any:

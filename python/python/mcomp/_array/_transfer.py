@@ -24,7 +24,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _display
-from mcomp._array._index import Kind
+from mcomp._array._index import Kind, MaskLookup
 from mcomp._array._view import MAX_AXES, View
 
 # A large view is transferred in pieces, each with a limited number of offsets. That limit grows
@@ -87,7 +87,7 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
     `uncut` is the length in bytes of the unit (an element or a whole run) that must not be split
     between two pieces. We raise the size limit for a piece to that length if necessary.
     """
-    max_size = _piece_size(view, uncut)
+    max_size = view.limit_for_mask(_piece_size(view, uncut))
     if view.size <= max_size:
         _send_piece(call, view, data)
         return
@@ -179,14 +179,16 @@ def _write_fields(handle: _core.Cluster, view: View, data: NDArray[Any], name: s
 
 
 def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
-    max_size = _piece_size(view, view.run()[1])
+    max_size = view.limit_for_mask(_piece_size(view, view.run()[1]))
     if view.size <= max_size:
         _read_piece(handle, view, out)
         return
     # If `out` might share memory with the source or with an index array, storing one piece could
     # change what the later pieces read. In that case we read into a temporary array.
     is_input = _is_mapped(out) or any(
-        np.may_share_memory(out, lookup.positions) for lookup in view.lookups
+        np.may_share_memory(out, lookup.positions)
+        for lookup in view.lookups
+        if not isinstance(lookup, MaskLookup)
     )
     found = np.zeros(out.shape, out.dtype) if is_input else out
     with _display.progress(name, view.nbytes) as advance:
@@ -239,10 +241,13 @@ def _piece_size(view: View, uncut: int) -> int:
 
 
 def _with_private_lookups(view: View) -> View:
-    return replace(
-        view,
-        lookups=tuple(lookup.with_positions(_private(lookup.positions)) for lookup in view.lookups),
-    )
+    """Apply `_private` to the view's index arrays. A large mask has already been copied."""
+    lookups = []
+    for lookup in view.lookups:
+        if not isinstance(lookup, MaskLookup):
+            lookup = lookup.with_positions(_private(lookup.positions))
+        lookups.append(lookup)
+    return replace(view, lookups=tuple(lookups))
 
 
 def _private(array: NDArray[Any]) -> NDArray[Any]:

@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._array import _index
-from mcomp._array._index import Kind, Lookup
+from mcomp._array import _index, _mask
+from mcomp._array._index import Kind, Lookup, MaskLookup
 
 MAX_AXES = 8
 """The maximum number of strided axes in a request."""
@@ -87,7 +87,7 @@ class View:
         """
         if self.strides and min(self.strides) < 0:
             flip = tuple(slice(None, None, -1 if stride < 0 else 1) for stride in self.strides)
-            return self._piece(flip).in_memory_order(array[flip], order)
+            return self.piece(flip).in_memory_order(array[flip], order)
         if order == "C" and not self.lookups:
             return self, array
         widest = max((abs(lookup.stride) for lookup in self.lookups), default=0)
@@ -99,9 +99,7 @@ class View:
     def _transposed(self, axes: Sequence[int]) -> View:
         shape = tuple(self.shape[axis] for axis in axes)
         strides = tuple(self.strides[axis] for axis in axes)
-        lookups = tuple(
-            lookup.with_positions(lookup.positions.transpose(axes)) for lookup in self.lookups
-        )
+        lookups = tuple(lookup.transposed(axes) for lookup in self.lookups)
         return View(self.dtype, shape, strides, self.offset, lookups, self.kind)
 
     def bounds(self) -> tuple[int, int]:
@@ -181,6 +179,13 @@ class View:
                 )
         return offsets.ravel()
 
+    def limit_for_mask(self, max_size: int) -> int:
+        """Lower the size of a piece if it would need too many positions of a large mask."""
+        for lookup in self.lookups:
+            if isinstance(lookup, MaskLookup):
+                return min(max_size, _mask.MAX_POSITIONS * math.prod(self.shape[lookup.axis + 1 :]))
+        return max_size
+
     def pieces(self, max_size: int) -> Iterator[tuple[tuple[slice, ...], View]]:
         """Cut a view with more than `max_size` elements into pieces of at most that size.
 
@@ -194,17 +199,19 @@ class View:
         for outer in np.ndindex(self.shape[:axis]):
             for start in range(0, self.shape[axis], step):
                 index = (*(slice(at, at + 1) for at in outer), slice(start, start + step))
-                yield index, self._piece(index)
+                yield index, self.piece(index)
 
-    def _piece(self, index: tuple[slice, ...]) -> View:
+    def piece(self, index: tuple[slice, ...]) -> View:
+        """Return the part that slices of the leading axes select, also along index arrays."""
         shape, strides, offset, _, _ = _index.select(self.shape, self.strides, index)
         lookups = []
-        for lookup in self.lookups:
-            own = (
-                part if length > 1 else slice(None)
-                for part, length in zip(index, lookup.positions.shape, strict=False)
-            )
-            lookups.append(lookup.with_positions(lookup.positions[tuple(own)]))
+        for whole in self.lookups:
+            lookup = whole.piece(index)
+            # With a single position, the piece might look contiguous, so `offset` must be complete.
+            if lookup.size == 1:
+                offset += lookup.offsets().item()
+            else:
+                lookups.append(lookup)
         return replace(
             self, shape=shape, strides=strides, offset=self.offset + offset, lookups=tuple(lookups)
         )

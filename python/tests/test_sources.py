@@ -16,7 +16,7 @@ import pytest
 import xarray as xr
 import zarr
 from distributed import Client
-from mcomp._array import _sources
+from mcomp._array import _transfer
 from support import TIMEOUT, command, run, wait_until
 
 CUBE = np.arange(7 * 5 * 6, dtype="f4").reshape(7, 5, 6)
@@ -41,7 +41,7 @@ def netcdf(tmp_path):
 @pytest.fixture
 def sources(hdf5, netcdf, tmp_path, monkeypatch):
     """CUBE in every supported form, with slabs so small that each source has several."""
-    monkeypatch.setattr(_sources, "_SLAB_BYTES", 200)
+    monkeypatch.setattr(_transfer, "SLAB_BYTES", 200)
     netcdf.createVariable("chunked", "f4", DIMS, chunksizes=CHUNKS, zlib=True)[:] = CUBE
     netcdf.createVariable("packed", "i2", DIMS).scale_factor = np.float32(0.5)
     netcdf["packed"][:] = CUBE

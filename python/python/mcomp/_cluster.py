@@ -345,6 +345,8 @@ class Cluster:
         name: str,
         value: NDArray[Any],
         *,
+        dtype: DTypeLike | None = None,
+        order: Literal["C", "F"] | None = None,
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
@@ -359,6 +361,8 @@ class Cluster:
         name: str,
         value: Any,
         *,
+        dtype: DTypeLike | None = None,
+        order: Literal["C", "F"] | None = None,
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
@@ -373,6 +377,8 @@ class Cluster:
         name: str,
         value: Any,
         *,
+        dtype: DTypeLike | None = None,
+        order: Literal["C", "F"] | None = None,
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
@@ -389,8 +395,9 @@ class Cluster:
         type becomes a read-only `Array`. Any other value, including a container of arrays, becomes
         an immutable object, which you load with `get`.
 
-        Arrays of h5py, zarr, netCDF4, Dask and xarray are copied piece by piece, so they need not
-        fit in this process's memory. For a whole `xarray.Dataset`, use `mcomp.xarray.put`.
+        An `Array`, a `numpy.memmap`, and the arrays of h5py, zarr, netCDF4, Dask and xarray are
+        copied piece by piece, so they need not fit in this process's memory. For a whole
+        `xarray.Dataset`, use `mcomp.xarray.put`.
 
         Parameters
         ----------
@@ -399,6 +406,14 @@ class Cluster:
         value : object
             An array, a CPU tensor, an Arrow table, a DataFrame or Series, bytes, a JSON or NumPy
             scalar, or nested dicts, lists and tuples of these, such as a PyTorch checkpoint.
+        dtype : data-type, optional
+            Cast the elements as `numpy.ndarray.astype` does, one piece at a time. Only valid if the
+            value becomes an `Array`. Defaults to the value's dtype, including its byte order. The
+            servers only compute in native byte order, so convert big-endian data for
+            `Array.add_at`.
+        order : {"C", "F"}, optional
+            As in `create`. Only valid if the value becomes an `Array`. Defaults to "F" if the value
+            is Fortran-contiguous, like the result of ``DataFrame.to_numpy()``, and otherwise "C".
         dims : tuple of str, optional
             As in `create`. Only valid if the value becomes an `Array`. Defaults to the dimension
             names of `value`, if it has a name for every axis.
@@ -439,17 +454,23 @@ class Cluster:
             If an array of integers has missing elements, if `dims` or `attrs` are invalid, or if a
             string or path is given with `split` or `dims`.
 
+        Warns
+        -----
+        OrderWarning
+            If an ndarray's order "F" is kept although `order` was not given. The elements of each
+            row are then far apart, which makes ``a[ids]`` slow.
+
         Notes
         -----
         **Files.** Pass the library's array itself. Calling `numpy.asarray` on it first would load
         all of it, and turn netCDF's missing values into numbers such as 1e20. The file is read in
         slabs of 8 MiB that consist of whole chunks, so copying an HDF5 dataset needs less than
-        64 MiB, unless a single compressed chunk is larger. To convert such a dataset on the way,
-        pass its ``astype("f4")`` or ``fields("x")``.
+        64 MiB, unless a single compressed chunk is larger. To copy only some fields of such a
+        dataset, pass its ``fields("x")``.
 
         Packed netCDF variables are unpacked. Missing floats become NaN, missing times NaT, and
-        missing strings empty. For integers with missing values, `create` an array of floats, and
-        assign to it. An `xarray.DataArray` loses its coordinates.
+        missing strings empty. For integers with missing values, pass a floating-point `dtype`. An
+        `xarray.DataArray` loses its coordinates.
 
         **Dask arrays** are computed once, and the workers write their chunks directly to the
         cluster. Through the client that `lock` yields, Dask keeps the whole result instead, and
@@ -474,7 +495,17 @@ class Cluster:
         core = self._core
         placement = _shards.Placement.of(server, split)
         return _store.put(
-            core, name, value, replace, allow_pickle, align_rows, placement, dims, attrs
+            core,
+            name,
+            value,
+            replace,
+            allow_pickle,
+            align_rows,
+            placement,
+            dtype=dtype,
+            order=order,
+            dims=dims,
+            attrs=attrs,
         )
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:

@@ -110,6 +110,10 @@ class CopyWarning(RuntimeWarning):
     """`mcomp.get` made a private copy of an object, because it could not share one."""
 
 
+class OrderWarning(RuntimeWarning):
+    """`mcomp.put` kept the column-major order of a value, in which rows are slow."""
+
+
 class OverlapWarning(RuntimeWarning):
     """An array is mapped at two addresses, so NumPy cannot detect overlaps between them."""
 

@@ -142,7 +142,7 @@ def new(handle: _core.Cluster, name: str, is_read_only: bool = False) -> _core.M
             f"{name!r} ({_display.size(handle.size)}) is larger than this machine's cache "
             f"({_display.size(cache)})"
         )
-        _warn(
+        warn(
             CacheWarning(
                 f"{sizes}, so each pass fetches pages again: "
                 "work on one part at a time, or raise mapping.cache"
@@ -183,6 +183,11 @@ def shared(
         mapping.prefetch(start, end)
     memory = memoryview(mapping)[start:end]
     return memory.toreadonly() if is_read_only else memory
+
+
+def might_map(address: int, generation: int) -> bool:
+    """Return whether an address in mapped memory might belong to the allocation `generation`."""
+    return not any(mapping.contains(address) for mapping in _of_other_allocations(generation))
 
 
 def renew_after_fork() -> None:
@@ -250,7 +255,7 @@ def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) 
                 f"{name!r} is mapped at two addresses because of {cause}, "
                 "and at least one is writable"
             )
-            _warn(
+            warn(
                 OverlapWarning(
                     f"{facts}: NumPy cannot detect overlaps between them, "
                     "so copy() a source that overlaps its target"
@@ -264,6 +269,14 @@ def _living() -> Iterator[_core.Mapping]:
     for reference in _all.valuerefs():
         mapping = reference()
         if mapping is not None:
+            yield mapping
+
+
+def _of_other_allocations(generation: int) -> Iterator[_core.Mapping]:
+    """Iterate over the mappings that certainly don't cover the allocation with this generation."""
+    for reference in (*_shared.valuerefs(), *_partial.valuerefs()):
+        mapping = reference()
+        if mapping is not None and reference.key.memory[1] != generation:
             yield mapping
 
 
@@ -282,7 +295,7 @@ def _mapping_of(memory: Any) -> _core.Mapping | None:
     )
 
 
-def _warn(warning: Warning) -> None:
+def warn(warning: Warning) -> None:
     """Issue a warning that points at the user's call into this package."""
     frame: FrameType | None = sys._getframe()
     level = 1

@@ -16,12 +16,14 @@ import sys
 from collections.abc import Iterable, Mapping
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _core, _pickles, _values
-from mcomp._errors import UsageError, make
+from mcomp import _core, _mappings, _pickles, _values
+from mcomp._errors import OrderWarning, UsageError, make
 from mcomp._objects import _codec, _copies
 from mcomp._places import no_such_name
 
 if TYPE_CHECKING:
+    from numpy.typing import DTypeLike
+
     from mcomp._array import Array
     from mcomp._shards import Placement
 
@@ -36,6 +38,9 @@ def put(
     allow_pickle: bool,
     align_rows: bool,
     placement: Placement,
+    *,
+    dtype: DTypeLike | None,
+    order: str | None,
     dims: Iterable[str] | None,
     attrs: Mapping[str, Any] | None,
 ) -> Array | None:
@@ -46,12 +51,16 @@ def put(
     if is_list or _is_array(value):
         from mcomp import _array
 
+        if order is None and not align_rows:
+            _warn_of_order(name, value)
         with _values.Drafts(core, replace) as drafts:
             copy = _array.add_draft(
                 drafts,
                 name,
                 value,
                 placement,
+                dtype=dtype,
+                order=order,
                 dims=dims,
                 attrs=attrs,
                 align_rows=align_rows,
@@ -72,6 +81,12 @@ def put(
             f"a {type(value).__name__} is stored as an object, which has no dims or attrs: "
             "omit them, or put an ndarray",
         )
+    if dtype is not None or order is not None:
+        raise make(
+            "usage",
+            f"a {type(value).__name__} is stored as an object, which has no dtype or order: "
+            "omit them, or put an ndarray that doesn't contain Python objects",
+        )
     if align_rows:
         raise make(
             "usage",
@@ -81,6 +96,23 @@ def put(
         add_object(drafts, name, value, allow_pickle, placement)
         drafts.publish()
     return None
+
+
+def _warn_of_order(name: str, value: Any) -> None:
+    """Warn if a copy of `value` would get order "F". An `Array` has that order on purpose."""
+    import numpy as np
+
+    from mcomp._array import _sources
+
+    if not (isinstance(value, np.ndarray) or _sources.is_source(value)):
+        return
+    if _sources.source_of(value).order == "F":
+        _mappings.warn(
+            OrderWarning(
+                f"{name!r} keeps the order 'F' of its value, which makes reading and writing rows "
+                "slow: pass order='C' for fast rows, or order='F' for fast columns"
+            )
+        )
 
 
 def add_object(

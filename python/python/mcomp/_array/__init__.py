@@ -16,7 +16,7 @@ needs the view or the shape more than once first calls `_frozen`.
 
 An indexing operation first narrows the view (`_view`, `_index`), then converts the values
 (`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`). A value that lives in a
-file or in Dask takes these steps piece by piece (`_sources`).
+file, in Dask or in another `Array` takes these steps piece by piece (`_sources`).
 """
 
 from __future__ import annotations
@@ -41,10 +41,9 @@ from mcomp._array import (
     _sources,
     _transfer,
 )
-from mcomp._array._index import Kind
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._view import View, is_element, split_subarray
-from mcomp._errors import Error, MapError, NotFoundError, make
+from mcomp._errors import Error, FullError, MapError, NotFoundError, make
 from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:
@@ -576,13 +575,32 @@ class Array(Operators):  # numpydoc ignore=PR01
         return list(self[positions]) if positions.size > 0 else []
 
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
-        if _sources.is_source(value):
-            self._frozen()._assign_source(index, _sources.source_of(value))
+        if _is_source(value):
+            self._frozen()._assign_source(index, _source_of(value))
         else:
-            _transfer.write(self._handle, *self._assignment(index, value), self._name)
+            self._check_writable()
+            self._assign(self._whole.select(index), index, value)
 
-    def _assign_source(self, index: Any, source: _sources.Source) -> None:
-        """Assign an array that might not fit in this process's memory."""
+    def _assign(self, view: View, index: Any, value: Any) -> None:
+        """Assign a value that is in this process's memory. `view` is what `index` selects."""
+        if _assignment.is_large(view, value) and not self._might_overlap(value):
+            data = _assignment.broadcast(view, np.asarray(value))
+            _transfer.write_large(
+                self._handle, *view.in_memory_order(data, self._order), self._name
+            )
+        else:
+            _transfer.write(self._handle, *self._converted(view, index, value), self._name)
+
+    def _might_overlap(self, value: NDArray[Any]) -> bool:
+        """Return whether an ndarray might be a mapping of our allocation."""
+        address, _ = value.__array_interface__["data"]
+        generation = self._allocation.generation
+        return _transfer._is_mapped(value) and _mappings.might_map(address, generation)
+
+    def _assign_source(
+        self, index: Any, source: _sources.Source, operation: _accumulate.Operation | None = None
+    ) -> None:
+        """Assign or accumulate an array that might not fit in this process's memory."""
         self._check_writable()
         view = self._whole.select(index)
         source.check_fits(view)
@@ -590,26 +608,56 @@ class Array(Operators):  # numpydoc ignore=PR01
         if source.is_dask:
             # Once Dask runs, any error might follow a partial write. So check now that we exist.
             self._handle.checksum(0, 1)
-        # With index arrays, the order of the writes matters, because an index can be repeated.
-        can_stream = view.kind is Kind.BASIC and view.shape[-len(source.shape) :] == source.shape
-        if source.is_in_memory or not can_stream:
-            self[index] = source.load()
-        elif source.might_read(self._is_same_memory):
-            # As in NumPy, the result must be as if the source had been computed first. Otherwise
-            # `a[...] = a.to_dask().T` would read chunks that it has already overwritten.
-            with self._computed(source, view.dtype) as result:
-                result.copy_to(_Selection(self, view), self._name, is_draft=False)
+            # Dask might run a task twice, which would also accumulate twice.
+            needs_slabs = operation is None
         else:
-            source.copy_to(_Selection(self, view), self._name, is_draft=False)
+            needs_slabs = not source.is_in_memory and source.nbytes > _transfer.SLAB_BYTES
+        if not (needs_slabs and source.can_stream_to(view)):
+            self._store(view, index, source.load(), operation)
+            return
+        view = _transfer.with_private_lookups(view)
+        with ExitStack() as cleanup:
+            # As in NumPy, the result must be as if the source had been copied first. Otherwise
+            # `a[::-1] = a` or `a[...] = a.to_dask().T` would read what it has already overwritten.
+            if source.might_read(self._is_same_memory):
+                source = cleanup.enter_context(self._temporary_copy(source, view.dtype))
+            elif self._shares_bytes(view, source.data):
+                try:
+                    source = cleanup.enter_context(self._temporary_copy(source, source.dtype))
+                except FullError:
+                    # Our own memory is the only other place for the copy.
+                    source = _source_of(source.load())
+            target = _Selection(self, view, source.shape, operation)
+            source.in_order_for(view, self._order).copy_to(target, self._name, is_draft=False)
+
+    def _store(
+        self, view: View, index: Any, value: Any, operation: _accumulate.Operation | None
+    ) -> None:
+        """Like `_assign`, but accumulates the value if there is an `operation`."""
+        if operation is None:
+            self._assign(view, index, value)
+        else:
+            values = _sources.in_memory(value, view.dtype)
+            view, data = _accumulate.operands(operation, view, self._order, values)
+            _accumulate.accumulate(self._handle, operation, view, data, self._name)
 
     @contextmanager
-    def _computed(self, source: _sources.Source, dtype: np.dtype[Any]) -> Iterator[_sources.Source]:
-        """Compute a Dask source into a temporary array in the cluster, and yield that instead."""
+    def _temporary_copy(
+        self, source: _sources.Source, dtype: np.dtype[Any]
+    ) -> Iterator[_sources.Source]:
+        """Copy or compute a source into a temporary array in the cluster, and yield that."""
         anywhere = _shards.Placement.of(None, False)
         with _values.Drafts(self._handle, replace=True) as drafts:
-            lazy = source.data.astype(dtype)
-            copy = add_draft(drafts, self._name, lazy, anywhere, dims=source.dims)
+            copy = add_draft(drafts, self._name, source, anywhere, dtype=dtype, attrs={})
             yield _source_of(copy())
+
+    def _shares_bytes(self, view: View, value: Any) -> bool:
+        """Return whether a value is an `Array` that might overlap this view of our allocation."""
+        if not self._is_same_memory(value):
+            return False
+        start, end = self._bytes() if view.lookups else view.bounds()
+        other_start, other_end = value._bytes()
+        return start < other_end and other_start < end
 
     def _is_same_memory(self, value: Any) -> bool | None:
         """Return whether a value is an array in our allocation, or None if it is no `Array`."""
@@ -651,7 +699,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         `mcomp.lock`. To read a whole array at one instant, read it from `mcomp.snapshot`.
 
         **Slices.** Only the selected elements cross the network, even for a column or every second
-        element, because the servers receive the counts and strides.
+        element, because the servers receive the counts and strides. The same goes for a list of
+        fields, but fields that are not adjacent can take separate requests, so that a record is
+        not read or written atomically.
 
         **Index arrays and masks.** All servers are asked at once, so a call takes one round trip
         for up to 8,192 indices and 64 MiB, or for up to a million rows of at least 128 bytes. With
@@ -697,9 +747,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         index : array_like, slice or tuple
             Any NumPy index. If it repeats an element, the last value wins.
         values : array_like
-            Broadcast to the selection, and cast as in a NumPy assignment. This can also be an array
-            of h5py, zarr, netCDF4, Dask or xarray. Masked elements become NaN, NaT or empty
-            strings.
+            Broadcast to the selection, and cast as in a NumPy assignment. This can also be another
+            `Array`, or an array of h5py, zarr, netCDF4, Dask or xarray. Masked elements become NaN,
+            NaT or empty strings.
         signal : tuple of (Array, index), optional
             One int64 or uint64 element that is incremented, exactly once, after the write. A
             process that sees the new count also sees all the values, and an incomplete write never
@@ -722,14 +772,16 @@ class Array(Operators):  # numpydoc ignore=PR01
         large the selection is. Replicas exchange each changed block as a whole, though, so with
         replicas, lay out an array so that you mostly write contiguous parts.
 
-        **Arrays of other libraries** are copied piece by piece, as in `mcomp.put`, so a failure
-        halfway leaves the pieces that were already written. The whole value is loaded at once if
-        you pass `signal`, if the index contains an array or a mask, or if an axis of length 1 is
-        broadcast.
+        **Large values** need not fit in this process's memory. An `Array`, a `numpy.memmap` or an
+        array of another library is copied and cast in slabs of 8 MiB, as in `mcomp.put`, so a
+        failure halfway leaves the slabs that were already written. Only a Dask array is loaded at
+        once, if the index contains an array or a mask.
 
-        If a Dask array reads the array that you assign it to, it is first computed into a temporary
-        array in the cluster. mcomp detects this from Dask's graph, so it misses a task that
-        attaches the array by name or imports it from a module.
+        **Overlaps** give NumPy's result. If the value is an `Array` that overlaps the selection, or
+        a Dask array that reads this array, it is first copied to a temporary array in the cluster.
+        If that doesn't fit, an `Array` is copied to this process instead, as a mapping of this
+        array always is. mcomp searches Dask's graph for the array, so it misses a task that
+        attaches it by name or imports it from a module.
 
         **A signal** needs no round trip of its own if the write covers at most 1 MiB and 4,096
         positions of index arrays, the elements and the counter are on the same server, and the
@@ -758,7 +810,11 @@ class Array(Operators):  # numpydoc ignore=PR01
             )
         counters, counter_index = signal
         counter = counters._counter(counter_index)
-        _signals.write(self._handle, *self._assignment(index, values), self._name, counter)
+        value: Any = _source_of(values) if _is_source(values) else values
+        if getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
+            _signals.write_long(lambda: self.write(index, value), value.nbytes, self._name, counter)
+        else:
+            _signals.write(self._handle, *self._assignment(index, value), self._name, counter)
 
     def _read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
         _transfer.read(self._handle, *view.in_memory_order(out, self._order), self._name)
@@ -886,7 +942,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             if _sources.is_source(rows) and (source := _sources.source_of(rows)).is_dask:
                 # Computing under the lock could deadlock, because all of Dask's threads might be
                 # running tasks that wait for the same lock.
-                rows = cast(Any, cleanup.enter_context(self._computed(source, self.dtype)))
+                rows = cast(Any, cleanup.enter_context(self._temporary_copy(source, self.dtype)))
             return self._grow(capacity, count, rows, is_total=False)
 
     def resize(self, length: int) -> None:
@@ -1253,8 +1309,11 @@ class Array(Operators):  # numpydoc ignore=PR01
         return _accumulate.operands(operation, view, self._order, values)
 
     def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
-        view, data = self._operands(operation, index, values)
-        _accumulate.accumulate(self._handle, operation, view, data, self._name)
+        if _is_source(values):
+            self._frozen()._assign_source(index, _source_of(values), operation)
+        else:
+            self._check_writable()
+            self._store(self._whole.select(index), index, values, operation)
 
     def fetch_add(self, index: Any, value: int) -> int:
         """Atomically add to one 64-bit integer, and return its previous value.
@@ -1514,6 +1573,8 @@ def add_draft(
     value: Any,
     placement: _shards.Placement,
     *,
+    dtype: DTypeLike | None = None,
+    order: str | None = None,
     dims: Iterable[str] | None = None,
     attrs: Mapping[str, Any] | None = None,
     align_rows: bool = False,
@@ -1524,13 +1585,19 @@ def add_draft(
     Returns a function that makes the copy, and returns the draft as an array.
     """
     source = _source_of(value)
-    order = "C" if align_rows else source.order
-    layout = _label.new_layout(source.dtype, source.shape, order, align_rows=align_rows)
+    if order is None:
+        order = "C" if align_rows else source.order
+    dtype = source.dtype if dtype is None else _cast_dtype(source.dtype, dtype)
+    layout = _label.new_layout(dtype, source.shape, order, align_rows=align_rows)
     view = _label.view_of(layout, name)
     dims = source.dims if dims is None else dims
     attrs = source.attrs if attrs is None else attrs
-    fill_value = value.fill_value if isinstance(value, Array) else 0
-    fill = _annotations.fill_element(view.dtype, fill_value)
+    fill = np.zeros((), view.dtype)
+    if isinstance(value, Array):
+        # We cast the fill value like the elements that have it. If the cast rejects it, then either
+        # no element has it or the copy fails too.
+        with suppress(ValueError), np.errstate(all="ignore"):
+            fill[...] = np.array(value.fill_value, value.dtype)
     labels = [(_values.ARRAY, layout.label), *_annotations.encode(layout, dims, attrs, fill)]
     if is_immutable:
         labels.append(_values.IMMUTABLE)
@@ -1540,23 +1607,46 @@ def add_draft(
 
     def copy() -> Array:
         draft = _open_draft(drafts.core, allocation, name)
-        if not source.is_in_memory:
+        data = source.data
+        has_layout = _transfer.is_plain(data) and data.flags[f"{order}_CONTIGUOUS"]
+        if has_layout and data.dtype == view.dtype and data.nbytes == size:
+            _, stored = view.in_memory_order(data, order)
+            _values.write(draft._handle, _transfer.bytes_of(stored), name)
+        else:
+            target = _Selection(draft, view, source.shape)
             with _values.filling(name):
-                source.copy_to(_Selection(draft, view), name, is_draft=True)
-        elif view.size > 0:
-            data = _sources.in_memory(source.data, view.dtype)
-            stored = _transfer.padded(*view.in_memory_order(data, order), size)
-            _values.write(draft._handle, stored, name)
+                source.in_order_for(view, order).copy_to(target, name, is_draft=True)
         return draft
 
     return copy
+
+
+def _cast_dtype(source: np.dtype[Any], requested: DTypeLike) -> np.dtype[Any]:
+    """Return the dtype that `astype` would give. Raises `TypeError` if there is no such cast."""
+    dtype = np.dtype(requested)
+    if dtype.subdtype is not None:
+        raise TypeError(f"dtype {dtype} would change the shape: use {dtype.base}")
+    if dtype.itemsize == 0 and source.kind in "OT":
+        raise TypeError(f"dtype {dtype} has no length: specify one, as in 'U16'")
+    # The cast fills in a missing length or unit of time.
+    return np.empty(0, source).astype(dtype).dtype
+
+
+def _is_source(value: Any) -> bool:
+    return isinstance(value, Array) or _sources.is_source(value)
 
 
 def _source_of(value: Any) -> _sources.Source:
     if isinstance(value, Array):
         value = value._frozen()
         return _sources.Source(
-            value, value.dtype, value.shape, order=value.order, dims=value.dims, attrs=value.attrs
+            value,
+            value.dtype,
+            value.shape,
+            is_seekable=type(value) is Array,
+            order=value.order,
+            dims=value.dims,
+            attrs=value.attrs,
         )
     return _sources.source_of(value if _sources.is_source(value) else np.asarray(value))
 
@@ -1571,18 +1661,30 @@ def _open_draft(core: _core.Cluster, draft: _core.Allocation, name: str) -> Arra
 class _Selection:
     """The elements of an array that a source is copied to, one slab or chunk at a time.
 
-    If the view has more axes than the source, we broadcast along the leading ones.
+    `shape` is that of the source, which we broadcast to the view.
     """
 
-    def __init__(self, array: Array, view: View) -> None:
+    def __init__(
+        self,
+        array: Array,
+        view: View,
+        shape: tuple[int, ...],
+        operation: _accumulate.Operation | None = None,
+    ) -> None:
         self._array = array
         self._view = view
+        self._shape = shape
+        self._operation = operation
         self.is_fenced = array._handle.fence is not None
 
     def __setitem__(self, box: _sources.Box, values: NDArray[Any]) -> None:
-        array = self._array
-        view = self._view.select((..., *box))
-        _transfer.write(array._handle, *array._converted(view, ..., values), array._name)
+        if values.size == 0:
+            return
+        index = [slice(None)] * len(self._view.shape)
+        for axis in range(-min(len(index), len(box)), 0):
+            if self._shape[axis] > 1:
+                index[axis] = box[axis]
+        self._array._store(self._view.piece(tuple(index)), ..., values, self._operation)
 
     def __dask_tokenize__(self) -> object:
         return _pickles.new_token()

@@ -11,12 +11,31 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp._array import _transfer
 from mcomp._array._index import Kind
-from mcomp._array._transfer import is_plain
 from mcomp._array._view import View, is_element
 
 _MAX_EXPANDED_BYTES = 1024
 """Up to this size of a selection, repeating a value is cheaper than describing its repetition."""
+
+
+def is_large(view: View, value: Any) -> bool:
+    """Return whether a value is an ndarray that we should convert in slabs, not with `elements`.
+
+    We only accept a value that obviously fits, so that the errors remain those of `elements`.
+    """
+    if not isinstance(value, np.ndarray):
+        return False
+    if value.size * view.dtype.itemsize <= _transfer.SLAB_BYTES or not _transfer.is_plain(value):
+        return False
+    # Slabs would expand a value that is repeated along an inner axis, and send every repetition.
+    axes = zip(value.shape[::-1], value.strides[::-1], view.shape[::-1], strict=False)
+    count = 1
+    for own, stride, length in axes:
+        if own != length or (stride == 0 and own > 1):
+            break
+        count *= own
+    return count == value.size > 1
 
 
 def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
@@ -24,14 +43,14 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
 
     A value that is broadcast to a large selection is not repeated in memory: it gets strides of 0.
     """
-    if is_plain(value) and value.dtype == view.dtype and value.shape == view.shape:
+    if _transfer.is_plain(value) and value.dtype == view.dtype and value.shape == view.shape:
         return np.asarray(value)
     is_record = view.dtype.names is not None
     # A Python sequence could be a list of records or the fields of one record. NumPy can only tell
     # from the target's shape, so we must not convert such a value on its own.
     is_ambiguous = is_record and not isinstance(value, np.ndarray)
     if view.kind is Kind.MASK or (view.kind is Kind.ARRAYS and not is_ambiguous):
-        value = _fitted(view, np.asarray(value, view.dtype))
+        value = broadcast(view, np.asarray(value, view.dtype))
         # Converted records have uninitialized padding, so they go through the zeroed array below to
         # avoid leaking heap contents.
         if not is_record:
@@ -65,8 +84,8 @@ def _unrepeated_shape(view: View, value: Any) -> tuple[int, ...]:
     return tuple(1 if own == 1 else length for own, length in pairs)
 
 
-def _fitted(view: View, value: NDArray[Any]) -> NDArray[Any]:
-    """Broadcast a value for advanced indexing, which allows extra leading axes of length 1."""
+def broadcast(view: View, value: NDArray[Any]) -> NDArray[Any]:
+    """Broadcast a value for an assignment, which allows extra leading axes of length 1."""
     if view.kind is Kind.MASK and value.ndim > 1:
         raise TypeError(
             f"too many dimensions ({value.ndim}) for assignment through a boolean mask: "

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 import operator
+from collections.abc import Callable
 from typing import Any
 
 from numpy.typing import NDArray
@@ -37,7 +38,7 @@ def write(
         counters, offset = counter
         counters.add(offset, 1)
     elif nbytes > _MAX_BYTES or offset_count > _MAX_OFFSETS or view.kind is Kind.FIELDS:
-        _write_long(handle, view, data, name, counter)
+        write_long(lambda: _transfer.write(handle, view, data, name), view.nbytes, name, counter)
     elif view.is_contiguous() and data.flags.c_contiguous:
         handle.write_and_signal(view.offset, data, counter)
     else:
@@ -51,15 +52,14 @@ def parties_of(parties: int) -> int:
     return parties
 
 
-def _write_long(
-    handle: _core.Cluster, view: View, data: NDArray[Any], name: str, counter: Counter
-) -> None:
+def write_long(assign: Callable[[], None], nbytes: int, name: str, counter: Counter) -> None:
+    """Call `assign`, which writes `nbytes` to the array `name`, then add 1 to the counter."""
     counters, offset = counter
     # Probe the counter with a zero-timeout wait, so that we fail before writing any data if it has
     # been freed or is unaligned.
     counters.wait(offset, 0, 0)
-    _transfer.write(handle, view, data, name)
+    assign()
     try:
         counters.add(offset, 1)
     except Error as error:
-        raise _display.partly_written(error, view.nbytes, name) from error
+        raise _display.partly_written(error, nbytes, name) from error

@@ -1,4 +1,4 @@
-"""Copying from the arrays of h5py, zarr, netCDF4, Dask and xarray, which we call *sources*.
+"""Copying from *sources*: the arrays of h5py, zarr, netCDF4, Dask and xarray, and our own.
 
 A source can be larger than this process's memory, so we never load it at once. A Dask array is
 computed chunk by chunk, and its tasks write to the cluster themselves. We read any other source in
@@ -27,9 +27,6 @@ from mcomp._array import _transfer
 from mcomp._array._view import View
 from mcomp._errors import Error, make
 from mcomp._values import is_instance
-
-_SLAB_BYTES = 8 << 20
-"""The size of a slab, unless a single compressed chunk is larger."""
 
 _MAX_CHUNKS = 1024
 """The most chunks in a slab. HDF5 and zarr need several KiB of memory for each chunk of a read."""
@@ -82,9 +79,17 @@ class Source:
     is_compressed: bool = True
     """Whether reading part of a chunk might cost as much as reading all of it."""
 
+    is_seekable: bool = False
+    """Whether slabs of any shape are cheap to read, as from memory, but not from a file."""
+
     order: str = "C"
     dims: tuple[str, ...] | None = None
     attrs: Mapping[str, Any] | None = None
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the elements in bytes."""
+        return math.prod(self.shape) * self.dtype.itemsize
 
     @property
     def is_dask(self) -> bool:
@@ -100,6 +105,26 @@ class Source:
         """Reject a source that is too large for `view` before we read any data."""
         if math.prod(self.shape) > view.size > 0:
             raise ValueError(f"could not broadcast shape {self.shape} into shape {view.shape}")
+
+    def can_stream_to(self, view: View) -> bool:
+        """Return whether assigning slab by slab has the same result as assigning all at once."""
+        if not self.shape or not view.shape:
+            return False
+        lengths = itertools.zip_longest(self.shape[::-1], view.shape[::-1], fillvalue=1)
+        if any(own not in (1, length) for own, length in lengths):
+            return False
+        # An index array can repeat an element, whose last value must win. Dask's tasks run in any
+        # order, and a broadcast value would reach several axes of index arrays in the wrong one.
+        if self.is_dask:
+            return not view.lookups
+        return view.count_index_axes() < 2 or self.shape == view.shape
+
+    def in_order_for(self, view: View, order: str) -> Source:
+        """Return this source with the best slabs for `view`, of an array with this order."""
+        if view.count_index_axes() > 1:
+            # Only with these slabs does the last of several values for an element come last.
+            return replace(self, order="C", chunks=None)
+        return replace(self, order=order) if self.is_seekable else self
 
     def might_read(self, is_target: Callable[[Any], bool | None]) -> bool:
         """Return whether computing this source might read the array that we are assigning to.
@@ -151,8 +176,7 @@ class Source:
             # The fencing token must not leave this process, so Dask's workers cannot write to the
             # target. They keep the result instead, and we fetch and write it in slabs.
             source = replace(self, data=self.data.persist(), chunks=self.data.chunksize)
-        total = math.prod(self.shape) * self.dtype.itemsize
-        with _display.progress(name, total, writes=not is_draft) as advance:
+        with _display.progress(name, self.nbytes, writes=not is_draft) as advance:
             for box in source._slabs():
                 shape = tuple(part.stop - part.start for part in box)
                 target[box] = source._read(box, shape)
@@ -184,7 +208,7 @@ class Source:
         if self.chunks is None:
             return self._repeat(element, self.shape, sys.maxsize)
         chunk = [*map(min, self.chunks, self.shape), *element[self.data.ndim :]]
-        if not self.is_compressed and math.prod(chunk) * self.dtype.itemsize > _SLAB_BYTES:
+        if not self.is_compressed and math.prod(chunk) * self.dtype.itemsize > _transfer.SLAB_BYTES:
             return self._repeat(element, chunk, sys.maxsize)
         return self._repeat(chunk, self.shape, _MAX_CHUNKS)
 
@@ -193,7 +217,8 @@ class Source:
 
         We extend the slab along the fastest axis first, which keeps it as contiguous as possible.
         """
-        units = min(_SLAB_BYTES // (math.prod(unit) * self.dtype.itemsize), max_units)
+        unit_bytes = max(math.prod(unit) * self.dtype.itemsize, 1)
+        units = min(_transfer.SLAB_BYTES // unit_bytes, max_units)
         slab = list(unit)
         axes = range(len(slab))
         for axis in reversed(axes) if self.order == "C" else axes:
@@ -277,7 +302,8 @@ def source_of(value: Any) -> Source:
         dims = _complete_dims(names or value.attrs.get("_ARRAY_DIMENSIONS"), value.shape)
         return Source(value, value.dtype, value.shape, value.chunks, dims=dims)
     if isinstance(value, np.ndarray):
-        return Source(value, value.dtype, value.shape, order=_transfer.order_of(value))
+        order = _transfer.order_of(value)
+        return Source(value, value.dtype, value.shape, is_seekable=True, order=order)
     if any(math.isnan(length) for length in value.shape):
         raise make(
             "usage",
@@ -304,7 +330,7 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
         return value.data
     if dtype.kind not in _MISSING:
         raise ValueError(
-            f"the values have masked elements, but dtype {dtype} has no NaN: assign them to an "
+            f"the values have masked elements, but dtype {dtype} has no NaN: store them in an "
             "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
         )
     missing = np.full((), _MISSING[dtype.kind], dtype)

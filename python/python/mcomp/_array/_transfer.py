@@ -42,6 +42,14 @@ the size of the data.
 _OFFSET_BYTES = 8
 """The bytes that a request spends on each offset."""
 
+SLAB_BYTES = 8 << 20
+"""How much of a large value we hold at a time, while we convert it or copy it from elsewhere."""
+
+_BLOCK_BYTES = 4096
+
+_REQUEST_BYTES = 32 << 10
+"""About how many bytes we could transfer in the time that an additional request takes."""
+
 Send = Callable[["_core._Selection", "_core._Data"], None]
 """A native call that modifies the selected elements."""
 
@@ -52,7 +60,9 @@ def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> Non
     nbytes = out.size * view.dtype.itemsize
     if nbytes == 0:
         return
-    if not view.is_contiguous() or not out.flags.c_contiguous:
+    if view.kind is Kind.FIELDS:
+        _read_fields(handle, view, out, name)
+    elif not view.is_contiguous() or not out.flags.c_contiguous:
         _read_pieces(handle, view, out, name)
     elif nbytes <= _display.PART or _is_mapped(out):
         # If `out` is mapped cluster memory, it might overlap the bytes that we read. The native
@@ -81,6 +91,64 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
         _display.transfer(handle.write, view.offset, bytes_of(data), name, writes=True)
 
 
+def write_large(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> None:
+    """Like `write`, for `data` of any dtype and layout, without making a copy of all of it.
+
+    `data` must not overlap the view.
+    """
+    is_packed = data.dtype == view.dtype and data.flags.c_contiguous
+    # Otherwise `write` would copy mapped memory or fields, in case they overlap.
+    if is_packed and (view.is_contiguous() or not (view.kind is Kind.FIELDS or _is_mapped(data))):
+        write(handle, view, data, name)
+        return
+    view = with_private_lookups(view)
+    slab_size = max(SLAB_BYTES // view.dtype.itemsize, 1)
+    run_size = 1 if view.kind is Kind.FIELDS else view.run()[1] // view.dtype.itemsize
+    _check_cast(view, data, slab_size)
+    with _display.progress(name, view.nbytes, writes=True) as advance:
+        for index, piece in view.pieces(max(slab_size, run_size)):
+            if run_size > slab_size:
+                _write_long_run(handle, piece, data[index], slab_size, advance)
+            else:
+                write(handle, piece, copy_of(data[index], view.dtype), name)
+                advance(piece.nbytes)
+
+
+def _check_cast(view: View, data: NDArray[Any], slab_size: int) -> None:
+    """Try a cast that can fail for some values, so that it fails before we write anything."""
+    if data.dtype != view.dtype and data.dtype.kind not in "biufc":
+        for index, _ in view.pieces(slab_size):
+            copy_of(data[index], view.dtype)
+
+
+def _write_long_run(
+    handle: _core.Cluster,
+    view: View,
+    data: NDArray[Any],
+    slab_size: int,
+    advance: Callable[[int], None],
+) -> None:
+    """Convert and write a contiguous view in slabs.
+
+    If a slab ends within a block, we hold back its last bytes for the next write, so that each
+    block is still written atomically.
+    """
+    held = np.empty(0, "u1")
+    for index, slab in view.pieces(slab_size):
+        buffer = np.zeros(len(held) + slab.nbytes, "u1")
+        buffer[: len(held)] = held
+        np.ndarray(slab.shape, view.dtype, buffer, len(held))[...] = data[index]
+        start = slab.offset - len(held)
+        end = slab.offset + slab.nbytes
+        if end < view.offset + view.nbytes:
+            end -= end % _BLOCK_BYTES
+        length = max(end - start, 0)
+        if length > 0:
+            handle.write(start, buffer[:length])
+            advance(length)
+        held = buffer[length:].copy()
+
+
 def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> None:
     """Pass the view and its `data` to `call`, in pieces of bounded size.
 
@@ -91,7 +159,7 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
     if view.size <= max_size:
         _send_piece(call, view, data)
         return
-    view = _with_private_lookups(view)
+    view = with_private_lookups(view)
     data = _private(data)
     with _display.progress(name, view.nbytes, writes=True) as advance:
         for index, piece in view.pieces(max_size):
@@ -129,12 +197,12 @@ def order_of(array: NDArray[Any]) -> str:
     return "F" if array.flags.f_contiguous and not array.flags.c_contiguous else "C"
 
 
-def copy_of(array: NDArray[Any]) -> NDArray[Any]:
-    """Return a C-ordered copy in which the padding bytes of records are zero.
+def copy_of(array: NDArray[Any], dtype: np.dtype[Any] | None = None) -> NDArray[Any]:
+    """Return a C-ordered copy, optionally cast, in which the padding bytes of records are zero.
 
     NumPy's own copy leaves them uninitialized, which would leak heap contents to the cluster.
     """
-    copy = np.zeros(array.shape, array.dtype)
+    copy = np.zeros(array.shape, array.dtype if dtype is None else dtype)
     copy[...] = array
     return copy
 
@@ -142,18 +210,6 @@ def copy_of(array: NDArray[Any]) -> NDArray[Any]:
 def bytes_of(array: NDArray[Any]) -> NDArray[np.uint8]:
     """View a C-contiguous array as bytes. `memoryview` would reject dtypes such as datetime64."""
     return np.ndarray(array.nbytes, "u1", array)
-
-
-def padded(view: View, data: NDArray[Any], size: int) -> NDArray[np.uint8]:
-    """Return the `size` bytes to store for a whole array: `data`, with zeros as any row padding.
-
-    The caller must have transposed `view` and `data` with `View.in_memory_order`.
-    """
-    if size == view.nbytes:
-        return bytes_of(data if data.flags.c_contiguous else copy_of(data))
-    memory = np.zeros(size, "u1")
-    np.ndarray(view.shape, view.dtype, memory, 0, view.strides)[...] = data
-    return memory
 
 
 def _send_piece(call: Send, view: View, data: NDArray[Any]) -> None:
@@ -178,6 +234,33 @@ def _write_fields(handle: _core.Cluster, view: View, data: NDArray[Any], name: s
             advance(field.nbytes)
 
 
+def _read_fields(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
+    """Read a selection of fields, with a call for each group of adjacent ones if that pays."""
+    spans = _field_spans(view.dtype)
+    selected = view.size * sum(map(len, spans))
+    saved = view.nbytes - selected
+    # If `out` is mapped, storing one field might change what we read for the next.
+    if saved < max(selected // 4, len(spans) * _REQUEST_BYTES) or _is_mapped(out):
+        _read_pieces(handle, view, out, name)
+        return
+    for span in spans:
+        dtype = np.dtype(f"V{len(span)}")
+        part = View(dtype, view.shape, view.strides, view.offset + span.start)
+        read(handle, part, out.getfield(dtype, span.start), name)
+
+
+def _field_spans(dtype: np.dtype[Any]) -> list[range]:
+    """Return the bytes that fields occupy within a record, as ranges that don't touch."""
+    fields = {(offset, field.itemsize) for field, offset, *_ in (dtype.fields or {}).values()}
+    spans: list[range] = []
+    for offset, length in sorted(fields):
+        if spans and offset <= spans[-1].stop:
+            spans[-1] = range(spans[-1].start, max(spans[-1].stop, offset + length))
+        elif length > 0:
+            spans.append(range(offset, offset + length))
+    return spans
+
+
 def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
     max_size = view.limit_for_mask(_piece_size(view, view.run()[1]))
     if view.size <= max_size:
@@ -192,7 +275,7 @@ def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str
     )
     found = np.zeros(out.shape, out.dtype) if is_input else out
     with _display.progress(name, view.nbytes) as advance:
-        for index, piece in _with_private_lookups(view).pieces(max_size):
+        for index, piece in with_private_lookups(view).pieces(max_size):
             _read_piece(handle, piece, found[index])
             advance(piece.nbytes)
     if is_input:
@@ -240,7 +323,7 @@ def _piece_size(view: View, uncut: int) -> int:
     return min(offsets * math.prod(view.shape[axis:]), max_bytes // view.dtype.itemsize)
 
 
-def _with_private_lookups(view: View) -> View:
+def with_private_lookups(view: View) -> View:
     """Apply `_private` to the view's index arrays. A large mask has already been copied."""
     lookups = []
     for lookup in view.lookups:

@@ -179,6 +179,11 @@ class View:
                 )
         return offsets.ravel()
 
+    def count_index_axes(self) -> int:
+        """Return how many axes come from index arrays, and have several positions."""
+        axes = zip(self.shape, self.strides, strict=True)
+        return sum(length > 1 and stride == 0 for length, stride in axes)
+
     def limit_for_mask(self, max_size: int) -> int:
         """Lower the size of a piece if it would need too many positions of a large mask."""
         for lookup in self.lookups:
@@ -187,7 +192,7 @@ class View:
         return max_size
 
     def pieces(self, max_size: int) -> Iterator[tuple[tuple[slice, ...], View]]:
-        """Cut a view with more than `max_size` elements into pieces of at most that size.
+        """Cut a view that has axes and elements into pieces of at most `max_size` elements.
 
         Yields the index and the view of each piece, in C order. Trailing axes stay whole as long as
         they fit in a piece.

@@ -236,12 +236,23 @@ def test_random_indices(servers, split, monkeypatch):
             "align_rows": local.ndim > 0 and local[:1].nbytes <= 4096 and cases.random() < 0.3
         }
         options["split"] = split
+        options["order"] = "C" if options["align_rows"] else mcomp._array._transfer.order_of(local)
         shared = servers.put("indexed", local, replace=True, **options)
         # Small arrays get several pieces too.
         monkeypatch.setattr(
             mcomp._array._transfer, "_MAX_OFFSETS", cases.choice([max(local.size // 8, 2), 1 << 16])
         )
         monkeypatch.setattr(mcomp._display, "PART", cases.choice([3 * 4096, 64 << 20]))
+        monkeypatch.setattr(
+            mcomp._array._transfer,
+            "SLAB_BYTES",
+            max(local.nbytes // 5, 8) if cases.random() < 0.5 else 8 << 20,
+        )
+        monkeypatch.setattr(mcomp._array._transfer, "_REQUEST_BYTES", cases.choice([0, 32 << 10]))
+        monkeypatch.setattr(
+            mcomp._array._mask, "MAX_POSITIONS", cases.choice([max(local.size // 20, 1), 1 << 18])
+        )
+        monkeypatch.setattr(mcomp._array._mask, "_CHUNK_ELEMENTS", cases.choice([5, 300]))
         for _ in range(20):
             index, compare = (
                 cases.index(local),
@@ -289,7 +300,7 @@ LARGE_SLICES = [
 @pytest.mark.parametrize("order", ["C", "F"])
 def test_large_slices_take_several_requests_for_each_server(servers, order):
     local = np.zeros((1001, 1003, 3), "i4", order)
-    shared = servers.put("large", local, replace=True, split=True)
+    shared = servers.put("large", local, order=order, replace=True, split=True)
     numbers = np.random.default_rng(SEED)
     for index in LARGE_SLICES:
         shape = local[index].shape

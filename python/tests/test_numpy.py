@@ -128,7 +128,7 @@ def test_types_come_back_exactly(name):
             expected = np.zeros((2, 4), dtype, order)
             mcomp.create(name, (2, 4), dtype, order=order)
             created = mcomp.attach(name)[...]
-            stored = mcomp.put(name, expected, replace=True)[...]
+            stored = mcomp.put(name, expected, order=order, replace=True)[...]
             for found in (created, stored):
                 assert (found.dtype, found.shape, found.strides) == (
                     expected.dtype,

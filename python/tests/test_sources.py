@@ -81,6 +81,57 @@ def test_put_copies_the_elements(name, sources, options):
 
 
 @pytest.mark.parametrize("order", "CF")
+def test_put_converts_the_dtype_and_the_order(name, sources, order):
+    for source in *sources, CUBE, np.asfortranarray(CUBE), CUBE.tolist():
+        array = mcomp.put(name, source, dtype=">i2", order=order, replace=True)
+        assert_equal(array, CUBE.astype(">i2"))
+        assert array.order == order
+
+
+def test_put_keeps_the_byte_order(name, hdf5, netcdf):
+    big = CUBE.astype(">f4")
+    netcdf.createVariable("a", ">f4", DIMS, endian="big")[:] = big
+    files = hdf5.create_dataset("a", data=big), netcdf["a"], zarr.create_array({}, data=big)
+    for source in big, big[::-1][::-1], *files, dask.array.from_array(big, 2), xr.DataArray(big):
+        assert_equal(mcomp.put(name, source, replace=True), CUBE.astype(source.dtype))
+    native = mcomp.put(name, mcomp.put(name, big, replace=True), dtype="f4", replace=True)
+    native.add_at(..., 1)
+    assert_equal(native, CUBE + 1)
+
+
+def test_put_casts_like_astype_or_raises(name, netcdf):
+    assert_equal(mcomp.put(name, np.array(-5, "i1"), dtype="U"), np.array(-5, "i1").astype("U"))
+    missing = mcomp.put(name, netcdf.createVariable("a", "i4", ("y",)), dtype="f4", replace=True)
+    assert np.isnan(missing[...]).all()
+    filled = mcomp.create(name, 3, fill_value=2.5, replace=True)
+    assert mcomp.put(name, filled, dtype="i1", replace=True).fill_value == 2
+    for value, options in [
+        (CUBE, {"dtype": "(6,)f4"}),
+        (CUBE, {"dtype": object}),
+        (CUBE, {"order": "K"}),
+        (CUBE, {"order": "F", "align_rows": True}),
+        (np.array(["1", "x"]), {"dtype": "f4"}),
+        ({"a": CUBE}, {"dtype": "f4"}),
+        ({"a": CUBE}, {"order": "C"}),
+    ]:
+        with pytest.raises((TypeError, ValueError)):
+            mcomp.put(name, value, replace=True, **options)
+    assert mcomp.attach(name).dtype == "i1"
+    assert_no_draft()
+
+
+@pytest.mark.filterwarnings("error")
+def test_put_warns_unless_the_order_f_was_chosen(name):
+    columns = np.ones((3, 2), order="F")
+    with pytest.warns(mcomp.errors.OrderWarning, match="order='C'") as caught:
+        assert mcomp.put(name, columns).order == "F"
+    assert caught[0].filename == __file__
+    chosen = mcomp.put(name, columns, order="F", replace=True)
+    assert mcomp.put(name, chosen, replace=True).order == "F"
+    assert mcomp.put(name, columns, align_rows=True, replace=True).order == "C"
+
+
+@pytest.mark.parametrize("order", "CF")
 @pytest.mark.parametrize(
     "index", [np.s_[1, :7], np.s_[:, 13::-2, ::-1], np.s_[0, [3, 1, 4, 1, 5, 9, 2]]]
 )
@@ -111,11 +162,12 @@ def test_each_compressed_chunk_is_read_once(name, sources, monkeypatch):
 
 def test_a_data_array_brings_its_labels(name):
     source = xr.DataArray(np.ones((2, 2), order="F"), dims=("y", "x"), attrs={"units": "K"})
-    array = mcomp.put(name, source)
+    with pytest.warns(mcomp.errors.OrderWarning):
+        array = mcomp.put(name, source)
     assert (array.dims, array.attrs, array.order) == (("y", "x"), {"units": "K"}, "F")
     with pytest.raises(ValueError, match="transpose"):
         array[...] = source.T
-    array = mcomp.put(name, source, dims=("a", "b"), attrs={}, replace=True)
+    array = mcomp.put(name, source, order="C", dims=("a", "b"), attrs={}, replace=True)
     assert (array.dims, array.attrs) == (("a", "b"), {})
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from mcomp import _core, _pickles, _values
+from mcomp import _changes, _core, _mappings, _pickles, _values
 from mcomp._batch import Batch
 from mcomp._client import Client, acquire_lock, open_core
 from mcomp._core import Allocation
@@ -136,6 +136,7 @@ class Cluster:
         >>> mcomp.ls("temporary")
         []
         """
+        _mappings.stop_lingering()
         opened = self._client.opened
         if isinstance(self._client, _pickles.PickledClient):
             # All unpickled copies share one native client, so another copy might have used it. If
@@ -145,6 +146,7 @@ class Cluster:
         if opened is not None:
             opened.close()
 
+    @_changes.reported
     def reconnect(self) -> None:
         """Resume work after the cluster's memory was restored from a snapshot.
 
@@ -613,6 +615,7 @@ class Cluster:
 
         return _array.attach(self._core, name, mode, wait)
 
+    @_changes.reported
     def remove(self, name: str, *, recursive: bool = False, missing_ok: bool = False) -> None:
         """Delete a name and free its memory.
 
@@ -648,6 +651,7 @@ class Cluster:
         >>> mcomp.ls()
         ['run2']
         """
+        _mappings.stop_lingering()
         found = None if recursive else self._core.find(name)
         if found is not None and _values.DATASET in found.labels:
             raise make(
@@ -817,6 +821,7 @@ class Cluster:
         ...
         """
         lock = acquire_lock(self._core, name, timeout)
+        _changes.report()
         try:
             yield Held._from_client(Client(lock.cluster))
         except BaseException:
@@ -824,6 +829,7 @@ class Cluster:
             raise
         _release(lock, name)
 
+    @_changes.reported
     def barrier(self, name: str, parties: int, *, wait: float = 3600) -> int:
         """Block until `parties` threads or processes have reached the barrier with this name.
 
@@ -945,6 +951,7 @@ class Raw:
         handle, addr, _ = locate(self._cluster._core, place, memoryview(into).nbytes)
         handle.read_into(addr, into)
 
+    @_changes.reported
     def write(self, place: Place, data: Any) -> None:
         """Write raw bytes.
 
@@ -975,6 +982,7 @@ class Raw:
         handle, addr, _ = locate(self._cluster._core, place, memoryview(data).nbytes)
         handle.write(addr, data)
 
+    @_changes.reported
     def fill(self, place: Place, length: int | None = None, byte: int = 0) -> None:
         """Set every byte in a range to the same value.
 
@@ -1006,6 +1014,7 @@ class Raw:
         handle, addr, length = locate(self._cluster._core, place, length)
         handle.fill(addr, length, byte)
 
+    @_changes.reported
     def add(self, place: Place, delta: int) -> int:
         """Atomically add to an unsigned 64-bit integer, and return its previous value.
 
@@ -1039,6 +1048,7 @@ class Raw:
         handle, addr, _ = locate(self._cluster._core, place, 8)
         return handle.add(addr, operator.index(delta) % 2**64)
 
+    @_changes.reported
     def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
         """Atomically replace an unsigned 64-bit integer if it has the expected value.
 
@@ -1077,6 +1087,7 @@ class Raw:
         swapped, _ = handle.compare_exchange(addr, expected, new)
         return swapped
 
+    @_changes.reported
     def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
         """Block until an unsigned 64-bit integer differs from `seen`, like a futex.
 
@@ -1175,6 +1186,7 @@ class Raw:
         """
         return self._cluster._core.allocate(size, name, [], False)
 
+    @_changes.reported
     def free(self, allocation: Allocation | str) -> None:
         """Free an allocation.
 

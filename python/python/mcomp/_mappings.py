@@ -16,14 +16,17 @@ userfaultfd.
 from __future__ import annotations
 
 import sys
+import threading
+import time
 import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple
 
-from mcomp import _core, _display, _pickles
+from mcomp import _changes, _core, _display, _pickles
 from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
 
 
@@ -54,6 +57,20 @@ _shared: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDic
 
 _partial: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDictionary()
 """The mappings that cover just a shard, because the whole array could not be mapped."""
+
+
+@dataclass
+class _Lingering:
+    """A reference that keeps memory mapped until `deadline`, a time of `time.monotonic`."""
+
+    memory: memoryview
+    deadline: float = 0
+
+
+_LINGER_SECONDS = 3
+
+_lingering: dict[int, _Lingering] = {}
+"""The mappings that were recently passed to `linger`, by their `id()`."""
 
 
 def sync(memory: Any) -> None:
@@ -176,6 +193,7 @@ def shared(
         mapping = _new_shared(handle, own, used, name, is_read_only)
     if not is_read_only:
         mapping.allow_stores()
+        _changes.report()
     _warn_of_overlap(mapping, key, whole, name)
     start = used.start - key.bytes.start
     end = used.stop - key.bytes.start
@@ -190,6 +208,37 @@ def might_map(address: int, generation: int) -> bool:
     return not any(mapping.contains(address) for mapping in _of_other_allocations(generation))
 
 
+def might_store(generation: int) -> bool:
+    """Return whether this process might have a writable mapping of the allocation `generation`."""
+    others = set(map(id, _of_other_allocations(generation)))
+    return any(not mapping.is_read_only and id(mapping) not in others for mapping in _living())
+
+
+def linger(memory: memoryview) -> None:
+    """Keep a result of `shared` mapped for a few seconds, so that its next user has no page faults.
+
+    We can't keep it forever, because a mapping prevents the reuse of a removed array's memory.
+    """
+    key = id(memory.obj)
+    new = _Lingering(memory)
+    entry = _lingering.setdefault(key, new)
+    entry.deadline = time.monotonic() + _LINGER_SECONDS
+    if entry is new:
+        threading.Thread(target=_expire, args=(key,), name="mcomp-unmap", daemon=True).start()
+
+
+def _expire(key: int) -> None:
+    # We hold no reference to the entry while we sleep, so that `stop_lingering` unmaps at once.
+    while (seconds := getattr(_lingering.get(key), "deadline", 0) - time.monotonic()) > 0:
+        time.sleep(seconds)
+    _lingering.pop(key, None)
+
+
+def stop_lingering() -> None:
+    """Unmap all memory that only `linger` keeps mapped."""
+    _lingering.clear()
+
+
 def renew_after_fork() -> None:
     """Re-establish every mapping in the child of a fork, at the same addresses."""
     for mapping in _living():
@@ -201,10 +250,13 @@ def renew_after_fork() -> None:
             )
             _shared.clear()
             _partial.clear()
+    # The threads that would end the lingering don't exist in the child.
+    stop_lingering()
 
 
 def _register(mapping: _core.Mapping) -> _core.Mapping:
     _all[id(mapping)] = mapping
+    _changes.report()
     return mapping
 
 

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
 
 import numpy as np
 
-from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _values
+from mcomp import _changes, _core, _display, _mapped, _mappings, _pickles, _shards, _values
 from mcomp._array import (
     _accumulate,
     _annotations,
@@ -42,6 +42,7 @@ from mcomp._array import (
     _transfer,
 )
 from mcomp._array._operators import Operators, read_only
+from mcomp._array._read_ahead import ReadAhead
 from mcomp._array._view import View, is_element, split_subarray
 from mcomp._errors import Error, FullError, MapError, NotFoundError, make
 from mcomp._places import find, handle_of
@@ -566,6 +567,21 @@ class Array(Operators):  # numpydoc ignore=PR01
         found = self._read(view, self._zeros(view))
         return found[()] if is_element(index, view) else found
 
+    def _loop(self, step: int) -> Iterator[Any]:
+        """Iterate over the rows that exist now, forward or backward."""
+        array = self._frozen()
+        indices = range(len(array))[::step]
+        rows = ReadAhead(array.read, array._allocation.generation, self._order, step)
+        # A generator would end silently if a program continues with it after an error.
+        return map(lambda index: read_only(rows.row(index))[()], indices)
+
+    def __arrow_array__(self, type: Any = None) -> Any:
+        """Convert the array for ``pyarrow.array``, which would otherwise index each row twice."""
+        import pyarrow
+
+        elements = self.read()
+        return pyarrow.array(elements if elements.ndim < 2 else list(elements), type)
+
     def __getitems__(self, ids: ArrayLike) -> list[NDArray[Any]]:
         """Return ``[a[i] for i in ids]`` with a single indexing operation.
 
@@ -574,6 +590,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         positions = np.asarray(ids)
         return list(self[positions]) if positions.size > 0 else []
 
+    @_changes.reported
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
         if _is_source(value):
             self._frozen()._assign_source(index, _source_of(value))
@@ -737,6 +754,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         self._read(view, np.asarray(out))
         return out
 
+    @_changes.reported
     def write(
         self, index: Any, values: ArrayLike, *, signal: tuple[Array, Any] | None = None
     ) -> None:
@@ -1186,7 +1204,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         finally:
             array.flags.writeable = False
         try:
-            memory.release()
+            _changes.reported(memory.release)()
         except NotFoundError as error:
             raise make(
                 "not_found",
@@ -1308,6 +1326,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         values = _sources.in_memory(values, view.dtype)
         return _accumulate.operands(operation, view, self._order, values)
 
+    @_changes.reported
     def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
         if _is_source(values):
             self._frozen()._assign_source(index, _source_of(values), operation)
@@ -1315,6 +1334,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             self._check_writable()
             self._store(self._whole.select(index), index, values, operation)
 
+    @_changes.reported
     def fetch_add(self, index: Any, value: int) -> int:
         """Atomically add to one 64-bit integer, and return its previous value.
 
@@ -1349,6 +1369,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         view = self._integer(index)
         return _from_bits(view, self._handle.add(view.offset, operator.index(value) % 2**64))
 
+    @_changes.reported
     def compare_exchange(self, index: Any, expected: int, new: int) -> bool:
         """Atomically replace one 64-bit integer if it has the expected value.
 
@@ -1388,6 +1409,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         )
         return swapped
 
+    @_changes.reported
     def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
         """Block until one 64-bit integer differs from `seen`, like a futex.
 
@@ -1460,6 +1482,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         return self._handle.notify(self._integer(index).offset)
 
+    @_changes.reported
     def barrier(self, index: Any, parties: int, timeout: float | None = None) -> int:
         """Block until `parties` callers have arrived, using one 64-bit integer as a barrier.
 

@@ -2,8 +2,8 @@
 
 Most of them exist because Python's default would silently do the wrong thing. A few only replace
 Python's error with a more helpful one. We don't define numeric conversions or unary operators, so
-those raise Python's usual `TypeError`. NumPy functions read the array through `__array__`, and
-refuse to use it as an output.
+those raise Python's usual `TypeError`. Except for those in `_functions`, NumPy's functions read the
+whole array through `__array__`. They all refuse to use it as an output.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, NoReturn
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp._array import _functions
 from mcomp._core import Unbuffered
 
 XARRAY_ATTRIBUTES = ("coords", "isel", "sel", "to_netcdf", "to_zarr", "values")
@@ -25,12 +26,15 @@ class Operators(Unbuffered):
 
     __slots__ = ()
 
+    __array_function__ = _functions.Dispatcher()
+
     if TYPE_CHECKING:
 
         @property
         def shape(self) -> tuple[int, ...]: ...
         def read(self, index: Any = ...) -> NDArray[Any]: ...
         def _frozen(self) -> Operators: ...
+        def _loop(self, step: int) -> Iterator[Any]: ...
 
     else:
         # Hidden from type checkers, which would otherwise accept any attribute name.
@@ -51,15 +55,10 @@ class Operators(Unbuffered):
         return shape[0]
 
     def __iter__(self) -> Iterator[Any]:
-        array = self._frozen()
-        return map(array._row, range(len(array)))
+        return self._loop(1)
 
     def __reversed__(self) -> Iterator[Any]:
-        array = self._frozen()
-        return map(array._row, reversed(range(len(array))))
-
-    def _row(self, index: int) -> Any:
-        return read_only(self.read(index))[()]
+        return self._loop(-1)
 
     def __contains__(self, value: object) -> bool:
         return value in self.read()

@@ -123,7 +123,7 @@ def test_automatic_chunks_follow_the_shards(array, chunks):
 
 
 def test_automatic_chunks_follow_shards_of_columns(client, name):
-    array = mcomp.put(name, DATA.T, split=True)
+    array = mcomp.put(name, DATA.T, order="F", split=True)
     assert array.to_dask().chunks == ((50,), (103, 102, 95))
     assert array.to_dask({0: 25, 1: "auto"}).chunks == ((25, 25), (103, 102, 95))
     assert array.to_dask(("auto", 150)).chunks == ((50,), (150, 150))
@@ -164,6 +164,40 @@ def test_a_slice_reads_only_that_slice(client, array, name, scheduler, monkeypat
                 sizes.clear()
                 assert np.array_equal(source.to_dask((100, -1))[index].compute(), DATA[index])
                 assert sum(sizes) == DATA[index].size
+
+
+@pytest.mark.parametrize("scheduler", [None, "threads"])
+def test_chunks_without_a_copy_are_read_only_views_of_one_mapping(client, array, scheduler):
+    def address(chunk):
+        assert type(chunk) is np.ndarray
+        assert not chunk.flags.writeable
+        return np.array([[chunk.ctypes.data]])
+
+    with dask.config.set(scheduler=scheduler or client), array.map("r") as memory:
+        lazy = array.to_dask((70, -1), copy=False)
+        addresses = lazy.map_blocks(address, chunks=(1, 1), meta=DATA[:0]).compute()
+        assert addresses[:, 0].tolist() == [row.ctypes.data for row in memory[::70]]
+        for index in ..., np.s_[5, :3], np.s_[210:90:-7, 4], np.s_[7, 7], [299, 0], np.s_[:0]:
+            assert np.array_equal(lazy[index].compute(), DATA[index])
+        array[...] = lazy[::-1]
+        assert np.array_equal(lazy.compute(), DATA[::-1])
+
+
+def test_the_mapping_behind_views_ends_by_itself(array, monkeypatch):
+    monkeypatch.setattr(mcomp._mappings, "_LINGER_SECONDS", 0.1)
+    generation = array._allocation.generation
+    lazy = array.to_dask(copy=False)
+    assert lazy.sum().compute() == DATA.sum()
+    wait_until(lambda: all(key.memory[1] != generation for key in list(mcomp._mappings._shared)))
+    mcomp.remove(array.name)
+    with pytest.raises(FileNotFoundError):
+        lazy.sum().compute()
+
+
+def test_chunks_that_cannot_be_mapped_are_copied():
+    with mcomp.scratch(3, "1MiB", replicas=3):
+        for source in mcomp.put("data", DATA), mcomp.snapshot()["data"]:
+            assert np.array_equal(source.to_dask(100, copy=False).compute(), DATA)
 
 
 def test_a_graph_outlives_its_workers_and_its_client(array, name):

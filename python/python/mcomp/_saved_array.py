@@ -10,12 +10,13 @@ from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, cast
 
 from mcomp import _core, _display, _pickles
 from mcomp._array import Array, _label
-from mcomp._array._operators import XARRAY_ATTRIBUTES
+from mcomp._array._operators import XARRAY_ATTRIBUTES, read_only
 from mcomp._array._view import View
 from mcomp._errors import make
 
 if TYPE_CHECKING:
     import dask.array
+    from numpy.typing import NDArray
 
 
 class _FileHandle:
@@ -116,11 +117,14 @@ class SavedArray(Array):
             f"a saved array has no attribute {name!r}: compute with a[...], which is a copy"
         )
 
-    def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
+    def to_dask(self, chunks: Any = "auto", *, copy: bool = True) -> dask.array.Array:
         """Wrap this array like `Array.to_dask`. Workers need the file at the same path."""
         from mcomp import _dask
 
-        return _dask.to_dask(self, (), self._chunks_by_axis(chunks))
+        return _dask.to_dask(self, (), self._chunks_by_axis(chunks), copy)
+
+    def _view_or_copy(self, index: Any) -> NDArray[Any]:
+        return read_only(self.read(index))
 
 
 def _not_in_memory(kind: str, name: str) -> Exception:

@@ -41,10 +41,11 @@ from mcomp._array import (
     _sources,
     _transfer,
 )
+from mcomp._array._index import Kind
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._read_ahead import ReadAhead
 from mcomp._array._view import View, is_element, split_subarray
-from mcomp._errors import Error, FullError, MapError, NotFoundError, make
+from mcomp._errors import Error, FullError, MapError, NotFoundError, UsageError, make
 from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:
@@ -371,7 +372,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         start, end = self._layout.local_rows(self._handle, stored)
         return array._with_rows(slice(start - stored[0], end - stored[0]))
 
-    def to_dask(self, chunks: Any = "auto") -> dask.array.Array:
+    def to_dask(self, chunks: Any = "auto", *, copy: bool = True) -> dask.array.Array:
         """Wrap this array in a Dask array, which reads the elements when it is computed.
 
         Any Dask scheduler can compute the result. A single slice of it, made of integers and
@@ -385,6 +386,10 @@ class Array(Operators):  # numpydoc ignore=PR01
             "auto" or "64MiB", they also end at every shard boundary, so their lengths can differ.
             Lengths that you specify stay as given. A dict maps dimension names or axis numbers to
             chunk lengths, and the axes that it omits are not divided.
+        copy : bool, default True
+            With False, the chunks are read-only. Those on the worker's own machine are then views
+            of the shared memory, which saves copying them. Other chunks are still copied, and so is
+            an array that cannot be mapped, for example because it has replicas.
 
         Returns
         -------
@@ -403,6 +408,11 @@ class Array(Operators):  # numpydoc ignore=PR01
         the graph reads: ``dask.array.store(a.to_dask().T, a)`` corrupts ``a``, because some chunks
         are read after they have been overwritten. Write ``a[...] = a.to_dask().T`` instead.
 
+        **Views** behave like those of `mapped`. They show later writes, even after ``persist()``,
+        and a worker that uses one is killed if the memory is lost. Each worker maps the array once,
+        until 3 seconds after its last read, and Dask counts the pages that it has used against its
+        ``memory_limit``. So only pass ``copy=False`` if a machine's rows fit within that limit.
+
         **Placement.** If a `distributed.Client` is active during this call, each chunk is
         preferably read on the machine that holds it, for which mcomp registers a small plugin with
         the scheduler. This is only a preference, so the graph still runs after workers have come or
@@ -417,7 +427,22 @@ class Array(Operators):  # numpydoc ignore=PR01
         from mcomp import _dask
 
         array = self._frozen()
-        return _dask.to_dask(array, array.shards, array._chunks_by_axis(chunks))
+        return _dask.to_dask(array, array.shards, array._chunks_by_axis(chunks), copy)
+
+    def _view_or_copy(self, index: Any) -> NDArray[Any]:
+        """Return elements as a read-only ndarray, which is the shared memory if they are local."""
+        view = self._whole.select(index)
+        # Besides a failed mapping, this catches local rows that are not adjacent.
+        with suppress(MapError, UsageError):
+            local = self.local
+            start, end = local._bytes()
+            first, last = view.bounds()
+            if view.kind is Kind.BASIC and view.size > 0 and start <= first and last <= end:
+                memory = local._mapped_bytes("r", prefetch=False)
+                _mappings.linger(memory)
+                buffer = np.frombuffer(memory, "u1")
+                return np.ndarray(view.shape, view.dtype, buffer, view.offset - start, view.strides)
+        return read_only(self.read(index))
 
     def to_xarray(self, chunks: Any = "auto") -> xarray.DataArray:
         """Wrap this array in a lazy `xarray.DataArray`, with its name, `dims` and `attrs`.
@@ -1123,19 +1148,20 @@ class Array(Operators):  # numpydoc ignore=PR01
         _check_mode(mode)
         if self.size == 0:
             return self._zeros(self._whole)
+        # `frombuffer` keeps our memoryview as the array's base, so if that view is read-only,
+        # `setflags` cannot make the array writable.
+        memory = np.frombuffer(self._mapped_bytes(mode, prefetch=prefetch), "u1")
+        return _mapped.new(self, memory, self.dtype, self.shape, self._whole.strides, 0)
+
+    def _mapped_bytes(self, mode: str, *, prefetch: bool) -> memoryview:
         is_reader = self._mode == "r"
-        memory = _mappings.shared(
+        return _mappings.shared(
             self._handle,
             self._allocation,
             range(*self._bytes()),
             is_reader=is_reader,
             is_read_only=is_reader or mode == "r",
             prefetch=prefetch,
-        )
-        # `frombuffer` keeps our memoryview as the array's base, so if that view is read-only,
-        # `setflags` cannot make the array writable.
-        return _mapped.new(
-            self, np.frombuffer(memory, "u1"), self.dtype, self.shape, self._whole.strides, 0
         )
 
     def __dlpack__(

@@ -43,9 +43,10 @@ class Array(Protocol):
     @property
     def order(self) -> str: ...
     def read(self, index: Any = ...) -> NDArray[Any]: ...
+    def _view_or_copy(self, index: Any) -> NDArray[Any]: ...
 
 
-def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.Array:
+def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any, copy: bool) -> dask.array.Array:
     """Implement `Array.to_dask`."""
     lengths = _chunk_lengths(array, shards, chunks)
     # Use a random name, since a hash of the contents would not reflect later writes.
@@ -53,20 +54,23 @@ def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any) -> dask.array.
     # A snapshot's array has no shards, and all workers read it equally fast.
     client = _current_client() if shards else None
     lazy: dask.array.Array
-    if client is None:
+    if client is None and copy:
         lazy = dask.array.from_array(array, lengths, name=name)  # type: ignore[no-untyped-call]
         return lazy
 
-    _register_plugin(client)
-    dask_hosts = _dask_hosts(client, {shard.host for shard in shards})
-    hosts_of_shards = [dask_hosts[shard.host] for shard in shards]
+    hosts_of_shards = []
+    if client is not None:
+        _register_plugin(client)
+        dask_hosts = _dask_hosts(client, {shard.host for shard in shards})
+        hosts_of_shards = [dask_hosts[shard.host] for shard in shards]
     pickled = pickle.dumps(array)
     tasks = {}
     keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
     indices = slices_from_chunks(lengths)  # type: ignore[no-untyped-call]
     for key, index in zip(keys, indices, strict=True):
         nbytes = array.dtype.itemsize * math.prod(part.stop - part.start for part in index)
-        source = ChunkSource(pickled, nbytes, hosts_of_shards[_shard_of(index, shards)])
+        hosts = hosts_of_shards[_shard_of(index, shards)] if hosts_of_shards else frozenset()
+        source = ChunkSource(pickled, nbytes, hosts, copy)
         # Dask merges a later slice into the read only if the task calls its own `getter`.
         tasks[key] = Task(key, getter, DataNode(None, source), index)
     return dask.array.Array(tasks, name, lengths, array.dtype)  # type: ignore[no-untyped-call]
@@ -81,8 +85,11 @@ class ChunkSource:
     hosts: frozenset[str]
     """The addresses by which Dask might know the chunk's machine."""
 
+    copy: bool = True
+
     def __getitem__(self, index: Any) -> NDArray[Any]:
-        return _load(self.pickled).read(index)
+        array = _load(self.pickled)
+        return array.read(index) if self.copy else array._view_or_copy(index)
 
 
 @functools.lru_cache(16)

@@ -42,7 +42,8 @@ class ChunkPlacement(SchedulerPlugin):
             if task.host_restrictions or task.worker_restrictions or task.resource_restrictions:
                 continue
             source = self._find_source(task.run_spec)
-            if source is not None:
+            # A graph that was built without a client has no hosts.
+            if source is not None and source.hosts:
                 task.host_restrictions = set(source.hosts)
                 task.loose_restrictions = _MayRunElsewhere(scheduler, key, source.chunk_bytes)
 

@@ -5,7 +5,7 @@ import numpy as np
 import pytest
 import torch
 from support import TIMEOUT
-from torch.utils.data import DataLoader, Subset
+from torch.utils.data import DataLoader, StackDataset, Subset, default_collate
 
 
 @pytest.mark.parametrize("start", ["fork", "spawn"])
@@ -27,6 +27,31 @@ def test_a_batch_is_one_call(name, monkeypatch):
     )
     batches = [batch.tolist() for batch in DataLoader(Subset(table, [9, 0, 4]), 2)]
     assert (batches, len(calls)) == ([[[18, 19], [0, 1]], [[8, 9]]], 2)
+
+
+@pytest.mark.parametrize("order", "CF")
+def test_a_batch_becomes_a_tensor_in_one_step(name, order, monkeypatch):
+    local = np.arange(120).reshape(10, 3, 4)
+    table = mcomp.put(name, local, order=order)
+    shapes, convert = [], torch.as_tensor
+    monkeypatch.setattr(torch, "as_tensor", lambda rows: shapes.append(rows.shape) or convert(rows))
+    batches = list(DataLoader(table, 6))
+    assert shapes == [(6, 3, 4), (4, 3, 4)]
+    assert all(batch.is_contiguous() for batch in batches)
+    assert np.array_equal(torch.cat(batches), local)
+
+
+def test_a_custom_collate_function_can_change_the_list(name):
+    local = np.arange(20).reshape(10, 2)
+    table = mcomp.put(name, local)
+
+    def reverse(rows):
+        rows.reverse()
+        return default_collate(rows)
+
+    assert np.array_equal(next(iter(DataLoader(table, 4, collate_fn=reverse))), local[3::-1])
+    rows, others = next(iter(DataLoader(StackDataset(table, -local), 4)))
+    assert (rows.tolist(), others.tolist()) == (local[:4].tolist(), (-local[:4]).tolist())
 
 
 def test_tensors_are_indices(name):

@@ -35,6 +35,7 @@ from mcomp._array import (
     _accumulate,
     _annotations,
     _assignment,
+    _collate,
     _growth,
     _label,
     _signals,
@@ -613,7 +614,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         PyTorch's `DataLoader` calls this method to fetch a whole batch at once.
         """
         positions = np.asarray(ids)
-        return list(self[positions]) if positions.size > 0 else []
+        return _collate.rows_of(self[positions]) if positions.size > 0 else []
 
     @_changes.reported
     def __setitem__(self, index: Any, value: ArrayLike) -> None:

@@ -17,27 +17,16 @@ import numpy as np
 
 import global_arrays
 import lab
+import lists
 import others
 import slices
-from lab import Row, peak_bytes, typical
+from lab import Row, compared, median, peak_bytes, typical
 
 MIB = 1 << 20
 WIDTH = 128
 """Floats in a row of a table: 512 bytes."""
 BATCH = 1024
 MACHINES = 4
-
-
-def compared(title, ours, other, theirs, at_most=None):
-    """The row for the costs of mcomp and of another system."""
-    details = f"mcomp: {ours}; {other}: {theirs}"
-    return Row(
-        f"{title}: time / {other}",
-        ours.seconds / theirs.seconds,
-        details,
-        at_most=at_most,
-        chart=f"{title} / {other}",
-    )
 
 
 def new_table(is_quick):
@@ -250,10 +239,6 @@ def model(is_quick):
     ]
 
 
-def median(costs):
-    return sorted(costs, key=lambda cost: cost.seconds)[len(costs) // 2]
-
-
 def new_model(side):
     return {f"layer{number}.weight": np.eye(side, dtype="f4") for number in range(100)}
 
@@ -304,16 +289,21 @@ def get_from_ray(version):
     return cost
 
 
-def dask_sum(is_quick):
+def dask_sum(is_quick, copy=True):
     """Machines 0 to 2 each have a server and a worker. Dask's own array is in the memory of these
     workers.
     """
     lab.start_cluster("512MiB", servers=3)
     others.start_dask(3, range(3))
-    return lab.on(3, sum_with_dask, 96 if is_quick else 768).result()
+    return lab.on(3, sum_with_dask, 96 if is_quick else 768, copy).result()
 
 
-def sum_with_dask(size_mib):
+def dask_sum_of_views(is_quick):
+    """The same with `to_dask(copy=False)`."""
+    return dask_sum(is_quick, copy=False)
+
+
+def sum_with_dask(size_mib, copy):
     import dask.array
     from distributed import wait
 
@@ -323,18 +313,19 @@ def sum_with_dask(size_mib):
         own = dask.array.random.default_rng(0).random(shape, chunks=(32, -1)).persist()
         wait(own)
         dask.array.store(own, shared, lock=False)
-        expected, chunks = own.sum().compute(), shared.to_dask((32, -1))
+        expected, chunks = own.sum().compute(), shared.to_dask((32, -1), copy=copy)
 
         def add_up(array):
             assert np.isclose(array.sum().compute(), expected)
 
-        before = traffic()
+        before = lab.traffic(MACHINES)
         ours = typical(lambda _: add_up(chunks), count)
-        moved = (traffic() - before) / (count + 1)
+        moved = (lab.traffic(MACHINES) - before) / (count + 1)
         theirs = typical(lambda _: add_up(own), count)
+    title, at_most = ("Dask sum", None) if copy else ("Dask sum without copies", 1.3)
     return [
-        compared(f"Dask sum of {size_mib} MiB", ours, "Dask's own array", theirs, at_most=1.3),
-        Row("Dask sum: per cent of the array that moves", 100 * moved / shared.nbytes, at_most=1),
+        compared(f"{title}, {size_mib} MiB", ours, "Dask's own array", theirs, at_most=at_most),
+        Row(f"{title}: per cent of the array that moves", 100 * moved / shared.nbytes, at_most=1),
     ]
 
 
@@ -363,11 +354,6 @@ def submit_tasks(size_mib, count):
     # The chart only has comparisons with other systems.
     row.chart = ""
     return row
-
-
-def traffic():
-    """Bytes on the whole network. Each of them crosses two links."""
-    return sum(lab.link(machine)["bytes"] for machine in range(MACHINES)) / 2
 
 
 SIDE = 256
@@ -531,6 +517,7 @@ CASES = [
     sparse_sgd,
     model,
     dask_sum,
+    dask_sum_of_views,
     dask_submit,
     stencil,
     global_arrays.matrix_product,
@@ -538,6 +525,7 @@ CASES = [
     shuffled_raw,
     shuffled_zstd,
     *slices.CASES,
+    *lists.CASES,
 ]
 
 if __name__ == "__main__":

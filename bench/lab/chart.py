@@ -14,7 +14,11 @@ import matplotlib
 from matplotlib.figure import Figure
 
 FASTER, SLOWER = "#1b7f5c", "#c0502c"
-TICKS = {1 / 8: "1/8", 1 / 4: "1/4", 1 / 2: "1/2", 1: "same", 2: "2", 4: "4"}
+TICKS = {1 / 2**power: f"1/{2**power}" for power in (10, 8, 6, 4, 2, 1)} | {
+    1: "same",
+    2: "2",
+    4: "4",
+}
 
 # Each bar's label, its case in the JSON file, and the two systems that it compares.
 REQUESTS = [
@@ -43,11 +47,15 @@ def draw(ratios, network, path):
     colors = [FASTER if value < 1 else SLOWER for value in values]
     names = [label.replace(" / ", ", vs. ") for label in labels]
     bars = axes.barh(names, [value - 1 for value in values], left=1, height=0.65, color=colors)
-    axes.bar_label(bars, [f"{value:.2f}" for value in values], padding=3)
+    axes.bar_label(
+        bars, [f"{value:.2f}" if value >= 0.1 else f"{value:.2g}" for value in values], padding=3
+    )
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set_xscale("log")
     axes.set_xticks(list(TICKS), TICKS.values())
-    axes.set_xlim(min(*values, 1) / 1.6, max(*values, 1) * 1.6)
+    # The labels of the bars need a fixed share of the width.
+    margin = max((max(*values, 1) / min(*values, 1)) ** 0.15, 1.6)
+    axes.set_xlim(min(*values, 1) / margin, max(*values, 1) * margin)
     axes.set_xlabel(f"mcomp's time ÷ the other's; left is faster; {network}")
     axes.minorticks_off()
     axes.tick_params(axis="y", length=0)

@@ -125,6 +125,11 @@ def link(machine, change=None):
     return json.loads(subprocess.check_output(line))
 
 
+def traffic(machines):
+    """Bytes on the whole network of a lab with that many machines. Each byte crosses two links."""
+    return sum(link(machine)["bytes"] for machine in range(machines)) / 2
+
+
 def announce(event):
     """Tells all machines that an event has happened."""
     (FOLDER / event).touch()
@@ -210,6 +215,10 @@ def typical(action, count):
     return Cost(statistics.median(times), total.bytes / count, total.round_trips / count)
 
 
+def median(costs):
+    return sorted(costs, key=lambda cost: cost.seconds)[len(costs) // 2]
+
+
 def peak_bytes():
     """Returns the peak of the resident memory since the last call; see proc_pid_clear_refs(5)."""
     peak_kib = Path("/proc/self/status").read_text().partition("VmHWM:")[2].split()[0]
@@ -245,6 +254,18 @@ class Row:
                 "met" if self.value <= self.at_most else "MISSED",
             )
         return f"{self.title:66} {self.value:8.2f}  {target:7} {verdict:6}  {self.details}"
+
+
+def compared(title, ours, other, theirs, at_most=None):
+    """The row for the costs of mcomp and of another system."""
+    details = f"mcomp: {ours}; {other}: {theirs}"
+    return Row(
+        f"{title}: time / {other}",
+        ours.seconds / theirs.seconds,
+        details,
+        at_most=at_most,
+        chart=f"{title} / {other}",
+    )
 
 
 def main(description, cases, machines):

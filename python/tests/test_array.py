@@ -31,7 +31,7 @@ def test_indices_are_those_of_numpy(name, dtype, order):
         .reshape(shape)
         .copy(order)
     )
-    shared = mcomp.put(name, local)
+    shared = mcomp.put(name, local, order=order)
     assert (shared.order, shared.dtype, shared.shape) == (order, dtype, shape)
     for index in INDICES:
         found, expected = shared[index], local[index]

@@ -225,7 +225,9 @@ def test_a_mapped_buffer_may_overlap_the_extents():
 @pytest.mark.parametrize("data", [numbers(300, 50), numbers(300, 50).T], ids=["C", "F"])
 def test_shards_return_with_a_restore(data):
     with mcomp.scratch(2, "1MiB"):
-        before = placement(mcomp.put("array", data, split=[1, 0]))
+        before = placement(
+            mcomp.put("array", data, order="F" if np.isfortran(data) else "C", split=[1, 0])
+        )
         snapshot = command("snapshot", "create")
         assert (mcomp.open_snapshot(snapshot)["array"].to_dask().compute() == data).all()
         mcomp.remove("array")
@@ -238,7 +240,7 @@ def test_shards_return_with_a_restore(data):
 def test_an_array_in_order_f_may_span_servers():
     with mcomp.scratch(2, "64KiB"):
         data = np.asfortranarray(numbers(100, 100))
-        array = mcomp.put("array", data)
+        array = mcomp.put("array", data, order="F")
         assert placement(array) == [(0, 0, 82), (1, 82, 100)]
         assert (array.to_dask((30, 70)).compute() == data).all()
 
@@ -260,7 +262,7 @@ def test_order_f_is_split_like_its_transpose(name, shape):
 
 def test_a_shard_of_columns_is_an_array_of_the_same_memory(name):
     model = numbers(300, 50).T
-    array = mcomp.put(name, model, split=True)
+    array = mcomp.put(name, model, order="F", split=True)
     shard = array.shards[1]
     part, columns = pickle.loads(pickle.dumps(shard.array)), model[shard.index]
 

@@ -33,7 +33,7 @@ def cluster():
 @pytest.fixture(scope="module")
 def saved(cluster):
     mcomp.put("sim/grid", GRID)
-    mcomp.put("sim/columns", np.asfortranarray(GRID[:50, :7]))
+    mcomp.put("sim/columns", GRID[:50, :7], order="F")
     mcomp.create("sim/empty", (0, 3))
     mcomp.create("sim/zeros", 10_000, lifetime="process")
     mcomp.raw.write(mcomp.raw.alloc(3, "plain"), b"abc")

@@ -8,7 +8,8 @@ import operator
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from mcomp import _changes, _pickles
+from mcomp import _pickles
+from mcomp._client import reports_change
 from mcomp._errors import Error, make
 from mcomp._places import Place, find, handle_of, locate
 
@@ -73,7 +74,7 @@ class Batch:  # numpydoc ignore=PR01
         self._has_ended = False
         return self
 
-    @_changes.reported
+    @reports_change
     def __exit__(self, exception: type[BaseException] | None, *_: object) -> None:
         self._has_ended = True
         items = self._items

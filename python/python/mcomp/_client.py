@@ -1,16 +1,30 @@
-"""A lazily opened native (Rust) client, which `Cluster` shares with the modules below it."""
+"""A lazily opened native (Rust) client, which `Cluster` shares with the modules below it.
+
+This module also tells a loop over an array when the rows that it has read ahead might be out of
+date. Every call that modifies shared memory or waits for another process reports a change here. We
+don't track which memory it affects, because a plain address can lie in any array, and a wait can
+stand for any write of the other process.
+"""
 
 from __future__ import annotations
 
+import functools
 import os
 import time
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from typing import ParamSpec, TypeVar
 
 from mcomp import _command, _core
 from mcomp._errors import WaitError
 
+_P = ParamSpec("_P")
+_T = TypeVar("_T")
+
 _LONG_WAIT = 600.0
 """The longest wait, in seconds, of a single lock request. `acquire_lock` retries after that."""
+
+latest_change = object()
+"""Identifies the most recent call of `report_change`. Unlike a counter, it needs no lock."""
 
 
 class Client:
@@ -45,6 +59,29 @@ def open_core(
     return _core.Cluster(config, seeds, timeout, pager_program)
 
 
+def report_change() -> None:
+    """Invalidate everything that this process has read ahead."""
+    global latest_change
+    latest_change = object()
+
+
+def reports_change(function: Callable[_P, _T]) -> Callable[_P, _T]:
+    """Call `report_change` after each call of a function. Even a failed one might have written.
+
+    Reporting before the call would not do, because another thread can read ahead while it runs.
+    """
+
+    @functools.wraps(function)
+    def call(*arguments: _P.args, **keywords: _P.kwargs) -> _T:
+        try:
+            return function(*arguments, **keywords)
+        finally:
+            report_change()
+
+    return call
+
+
+@reports_change
 def acquire_lock(core: _core.Cluster, name: str, timeout: float | None) -> _core.Lock:
     """Acquire a cluster-wide lock, waiting for up to `timeout` seconds, or forever for None."""
     deadline = None if timeout is None else time.monotonic() + timeout

@@ -12,9 +12,9 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from mcomp import _changes, _core, _mappings, _pickles, _values
+from mcomp import _core, _mappings, _pickles, _values
 from mcomp._batch import Batch
-from mcomp._client import Client, acquire_lock, open_core
+from mcomp._client import Client, acquire_lock, open_core, reports_change
 from mcomp._core import Allocation
 from mcomp._default_client import default_client
 from mcomp._display import Status
@@ -146,7 +146,7 @@ class Cluster:
         if opened is not None:
             opened.close()
 
-    @_changes.reported
+    @reports_change
     def reconnect(self) -> None:
         """Resume work after the cluster's memory was restored from a snapshot.
 
@@ -615,7 +615,7 @@ class Cluster:
 
         return _array.attach(self._core, name, mode, wait)
 
-    @_changes.reported
+    @reports_change
     def remove(self, name: str, *, recursive: bool = False, missing_ok: bool = False) -> None:
         """Delete a name and free its memory.
 
@@ -821,7 +821,6 @@ class Cluster:
         ...
         """
         lock = acquire_lock(self._core, name, timeout)
-        _changes.report()
         try:
             yield Held._from_client(Client(lock.cluster))
         except BaseException:
@@ -829,7 +828,7 @@ class Cluster:
             raise
         _release(lock, name)
 
-    @_changes.reported
+    @reports_change
     def barrier(self, name: str, parties: int, *, wait: float = 3600) -> int:
         """Block until `parties` threads or processes have reached the barrier with this name.
 
@@ -951,7 +950,7 @@ class Raw:
         handle, addr, _ = locate(self._cluster._core, place, memoryview(into).nbytes)
         handle.read_into(addr, into)
 
-    @_changes.reported
+    @reports_change
     def write(self, place: Place, data: Any) -> None:
         """Write raw bytes.
 
@@ -982,7 +981,7 @@ class Raw:
         handle, addr, _ = locate(self._cluster._core, place, memoryview(data).nbytes)
         handle.write(addr, data)
 
-    @_changes.reported
+    @reports_change
     def fill(self, place: Place, length: int | None = None, byte: int = 0) -> None:
         """Set every byte in a range to the same value.
 
@@ -1014,7 +1013,7 @@ class Raw:
         handle, addr, length = locate(self._cluster._core, place, length)
         handle.fill(addr, length, byte)
 
-    @_changes.reported
+    @reports_change
     def add(self, place: Place, delta: int) -> int:
         """Atomically add to an unsigned 64-bit integer, and return its previous value.
 
@@ -1048,7 +1047,7 @@ class Raw:
         handle, addr, _ = locate(self._cluster._core, place, 8)
         return handle.add(addr, operator.index(delta) % 2**64)
 
-    @_changes.reported
+    @reports_change
     def compare_exchange(self, place: Place, expected: int, new: int) -> bool:
         """Atomically replace an unsigned 64-bit integer if it has the expected value.
 
@@ -1087,7 +1086,7 @@ class Raw:
         swapped, _ = handle.compare_exchange(addr, expected, new)
         return swapped
 
-    @_changes.reported
+    @reports_change
     def wait(self, place: Place, seen: int, timeout: float | None = None) -> int:
         """Block until an unsigned 64-bit integer differs from `seen`, like a futex.
 
@@ -1186,7 +1185,7 @@ class Raw:
         """
         return self._cluster._core.allocate(size, name, [], False)
 
-    @_changes.reported
+    @reports_change
     def free(self, allocation: Allocation | str) -> None:
         """Free an allocation.
 

@@ -26,7 +26,8 @@ from dataclasses import dataclass
 from types import FrameType
 from typing import Any, NamedTuple
 
-from mcomp import _changes, _core, _display, _pickles
+from mcomp import _core, _display, _pickles
+from mcomp._client import report_change
 from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
 
 
@@ -193,7 +194,7 @@ def shared(
         mapping = _new_shared(handle, own, used, name, is_read_only)
     if not is_read_only:
         mapping.allow_stores()
-        _changes.report()
+        report_change()
     _warn_of_overlap(mapping, key, whole, name)
     start = used.start - key.bytes.start
     end = used.stop - key.bytes.start
@@ -256,7 +257,7 @@ def renew_after_fork() -> None:
 
 def _register(mapping: _core.Mapping) -> _core.Mapping:
     _all[id(mapping)] = mapping
-    _changes.report()
+    report_change()
     return mapping
 
 

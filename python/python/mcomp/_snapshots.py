@@ -15,8 +15,8 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mcomp import _changes, _core, _display, _pickles, _store, _values
-from mcomp._client import Client
+from mcomp import _core, _display, _pickles, _store, _values
+from mcomp._client import Client, reports_change
 from mcomp._default_client import default_client
 from mcomp._errors import DeniedError, Error, NotFoundError, make
 
@@ -233,7 +233,7 @@ class Snapshot:  # numpydoc ignore=PR01
             return _store.decode(name, memory, allow_pickle)
         return memory[: _values.size_of(allocation)]
 
-    @_changes.reported
+    @reports_change
     def restore(self, prefix: str, *, to: str | None = None) -> list[str]:
         """Copy the values whose names start with `prefix` back into the running cluster.
 

@@ -21,7 +21,8 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from mcomp import _changes, _core, _display
+from mcomp import _core, _display
+from mcomp._client import reports_change
 from mcomp._errors import Error, NotFoundError, make
 from mcomp._places import handle_of, poll
 
@@ -229,7 +230,7 @@ class Drafts:
         self._publications.append((draft, name, list(labels)))
         return draft
 
-    @_changes.reported
+    @reports_change
     def publish(self) -> _core.Allocation:
         """Give the only draft its name, and return the published allocation."""
         [publication] = self._publications
@@ -241,7 +242,7 @@ class Drafts:
         """Raise if the drafts have too many names and labels for `publish_all`."""
         self.core.check_publications(self._publications, self._replace)
 
-    @_changes.reported
+    @reports_change
     def publish_all(self) -> None:
         """Give all drafts their names."""
         self.core.publish_all(self._publications, self._replace)

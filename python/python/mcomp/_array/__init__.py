@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
 
 import numpy as np
 
-from mcomp import _changes, _core, _display, _mapped, _mappings, _pickles, _shards, _values
+from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _values
 from mcomp._array import (
     _accumulate,
     _annotations,
@@ -46,6 +46,7 @@ from mcomp._array._index import Kind
 from mcomp._array._operators import Operators, read_only
 from mcomp._array._read_ahead import ReadAhead
 from mcomp._array._view import View, is_element, split_subarray
+from mcomp._client import reports_change
 from mcomp._errors import Error, FullError, MapError, NotFoundError, UsageError, make
 from mcomp._places import find, handle_of
 
@@ -616,7 +617,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         positions = np.asarray(ids)
         return _collate.rows_of(self[positions]) if positions.size > 0 else []
 
-    @_changes.reported
+    @reports_change
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
         if _is_source(value):
             self._frozen()._assign_source(index, _source_of(value))
@@ -780,7 +781,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         self._read(view, np.asarray(out))
         return out
 
-    @_changes.reported
+    @reports_change
     def write(
         self, index: Any, values: ArrayLike, *, signal: tuple[Array, Any] | None = None
     ) -> None:
@@ -1231,7 +1232,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         finally:
             array.flags.writeable = False
         try:
-            _changes.reported(memory.release)()
+            reports_change(memory.release)()
         except NotFoundError as error:
             raise make(
                 "not_found",
@@ -1353,7 +1354,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         values = _sources.in_memory(values, view.dtype)
         return _accumulate.operands(operation, view, self._order, values)
 
-    @_changes.reported
+    @reports_change
     def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
         if _is_source(values):
             self._frozen()._assign_source(index, _source_of(values), operation)
@@ -1361,7 +1362,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             self._check_writable()
             self._store(self._whole.select(index), index, values, operation)
 
-    @_changes.reported
+    @reports_change
     def fetch_add(self, index: Any, value: int) -> int:
         """Atomically add to one 64-bit integer, and return its previous value.
 
@@ -1396,7 +1397,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         view = self._integer(index)
         return _from_bits(view, self._handle.add(view.offset, operator.index(value) % 2**64))
 
-    @_changes.reported
+    @reports_change
     def compare_exchange(self, index: Any, expected: int, new: int) -> bool:
         """Atomically replace one 64-bit integer if it has the expected value.
 
@@ -1436,7 +1437,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         )
         return swapped
 
-    @_changes.reported
+    @reports_change
     def wait(self, index: Any, seen: int, timeout: float | None = None) -> int:
         """Block until one 64-bit integer differs from `seen`, like a futex.
 
@@ -1509,7 +1510,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         return self._handle.notify(self._integer(index).offset)
 
-    @_changes.reported
+    @reports_change
     def barrier(self, index: Any, parties: int, timeout: float | None = None) -> int:
         """Block until `parties` callers have arrived, using one 64-bit integer as a barrier.
 

@@ -1,7 +1,7 @@
 """Reading ahead for a loop over an array, so that it doesn't need a request for each row.
 
 As in a file system, the window grows while the loop runs undisturbed. It is dropped, and starts
-again from one row, whenever this process might have changed a row (`_changes`). A loop that writes
+again from one row, whenever this process might have changed a row (`_client`). A loop that writes
 in each step thus reads no more than it uses.
 """
 
@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _changes, _mappings
+from mcomp import _client, _mappings
 
 _MAX_BYTES = 1 << 20
 _GROWTH = 4
@@ -36,7 +36,7 @@ class ReadAhead:
 
     def row(self, index: int) -> NDArray[Any]:
         """Return a private copy of a row."""
-        is_current = self._change is _changes.latest
+        is_current = self._change is _client.latest_change
         if not (is_current and 0 <= index - self._first < len(self._rows)):
             self._fetch(index, is_current)
         row = self._rows[index - self._first, ...]
@@ -49,7 +49,7 @@ class ReadAhead:
 
     def _fetch(self, index: int, can_grow: bool) -> None:
         # We note the latest change first, so that one during the read invalidates the result.
-        change = _changes.latest
+        change = _client.latest_change
         count = 1
         # Nothing reports a store to a mapping.
         if can_grow and not _mappings.might_store(self._generation):

@@ -5,7 +5,7 @@
 //! break its promises, so it must not vote ([`Replica::votes`]).
 
 use crate::history::{OpStatus, Proposal, Search, Steps};
-use crate::register::Value;
+use crate::register::{Change, Object, Register, Value};
 use crate::{Ballot, OpId, Parts, mutant};
 
 /// The result type of operations on the value that replica `R` stores.
@@ -24,6 +24,10 @@ pub trait Replica {
     fn promised(&self) -> Ballot;
     /// Returns the ballot of the accepted value.
     fn accepted(&self) -> Ballot;
+    /// Whether the replica stores the value with this ballot, so that a change can build on it.
+    fn has_value(&self, ballot: Ballot) -> bool {
+        self.accepted() == ballot
+    }
     /// Returns the accepted value.
     fn value(&self) -> Self::Value;
     /// Returns the accepted value for a write that will overwrite the block's contents.
@@ -51,16 +55,19 @@ pub trait Replica {
     }
 }
 
-/// A request from a coordinator to a replica.
+/// A request from a coordinator to a replica. `V` is a value, and `C` a [`Change`] to one.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-pub enum ReplicaRequest<V> {
+pub enum ReplicaRequest<V, C> {
     /// Asks for the ballot of the accepted value.
     GetBallot,
-    /// Paxos phase 1: asks the replica to promise this ballot and return its accepted value.
-    Prepare(Ballot),
+    /// Paxos phase 1: asks the replica to promise the first ballot. The coordinator already has the
+    /// value with the second ballot, so the replica returns its own only if that is newer.
+    Prepare(Ballot, Ballot),
     /// Paxos phase 2: asks the replica to accept this value. The replica also promises the
     /// coordinator's next ballot.
     Accept(Ballot, V),
+    /// Like `Accept`, but carries only the value's difference from its parent.
+    AcceptChange(Ballot, C),
     /// Asks for the replica's complete state, to rebuild another replica.
     GetState,
 }
@@ -73,8 +80,13 @@ pub enum ReplicaReply<V> {
     /// The replica has promised the requested ballot. Carries the ballot and value that it last
     /// accepted.
     Promise(Ballot, V),
+    /// The replica has promised the requested ballot, and has no newer value than the coordinator.
+    Promised,
     /// The replica has accepted the value.
     Accepted,
+    /// The replica would accept the value, but does not have the parent on which the change builds.
+    /// It needs the whole value.
+    MissingParent,
     /// The replica's promised ballot, accepted ballot and accepted value.
     State(Ballot, Ballot, V),
     /// The request is rejected, because the replica has promised this higher ballot.
@@ -83,9 +95,9 @@ pub enum ReplicaReply<V> {
 
 /// Handles a request at `replica`. Returns `None` if there is nothing to send back, as when the
 /// replica is not allowed to vote.
-pub fn handle<R: Replica>(
+pub fn handle<O: Object, R: Replica<Value = Register<O>>>(
     replica: &mut R,
-    ask: ReplicaRequest<R::Value>,
+    ask: ReplicaRequest<Register<O>, Change<O>>,
 ) -> Option<ReplicaReply<R::Value>> {
     let votes = replica.votes();
     mutant!(AmnesiacVoter, votes = true);
@@ -94,12 +106,21 @@ pub fn handle<R: Replica>(
     }
     Some(match ask {
         ReplicaRequest::GetBallot => ReplicaReply::Ballot(replica.accepted()),
-        ReplicaRequest::Prepare(ballot) if ballot >= replica.promised() => {
-            mutant!(PatchByAbd, {
-                return Some(ReplicaReply::Promise(replica.accepted(), replica.value()));
-            });
+        ReplicaRequest::Prepare(ballot, known) if ballot >= replica.promised() => {
+            let accepted = replica.accepted();
+            let is_newer = accepted > known;
+            mutant!(
+                OmitNewerValue,
+                is_newer = accepted.number() > known.number()
+            );
+            let reply = if is_newer {
+                ReplicaReply::Promise(accepted, replica.value())
+            } else {
+                ReplicaReply::Promised
+            };
+            mutant!(PatchByAbd, return Some(reply));
             replica.promise(ballot);
-            ReplicaReply::Promise(replica.accepted(), replica.value())
+            reply
         }
         ReplicaRequest::Accept(ballot, value) => {
             // Record the proposal even if we reject it. Other replicas might accept it, and later
@@ -111,11 +132,45 @@ pub fn handle<R: Replica>(
             };
             return accept(replica, ballot, store);
         }
+        ReplicaRequest::AcceptChange(ballot, change) => {
+            return accept_change(replica, ballot, &change);
+        }
         ReplicaRequest::GetState => {
             ReplicaReply::State(replica.promised(), replica.accepted(), replica.value())
         }
-        ReplicaRequest::Prepare(_) => ReplicaReply::Nack(replica.promised()),
+        ReplicaRequest::Prepare(..) => ReplicaReply::Nack(replica.promised()),
     })
+}
+
+/// Handles a [`ReplicaRequest::AcceptChange`]. A ballot only ever has one value, so applying the
+/// change to the value with the parent's ballot yields exactly the value that was proposed.
+fn accept_change<O: Object, R: Replica<Value = Register<O>>>(
+    replica: &mut R,
+    ballot: Ballot,
+    change: &Change<O>,
+) -> Option<ReplicaReply<Register<O>>> {
+    record(replica, change.proposal(ballot));
+    let mut is_parent_missing = false;
+    let reply = accept(replica, ballot, |replica, promised| {
+        let has_parent = replica.has_value(change.origin.parent);
+        mutant!(AnyParent, has_parent = true);
+        if !has_parent {
+            is_parent_missing = true;
+            return false;
+        }
+        let mut value = if O::diff_replaces(&change.diff) {
+            replica.value_without_contents()
+        } else {
+            replica.value()
+        };
+        value.apply_change(change);
+        replica.accept(ballot, promised, &value);
+        true
+    });
+    if is_parent_missing {
+        return Some(ReplicaReply::MissingParent);
+    }
+    reply
 }
 
 /// Records a proposal in the replica's history. Call this before the replica accepts the value.

@@ -20,14 +20,14 @@ use std::vec::Drain;
 
 use crate::acceptor::{Replica, ReplicaReply, ReplicaRequest};
 use crate::group::{ReplicaGroup, ReplicaSet, Votes};
-use crate::register::{Applied, Object, Register};
+use crate::register::{Applied, Change, Object, Register};
 use crate::{Ballot, OpId, mutant};
 
 /// A number that the caller assigns to an operation, to match it with its outcome.
 pub type Ticket = u64;
 
 /// A request to a replica that stores a [`Register`].
-pub type RegisterRequest<O> = ReplicaRequest<Register<O>>;
+pub type RegisterRequest<O> = ReplicaRequest<Register<O>, Change<O>>;
 /// A reply from a replica that stores a [`Register`].
 pub type RegisterReply<O> = ReplicaReply<Register<O>>;
 
@@ -133,7 +133,10 @@ pub(crate) struct QueryRound<O: Object> {
 pub(crate) struct PrepareRound<O: Object> {
     pub(crate) ballot: Ballot,
     pub(crate) reads: Vec<Ticket>,
-    pub(crate) newest: (Ballot, Register<O>),
+    /// The highest accepted ballot among the replicas that have promised.
+    pub(crate) newest_ballot: Ballot,
+    /// The value with that ballot, or `None` if it is the local replica's.
+    pub(crate) newest_value: Option<Register<O>>,
     pub(crate) promised: Votes,
     pub(crate) rejected: Votes,
 }
@@ -144,6 +147,8 @@ pub(crate) struct AcceptRound<O: Object> {
     /// The Lamport clock of the proposed value. We keep no copy of the value, since the local
     /// replica stores it.
     pub(crate) clock: u64,
+    /// What we send instead of the whole value, if that is shorter.
+    pub(crate) change: Option<Change<O>>,
     pub(crate) writes: Vec<(PendingWrite<O>, Applied<O::Output>)>,
     /// The reads that complete with this round, and the contents that they will return.
     pub(crate) reads: Option<(Vec<Ticket>, O)>,
@@ -152,6 +157,16 @@ pub(crate) struct AcceptRound<O: Object> {
     /// Always `None` in correct code. The `OthersFirst` test mutant keeps the value here, to let
     /// the local replica accept it last.
     pub(crate) late: Option<Register<O>>,
+}
+
+impl<O: Object> AcceptRound<O> {
+    /// Returns this round's request. `value` returns the proposed value, in case it is sent whole.
+    pub(crate) fn request(&self, value: impl FnOnce() -> Register<O>) -> RegisterRequest<O> {
+        match &self.change {
+            Some(change) => ReplicaRequest::AcceptChange(self.ballot, change.clone()),
+            None => ReplicaRequest::Accept(self.ballot, value()),
+        }
+    }
 }
 
 /// Executes reads and writes on one block, acting as its Paxos proposer.
@@ -273,7 +288,8 @@ impl<O: Object> Coordinator<O> {
         self.attempt
     }
 
-    /// Handles the reply from replica `from` to the request numbered `attempt`.
+    /// Handles the reply from replica `from` to the request numbered `attempt`. Even an idle
+    /// coordinator has to see [`ReplicaReply::MissingParent`].
     pub fn on_reply(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
@@ -287,14 +303,23 @@ impl<O: Object> Coordinator<O> {
         if let ReplicaReply::Nack(ballot) = reply {
             self.highest_nack = self.highest_nack.max(ballot);
         }
+        mutant!(MissingIsVote, {
+            if reply == ReplicaReply::MissingParent {
+                return self.on_reply(local, from, attempt, ReplicaReply::Accepted);
+            }
+        });
+        if let ReplicaReply::MissingParent = reply {
+            return self.catch_up(local, from, attempt);
+        }
         if attempt != self.attempt {
             return;
         }
         match (&mut self.round, reply) {
             (Round::Query(_), ReplicaReply::Ballot(ballot)) => self.on_ballot(local, from, ballot),
             (Round::Prepare(_), ReplicaReply::Promise(ballot, value)) => {
-                self.on_promise(local, from, ballot, value)
+                self.on_promise(local, from, Some((ballot, value)))
             }
+            (Round::Prepare(_), ReplicaReply::Promised) => self.on_promise(local, from, None),
             (Round::Prepare(prepare), ReplicaReply::Nack(_)) => {
                 prepare.rejected.add(from);
                 self.on_nack();
@@ -369,14 +394,11 @@ impl<O: Object> Coordinator<O> {
             }
             Round::Prepare(prepare) => (
                 prepare.promised.from().union(prepare.rejected.from()),
-                ReplicaRequest::Prepare(prepare.ballot),
+                ReplicaRequest::Prepare(prepare.ballot, prepare.newest_ballot),
             ),
             Round::Accept(accept) => {
                 let replied = accept.accepted.from().union(accept.rejected.from());
-                (
-                    replied,
-                    ReplicaRequest::Accept(accept.ballot, local.value()),
-                )
+                (replied, accept.request(|| local.value()))
             }
         };
         let to = others.without(replied);

@@ -6,6 +6,11 @@
 //! normally takes one round trip. So does a read, if a majority of the replicas has accepted the
 //! same ballot.
 //!
+//! Values travel whole only if the receiver needs them. An accept normally carries just a
+//! [`Change`], which names the value that it builds on by its ballot. A replica that has another
+//! value replies `MissingParent`, and gets the whole value. Likewise, a promise carries a value
+//! only if that is newer than the coordinator's.
+//!
 //! This crate contains only the protocol, without sockets, threads or clocks, and is generic over
 //! the contents of a block ([`Object`]). `server/src/replica` drives it.
 //!
@@ -17,13 +22,13 @@
 //! it has *accepted*. It rejects all ballots below the promised one.
 //!
 //! 1. A client asks server 0 to add 5, which makes server 0 the *coordinator*. It promises ballot
-//!    0.1 locally and sends `Prepare(0.1)`. Server 1 replies `Promise(0.0, value 0)`. Two of three
-//!    are a majority, so no lower ballot can change the block any more. Server 0 adds 5, accepts
-//!    the result, and sends `Accept(0.1, value 5)`. With the first `Accepted` the value is chosen,
-//!    and the client gets its reply.
+//!    0.1 locally and sends `Prepare(0.1)`. Server 1 has no newer value, and replies `Promised`.
+//!    Two of three are a majority, so no lower ballot can change the block any more. Server 0 adds
+//!    5, accepts the result, and sends `AcceptChange(0.1, +5 on 0.0)`. With the first `Accepted`
+//!    the value is chosen, and the client gets its reply.
 //! 2. The client asks server 0 to add 2. By accepting 0.1, each replica also promised 1.1, so
-//!    server 0 sends `Accept(1.1, value 7)` right away. The message reaches only server 1. Then
-//!    server 0 crashes, and the client gets no reply.
+//!    server 0 sends `AcceptChange(1.1, +2 on 0.1)` right away. The message reaches only server 1.
+//!    Then server 0 crashes, and the client gets no reply.
 //!
 //! | replica | promised | accepted | value | results in the value |
 //! |---|---|---|---|---|
@@ -35,7 +40,7 @@
 //!    and gets `Nack(2.1)`. After a delay it sends `Prepare(2.3)` and gets `Promise(1.1, value 7)`.
 //!    Any two majorities intersect, so the value with the highest accepted ballot includes every
 //!    chosen write. This value already contains a result for the operation's ID. So server 2 adds
-//!    nothing, sends `Accept(2.3, value 7)`, and returns the stored result.
+//!    nothing, sends `AcceptChange(2.3, +0 on 1.1)`, and returns the stored result.
 //! 4. A client reads at server 1, which sends `GetBallot` to server 2. The reply `Ballot(2.3)`
 //!    equals server 1's own ballot, so 7 is chosen. Had the ballots differed, server 1 would first
 //!    have run both phases to write the newest value back.
@@ -73,6 +78,11 @@
 //! | Votes are valid only within their membership epoch. | `OldVotes` |
 //! | A replica is rebuilt from enough peers to intersect every majority. | `FillFromOne` |
 //! | The coordinator's own replica accepts a ballot first, so that a restart never reuses it. | `OthersFirst` |
+//! | A change is applied only to the value from which it was computed. | `AnyParent` |
+//! | A change carries the new results along with the new contents. | `ChangeWithoutResults` |
+//! | A replica that cannot apply a change has not voted for it. | `MissingIsVote` |
+//! | A coordinator sends such a replica only values that it has proposed itself. | `ForeignCatchUp` |
+//! | A promise omits the value only if the coordinator has that value or a newer one. | `OmitNewerValue` |
 //!
 //! Membership is managed outside this crate. The *membership epoch* increases whenever a replica is
 //! replaced or loses its memory, and the caller must drop messages from other epochs.
@@ -105,4 +115,4 @@ pub use one_round_read::{ReplicaVersion, is_chosen};
 pub use op_id::OpId;
 pub use parts::Parts;
 pub use rebuild::Rebuild;
-pub use register::{Applied, Object, RESULTS, RecentResults, Register, Results, Value};
+pub use register::{Applied, Change, Object, RESULTS, RecentResults, Register, Results, Value};

@@ -45,6 +45,18 @@ pub enum Mutant {
     AdmitAll,
     /// A server accepts messages that were sent under a different set of replicas.
     AnyEpoch,
+    /// A replica applies a change to the value that it has, even if that is not the change's
+    /// parent.
+    AnyParent,
+    /// A replica applies a change to the contents, but does not store the new results.
+    ChangeWithoutResults,
+    /// A replica that lacks the parent of a change counts as having accepted it.
+    MissingIsVote,
+    /// A coordinator answers `MissingParent` with a value of another coordinator, and counts the
+    /// reply as a vote for its own.
+    ForeignCatchUp,
+    /// A promise omits a newer value if its ballot has the same number as the coordinator's value.
+    OmitNewerValue,
 }
 
 mcomp_mutant::per_thread_switch!();

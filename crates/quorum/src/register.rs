@@ -28,6 +28,8 @@ pub trait Object: Clone + Debug + Eq + Hash {
     type Output: Clone + Debug + Eq + Hash;
     /// The container for recent results: [`RecentResults`], or an optimized equivalent.
     type ResultWindow: Results<Self::Output>;
+    /// The difference between two versions of the contents, such as the bytes that differ.
+    type Diff: Clone + Debug + Eq + Hash;
 
     /// Whether `op` can be executed on these contents. A refused operation leaves no trace, and can
     /// be retried with the same ID.
@@ -50,6 +52,24 @@ pub trait Object: Clone + Debug + Eq + Hash {
     /// Whether `op` overwrites everything that [`crate::Replica::value_without_contents`] leaves
     /// out.
     fn replaces(_op: &Self::Op) -> bool {
+        false
+    }
+    /// Whether `op` would have no effect on this block, although it normally
+    /// [`replaces`](Object::replaces) the contents.
+    fn ignores(&self, _op: &Self::Op) -> bool {
+        false
+    }
+    /// Returns the diff that turns `parent` into these contents, or `None` if it is better to send
+    /// them whole. After an operation that [`replaces`](Object::replaces) the contents, `parent`
+    /// can come from [`crate::Replica::value_without_contents`].
+    fn diff(&self, _parent: &Self) -> Option<Self::Diff> {
+        None
+    }
+    /// Applies a diff to the contents from which it was computed. Implement this along with
+    /// [`Object::diff`].
+    fn patch(&mut self, _diff: &Self::Diff) {}
+    /// Like [`Object::replaces`], for a diff.
+    fn diff_replaces(_diff: &Self::Diff) -> bool {
         false
     }
 }
@@ -147,6 +167,38 @@ pub struct Register<O: Object> {
     origin: Origin,
 }
 
+/// The difference between a proposed value and its parent, the value from which it was computed.
+/// A replica that stores the parent can reconstruct the proposed value from it.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub struct Change<O: Object> {
+    /// Names the parent by its ballot.
+    pub origin: Origin,
+    /// What has changed in the block's contents.
+    pub diff: O::Diff,
+    /// The results that the new value adds to those of its parent.
+    pub results: O::ResultWindow,
+    /// The new value's [`Register::expired_up_to`].
+    pub expired_up_to: u64,
+    /// An upper bound on the numbers of all operations that are not in `results`. With it, even a
+    /// replica that lacks the parent can record the proposal in its history.
+    pub floor: u64,
+}
+
+impl<O: Object> Change<O> {
+    /// Returns what a replica's history records about the new value, like [`Value::proposal`].
+    pub(crate) fn proposal(
+        &self,
+        ballot: Ballot,
+    ) -> Proposal<impl ExactSizeIterator<Item = (OpId, O::Output)>> {
+        Proposal {
+            ballot,
+            origin: self.origin,
+            expired_up_to: self.floor,
+            results: self.results.iter(),
+        }
+    }
+}
+
 impl<O: Object> Value for Register<O> {
     type Output = O::Output;
 
@@ -215,6 +267,36 @@ impl<O: Object> Register<O> {
     /// Replaces the link to the value from which this one was computed.
     pub fn with_origin(self, origin: Origin) -> Register<O> {
         Register { origin, ..self }
+    }
+
+    /// Returns how this value differs from its parent, whose contents are `parent`. Returns `None`
+    /// if it is better to send the whole value.
+    pub(crate) fn change_from(&self, parent: &O) -> Option<Change<O>> {
+        let diff = self.object.diff(parent)?;
+        let new = self.proposal(Ballot::ZERO).with_new_results();
+        let mut results = O::ResultWindow::default();
+        for (id, reply) in new.results {
+            results.keep(id, reply);
+        }
+        Some(Change {
+            origin: self.origin,
+            diff,
+            results,
+            expired_up_to: self.expired_up_to,
+            floor: new.expired_up_to,
+        })
+    }
+
+    /// Turns the parent of a change into the value that the change describes.
+    pub(crate) fn apply_change(&mut self, change: &Change<O>) {
+        self.object.patch(&change.diff);
+        self.origin = change.origin;
+        self.expired_up_to = change.expired_up_to;
+        mutant!(ChangeWithoutResults, return);
+        for (id, reply) in change.results.iter() {
+            self.clock = self.clock.max(id.number);
+            self.results.keep(id, reply);
+        }
     }
 
     /// Whether we can tell, without consulting the history, that operation `id` has not been
@@ -296,6 +378,7 @@ mod tests {
         type Op = u64;
         type Output = u64;
         type ResultWindow = RecentResults<u64>;
+        type Diff = ();
 
         fn apply(&mut self, delta: &u64) -> u64 {
             self.0 += delta;

@@ -3,7 +3,8 @@
 
 use crate::acceptor::{self, Replica, ReplicaReply, ReplicaRequest};
 use crate::coordinator::{
-    AcceptRound, CoordinatorAction, OpOutcome, PrepareRound, QueryRound, Round, Ticket,
+    AcceptRound, CoordinatorAction, OpOutcome, PrepareRound, QueryRound, RegisterRequest, Round,
+    Ticket,
 };
 use crate::group::{ReplicaSet, Votes};
 use crate::history::Origin;
@@ -112,17 +113,16 @@ impl<O: Object> Coordinator<O> {
         let Some(ballot) = highest.next(self.group.incarnation) else {
             return self.abort_all(reads);
         };
+        let known = local.accepted();
         mutant!(OthersFirst, {
-            let newest = (local.accepted(), local.value());
-            return self.start_prepare(local, ballot, newest, Votes::default(), reads);
+            return self.start_prepare(local, ballot, Votes::default(), reads);
         });
-        let Some(ReplicaReply::Promise(accepted, value)) =
-            acceptor::handle(local, ReplicaRequest::Prepare(ballot))
-        else {
+        if acceptor::handle(local, ReplicaRequest::Prepare(ballot, known))
+            != Some(ReplicaReply::Promised)
+        {
             return self.abort_all(reads);
-        };
-        let promised = Votes::of(self.group.me);
-        self.start_prepare(local, ballot, (accepted, value), promised, reads);
+        }
+        self.start_prepare(local, ballot, Votes::of(self.group.me), reads);
     }
 
     /// Asks the other replicas to promise `ballot`.
@@ -130,18 +130,19 @@ impl<O: Object> Coordinator<O> {
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
         ballot: Ballot,
-        newest: (Ballot, Register<O>),
         promised: Votes,
         reads: Vec<Ticket>,
     ) {
+        let known = local.accepted();
         self.round = Round::Prepare(PrepareRound {
             ballot,
             reads,
-            newest,
+            newest_ballot: known,
+            newest_value: None,
             promised,
             rejected: Votes::default(),
         });
-        self.ask(self.group.others(), ReplicaRequest::Prepare(ballot));
+        self.ask(self.group.others(), ReplicaRequest::Prepare(ballot, known));
         self.finish_prepare(local);
     }
 
@@ -153,44 +154,63 @@ impl<O: Object> Coordinator<O> {
             && O::replaces(&first.op)
         {
             let without_contents = local.value_without_contents();
-            if without_contents.is_new(first.id) && without_contents.object().admits(&first.op) {
+            let object = without_contents.object();
+            if without_contents.is_new(first.id)
+                && object.admits(&first.op)
+                && !object.ignores(&first.op)
+            {
                 return without_contents;
             }
         }
         local.value()
     }
 
+    /// Counts a promise. `newer` is the replica's value, if that is newer than the one we named.
     pub(crate) fn on_promise(
         &mut self,
         local: &mut impl Replica<Value = Register<O>>,
         from: u8,
-        accepted: Ballot,
-        value: Register<O>,
+        newer: Option<(Ballot, Register<O>)>,
     ) {
         let Round::Prepare(prepare) = &mut self.round else {
             return;
         };
         prepare.promised.add(from);
-        if accepted > prepare.newest.0 {
-            prepare.newest = (accepted, value);
+        if let Some((accepted, value)) = newer
+            && accepted > prepare.newest_ballot
+        {
+            prepare.newest_ballot = accepted;
+            prepare.newest_value = Some(value);
         }
         self.finish_prepare(local);
     }
 
     fn finish_prepare(&mut self, local: &mut impl Replica<Value = Register<O>>) {
         let enough = self.group.quorum_size(self.suspected);
-        if matches!(&self.round, Round::Prepare(prepare) if prepare.promised.count() >= enough)
-            && let Round::Prepare(prepare) = std::mem::replace(&mut self.round, Round::Idle)
-        {
-            self.group.assert_majority(prepare.promised);
-            let (accepted, value) = &prepare.newest;
-            // We might have missed the proposals that led to this value, so record all its results
-            // in our history.
-            if *accepted > Ballot::ZERO {
-                local.witness(value.proposal(*accepted).with_all_results());
-            }
-            self.propose_value(local, prepare.ballot, prepare.newest, prepare.reads);
+        let Round::Prepare(prepare) = &self.round else {
+            return;
+        };
+        if prepare.promised.count() < enough {
+            return;
         }
+        if prepare.newest_value.is_none() && local.accepted() != prepare.newest_ballot {
+            // A coordinator with a higher ballot has overwritten the value that we would build on.
+            return self.back_off();
+        }
+        let Round::Prepare(prepare) = std::mem::replace(&mut self.round, Round::Idle) else {
+            return;
+        };
+        self.group.assert_majority(prepare.promised);
+        let accepted = prepare.newest_ballot;
+        let value = prepare
+            .newest_value
+            .unwrap_or_else(|| self.value_for_writes(local));
+        // We might have missed the proposals that led to this value, so record all its results in
+        // our history.
+        if accepted > Ballot::ZERO {
+            local.witness(value.proposal(accepted).with_all_results());
+        }
+        self.propose_value(local, prepare.ballot, (accepted, value), prepare.reads);
     }
 
     /// Applies the queued writes to the newest value, and starts the accept phase for the result.
@@ -204,6 +224,7 @@ impl<O: Object> Coordinator<O> {
         self.writes
             .make_contiguous()
             .sort_by_key(|write| write.id.number);
+        let parent_contents = newest.object().clone();
         let mut register = newest.with_origin(Origin {
             parent,
             ..Origin::NONE
@@ -224,6 +245,7 @@ impl<O: Object> Coordinator<O> {
         let mut round = AcceptRound {
             ballot,
             clock: register.clock(),
+            change: register.change_from(&parent_contents),
             writes,
             reads: (!reads.is_empty()).then(|| (reads, register.object().clone())),
             accepted: Votes::default(),
@@ -256,13 +278,34 @@ impl<O: Object> Coordinator<O> {
         round: AcceptRound<O>,
         register: Register<O>,
     ) {
-        let ballot = round.ballot;
+        self.ask(self.group.others(), round.request(|| register));
         self.round = Round::Accept(round);
-        self.ask(
-            self.group.others(),
-            ReplicaRequest::Accept(ballot, register),
-        );
         self.finish_accept(local);
+    }
+
+    /// Sends our whole value to a replica that could not apply the change of request `attempt`.
+    ///
+    /// The other replicas have often completed that round by now. We send our latest value anyway,
+    /// because the replica could otherwise apply none of the later changes either. To the replica,
+    /// this is just a delayed `Accept`.
+    pub(crate) fn catch_up(
+        &mut self,
+        local: &impl Replica<Value = Register<O>>,
+        replica: u8,
+        attempt: u64,
+    ) {
+        // If the round is still running, the reply will count as a vote for its value. So we must
+        // not send a value with which another coordinator has overwritten ours.
+        let ballot = local.accepted();
+        let is_own = ballot.incarnation() == self.group.incarnation;
+        mutant!(ForeignCatchUp, is_own = true);
+        if is_own && local.votes() {
+            self.actions.push(CoordinatorAction::Send {
+                to: ReplicaSet::of(replica),
+                attempt,
+                ask: ReplicaRequest::Accept(ballot, local.value()),
+            });
+        }
     }
 
     pub(crate) fn on_accepted(&mut self, local: &mut impl Replica<Value = Register<O>>, from: u8) {
@@ -386,7 +429,7 @@ impl<O: Object> Coordinator<O> {
 
     /// Sends a request under a new sequence number, so that replies to earlier requests are
     /// ignored.
-    fn ask(&mut self, to: ReplicaSet, ask: ReplicaRequest<Register<O>>) {
+    fn ask(&mut self, to: ReplicaSet, ask: RegisterRequest<O>) {
         self.attempt += 1;
         if !to.is_empty() {
             self.actions.push(CoordinatorAction::Send {

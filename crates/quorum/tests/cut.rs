@@ -33,6 +33,15 @@ impl Object for Number {
     type Op = u8;
     type Output = ();
     type ResultWindow = RecentResults<()>;
+    type Diff = u8;
+
+    fn diff(&self, parent: &Number) -> Option<u8> {
+        Some(self.0 ^ parent.0)
+    }
+
+    fn patch(&mut self, flipped: &u8) {
+        self.0 ^= flipped;
+    }
 
     fn apply(&mut self, value: &u8) {
         self.0 = *value;
@@ -223,10 +232,15 @@ impl Cluster {
         let is_held = matches!(server.phase, Phase::Busy | Phase::Quiet);
         match message.body {
             // A request for a ballot changes nothing.
-            Body::Ask(_, _, RegisterRequest::Prepare(_) | RegisterRequest::Accept(..))
-                if is_held
-                    && !message.held
-                    && !matches!(self.broken, Broken::Aside | Broken::Hold) =>
+            Body::Ask(
+                _,
+                _,
+                RegisterRequest::Prepare(..)
+                | RegisterRequest::Accept(..)
+                | RegisterRequest::AcceptChange(..),
+            ) if is_held
+                && !message.held
+                && !matches!(self.broken, Broken::Aside | Broken::Hold) =>
             {
                 server.aside.push(message);
             }

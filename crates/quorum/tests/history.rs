@@ -33,6 +33,7 @@ impl Object for Executed {
     type Op = Op;
     type Output = usize;
     type ResultWindow = RecentResults<usize, 1>;
+    type Diff = ();
 
     fn apply(&mut self, op: &Op) -> usize {
         self.0.push(*op);

@@ -17,6 +17,7 @@ impl Object for Bits {
     type Op = u8;
     type Output = ();
     type ResultWindow = RecentResults<()>;
+    type Diff = ();
 
     fn apply(&mut self, bit: &u8) {
         self.0 |= bit;
@@ -305,7 +306,10 @@ fn a_block_at_the_last_ballot_rejects_writes() {
         None,
         "no later ballot can be promised"
     );
-    handle(&mut block.copies[0], RegisterRequest::Prepare(last));
+    handle(
+        &mut block.copies[0],
+        RegisterRequest::Prepare(last, Ballot::ZERO),
+    );
     let mut home = Coordinator::new(place(0, 3), 0);
     block.write(&mut home, 0, 1, 1);
     assert_eq!(take(&mut home).done, [OpOutcome::NotApplied]);

@@ -22,6 +22,7 @@ impl Object for Number {
     type Op = Op;
     type Output = u64;
     type ResultWindow = RecentResults<u64>;
+    type Diff = ();
 
     fn replaces(op: &Op) -> bool {
         matches!(op, Op::Set(_))

@@ -46,6 +46,7 @@ impl Object for Block {
     type Op = Op;
     type Output = ();
     type ResultWindow = RecentResults<()>;
+    type Diff = ();
 
     fn admits(&self, op: &Op) -> bool {
         !self.has_new_owner || !matches!(op, Op::Write { knew_entry: false })

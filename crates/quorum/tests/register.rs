@@ -1,7 +1,7 @@
 //! Model of a replicated block, under every order of messages. It uses the real coordinators and
 //! acceptors. Messages are lost and repeated, clients repeat requests at other replicas, one
 //! replica loses its memory, and one is suspected wrongly. Without any one of the rules, a model
-//! finds a history that is not linearizable.
+//! finds a history that is not linearizable, or two values with the same ballot.
 //!
 //! Bounds: three replicas with two coordinators, a few operations, and a maximum ballot. The
 //! simulator (crate `sim`) covers longer histories, and mutants that only they reveal.
@@ -45,6 +45,19 @@ impl Object for Block {
     type Op = Wish;
     type Output = Output;
     type ResultWindow = RecentResults<Output>;
+    /// The new value of each field that has changed.
+    type Diff = [Option<u8>; 2];
+
+    fn diff(&self, parent: &Block) -> Option<Self::Diff> {
+        let changed = |at: usize| (self.0[at] != parent.0[at]).then_some(self.0[at]);
+        Some([changed(0), changed(1)])
+    }
+
+    fn patch(&mut self, diff: &Self::Diff) {
+        for (field, new) in self.0.iter_mut().zip(diff) {
+            *field = new.unwrap_or(*field);
+        }
+    }
 
     fn apply(&mut self, wish: &Wish) -> Output {
         match *wish {
@@ -371,6 +384,14 @@ impl Model for Cluster {
             Property::always("linearizable", |_, state: &State| {
                 state.history.is_consistent()
             }),
+            Property::always("one value for each ballot", |_, state: &State| {
+                state.copies.iter().all(|one| {
+                    let agrees = |other: &InMemoryReplica<Value>| {
+                        other.accepted() != one.accepted() || other.value() == one.value()
+                    };
+                    state.copies.iter().all(agrees)
+                })
+            }),
             Property::sometimes(
                 "all clients have replies",
                 |model: &Cluster, state: &State| {
@@ -419,6 +440,7 @@ fn is_found(mutant: Mutant, model: Cluster) {
         .join();
     let found = checker
         .discovery("linearizable")
+        .or_else(|| checker.discovery("one value for each ballot"))
         .unwrap_or_else(|| panic!("{mutant:?} was not noticed"));
     println!(
         "{mutant:?} was noticed after {} steps, {} states",
@@ -447,6 +469,14 @@ fn patches() -> Cluster {
     }
 }
 
+/// Two writes through one coordinator, so that a replica can miss the parent of the second change.
+fn successive_patches() -> Cluster {
+    Cluster {
+        ballots: 1,
+        ..Cluster::of(&[(0, &[Patch(0, 1), Patch(1, 1), Read])])
+    }
+}
+
 /// One operation that is sent to two coordinators.
 fn retries() -> Cluster {
     Cluster {
@@ -464,6 +494,11 @@ fn reads_are_never_stale() {
 #[test]
 fn no_patch_loses_another() {
     holds(patches());
+}
+
+#[test]
+fn a_replica_may_miss_the_parent_of_a_change() {
+    holds(successive_patches());
 }
 
 #[test]
@@ -530,4 +565,7 @@ fn wrong_versions_are_found() {
     );
     is_found(Mutant::PatchByAbd, patches());
     is_found(Mutant::NoOpId, retries());
+    is_found(Mutant::AnyParent, successive_patches());
+    is_found(Mutant::ChangeWithoutResults, retries());
+    is_found(Mutant::OmitNewerValue, patches());
 }

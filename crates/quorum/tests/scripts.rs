@@ -11,6 +11,7 @@
 //! | `add REPLICA AMOUNT id=N` | a client asks this replica to add; the same id makes it a retry |
 //! | `read REPLICA` | a client asks this replica for the value |
 //! | `deliver REPLICAS` | delivers messages between these replicas until none is left; `twice` repeats each request |
+//! | `pass FROM TO` | delivers the oldest message from one replica to another |
 //! | `drop` | loses all messages in the network |
 //! | `timeout REPLICA` | its coordinator repeats its request, or continues after a lost round |
 //! | `suspect REPLICA OTHERS` | its coordinator believes that the others are down |
@@ -30,7 +31,7 @@ use format::Words;
 #[path = "../../meta/tests/scripts/format.rs"]
 mod format;
 
-const MUTANTS: [Mutant; 9] = [
+const MUTANTS: [Mutant; 14] = [
     Mutant::OneRoundRead,
     Mutant::ShrunkQuorum,
     Mutant::AmnesiacVoter,
@@ -40,6 +41,11 @@ const MUTANTS: [Mutant; 9] = [
     Mutant::FillFromOne,
     Mutant::AnyBranch,
     Mutant::SkipGap,
+    Mutant::AnyParent,
+    Mutant::ChangeWithoutResults,
+    Mutant::MissingIsVote,
+    Mutant::ForeignCatchUp,
+    Mutant::OmitNewerValue,
 ];
 
 #[test]
@@ -67,6 +73,15 @@ impl Object for Counter {
     type Op = u64;
     type Output = u64;
     type ResultWindow = RecentResults<u64, 2>;
+    type Diff = u64;
+
+    fn diff(&self, parent: &Counter) -> Option<u64> {
+        Some(self.0 - parent.0)
+    }
+
+    fn patch(&mut self, amount: &u64) {
+        self.0 += amount;
+    }
 
     fn apply(&mut self, amount: &u64) -> u64 {
         self.0 += amount;
@@ -132,6 +147,7 @@ impl Runner {
         match words.at(0) {
             "replicas" => *self = Runner::new(numbers[0]),
             "deliver" => self.deliver_between(&numbers, words.has("twice")),
+            "pass" => self.pass(numbers[0], numbers[1]),
             "drop" => self.network.clear(),
             "rebuild" => self.rebuild(numbers[0], &numbers[1..]),
             _ => self.run_at(numbers[0], &numbers[1..], words),
@@ -204,6 +220,14 @@ impl Runner {
         } else {
             format!("{me}: needs more states")
         });
+    }
+
+    fn pass(&mut self, from: u8, to: u8) {
+        let is_wanted = |message: &Message| message.from == from && message.to == to;
+        if let Some(at) = self.network.iter().position(is_wanted) {
+            let message = self.network.remove(at);
+            self.deliver(message);
+        }
     }
 
     fn deliver_between(&mut self, side: &[u8], twice: bool) {
@@ -283,6 +307,11 @@ fn describe(body: &Body) -> String {
         Body::Request(ReplicaRequest::Accept(ballot, value)) => {
             format!("Accept({ballot:?}, value {})", value.object().0)
         }
+        Body::Request(ReplicaRequest::AcceptChange(ballot, change)) => {
+            let parent = change.origin.parent;
+            format!("AcceptChange({ballot:?}, +{} on {parent:?})", change.diff)
+        }
+        Body::Request(ReplicaRequest::Prepare(ballot, _)) => format!("Prepare({ballot:?})"),
         Body::Reply(ReplicaReply::Promise(ballot, value)) => {
             format!("Promise({ballot:?}, value {})", value.object().0)
         }

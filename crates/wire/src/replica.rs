@@ -12,6 +12,10 @@
 //! isn't executed twice. To find older results, each server keeps a *history* with one
 //! [`BlockStep`] for every value that it has seen proposed.
 
+mod runs;
+
+pub use runs::Runs;
+
 use crate::{BLOCK_SIZE, Malformed};
 
 /// The size of a block in bytes, as a `usize`.
@@ -106,9 +110,10 @@ pub enum ReplicaMessage<'a> {
     /// Asks a replica for the ballot of its accepted value, to check whether a read needs a full
     /// Paxos round. The reply is [`ReplicaMessage::Ballot`].
     GetBallot,
-    /// Paxos phase 1: asks a replica to promise this ballot. The reply is
-    /// [`ReplicaMessage::Promise`] or [`ReplicaMessage::Nack`].
-    Prepare(u64),
+    /// Paxos phase 1: asks a replica to promise the first ballot. The second one is that of the
+    /// newest value that the sender has. The reply is [`ReplicaMessage::Promise`],
+    /// [`ReplicaMessage::Promised`] or [`ReplicaMessage::Nack`].
+    Prepare(u64, u64),
     /// Paxos phase 2: asks a replica to accept this value under this ballot. The reply is
     /// [`ReplicaMessage::Accepted`] or [`ReplicaMessage::Nack`].
     Accept(u64, BlockValue<'a>),
@@ -122,13 +127,24 @@ pub enum ReplicaMessage<'a> {
     /// Like [`ReplicaMessage::AcceptFromSegment`], but the receiver can delay its reply briefly to
     /// batch it with others.
     AcceptFromSegmentLazy(u64, BlockStep<'a>),
+    /// Like [`ReplicaMessage::Accept`], but carries only the value's difference from its parent. A
+    /// replica that doesn't have the parent replies [`ReplicaMessage::MissingParent`].
+    AcceptChange(u64, BlockChange<'a>),
+    /// Like [`ReplicaMessage::AcceptChange`], but the receiver can delay an `Accepted` briefly to
+    /// batch it with others.
+    AcceptChangeLazy(u64, BlockChange<'a>),
+    /// Asks for the whole value, because the replica doesn't have the one that a change builds on.
+    MissingParent,
     /// Asks a replica for its complete Paxos state of the block, in order to rebuild a replica that
     /// has lost its memory. The reply is [`ReplicaMessage::State`].
     GetState,
     /// The reply to `GetBallot`: the ballot of the replica's accepted value.
     Ballot(u64),
-    /// The positive reply to `Prepare`: the ballot of the replica's accepted value, and that value.
+    /// The positive reply to `Prepare` from a replica with a newer value than the sender's: the
+    /// ballot of that value, and the value.
     Promise(u64, BlockValue<'a>),
+    /// The positive reply to `Prepare` from a replica that has no newer value.
+    Promised,
     /// The positive reply to any form of `Accept`.
     Accepted,
     /// The reply to `GetState`: the promised ballot, the accepted ballot, and the accepted value.
@@ -157,7 +173,9 @@ impl ReplicaMessage<'_> {
     /// ignores a message in which this ballot is implausibly high.
     pub fn highest_ballot(&self) -> Option<u64> {
         match self {
-            ReplicaMessage::Prepare(ballot)
+            ReplicaMessage::Prepare(ballot, _)
+            | ReplicaMessage::AcceptChange(ballot, _)
+            | ReplicaMessage::AcceptChangeLazy(ballot, _)
             | ReplicaMessage::Accept(ballot, _)
             | ReplicaMessage::AcceptLazy(ballot, _)
             | ReplicaMessage::AcceptFromSegment(ballot, _)
@@ -168,7 +186,9 @@ impl ReplicaMessage<'_> {
             ReplicaMessage::State(promised, accepted, _) => Some(*promised.max(accepted)),
             ReplicaMessage::GetBallot
             | ReplicaMessage::GetState
+            | ReplicaMessage::Promised
             | ReplicaMessage::Accepted
+            | ReplicaMessage::MissingParent
             | ReplicaMessage::GetDigest
             | ReplicaMessage::DigestValue(_)
             // These ballots are only search keys, and no replica ever stores them.
@@ -182,7 +202,9 @@ impl ReplicaMessage<'_> {
     pub fn changes_replica(&self) -> bool {
         matches!(
             self,
-            ReplicaMessage::Prepare(_)
+            ReplicaMessage::Prepare(..)
+                | ReplicaMessage::AcceptChange(..)
+                | ReplicaMessage::AcceptChangeLazy(..)
                 | ReplicaMessage::Accept(..)
                 | ReplicaMessage::AcceptLazy(..)
                 | ReplicaMessage::AcceptFromSegment(..)
@@ -244,6 +266,93 @@ pub struct BlockStep<'a> {
     /// The results of the operations that are new since the parent value, encoded like
     /// [`BlockValue::results`].
     pub results: &'a [u8],
+}
+
+/// How a proposed [`BlockValue`] differs from its parent. The value's clock and its older results
+/// follow from the parent's.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct BlockChange<'a> {
+    /// The parent's ballot and the new results.
+    pub step: BlockStep<'a>,
+    /// The new [`BlockValue::expired_up_to`].
+    pub expired_up_to: u64,
+    /// The new [`BlockValue::generation`].
+    pub generation: u64,
+    /// The new [`BlockValue::was_allocated`].
+    pub was_allocated: bool,
+    /// The new [`BlockValue::fences`].
+    pub fences: [BlockFence; MAX_FENCES],
+    /// The bytes that differ from the parent's, or `None` if the new contents are all zeros.
+    pub runs: Option<Runs<'a>>,
+}
+
+/// Bits in the head of a change. Most changes need neither fencing tokens nor a list of expired
+/// parts, which together would be almost half of the message.
+const HAS_FENCES: u8 = 1;
+const SOME_PARTS_EXPIRED: u8 = 2;
+const ALL_PARTS_EXPIRED: u8 = 4;
+
+impl BlockChange<'_> {
+    /// Returns the bits that say which optional fields the change has.
+    fn flags(&self) -> u8 {
+        let parts = match self.step.expired_parts {
+            [0, 0, 0, 0] => 0,
+            [u64::MAX, u64::MAX, u64::MAX, u64::MAX] => ALL_PARTS_EXPIRED,
+            _ => SOME_PARTS_EXPIRED,
+        };
+        if self.fences == [BlockFence::default(); MAX_FENCES] {
+            parts
+        } else {
+            parts | HAS_FENCES
+        }
+    }
+
+    fn run_bytes(&self) -> &[u8] {
+        self.runs.map_or(&[], Runs::bytes)
+    }
+
+    /// Returns the encoded length in bytes, without the message's head and ballot.
+    fn size(&self) -> usize {
+        let flags = self.flags();
+        let fences = usize::from(flags & HAS_FENCES != 0) * 16 * MAX_FENCES;
+        let parts = usize::from(flags & SOME_PARTS_EXPIRED != 0) * size_of::<PartBitmap>();
+        4 * 8 + fences + parts + self.step.results.len() + self.run_bytes().len()
+    }
+
+    /// Appends a message with this change to `out`. `head` holds its block and attempt.
+    fn emit(&self, mut head: BlockMessageHead, code: u8, ballot: u64, out: &mut Vec<u8>) {
+        let flags = self.flags();
+        let [len_low, len_high] = (self.run_bytes().len() as u16).to_le_bytes();
+        head.put(u64::from_le_bytes([
+            code,
+            (self.step.results.len() / OpResult::LEN) as u8,
+            self.runs.is_some().into(),
+            0,
+            self.was_allocated.into(),
+            flags,
+            len_low,
+            len_high,
+        ]));
+        head.put(ballot);
+        head.put(self.step.parent);
+        head.put(self.step.floor);
+        head.put(self.expired_up_to);
+        head.put(self.generation);
+        if flags & HAS_FENCES != 0 {
+            for BlockFence { id, number } in self.fences {
+                head.put(id);
+                head.put(number);
+            }
+        }
+        if flags & SOME_PARTS_EXPIRED != 0 {
+            for word in self.step.expired_parts {
+                head.put(word);
+            }
+        }
+        out.extend_from_slice(head.bytes());
+        out.extend_from_slice(self.step.results);
+        out.extend_from_slice(self.run_bytes());
+    }
 }
 
 /// What a replica found when it searched backwards through its history of a block for one
@@ -341,6 +450,10 @@ const ACCEPT_FROM_SEGMENT: u8 = 13;
 const ACCEPT_FROM_SEGMENT_LAZY: u8 = 14;
 const GET_SHORTCUT: u8 = 15;
 const SHORTCUT: u8 = 16;
+const PROMISED: u8 = 17;
+const ACCEPT_CHANGE: u8 = 18;
+const ACCEPT_CHANGE_LAZY: u8 = 19;
+const MISSING_PARENT: u8 = 20;
 
 impl BlockMessage<'_> {
     /// The minimum encoded length of a message in bytes.
@@ -357,10 +470,14 @@ impl BlockMessage<'_> {
             + match &self.payload {
                 ReplicaMessage::GetBallot
                 | ReplicaMessage::GetState
+                | ReplicaMessage::Promised
                 | ReplicaMessage::Accepted
+                | ReplicaMessage::MissingParent
                 | ReplicaMessage::GetDigest => 0,
-                ReplicaMessage::Prepare(_)
-                | ReplicaMessage::Ballot(_)
+                ReplicaMessage::Prepare(..) => 16,
+                ReplicaMessage::AcceptChange(_, change)
+                | ReplicaMessage::AcceptChangeLazy(_, change) => 8 + change.size(),
+                ReplicaMessage::Ballot(_)
                 | ReplicaMessage::Nack(_)
                 | ReplicaMessage::DigestValue(_) => 8,
                 ReplicaMessage::Accept(_, value)
@@ -384,9 +501,22 @@ impl BlockMessage<'_> {
     /// Returns those contents, if any, so that the caller can send them without copying them into
     /// `out`.
     pub fn emit_head(&self, out: &mut Vec<u8>) -> Option<&[u8; BLOCK_LEN]> {
+        let mut head = BlockMessageHead::default();
+        head.put(self.block);
+        head.put(self.attempt);
         let (code, numbers, value): (u8, &[u64], Option<&BlockValue<'_>>) = match &self.payload {
             ReplicaMessage::GetBallot => (GET_BALLOT, &[], None),
-            ReplicaMessage::Prepare(ballot) => (PREPARE, &[*ballot], None),
+            ReplicaMessage::Prepare(ballot, known) => (PREPARE, &[*ballot, *known], None),
+            ReplicaMessage::AcceptChange(ballot, change) => {
+                change.emit(head, ACCEPT_CHANGE, *ballot, out);
+                return None;
+            }
+            ReplicaMessage::AcceptChangeLazy(ballot, change) => {
+                change.emit(head, ACCEPT_CHANGE_LAZY, *ballot, out);
+                return None;
+            }
+            ReplicaMessage::MissingParent => (MISSING_PARENT, &[], None),
+            ReplicaMessage::Promised => (PROMISED, &[], None),
             ReplicaMessage::Accept(ballot, value) => (ACCEPT, &[*ballot], Some(value)),
             ReplicaMessage::AcceptLazy(ballot, value) => (ACCEPT_LAZY, &[*ballot], Some(value)),
             ReplicaMessage::AcceptFromSegment(ballot, step) => (
@@ -428,9 +558,6 @@ impl BlockMessage<'_> {
         let (has_page, added) =
             value.map_or((false, 0), |value| (value.page.is_some(), value.added));
         let was_allocated = value.is_some_and(|value| value.was_allocated);
-        let mut head = BlockMessageHead::default();
-        head.put(self.block);
-        head.put(self.attempt);
         head.put(u64::from_le_bytes([
             code,
             count,
@@ -473,7 +600,7 @@ struct BlockMessageHead {
 
 impl BlockMessageHead {
     /// The most 8-byte words that the buffer can need: three that start every message, two ballots,
-    /// and a block value's four numbers, its fencing tokens and its expired parts.
+    /// and the four numbers, fencing tokens and expired parts of a value or a change.
     const MAX: usize = 3 + 2 + 4 + 2 * MAX_FENCES + 4;
 
     #[inline]
@@ -577,15 +704,19 @@ impl<'a> BodyReader<'a> {
         let added = head[3];
         let was_allocated = head[4];
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
+        let has_change = matches!(code, ACCEPT_CHANGE | ACCEPT_CHANGE_LAZY);
         let has_results = has_value
+            || has_change
             || matches!(
                 code,
                 ACCEPT_FROM_SEGMENT | ACCEPT_FROM_SEGMENT_LAZY | SHORTCUT
             );
-        let has_value_fields = has_page > 0 || added > 0 || was_allocated > 0;
-        let is_unexpected = (!has_results && results > 0) || (!has_value && has_value_fields);
+        let is_unexpected = (!has_results && results > 0)
+            || (!has_value && added > 0)
+            || (!has_value && !has_change && (has_page > 0 || was_allocated > 0))
+            || (!has_change && head[5..] != [0; 3]);
         let is_out_of_range = was_allocated > 1 || has_page > 1 || usize::from(added) > results;
-        if head[5..] != [0; 3] || is_out_of_range || is_unexpected {
+        if is_out_of_range || is_unexpected {
             return Err(Malformed::Reserved);
         }
         if results > MAX_RESULTS {
@@ -598,7 +729,13 @@ impl<'a> BodyReader<'a> {
             |fields: &mut Self| fields.value(results, added, has_page == 1, was_allocated == 1);
         let payload = match code {
             GET_BALLOT => ReplicaMessage::GetBallot,
-            PREPARE => ReplicaMessage::Prepare(self.ballot()?),
+            PREPARE => ReplicaMessage::Prepare(self.ballot()?, self.ballot()?),
+            ACCEPT_CHANGE => ReplicaMessage::AcceptChange(self.ballot()?, self.change(head)?),
+            ACCEPT_CHANGE_LAZY => {
+                ReplicaMessage::AcceptChangeLazy(self.ballot()?, self.change(head)?)
+            }
+            MISSING_PARENT => ReplicaMessage::MissingParent,
+            PROMISED => ReplicaMessage::Promised,
             ACCEPT => ReplicaMessage::Accept(self.ballot()?, value(self)?),
             ACCEPT_LAZY => ReplicaMessage::AcceptLazy(self.ballot()?, value(self)?),
             ACCEPT_FROM_SEGMENT => {
@@ -628,6 +765,56 @@ impl<'a> BodyReader<'a> {
         })
     }
 
+    fn fences(&mut self) -> Result<[BlockFence; MAX_FENCES], Malformed> {
+        let mut fences = [BlockFence::default(); MAX_FENCES];
+        for fence in &mut fences {
+            *fence = BlockFence {
+                id: self.u64()?,
+                number: self.u64()?,
+            };
+        }
+        Ok(fences)
+    }
+
+    /// Reads a [`BlockChange`]. `head` is the word of its message that starts with the code.
+    fn change(&mut self, head: &[u8]) -> Result<BlockChange<'a>, Malformed> {
+        let has_runs = head[2] == 1;
+        let flags = head[5];
+        let runs_len = usize::from(u16::from_le_bytes([head[6], head[7]]));
+        let parent = self.ballot()?;
+        let floor = self.u64()?;
+        let expired_up_to = self.u64()?;
+        let generation = self.u64()?;
+        let mut fences = [BlockFence::default(); MAX_FENCES];
+        if flags & HAS_FENCES != 0 {
+            fences = self.fences()?;
+        }
+        let expired_parts = match flags & !HAS_FENCES {
+            SOME_PARTS_EXPIRED => self.part_bitmap()?,
+            ALL_PARTS_EXPIRED => [u64::MAX; 4],
+            _ => [0; 4],
+        };
+        let results = self.take(usize::from(head[1]) * OpResult::LEN)?;
+        let runs = Runs::parse(self.take(runs_len)?)?;
+        let change = BlockChange {
+            step: BlockStep {
+                parent,
+                expired_parts,
+                floor,
+                results,
+            },
+            expired_up_to,
+            generation,
+            was_allocated: head[4] == 1,
+            fences,
+            runs: has_runs.then_some(runs),
+        };
+        if change.flags() != flags || change.run_bytes().len() != runs_len {
+            return Err(Malformed::Reserved);
+        }
+        Ok(change)
+    }
+
     /// Reads a [`BlockValue`]. The arguments come from the head of its message.
     #[inline]
     fn value(
@@ -640,13 +827,7 @@ impl<'a> BodyReader<'a> {
         let clock = self.u64()?;
         let expired_up_to = self.u64()?;
         let generation = self.u64()?;
-        let mut fences = [BlockFence::default(); MAX_FENCES];
-        for fence in &mut fences {
-            *fence = BlockFence {
-                id: self.u64()?,
-                number: self.u64()?,
-            };
-        }
+        let fences = self.fences()?;
         let parent = self.ballot()?;
         let expired_parts = self.part_bitmap()?;
         let results = self.take(results * OpResult::LEN)?;
@@ -709,6 +890,69 @@ impl RetryId {
 mod tests {
     use super::*;
 
+    /// A change of the two bytes at offset 0x105.
+    fn change(results: &[u8]) -> BlockChange<'_> {
+        BlockChange {
+            step: BlockStep {
+                parent: 6,
+                expired_parts: [0; 4],
+                floor: 4,
+                results,
+            },
+            expired_up_to: 3,
+            generation: 2,
+            was_allocated: true,
+            fences: [BlockFence::default(); 2],
+            runs: Some(Runs::parse(&[5, 1, 2, 0, 0xaa, 0xbb]).unwrap()),
+        }
+    }
+
+    fn encoded_change() -> Vec<u8> {
+        let mut bytes = Vec::new();
+        BlockMessage {
+            block: 10,
+            attempt: 11,
+            payload: ReplicaMessage::AcceptChange(9, change(&[1; OpResult::LEN])),
+        }
+        .emit(&mut bytes);
+        bytes
+    }
+
+    #[test]
+    fn golden_bytes_of_a_change() {
+        let expected = [
+            [10, 11].map(u64::to_le_bytes).as_flattened(),
+            &[18, 1, 1, 0, 1, 0, 6, 0],
+            [9, 6, 4, 3, 2].map(u64::to_le_bytes).as_flattened(),
+            &[1; OpResult::LEN],
+            &[5, 1, 2, 0, 0xaa, 0xbb],
+        ]
+        .concat();
+        assert_eq!(encoded_change(), expected);
+    }
+
+    #[test]
+    fn invalid_changes_are_rejected() {
+        let parse_with = |at: usize, byte: u8| {
+            let mut bytes = encoded_change();
+            bytes[at] = byte;
+            BodyReader(&bytes).item().map(drop)
+        };
+        assert_eq!(parse_with(0, 0), Ok(()));
+        for (at, byte, fault) in [
+            (17, 13, "too many results"),
+            (18, 0, "zeros with runs"),
+            (19, 1, "a count that only values have"),
+            (21, 8, "an unknown flag"),
+            (21, 6, "both some and all parts"),
+            (22, 5, "a run that is cut off"),
+            (39, 0x80, "a huge parent"),
+            (98, 0x10, "a run beyond the block"),
+        ] {
+            assert!(parse_with(at, byte).is_err(), "{fault}");
+        }
+    }
+
     fn payloads(results: &[u8]) -> Vec<ReplicaMessage<'_>> {
         const PAGE_OF_SEVENS: &[u8; BLOCK_LEN] = &[7; BLOCK_LEN];
         let value = BlockValue {
@@ -739,7 +983,28 @@ mod tests {
             session: 1,
             number: 2,
         };
+        let zeroing = BlockChange {
+            step: BlockStep {
+                expired_parts: [u64::MAX; 4],
+                ..change(results).step
+            },
+            runs: None,
+            ..change(results)
+        };
+        let fenced = BlockChange {
+            step: BlockStep {
+                expired_parts: [8, 9, 10, 11],
+                ..change(results).step
+            },
+            fences: value.fences,
+            ..change(results)
+        };
         vec![
+            ReplicaMessage::AcceptChange(9, change(results)),
+            ReplicaMessage::AcceptChange(9, zeroing),
+            ReplicaMessage::AcceptChangeLazy(9, fenced),
+            ReplicaMessage::MissingParent,
+            ReplicaMessage::Promised,
             ReplicaMessage::GetShortcut(9, id),
             ReplicaMessage::Shortcut(
                 9,
@@ -751,7 +1016,7 @@ mod tests {
                 },
             ),
             ReplicaMessage::GetBallot,
-            ReplicaMessage::Prepare(9),
+            ReplicaMessage::Prepare(9, 8),
             ReplicaMessage::Accept(9, value),
             ReplicaMessage::AcceptLazy(9, value),
             ReplicaMessage::AcceptFromSegment(
@@ -798,7 +1063,7 @@ mod tests {
         BlockMessage {
             block: 6,
             attempt: 7,
-            payload: ReplicaMessage::Prepare(0x0809),
+            payload: ReplicaMessage::Prepare(0x0809, 10),
         }
         .emit(&mut body);
         let word = |number: u64| number.to_le_bytes();
@@ -811,6 +1076,7 @@ mod tests {
             word(7),
             word(PREPARE.into()),
             word(0x0809),
+            word(10),
         ]
         .concat();
         assert_eq!(body, expected);
@@ -882,7 +1148,7 @@ mod tests {
             .1
             .filter_map(Result::ok)
             .collect();
-        assert_eq!(whole.len(), 15);
+        assert_eq!(whole.len(), 20);
     }
 
     #[test]
@@ -903,7 +1169,7 @@ mod tests {
         );
         assert_eq!(item(PREPARE, 1, 0), Err(Malformed::Reserved));
         assert_eq!(item(ACCEPT, 0, 2), Err(Malformed::Reserved));
-        assert_eq!(item(17, 0, 0), Err(Malformed::Kind(17)));
+        assert_eq!(item(21, 0, 0), Err(Malformed::Kind(21)));
         assert_eq!(Envelope::parse(&[0; 31]).map(drop), Err(Malformed::Short));
     }
 }

@@ -10,6 +10,8 @@ use parking_lot::Mutex;
 /// Recycled block buffers, at most 4 MiB in total.
 static FREE: FreeList<Arc<AlignedBlock>> = FreeList::new(1024);
 
+static ZEROS: AlignedBlock = AlignedBlock([0; BLOCK_LEN]);
+
 /// A block's bytes, aligned to a cache line because copies between aligned addresses are faster.
 /// Blocks in a segment are aligned too.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -27,6 +29,7 @@ enum Source {
     Own(Arc<AlignedBlock>),
     /// The contents are borrowed from a request's receive buffer, starting at this offset.
     Received(Arc<Vec<u8>>, u32),
+    Zeros,
     /// There are no contents, because they were omitted or the buffer is being dropped.
     None,
 }
@@ -67,6 +70,21 @@ impl BlockBuffer {
         }
     }
 
+    pub(super) fn is_left_out(&self) -> bool {
+        matches!(self.source, Source::None)
+    }
+
+    /// Returns a block of zeros, which takes no memory.
+    pub(super) fn zeros() -> BlockBuffer {
+        BlockBuffer {
+            source: Source::Zeros,
+        }
+    }
+
+    pub(super) fn is_zeros(&self) -> bool {
+        matches!(self.source, Source::Zeros) || **self == ZEROS.0
+    }
+
     pub(super) fn copied(contents: &[u8; BLOCK_LEN]) -> BlockBuffer {
         BlockBuffer::new(|bytes| bytes.copy_from_slice(contents))
     }
@@ -82,6 +100,7 @@ impl Deref for BlockBuffer {
             Source::Received(request, at) => request[*at as usize..]
                 .first_chunk()
                 .expect("`received` has checked the length"),
+            Source::Zeros => &ZEROS.0,
             Source::None => panic!("these contents were left out"),
         }
     }

@@ -6,10 +6,11 @@
 
 use std::sync::Arc;
 
-use mcomp_quorum::{Ballot, Object, OpId, Origin, Parts, Proposal, Register};
+use mcomp_quorum::{Ballot, Change, Object, OpId, Origin, Parts, Proposal, Register};
 use mcomp_shm::REGISTER_BYTES;
 use mcomp_wire::replica::{
-    BLOCK_LEN, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult,
+    BLOCK_LEN, BlockChange, BlockFence, BlockStep, BlockValue, MAX_FENCES, MAX_RESULTS, OpResult,
+    Runs,
 };
 use mcomp_wire::{Accumulation, AtomicOp, Pattern, Source, StridedRange};
 
@@ -37,6 +38,23 @@ impl std::fmt::Debug for BlockContents {
         f.debug_struct("BlockContents")
             .field("generation", &self.generation)
             .finish_non_exhaustive()
+    }
+}
+
+/// How [`BlockContents`] differ from an earlier version. All fields but `runs` are the new values.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct BlockDiff {
+    /// Valid [`Runs`] with the bytes that differ, or `None` if the new bytes are all zeros.
+    runs: Option<Arc<[u8]>>,
+    generation: u64,
+    was_allocated: bool,
+    fences: [BlockFence; MAX_FENCES],
+}
+
+impl BlockDiff {
+    fn runs(&self) -> Option<Runs<'_>> {
+        let bytes = self.runs.as_deref()?;
+        Some(Runs::parse(bytes).expect("we have encoded or checked these runs"))
     }
 }
 
@@ -278,11 +296,56 @@ impl Object for BlockContents {
     type Op = FencedOp;
     type Output = BlockOpReply;
     type ResultWindow = PackedResults;
+    type Diff = BlockDiff;
 
     /// Returns whether the operation makes the old contents irrelevant. A write with a fencing
     /// token doesn't, because it might be rejected.
     fn replaces(FencedOp { op, fence, .. }: &FencedOp) -> bool {
-        matches!(op, Op::Whole(_)) && fence.number == 0
+        let is_whole = matches!(
+            op,
+            Op::Whole(_)
+                | Op::Zero {
+                    len: BLOCK_LEN,
+                    keeps_contents: false,
+                    ..
+                }
+        );
+        is_whole && fence.number == 0
+    }
+
+    /// A block is prepared only once for each owner.
+    fn ignores(&self, FencedOp { op, .. }: &FencedOp) -> bool {
+        matches!(op, Op::Zero { generation, .. } if has_reached(self.generation, *generation))
+    }
+
+    fn diff(&self, parent: &BlockContents) -> Option<BlockDiff> {
+        let runs = if self.bytes.is_zeros() {
+            None
+        } else if parent.bytes.is_left_out() {
+            return None;
+        } else {
+            Some(Runs::encode(&parent.bytes, &self.bytes)?.into())
+        };
+        Some(BlockDiff {
+            runs,
+            generation: self.generation,
+            was_allocated: self.was_allocated,
+            fences: self.fences,
+        })
+    }
+
+    fn patch(&mut self, diff: &BlockDiff) {
+        match diff.runs() {
+            Some(runs) => runs.apply(&mut self.bytes),
+            None => self.bytes = BlockBuffer::zeros(),
+        }
+        self.generation = diff.generation;
+        self.was_allocated = diff.was_allocated;
+        self.fences = diff.fences;
+    }
+
+    fn diff_replaces(diff: &BlockDiff) -> bool {
+        diff.runs.is_none()
     }
 
     /// Rejects operations from a server that doesn't know the block's current owner yet, since it
@@ -313,15 +376,13 @@ impl Object for BlockContents {
         }
     }
 
-    fn apply(
-        &mut self,
-        FencedOp {
+    fn apply(&mut self, fenced: &FencedOp) -> BlockOpReply {
+        let FencedOp {
             op,
             fence,
             is_allocated,
             ..
-        }: &FencedOp,
-    ) -> BlockOpReply {
+        } = fenced;
         if !self.accept_fence(*fence) {
             return BlockOpReply {
                 previous: 0,
@@ -332,15 +393,14 @@ impl Object for BlockContents {
         if !matches!(op, Op::Touch | Op::ExpireOlder | Op::Zero { .. }) {
             self.was_allocated = *is_allocated;
         }
-        if let Op::Whole(new) = op {
-            self.bytes = new.clone();
-            return BlockOpReply::of(0, true);
+        if self.ignores(fenced) {
+            return BlockOpReply::of(0, false);
         }
-        let bytes = &mut *self.bytes;
+        let bytes = &mut self.bytes;
         match op {
-            Op::Whole(_) => {}
+            Op::Whole(new) => *bytes = new.clone(),
             Op::Patch { within, bytes: new } => bytes[*within..][..new.len()].copy_from_slice(new),
-            Op::Vectored(op) => op.apply(bytes),
+            Op::Vectored(op) => op.apply(&mut bytes[..]),
             Op::Touch | Op::ExpireOlder => {}
             Op::Fill { within, len, byte } => bytes[*within..][..*len].fill(*byte),
             Op::Zero {
@@ -349,12 +409,11 @@ impl Object for BlockContents {
                 generation,
                 keeps_contents,
             } => {
-                if has_reached(self.generation, *generation) {
-                    return BlockOpReply::of(0, false);
-                }
                 self.generation = *generation;
-                if !keeps_contents {
-                    bytes[*within..][..*len].fill(0);
+                match (keeps_contents, *len) {
+                    (true, _) => {}
+                    (false, BLOCK_LEN) => *bytes = BlockBuffer::zeros(),
+                    (false, _) => bytes[*within..][..*len].fill(0),
                 }
             }
             Op::Atomic {
@@ -483,8 +542,7 @@ pub(super) fn with_value<T>(
         fences,
         ..
     } = *register.object();
-    // We omit the data of a block that was never written, which is most blocks in a new cluster.
-    let is_new = register.clock() == 0 && generation == 0;
+    let bytes = &register.object().bytes;
     visit(BlockValue {
         clock: register.clock(),
         expired_up_to: register.expired_up_to(),
@@ -495,16 +553,49 @@ pub(super) fn with_value<T>(
         expired_parts: register.origin().expired_parts.0,
         added: register.origin().added,
         results: register.results().bytes(),
-        page: (!is_new).then_some(&register.object().bytes),
+        page: (!bytes.is_zeros()).then_some(bytes),
     })
 }
 
 /// Builds a Paxos register from its wire representation.
 pub(super) fn from_value(value: &BlockValue<'_>) -> Register<BlockContents> {
-    with_contents(
-        BlockBuffer::copied(value.page.unwrap_or(&[0; BLOCK_LEN])),
-        value,
-    )
+    let bytes = value
+        .page
+        .map_or_else(BlockBuffer::zeros, BlockBuffer::copied);
+    with_contents(bytes, value)
+}
+
+/// Returns the wire representation of `change`.
+pub(super) fn to_change(change: &Change<BlockContents>) -> BlockChange<'_> {
+    BlockChange {
+        step: BlockStep {
+            parent: change.origin.parent.to_bits(),
+            expired_parts: change.origin.expired_parts.0,
+            floor: change.floor,
+            results: change.results.bytes(),
+        },
+        expired_up_to: change.expired_up_to,
+        generation: change.diff.generation,
+        was_allocated: change.diff.was_allocated,
+        fences: change.diff.fences,
+        runs: change.diff.runs(),
+    }
+}
+
+/// Builds a change from its wire representation.
+pub(super) fn from_change(change: &BlockChange<'_>) -> Change<BlockContents> {
+    Change {
+        origin: origin_of_step(&change.step),
+        diff: BlockDiff {
+            runs: change.runs.map(|runs| runs.bytes().into()),
+            generation: change.generation,
+            was_allocated: change.was_allocated,
+            fences: change.fences,
+        },
+        results: PackedResults::copied(change.step.results),
+        expired_up_to: change.expired_up_to,
+        floor: change.step.floor,
+    }
 }
 
 fn with_contents(bytes: BlockBuffer, value: &BlockValue<'_>) -> Register<BlockContents> {
@@ -570,17 +661,19 @@ pub(super) fn from_step<'a>(
     ballot: Ballot,
     step: &BlockStep<'a>,
 ) -> Proposal<impl ExactSizeIterator<Item = (OpId, BlockOpReply)> + use<'a>> {
-    let results = unpacked_results(step.results);
-    let origin = Origin {
-        parent: Ballot::from_bits(step.parent),
-        added: results.len() as u8,
-        expired_parts: Parts(step.expired_parts),
-    };
     Proposal {
         ballot,
-        origin,
+        origin: origin_of_step(step),
         expired_up_to: step.floor,
-        results,
+        results: unpacked_results(step.results),
+    }
+}
+
+fn origin_of_step(step: &BlockStep<'_>) -> Origin {
+    Origin {
+        parent: Ballot::from_bits(step.parent),
+        added: (step.results.len() / OpResult::LEN) as u8,
+        expired_parts: Parts(step.expired_parts),
     }
 }
 
@@ -730,7 +823,10 @@ impl mcomp_quorum::Results<BlockOpReply> for PackedResults {
 
 #[cfg(test)]
 mod tests {
-    use mcomp_quorum::{Applied, Incarnation, OpId, RecentResults, Results as _};
+    use mcomp_quorum::{
+        Applied, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, OpId, RecentResults,
+        ReplicaGroup, ReplicaRequest, Results as _, handle,
+    };
 
     use super::*;
 
@@ -916,6 +1012,60 @@ mod tests {
             with_value(&blank(), |value| (value.page.is_none(), from_value(&value))),
             (true, blank())
         );
+    }
+
+    #[test]
+    fn a_replica_reconstructs_each_value_from_its_change() {
+        let group = ReplicaGroup {
+            me: 0,
+            replicas: 3,
+            incarnation: Incarnation(1),
+        };
+        let mut coordinator = Coordinator::new(group, 0);
+        let mut local = InMemoryReplica::new(blank());
+        let mut other = InMemoryReplica::new(blank());
+        let mut changes = 0;
+        for number in 1..=40 {
+            let zero = |len| Op::Zero {
+                within: 0,
+                len,
+                generation: number,
+                keeps_contents: false,
+            };
+            let op = match number % 5 {
+                0 => Op::Whole(BlockBuffer::copied(&[number as u8; BLOCK_LEN])),
+                1 => zero(32),
+                2 => Op::Touch,
+                3 => zero(BLOCK_LEN),
+                _ => Op::Fill {
+                    within: 100,
+                    len: 9,
+                    byte: 1,
+                },
+            };
+            let op = FencedOp {
+                is_allocated: number % 2 == 0,
+                ..with_fence(op, number / 20 * number)
+            };
+            coordinator.write(&mut local, number, OpId { session: 1, number }, op);
+            loop {
+                let action = coordinator.take_actions().next();
+                let Some(CoordinatorAction::Send {
+                    attempt, mut ask, ..
+                }) = action
+                else {
+                    break;
+                };
+                if let ReplicaRequest::AcceptChange(_, change) = &mut ask {
+                    *change = from_change(&to_change(&change.clone()));
+                    changes += 1;
+                }
+                let reply = handle(&mut other, ask).unwrap();
+                coordinator.on_reply(&mut local, 1, attempt, reply);
+            }
+            assert_eq!(other, local, "after operation {number}");
+        }
+        assert_eq!(changes, 32, "all but the writes of the whole block");
     }
 
     #[test]

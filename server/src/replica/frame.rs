@@ -27,6 +27,8 @@ pub(super) struct OutgoingFrame {
     refers_to_segment: bool,
     /// Number of blocks that the receiver will read from our segment.
     referred: usize,
+    /// Number of messages that carry a change, each of which makes the receiver store a block.
+    changes: usize,
 }
 
 /// The frame under construction for each destination server. There are only a few destinations, so
@@ -95,13 +97,18 @@ impl OutgoingFrame {
         self.bytes.len() + self.shared.len() * BLOCK_LEN
     }
 
-    /// Returns the frame's length plus the block contents that the receiver reads from our segment,
-    /// as a measure of how much work the frame causes.
+    /// Returns the frame's length plus an allowance for the blocks that the receiver stores without
+    /// receiving them, as a measure of how much work the frame causes.
     pub(super) fn weight(&self) -> usize {
-        self.len() + self.referred * BLOCK_LEN
+        self.len() + self.referred * BLOCK_LEN + self.changes * BLOCK_LEN / 4
     }
 
     pub(super) fn push(&mut self, message: &BlockMessage<'_>) {
+        if let ReplicaMessage::AcceptChange(..) | ReplicaMessage::AcceptChangeLazy(..) =
+            message.payload
+        {
+            self.changes += 1;
+        }
         message.emit(&mut self.bytes);
     }
 

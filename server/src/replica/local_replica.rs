@@ -114,6 +114,11 @@ impl Replica for LocalReplica<'_> {
         Ballot::from_bits(self.segment.ballots(self.block).1)
     }
 
+    /// A torn block needs a whole value, since a change would pass off its damaged bytes as valid.
+    fn has_value(&self, ballot: Ballot) -> bool {
+        self.accepted() == ballot && !self.segment.is_torn(self.block)
+    }
+
     fn value(&self) -> Register<BlockContents> {
         let mut register = [0; REGISTER_BYTES];
         let contents =

@@ -429,6 +429,11 @@ impl Replicas {
                                 ReplicaMessage::Accept(ballot, value) if !urgent.has(replica) => {
                                     ReplicaMessage::AcceptLazy(ballot, value)
                                 }
+                                ReplicaMessage::AcceptChange(ballot, change)
+                                    if !urgent.has(replica) =>
+                                {
+                                    ReplicaMessage::AcceptChangeLazy(ballot, change)
+                                }
                                 payload => payload,
                             };
                             let message = BlockMessage {

@@ -2,11 +2,12 @@
 //! `quorum` crate's types.
 
 use mcomp_quorum::{
-    Ballot, Gap, Register, Replica, ReplicaReply, ReplicaRequest, accept, handle, record,
+    Ballot, Gap, Register, RegisterRequest, Replica, ReplicaReply, ReplicaRequest, accept, handle,
+    record,
 };
 use mcomp_shm::{Accepted, SegmentReader};
 use mcomp_wire::replica::{
-    BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, ReplicaMessage,
+    BlockChange, BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, ReplicaMessage,
 };
 use mcomp_wire::{Malformed, Status};
 
@@ -132,6 +133,15 @@ impl Replicas {
                 let reply = accept(&mut replica, ballot, store);
                 out.reply_to_accept(envelope.from, message, reply, urgency);
             }
+            IncomingMessage::AcceptChange(ballot, change, urgency) => {
+                let change = block_contents::from_change(change);
+                let mut shard = self.shard(block).lock();
+                let mut replica = self
+                    .local_replica(membership, me, block)
+                    .with_history(&mut shard.history, block);
+                let reply = handle(&mut replica, ReplicaRequest::AcceptChange(ballot, change));
+                out.reply_to_accept(envelope.from, message, reply, urgency);
+            }
             IncomingMessage::AcceptFromSegment(ballot, step, urgency) => {
                 let Some(segment) = out.segment_of(envelope.from) else {
                     return;
@@ -180,7 +190,9 @@ impl Replicas {
             }
             IncomingMessage::Reply(reply) => {
                 let mut shard = self.shard(block).lock();
-                if shard.coordinators.contains_key(&block) {
+                // A replica that has fallen behind needs our value even if the round is over.
+                let is_behind = matches!(reply, ReplicaReply::MissingParent);
+                if is_behind || shard.coordinators.contains_key(&block) {
                     self.coordinate(
                         membership,
                         &mut shard,
@@ -273,9 +285,11 @@ enum ReplyUrgency {
 enum IncomingMessage<'a> {
     /// Asks us to accept the value that the message contains.
     Accept(Ballot, &'a BlockValue<'a>, ReplyUrgency),
+    /// Asks us to accept the value that results from applying a change to ours.
+    AcceptChange(Ballot, &'a BlockChange<'a>, ReplyUrgency),
     /// Asks us to accept a value that we must copy from the sender's segment.
     AcceptFromSegment(Ballot, &'a BlockStep<'a>, ReplyUrgency),
-    Request(ReplicaRequest<Register<BlockContents>>),
+    Request(RegisterRequest<BlockContents>),
     Reply(ReplicaReply<Register<BlockContents>>),
     GetDigest,
     Digest(u64),
@@ -285,12 +299,21 @@ enum IncomingMessage<'a> {
 
 fn incoming<'a>(payload: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
     use IncomingMessage::{
-        Accept, AcceptFromSegment, Digest, GetDigest, GetShortcut, Reply, Request, Shortcut,
+        Accept, AcceptChange, AcceptFromSegment, Digest, GetDigest, GetShortcut, Reply, Request,
+        Shortcut,
     };
     let ballot = |bits: u64| Ballot::from_bits(bits);
     match payload {
         ReplicaMessage::GetBallot => Request(ReplicaRequest::GetBallot),
-        ReplicaMessage::Prepare(at) => Request(ReplicaRequest::Prepare(ballot(*at))),
+        ReplicaMessage::Prepare(at, known) => {
+            Request(ReplicaRequest::Prepare(ballot(*at), ballot(*known)))
+        }
+        ReplicaMessage::AcceptChange(at, change) => {
+            AcceptChange(ballot(*at), change, ReplyUrgency::Urgent)
+        }
+        ReplicaMessage::AcceptChangeLazy(at, change) => {
+            AcceptChange(ballot(*at), change, ReplyUrgency::Lazy)
+        }
         ReplicaMessage::Accept(at, value) => Accept(ballot(*at), value, ReplyUrgency::Urgent),
         ReplicaMessage::AcceptLazy(at, value) => Accept(ballot(*at), value, ReplyUrgency::Lazy),
         ReplicaMessage::AcceptFromSegment(at, step) => {
@@ -305,7 +328,9 @@ fn incoming<'a>(payload: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
             ballot(*at),
             block_contents::from_value(value),
         )),
+        ReplicaMessage::Promised => Reply(ReplicaReply::Promised),
         ReplicaMessage::Accepted => Reply(ReplicaReply::Accepted),
+        ReplicaMessage::MissingParent => Reply(ReplicaReply::MissingParent),
         ReplicaMessage::State(promised, accepted, value) => Reply(ReplicaReply::State(
             ballot(*promised),
             ballot(*accepted),
@@ -321,12 +346,18 @@ fn incoming<'a>(payload: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
 
 /// Calls `visit` with the wire representation of `request`.
 pub(super) fn with_request(
-    request: &ReplicaRequest<Register<BlockContents>>,
+    request: &RegisterRequest<BlockContents>,
     visit: impl FnOnce(ReplicaMessage<'_>),
 ) {
     match request {
         ReplicaRequest::GetBallot => visit(ReplicaMessage::GetBallot),
-        ReplicaRequest::Prepare(ballot) => visit(ReplicaMessage::Prepare(ballot.to_bits())),
+        ReplicaRequest::Prepare(ballot, known) => {
+            visit(ReplicaMessage::Prepare(ballot.to_bits(), known.to_bits()))
+        }
+        ReplicaRequest::AcceptChange(ballot, change) => {
+            let change = block_contents::to_change(change);
+            visit(ReplicaMessage::AcceptChange(ballot.to_bits(), change));
+        }
         ReplicaRequest::Accept(ballot, value) => {
             block_contents::with_value(value, |value| {
                 visit(ReplicaMessage::Accept(ballot.to_bits(), value))
@@ -347,7 +378,9 @@ fn with_reply(
                 visit(ReplicaMessage::Promise(ballot.to_bits(), value))
             });
         }
+        ReplicaReply::Promised => visit(ReplicaMessage::Promised),
         ReplicaReply::Accepted => visit(ReplicaMessage::Accepted),
+        ReplicaReply::MissingParent => visit(ReplicaMessage::MissingParent),
         ReplicaReply::State(promised, accepted, value) => {
             block_contents::with_value(value, |value| {
                 visit(ReplicaMessage::State(

@@ -1,8 +1,8 @@
 //! Applies backpressure to scattered requests, by limiting how many blocks they work on
 //! concurrently.
 //!
-//! A short list of ranges or batch items can touch a thousand blocks, and we send each modified
-//! block in full to the other replicas. With many such requests, replies would take longer than
+//! A short list of ranges or batch items can touch a thousand blocks, and each of them takes a
+//! Paxos round with the other replicas. With many such requests, replies would take longer than
 //! `RESEND_AFTER`, and the resulting retransmissions would crowd out useful messages. So we make
 //! these requests queue here, where waiting is free. Small or contiguous requests never wait.
 

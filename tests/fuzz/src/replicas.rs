@@ -2,7 +2,8 @@
 //! encoding.
 
 use mcomp_wire::replica::{
-    BLOCK_LEN, BlockFence, BlockMessage, BlockValue, Envelope, OpResult, ReplicaMessage, RetryId,
+    BLOCK_LEN, BlockChange, BlockFence, BlockMessage, BlockStep, BlockValue, Envelope, OpResult,
+    ReplicaMessage, RetryId, Runs,
 };
 
 use crate::Seed;
@@ -18,11 +19,30 @@ pub fn replica_message(data: &[u8]) {
     for item in items.map_while(Result::ok) {
         let at = again.len();
         item.emit(&mut again);
-        assert!(again.len() - at <= BlockMessage::MAX, "{item:?}");
+        assert_eq!(again.len() - at, item.size(), "{item:?}");
+        assert!(item.size() <= BlockMessage::MAX, "{item:?}");
+        if let ReplicaMessage::AcceptChange(_, change) = item.payload
+            && let Some(runs) = change.runs
+        {
+            check_runs(runs);
+        }
     }
     assert_eq!(again, data[..again.len()]);
     if let Ok((name, rest)) = RetryId::parse(data) {
         assert_eq!([&name.emit()[..], rest].concat(), data);
+    }
+}
+
+/// Runs that were accepted can be applied to a block, and encoding that change again gives runs
+/// with the same effect.
+fn check_runs(runs: Runs<'_>) {
+    let old = [0; BLOCK_LEN];
+    let mut new = old;
+    runs.apply(&mut new);
+    if let Some(encoded) = Runs::encode(&old, &new) {
+        let mut again = old;
+        Runs::parse(&encoded).expect("valid runs").apply(&mut again);
+        assert!(again == new, "{runs:?}");
     }
 }
 
@@ -61,9 +81,35 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         results: &[],
         page: None,
     };
+    let change = BlockChange {
+        step: BlockStep {
+            parent: 6,
+            expired_parts: value.expired_parts,
+            floor: 4,
+            results: &results,
+        },
+        expired_up_to: 3,
+        generation: 2,
+        was_allocated: true,
+        fences: value.fences,
+        runs: Runs::parse(&[5, 0, 2, 0, 1, 2, 0xff, 0x0f, 1, 0, 3]).ok(),
+    };
+    let zeroing = BlockChange {
+        step: BlockStep {
+            expired_parts: [u64::MAX; 4],
+            ..change.step
+        },
+        fences: empty.fences,
+        runs: None,
+        ..change
+    };
     let words = [
+        ("accept-change", ReplicaMessage::AcceptChange(9, change)),
+        ("accept-zeros", ReplicaMessage::AcceptChangeLazy(9, zeroing)),
+        ("missing-parent", ReplicaMessage::MissingParent),
+        ("promised-without-value", ReplicaMessage::Promised),
         ("report", ReplicaMessage::GetBallot),
-        ("prepare", ReplicaMessage::Prepare(9)),
+        ("prepare", ReplicaMessage::Prepare(9, 8)),
         ("accept", ReplicaMessage::Accept(9, value)),
         ("accept-no-hurry", ReplicaMessage::AcceptLazy(9, value)),
         ("show", ReplicaMessage::GetState),

@@ -10,9 +10,9 @@ use std::panic::catch_unwind;
 use fastrand::Rng;
 use mcomp_coherence::{Blocks, Cache, Holders, Home, Need};
 use mcomp_quorum::{
-    Ballot, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId, Origin,
-    Rebuild, RecentResults, Register, RegisterReply, RegisterRequest, Replica, ReplicaGroup,
-    ReplicaReply, ReplicaRequest, Results, handle,
+    Ballot, Change, Coordinator, CoordinatorAction, InMemoryReplica, Incarnation, Object, OpId,
+    Origin, Rebuild, RecentResults, Register, RegisterReply, RegisterRequest, Replica,
+    ReplicaGroup, ReplicaReply, ReplicaRequest, Results, handle,
 };
 use mcomp_wire::mapping::{Fetch, Message, Mode, PagerState, Recall, ToHome, ToPager, Transfer};
 
@@ -72,6 +72,15 @@ impl Object for Word {
     type Op = u64;
     type Output = u64;
     type ResultWindow = RecentResults<u64>;
+    type Diff = u64;
+
+    fn diff(&self, parent: &Word) -> Option<u64> {
+        Some(self.0 ^ parent.0)
+    }
+
+    fn patch(&mut self, flipped: &u64) {
+        self.0 ^= flipped;
+    }
 
     fn apply(&mut self, new: &u64) -> u64 {
         std::mem::replace(&mut self.0, *new)
@@ -126,20 +135,38 @@ fn replica_history(rng: &mut Rng) -> usize {
 }
 
 fn request(rng: &mut Rng) -> RegisterRequest<Word> {
-    match rng.u8(..4) {
+    match rng.u8(..5) {
         0 => ReplicaRequest::GetBallot,
-        1 => ReplicaRequest::Prepare(ballot(rng)),
+        1 => ReplicaRequest::Prepare(ballot(rng), ballot(rng)),
         2 => ReplicaRequest::Accept(ballot(rng), register(rng)),
+        3 => ReplicaRequest::AcceptChange(ballot(rng), change(rng)),
         _ => ReplicaRequest::GetState,
     }
 }
 
+fn change(rng: &mut Rng) -> Change<Word> {
+    let value = register(rng);
+    Change {
+        origin: Origin {
+            parent: ballot(rng),
+            added: rng.u8(..),
+            ..value.origin()
+        },
+        diff: number(rng),
+        results: value.results().clone(),
+        expired_up_to: number(rng),
+        floor: number(rng),
+    }
+}
+
 fn reply(rng: &mut Rng) -> RegisterReply<Word> {
-    match rng.u8(..8) {
+    match rng.u8(..10) {
         0 => ReplicaReply::Ballot(ballot(rng)),
         1 => ReplicaReply::Nack(ballot(rng)),
         2..4 => ReplicaReply::Promise(ballot(rng), register(rng)),
         4..6 => ReplicaReply::Accepted,
+        6 => ReplicaReply::Promised,
+        7 => ReplicaReply::MissingParent,
         _ => ReplicaReply::State(ballot(rng), ballot(rng), register(rng)),
     }
 }

@@ -814,7 +814,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         When the call returns, the values are visible to every process. An invalid index, or an
         ndarray that does not fit the selection, raises before anything is written. `read` describes
         atomicity and round trips. A scalar or a broadcast row is sent once per request, however
-        large the selection is. Replicas exchange each changed block as a whole, though, so with
+        large the selection is. Replicas have to agree on each changed block, though, so with
         replicas, lay out an array so that you mostly write contiguous parts.
 
         **Large values** need not fit in this process's memory. An `Array`, a `numpy.memmap` or an

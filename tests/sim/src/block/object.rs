@@ -35,6 +35,21 @@ impl Object for Fields {
     type Output = Told;
     /// Few results, so that retries need the history.
     type ResultWindow = RecentResults<Told, 3>;
+    /// The fields that have changed, with their new values.
+    type Diff = Vec<(usize, u32)>;
+
+    /// Values that differ in several fields are sent whole, so that histories mix both forms.
+    fn diff(&self, parent: &Fields) -> Option<Self::Diff> {
+        let changed = (0..FIELDS).filter(|at| self.0[*at] != parent.0[*at]);
+        let diff: Self::Diff = changed.map(|at| (at, self.0[at])).collect();
+        (diff.len() <= 1).then_some(diff)
+    }
+
+    fn patch(&mut self, diff: &Self::Diff) {
+        for &(field, value) in diff {
+            self.0[field] = value;
+        }
+    }
 
     fn apply(&mut self, wish: &Wish) -> Told {
         match *wish {

@@ -35,6 +35,7 @@ mod version;
 mod wal;
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
@@ -606,13 +607,21 @@ impl Metadata {
         }
     }
 
-    /// Waits until the log entry at `index` has been applied to this server's memory. Fails on
-    /// timeout, or if the memory moves to another process.
-    pub(crate) fn await_index(&self, index: u64, moves: &MoveState) -> Result<(), RequestError> {
+    /// Waits until the log entries up to `index` have been applied to this server's memory, or at
+    /// least to the addresses `within`. Fails on timeout, or if the memory moves to another process.
+    pub(crate) fn await_index(
+        &self,
+        index: u64,
+        within: Option<&[Range<u64>]>,
+        moves: &MoveState,
+    ) -> Result<(), RequestError> {
         self.hurry_to(index);
         for _ in 0..AWAIT_STEPS {
             moves.check_after_decision()?;
-            if self.fences.wait_for_index(index, LOG_TIMEOUT / AWAIT_STEPS) {
+            if self
+                .fences
+                .wait_for_index(index, within, LOG_TIMEOUT / AWAIT_STEPS)
+            {
                 return Ok(());
             }
         }
@@ -623,12 +632,13 @@ impl Metadata {
 
     /// Prepares the replicated memory of server `home` for its new owners, up to the log entry at
     /// `index`. Normally `home` zeroes its own memory, but any replica can step in, and `home`
-    /// later finds the work already done.
+    /// later finds the work already done. `within` limits the work to these addresses.
     pub(crate) fn make_ready(
         &self,
         replicas: &Replicas,
         index: u64,
         home: u32,
+        within: Option<&[Range<u64>]>,
     ) -> Result<(), RequestError> {
         let not_yet = || {
             let message = "no majority of the replicas has this memory ready yet: try again";
@@ -642,11 +652,11 @@ impl Metadata {
         let (sender, result) = sync_channel(1);
         let ranges = self.wait(DriverEvent::NewOwners(home, sender), &result)?;
         let count = ranges.partition_point(|range| range.index <= index);
-        if replicas.prepare_in_order(&ranges[..count]) {
-            Ok(())
-        } else {
-            Err(not_yet())
-        }
+        let is_wanted =
+            |range: &NewOwner| within.is_none_or(|within| range.holds_up(index, within));
+        replicas
+            .prepare_ranges(&ranges[..count], is_wanted)
+            .ok_or_else(not_yet)
     }
 
     /// Asks the leader to send entries right away if we don't have the entry at `index` yet.

@@ -293,6 +293,7 @@ impl CutCoordinator {
                     let request = AwaitApplied {
                         index,
                         home: (replica > 0).then_some(home),
+                        within: None,
                     };
                     server.start(Kind::Await, &control::encode(&request))?;
                     homes.push(home);

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
+use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{Allocation, Command};
 use mcomp_wire::{control, limits};
 
@@ -118,7 +119,12 @@ impl AllocationRestore {
     fn await_all(&self, index: u64, zeroing: Duration) -> Result<(), Error> {
         let cluster = self.session.cluster();
         for server in 0..cluster.space().n() {
-            cluster.await_revocations(server, index, cluster.pool(server).timeout() + zeroing)?;
+            let request = AwaitApplied {
+                index,
+                home: None,
+                within: None,
+            };
+            cluster.await_revocations(server, request, cluster.pool(server).timeout() + zeroing)?;
         }
         Ok(())
     }

@@ -5,6 +5,7 @@
 //! for that with an AWAIT request to each server. If a server is too slow, [`Session::allocate`]
 //! frees the allocation again and retries on other servers.
 
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
@@ -24,8 +25,8 @@ const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Replaces [`SERVER_TIMEOUT`] for replicated memory. It is shorter because another replica can
 /// zero the memory if the home server is slow.
 const HOME_TIMEOUT: Duration = Duration::from_millis(300);
-/// The slowest zeroing speed that our timeouts allow for, in bytes per second. It covers sending
-/// the zeros to other replicas over a slow network.
+/// The slowest zeroing speed that our timeouts allow for, in bytes per second. It covers a Paxos
+/// round for each block over a slow network.
 pub(crate) const ZEROED_PER_SECOND: u64 = 32 << 20;
 
 /// Maximum encoded size of a [`Command::Publish`]. It leaves room in the control message for the
@@ -453,21 +454,16 @@ impl Cluster {
         let began = Instant::now();
         let timeout = self.short_timeout(server);
         let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
-        let ask = |index| {
-            self.await_applied(
-                server,
-                AwaitApplied { index, home: None },
-                timeout + zeroing,
-            )
-        };
+        let ask = |request| self.await_applied(server, request, timeout + zeroing);
+        let own = || AwaitApplied::within(index, addresses_of(allocation));
         // Threads that wait for the same server share one request, but only if their allocations
         // are small. Otherwise a thread could get stuck behind the lengthy zeroing of another
         // thread's allocation.
         let single_flight = &self.metadata_pool().ready[server as usize];
         let ready = if zeroing.is_zero() {
-            single_flight.wait(index, self.cancellation(), ask)
+            single_flight.wait(index, addresses_of(allocation), self.cancellation(), ask)
         } else {
-            ask(index)
+            ask(own())
         };
         if ready.is_err() && self.await_other_replica(allocation, server, index) {
             self.pool(server).health().record_failure();
@@ -492,7 +488,7 @@ impl Cluster {
                 .outages()
                 .retry(|| self.await_server(allocation, server, ReadyTimeout::WhileUp));
         }
-        self.await_revocations(server, index, left)
+        self.await_revocations(server, own(), left)
     }
 
     /// Like [`Cluster::await_applied`], but extends `timeout` by the time that the server might
@@ -501,7 +497,7 @@ impl Cluster {
     pub(crate) fn await_revocations(
         &self,
         server: u32,
-        index: u64,
+        request: AwaitApplied,
         timeout: Duration,
     ) -> Result<(), Error> {
         let began = Instant::now();
@@ -510,7 +506,7 @@ impl Cluster {
             .revocation_time_within(server, timeout)
             .unwrap_or_default();
         let left = (timeout + revocation).saturating_sub(began.elapsed());
-        self.await_applied(server, AwaitApplied { index, home: None }, left)
+        self.await_applied(server, request, left)
     }
 
     /// Waits briefly until `servers` have applied the log entry at `index`, which freed allocations
@@ -521,7 +517,7 @@ impl Cluster {
     /// bytes for a while, because the memory's next owner has to wait until the server has caught
     /// up.
     pub(super) fn await_freed(&self, servers: &[u32], index: u64) {
-        let body = control::encode(&AwaitApplied { index, home: None });
+        let body = control::encode(&AwaitApplied::within(index, Vec::new()));
         for &server in servers.iter().filter(|server| **server < self.space().n()) {
             if self.replicas() == 1 || self.is_responsive(server) {
                 let _ = self.call_outside_pool::<()>(
@@ -548,8 +544,8 @@ impl Cluster {
     fn await_other_replica(&self, allocation: &Allocation, home: u32, index: u64) -> bool {
         let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
         let request = AwaitApplied {
-            index,
             home: Some(home),
+            ..AwaitApplied::within(index, addresses_of(allocation))
         };
         let Ok(replicas) = self.replicas_to_try(home) else {
             return false;
@@ -595,6 +591,14 @@ impl Cluster {
             }
         }
     }
+}
+
+/// Returns the address ranges that the allocation reserves.
+fn addresses_of(allocation: &Allocation) -> Vec<Range<u64>> {
+    let ranges = allocation.reserved_ranges();
+    ranges
+        .map(|(addr, len)| addr..addr.saturating_add(len))
+        .collect()
 }
 
 /// Whether the allocation starts at `addr` and, if `generation` is specified, has that generation

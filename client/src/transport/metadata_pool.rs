@@ -3,11 +3,13 @@
 
 use std::any::Any;
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::Weak;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use mcomp_net::Cancellation;
+use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::limits;
 
 use crate::Error;
@@ -112,7 +114,9 @@ struct WaitQueue {
 struct AppliedWaiter {
     /// The index of the Raft log entry that this thread is waiting for the server to apply.
     index: u64,
-    /// The result for this waiter, once another thread's request has covered its log entry.
+    /// The addresses that this thread wants to use.
+    ranges: Vec<Range<u64>>,
+    /// The result for this waiter, once another thread's request has covered it.
     result: Option<Result<(), Error>>,
 }
 
@@ -124,16 +128,16 @@ impl SingleFlight {
         }
     }
 
-    /// Blocks until the server has applied the Raft log entry at `index`.
+    /// Blocks until the server has applied the Raft log entries up to `index` to `ranges`.
     ///
-    /// If no other thread's request covers this entry, we call `ask`, which must wait until the
-    /// server has applied the given index. We pass it the highest index that any thread is waiting
-    /// for, because entries are applied in order.
+    /// If no other thread asks on our behalf, we call `ask`, which must send the request and wait
+    /// for its reply. The request has the highest index and the ranges of all waiting threads.
     pub(crate) fn wait(
         &self,
         index: u64,
+        ranges: Vec<Range<u64>>,
         cancellation: &Cancellation,
-        ask: impl FnOnce(u64) -> Result<(), Error>,
+        ask: impl FnOnce(AwaitApplied) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let mut queue = self.queue.lock();
         queue.last_ticket += 1;
@@ -142,6 +146,7 @@ impl SingleFlight {
             ticket,
             AppliedWaiter {
                 index,
+                ranges,
                 result: None,
             },
         );
@@ -157,14 +162,15 @@ impl SingleFlight {
             }
         }
         queue.is_asking = true;
-        let latest = queue
-            .waiting
-            .values()
-            .map(|waiter| waiter.index)
-            .max()
-            .unwrap_or(index);
+        let last_covered = queue.last_ticket;
+        let mut latest = index;
+        let mut all_ranges = Vec::new();
+        for waiter in queue.waiting.values() {
+            latest = latest.max(waiter.index);
+            all_ranges.extend_from_slice(&waiter.ranges);
+        }
         drop(queue);
-        let result = ask(latest);
+        let result = ask(AwaitApplied::within(latest, all_ranges));
         let mut queue = self.queue.lock();
         queue.is_asking = false;
         queue.waiting.remove(&ticket);
@@ -173,8 +179,8 @@ impl SingleFlight {
         let is_for_all = !matches!(result, Err(Error::Cancelled(_)));
         // Skip waiters that already have a result. The previous request answered them, and they
         // just haven't woken up yet.
-        for waiter in queue.waiting.values_mut() {
-            if is_for_all && waiter.result.is_none() && waiter.index <= latest {
+        for (_, waiter) in queue.waiting.range_mut(..=last_covered) {
+            if is_for_all && waiter.result.is_none() {
                 waiter.result = Some(result.clone());
             }
         }
@@ -217,8 +223,8 @@ mod tests {
             let _stop = StopOnDrop(stop);
             scope.spawn(move || {
                 let all_wait = || single_flight.queue.lock().waiting.len() as u64 == OTHERS + 1;
-                single_flight.wait(5, &Cancellation::default(), |index| {
-                    begun.send(index).unwrap();
+                single_flight.wait(5, Vec::new(), &Cancellation::default(), |request| {
+                    begun.send(request.index).unwrap();
                     while !all_wait() && !stop.load(SeqCst) {
                         std::thread::yield_now();
                     }
@@ -230,9 +236,11 @@ mod tests {
                 .map(|index| {
                     scope.spawn(move || {
                         let _stop = StopOnDrop(stop);
-                        single_flight.wait(index, &Cancellation::default(), |latest| {
+                        let ranges = std::iter::once(index..index + 1).collect();
+                        single_flight.wait(index, ranges, &Cancellation::default(), |request| {
                             requests.fetch_add(1, SeqCst);
-                            assert_eq!(latest, OTHERS);
+                            assert_eq!(request.index, OTHERS);
+                            assert_eq!(request.within.unwrap().len() as u64, OTHERS);
                             Ok(())
                         })
                     })
@@ -243,10 +251,9 @@ mod tests {
                 .map(|other| other.join().unwrap())
                 .collect();
             assert!(
-                results[..5].iter().all(Result::is_err),
-                "the first request covered entries up to 5"
+                results.iter().all(Result::is_ok),
+                "the first request had none of their ranges"
             );
-            assert!(results[5..].iter().all(Result::is_ok));
         });
         assert_eq!(requests.load(SeqCst), 1);
         assert!(single_flight.queue.lock().waiting.is_empty());

@@ -895,6 +895,24 @@ pub struct AwaitApplied {
     /// For replicated memory, the ID of a home server that isn't responding. The receiver stores a
     /// replica of that server's blocks, and applies the entry to them on its behalf.
     pub home: Option<u32>,
+    /// The addresses that the sender wants to use, or `None` for all. A server with replicated
+    /// memory then doesn't wait for other memory to be zeroed.
+    pub within: Option<Vec<Range<u64>>>,
+}
+
+impl AwaitApplied {
+    /// The maximum number of ranges in `within`.
+    pub const MAX_RANGES: usize = 1024;
+
+    /// Asks to wait until the entries up to `index` have been applied to these address ranges. If
+    /// there are too many, the request waits for all memory instead.
+    pub fn within(index: u64, ranges: Vec<Range<u64>>) -> AwaitApplied {
+        AwaitApplied {
+            index,
+            home: None,
+            within: (ranges.len() <= Self::MAX_RANGES).then_some(ranges),
+        }
+    }
 }
 
 /// The body of IDENTIFY, with which a server says who it is after connecting to another server. The

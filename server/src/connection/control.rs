@@ -158,11 +158,28 @@ impl ServedConnection {
                 encode(&self.context.accept_invitation(cluster, list)?)
             }
             Kind::Await => {
-                let AwaitApplied { index, home } = decode(self.input.body(frame))?;
+                let AwaitApplied {
+                    index,
+                    home,
+                    within,
+                } = decode(self.input.body(frame))?;
+                let within = within.as_deref();
+                if let Some(within) = within
+                    && within.len() > AwaitApplied::MAX_RANGES
+                {
+                    let message = format!(
+                        "an AWAIT names {} address ranges: name at most {}",
+                        within.len(),
+                        AwaitApplied::MAX_RANGES
+                    );
+                    return Err(RequestError::new(Status::TooLarge, message));
+                }
                 let metadata = &self.context.metadata;
                 match (home, &self.context.replicas) {
-                    (Some(home), Some(replicas)) => metadata.make_ready(replicas, index, home)?,
-                    _ => metadata.await_index(index, &self.context.moves)?,
+                    (Some(home), Some(replicas)) => {
+                        metadata.make_ready(replicas, index, home, within)?
+                    }
+                    _ => metadata.await_index(index, within, &self.context.moves)?,
                 }
                 encode(&())
             }

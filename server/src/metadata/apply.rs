@@ -17,6 +17,10 @@
 //! With replicas, a server can get a new segment without an index while the data lives on
 //! elsewhere, so each block also records the entry for which it was last zeroed. If the other
 //! replicas are unreachable, only the zeroing waits; the table is still updated immediately.
+//!
+//! Zeroing replicated memory takes a Paxos round for each block, so there the ranges take turns,
+//! and a new owner waits only for its own. Without replicas, we have to finish them in log order,
+//! because a restart zeroes all ranges above the applied index again.
 
 mod closed;
 
@@ -51,6 +55,8 @@ const STEP_BYTES: u64 = 16 << 20;
 /// After zeroing for this long, we pause if another batch is waiting, so that a large allocation
 /// doesn't delay later log entries.
 const STEP_TIME: Duration = Duration::from_millis(5);
+/// A range with at most this many bytes left is finished in one turn.
+const SHORT_BYTES: u64 = 1 << 20;
 /// Delay before we retry zeroing a range after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
@@ -128,6 +134,8 @@ pub(super) struct Applier {
     last: AppliedLog,
     /// Ranges that still have to be prepared (usually zeroed) for their new owners, in log order.
     pending: VecDeque<NewOwner>,
+    /// The position in `pending` of the range that gets the next step.
+    turn: usize,
     /// The earliest time for the next attempt to prepare the `pending` ranges.
     retry_at: Instant,
     /// `None` if blocks are replicated.
@@ -187,6 +195,7 @@ impl Applier {
             next: None,
             last: AppliedLog::default(),
             pending: VecDeque::new(),
+            turn: 0,
             retry_at: Instant::now(),
             freed,
             uses: context
@@ -465,8 +474,8 @@ impl Applier {
         self.next.is_some()
     }
 
-    /// Prepares pending ranges for their new owners, and then publishes the applied index. Stops
-    /// early if [`STEP_TIME`] has passed and another batch is waiting.
+    /// Gives each pending range a turn at being prepared for its new owner, and then publishes the
+    /// applied index. Stops early if [`STEP_TIME`] has passed and another batch is waiting.
     ///
     /// We also report the index to the leader if a range has become ready, or if `is_awaited` says
     /// that the leader might be holding back a reply until we have applied that index.
@@ -476,19 +485,36 @@ impl Applier {
         }
         let began = Instant::now();
         while began >= self.retry_at
-            && let Some(range) = self.pending.front()
+            && let Some(&range) = self.pending.get(self.turn)
         {
-            match (self.prepare_step(range), self.pending.front_mut()) {
-                (Some(left), Some(range)) if left > 0 => range.len = left,
-                (Some(_), _) => {
+            let precedes =
+                |earlier: &NewOwner| self.replicas.is_none() || earlier.shares_block(&range);
+            if self.pending.range(..self.turn).rev().any(precedes) {
+                self.turn += 1;
+                continue;
+            }
+            match self.prepare_step(&range) {
+                Some(0) => {
                     is_awaited = true;
-                    self.pending.pop_front();
+                    self.pending.remove(self.turn);
                 }
-                (None, _) => self.retry_at = Instant::now() + RETRY_DELAY,
+                Some(left) => {
+                    self.pending[self.turn].len = left;
+                    if left > SHORT_BYTES {
+                        self.turn += 1;
+                    }
+                }
+                None => {
+                    self.retry_at = Instant::now() + RETRY_DELAY;
+                    self.turn += 1;
+                }
             }
             if began.elapsed() >= STEP_TIME && self.has_next_batch() {
                 break;
             }
+        }
+        if self.turn >= self.pending.len() {
+            self.turn = 0;
         }
         let AppliedLog {
             log_id,
@@ -502,7 +528,8 @@ impl Applier {
         if log_id != 0 && index > self.segment.applied_index(log_id) {
             self.segment.set_applied_index(log_id, index);
         }
-        self.fences.publish(index, fences_index);
+        let unprepared = self.replicas.is_some().then(|| self.pending.clone().into());
+        self.fences.publish(index, fences_index, unprepared);
         self.applied.set_applied(self.id, index);
         if is_awaited && let Some(leader) = report {
             self.transport

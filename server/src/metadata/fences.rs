@@ -14,6 +14,7 @@
 //! against the old one.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,7 @@ use uuid::Uuid;
 
 use crate::connections::ConnectionGuard;
 use crate::memory::RequestError;
+use crate::replica::NewOwner;
 
 /// Why a program is not allowed to map a range.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -85,6 +87,9 @@ struct AppliedProgress {
     /// Index of the last log entry applied to the fence table. This runs ahead of `index` while we
     /// are still zeroing memory.
     fences_index: u64,
+    /// The ranges that entries up to `fences_index` have given to new owners, and that aren't ready
+    /// yet. `None` if the owners have to wait for `index` instead.
+    unprepared: Option<Vec<NewOwner>>,
     /// Whether the applier has exited, so that no more entries will be applied.
     is_closed: bool,
 }
@@ -227,10 +232,21 @@ impl FenceTable {
         self.wait_until(timeout, |_| self.has_applied(number))
     }
 
-    /// Waits until the log entry at `index` has been applied to the memory. Returns false on
-    /// timeout.
-    pub(crate) fn wait_for_index(&self, index: u64, timeout: Duration) -> bool {
-        self.wait_until(timeout, |progress| progress.index >= index)
+    /// Waits until the log entries up to `index` have been applied to the memory, or at least to
+    /// the addresses `within`. Returns false on timeout.
+    pub(crate) fn wait_for_index(
+        &self,
+        index: u64,
+        within: Option<&[Range<u64>]>,
+        timeout: Duration,
+    ) -> bool {
+        self.wait_until(timeout, |progress| match (within, &progress.unprepared) {
+            (Some(within), Some(unprepared)) => {
+                progress.fences_index >= index
+                    && !unprepared.iter().any(|range| range.holds_up(index, within))
+            }
+            _ => progress.index >= index,
+        })
     }
 
     /// Waits until the log entry at `index` has been applied to this table, though not necessarily
@@ -276,11 +292,13 @@ impl FenceTable {
     }
 
     /// Publishes how far the log has been applied to the memory (`index`) and to this table
-    /// (`fences_index`), and wakes waiting threads.
-    pub(super) fn publish(&self, index: u64, fences_index: u64) {
+    /// (`fences_index`), and wakes waiting threads. If `unprepared` lists the work that is left,
+    /// all other memory counts as ready up to `fences_index`.
+    pub(super) fn publish(&self, index: u64, fences_index: u64, unprepared: Option<Vec<NewOwner>>) {
         let mut progress = self.progress.lock();
         progress.index = index;
         progress.fences_index = fences_index;
+        progress.unprepared = unprepared;
         drop(progress);
         self.advanced.notify_all();
     }
@@ -440,14 +458,34 @@ mod tests {
     }
 
     #[test]
+    fn a_wait_for_addresses_ignores_other_memory() {
+        let table = table(false);
+        let is_ready = |index, within: Range<u64>| {
+            table.wait_for_index(index, Some(&[within]), Duration::ZERO)
+        };
+        let large = NewOwner {
+            addr: 100,
+            len: 900,
+            index: 5,
+            keeps_contents: false,
+        };
+        table.publish(4, 9, Some(vec![large]));
+        assert!(is_ready(9, 0..100) && is_ready(9, 1000..1001) && is_ready(4, 100..200));
+        assert!(!is_ready(5, 99..101) && !is_ready(9, 999..1001) && !is_ready(10, 0..100));
+        assert!(!table.wait_for_index(9, None, Duration::ZERO));
+        table.publish(4, 9, None);
+        assert!(!is_ready(9, 0..100), "without replicas");
+    }
+
+    #[test]
     fn a_wait_ends_at_the_index_or_at_the_close() {
         let table = table(false);
         std::thread::scope(|scope| {
-            let waits = scope.spawn(|| table.wait_for_index(3, Duration::from_secs(60)));
-            table.publish(2, 9);
-            table.publish(3, 9);
+            let waits = scope.spawn(|| table.wait_for_index(3, None, Duration::from_secs(60)));
+            table.publish(2, 9, None);
+            table.publish(3, 9, None);
             assert!(waits.join().unwrap());
-            let waits = scope.spawn(|| table.wait_for_index(4, Duration::from_secs(60)));
+            let waits = scope.spawn(|| table.wait_for_index(4, None, Duration::from_secs(60)));
             table.close();
             assert!(!waits.join().unwrap());
         });

@@ -1,12 +1,18 @@
 //! Prepares replicated memory for a new owner, usually by zeroing it. This is idempotent, so any
 //! replica can do it.
+//!
+//! A home server can replay an old entry after a restart, or after losing its log, and by then the
+//! owner might have written data that we must not zero. To detect this, each block stores the entry
+//! for which it was last prepared (`BlockContents::generation`), and ignores earlier entries. So
+//! ranges that share a block must be prepared in log order. All others are independent, which lets
+//! a small range overtake a large one.
 
 use std::ops::Range;
 use std::time::Duration;
 
 use mcomp_meta::MemoryEffect;
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::replica::{BLOCK_LEN, BlockFence};
+use mcomp_wire::replica::BlockFence;
 
 use super::block_contents::{Op, has_reached};
 use super::execute::{BlockPart, MAX_BLOCKS};
@@ -14,15 +20,13 @@ use super::operations::BlockOpResult;
 use super::{BlockOp, Replicas, Requester};
 
 /// Maximum number of bytes that we prepare in one step.
-const STEP_BYTES: u64 = 1 << 20;
-const _: () =
-    assert!(STEP_BYTES.is_multiple_of(BLOCK_SIZE) && STEP_BYTES as usize / BLOCK_LEN <= MAX_BLOCKS);
+const STEP_BYTES: u64 = 1024 * BLOCK_SIZE;
 /// Timeout for one step.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An address range that the log entry at `index` assigned to a new owner, and that must be
 /// prepared before the owner can use it.
-#[derive(Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct NewOwner {
     pub(crate) addr: u64,
     pub(crate) len: u64,
@@ -52,6 +56,25 @@ impl NewOwner {
             keeps_contents,
         })
     }
+
+    /// Returns whether the entries up to `index` can't count as applied to `addresses` before this
+    /// range is prepared.
+    pub(crate) fn holds_up(&self, index: u64, addresses: &[Range<u64>]) -> bool {
+        let overlaps =
+            |other: &Range<u64>| other.start < self.addr + self.len && self.addr < other.end;
+        self.index <= index && addresses.iter().any(overlaps)
+    }
+
+    /// Returns whether the two ranges have bytes in the same block.
+    pub(crate) fn shares_block(&self, other: &NewOwner) -> bool {
+        let own = self.blocks();
+        let other = other.blocks();
+        own.start < other.end && other.start < own.end
+    }
+
+    fn blocks(&self) -> Range<u64> {
+        self.addr / BLOCK_SIZE..(self.addr + self.len).div_ceil(BLOCK_SIZE)
+    }
 }
 
 impl Replicas {
@@ -59,11 +82,9 @@ impl Replicas {
     /// the number of bytes left at the start of the range. Returns `None` if the step must be
     /// retried, because no majority replied in time or this server has no replica of the range.
     ///
-    /// A home server can replay an old entry after a restart, or after losing its log, and by then
-    /// the owner might have written data that we must not zero. To detect this, each block stores
-    /// the entry for which it was last prepared (`BlockContents::generation`). We prepare a home's
-    /// ranges in log order, and each range from back to front. So if the first block has this entry
-    /// or a later one, the whole range is done.
+    /// The caller must have prepared all earlier ranges that share a block with this one. We go
+    /// from back to front, so if the first block has this entry or a later one, the whole range is
+    /// done.
     pub(crate) fn prepare_step(&self, range: &NewOwner) -> Option<u64> {
         let NewOwner {
             addr,
@@ -76,7 +97,7 @@ impl Replicas {
         let mut from = addr;
         // A range within a single block needs no separate check, because `Op::Zero` is idempotent.
         if end > first_end {
-            if self.was_prepared(range)? {
+            if self.unprepared(&[*range])?.is_empty() {
                 return Some(0);
             }
             from = first_end.max((end - 1) / STEP_BYTES * STEP_BYTES);
@@ -109,45 +130,57 @@ impl Replicas {
             .then_some(from - addr)
     }
 
-    /// Prepares `ranges`, which must belong to one home server and be in log order. The ranges that
-    /// are already prepared form a prefix, which we skip by binary search. Returns false if the
-    /// caller must retry.
-    pub(crate) fn prepare_in_order(&self, ranges: &[NewOwner]) -> bool {
-        let mut done = 0;
-        let mut open = ranges.len();
-        while done < open {
-            let middle = (done + open) / 2;
-            match self.was_prepared(&ranges[middle]) {
-                Some(true) => done = middle + 1,
-                Some(false) => open = middle,
-                None => return false,
+    /// Prepares those of `ranges` that `is_wanted` selects, and the earlier ones that have to
+    /// precede them. `ranges` must belong to one home server and be in log order. Returns `None` if
+    /// the caller must retry.
+    pub(crate) fn prepare_ranges(
+        &self,
+        ranges: &[NewOwner],
+        is_wanted: impl Fn(&NewOwner) -> bool,
+    ) -> Option<()> {
+        let wanted: Vec<NewOwner> = ranges.iter().copied().filter(&is_wanted).collect();
+        let mut open_wanted = self.unprepared(&wanted)?;
+        // Walk back through the log, since each range that we add can depend on earlier ones.
+        let mut needed: Vec<&NewOwner> = Vec::new();
+        for range in ranges.iter().rev() {
+            let is_needed = if is_wanted(range) {
+                open_wanted.pop_if(|open| open == range).is_some()
+            } else {
+                needed.iter().any(|later| later.shares_block(range))
+                    && !self.unprepared(&[*range])?.is_empty()
+            };
+            if is_needed {
+                needed.push(range);
             }
         }
-        for range in &ranges[done..] {
-            let mut len = range.len;
-            while len > 0 {
-                match self.prepare_step(&NewOwner { len, ..*range }) {
-                    Some(left) => len = left,
-                    None => return false,
+        for range in needed.into_iter().rev() {
+            let mut rest = *range;
+            while rest.len > 0 {
+                rest.len = self.prepare_step(&rest)?;
+            }
+        }
+        Some(())
+    }
+
+    /// Returns those of `ranges` that have not been prepared for their owners yet, or `None` if no
+    /// majority replied in time.
+    fn unprepared(&self, ranges: &[NewOwner]) -> Option<Vec<NewOwner>> {
+        let mut open = Vec::new();
+        for some in ranges.chunks(MAX_BLOCKS) {
+            let mut reads = Vec::new();
+            for range in some {
+                let first = *self.parts(range.addr, 1).ok()?.first()?;
+                reads.push((first.block, BlockOp::Read));
+            }
+            for (range, result) in some.iter().zip(self.run(reads, STEP_TIMEOUT)) {
+                let BlockOpResult::Read(contents) = result else {
+                    return None;
+                };
+                if !has_reached(contents.generation, self.log_number(range.index)) {
+                    open.push(*range);
                 }
             }
         }
-        true
-    }
-
-    /// Returns whether a range has already been prepared for its owner, or `None` if no majority
-    /// replied in time.
-    fn was_prepared(&self, range: &NewOwner) -> Option<bool> {
-        let first = *self.parts(range.addr, 1).ok()?.first()?;
-        match self
-            .run([(first.block, BlockOp::Read)], STEP_TIMEOUT)
-            .as_slice()
-        {
-            [BlockOpResult::Read(contents)] => Some(has_reached(
-                contents.generation,
-                self.log_number(range.index),
-            )),
-            _ => None,
-        }
+        Some(open)
     }
 }

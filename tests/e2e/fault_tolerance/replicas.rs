@@ -24,6 +24,9 @@ mod history;
 /// Large writes, several of which are in progress at once.
 mod large;
 
+/// Replicas exchange changes rather than whole blocks.
+mod changes;
+
 /// Servers that are replaced by others.
 mod replaced_servers;
 

@@ -74,6 +74,8 @@ struct NetworkState {
     sockets: Vec<(usize, usize, TcpStream)>,
     /// Number of messages that wait because of [`Rule::HoldKind`] or [`Rule::HoldData`].
     held: usize,
+    /// Number of bytes that have been forwarded.
+    received: u64,
     stopped: bool,
 }
 
@@ -86,6 +88,7 @@ impl Network {
             rules,
             sockets: Vec::new(),
             held: 0,
+            received: 0,
             stopped: false,
         });
         let shared = Arc::new(NetworkShared {
@@ -203,6 +206,11 @@ impl Network {
         self.shared.lock().held
     }
 
+    /// Number of bytes that the servers have received so far.
+    pub(crate) fn received_bytes(&self) -> u64 {
+        self.shared.lock().received
+    }
+
     /// Removes all faults.
     pub(crate) fn heal(&self) {
         self.split(
@@ -315,6 +323,7 @@ impl NetworkShared {
             if is_lost || !self.arrives(from, to) {
                 continue;
             }
+            self.lock().received += frame.len() as u64;
             // TLS records and handshakes cannot be repeated.
             let repetition = before
                 .take()

@@ -165,6 +165,7 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
             encode(&AwaitApplied {
                 index: 300,
                 home: Some(2),
+                within: Some(vec![16..32, 4096..8192]),
             }),
         ),
     ));

@@ -65,7 +65,7 @@ impl Applier {
         }
         self.apply_fences(&batch);
         self.fences
-            .publish(self.segment.applied_index(batch.log_id), batch.index);
+            .publish(self.segment.applied_index(batch.log_id), batch.index, None);
         self.skip();
     }
 

@@ -228,17 +228,21 @@ fn call_until_done(cluster: &Cluster, server: u32, kind: Kind, body: &[u8]) -> V
     reply.expect("a reply").body
 }
 
-fn await_entry(cluster: &Cluster, server: u32, index: u64) {
+pub(super) fn await_entry(cluster: &Cluster, server: u32, index: u64) {
     call_until_done(
         cluster,
         server,
         Kind::Await,
-        &control::encode(&AwaitApplied { index, home: None }),
+        &control::encode(&AwaitApplied {
+            index,
+            home: None,
+            within: None,
+        }),
     );
 }
 
-/// Allocates a block on server 0 through `server`, without the wait for its memory.
-fn allocate_without_await(cluster: &Cluster, server: u32) -> Allocation {
+/// Allocates `size` bytes on server 0 through `server`, without the wait for its memory.
+pub(super) fn allocate_without_await(cluster: &Cluster, server: u32, size: u64) -> Allocation {
     let run = |request| {
         let reply = call_until_done(cluster, server, Kind::Command, &control::encode(&request));
         control::decode::<CommandReply>(&reply)
@@ -254,7 +258,7 @@ fn allocate_without_await(cluster: &Cluster, server: u32) -> Allocation {
     };
     let avoid = (1..cluster.n).collect();
     let command = Command::Allocate(AllocationSpec {
-        size: BLOCK,
+        size,
         avoid,
         ..AllocationSpec::default()
     });
@@ -282,7 +286,7 @@ fn an_allocation_that_ends_before_its_zeroing_shows_no_bytes() {
         .write_at(0, b"previous owner")
         .expect("all are there");
     make_late(&cluster, home);
-    let allocation = allocate_without_await(&cluster, elsewhere);
+    let allocation = allocate_without_await(&cluster, elsewhere, BLOCK);
     assert_eq!(allocation.addr, 0);
     await_entry(&cluster, late, allocation.ready_at);
     make_late(&cluster, late);

@@ -236,6 +236,14 @@ def test_a_large_mask_may_be_its_own_target(name, monkeypatch):
     assert np.array_equal(array[...], local & ~local[::-1])
 
 
+def test_to_dask_needs_no_memory_for_each_row(name):
+    array = mcomp.create(name, 10_000_000, "u1")
+    array.to_dask(-1)  # imports its modules
+    with memory_below(array.nbytes / 2):
+        lazy = array.to_dask("1MB")
+    assert set(lazy.chunks[0]) == {1_000_000}
+
+
 def assert_same(found, expected):
     assert type(found) is type(expected)
     np.testing.assert_array_equal(found, expected, strict=True)

@@ -32,6 +32,8 @@ from numpy.typing import NDArray
 
 from mcomp._shards import Shard
 
+_MAX_SEED_CHUNKS = 100_000
+
 
 class Array(Protocol):
     """What we need from `mcomp.Array`, which imports this module."""
@@ -139,9 +141,12 @@ def _chunk_lengths(
         lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype)  # type: ignore[no-untyped-call]
         return lengths
     # Dask scales automatic chunks up from this shape. Starting from a whole row (or column, in
-    # order "F") favors chunks that are contiguous in memory.
-    seed = (1, *array.shape[1:]) if array.order == "C" else (*array.shape[:-1], 1)
-    lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=seed)  # type: ignore[no-untyped-call]
+    # order "F") favors chunks that are contiguous in memory. Dask first lists all chunks of that
+    # shape, though, so for a long axis we start from several rows.
+    seed = list(array.shape)
+    slowest = 0 if array.order == "C" else -1
+    seed[slowest] = math.ceil(seed[slowest] / _MAX_SEED_CHUNKS)
+    lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=tuple(seed))  # type: ignore[no-untyped-call]
     if not shards or not _is_automatic(chunks, shards[0].axis):
         return lengths
     axis = shards[0].axis

@@ -322,7 +322,7 @@ def sum_with_dask(size_mib, copy):
         ours = typical(lambda _: add_up(chunks), count)
         moved = (lab.traffic(MACHINES) - before) / (count + 1)
         theirs = typical(lambda _: add_up(own), count)
-    title, at_most = ("Dask sum", None) if copy else ("Dask sum without copies", 1.3)
+    title, at_most = ("Dask sum", None) if copy else ("Dask sum of views", 1.3)
     return [
         compared(f"{title}, {size_mib} MiB", ours, "Dask's own array", theirs, at_most=at_most),
         Row(f"{title}: per cent of the array that moves", 100 * moved / shared.nbytes, at_most=1),

@@ -14,11 +14,8 @@ import matplotlib
 from matplotlib.figure import Figure
 
 FASTER, SLOWER = "#1b7f5c", "#c0502c"
-TICKS = {1 / 2**power: f"1/{2**power}" for power in (10, 8, 6, 4, 2, 1)} | {
-    1: "same",
-    2: "2",
-    4: "4",
-}
+TICKS = {1 / 8: "1/8", 1 / 4: "1/4", 1 / 2: "1/2", 1: "same", 2: "2", 4: "4"}
+WIDE_TICKS = {1 / 512: "1/512", 1 / 64: "1/64", 1 / 8: "1/8", 1: "same", 8: "8"}
 
 # Each bar's label, its case in the JSON file, and the two systems that it compares.
 REQUESTS = [
@@ -52,11 +49,12 @@ def draw(ratios, network, path):
     )
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set_xscale("log")
-    axes.set_xticks(list(TICKS), TICKS.values())
+    ticks = TICKS if min(values) > 1 / 32 else WIDE_TICKS
+    axes.set_xticks(list(ticks), ticks.values())
     # The labels of the bars need a fixed share of the width.
-    margin = max((max(*values, 1) / min(*values, 1)) ** 0.15, 1.6)
+    margin = max((max(*values, 1) / min(*values, 1)) ** 0.22, 1.6)
     axes.set_xlim(min(*values, 1) / margin, max(*values, 1) * margin)
-    axes.set_xlabel(f"mcomp's time ÷ the other's; left is faster; {network}")
+    figure.supxlabel(f"mcomp's time ÷ the other's; left is faster; {network}", fontsize="medium")
     axes.minorticks_off()
     axes.tick_params(axis="y", length=0)
     axes.spines[["left", "right", "top"]].set_visible(False)

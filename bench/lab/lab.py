@@ -253,7 +253,8 @@ class Row:
                 f"<= {self.at_most:g}",
                 "met" if self.value <= self.at_most else "MISSED",
             )
-        return f"{self.title:66} {self.value:8.2f}  {target:7} {verdict:6}  {self.details}"
+        digits = 4 if 0 < self.value < 0.01 else 2
+        return f"{self.title:66} {self.value:8.{digits}f}  {target:7} {verdict:6}  {self.details}"
 
 
 def compared(title, ours, other, theirs, at_most=None):

@@ -75,8 +75,17 @@ def split_granule(points, band_size):
 def bin_band(parts, first, band_size):
     cells, values = (np.concatenate(column) for column in zip(*parts, strict=True))
     cells -= first
-    sums = np.bincount(cells, values, band_size).astype("f4")
-    return np.stack([sums, np.bincount(cells, minlength=band_size).astype("f4")])
+    return np.bincount(cells, values, band_size), np.bincount(cells, minlength=band_size)
+
+
+def join_pairs(pairs, length, dtypes):
+    """Concatenates delayed pairs of vectors into two Dask arrays."""
+    import dask.array as da
+
+    return [
+        da.concatenate([da.from_delayed(pair[at], (length,), dtype) for pair in pairs])
+        for at, dtype in enumerate(dtypes)
+    ]
 
 
 def bin_points(shape, points, targets):
@@ -98,10 +107,7 @@ def bin_points(shape, points, targets):
             return sums, counts
 
         def with_tree():
-            ids, values = (
-                da.concatenate([da.from_delayed(each[at], (size,), dtype) for each in granules])
-                for at, dtype in enumerate(["i8", "f4"])
-            )
+            ids, values = join_pairs(granules, size, ["i8", "f4"])
             grids = dask.persist(da.bincount(ids, values, cells), da.bincount(ids, None, cells))
             wait(grids)
             return grids
@@ -113,8 +119,7 @@ def bin_points(shape, points, targets):
                 dask.delayed(bin_band)([each[band] for each in split], band * band_size, band_size)
                 for band in range(BANDS)
             ]
-            parts = [da.from_delayed(band, (2, band_size), "f4") for band in bands]
-            grids = da.concatenate(parts, axis=1).persist()
+            grids = dask.persist(*join_pairs(bands, band_size, ["f8", "i8"]))
             wait(grids)
             return grids
 

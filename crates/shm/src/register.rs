@@ -209,6 +209,17 @@ impl Segment {
             unsafe { copy::to_shared(from.add(done), to.add(done), BLOCK_BYTES - done) };
         });
     }
+
+    /// Like [`Segment::set_register`], for a block whose contents are zeros and stay so. This
+    /// doesn't touch the block's memory.
+    pub fn set_register_of_zeros(&self, block: u64, register: &[u8; REGISTER_BYTES]) {
+        let slot = RedoSlot::lock(&self.map);
+        slot.record_block(&BlockSpan::whole(block), &[0; BLOCK_BYTES], register);
+        let guard = self.lock_block(block);
+        self.change(block, &guard, &slot, false, || {
+            store(&self.map, block, register)
+        });
+    }
 }
 
 /// Stores a block's Paxos state, and copies its two ballots into the block table. Call this only

@@ -62,8 +62,13 @@ impl<'a> LocalReplica<'a> {
     /// Like [`Replica::accept`], but stores a value directly from its wire representation.
     pub(super) fn store(&mut self, ballot: Ballot, promised: Ballot, value: &BlockValue<'_>) {
         let register = block_contents::to_segment(promised, ballot, value);
-        self.segment
-            .set_register(self.block, value.page.unwrap_or(&[0; BLOCK_LEN]), &register);
+        if value.page.is_none() && self.has_value(Ballot::ZERO) {
+            // A block that was never written is zeros already, as are most blocks of a new array.
+            self.segment.set_register_of_zeros(self.block, &register);
+        } else {
+            let page = value.page.unwrap_or(&[0; BLOCK_LEN]);
+            self.segment.set_register(self.block, page, &register);
+        }
         self.wake_waiters();
     }
 

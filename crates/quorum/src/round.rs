@@ -242,10 +242,16 @@ impl<O: Object> Coordinator<O> {
         }
         acceptor::record(local, register.proposal(ballot));
         reads.append(&mut self.reads);
+        // Overwritten contents must not depend on the old ones at any replica. A restore relies on
+        // that, because the blocks that it overwrites might have been rebuilt from lost memory.
+        let is_replaced = writes.iter().any(|(write, _)| O::replaces(&write.op));
+        let change = register
+            .change_from(&parent_contents)
+            .filter(|change| !is_replaced || O::diff_replaces(&change.diff));
         let mut round = AcceptRound {
             ballot,
             clock: register.clock(),
-            change: register.change_from(&parent_contents),
+            change,
             writes,
             reads: (!reads.is_empty()).then(|| (reads, register.object().clone())),
             accepted: Votes::default(),

@@ -608,7 +608,8 @@ impl Metadata {
     }
 
     /// Waits until the log entries up to `index` have been applied to this server's memory, or at
-    /// least to the addresses `within`. Fails on timeout, or if the memory moves to another process.
+    /// least to the addresses `within`. Fails on timeout, or if the memory moves to another
+    /// process.
     pub(crate) fn await_index(
         &self,
         index: u64,

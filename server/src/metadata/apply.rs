@@ -136,6 +136,9 @@ pub(super) struct Applier {
     pending: VecDeque<NewOwner>,
     /// The position in `pending` of the range that gets the next step.
     turn: usize,
+    /// The number of `pending` ranges in the current pass. Later ones wait for the next pass, so
+    /// that a stream of small allocations can't starve a large one.
+    pass_len: usize,
     /// The earliest time for the next attempt to prepare the `pending` ranges.
     retry_at: Instant,
     /// `None` if blocks are replicated.
@@ -196,6 +199,7 @@ impl Applier {
             last: AppliedLog::default(),
             pending: VecDeque::new(),
             turn: 0,
+            pass_len: 0,
             retry_at: Instant::now(),
             freed,
             uses: context
@@ -483,8 +487,13 @@ impl Applier {
         if let Some(freed) = &mut self.freed {
             freed.zero_poisoned();
         }
+        if self.turn >= self.pass_len.min(self.pending.len()) || self.turn == 0 {
+            self.turn = 0;
+            self.pass_len = self.pending.len();
+        }
         let began = Instant::now();
         while began >= self.retry_at
+            && self.turn < self.pass_len
             && let Some(&range) = self.pending.get(self.turn)
         {
             let precedes =
@@ -497,6 +506,7 @@ impl Applier {
                 Some(0) => {
                     is_awaited = true;
                     self.pending.remove(self.turn);
+                    self.pass_len -= 1;
                 }
                 Some(left) => {
                     self.pending[self.turn].len = left;
@@ -512,9 +522,6 @@ impl Applier {
             if began.elapsed() >= STEP_TIME && self.has_next_batch() {
                 break;
             }
-        }
-        if self.turn >= self.pending.len() {
-            self.turn = 0;
         }
         let AppliedLog {
             log_id,

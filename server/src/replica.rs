@@ -54,6 +54,7 @@ mod throttle;
 mod timer;
 mod written;
 
+use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -148,6 +149,9 @@ pub(crate) struct Replicas {
     /// The file in which the history of recent operations is kept across a restart.
     history_path: PathBuf,
     prepared: PreparedBlocks,
+    /// For each home server that we have stood in for, the [`Replicas::log_number`] up to which its
+    /// memory is known to be ready for its new owners. Leaf lock.
+    ready_up_to: Mutex<HashMap<u64, u64>>,
     transport: ReplicaTransport,
     local_peers: LocalPeers,
     timer: Timer,
@@ -273,6 +277,7 @@ impl Replicas {
             allocated: RwLock::new(AllocatedBlocks::new(segment.blocks())),
             is_last_closed: AtomicBool::new(false),
             prepared: PreparedBlocks::new(segment.blocks()),
+            ready_up_to: Mutex::default(),
             segment,
             waiters: Arc::default(),
             membership: RwLock::default(),

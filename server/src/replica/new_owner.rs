@@ -123,17 +123,49 @@ impl Replicas {
             )
         };
         let parts = self.parts(from, end - from).ok()?;
-        let results = self.run(parts.iter().map(prepare), STEP_TIMEOUT);
-        results
-            .iter()
-            .all(|result| matches!(result, BlockOpResult::Written(_)))
-            .then_some(from - addr)
+        let results = self.run(parts.iter().rev().map(prepare), STEP_TIMEOUT);
+        // On a slow network, the blocks that were in time still count, so that we make progress.
+        let mut left = None;
+        for (part, result) in parts.iter().rev().zip(results) {
+            if !matches!(result, BlockOpResult::Written(_)) {
+                break;
+            }
+            left = Some(part.block * BLOCK_SIZE + part.within as u64 - addr);
+        }
+        left
     }
 
     /// Prepares those of `ranges` that `is_wanted` selects, and the earlier ones that have to
     /// precede them. `ranges` must belong to one home server and be in log order. Returns `None` if
     /// the caller must retry.
     pub(crate) fn prepare_ranges(
+        &self,
+        ranges: &[NewOwner],
+        is_wanted: impl Fn(&NewOwner) -> bool,
+    ) -> Option<()> {
+        let Some(first) = ranges.first() else {
+            return Some(());
+        };
+        let home = first.addr / BLOCK_SIZE / self.part;
+        let known = self.ready_up_to.lock().get(&home).copied().unwrap_or(0);
+        let skipped =
+            ranges.partition_point(|range| has_reached(known, self.log_number(range.index)));
+        let ranges = &ranges[skipped..];
+        if !ranges.iter().all(&is_wanted) {
+            return self.prepare_wanted(ranges, is_wanted);
+        }
+        // Each snapshot wants all of a dead server's allocations, so remember how far we have got.
+        for some in ranges.chunks(MAX_BLOCKS) {
+            self.prepare_wanted(some, |_| true)?;
+            // The entry of the last range can have more ranges in the next chunk.
+            let complete = self.log_number(some[some.len() - 1].index.saturating_sub(1));
+            self.ready_up_to.lock().insert(home, complete);
+        }
+        Some(())
+    }
+
+    /// Implements [`Replicas::prepare_ranges`] by reading the first block of each wanted range.
+    fn prepare_wanted(
         &self,
         ranges: &[NewOwner],
         is_wanted: impl Fn(&NewOwner) -> bool,

@@ -280,9 +280,9 @@ int mcomp_fill(const mcomp *cluster, uint64_t addr, uint64_t len, uint8_t byte);
 /** Reads `len` bytes at each of `count` offsets. The buffer receives these ranges back to back,
  * `count * len` bytes in total, and can lie in a mapping.
  *
- * All offsets are checked before anything is sent. Up to 4,096 ranges and 1 MiB per server take a
- * single round trip. The part of a range that lies within one 4 KiB block is accessed
- * atomically. */
+ * All offsets are checked before anything is sent. Up to 8,192 ranges and 64 MiB take a single
+ * round trip, in which a repeated range travels once. The part of a range that lies within one
+ * 4 KiB block is accessed atomically. */
 int mcomp_gather(const mcomp *cluster, const uint64_t *offsets, size_t count, size_t len,
                  void *into);
 
@@ -294,7 +294,9 @@ int mcomp_scatter(const mcomp *cluster, const uint64_t *offsets, size_t count, s
 
 /** Like mcomp_scatter(), but instead of overwriting each element, the servers combine it with the
  * corresponding element of `data`, using `op`. The offsets and `len` must be multiples of the
- * element size. Repeated offsets accumulate, integers wrap around, and NaN propagates.
+ * element size. Repeated offsets accumulate, integers wrap around, and NaN propagates. The
+ * operands of a repeated offset are combined before they are sent, which affects the rounding of
+ * floats.
  *
  * Each element is updated atomically, but the call as a whole is not atomic. */
 int mcomp_accumulate(const mcomp *cluster, int op, int element, const uint64_t *offsets,
@@ -331,7 +333,11 @@ enum {
     /** The elements are `float`. */
     MCOMP_FLOAT32,
     /** The elements are `double`. */
-    MCOMP_FLOAT64
+    MCOMP_FLOAT64,
+    /** The elements are IEEE 754 floats of 16 bits, such as `_Float16`. */
+    MCOMP_FLOAT16,
+    /** The elements are the upper 16 bits of a `float`, such as `__bf16`. */
+    MCOMP_BFLOAT16
 };
 
 /* --- Patches --- */
@@ -362,7 +368,7 @@ int mcomp_put_patch(const mcomp *array, const char *dtype, char order, size_t nd
                     const uint64_t *ld);
 
 /** Like mcomp_put_patch(), but combines the elements with those of the array, as mcomp_accumulate()
- * does. Complex numbers only support MCOMP_ADD, and bool and float16 support no operation. */
+ * does. Complex numbers only support MCOMP_ADD, and bool supports no operation. */
 int mcomp_accumulate_patch(const mcomp *array, int op, const char *dtype, char order, size_t ndim,
                            const uint64_t *start, const uint64_t *count, const void *data,
                            const uint64_t *ld);

@@ -15,7 +15,7 @@ use mcomp_client::{Error, PinnedPages};
 use pyo3::exceptions::{PyBufferError, PyTypeError};
 use pyo3::ffi;
 use pyo3::prelude::*;
-use pyo3::types::{PyInt, PyTuple};
+use pyo3::types::{PyInt, PyList, PyTuple};
 
 use crate::error::call;
 
@@ -89,28 +89,50 @@ impl Drop for Buffer {
     }
 }
 
-/// A function argument that holds byte offsets, from a single int or a contiguous buffer of uint64.
-pub(crate) struct Offsets(pub(crate) Vec<u64>);
+/// A function argument that holds byte offsets, from an int, a list of ints or a contiguous buffer
+/// of uint64.
+pub(crate) enum Offsets {
+    Copied(Vec<u64>),
+    /// The buffer is aligned, and private to the `mcomp` package.
+    Borrowed(Buffer),
+}
 
 impl FromPyObject<'_, '_> for Offsets {
     type Error = PyErr;
 
     fn extract(object: Borrowed<'_, '_, PyAny>) -> PyResult<Offsets> {
         if let Ok(offset) = object.cast::<PyInt>() {
-            return Ok(Offsets(vec![offset.extract()?]));
+            return Ok(Offsets::Copied(vec![offset.extract()?]));
+        }
+        if object.is_exact_instance_of::<PyList>() {
+            return object.extract().map(Offsets::Copied);
         }
         let buffer = Buffer::readable(&object)?;
         let size = buffer.0.itemsize;
-        if size != 8 {
+        if size != 8 || words_in(buffer.bytes()).len() * 8 != buffer.bytes().len() {
             return Err(PyTypeError::new_err(format!(
-                "each offset has {size} bytes: use an array of uint64"
+                "each offset has {size} bytes: use an aligned array of uint64"
             )));
         }
-        let (words, _) = buffer.bytes().as_chunks();
-        Ok(Offsets(
-            words.iter().copied().map(u64::from_le_bytes).collect(),
-        ))
+        Ok(Offsets::Borrowed(buffer))
     }
+}
+
+impl Deref for Offsets {
+    type Target = [u64];
+
+    fn deref(&self) -> &[u64] {
+        match self {
+            Offsets::Copied(offsets) => offsets,
+            Offsets::Borrowed(buffer) => words_in(buffer.bytes()),
+        }
+    }
+}
+
+/// Returns the aligned 64-bit words that `bytes` contains.
+fn words_in(bytes: &[u8]) -> &[u64] {
+    // SAFETY: any eight bytes are a valid `u64`.
+    unsafe { bytes.align_to().1 }
 }
 
 /// Returns the virtual address of a buffer's first element, or `None` if the buffer is empty. The

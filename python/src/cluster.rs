@@ -381,13 +381,12 @@ impl Cluster {
         selection: Selection,
         into: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        let Selection(starts, layout) = selection;
+        let Selection(starts, layout) = &selection;
+        let starts = &starts[..];
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         refresh_limit(py)?;
-        self.access(py, |client| {
-            client.read_strided(&starts.0, &layout.0, bytes)
-        })
+        self.access(py, |client| client.read_strided(starts, &layout.0, bytes))
     }
 
     /// Writes `data` to the selected bytes. Afterwards, increments the 64-bit counter at `signal`
@@ -400,15 +399,14 @@ impl Cluster {
         data: Data,
         signal: Option<Counter<'_>>,
     ) -> PyResult<()> {
-        let Selection(starts, layout) = selection;
+        let Selection(starts, layout) = &selection;
+        let starts = &starts[..];
         let source = data.source()?;
         let Some((counters, addr)) = signal else {
-            return self.access(py, |client| {
-                client.write_strided(&starts.0, &layout.0, source)
-            });
+            return self.access(py, |client| client.write_strided(starts, &layout.0, source));
         };
         self.signal(py, (counters.get(), addr), |client, signal| {
-            client.write_strided_and_signal(&starts.0, &layout.0, source, signal)
+            client.write_strided_and_signal(starts, &layout.0, source, signal)
         })
     }
 
@@ -425,10 +423,11 @@ impl Cluster {
     ) -> PyResult<()> {
         let op = named(AccumulateOp::ALL, op)?;
         let element = named(ElementType::ALL, dtype)?;
-        let Selection(starts, layout) = selection;
+        let Selection(starts, layout) = &selection;
+        let starts = &starts[..];
         let operands = data.source()?;
         self.access(py, |client| {
-            client.accumulate_strided(op, element, &starts.0, &layout.0, operands)
+            client.accumulate_strided(op, element, starts, &layout.0, operands)
         })
     }
 

@@ -156,12 +156,13 @@ impl Dataset {
         selection: Selection,
         into: &Bound<'_, PyAny>,
     ) -> PyResult<()> {
-        let Selection(starts, layout) = selection;
+        let Selection(starts, layout) = &selection;
+        let starts = &starts[..];
         let mut buffer = Buffer::writable(into)?;
         let bytes = buffer.bytes_mut();
         call(py, || {
             self.0
-                .read_strided(name, &starts.0, &layout.0, bytes, &cancellation())
+                .read_strided(name, starts, &layout.0, bytes, &cancellation())
         })
     }
 

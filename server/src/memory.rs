@@ -16,7 +16,8 @@ use mcomp_shm::{
 };
 use mcomp_wire::{
     Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, DecodedRanges,
-    Generation, Kind, OutOfRange, Ranges, Request, Space, Status, emit_reply_item, limits,
+    Generation, Kind, OutOfRange, Ranges, Request, Space, Status, StridedRange, emit_reply_item,
+    limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -41,7 +42,7 @@ pub(crate) struct ConnectionMemory<'a> {
 // A request is applied in parts of at most one block, and its progress record must be able to count
 // them all. Each range contributes its whole blocks and at most two partial ones.
 const _: () = assert!(
-    2 * limits::MAX_ACCUMULATE_RANGES + limits::MAX_SPAN as usize / mcomp_shm::BLOCK_BYTES
+    2 * limits::MAX_RANGES + limits::MAX_SPAN as usize / mcomp_shm::BLOCK_BYTES
         <= Progress::MAX_PARTS
 );
 
@@ -370,13 +371,10 @@ impl Memory {
 
     #[inline(never)]
     fn read_vectored(&self, ranges: Ranges<'_>, out: &mut Vec<u8>) -> Result<(), RequestError> {
-        for range in ranges.decode().iter() {
-            let selection = Selection::new(self.span(range.addr, range.span())?, range);
-            self.segment
-                .read_selection(selection, out)
-                .map_err(|error| self.block_error(error))?;
-        }
-        Ok(())
+        let ranges = ranges.decode();
+        self.segment
+            .read_selections(&self.selections(&ranges)?, out)
+            .map_err(|error| self.block_error(error))
     }
 
     #[inline(never)]
@@ -420,9 +418,13 @@ impl Memory {
         &self,
         ranges: &'r DecodedRanges<'_>,
     ) -> Result<Vec<Selection<'r>>, RequestError> {
-        let mut selections = Vec::with_capacity(ranges.iter().len());
-        for range in ranges.iter() {
+        let mut selections = Vec::with_capacity(ranges.unlisted().len() + ranges.listed().len());
+        for range in ranges.unlisted() {
             selections.push(Selection::new(self.span(range.addr, range.span())?, range));
+        }
+        for listed in ranges.listed() {
+            let block = self.span(listed.addr, mcomp_wire::BLOCK_SIZE)?;
+            selections.push(Selection::listed(block, listed));
         }
         Ok(selections)
     }
@@ -746,16 +748,24 @@ pub(crate) fn check_elements(
     accumulation: Accumulation,
     ranges: &DecodedRanges<'_>,
 ) -> Result<(), RequestError> {
-    let Some(range) = ranges.iter().find(|range| !accumulation.is_aligned(*range)) else {
+    let element = accumulation.element;
+    let size = element.size();
+    let mut unaligned = ranges
+        .unlisted()
+        .find(|range| !accumulation.is_aligned(*range));
+    if let Some(listed) = ranges
+        .listed()
+        .find(|listed| !listed.is_aligned(size as usize))
+    {
+        unaligned = Some(StridedRange::contiguous(listed.addr, listed.run() as u64));
+    }
+    let Some(range) = unaligned else {
         return Ok(());
     };
-    let element = accumulation.element;
     let message = format!(
-        "address {}, length {} and any strides must be multiples of {} for elements of type \
-         {element}",
-        range.addr,
-        range.len,
-        element.size()
+        "address {}, length {} and any strides or offsets must be multiples of {size} for \
+         elements of type {element}",
+        range.addr, range.len
     );
     Err(RequestError::new(Status::Unaligned, message))
 }

@@ -48,7 +48,7 @@ static NUMBERS: [Number; 14] = [
     Number::new(c"uint16", "<u2", 2, Some(ElementType::U16)),
     Number::new(c"uint32", "<u4", 4, Some(ElementType::U32)),
     Number::new(c"uint64", "<u8", 8, Some(ElementType::U64)),
-    Number::new(c"float16", "<f2", 2, None),
+    Number::new(c"float16", "<f2", 2, Some(ElementType::F16)),
     Number::new(c"float32", "<f4", 4, Some(ElementType::F32)),
     Number::new(c"float64", "<f8", 8, Some(ElementType::F64)),
     Number::new(c"complex64", "<c8", 8, Some(ElementType::F32)),
@@ -145,6 +145,9 @@ impl Dtype {
     /// Returns the type with which servers apply `op` to elements of this type. They treat a
     /// complex number as a pair of floats, so they can only add such numbers.
     pub(super) fn element_for(&self, op: AccumulateOp) -> Result<ElementType, Error> {
+        if self.is_bfloat16() {
+            return Ok(ElementType::Bf16);
+        }
         let Kind::Number(&Number {
             element: Some(element),
             size,
@@ -152,8 +155,7 @@ impl Dtype {
         }) = self.0
         else {
             return Err(Error::Usage(format!(
-                "servers can't accumulate {self}: use an array of integers, or of floats with at \
-                 least 32 bits"
+                "servers can't accumulate {self}: use an array of little-endian numbers"
             )));
         };
         if element.size() != size && op != AccumulateOp::Add {
@@ -162,6 +164,15 @@ impl Dtype {
             )));
         }
         Ok(element)
+    }
+
+    /// NumPy has no code for bfloat16, so a label describes it like any type of another package.
+    fn is_bfloat16(&self) -> bool {
+        let Kind::Opaque { json, itemsize: 2 } = &self.0 else {
+            return false;
+        };
+        let description: Value = serde_json::from_str(json).unwrap_or_default();
+        description["name"] == "bfloat16" && description["byteorder"] == "<"
     }
 }
 

@@ -2,8 +2,7 @@
 
 use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Source};
 
-use crate::ops::plan::Action;
-use crate::ops::vectored::unmapped;
+use crate::ops::list::{Action, List};
 use crate::{Cluster, Error};
 
 impl Cluster {
@@ -11,12 +10,14 @@ impl Cluster {
     /// are those that `pattern` selects at each of the `starts`, as in [`Cluster::write_strided`],
     /// and the operands are little-endian.
     ///
-    /// The operands are applied in order, and all of them take effect even if ranges overlap. Each
-    /// element is updated atomically, but the call as a whole is not atomic. The operands can lie
-    /// in a [`Mapping`](crate::Mapping), even one of the memory that is being updated.
+    /// All operands take effect, even if ranges repeat or overlap. Each element is updated
+    /// atomically, but the call as a whole is not atomic. The operands can lie in a
+    /// [`Mapping`](crate::Mapping), even one of the memory that is being updated.
     ///
-    /// The call takes one round trip. With replication, a round trip with many ranges is limited to
-    /// 16,384 of them, 1 MiB and 1,024 blocks per server.
+    /// The call takes as many round trips as [`Cluster::gather`]. Within each piece, we first
+    /// combine the operands of a repeated start in their order, and send only the result. A sum of
+    /// floats can therefore be rounded differently than if they were added one by one, but always
+    /// in the same way. For 16-bit floats, we combine them in `f32`.
     ///
     /// No operand is ever applied twice, even if a server is killed during the call.
     ///
@@ -49,13 +50,7 @@ impl Cluster {
         pattern: &Pattern,
         operands: Source<'_>,
     ) -> Result<(), Error> {
-        self.check_mutable()?;
-        let pinned = self.pin_epoch()?;
-        let mut copy = Vec::new();
-        let action =
-            Action::Accumulate(Accumulation { op, element }, unmapped(operands, &mut copy));
-        let mut plan = pinned.new_plan(action, pattern);
-        plan.add_equal_ranges(&pinned, starts, pattern.selected_len(), operands.len())?;
-        pinned.send_planned(plan, |shares| pinned.send_changes(shares))
+        let action = Action::Accumulate(Accumulation { op, element }, operands);
+        self.change_list(List::new(action, starts, pattern))
     }
 }

@@ -4,15 +4,16 @@
 //! We only split a range at block boundaries, so the access to each block stays atomic. Planning
 //! needs no heap allocation per range, and never enumerates the contiguous runs of a strided range.
 //!
-//! With replication, the replicas exchange a whole block for every block that a request modifies,
-//! however few bytes change. We therefore limit the number of blocks per frame, and sort a long
-//! list of ranges by block. Accesses to the same block keep their order.
+//! With replication, each block that a request modifies costs a Paxos round, however few bytes
+//! change. We therefore limit the number of blocks per frame, and sort a long list of ranges by
+//! block. Accesses to the same block keep their order.
 
 use std::ops::Range;
 
-use mcomp_wire::{Accumulation, BLOCK_SIZE, Kind, Pattern, Ranges, Source, StridedRange, limits};
+use mcomp_wire::{BLOCK_SIZE, Kind, ListedBlock, Pattern, Ranges, Source, StridedRange, limits};
 
 use crate::cluster::MAX_PART;
+use crate::ops::list::{Action, List, Piece};
 use crate::transport::request::OutgoingRequest;
 use crate::transport::scattered::is_scattered;
 use crate::{Cluster, Error};
@@ -21,24 +22,19 @@ use crate::{Cluster, Error};
 /// is reserved for the fields around them.
 const MAX_CONTENTS: usize = limits::MAX_BODY - Ranges::MAX_HEAD_LEN - 256;
 
-/// What a call does with its ranges.
-#[derive(Clone, Copy, Debug)]
-pub(crate) enum Action<'a> {
-    Read,
-    Write(Source<'a>),
-    Accumulate(Accumulation, Source<'a>),
-}
-
-/// The bounds-checked ranges of one call, grouped by server.
+/// The bounds-checked ranges of one piece of a call, grouped by server.
 #[derive(Debug)]
 pub(crate) struct TransferPlan<'a> {
     pub(crate) action: Action<'a>,
     pattern: &'a Pattern,
+    pub(crate) piece: Piece,
+    /// For a sorted list, the offset of each of the piece's starts within its block.
+    offsets: Vec<[u8; 2]>,
     /// The maximum number of blocks per request, if there is one.
     max_blocks: Option<u64>,
     /// The number of ranges that the caller has listed.
     range_count: usize,
-    /// Whether [`TransferPlan::sort_by_block`] was called.
+    /// Whether each part lies in one block, and parts for the same block are adjacent.
     is_sorted: bool,
     /// The ranges for each server, indexed by server ID, in the order in which they must be
     /// executed. The list ends with the last server that the call involves.
@@ -48,13 +44,19 @@ pub(crate) struct TransferPlan<'a> {
 /// A range that lies on one server and fits into one request, together with the location of its
 /// bytes in the caller's buffer. `addr`, `len` and `skip` are the fields of a [`StridedRange`]
 /// with the plan's pattern.
+///
+/// In a sorted list, a part is instead all that the list selects in the block at `addr`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Part {
     addr: u64,
     len: u64,
     skip: u64,
-    /// The offset of the bytes within the caller's buffer.
+    /// The offset of the bytes within the caller's buffer. In a sorted list, it is their offset
+    /// among the piece's packed rows (see [`Piece::locate`]).
     at: u64,
+    /// In a sorted list, the number of rows that start in the block. The first of them is the
+    /// piece's row number `skip`.
+    rows: usize,
 }
 
 /// The ranges that are sent to a server in a single request.
@@ -71,23 +73,6 @@ pub(crate) struct Frame<'p> {
 /// One server's share of a call: the server's ID, and the frames to send to it.
 pub(crate) type Share<'p> = (u32, Vec<Frame<'p>>);
 
-impl<'a> Action<'a> {
-    pub(crate) fn kind(self) -> Kind {
-        match self {
-            Action::Read => Kind::ReadV,
-            Action::Write(_) => Kind::WriteV,
-            Action::Accumulate(..) => Kind::Accumulate,
-        }
-    }
-
-    fn source(self) -> Option<Source<'a>> {
-        match self {
-            Action::Read => None,
-            Action::Write(source) | Action::Accumulate(_, source) => Some(source),
-        }
-    }
-}
-
 impl<'a> TransferPlan<'a> {
     /// Creates an empty plan for ranges with this pattern. With replication, the caller must give a
     /// limit for the blocks per request.
@@ -99,6 +84,8 @@ impl<'a> TransferPlan<'a> {
         let mut plan = TransferPlan {
             action,
             pattern: &Pattern::CONTIGUOUS,
+            piece: Piece::default(),
+            offsets: Vec::new(),
             max_blocks: max_blocks.map(|blocks| blocks as u64),
             range_count: 0,
             is_sorted: false,
@@ -111,25 +98,70 @@ impl<'a> TransferPlan<'a> {
         plan
     }
 
-    /// Adds a range of `len` selected bytes at each of the `starts`. Their bytes lie back to back
-    /// in a single buffer, whose length must be `total`.
-    pub(crate) fn add_equal_ranges(
+    /// Fills an empty plan with one piece of `list`.
+    pub(crate) fn add_piece(
+        &mut self,
+        cluster: &Cluster,
+        list: &List<'_>,
+        mut piece: Piece,
+    ) -> Result<(), Error> {
+        let starts = std::mem::take(&mut piece.starts);
+        self.piece = piece;
+        if self.piece.is_listed {
+            return self.add_sorted_list(cluster, &starts, list.row_len);
+        }
+        for (index, start) in starts.into_iter().enumerate() {
+            let at = self.piece.offset_of_row(index);
+            self.add(cluster, start, list.row_len, at as u64)?;
+        }
+        Ok(())
+    }
+
+    /// Adds one part for each block that the ascending, disjoint rows at `starts` touch.
+    fn add_sorted_list(
         &mut self,
         cluster: &Cluster,
         starts: &[u64],
         len: u64,
-        total: u64,
     ) -> Result<(), Error> {
-        self.pattern.check_ascending()?;
-        let count = starts.len() as u64;
-        if count.checked_mul(len) != Some(total) {
-            return Err(Error::Usage(format!(
-                "the buffer has {total} bytes, but must hold {count} ranges of {len} bytes"
-            )));
-        }
-        cluster.reconnect_epoch()?;
-        for (index, start) in (0..).zip(starts) {
-            self.add(cluster, *start, len, index * len)?;
+        self.range_count = starts.len();
+        self.is_sorted = true;
+        // A small allocation can start in the middle of a block. Extents only end between blocks.
+        let origin = cluster.address_of(0) % BLOCK_SIZE;
+        let within_block = |start: u64| (origin + start) % BLOCK_SIZE;
+        let encode = |start: &u64| (within_block(*start) as u16).to_le_bytes();
+        self.offsets = starts.iter().map(encode).collect();
+        let mut row = 0;
+        // The bytes of the previous row that lie beyond the previous block.
+        let mut head = 0;
+        while row < starts.len() || head > 0 {
+            let first_byte = if head > 0 {
+                starts[row - 1] + len - head
+            } else {
+                starts[row]
+            };
+            let block_end = first_byte + BLOCK_SIZE - within_block(first_byte);
+            let rows = starts[row..]
+                .iter()
+                .take_while(|start| **start < block_end)
+                .count();
+            let last_end = starts[row + rows - 1] + len;
+            let next_head = last_end.saturating_sub(block_end);
+            let located = cluster.locate(first_byte, last_end - next_head - first_byte)?;
+            let range = located
+                .pieces(cluster.k())
+                .next()
+                .expect("a block has selected bytes");
+            let part = Part {
+                addr: range.addr - range.addr % BLOCK_SIZE,
+                len: head + rows as u64 * len - next_head,
+                skip: row as u64,
+                at: row as u64 * len - head,
+                rows,
+            };
+            self.parts_of(range.server).push(part);
+            row += rows;
+            head = next_head;
         }
         Ok(())
     }
@@ -150,9 +182,6 @@ impl<'a> TransferPlan<'a> {
             skip: 0,
             pattern: self.pattern,
         };
-        if let Action::Accumulate(accumulation, _) = self.action {
-            check_elements(accumulation, rest)?;
-        }
         self.range_count += 1;
         let mut extent_start = start;
         for extent in cluster.locate(start, rest.span())?.pieces(cluster.k()) {
@@ -180,7 +209,7 @@ impl<'a> TransferPlan<'a> {
             return range.len;
         }
         let max_blocks = self.max_blocks.unwrap_or(u64::MAX);
-        if let Some(source) = self.action.source()
+        if let Some(source) = self.source()
             && (source.buffer().len() as u64) < source.len()
         {
             let mut len = range.prefix_len(limits::MAX_SPAN, max_blocks);
@@ -198,19 +227,32 @@ impl<'a> TransferPlan<'a> {
     /// in the caller's buffer, the two are merged.
     #[inline]
     fn push(&mut self, server: u32, part: Part) {
-        if self.parts.len() <= server as usize {
-            self.parts.resize_with(server as usize + 1, Vec::new);
-        }
-        let parts = &mut self.parts[server as usize];
+        let is_contiguous = self.pattern.is_contiguous();
+        let parts = self.parts_of(server);
         match parts.last_mut() {
-            Some(last) if self.pattern.is_contiguous() && last.can_merge(part) => {
-                last.len += part.len;
-            }
+            Some(last) if is_contiguous && last.can_merge(part) => last.len += part.len,
             _ => parts.push(part),
         }
     }
 
-    /// Returns the memory that a part of this plan covers.
+    #[inline]
+    fn parts_of(&mut self, server: u32) -> &mut Vec<Part> {
+        if self.parts.len() <= server as usize {
+            self.parts.resize_with(server as usize + 1, Vec::new);
+        }
+        &mut self.parts[server as usize]
+    }
+
+    /// Returns the data of a write or an accumulation.
+    #[inline]
+    fn source(&self) -> Option<Source<'_>> {
+        match &self.piece.data {
+            Some(data) => Some(data[..].into()),
+            None => self.action.source(),
+        }
+    }
+
+    /// Returns the memory that a part of this plan covers, unless the plan is a sorted list.
     #[inline]
     pub(crate) fn range_of(&self, part: &Part) -> StridedRange<'a> {
         StridedRange {
@@ -228,6 +270,9 @@ impl<'a> TransferPlan<'a> {
 
     /// Whether the spans of any two ranges overlap.
     pub(crate) fn has_overlap(&self) -> bool {
+        if self.piece.is_listed {
+            return false;
+        }
         let mut ranges: Vec<_> = self
             .parts
             .iter()
@@ -243,6 +288,9 @@ impl<'a> TransferPlan<'a> {
     /// Splits all parts at block boundaries, and sorts each server's parts by block. The sort is
     /// stable, so accesses to the same block keep their order.
     pub(crate) fn sort_by_block(&mut self) {
+        if self.is_sorted {
+            return;
+        }
         for server in 0..self.parts.len() {
             let mut pieces = Vec::new();
             for part in &self.parts[server] {
@@ -282,10 +330,9 @@ impl<'a> TransferPlan<'a> {
         parts: &mut &'p [Part],
         max_blocks: Option<u64>,
     ) -> Frame<'p> {
-        let max_ranges = match self.action {
-            Action::Accumulate(..) => limits::MAX_ACCUMULATE_RANGES,
-            Action::Read | Action::Write(_) => limits::MAX_RANGES,
-        };
+        if self.piece.is_listed {
+            return self.next_listed_frame(parts, max_blocks.unwrap_or(u64::MAX));
+        }
         let mut frame = Frame {
             plan: self,
             parts: &[],
@@ -295,7 +342,7 @@ impl<'a> TransferPlan<'a> {
         // When a server enforces `MAX_STRIDED_BLOCKS`, it counts a block once for every range that
         // touches the block. That total can exceed `frame.blocks`, so we track it separately.
         let mut counted_by_server = 0;
-        for (count, part) in (1..=max_ranges).zip(*parts) {
+        for (count, part) in (1..=limits::MAX_RANGES).zip(*parts) {
             let mut longer = Frame {
                 parts: &parts[..count],
                 total: frame.total + part.len,
@@ -321,6 +368,37 @@ impl<'a> TransferPlan<'a> {
         *parts = &parts[frame.parts.len()..];
         frame
     }
+
+    /// Implements [`TransferPlan::next_frame`] for a sorted list.
+    fn next_listed_frame<'p>(&'p self, parts: &mut &'p [Part], max_blocks: u64) -> Frame<'p> {
+        let first = parts[0];
+        let mut count = 1;
+        let mut total = first.len;
+        let mut rows = first.rows;
+        for part in &parts[1..] {
+            // A server can have several extents of an allocation, in any order.
+            let follows = part.at == first.at + total && part.addr > parts[count - 1].addr;
+            let fits = follows
+                && part.addr - first.addr < limits::MAX_LIST_SPAN
+                && (count as u64) < max_blocks.min(limits::MAX_STRIDED_BLOCKS)
+                && rows + part.rows <= limits::MAX_LISTED
+                && total + part.len <= MAX_PART
+                && 8 * (count + 1) + 2 * (rows + part.rows) + (total + part.len) as usize
+                    <= MAX_CONTENTS;
+            if !fits {
+                break;
+            }
+            count += 1;
+            total += part.len;
+            rows += part.rows;
+        }
+        Frame {
+            plan: self,
+            parts: parts.split_off(..count).expect("as many as we counted"),
+            total,
+            blocks: count as u64,
+        }
+    }
 }
 
 impl Part {
@@ -331,6 +409,7 @@ impl Part {
             len: range.len,
             skip: range.skip,
             at,
+            rows: 0,
         }
     }
 
@@ -362,25 +441,87 @@ impl Frame<'_> {
         if let Action::Accumulate(accumulation, _) = self.plan.action {
             body.extend_from_slice(&accumulation.emit());
         }
-        let ranges = self.parts.iter().map(|part| self.plan.range_of(part));
         let broadcast = self.broadcast_source();
-        Ranges::emit_strided(ranges, broadcast, &mut body);
+        if self.plan.piece.is_listed {
+            Ranges::emit_sorted(&self.listed_blocks(), broadcast, &mut body);
+        } else {
+            let ranges = self.parts.iter().map(|part| self.plan.range_of(part));
+            Ranges::emit_strided(ranges, broadcast, &mut body);
+        }
         if broadcast.is_none()
-            && let Some(source) = self.plan.action.source()
+            && let Some(source) = self.plan.source()
         {
             body.reserve(self.total as usize);
-            for part in self.parts {
-                source.slice(part.at, part.len).append_to(&mut body);
+            match source.as_slice() {
+                Some(bytes) => {
+                    self.locate(|_, at, len| body.extend_from_slice(&bytes[at..][..len]))
+                }
+                None => self
+                    .locate(|_, at, len| source.slice(at as u64, len as u64).append_to(&mut body)),
             }
         }
         body
     }
 
+    /// Returns the blocks of a frame of a sorted list.
+    pub(crate) fn listed_blocks(&self) -> Vec<ListedBlock<'_>> {
+        let len = self.plan.piece.row_len as u64;
+        let listed = |part: &Part| {
+            let head = part.skip * len - part.at;
+            let offsets = &self.plan.offsets[part.skip as usize..][..part.rows];
+            ListedBlock::new(part.addr, head as u16, len as u16, offsets).expect("a sorted list")
+        };
+        self.parts.iter().map(listed).collect()
+    }
+
+    /// Calls `action` for each contiguous section of this frame's bytes, in order. The arguments
+    /// are its offset among those bytes, its offset in the buffer, and its length.
+    #[inline]
+    pub(crate) fn locate(&self, mut action: impl FnMut(usize, usize, usize)) {
+        if self.plan.piece.is_listed {
+            let start = self.parts[0].at as usize;
+            return self
+                .plan
+                .piece
+                .locate(start..start + self.total as usize, action);
+        }
+        let mut done = 0;
+        for part in self.parts {
+            action(done, part.at as usize, part.len as usize);
+            done += part.len as usize;
+        }
+    }
+
+    /// Returns the place of this frame's bytes in the buffer, if they lie there back to back.
+    pub(crate) fn contiguous_bytes(&self) -> Option<Range<usize>> {
+        let mut start = self.parts[0].at as usize;
+        if self.plan.piece.is_listed {
+            start += self.plan.piece.offset_if_in_order()?;
+        } else if self.parts.len() > 1 {
+            return None;
+        }
+        Some(start..start + self.total as usize)
+    }
+
+    /// Copies the bytes that a read has fetched for this frame to the caller's buffer.
+    pub(crate) fn store(&self, bytes: &[u8], into: &mut [u8]) {
+        self.locate(|from, at, len| into[at..][..len].copy_from_slice(&bytes[from..][..len]));
+    }
+
+    /// Returns the number of bytes that the frame reads or writes.
+    pub(crate) fn total(&self) -> usize {
+        self.total as usize
+    }
+
     /// Returns this frame's data as a single broadcast source, if the source's buffer is smaller
     /// than the expanded data. We then send the buffer and let the server expand it.
     fn broadcast_source(&self) -> Option<Source<'_>> {
-        let source = self.plan.action.source()?;
-        let data = source.concat(self.parts.iter().map(|part| (part.at, part.len)))?;
+        let source = self.plan.source()?;
+        let data = if self.plan.piece.is_listed {
+            source.slice(self.contiguous_bytes()?.start as u64, self.total)
+        } else {
+            source.concat(self.parts.iter().map(|part| (part.at, part.len)))?
+        };
         ((data.buffer().len() as u64) < data.len()).then_some(data)
     }
 
@@ -402,29 +543,4 @@ impl Frame<'_> {
         self.total <= MAX_PART
             && self.parts.len() * max_entry_len + self.total as usize <= MAX_CONTENTS
     }
-}
-
-/// Checks that a range consists of whole, aligned elements.
-#[inline]
-fn check_elements(accumulation: Accumulation, range: StridedRange<'_>) -> Result<(), Error> {
-    if accumulation.is_aligned(range) {
-        return Ok(());
-    }
-    let element = accumulation.element;
-    let size = element.size();
-    if !range.addr.is_multiple_of(size) {
-        return Err(Error::Unaligned {
-            addr: range.addr,
-            align: size,
-        });
-    }
-    Err(Error::Usage(if range.pattern.is_contiguous() {
-        let len = range.len;
-        format!(
-            "{len} bytes are not a whole number of {element} elements: use a multiple of {size}"
-        )
-    } else {
-        let pattern = range.pattern;
-        format!("{pattern:?} cuts {element} elements: use multiples of {size} for runs and strides")
-    }))
 }

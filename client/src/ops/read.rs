@@ -10,6 +10,7 @@ use crate::cluster::{MAX_PART, zeros};
 use crate::handle::Handle;
 use crate::layout::Located;
 use crate::transport::request::{OutgoingRequest, ReadTarget};
+use crate::transport::segment::LocalRange;
 use crate::{Cluster, Error};
 
 impl Cluster {
@@ -112,7 +113,7 @@ impl Cluster {
     pub(crate) fn read_segment(
         &self,
         server: u32,
-        range: StridedRange<'_>,
+        range: impl LocalRange,
         buffer: &mut [u8],
     ) -> Result<bool, Error> {
         let Some(ended) = self.copy_from_segment(server, range, buffer) else {
@@ -121,7 +122,7 @@ impl Cluster {
         if let Some(handle) = self.handle()
             && !handle.is_confirmed(server, ended)
         {
-            self.confirm_read(handle, server, range.addr, ended)?;
+            self.confirm_read(handle, server, range.addr(), ended)?;
         }
         Ok(true)
     }
@@ -135,7 +136,7 @@ impl Cluster {
     pub(crate) fn copy_from_segment(
         &self,
         server: u32,
-        range: StridedRange<'_>,
+        range: impl LocalRange,
         buffer: &mut [u8],
     ) -> Option<u64> {
         if self.has_fence() {

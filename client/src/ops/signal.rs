@@ -12,7 +12,8 @@ use mcomp_wire::{
 };
 
 use crate::error::ServerLabel;
-use crate::ops::plan::{Action, Frame};
+use crate::ops::list::{Action, List};
+use crate::ops::plan::Frame;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
@@ -57,17 +58,14 @@ impl Cluster {
     ) -> Result<(), Error> {
         let len = data.len() as u64;
         self.signal_after(
-            &[addr],
-            &Pattern::CONTIGUOUS,
-            len,
-            data.into(),
+            List::of_ranges(Action::Write(data.into()), &[addr], len),
             signal,
             |cluster| cluster.write_at(addr, data),
         )
     }
 
     /// Like [`Cluster::write_and_signal`], but writes as [`Cluster::write_strided`] does. A single
-    /// round trip can carry up to 4,096 starts and touch up to 16,384 blocks.
+    /// round trip can carry up to 1 MiB and 4,096 starts, and touch up to 16,384 blocks.
     pub fn write_strided_and_signal(
         &self,
         starts: &[u64],
@@ -76,36 +74,32 @@ impl Cluster {
         signal: Signal<'_>,
     ) -> Result<(), Error> {
         self.signal_after(
-            starts,
-            pattern,
-            pattern.selected_len(),
-            data,
+            List::new(Action::Write(data), starts, pattern),
             signal,
             |cluster| cluster.write_strided(starts, pattern, data),
         )
     }
 
-    /// Writes `len` selected bytes of `data` at each start, and then increments the signal's
+    /// Executes the write that `list` describes, and then increments the signal's
     /// counter. We send both in one batch if possible. Otherwise, we call `write` to write the
     /// data, and send the increment afterwards.
     fn signal_after(
         &self,
-        starts: &[u64],
-        pattern: &Pattern,
-        len: u64,
-        data: Source<'_>,
+        list: List<'_>,
         signal: Signal<'_>,
         write: impl FnOnce(&Cluster) -> Result<(), Error>,
     ) -> Result<(), Error> {
+        let len = list.action.source().map_or(0, Source::len);
         let cluster = self.pin_epoch()?;
         let counters = signal.counters.pin_epoch()?;
         cluster.check_mutable()?;
         counters.check_mutable()?;
         let counter = counters.locate_atomic(signal.addr, 8)?;
         let label = counters.pool(counter.server).label();
-        let mut plan = cluster.new_plan(Action::Write(data), pattern);
-        plan.add_equal_ranges(&cluster, starts, len, data.len())?;
+        list.check(&cluster, len)?;
         if cluster.shares_frames_with(&counters)
+            && list.piece_count() == 1
+            && let plan = cluster.plan_piece(&list, list.piece(0))?
             && let [(server, frames)] = &plan.shares()[..]
             && let [frame] = &frames[..]
             && *server == counter.server
@@ -117,7 +111,7 @@ impl Cluster {
         write(&cluster)?;
         match counters.fetch_add(signal.addr, 1) {
             Ok(_) => Ok(()),
-            Err(error) if data.is_empty() => Err(error),
+            Err(error) if len == 0 => Err(error),
             Err(error) => Err(label.partly_done(error)),
         }
     }

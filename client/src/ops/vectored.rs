@@ -1,7 +1,8 @@
 //! Reads and writes of many ranges or of strided ranges, packed into as few frames per server as
 //! possible.
 //!
-//! We check the bounds of all ranges first, and then send the frames to all servers concurrently.
+//! We check the bounds of all ranges first. Then we send one [piece](super::list) of the list after
+//! another, each to all its servers concurrently. While they work on it, we sort the next piece.
 //!
 //! If two writes overlap, the later one must win. A single server guarantees this by executing its
 //! frames in order. With replication that isn't enough, because an earlier frame might be retried
@@ -18,10 +19,15 @@ use mcomp_pager::{is_mapped_read_only, mapped_address};
 use mcomp_wire::{Kind, Pattern, Source};
 
 use crate::cluster::zeros;
-use crate::ops::plan::{Action, Frame, Part, Share, TransferPlan};
+use crate::ops::list::{Action, List, Piece};
+use crate::ops::plan::{Frame, Part, Share, TransferPlan};
 use crate::transport::request::{MAX_COPIED_REPLY, ReplySink};
 use crate::transport::scattered::ScatteredCall;
 use crate::{Cluster, Error};
+
+/// The number of blocks of a sorted list that we copy from a local server's memory at a time. Their
+/// pages stay resident at least until the copy is complete.
+const LOCAL_BLOCKS: u64 = 128;
 
 impl Cluster {
     /// Reads `len` bytes from each of the `offsets`, and stores these ranges back to back in
@@ -30,9 +36,10 @@ impl Cluster {
     /// The part of a range that lies within one block is read atomically. `into` can lie in a
     /// [`Mapping`](crate::Mapping), even one of the memory that is being read.
     ///
-    /// The call takes one round trip. With replication, a round trip is limited to 4,096 ranges, 1
-    /// MiB and 1,024 blocks per server, and concurrent calls in this process share that budget of
-    /// blocks.
+    /// The call takes one round trip for each *piece* of up to 262,144 ranges and 64 MiB. A range
+    /// that a piece names several times is fetched once. With replication, a round trip is also
+    /// limited to 1 MiB and 1,024 blocks per server, and concurrent calls in this process share
+    /// that budget of blocks.
     ///
     /// ```no_run
     /// # fn f(table: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
@@ -45,7 +52,7 @@ impl Cluster {
     ///
     /// Returns [`Error::Usage`] if the length of `into` is not `offsets.len() * len`.
     pub fn gather(&self, offsets: &[u64], len: usize, into: &mut [u8]) -> Result<(), Error> {
-        self.read_equal_ranges(offsets, &Pattern::CONTIGUOUS, len as u64, into)
+        self.read_list(List::of_ranges(Action::Read, offsets, len as u64), into)
     }
 
     /// Writes `len` bytes to each of the `offsets`. `data` holds the bytes of all ranges back to
@@ -54,7 +61,11 @@ impl Cluster {
     /// If ranges overlap, the last one wins. Atomicity, errors and the limits per round trip are
     /// the same as for [`Cluster::gather`].
     pub fn scatter(&self, offsets: &[u64], len: usize, data: &[u8]) -> Result<(), Error> {
-        self.write_equal_ranges(offsets, &Pattern::CONTIGUOUS, len as u64, data.into())
+        self.change_list(List::of_ranges(
+            Action::Write(data.into()),
+            offsets,
+            len as u64,
+        ))
     }
 
     /// Reads the bytes that `pattern` selects at each of the `starts`, and stores them back to back
@@ -82,7 +93,7 @@ impl Cluster {
         pattern: &Pattern,
         into: &mut [u8],
     ) -> Result<(), Error> {
-        self.read_equal_ranges(starts, pattern, pattern.selected_len(), into)
+        self.read_list(List::new(Action::Read, starts, pattern), into)
     }
 
     /// Writes `data` to the bytes that `pattern` selects at each of the `starts`, and leaves the
@@ -104,7 +115,7 @@ impl Cluster {
         pattern: &Pattern,
         data: Source<'_>,
     ) -> Result<(), Error> {
-        self.write_equal_ranges(starts, pattern, pattern.selected_len(), data)
+        self.change_list(List::new(Action::Write(data), starts, pattern))
     }
 
     /// Like [`Cluster::write_at`], but only writes the given `ranges` of `data`, each at its offset
@@ -115,131 +126,179 @@ impl Cluster {
         data: &[u8],
         ranges: &[Range<usize>],
     ) -> Result<(), Error> {
-        self.reconnect_epoch()?;
-        let mut plan = self.new_plan(Action::Write(data.into()), &Pattern::CONTIGUOUS);
+        self.check_mutable()?;
+        let pinned = self.pin_epoch()?;
+        let mut plan = pinned.new_plan(Action::Write(data.into()), &Pattern::CONTIGUOUS);
         for range in ranges {
             let at = range.start as u64;
-            plan.add(self, addr + at, range.len() as u64, at)?;
+            plan.add(&pinned, addr + at, range.len() as u64, at)?;
         }
-        self.write_planned(plan)
+        pinned.send_plan(&mut plan, &mut [], &mut || ())
     }
 
     /// Creates an empty plan whose requests are sized for this cluster.
-    pub(crate) fn new_plan<'a>(
-        &self,
-        action: Action<'a>,
-        pattern: &'a Pattern,
-    ) -> TransferPlan<'a> {
+    fn new_plan<'a>(&self, action: Action<'a>, pattern: &'a Pattern) -> TransferPlan<'a> {
         let max_blocks = (self.replicas() > 1).then(|| self.scattered_calls().pipelined_blocks());
         TransferPlan::new(action, pattern, max_blocks)
     }
 
-    fn read_equal_ranges(
+    /// Divides one piece of a list among the servers.
+    pub(super) fn plan_piece<'a>(
         &self,
-        starts: &[u64],
-        pattern: &Pattern,
-        len: u64,
-        into: &mut [u8],
-    ) -> Result<(), Error> {
-        let mut plan = self.new_plan(Action::Read, pattern);
-        plan.add_equal_ranges(self, starts, len, into.len() as u64)?;
+        list: &List<'a>,
+        piece: Piece,
+    ) -> Result<TransferPlan<'a>, Error> {
+        let mut plan = self.new_plan(list.action, list.pattern);
+        plan.add_piece(self, list, piece)?;
+        Ok(plan)
+    }
+
+    fn read_list(&self, list: List<'_>, into: &mut [u8]) -> Result<(), Error> {
+        list.check(self, into.len() as u64)?;
         if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
-            return self.read_planned(plan, into);
+            return self.read_pieces(list, into);
         }
         if is_mapped_read_only(into.as_ptr()) {
             return Err(Error::read_only_buffer());
         }
         let mut copy = zeros(into.len() as u64)?;
-        self.read_planned(plan, &mut copy)?;
+        self.read_pieces(list, &mut copy)?;
         into.copy_from_slice(&copy);
         Ok(())
     }
 
-    fn write_equal_ranges(
-        &self,
-        starts: &[u64],
-        pattern: &Pattern,
-        len: u64,
-        data: Source<'_>,
-    ) -> Result<(), Error> {
-        let mut copy = Vec::new();
-        let source = unmapped(data, &mut copy);
-        let mut plan = self.new_plan(Action::Write(source), pattern);
-        plan.add_equal_ranges(self, starts, len, data.len())?;
-        self.write_planned(plan)
-    }
-
-    fn read_planned(&self, mut plan: TransferPlan<'_>, into: &mut [u8]) -> Result<(), Error> {
+    fn read_pieces(&self, list: List<'_>, into: &mut [u8]) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
-        let read = self
-            .read_from_segments(&mut plan, into)
-            .and_then(|()| self.send_planned(plan, |shares| self.read_frames(shares, into)))
-            .and_then(|()| self.check_epoch(reconnect_epoch));
+        let read = for_each_piece(list, |piece, meanwhile| {
+            let mut plan = self.plan_piece(&list, piece)?;
+            if self.read_from_segments(&mut plan, into)? {
+                self.send_plan(&mut plan, into, meanwhile)?;
+            }
+            plan.piece.repeats.fill_in(into);
+            self.check_epoch(reconnect_epoch)
+        });
         if read.is_err() {
             self.discard_read(into);
         }
         read
     }
 
+    /// Executes a write or an accumulation.
+    pub(super) fn change_list(&self, list: List<'_>) -> Result<(), Error> {
+        self.check_mutable()?;
+        let pinned = self.pin_epoch()?;
+        // Our own requests could overwrite arguments that lie in a mapping before we have used
+        // them.
+        let mut data = Vec::new();
+        let mut starts = Vec::new();
+        let mut list = list;
+        if let Action::Write(source) | Action::Accumulate(_, source) = &mut list.action
+            && mapped_address(source.buffer().as_ptr()).is_some()
+        {
+            data.extend_from_slice(source.buffer());
+            *source = source.with_buffer(&data);
+        }
+        if list.piece_count() > 1 && mapped_address(list.starts.as_ptr().cast()).is_some() {
+            starts.extend_from_slice(list.starts);
+            list.starts = &starts;
+        }
+        list.check(&pinned, list.action.source().map_or(0, Source::len))?;
+        let mut changed_server = None;
+        let result = for_each_piece(list, |piece, meanwhile| {
+            let mut plan = pinned.plan_piece(&list, piece)?;
+            pinned.send_plan(&mut plan, &mut [], meanwhile)?;
+            changed_server = Some(plan.parts.len() as u32 - 1);
+            Ok(())
+        });
+        result.map_err(|error| match changed_server {
+            Some(server) => pinned.pool(server).label().partly_done(error),
+            None => error,
+        })
+    }
+
     /// Reads as many parts as possible directly from the shared memory of servers on this machine,
-    /// and removes them from the plan.
+    /// and removes them from the plan. Returns whether any parts remain.
     fn read_from_segments(
         &self,
         plan: &mut TransferPlan<'_>,
         into: &mut [u8],
-    ) -> Result<(), Error> {
+    ) -> Result<bool, Error> {
         for index in 0..plan.parts.len() {
             let server = index as u32;
             if plan.parts[index].is_empty() || !self.pool(server).is_local() {
                 continue;
             }
-            for part in std::mem::take(&mut plan.parts[index]) {
+            let parts = std::mem::take(&mut plan.parts[index]);
+            if plan.piece.is_listed {
+                plan.parts[index] = self.read_listed_from_segment(server, plan, &parts, into)?;
+                continue;
+            }
+            for part in parts {
                 let target = &mut into[part.bytes()];
                 if !self.read_segment(server, plan.range_of(&part), target)? {
                     plan.parts[index].push(part);
                 }
             }
         }
-        Ok(())
+        Ok(plan.parts.iter().any(|parts| !parts.is_empty()))
     }
 
-    fn read_frames(&self, shares: &[Share<'_>], into: &mut [u8]) -> Result<(), Error> {
-        let requests = shares.iter().zip(0..).map(|((server, frames), share)| {
-            let tags = (0..).map(move |index| FrameReader::tag(share, index));
-            let requests = frames
-                .iter()
-                .zip(tags)
-                .map(|(frame, tag)| frame.request(tag));
-            (*server, requests)
-        });
-        self.call_many(requests, &mut FrameReader { shares, into })
-    }
-
-    fn write_planned(&self, plan: TransferPlan<'_>) -> Result<(), Error> {
-        self.check_mutable()?;
-        if self.replicas() == 1 {
-            return self.send_changes(&plan.shares());
+    /// Reads one server's parts of a sorted list directly, and returns those for which that failed.
+    fn read_listed_from_segment<'p>(
+        &self,
+        server: u32,
+        plan: &'p TransferPlan<'p>,
+        mut parts: &'p [Part],
+        into: &mut [u8],
+    ) -> Result<Vec<Part>, Error> {
+        let mut failed = Vec::new();
+        let mut packed = Vec::new();
+        while !parts.is_empty() {
+            let frame = plan.next_frame(&mut parts, Some(LOCAL_BLOCKS));
+            packed.resize(frame.total(), 0);
+            if self.read_segment(server, &frame.listed_blocks()[..], &mut packed)? {
+                frame.store(&packed, into);
+            } else {
+                failed.extend_from_slice(frame.parts);
+            }
         }
-        let pinned = self.pin_epoch()?;
-        pinned.send_planned(plan, |shares| pinned.send_changes(shares))
+        Ok(failed)
     }
 
-    /// Sends the frames of a write or an accumulation.
-    pub(crate) fn send_changes(&self, shares: &[Share<'_>]) -> Result<(), Error> {
-        // We build each request body lazily, just before it is sent. That way, we only hold copies
-        // of the data that is in flight.
-        let requests = shares
-            .iter()
-            .map(|(server, frames)| (*server, frames.iter().map(|frame| frame.request(0))));
-        self.call_many(requests, &mut |_, _, _: &[u8]| Ok(()))
+    /// Executes a plan. A read stores its bytes in `into`. We might call `meanwhile` when there is
+    /// nothing left to do but to wait for the servers.
+    fn send_plan(
+        &self,
+        plan: &mut TransferPlan<'_>,
+        into: &mut [u8],
+        meanwhile: &mut dyn FnMut(),
+    ) -> Result<(), Error> {
+        self.send_planned(plan, |shares| {
+            // We build each request body lazily, just before it is sent. That way, we only hold
+            // copies of the data that is in flight.
+            let requests = shares.iter().zip(0..).map(|((server, frames), share)| {
+                let tags = (0..).map(move |index| FrameSink::tag(share, index));
+                let requests = frames
+                    .iter()
+                    .zip(tags)
+                    .map(|(frame, tag)| frame.request(tag));
+                (*server, requests)
+            });
+            let mut sink = FrameSink {
+                shares,
+                into,
+                meanwhile,
+            };
+            self.call_many(requests, &mut sink)
+        })
     }
 
     /// Passes all frames of a plan to `send`, normally at once. With replication, long lists and
     /// overlapping writes go in rounds of one frame per server instead (see the module docs). The
     /// next round only starts after `send` has succeeded.
-    pub(crate) fn send_planned(
+    fn send_planned(
         &self,
-        mut plan: TransferPlan<'_>,
+        plan: &mut TransferPlan<'_>,
         mut send: impl FnMut(&[Share<'_>]) -> Result<(), Error>,
     ) -> Result<(), Error> {
         if self.replicas() == 1 {
@@ -255,7 +314,7 @@ impl Cluster {
             }
         }
         plan.sort_by_block();
-        self.in_rounds(&plan, &call, send)
+        self.in_rounds(plan, &call, send)
     }
 
     fn in_rounds(
@@ -286,24 +345,33 @@ impl Cluster {
     }
 }
 
-/// Returns `source`, or a copy (stored in `copy`) if its buffer lies in a
-/// [`Mapping`](crate::Mapping). Our own requests could overwrite a mapped buffer before we have
-/// finished sending it.
-pub(crate) fn unmapped<'a>(source: Source<'a>, copy: &'a mut Vec<u8>) -> Source<'a> {
-    if mapped_address(source.buffer().as_ptr()).is_none() {
-        return source;
+/// Calls `transfer` with each piece of a list, and with a function that prepares the next piece
+/// ahead of time.
+fn for_each_piece(
+    list: List<'_>,
+    mut transfer: impl FnMut(Piece, &mut dyn FnMut()) -> Result<(), Error>,
+) -> Result<(), Error> {
+    let count = list.piece_count();
+    let mut prepared = None;
+    for index in 0..count {
+        let piece = prepared.take().unwrap_or_else(|| list.piece(index));
+        transfer(piece, &mut || {
+            if index + 1 < count {
+                prepared.get_or_insert_with(|| list.piece(index + 1));
+            }
+        })?;
     }
-    copy.extend_from_slice(source.buffer());
-    source.with_buffer(copy)
+    Ok(())
 }
 
-/// Stores the replies to a read's frames in the caller's buffer.
-struct FrameReader<'r, 'p> {
+/// Stores the replies to a plan's frames in the caller's buffer. Only those of a read have a body.
+struct FrameSink<'r, 'p> {
     shares: &'r [Share<'p>],
     into: &'r mut [u8],
+    meanwhile: &'r mut dyn FnMut(),
 }
 
-impl<'p> FrameReader<'_, 'p> {
+impl<'p> FrameSink<'_, 'p> {
     /// Returns the request tag that identifies frame number `index` of `shares[share]`.
     fn tag(share: u32, index: u32) -> u64 {
         (u64::from(share) << 32) | u64::from(index)
@@ -314,20 +382,23 @@ impl<'p> FrameReader<'_, 'p> {
     }
 }
 
-impl ReplySink for FrameReader<'_, '_> {
+impl ReplySink for FrameSink<'_, '_> {
     fn buffer_for(&mut self, tag: u64, len: usize) -> Option<&mut [u8]> {
-        match self.frame(tag).parts {
-            [part] if len > MAX_COPIED_REPLY => Some(&mut self.into[part.bytes()]),
-            _ => None,
+        if len <= MAX_COPIED_REPLY {
+            return None;
         }
+        let bytes = self.frame(tag).contiguous_bytes()?;
+        self.into.get_mut(bytes)
     }
 
-    fn deliver(&mut self, _: usize, tag: u64, mut body: &[u8]) -> Result<(), Error> {
-        for part in self.frame(tag).parts {
-            let (bytes, rest) = body.split_at(part.bytes().len());
-            self.into[part.bytes()].copy_from_slice(bytes);
-            body = rest;
+    fn deliver(&mut self, _: usize, tag: u64, body: &[u8]) -> Result<(), Error> {
+        if !body.is_empty() {
+            self.frame(tag).store(body, self.into);
         }
         Ok(())
+    }
+
+    fn note_all_sent(&mut self) {
+        (self.meanwhile)();
     }
 }

@@ -376,6 +376,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.send_error.is_some() || self.awaits_reply_or_retry() || self.next_to_send().is_some()
     }
 
+    /// Whether the pipeline has nothing to send for now, and none of its bytes are held back.
+    pub(crate) fn has_sent_all(&self) -> bool {
+        self.next_to_send().is_none() && !self.connection.is_blocked()
+    }
+
     fn awaits_reply_or_retry(&self) -> bool {
         !self.in_flight.is_empty() || !self.moved.is_empty() || !self.postponed.is_empty()
     }

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::Welcome;
-use mcomp_wire::{Kind, Request, Status, StridedRange};
+use mcomp_wire::{Kind, Request, Status};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
@@ -34,7 +34,7 @@ use crate::transport::connection::SessionConnection;
 use crate::transport::outage::OutagePolicy;
 use crate::transport::request::OutgoingRequest;
 use crate::transport::retry_ids::RetryIds;
-use crate::transport::segment::{LocalRead, LocalSegment, SegmentOffer};
+use crate::transport::segment::{LocalRange, LocalRead, LocalSegment, SegmentOffer};
 use crate::transport::server_list::ServerList;
 use crate::{Cause, Error, Options};
 
@@ -332,7 +332,7 @@ impl Pool {
     /// On success, returns the segment's `ended` word for the caller's ownership check; see
     /// [`LocalRead::Done`].
     #[inline(always)]
-    pub(crate) fn read_local(&self, range: StridedRange<'_>, buffer: &mut [u8]) -> Option<u64> {
+    pub(crate) fn read_local(&self, range: impl LocalRange, buffer: &mut [u8]) -> Option<u64> {
         // An abandoned write could still change the bytes, and only a request can settle it.
         if !self.abandoned.is_empty() {
             return None;
@@ -358,7 +358,7 @@ impl Pool {
     }
 
     #[inline(never)]
-    fn attach_and_read(&self, range: StridedRange<'_>, buffer: &mut [u8]) -> Option<u64> {
+    fn attach_and_read(&self, range: impl LocalRange, buffer: &mut [u8]) -> Option<u64> {
         if !self.attach_segment() {
             return None;
         }

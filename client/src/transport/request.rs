@@ -260,6 +260,10 @@ pub(crate) trait ReplySink {
         Err(error)
     }
 
+    /// Notes that all requests of the call have been sent, so that the caller can do other work
+    /// while the servers execute them. That work must be brief, and must not use a connection.
+    fn note_all_sent(&mut self) {}
+
     /// Notes that the pipeline had to repeat requests after later ones might have modified memory.
     /// This only matters to a call that both reads and writes.
     fn note_repetition(&mut self, _pipeline: usize) {}

@@ -1,7 +1,7 @@
 //! Backpressure for *scattered* requests to replicated memory: vectored reads and writes,
 //! accumulations and batches that contain many ranges, or strided ones that touch many blocks.
 //!
-//! The replicas process a whole block for each range, so even a small request can cause a lot of
+//! The replicas run a Paxos round for each block, so even a small request can cause a lot of
 //! work, and a server might queue it behind others. We therefore give such requests a longer
 //! timeout, and make all concurrent calls in a process share one budget of blocks in flight.
 

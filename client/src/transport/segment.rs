@@ -16,8 +16,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_net::Stream;
-use mcomp_shm::{BoundedReader, MoveStage, ReadError, SegmentReader, Selection};
-use mcomp_wire::StridedRange;
+use mcomp_shm::{BoundedReader, MoveStage, ReadError, SegmentReader, Selection, Span};
+use mcomp_wire::{BLOCK_SIZE, ListedBlock, StridedRange};
 use uuid::Uuid;
 
 use crate::health::now_ms;
@@ -73,6 +73,61 @@ pub(crate) enum LocalRead {
     Detach,
 }
 
+/// Memory of one server that a direct read can copy.
+pub(crate) trait LocalRange: Copy {
+    /// Returns the cluster address of the first selected byte.
+    fn addr(self) -> u64;
+
+    /// Copies the selected bytes like [`SegmentReader::read_as_client`]. Returns `None` if they
+    /// don't lie in the segment.
+    fn copy(self, segment: &LocalSegment, buffer: &mut [u8]) -> Option<Result<u64, ReadError>>;
+}
+
+impl LocalRange for StridedRange<'_> {
+    #[inline]
+    fn addr(self) -> u64 {
+        self.addr
+    }
+
+    #[inline]
+    fn copy(self, segment: &LocalSegment, buffer: &mut [u8]) -> Option<Result<u64, ReadError>> {
+        let reader = segment.pages.reader();
+        let span = segment.span(self.addr, self.span())?;
+        let result = if self.pattern.is_contiguous() {
+            reader.read_as_client(span, buffer, segment.restore_epoch)
+        } else {
+            let selections = [Selection::new(span, self)];
+            reader.read_selections_as_client(&selections, buffer, segment.restore_epoch)
+        };
+        segment.pages.record_read(span);
+        Some(result)
+    }
+}
+
+impl LocalRange for &[ListedBlock<'_>] {
+    fn addr(self) -> u64 {
+        self[0].addr + self[0].hull().start as u64
+    }
+
+    fn copy(self, segment: &LocalSegment, buffer: &mut [u8]) -> Option<Result<u64, ReadError>> {
+        let mut selections = Vec::with_capacity(self.len());
+        for listed in self {
+            selections.push(Selection::listed(
+                segment.span(listed.addr, BLOCK_SIZE)?,
+                *listed,
+            ));
+        }
+        let reader = segment.pages.reader();
+        let result = reader.read_selections_as_client(&selections, buffer, segment.restore_epoch);
+        for listed in self {
+            segment
+                .pages
+                .record_read(segment.span(listed.addr, BLOCK_SIZE)?);
+        }
+        Some(result)
+    }
+}
+
 impl LocalSegment {
     /// Maps the segment that a server's handshake named. Returns `None` if this process can't open
     /// it, or if the segment on this machine isn't the one that the server is using.
@@ -115,24 +170,14 @@ impl LocalSegment {
     /// Copies the bytes of `range` into `buffer`. Even if the result isn't
     /// [`LocalRead::Done`], `buffer` might have been overwritten.
     #[inline]
-    pub(crate) fn read(&self, range: StridedRange<'_>, buffer: &mut [u8]) -> LocalRead {
+    pub(crate) fn read(&self, range: impl LocalRange, buffer: &mut [u8]) -> LocalRead {
         if self.is_server_gone() {
             return LocalRead::Detach;
         }
         let reader = self.pages.reader();
-        let span = range
-            .addr
-            .checked_sub(self.base)
-            .and_then(|offset| reader.span(offset, range.span()));
-        let Some(span) = span else {
+        let Some(result) = range.copy(self, buffer) else {
             return LocalRead::AskServer;
         };
-        let result = if range.pattern.is_contiguous() {
-            reader.read_as_client(span, buffer, self.restore_epoch)
-        } else {
-            reader.read_selection_as_client(Selection::new(span, range), buffer, self.restore_epoch)
-        };
-        self.pages.record_read(span);
         match result {
             Ok(_) if reader.incarnation() != self.incarnation => LocalRead::Detach,
             Ok(ended) => LocalRead::Done(ended),
@@ -144,6 +189,11 @@ impl LocalSegment {
             Err(ReadError::Retired | ReadError::Restored) => LocalRead::Detach,
             Err(_) => LocalRead::AskServer,
         }
+    }
+
+    #[inline]
+    fn span(&self, addr: u64, len: u64) -> Option<Span> {
+        self.pages.reader().span(addr.checked_sub(self.base)?, len)
     }
 
     /// Whether the server has closed our connection or moved to another address. To keep reads

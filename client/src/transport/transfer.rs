@@ -41,6 +41,9 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
             pipeline.send_turn();
             must_stop |= on_failure == OnFailure::StopAll && pipeline.failure().is_some();
         }
+        if pipelines.iter().all(Pipeline::has_sent_all) {
+            sink.note_all_sent();
+        }
         for (index, pipeline) in pipelines.iter_mut().enumerate() {
             if pipeline.should_receive() {
                 pipeline.receive_one(index, sink);

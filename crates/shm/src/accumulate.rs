@@ -6,7 +6,7 @@ use crate::block::SegmentWriter;
 use crate::error::BlockError;
 use crate::layout::BLOCK_BYTES;
 use crate::span::Selection;
-use crate::strided::gather;
+use crate::strided::{gather, prefetching};
 
 impl SegmentWriter<'_> {
     /// Applies a read-modify-write operation to each selection in order.
@@ -33,8 +33,8 @@ impl SegmentWriter<'_> {
         let SegmentWriter { segment, slot, .. } = self;
         let mut results = [0; BLOCK_BYTES];
         let mut scratch = [0; BLOCK_BYTES];
-        for part in selections.iter().flat_map(|selection| selection.parts()) {
-            let part_operands = operands.split_off(part.range().len);
+        for part in prefetching(&segment.map, selections).flat_map(Selection::parts) {
+            let part_operands = operands.split_off(part.len_bytes() as u64);
             if !slot.begin_part() {
                 continue;
             }

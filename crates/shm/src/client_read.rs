@@ -78,18 +78,19 @@ impl SegmentReader {
         self.check_served(restore_epoch)
     }
 
-    /// Like [`SegmentReader::read_as_client`], but for a selection. Its bytes are stored back to
+    /// Like [`SegmentReader::read_as_client`], but for selections. Their bytes are stored back to
     /// back.
-    pub fn read_selection_as_client(
+    pub fn read_selections_as_client(
         &self,
-        selection: Selection<'_>,
-        bytes: &mut [u8],
+        selections: &[Selection<'_>],
+        mut bytes: &mut [u8],
         restore_epoch: u64,
     ) -> Result<u64, ReadError> {
-        assert_eq!(selection.len_bytes(), bytes.len(), "buffer of a read");
-        for part in selection.parts() {
-            self.read_selected_part(part, &mut bytes[part.packed()])?;
+        for part in strided::prefetching(&self.map, selections).flat_map(Selection::parts) {
+            let packed = bytes.split_off_mut(..part.len_bytes());
+            self.read_selected_part(part, packed.expect("room for all selections"))?;
         }
+        assert!(bytes.is_empty(), "buffer of a read");
         self.check_state()?;
         self.check_served(restore_epoch)
     }

@@ -12,7 +12,9 @@
 
 use std::sync::atomic::{AtomicU8, AtomicU16, AtomicU32, AtomicU64, Ordering::Relaxed};
 
-use mcomp_wire::{StridedRange, Strip};
+use mcomp_wire::{ListedBlock, Strip};
+
+use crate::span::Shape;
 
 /// Bytes per iteration of the AVX copy loop. Shorter copies use atomic words.
 const WIDE_BYTES: usize = 128;
@@ -51,25 +53,26 @@ pub unsafe fn to_shared(private: *const u8, shared: *mut u8, len_bytes: usize) {
     }
 }
 
-/// Copies the bytes that `range` selects out of shared memory, and stores them back to back. The
-/// range's address is an offset from `base`.
+/// Copies the bytes that `shape` selects out of the block at `base`, and stores them back to back.
 ///
 /// # Safety
-/// The requirements of [`from_shared`] must hold for each run, and for `range.len` private bytes.
+/// The requirements of [`from_shared`] must hold for each selected range, and for as many private
+/// bytes as are selected.
 #[inline]
-pub(crate) unsafe fn gather(base: *const u8, range: StridedRange<'_>, private: *mut u8) {
+pub(crate) unsafe fn gather(base: *const u8, shape: Shape<'_>, private: *mut u8) {
     // SAFETY: we pass on the caller's guarantees.
-    unsafe { copy_strided::<false>(base.cast_mut(), range, private) }
+    unsafe { copy_selected::<false>(base.cast_mut(), shape, private) }
 }
 
 /// The reverse of [`gather`]. It doesn't touch the gaps between the selected bytes.
 ///
 /// # Safety
-/// The requirements of [`to_shared`] must hold for each run, and for `range.len` private bytes.
+/// The requirements of [`to_shared`] must hold for each selected range, and for as many private
+/// bytes as are selected.
 #[inline]
-pub(crate) unsafe fn scatter(private: *const u8, base: *mut u8, range: StridedRange<'_>) {
+pub(crate) unsafe fn scatter(private: *const u8, base: *mut u8, shape: Shape<'_>) {
     // SAFETY: we pass on the caller's guarantees, and the private bytes are only read.
-    unsafe { copy_strided::<true>(base, range, private.cast_mut()) }
+    unsafe { copy_selected::<true>(base, shape, private.cast_mut()) }
 }
 
 /// Implements [`scatter`] if `TO_SHARED` is set, and [`gather`] otherwise.
@@ -77,31 +80,72 @@ pub(crate) unsafe fn scatter(private: *const u8, base: *mut u8, range: StridedRa
 /// # Safety
 /// The same as for that function.
 #[inline]
-unsafe fn copy_strided<const TO_SHARED: bool>(
+unsafe fn copy_selected<const TO_SHARED: bool>(
     base: *mut u8,
-    range: StridedRange<'_>,
+    shape: Shape<'_>,
     mut private: *mut u8,
 ) {
+    let range = match shape {
+        Shape::Strided(range) => range,
+        // SAFETY: we pass on the caller's guarantees.
+        Shape::Listed(listed) => return unsafe { copy_listed::<TO_SHARED>(base, listed, private) },
+    };
     for strip in range.strips() {
-        // SAFETY: the strips cover exactly the selected bytes, which the caller vouches for.
+        let Strip { run, stride, .. } = strip;
+        let offsets = (0..strip.count).map(|index| index * stride);
+        // SAFETY: the strips cover exactly the selected bytes, which the caller vouches for. All
+        // runs are aligned if the first one and the stride are.
         unsafe {
-            copy_strip::<TO_SHARED>(base.add(range.addr as usize + strip.offset), strip, private);
+            let shared = base.add(range.addr as usize + strip.offset);
+            let is_aligned = (shared.addr() | stride) & (run - 1) == 0;
+            copy_runs::<TO_SHARED>(shared, offsets, run, is_aligned, private);
             private = private.add(strip.selected_len());
         }
     }
 }
 
-/// Copies the runs of one strip, the first of which is at `shared`. A run that is one aligned array
+/// Implements [`copy_selected`] for a block of a sorted list.
+///
+/// # Safety
+/// The same as for that function.
+#[inline]
+unsafe fn copy_listed<const TO_SHARED: bool>(
+    base: *mut u8,
+    listed: ListedBlock<'_>,
+    mut private: *mut u8,
+) {
+    let run = listed.run();
+    if listed.head() == 0 && matches!(run, 1 | 2 | 4 | 8) && listed.is_aligned(run) {
+        // SAFETY: an aligned element never crosses the end of the block, so the runs are exactly
+        // the selected bytes.
+        return unsafe { copy_runs::<TO_SHARED>(base, listed.offsets(), run, true, private) };
+    }
+    for range in listed.ranges() {
+        // SAFETY: the caller vouches for each selected range.
+        unsafe {
+            copy_run::<TO_SHARED>(base.add(range.start), range.len(), private);
+            private = private.add(range.len());
+        }
+    }
+}
+
+/// Copies `run` bytes at each of the `offsets` from `shared`. A run that is one aligned array
 /// element takes a single atomic access.
 ///
 /// # Safety
-/// The same as for [`copy_strided`].
+/// As for [`copy_selected`]. Only set `is_aligned` if each run's address is a multiple of `run`.
 #[inline]
-unsafe fn copy_strip<const TO_SHARED: bool>(shared: *mut u8, strip: Strip, private: *mut u8) {
+unsafe fn copy_runs<const TO_SHARED: bool>(
+    shared: *mut u8,
+    offsets: impl Iterator<Item = usize>,
+    run: usize,
+    is_aligned: bool,
+    private: *mut u8,
+) {
     macro_rules! copy_elements {
         ($atomic:ty, $integer:ty) => {
-            for index in 0..strip.count {
-                let element = <$atomic>::from_ptr(shared.add(index * strip.stride).cast());
+            for (index, offset) in offsets.enumerate() {
+                let element = <$atomic>::from_ptr(shared.add(offset).cast());
                 let packed = private.cast::<$integer>().add(index);
                 if TO_SHARED {
                     element.store(packed.read_unaligned(), Relaxed);
@@ -111,27 +155,55 @@ unsafe fn copy_strip<const TO_SHARED: bool>(shared: *mut u8, strip: Strip, priva
             }
         };
     }
-    let is_aligned = (shared.addr() | strip.stride) & (strip.run - 1) == 0;
     // SAFETY: the caller guarantees that all runs and the private bytes are valid. We only use
     // atomics of a run's size if all runs are aligned to that size.
     unsafe {
-        match strip.run {
+        match run {
             1 => copy_elements!(AtomicU8, u8),
             2 if is_aligned => copy_elements!(AtomicU16, u16),
             4 if is_aligned => copy_elements!(AtomicU32, u32),
             8 if is_aligned => copy_elements!(AtomicU64, u64),
-            run => {
-                for index in 0..strip.count {
-                    let in_shared = shared.add(index * strip.stride);
-                    if TO_SHARED {
-                        to_shared(private.add(index * run), in_shared, run);
-                    } else {
-                        from_shared(in_shared, private.add(index * run), run);
-                    }
+            _ => {
+                for (index, offset) in offsets.enumerate() {
+                    copy_run::<TO_SHARED>(shared.add(offset), run, private.add(index * run));
                 }
             }
         }
     }
+}
+
+/// Calls [`to_shared`] if `TO_SHARED` is set, and [`from_shared`] otherwise.
+///
+/// # Safety
+/// The same as for that function.
+#[inline]
+unsafe fn copy_run<const TO_SHARED: bool>(shared: *mut u8, len_bytes: usize, private: *mut u8) {
+    // SAFETY: we pass on the caller's guarantees.
+    unsafe {
+        if TO_SHARED {
+            to_shared(private, shared, len_bytes);
+        } else {
+            from_shared(shared, private, len_bytes);
+        }
+    }
+}
+
+/// Asks the processor to start loading the cache line at `address`, which needn't be valid.
+#[inline]
+pub(crate) fn prefetch(address: *const u8) {
+    // SAFETY: a prefetch is only a hint. It never faults, and has no effect on the program's state.
+    #[cfg(target_arch = "x86_64")]
+    unsafe {
+        use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
+        _mm_prefetch::<_MM_HINT_T0>(address.cast());
+    }
+    // SAFETY: the same.
+    #[cfg(target_arch = "aarch64")]
+    unsafe {
+        std::arch::asm!("prfm pldl1keep, [{}]", in(reg) address, options(nostack, preserves_flags));
+    }
+    #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
+    let _ = address;
 }
 
 /// Copies `len_bytes` from one range of shared memory to another.

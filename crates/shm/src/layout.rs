@@ -14,7 +14,7 @@ use crate::error::ShmError;
 
 /// The segment format that this build reads and writes. Segments with any other version are
 /// rejected.
-pub const LAYOUT_VERSION: u32 = 6;
+pub const LAYOUT_VERSION: u32 = 7;
 
 /// The size of a block, which is the unit of locking and atomicity. It equals the page size.
 pub const BLOCK_BYTES: usize = 4096;
@@ -53,7 +53,7 @@ const SLOT_COUNT_MAX: u32 = 1 << 16;
 
 /// The size of a redo slot's record, which describes a write. The data of the write goes into a
 /// separate array of pages, so that it stays page-aligned.
-pub(crate) const SLOT_RECORD_BYTES: usize = 192;
+pub(crate) const SLOT_RECORD_BYTES: usize = 704;
 
 /// The number of progress records in an unreplicated segment. Each client session needs one, so
 /// that it can resume a read-modify-write request after a server crash. This matches the default
@@ -258,7 +258,7 @@ pub(crate) struct BlockEntry {
 #[repr(C, align(64))]
 pub(crate) struct RedoRecord {
     pub(crate) sem: AtomicU32,
-    /// The kind of write: `SLOT_BYTES_OF_PAGE`, `SLOT_FILL`, `SLOT_REGISTER` or `SLOT_STRIDED`. It
+    /// The kind of write: one of the constants from `SLOT_BYTES_OF_PAGE` on. It
     /// is 0 if the slot was never used.
     pub(crate) kind: AtomicU32,
     pub(crate) block: AtomicU64,
@@ -279,6 +279,8 @@ pub(crate) struct RedoRecord {
     pub(crate) axis_count: AtomicU64,
     /// The count and stride of each axis, outermost first.
     pub(crate) axes: [[AtomicU64; 2]; MAX_AXES],
+    /// If `kind` is `SLOT_LISTED`: one bit for each offset in the block at which a range starts.
+    pub(crate) starts: [AtomicU64; BLOCK_BYTES / 64],
 }
 
 /// Tracks how much of a client session's last modifying request has been applied, so that a retry
@@ -305,6 +307,10 @@ pub(crate) const SLOT_REGISTER: u32 = 3;
 /// A [`RedoRecord`] for a write with gaps. Its new bytes lie back to back in the slot's page, and
 /// `len_bytes` counts only those.
 pub(crate) const SLOT_STRIDED: u32 = 4;
+/// A [`RedoRecord`] for a write to a [`mcomp_wire::ListedBlock`], whose new bytes lie back to back
+/// at the start of the slot's page. `skip` is its head, and `axis_count` has one bit for each valid
+/// word of `starts`, so that a short list needn't clear the others.
+pub(crate) const SLOT_LISTED: u32 = 5;
 
 const _: () = assert!(size_of::<ProgressRecord>() == PROGRESS_BYTES);
 const _: () = assert!(size_of::<RedoRecord>() == SLOT_RECORD_BYTES);

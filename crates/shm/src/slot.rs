@@ -18,20 +18,20 @@
 //!   finishing the last block of its write, or of a series of writes.
 
 use mcomp_wire::limits::MAX_AXES;
-use mcomp_wire::{Pattern, StridedRange};
+use mcomp_wire::{ListedBlock, Pattern, StridedRange};
 
 use crate::copy;
 use crate::export;
 use crate::layout::{
     BLOCK_BYTES, FLAG_LOST, FLAG_TORN, REGISTER_BYTES, RedoRecord, SLOT_BYTES_OF_PAGE, SLOT_FILL,
-    SLOT_REGISTER, SLOT_STRIDED,
+    SLOT_LISTED, SLOT_REGISTER, SLOT_STRIDED,
 };
 use crate::map::Map;
 use crate::mutant;
 use crate::register;
 use crate::resume::Execution;
 use crate::semaphore::{self, SemaphoreGuard};
-use crate::span::{BlockSpan, SelectedPart};
+use crate::span::{BlockSpan, SelectedPart, Shape};
 use crate::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
 use crate::sync::atomic::{compiler_fence, fence};
 use crate::sync::thread_number;
@@ -136,27 +136,27 @@ impl<'a> RedoSlot<'a> {
     /// Logs that `packed` is about to be written to the selected bytes of a block.
     #[inline]
     pub(crate) fn record_selected(&self, part: SelectedPart<'_>, packed: &[u8]) {
-        let range = part.range();
         let in_page = BlockSpan {
             block: part.block(),
-            within: range.addr as usize,
-            len_bytes: range.len as usize,
+            within: match part.shape() {
+                Shape::Strided(range) => range.addr as usize,
+                Shape::Listed(_) => 0,
+            },
+            len_bytes: part.len_bytes(),
             skip_bytes: 0,
         };
         self.place(&in_page, packed);
-        let record = self.record;
-        let mut kind = SLOT_BYTES_OF_PAGE;
-        if !range.pattern.is_contiguous() {
-            let axes = range.pattern.axes();
-            record.skip.store(range.skip, Relaxed);
-            record.run.store(range.pattern.run(), Relaxed);
-            record.axis_count.store(axes.len() as u64, Relaxed);
-            for (fields, (count, stride)) in record.axes.iter().zip(axes) {
-                fields[0].store(count, Relaxed);
-                fields[1].store(stride, Relaxed);
+        let kind = match part.shape() {
+            Shape::Strided(range) if range.pattern.is_contiguous() => SLOT_BYTES_OF_PAGE,
+            Shape::Strided(range) => {
+                store_pattern(self.record, range);
+                SLOT_STRIDED
             }
-            kind = SLOT_STRIDED;
-        }
+            Shape::Listed(listed) => {
+                store_list(self.record, listed);
+                SLOT_LISTED
+            }
+        };
         self.describe(&in_page, kind, 0);
     }
 
@@ -285,12 +285,23 @@ struct CheckedRecord {
     /// Where the new bytes are in the slot's page. Without gaps, that is also their place in the
     /// block.
     part: BlockSpan,
-    pattern: Pattern,
-    /// The position of the write's first byte in `pattern`.
-    skip: u64,
+    target: RedoTarget,
     from: RedoSource,
     /// The index of a progress record, and the word to store there along with the bytes.
     progress: Option<(u32, u64)>,
+}
+
+/// Which bytes of its block a replayed write changes.
+#[expect(clippy::large_enum_variant)] // there is only one at a time
+enum RedoTarget {
+    /// `skip` is the position of the write's first byte in `pattern`.
+    Strided { pattern: Pattern, skip: u64 },
+    /// The arguments of [`ListedBlock::new`].
+    Listed {
+        head: u16,
+        run: u16,
+        offsets: Vec<[u8; 2]>,
+    },
 }
 
 /// Where recovery finds the bytes of the write that it replays.
@@ -321,20 +332,18 @@ impl CheckedRecord {
         if block >= map.regions().blocks() || !fits {
             return None;
         }
-        let mut kind = record.kind.load(Relaxed);
-        let mut pattern = Pattern::CONTIGUOUS;
-        let mut skip = 0;
-        if kind == SLOT_STRIDED {
-            kind = SLOT_BYTES_OF_PAGE;
-            pattern = pattern_of(record)?;
-            skip = record.skip.load(Relaxed);
-        }
-        if skip.checked_add(len_bytes as u64)? > pattern.selected_len() {
-            return None;
-        }
+        let kind = record.kind.load(Relaxed);
+        let target = match kind {
+            SLOT_STRIDED => load_pattern(record)?,
+            SLOT_LISTED => load_list(record)?,
+            _ => RedoTarget::Strided {
+                pattern: Pattern::CONTIGUOUS,
+                skip: 0,
+            },
+        };
         let fill_byte = u8::try_from(record.byte.load(Relaxed));
         let from = match (kind, fill_byte) {
-            (SLOT_BYTES_OF_PAGE, _) => RedoSource::Page { slot },
+            (SLOT_BYTES_OF_PAGE | SLOT_STRIDED | SLOT_LISTED, _) => RedoSource::Page { slot },
             (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
             (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
                 RedoSource::Register { slot }
@@ -353,21 +362,35 @@ impl CheckedRecord {
                 len_bytes,
                 skip_bytes: 0,
             },
-            pattern,
-            skip,
+            target,
             from,
             progress,
         };
-        (checked.target().span() <= (BLOCK_BYTES - within) as u64).then_some(checked)
+        checked.shape().is_some().then_some(checked)
     }
 
-    /// Returns the bytes that the write changes, with an address that is an offset in the block.
-    fn target(&self) -> StridedRange<'_> {
-        StridedRange {
-            addr: self.part.within as u64,
-            len: self.part.len_bytes as u64,
-            skip: self.skip,
-            pattern: &self.pattern,
+    /// Returns the bytes that the write changes, or `None` unless they lie inside the block and are
+    /// as many as were logged.
+    fn shape(&self) -> Option<Shape<'_>> {
+        let BlockSpan {
+            within, len_bytes, ..
+        } = self.part;
+        match &self.target {
+            RedoTarget::Strided { pattern, skip } => {
+                let range = StridedRange {
+                    addr: within as u64,
+                    len: len_bytes as u64,
+                    skip: *skip,
+                    pattern,
+                };
+                let fits = skip.checked_add(range.len)? <= pattern.selected_len()
+                    && range.span() <= (BLOCK_BYTES - within) as u64;
+                fits.then_some(Shape::Strided(range))
+            }
+            RedoTarget::Listed { head, run, offsets } => {
+                let listed = ListedBlock::new(0, *head, *run, offsets)?;
+                (listed.selected_len() == len_bytes).then_some(Shape::Listed(listed))
+            }
         }
     }
 
@@ -407,9 +430,10 @@ impl CheckedRecord {
                 register::store(map, block, &register);
             }
         }
+        let target = self.shape().expect("checked by `in_slot`");
         // SAFETY: `in_slot` has checked that the target lies inside its block, which is mapped
         // writably. `bytes` is exactly as long as the target.
-        unsafe { copy::scatter(bytes.as_ptr(), map.block(block), self.target()) };
+        unsafe { copy::scatter(bytes.as_ptr(), map.block(block), target) };
         if let Some((number, word)) = self.progress {
             mutant!(NoProgress, return);
             map.progress(number).word.store(word, Relaxed);
@@ -417,8 +441,20 @@ impl CheckedRecord {
     }
 }
 
+#[inline]
+fn store_pattern(record: &RedoRecord, range: StridedRange<'_>) {
+    let axes = range.pattern.axes();
+    record.skip.store(range.skip, Relaxed);
+    record.run.store(range.pattern.run(), Relaxed);
+    record.axis_count.store(axes.len() as u64, Relaxed);
+    for (fields, (count, stride)) in record.axes.iter().zip(axes) {
+        fields[0].store(count, Relaxed);
+        fields[1].store(stride, Relaxed);
+    }
+}
+
 /// Reads the pattern of a strided write from its redo record. Returns `None` if it is damaged.
-fn pattern_of(record: &RedoRecord) -> Option<Pattern> {
+fn load_pattern(record: &RedoRecord) -> Option<RedoTarget> {
     let axes: [(u64, u64); MAX_AXES] = std::array::from_fn(|index| {
         let [count, stride] = &record.axes[index];
         (count.load(Relaxed), stride.load(Relaxed))
@@ -426,5 +462,44 @@ fn pattern_of(record: &RedoRecord) -> Option<Pattern> {
     let axes = axes.get(..record.axis_count.load(Relaxed) as usize)?;
     let pattern = Pattern::new(record.run.load(Relaxed), axes).ok()?;
     pattern.check_ascending().ok()?;
-    Some(pattern)
+    let skip = record.skip.load(Relaxed);
+    Some(RedoTarget::Strided { pattern, skip })
+}
+
+#[inline]
+fn store_list(record: &RedoRecord, listed: ListedBlock<'_>) {
+    let mut valid_words = 0u64;
+    let mut word = 0;
+    for offset in listed.offsets() {
+        let index = offset / 64;
+        // The offsets ascend, so a word that is valid already is the previous one. Whether it is,
+        // is a coin toss for random offsets, so we avoid a branch.
+        let is_same_word = valid_words & (1 << index) != 0;
+        word = std::hint::select_unpredictable(is_same_word, word, 0) | 1 << (offset % 64);
+        record.starts[index].store(word, Relaxed);
+        valid_words |= 1 << index;
+    }
+    record.skip.store(listed.head() as u64, Relaxed);
+    record.run.store(listed.run() as u64, Relaxed);
+    record.axis_count.store(valid_words, Relaxed);
+}
+
+/// Reads the ranges of a listed write from its redo record. Returns `None` if it is damaged.
+fn load_list(record: &RedoRecord) -> Option<RedoTarget> {
+    let valid_words = record.axis_count.load(Relaxed);
+    let mut offsets = Vec::new();
+    for (index, word) in (0u16..).zip(&record.starts) {
+        if valid_words & (1 << index) == 0 {
+            continue;
+        }
+        let word = word.load(Relaxed);
+        for bit in (0..64).filter(|bit| word & (1 << bit) != 0) {
+            offsets.push((index * 64 + bit).to_le_bytes());
+        }
+    }
+    Some(RedoTarget::Listed {
+        head: record.skip.load(Relaxed).try_into().ok()?,
+        run: record.run.load(Relaxed).try_into().ok()?,
+        offsets,
+    })
 }

@@ -8,7 +8,7 @@
 
 use std::ops::Range;
 
-use mcomp_wire::StridedRange;
+use mcomp_wire::{ListedBlock, StridedRange};
 
 use crate::layout::BLOCK_BYTES;
 
@@ -156,15 +156,41 @@ impl DoubleEndedIterator for BlockSpans {
     }
 }
 
-/// A [`StridedRange`] that has been checked to lie inside a segment's data. Its address is an
-/// offset in that data.
+/// Which bytes a [`Selection`] or one of its parts selects.
 #[derive(Clone, Copy, Debug)]
-pub struct Selection<'p>(StridedRange<'p>);
+pub(crate) enum Shape<'p> {
+    Strided(StridedRange<'p>),
+    Listed(ListedBlock<'p>),
+}
+
+impl Shape<'_> {
+    #[inline]
+    fn addr(self) -> u64 {
+        match self {
+            Shape::Strided(range) => range.addr,
+            Shape::Listed(listed) => listed.addr,
+        }
+    }
+
+    #[inline]
+    fn len_bytes(self) -> usize {
+        match self {
+            Shape::Strided(range) => range.len as usize,
+            Shape::Listed(listed) => listed.selected_len(),
+        }
+    }
+}
+
+/// A [`StridedRange`] or a [`ListedBlock`] that has been checked to lie inside a segment's data.
+/// Its address is an offset in that data.
+#[derive(Clone, Copy, Debug)]
+pub struct Selection<'p>(pub(crate) Shape<'p>);
 
 impl From<Span> for Selection<'static> {
     #[inline]
     fn from(span: Span) -> Selection<'static> {
-        Selection(StridedRange::contiguous(span.offset, span.len_bytes as u64))
+        let range = StridedRange::contiguous(span.offset, span.len_bytes as u64);
+        Selection(Shape::Strided(range))
     }
 }
 
@@ -174,34 +200,56 @@ impl<'p> Selection<'p> {
     #[inline]
     pub fn new(span: Span, range: StridedRange<'p>) -> Selection<'p> {
         assert_eq!(span.len_bytes as u64, range.span(), "span of {range:?}");
-        Selection(StridedRange {
+        Selection(Shape::Strided(StridedRange {
             addr: span.offset,
             ..range
-        })
+        }))
+    }
+
+    /// Places `listed` in `block`, which must be a whole block. The address of `listed` is ignored.
+    #[inline]
+    pub fn listed(block: Span, mut listed: ListedBlock<'p>) -> Selection<'p> {
+        let is_block =
+            block.offset.is_multiple_of(BLOCK_BYTES as u64) && block.len_bytes == BLOCK_BYTES;
+        assert!(is_block, "{block:?} is not a block");
+        listed.addr = block.offset;
+        Selection(Shape::Listed(listed))
     }
 
     /// Returns the number of selected bytes.
     #[inline]
     pub fn len_bytes(self) -> usize {
-        self.0.len as usize
+        self.0.len_bytes()
     }
 
-    /// Returns the selection as a span if its pattern has no gaps.
+    /// Returns the selection as a span if it is a range whose pattern has no gaps.
     #[inline]
     pub(crate) fn as_span(self) -> Option<Span> {
-        self.0.pattern.is_contiguous().then_some(Span {
-            offset: self.0.addr,
-            len_bytes: self.len_bytes(),
-        })
+        match self.0 {
+            Shape::Strided(range) if range.pattern.is_contiguous() => Some(Span {
+                offset: range.addr,
+                len_bytes: range.len as usize,
+            }),
+            _ => None,
+        }
     }
 
     /// Splits the selection at block boundaries, in ascending order.
     #[inline]
     pub(crate) fn parts(self) -> impl Iterator<Item = SelectedPart<'p>> {
-        let pieces = self.0.per_block(BLOCK_BYTES as u64);
-        pieces.map(move |range| SelectedPart {
-            range,
-            skip_bytes: (range.skip - self.0.skip) as usize,
+        let mut listed = None;
+        let mut strided = StridedRange::contiguous(0, 0);
+        match self.0 {
+            Shape::Strided(range) => strided = range,
+            shape @ Shape::Listed(_) => listed = Some(SelectedPart::new(shape, 0)),
+        }
+        let mut pieces = strided.per_block(BLOCK_BYTES as u64);
+        std::iter::from_fn(move || {
+            let Some(range) = pieces.next() else {
+                return listed.take();
+            };
+            let skip_bytes = (range.skip - strided.skip) as usize;
+            Some(SelectedPart::new(Shape::Strided(range), skip_bytes))
         })
     }
 }
@@ -209,47 +257,77 @@ impl<'p> Selection<'p> {
 /// The part of a [`Selection`] that lies within a single block.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SelectedPart<'p> {
-    range: StridedRange<'p>,
+    shape: Shape<'p>,
+    len_bytes: usize,
     /// The number of bytes that the whole selection has before this part.
     skip_bytes: usize,
 }
 
 impl<'p> SelectedPart<'p> {
     #[inline]
-    pub(crate) fn block(self) -> u64 {
-        self.range.addr / BLOCK_BYTES as u64
+    fn new(shape: Shape<'p>, skip_bytes: usize) -> SelectedPart<'p> {
+        SelectedPart {
+            shape,
+            len_bytes: shape.len_bytes(),
+            skip_bytes,
+        }
     }
 
-    /// Returns the selected bytes, with an address that is an offset in the block.
     #[inline]
-    pub(crate) fn range(self) -> StridedRange<'p> {
-        StridedRange {
-            addr: self.range.addr % BLOCK_BYTES as u64,
-            ..self.range
+    pub(crate) fn block(self) -> u64 {
+        self.shape.addr() / BLOCK_BYTES as u64
+    }
+
+    /// Returns the selected bytes. The address of a strided range is an offset in the block.
+    #[inline]
+    pub(crate) fn shape(self) -> Shape<'p> {
+        match self.shape {
+            Shape::Strided(range) => Shape::Strided(StridedRange {
+                addr: range.addr % BLOCK_BYTES as u64,
+                ..range
+            }),
+            listed @ Shape::Listed(_) => listed,
         }
+    }
+
+    /// Returns the number of selected bytes.
+    #[inline]
+    pub(crate) fn len_bytes(self) -> usize {
+        self.len_bytes
     }
 
     /// Returns where this part's bytes are among those of the whole selection, once they are packed
     /// back to back.
     #[inline]
     pub(crate) fn packed(self) -> Range<usize> {
-        self.skip_bytes..self.skip_bytes + self.range.len as usize
+        self.skip_bytes..self.skip_bytes + self.len_bytes
     }
 
     /// Returns the part as a span if it has no gaps.
     #[inline]
     pub(crate) fn as_span(self) -> Option<Span> {
-        let fits_in_run = self.range.len <= self.range.pattern.run();
-        (fits_in_run && self.range.span() == self.range.len).then_some(Span {
-            offset: self.range.addr,
-            len_bytes: self.range.len as usize,
-        })
+        let len_bytes = self.len_bytes;
+        match self.shape {
+            Shape::Strided(range) => {
+                let fits_in_run = range.len <= range.pattern.run();
+                let offset = range.addr;
+                (fits_in_run && range.span() == range.len).then_some(Span { offset, len_bytes })
+            }
+            Shape::Listed(listed) => {
+                let hull = listed.hull();
+                let offset = listed.addr + hull.start as u64;
+                (hull.len() == len_bytes).then_some(Span { offset, len_bytes })
+            }
+        }
     }
 
-    /// Returns the first `len_bytes` selected bytes of this part.
-    pub(crate) fn prefix(mut self, len_bytes: usize) -> SelectedPart<'p> {
-        self.range = self.range.split_off(len_bytes as u64);
-        self
+    /// Returns the beginning of this part, with about `len_bytes` selected bytes.
+    pub(crate) fn prefix(self, len_bytes: usize) -> SelectedPart<'p> {
+        let shape = match self.shape {
+            Shape::Strided(mut range) => Shape::Strided(range.split_off(len_bytes as u64)),
+            Shape::Listed(listed) => Shape::Listed(listed.prefix(1.max(len_bytes / listed.run()))),
+        };
+        SelectedPart::new(shape, self.skip_bytes)
     }
 }
 

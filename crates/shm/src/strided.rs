@@ -15,38 +15,51 @@ use crate::map::Map;
 use crate::mutant;
 use crate::segment::Segment;
 use crate::slot::RedoSlot;
-use crate::span::{SelectedPart, Selection};
+use crate::span::{SelectedPart, Selection, Shape};
+
+/// How many blocks of a sorted list we prefetch ahead of the one that we access. A list often has
+/// only one element in a block, and the processor can wait for about this many blocks at once.
+const PREFETCHED_BLOCKS: usize = 8;
 
 impl Segment {
-    /// Appends the selected bytes to `bytes`.
+    /// Appends the bytes of the selections to `bytes`.
     ///
     /// # Errors
     /// Returns a [`BlockError`] for the first block that can't be read. `bytes` might have grown.
     #[inline]
-    pub fn read_selection(
+    pub fn read_selections(
         &self,
-        selection: Selection<'_>,
+        selections: &[Selection<'_>],
         bytes: &mut Vec<u8>,
     ) -> Result<(), BlockError> {
-        if let Some(span) = selection.as_span() {
-            return self.read_append(span, bytes);
-        }
-        let start = bytes.len();
-        bytes.resize(start + selection.len_bytes(), 0);
-        for part in selection.parts() {
-            let packed = &mut bytes[start..][part.packed()];
-            if let Some(span) = part.as_span() {
-                self.read_into(span, packed)?;
+        for selection in prefetching(&self.map, selections) {
+            if let Some(span) = selection.as_span() {
+                self.read_append(span, bytes)?;
                 continue;
             }
-            match attempt(&self.map, part, packed) {
-                ReadAttempt::Done => {}
-                ReadAttempt::Torn | ReadAttempt::Changing => {
-                    let _guard = self.lock_whole_block(part.block())?;
-                    gather(&self.map, part, packed);
-                }
+            let start = bytes.len();
+            bytes.resize(start + selection.len_bytes(), 0);
+            for part in selection.parts() {
+                self.read_selected_part(part, &mut bytes[start..][part.packed()])?;
             }
         }
+        Ok(())
+    }
+
+    #[inline]
+    fn read_selected_part(
+        &self,
+        part: SelectedPart<'_>,
+        packed: &mut [u8],
+    ) -> Result<(), BlockError> {
+        if let ReadAttempt::Done = attempt(&self.map, part, packed) {
+            return Ok(());
+        }
+        if let Some(span) = part.as_span() {
+            return self.read_into(span, packed);
+        }
+        let _guard = self.lock_whole_block(part.block())?;
+        gather(&self.map, part, packed);
         Ok(())
     }
 
@@ -66,7 +79,7 @@ impl Segment {
             return Ok(());
         }
         for part in selection.parts() {
-            let is_repaired = is_overwritten && part.packed().len() == BLOCK_BYTES;
+            let is_repaired = is_overwritten && part.len_bytes() == BLOCK_BYTES;
             if !is_repaired {
                 self.reject_torn_block(part.block())?;
             }
@@ -84,13 +97,13 @@ impl Segment {
         guard: &BlockGuard<'_>,
         slot: &RedoSlot<'_>,
     ) {
-        assert_eq!(packed.len(), part.packed().len(), "bytes of a part");
+        assert_eq!(packed.len(), part.len_bytes(), "bytes of a part");
         self.change(part.block(), guard, slot, false, || {
             let scatter = |part: SelectedPart<'_>| {
                 // SAFETY: the part lies inside its block, which is mapped writably, and `packed` is
                 // at least as long as the part.
                 unsafe {
-                    copy::scatter(packed.as_ptr(), self.map.block(part.block()), part.range())
+                    copy::scatter(packed.as_ptr(), self.map.block(part.block()), part.shape())
                 }
             };
             mutant::pause_in_copy(packed.len(), |half| scatter(part.prefix(half)));
@@ -118,8 +131,10 @@ impl SegmentWriter<'_> {
         mut source: Source<'_>,
     ) -> Result<(), BlockError> {
         let mut scratch = [0; BLOCK_BYTES];
-        for part in selections.iter().flat_map(|selection| selection.parts()) {
-            let packed = source.split_off(part.range().len).expand(&mut scratch);
+        for part in prefetching(&self.segment.map, selections).flat_map(Selection::parts) {
+            let packed = source
+                .split_off(part.len_bytes() as u64)
+                .expand(&mut scratch);
             if let Some(span) = part.as_span() {
                 self.write(span, packed)?;
                 continue;
@@ -135,6 +150,26 @@ impl SegmentWriter<'_> {
     }
 }
 
+/// Iterates over the selections, and prefetches the sequence numbers and the ranges of upcoming
+/// listed blocks. The processor can't look that far ahead by itself, least of all past a lock.
+#[inline]
+pub(crate) fn prefetching<'s, 'p>(
+    map: &'s Map,
+    selections: &'s [Selection<'p>],
+) -> impl Iterator<Item = Selection<'p>> + use<'s, 'p> {
+    selections.iter().enumerate().map(|(index, selection)| {
+        if let Some(Selection(Shape::Listed(listed))) = selections.get(index + PREFETCHED_BLOCKS) {
+            let block = listed.addr / BLOCK_BYTES as u64;
+            copy::prefetch(std::ptr::from_ref(map.entry(block)).cast());
+            let data = map.block(block);
+            for offset in listed.offsets() {
+                copy::prefetch(data.wrapping_add(offset));
+            }
+        }
+        *selection
+    })
+}
+
 /// Makes one lock-free (seqlock) attempt to copy the selected bytes of a block to `packed`.
 #[inline]
 pub(crate) fn attempt(map: &Map, part: SelectedPart<'_>, packed: &mut [u8]) -> ReadAttempt {
@@ -145,8 +180,8 @@ pub(crate) fn attempt(map: &Map, part: SelectedPart<'_>, packed: &mut [u8]) -> R
 /// validate the copy with the seqlock.
 #[inline]
 pub(crate) fn gather(map: &Map, part: SelectedPart<'_>, packed: &mut [u8]) {
-    assert_eq!(packed.len(), part.packed().len(), "buffer of a part");
+    assert_eq!(packed.len(), part.len_bytes(), "buffer of a part");
     // SAFETY: the part lies inside its block, which is mapped. `packed` is exactly as long as the
     // part, and we borrow it exclusively.
-    unsafe { copy::gather(map.block(part.block()), part.range(), packed.as_mut_ptr()) }
+    unsafe { copy::gather(map.block(part.block()), part.shape(), packed.as_mut_ptr()) }
 }

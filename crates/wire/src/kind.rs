@@ -316,6 +316,10 @@ numbered! {
         F32 = 9 "f4",
         /// A 64-bit IEEE 754 float.
         F64 = 10 "f8",
+        /// A 16-bit IEEE 754 float.
+        F16 = 11 "f2",
+        /// The upper 16 bits of a 32-bit IEEE 754 float, as used in machine learning.
+        Bf16 = 12 "bfloat16",
     }
 }
 
@@ -324,7 +328,7 @@ impl ElementType {
     pub fn size(self) -> u64 {
         match self {
             ElementType::I8 | ElementType::U8 => 1,
-            ElementType::I16 | ElementType::U16 => 2,
+            ElementType::I16 | ElementType::U16 | ElementType::F16 | ElementType::Bf16 => 2,
             ElementType::I32 | ElementType::U32 | ElementType::F32 => 4,
             ElementType::I64 | ElementType::U64 | ElementType::F64 => 8,
         }

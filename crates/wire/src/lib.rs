@@ -93,9 +93,9 @@ pub use problem::{Problem, ProblemKind, is_ready};
 pub use remedy::{ClusterProcess, Needs, Remedy, ShellCommand, Supervision, shell_word};
 pub use request::{
     Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply,
-    DecodedRanges, Generation, ITEM_HEADER, InvalidPattern, Malformed, Pattern, Ranges,
-    ReadReplicaReply, Request, Source, StridedRange, Strip, emit_item, emit_item_generation,
-    emit_reply_item, emit_write_head, set_batch_stops,
+    DecodedRanges, Generation, ITEM_HEADER, InvalidPattern, ListedBlock, Malformed, Pattern,
+    Ranges, ReadReplicaReply, Request, Source, StridedRange, Strip, emit_item,
+    emit_item_generation, emit_reply_item, emit_write_head, set_batch_stops,
 };
 pub use space::{AddressRange, OutOfRange, ServerRange, ServerRanges, Space};
 pub use status::Status;

@@ -30,18 +30,22 @@ pub const MAX_HELLO: usize = 512;
 /// after the handshake.
 pub const MAX_CONTROL: usize = 64 << 10;
 
-/// The maximum number of ranges in a vectored read or write (READV or WRITEV).
+/// The maximum number of ranges in a vectored request (READV, WRITEV or ACCUMULATE), unless they
+/// form a sorted list.
 pub const MAX_RANGES: usize = 4096;
 
-/// The maximum number of ranges in an ACCUMULATE request. This is higher than [`MAX_RANGES`],
-/// because with replicas, a client waits for the reply to one long list before it sends the next.
-/// The whole body must still fit in [`MAX_BODY`].
-pub const MAX_ACCUMULATE_RANGES: usize = 16_384;
+/// The maximum number of ranges in a [sorted list](crate::ListedBlock). With more, the server
+/// would idle for longer while the client encodes the first request and decodes the last reply.
+pub const MAX_LISTED: usize = 16_384;
+
+/// The blocks of a sorted list are less than this many bytes away from its first block.
+pub const MAX_LIST_SPAN: u64 = crate::BLOCK_SIZE << 32;
 
 /// The maximum number of axes in the [`Pattern`](crate::Pattern) of a strided request.
 pub const MAX_AXES: usize = 8;
 
-/// The maximum number of [blocks](crate::StridedRange::blocks) that a strided request can touch.
+/// The maximum number of [blocks](crate::StridedRange::blocks) that a strided request or a
+/// sorted list can touch.
 pub const MAX_STRIDED_BLOCKS: u64 = MAX_SPAN / crate::BLOCK_SIZE;
 
 /// The maximum number of requests in a batch.

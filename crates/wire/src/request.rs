@@ -9,6 +9,7 @@ mod access;
 mod accumulation;
 mod batch;
 mod generation;
+mod list;
 mod ranges;
 mod strided;
 
@@ -21,6 +22,7 @@ pub use batch::{
     emit_write_head, set_batch_stops,
 };
 pub use generation::Generation;
+pub use list::ListedBlock;
 pub use ranges::{DecodedRanges, Ranges};
 pub use strided::{InvalidPattern, Pattern, Source, StridedRange, Strip};
 
@@ -52,6 +54,10 @@ pub enum Malformed {
     /// A strided request has an unusable pattern.
     #[error(transparent)]
     Pattern(#[from] InvalidPattern),
+    /// The blocks or ranges of a sorted list are out of order, overlap, are empty, or start
+    /// outside their block.
+    #[error("the ranges of a list overlap, are not sorted, or do not fit their block")]
+    Unsorted,
     /// A list in the body has more entries than the protocol allows.
     #[error("{count} entries; at most {max} are allowed")]
     TooMany {
@@ -275,12 +281,12 @@ impl<'a> Request<'a> {
                 new: fields.u128()?,
             },
             Some(Kind::ReadV) => {
-                let ranges = fields.ranges(limits::MAX_RANGES)?;
+                let ranges = fields.ranges()?;
                 ranges.check_read()?;
                 Request::ReadV(ranges)
             }
             Some(Kind::WriteV) => {
-                let ranges = fields.ranges(limits::MAX_RANGES)?;
+                let ranges = fields.ranges()?;
                 Request::WriteV(ranges, fields.payload_of(ranges)?)
             }
             Some(Kind::Accumulate) => fields.accumulate()?,
@@ -655,8 +661,8 @@ impl<'a> FieldReader<'a> {
         Ok(data)
     }
 
-    fn ranges(&mut self, max_count: usize) -> Result<Ranges<'a>, Malformed> {
-        let (ranges, rest) = Ranges::parse_up_to(max_count, self.0)?;
+    fn ranges(&mut self) -> Result<Ranges<'a>, Malformed> {
+        let (ranges, rest) = Ranges::parse(self.0)?;
         self.0 = rest;
         Ok(ranges)
     }
@@ -667,7 +673,7 @@ impl<'a> FieldReader<'a> {
         };
         let known = AccumulateOp::from_wire(op).zip(ElementType::from_wire(element));
         let (op, element) = known.ok_or(Malformed::Accumulation(op, element))?;
-        let ranges = self.ranges(limits::MAX_ACCUMULATE_RANGES)?;
+        let ranges = self.ranges()?;
         Ok(Request::Accumulate(
             Accumulation { op, element },
             ranges,

@@ -55,18 +55,18 @@ fn add<'a>(
         "read_strided" => {
             let Selection(starts, layout) = place.extract()?;
             let into = buffer.insert(Buffer::writable(operand)?).bytes_mut();
-            batch.read_strided(&starts.0, &layout.0, into)
+            batch.read_strided(&starts, &layout.0, into)
         }
         "write_strided" => {
             let Selection(starts, layout) = place.extract()?;
-            batch.write_strided(&starts.0, &layout.0, operand.extract::<Data>()?.source()?)
+            batch.write_strided(&starts, &layout.0, operand.extract::<Data>()?.source()?)
         }
         "add_strided" => {
             let Selection(starts, layout) = place.extract()?;
             let (dtype, data): (String, Data) = operand.extract()?;
             let element = named(ElementType::ALL, &dtype)?;
             let operands = data.source()?;
-            batch.accumulate_strided(AccumulateOp::Add, element, &starts.0, &layout.0, operands)
+            batch.accumulate_strided(AccumulateOp::Add, element, &starts, &layout.0, operands)
         }
         _ => {
             return Err(PyValueError::new_err(format!(

@@ -177,15 +177,18 @@ impl FenceTable {
             );
             return Err(RequestError::new(Status::Fenced, message));
         }
-        for (addr, len) in request.access().writes.iter() {
-            if let Some((addr, range)) = table.find_conflict(addr, len, fence) {
-                let message = format!(
-                    "the {} bytes at {addr} are under lease {}: write with its fence, or wait \
-                     until it has ended",
-                    range.len, range.fence.id
-                );
-                return Err(RequestError::new(Status::Fenced, message));
-            }
+        let writes = request.access().writes;
+        let conflict = |(addr, len)| table.find_conflict(addr, len, fence);
+        // The first search is much shorter for a sorted list, but also finds leases in its gaps.
+        if writes.iter().find_map(conflict).is_some()
+            && let Some((addr, range)) = writes.iter_listed().find_map(conflict)
+        {
+            let message = format!(
+                "the {} bytes at {addr} are under lease {}: write with its fence, or wait until it \
+                 has ended",
+                range.len, range.fence.id
+            );
+            return Err(RequestError::new(Status::Fenced, message));
         }
         Ok(())
     }

@@ -82,8 +82,9 @@ pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
     }
 }
 
-/// Returns the number of ranges by which the throttle judges a vectored request. A strided or
-/// broadcasting request counts one for each block, because a single range can be a lot of work.
+/// Returns the number of ranges by which the throttle judges a vectored request. A sorted
+/// list counts one for each block. So does a strided or broadcasting request, because a single
+/// range can be a lot of work.
 fn scattered_ranges(request: &Request<'_>) -> usize {
     let (Request::ReadV(ranges) | Request::WriteV(ranges, _) | Request::Accumulate(_, ranges, _)) =
         request
@@ -91,7 +92,7 @@ fn scattered_ranges(request: &Request<'_>) -> usize {
         return 1;
     };
     let blocks = request.touched_len().div_ceil(BLOCK_SIZE) as usize;
-    ranges.decode().iter().len().max(blocks)
+    ranges.decode().unlisted().len().max(blocks)
 }
 
 impl Replicas {

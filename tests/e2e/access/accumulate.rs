@@ -1,6 +1,7 @@
 //! Accumulations are checked before they change anything, need few requests, and count each operand
 //! once.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::os::unix::fs::FileExt;
 
@@ -13,6 +14,8 @@ use uuid::Uuid;
 use crate::harness::{Cluster, Setup, TIMEOUT, seed_or, wait_until};
 use crate::raw::{self, Peer};
 
+/// Sorted lists: what they select, and what a server rejects.
+mod lists;
 /// Sums of many clients, beside kills, restarts and broken connections, and without any fault.
 mod sums;
 
@@ -57,6 +60,12 @@ fn floats(client: &Client) -> Vec<f64> {
         .collect()
 }
 
+fn add_to(sums: &mut [f64], values: &[f64]) {
+    for (sum, value) in sums.iter_mut().zip(values) {
+        *sum += value;
+    }
+}
+
 /// Number of accumulations that each server has counted.
 fn requests(client: &Client) -> Vec<u64> {
     let counters = client
@@ -69,10 +78,10 @@ fn requests(client: &Client) -> Vec<u64> {
         .collect()
 }
 
-/// The roundings show the order of the operands, also across requests and in the runs that cross a
-/// block or a server.
+/// The roundings show that the operands of a repeated start are merged in the given order, and that
+/// distinct starts are added in ascending order, also where a run crosses a block or a server.
 #[test]
-fn floats_are_added_in_the_given_order() {
+fn floats_are_added_in_one_order() {
     for replicas in [1, 3] {
         let cluster = Setup::new(3, "1200KiB")
             .replicated(replicas)
@@ -94,10 +103,15 @@ fn floats_are_added_in_the_given_order() {
                 .collect();
             let values: Vec<f64> = (0..count * run).map(|_| random.f64() - 0.5).collect();
             add(&client, &offsets, 8 * run, &values).expect("no fault");
+            let mut merged = BTreeMap::new();
             for (offset, values) in offsets.iter().zip(values.chunks(run)) {
-                for (sum, value) in expected[*offset as usize / 8..].iter_mut().zip(values) {
-                    *sum += value;
-                }
+                add_to(
+                    merged.entry(*offset).or_insert_with(|| vec![0.0; run]),
+                    values,
+                );
+            }
+            for (offset, values) in merged {
+                add_to(&mut expected[offset as usize / 8..], &values);
             }
             assert!(
                 floats(&client) == expected,
@@ -253,7 +267,7 @@ fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>)
         let call = scope.spawn(|| {
             add(
                 &client,
-                &[[0, BLOCK], [8, 8], [8, 8], [8, 8]].concat(),
+                &[0, 1, 2, 3, 4, 5, 6, 7].map(|block| block * BLOCK),
                 8,
                 &[1.0; 8],
             )
@@ -269,7 +283,8 @@ fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>)
     });
     cluster.wait_until_serving();
     let sums = floats(&connect(patient(&cluster)));
-    (result, vec![sums[0], sums[BLOCK as usize / 8], sums[1]])
+    let first_of_blocks = sums.into_iter().step_by(BLOCK as usize / 8);
+    (result, first_of_blocks.take(8).collect())
 }
 
 #[test]
@@ -311,6 +326,18 @@ fn a_batch_with_an_accumulation_waits_for_the_server_of_a_read() {
 /// its server is dead. We do that through the segment's file.
 #[test]
 fn an_interrupted_strided_request_and_its_recovery_leave_the_gaps_alone() {
+    let pattern = Pattern::new(8, &[(8, BLOCK), (2, 16)]).expect("a pattern");
+    check_gaps(&[0], &pattern);
+}
+
+#[test]
+fn an_interrupted_list_and_its_recovery_leave_the_gaps_alone() {
+    let starts: Vec<u64> = (0..16).map(|at| at % 8 * BLOCK + at / 8 * 16).collect();
+    check_gaps(&starts, &Pattern::new(8, &[]).expect("a pattern"));
+}
+
+/// Kills the server while it adds 1 to the first and third float of eight blocks.
+fn check_gaps(starts: &[u64], pattern: &Pattern) {
     let mut cluster = Setup::new(1, "64KiB").prepare();
     cluster.start_server_with_prefix(&["env", "MCOMP_STRETCH_COPY_US=1000000"], 0);
     cluster.wait_until_serving();
@@ -324,10 +351,9 @@ fn an_interrupted_strided_request_and_its_recovery_leave_the_gaps_alone() {
     let data = 2 * BLOCK;
     std::thread::scope(|scope| {
         let call = scope.spawn(|| {
-            let pattern = Pattern::new(8, &[(8, BLOCK), (2, 16)])?;
             let ones = [1f64.to_le_bytes(); 16];
             let (add, element) = (AccumulateOp::Add, ElementType::F64);
-            client.accumulate_strided(add, element, &[0], &pattern, ones.as_flattened().into())
+            client.accumulate_strided(add, element, starts, pattern, ones.as_flattened().into())
         });
         let mut first = [0; 8];
         wait_until("the first element changes", || {
@@ -348,10 +374,7 @@ fn an_interrupted_strided_request_and_its_recovery_leave_the_gaps_alone() {
 #[test]
 fn an_interrupted_call_continues_only_with_its_record() {
     let (result, sums) = interrupted_call(|_| {});
-    assert!(
-        result.is_ok() && sums == [1.0, 1.0, 6.0],
-        "{result:?}, {sums:?}"
-    );
+    assert!(result.is_ok() && sums == [1.0; 8], "{result:?}, {sums:?}");
     // The records lie before the shadow area: docs/internals/segment.md.
     let (result, sums) = interrupted_call(|segment| {
         let (end, records) = (

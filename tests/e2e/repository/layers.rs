@@ -211,7 +211,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/shm",
-        "background copy error mutant sync | layout semaphore | file map resume span | change export \
+        "background error mutant sync | layout semaphore | file map resume span | copy | change export \
          reader register segment shadow slot | applied_index block cut cut_read mapping progress \
          recovery replica send | staging strided | accumulate client_read gate resident written | \
          lifecycle | moves",
@@ -344,7 +344,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "client",
         "ops",
-        "atomics barrier copy plan range_io read stream wait | batch signal vectored | accumulate",
+        "atomics barrier copy list range_io read stream wait | plan | batch signal vectored | accumulate",
     ),
     (
         "client",

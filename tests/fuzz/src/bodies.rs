@@ -3,8 +3,8 @@
 use mcomp_snapshot::file::{Codec, EncodedChunk, MAX_CHUNK_BYTES};
 use mcomp_wire::{
     AccumulateOp, Accumulation, AtomicOp, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Chunk,
-    Corrections, ElementType, Kind, Malformed, Pattern, Ranges, ReadReplicaReply, Request, Source,
-    Status, StridedRange, emit_item, emit_reply_item, limits,
+    Corrections, ElementType, Kind, ListedBlock, Malformed, Pattern, Ranges, ReadReplicaReply,
+    Request, Source, Status, StridedRange, emit_item, emit_reply_item, limits,
 };
 use uuid::Uuid;
 
@@ -60,13 +60,13 @@ fn check_sizes(request: &Request<'_>) {
         Request::Write { data, .. } | Request::Compare { data, .. } => {
             assert!(data.len() <= limits::MAX_PAYLOAD)
         }
-        Request::ReadV(ranges) => check_ranges(ranges, limits::MAX_RANGES),
+        Request::ReadV(ranges) => check_ranges(ranges),
         Request::WriteV(ranges, data) => {
-            check_ranges(ranges, limits::MAX_RANGES);
+            check_ranges(ranges);
             check_data(ranges, data, None);
         }
         Request::Accumulate(accumulation, ranges, operands) => {
-            check_ranges(ranges, limits::MAX_ACCUMULATE_RANGES);
+            check_ranges(ranges);
             check_data(ranges, operands, Some(*accumulation));
         }
         _ => {}
@@ -74,14 +74,33 @@ fn check_sizes(request: &Request<'_>) {
 }
 
 /// Checks the limits of a list, and cuts its ranges into blocks as a server does.
-fn check_ranges(ranges: &Ranges<'_>, max_count: usize) {
+fn check_ranges(ranges: &Ranges<'_>) {
     let decoded = ranges.decode();
-    assert!(decoded.iter().len() <= max_count && ranges.total() as u64 <= limits::MAX_SPAN);
+    assert!(
+        decoded.unlisted().len() <= limits::MAX_RANGES && ranges.total() as u64 <= limits::MAX_SPAN
+    );
     let mut total = 0;
     let mut pieces = 0;
-    for piece in decoded.iter().flat_map(|range| range.per_block(BLOCK_SIZE)) {
+    for piece in decoded
+        .unlisted()
+        .flat_map(|range| range.per_block(BLOCK_SIZE))
+    {
         assert!(piece.len > 0 && piece.addr % BLOCK_SIZE + piece.span() <= BLOCK_SIZE);
         total += piece.len;
+        pieces += 1;
+    }
+    // A server copies the ranges of a sorted list without further checks.
+    let mut end = 0;
+    for listed in decoded.listed() {
+        let mut selected = 0;
+        for range in listed.ranges() {
+            assert!(!range.is_empty() && range.end as u64 <= BLOCK_SIZE);
+            assert!(end <= listed.addr + range.start as u64, "{listed:?}");
+            end = listed.addr + range.end as u64;
+            selected += range.len();
+        }
+        assert!(selected > 0 && selected == listed.selected_len());
+        total += selected as u64;
         pieces += 1;
     }
     assert_eq!(total, ranges.total() as u64);
@@ -138,6 +157,16 @@ pub fn request_seeds() -> Vec<Seed> {
     );
     let strided = Ranges::parse(&strided).expect("a strided range").0;
     let (broadcast, operands) = Ranges::parse(&broadcast).expect("a strided range");
+    let offsets = [100u16, 4094, 104].map(u16::to_le_bytes);
+    let blocks = [(0, 0, &offsets[..2]), (BLOCK_SIZE, 4, &offsets[2..])];
+    let blocks = blocks.map(|(addr, head, offsets)| ListedBlock::new(addr, head, 6, offsets));
+    let mut sorted = Vec::new();
+    Ranges::emit_sorted(
+        &blocks.map(|listed| listed.expect("sorted")),
+        None,
+        &mut sorted,
+    );
+    let sorted = Ranges::parse(&sorted).expect("a sorted list").0;
     let mut items = Vec::new();
     let atomic = Request::Atomic {
         addr: 8,
@@ -230,6 +259,12 @@ pub fn request_seeds() -> Vec<Seed> {
             },
         ),
         ("readv", Request::ReadV(ranges)),
+        ("readv_sorted", Request::ReadV(sorted)),
+        ("writev_sorted", Request::WriteV(sorted, &[7; 18])),
+        (
+            "accumulate_sorted",
+            Request::Accumulate(sum, sorted, &[7; 18]),
+        ),
         ("readv_strided", Request::ReadV(strided)),
         ("writev_strided", Request::WriteV(strided, &[7; 20])),
         (

@@ -545,8 +545,14 @@ impl<'a> BatchFrame<'a> {
     /// `retries` lists the requests that still need a retry, sorted by index. All others count as
     /// executed.
     pub(super) fn has_later_write(&self, index: usize, retries: &[RetryPart]) -> bool {
-        let written = |index: usize| self.part(index).access().writes.iter();
+        let written = |index: usize| self.part(index).access().writes.iter_listed();
         let Access { reads, writes } = self.part(index).access();
+        let mut accessed = RangeSet::new();
+        for (addr, len) in reads.iter_listed().chain(writes.iter_listed()) {
+            if len > 0 {
+                accessed.insert(addr..addr + len);
+            }
+        }
         for later in index + 1..self.parts.len() {
             let is_retried = retries
                 .binary_search_by_key(&later, |retry| retry.index)
@@ -554,11 +560,8 @@ impl<'a> BatchFrame<'a> {
             if is_retried {
                 continue;
             }
-            for (addr, len) in written(later) {
-                let mut accessed = reads.iter().chain(writes.iter());
-                if accessed.any(|(own, own_len)| own < addr + len && addr < own + own_len) {
-                    return true;
-                }
+            if written(later).any(|(addr, len)| accessed.overlaps(&(addr..addr + len))) {
+                return true;
             }
         }
         false
@@ -619,11 +622,11 @@ pub(super) fn fail_overwritten_reads(
     for frame in frames.iter().rev() {
         for (index, part) in frame.parts.iter().enumerate().rev() {
             let access = frame.part(index).access();
-            let mut reads = access.reads.iter();
+            let mut reads = access.reads.iter_listed();
             if reads.any(|(addr, len)| written.overlaps(&(addr..addr + len))) {
                 progress.fail(part, error.clone());
             }
-            for (addr, len) in access.writes.iter().filter(|(_, len)| *len > 0) {
+            for (addr, len) in access.writes.iter_listed().filter(|(_, len)| *len > 0) {
                 written.insert(addr..addr + len);
             }
         }

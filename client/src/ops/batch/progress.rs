@@ -8,6 +8,7 @@ use mcomp_wire::{AtomicReply, Cas16Reply, Malformed};
 use super::frame::ItemPart;
 use super::{BatchOutcome, INITIAL_CAPACITY};
 use crate::cluster::zeros;
+use crate::ops::list::Repeats;
 use crate::{Cluster, Error, Exchanged, Exchanged16, Outcome};
 
 /// The results so far of all operations (*items*) in a batch, indexed in the order in which they
@@ -22,6 +23,8 @@ pub(super) struct BatchProgress<'a> {
     items: Vec<ItemState<'a>>,
     /// For each vectored read request, the places in its operation's buffer that the reply fills.
     targets: Vec<Vec<Range<usize>>>,
+    /// The index of a vectored read, and rows of its buffer that we copy instead of fetching them.
+    repeats: Vec<(usize, Repeats)>,
 }
 
 #[derive(Debug, Default)]
@@ -70,9 +73,14 @@ impl<'a> BatchProgress<'a> {
     }
 
     /// Remembers where the bytes of a vectored read request belong, and returns their index.
-    pub(super) fn add_targets(&mut self, targets: impl Iterator<Item = Range<usize>>) -> usize {
-        self.targets.push(targets.collect());
+    pub(super) fn add_targets(&mut self, targets: Vec<Range<usize>>) -> usize {
+        self.targets.push(targets);
         self.targets.len() - 1
+    }
+
+    /// Remembers rows of a vectored read that must be filled in once all replies have arrived.
+    pub(super) fn add_repeats(&mut self, item: usize, repeats: Repeats) {
+        self.repeats.push((item, repeats));
     }
 
     /// Records that the most recently added operation needs one more reply.
@@ -213,6 +221,9 @@ impl<'a> BatchProgress<'a> {
     /// An operation that failed after part of it had modified memory gets an unknown outcome. The
     /// buffer of a failed read is zeroed, because it might hold bytes of another allocation.
     pub(super) fn finish(mut self, cluster: &Cluster) -> Vec<Result<BatchOutcome, Error>> {
+        for (item, repeats) in &self.repeats {
+            repeats.fill_in(self.items[*item].buffer);
+        }
         for (outcome, item) in self.outcomes.iter_mut().zip(&mut self.items) {
             match (&mut *outcome, item.changed_on) {
                 (Ok(_), _) => assert_eq!(

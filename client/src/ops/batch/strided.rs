@@ -3,7 +3,9 @@
 use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Request, Source};
 
 use super::{Batch, BatchOutcome};
-use crate::ops::plan::{Action, Part};
+use crate::Error;
+use crate::ops::list::{Action, List};
+use crate::ops::plan::TransferPlan;
 
 impl<'a> Batch<'a> {
     /// Adds a read like [`Cluster::read_strided`](crate::Cluster::read_strided). Its result is
@@ -14,7 +16,11 @@ impl<'a> Batch<'a> {
         pattern: &Pattern,
         into: &'a mut [u8],
     ) -> &mut Self {
-        self.add_planned(Action::Read, starts, pattern, into.len() as u64, into)
+        self.add_list(
+            List::new(Action::Read, starts, pattern),
+            into.len() as u64,
+            into,
+        )
     }
 
     /// Adds a write like [`Cluster::write_strided`](crate::Cluster::write_strided). The data is
@@ -25,7 +31,11 @@ impl<'a> Batch<'a> {
         pattern: &Pattern,
         data: Source<'_>,
     ) -> &mut Self {
-        self.add_planned(Action::Write(data), starts, pattern, data.len(), &mut [])
+        self.add_list(
+            List::new(Action::Write(data), starts, pattern),
+            data.len(),
+            &mut [],
+        )
     }
 
     /// Adds an accumulation like
@@ -40,36 +50,40 @@ impl<'a> Batch<'a> {
         operands: Source<'_>,
     ) -> &mut Self {
         let action = Action::Accumulate(Accumulation { op, element }, operands);
-        self.add_planned(action, starts, pattern, operands.len(), &mut [])
+        self.add_list(List::new(action, starts, pattern), operands.len(), &mut [])
     }
 
-    /// Adds an operation on `len` bytes in total, by building a transfer plan and adding one
-    /// request to the batch for each frame of that plan.
-    fn add_planned(
-        &mut self,
-        action: Action<'_>,
-        starts: &[u64],
-        pattern: &Pattern,
-        len: u64,
-        into: &'a mut [u8],
-    ) -> &mut Self {
-        let planned = self.handles.usable().and_then(|handle| {
-            if !matches!(action, Action::Read) {
-                handle.check_mutable()?;
-            }
-            let mut plan = handle.new_plan(action, pattern);
-            plan.add_equal_ranges(handle, starts, pattern.selected_len(), len)?;
-            Ok(plan)
-        });
-        let mut plan = match planned {
-            Ok(plan) => plan,
+    /// Adds an operation on `len` bytes in total.
+    fn add_list(&mut self, list: List<'_>, len: u64, into: &'a mut [u8]) -> &mut Self {
+        let plans = match self.plan_pieces(list, len) {
+            Ok(plans) => plans,
             Err(error) => return self.add_failed(error),
         };
+        let item = self.progress.add(BatchOutcome::Done, len, into);
+        for plan in plans {
+            self.add_plan(item, plan);
+        }
+        self
+    }
+
+    /// Plans all pieces up front, because an operation can't fail once it has parts in the batch.
+    fn plan_pieces<'l>(&self, list: List<'l>, len: u64) -> Result<Vec<TransferPlan<'l>>, Error> {
+        let handle = self.handles.usable()?;
+        if !matches!(list.action, Action::Read) {
+            handle.check_mutable()?;
+        }
+        list.check(handle, len)?;
+        let plan = |index| handle.plan_piece(&list, list.piece(index));
+        (0..list.piece_count()).map(plan).collect()
+    }
+
+    /// Adds one request to the batch for each frame of a plan.
+    fn add_plan(&mut self, item: usize, mut plan: TransferPlan<'_>) {
+        let action = plan.action;
         let is_replicated = self.handles.batch_cluster().replicas() > 1;
         if is_replicated && plan.is_long_list() {
             plan.sort_by_block();
         }
-        let item = self.progress.add(BatchOutcome::Done, len, into);
         for (server, planned_frames) in plan.shares() {
             for planned in planned_frames {
                 let body = planned.body();
@@ -78,9 +92,9 @@ impl<'a> Batch<'a> {
                 let frame = self.frames.frame_for(server, &request);
                 let mut targets = 0;
                 if let Action::Read = action {
-                    targets = self
-                        .progress
-                        .add_targets(planned.parts.iter().map(Part::bytes));
+                    let mut places = Vec::new();
+                    planned.locate(|_, at, len| places.push(at..at + len));
+                    targets = self.progress.add_targets(places);
                 }
                 frame.push_vectored(item, targets, planned.blocks as u32, &request);
                 if let Some((index, generation)) = self.handles.selected() {
@@ -89,6 +103,8 @@ impl<'a> Batch<'a> {
                 self.progress.expect_part();
             }
         }
-        self
+        if let Action::Read = action {
+            self.progress.add_repeats(item, plan.piece.repeats);
+        }
     }
 }

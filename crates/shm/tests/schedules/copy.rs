@@ -6,9 +6,8 @@ use std::collections::HashMap;
 use std::panic::Location;
 use std::sync::atomic::Ordering::Relaxed;
 
-use mcomp_wire::StridedRange;
-
 use crate::machine::{self, Named};
+use crate::span::Shape;
 use crate::{memory, mistake, shadow};
 
 thread_local!(static WORDS: RefCell<HashMap<usize, Named>> = RefCell::default());
@@ -101,15 +100,22 @@ pub(crate) unsafe fn between_shared(from: *const u8, to: *mut u8, len_bytes: usi
 }
 
 /// The offset from the base of each selected word, and its offset among the packed bytes.
-fn selected_words(range: StridedRange<'_>) -> impl Iterator<Item = (usize, usize)> {
-    let offsets = range.per_block(8).map(|word| word.addr as usize);
-    offsets.zip(steps(range.len as usize))
+fn selected_words(shape: Shape<'_>) -> impl Iterator<Item = (usize, usize)> {
+    let offsets: Vec<usize> = match shape {
+        Shape::Strided(range) => range.per_block(8).map(|word| word.addr as usize).collect(),
+        Shape::Listed(listed) => listed.ranges().flat_map(|range| range.step_by(8)).collect(),
+    };
+    let packed = steps(8 * offsets.len());
+    offsets.into_iter().zip(packed)
 }
+
+/// The model has no caches.
+pub(crate) fn prefetch(_address: *const u8) {}
 
 /// # Safety
 /// As in `src/copy.rs`.
-pub(crate) unsafe fn gather(base: *const u8, range: StridedRange<'_>, private: *mut u8) {
-    for (offset, packed) in selected_words(range) {
+pub(crate) unsafe fn gather(base: *const u8, shape: Shape<'_>, private: *mut u8) {
+    for (offset, packed) in selected_words(shape) {
         // SAFETY: the caller's promise.
         unsafe { from_shared(base.add(offset), private.add(packed), 8) };
     }
@@ -118,8 +124,8 @@ pub(crate) unsafe fn gather(base: *const u8, range: StridedRange<'_>, private: *
 /// # Safety
 /// As in `src/copy.rs`.
 #[track_caller]
-pub(crate) unsafe fn scatter(private: *const u8, base: *mut u8, range: StridedRange<'_>) {
-    for (offset, packed) in selected_words(range) {
+pub(crate) unsafe fn scatter(private: *const u8, base: *mut u8, shape: Shape<'_>) {
+    for (offset, packed) in selected_words(shape) {
         // SAFETY: the caller's promise.
         unsafe { to_shared(private.add(packed), base.add(offset), 8) };
     }

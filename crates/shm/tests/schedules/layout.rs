@@ -25,6 +25,7 @@ pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;
 pub(crate) const SLOT_FILL: u32 = 2;
 pub(crate) const SLOT_REGISTER: u32 = 3;
 pub(crate) const SLOT_STRIDED: u32 = 4;
+pub(crate) const SLOT_LISTED: u32 = 5;
 pub(crate) const REGISTER_BYTES: usize = 512;
 
 /// Epoch before the first cut.
@@ -114,6 +115,7 @@ pub(crate) struct RedoRecord {
     pub(crate) run: AtomicU64,
     pub(crate) axis_count: AtomicU64,
     pub(crate) axes: [[AtomicU64; 2]; MAX_AXES],
+    pub(crate) starts: [AtomicU64; 1],
 }
 
 pub(crate) struct ProgressRecord {
@@ -137,6 +139,7 @@ impl RedoRecord {
             run: AtomicU64::plain("record", 0),
             axis_count: AtomicU64::plain("record", 0),
             axes: [(); MAX_AXES].map(|()| [(); 2].map(|()| AtomicU64::plain("record", 0))),
+            starts: [AtomicU64::plain("record", 0)],
         }
     }
 }

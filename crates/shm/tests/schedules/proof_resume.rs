@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use mcomp_wire::{Pattern, StridedRange};
+use mcomp_wire::{ListedBlock, Pattern, StridedRange};
 
 use crate::block::SegmentWriter;
 use crate::explore::{self, choose, fails};
@@ -170,6 +170,28 @@ fn strided_request(segment: &Segment, progress: Progress) {
 #[test]
 fn deaths_during_a_strided_request_change_no_sum() {
     explore::all(0, || recovery_dies(strided_request));
+}
+
+/// Adds [1, 102, 10, 0] too, with a sorted list. The first block has a head and one range.
+fn listed_request(segment: &Segment, progress: Progress) {
+    let offsets = [8u16, 0].map(u16::to_le_bytes);
+    let blocks = [(0, 8, &offsets[..1]), (1, 0, &offsets[1..])];
+    let selections = blocks.map(|(block, head, offsets)| {
+        let listed = ListedBlock::new(0, head, 8, offsets).expect("sorted");
+        Selection::listed(segment.part(block, 0, 16), listed)
+    });
+    let operands = [1u64, 102, 10].map(u64::to_le_bytes);
+    execute(segment, progress, |writer| {
+        let operands = operands.as_flattened().into();
+        writer
+            .accumulate(&selections, operands, add)
+            .expect("not torn");
+    });
+}
+
+#[test]
+fn deaths_during_a_listed_request_change_no_sum() {
+    explore::all(0, || recovery_dies(listed_request));
 }
 
 /// A client has pipelined two requests, and the first server rejects the first one or executes it.

@@ -1,7 +1,7 @@
 //! Describes which memory a data request reads and writes, so that the server can treat all kinds
 //! of request alike.
 
-use crate::{BatchItems, Ranges, Request, StridedRange};
+use crate::{BLOCK_SIZE, BatchItems, Ranges, Request, StridedRange};
 
 /// The memory that a request reads and writes. A read-modify-write, such as an atomic operation or
 /// an ACCUMULATE, is listed only as a write.
@@ -59,23 +59,33 @@ impl<'a> Request<'a> {
 }
 
 impl<'a> AccessRanges<'a> {
-    /// Iterates over the ranges as `(address, length)` pairs. For a strided request, they include
-    /// small gaps between the selected bytes, but never a block that the request doesn't touch.
+    /// Iterates over the ranges as `(address, length)` pairs. For a strided request or a sorted
+    /// list, they include small gaps between the selected bytes, but never a block that the request
+    /// doesn't touch. A sorted list only yields a whole block if it selects all of it.
     pub fn iter(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
+        self.iter_with(spans_of)
+    }
+
+    /// Like [`AccessRanges::iter`], but yields each range of a sorted list, and none of its gaps.
+    pub fn iter_listed(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
+        self.iter_with(|ranges| dense_spans(ranges.decode().iter()))
+    }
+
+    fn iter_with(self, spans_of: SpansOf) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let items = match self {
             AccessRanges::Batch(batch, of_item) => Some(
                 batch
                     .requests()
-                    .flat_map(move |item| of_item(&item).direct()),
+                    .flat_map(move |item| of_item(&item).direct(spans_of)),
             ),
             _ => None,
         };
-        self.direct().chain(items.into_iter().flatten())
+        self.direct(spans_of).chain(items.into_iter().flatten())
     }
 
     /// Iterates over the ranges of a request that isn't a batch, and yields nothing for a batch.
     /// Batches can't be nested, so `iter` can call this on each item instead of recursing.
-    fn direct(self) -> impl Iterator<Item = (u64, u64)> + use<'a> {
+    fn direct(self, spans_of: SpansOf) -> impl Iterator<Item = (u64, u64)> + use<'a> {
         let mut one = None;
         let mut list = Vec::new();
         match self {
@@ -100,12 +110,29 @@ impl<'a> AccessRanges<'a> {
     }
 }
 
+/// A way to turn the list of a vectored request into addresses and lengths.
+type SpansOf = fn(Ranges<'_>) -> Vec<(u64, u64)>;
+
+fn dense_spans<'p>(ranges: impl Iterator<Item = StridedRange<'p>>) -> Vec<(u64, u64)> {
+    let pieces = ranges.flat_map(StridedRange::dense_pieces);
+    pieces.map(|piece| (piece.addr, piece.span())).collect()
+}
+
 /// Never inlined, so that the large decoded list stays off the stack frames of small requests.
 #[inline(never)]
 fn spans_of(ranges: Ranges<'_>) -> Vec<(u64, u64)> {
     let ranges = ranges.decode();
-    let pieces = ranges.iter().flat_map(StridedRange::dense_pieces);
-    pieces.map(|piece| (piece.addr, piece.span())).collect()
+    let mut spans = dense_spans(ranges.unlisted());
+    for listed in ranges.listed() {
+        let mut hull = listed.hull();
+        // A write of a whole block doesn't need its old contents, so gaps must stay visible.
+        if hull.len() == BLOCK_SIZE as usize && listed.selected_len() < hull.len() {
+            spans.push((listed.addr, 1));
+            hull.start = 1;
+        }
+        spans.push((listed.addr + hull.start as u64, hull.len() as u64));
+    }
+    spans
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! The arithmetic of the ACCUMULATE request, which updates numbers in memory elementwise. Servers
-//! use the same code for replicated and unreplicated memory.
+//! use the same code for replicated and unreplicated memory, and clients use it to merge the
+//! operands of a repeated element before they send them.
+
+use half::{bf16, f16};
 
 use crate::{AccumulateOp, ElementType, StridedRange};
 
@@ -12,31 +15,78 @@ pub struct Accumulation {
     pub element: ElementType,
 }
 
-/// Applies `$op` to slices of `$type`, using `$add` for addition. `Min` and `Max` propagate NaN.
-/// Integer types have no `is_nan`, so we recognize a NaN as a value that isn't comparable with
-/// itself.
-macro_rules! apply_to {
-    ($type:ty, $add:expr, $op:expr, $elements:expr, $operands:expr) => {{
-        let (read, write) = (<$type>::from_le_bytes, <$type>::to_le_bytes);
-        let keep = |a: $type, b: $type, is_kept: bool| {
-            if is_kept || a.partial_cmp(&a).is_none() {
-                a
-            } else {
-                b
+/// The Rust type behind an [`ElementType`].
+trait Number {
+    const SIZE: usize;
+    /// The type in which we compute. 16-bit floats use `f32`.
+    type Value: Copy + PartialOrd;
+
+    /// Decodes the first `SIZE` bytes.
+    fn load(bytes: &[u8]) -> Self::Value;
+    /// Rounds `value` if necessary, and encodes it in the first `SIZE` bytes.
+    fn store(value: Self::Value, bytes: &mut [u8]);
+    fn add(a: Self::Value, b: Self::Value) -> Self::Value;
+}
+
+macro_rules! number {
+    ($type:ty, $value:ty, $round:expr, $add:expr) => {
+        impl Number for $type {
+            const SIZE: usize = size_of::<$type>();
+            type Value = $value;
+
+            #[inline]
+            fn load(bytes: &[u8]) -> $value {
+                <$type>::from_le_bytes(*bytes.first_chunk().expect("a whole element")).into()
             }
-        };
-        match $op {
-            AccumulateOp::Add => {
-                combine($elements, $operands, |a, b| write($add(read(a), read(b))))
+
+            #[inline]
+            fn store(value: $value, bytes: &mut [u8]) {
+                bytes[..Self::SIZE].copy_from_slice(&$round(value).to_le_bytes());
             }
-            AccumulateOp::Min => combine($elements, $operands, |a, b| {
-                write(keep(read(a), read(b), read(a) < read(b)))
-            }),
-            AccumulateOp::Max => combine($elements, $operands, |a, b| {
-                write(keep(read(a), read(b), read(a) > read(b)))
-            }),
+
+            #[inline]
+            fn add(a: $value, b: $value) -> $value {
+                $add(a, b)
+            }
         }
-    }};
+    };
+    ($($integer:ty),*) => {
+        $(number!($integer, $integer, <$integer>::from, <$integer>::wrapping_add);)*
+    };
+}
+
+number!(f16, f32, f16::from_f32, std::ops::Add::add);
+number!(bf16, f32, bf16::from_f32, std::ops::Add::add);
+number!(f32, f32, f32::from, std::ops::Add::add);
+number!(f64, f64, f64::from, std::ops::Add::add);
+number!(i8, i16, i32, i64, u8, u16, u32, u64);
+
+/// Calls `$function::<N>(op, $arguments)` with the [`Number`] and the operation of an
+/// [`Accumulation`], so that the function's loops are compiled for that pair.
+macro_rules! specialized {
+    ($accumulation:expr, $function:ident $arguments:tt) => {
+        match $accumulation.element {
+            ElementType::I8 => specialized!($accumulation, i8, $function $arguments),
+            ElementType::I16 => specialized!($accumulation, i16, $function $arguments),
+            ElementType::I32 => specialized!($accumulation, i32, $function $arguments),
+            ElementType::I64 => specialized!($accumulation, i64, $function $arguments),
+            ElementType::U8 => specialized!($accumulation, u8, $function $arguments),
+            ElementType::U16 => specialized!($accumulation, u16, $function $arguments),
+            ElementType::U32 => specialized!($accumulation, u32, $function $arguments),
+            ElementType::U64 => specialized!($accumulation, u64, $function $arguments),
+            ElementType::F32 => specialized!($accumulation, f32, $function $arguments),
+            ElementType::F64 => specialized!($accumulation, f64, $function $arguments),
+            ElementType::F16 => specialized!($accumulation, f16, $function $arguments),
+            ElementType::Bf16 => specialized!($accumulation, bf16, $function $arguments),
+        }
+    };
+    ($accumulation:expr, $type:ty, $function:ident($($argument:expr),*)) => {
+        match $accumulation.op {
+            AccumulateOp::Add => $function::<$type>(<$type as Number>::add, $($argument),*),
+            AccumulateOp::Min => $function::<$type>(min, $($argument),*),
+            AccumulateOp::Max => $function::<$type>(max, $($argument),*),
+        }
+    };
 }
 
 impl Accumulation {
@@ -47,18 +97,16 @@ impl Accumulation {
             elements.len() == operands.len()
                 && (elements.len() as u64).is_multiple_of(self.element.size())
         );
-        match self.element {
-            ElementType::I8 => apply_to!(i8, i8::wrapping_add, self.op, elements, operands),
-            ElementType::I16 => apply_to!(i16, i16::wrapping_add, self.op, elements, operands),
-            ElementType::I32 => apply_to!(i32, i32::wrapping_add, self.op, elements, operands),
-            ElementType::I64 => apply_to!(i64, i64::wrapping_add, self.op, elements, operands),
-            ElementType::U8 => apply_to!(u8, u8::wrapping_add, self.op, elements, operands),
-            ElementType::U16 => apply_to!(u16, u16::wrapping_add, self.op, elements, operands),
-            ElementType::U32 => apply_to!(u32, u32::wrapping_add, self.op, elements, operands),
-            ElementType::U64 => apply_to!(u64, u64::wrapping_add, self.op, elements, operands),
-            ElementType::F32 => apply_to!(f32, std::ops::Add::add, self.op, elements, operands),
-            ElementType::F64 => apply_to!(f64, std::ops::Add::add, self.op, elements, operands),
-        }
+        specialized!(self, apply(elements, operands));
+    }
+
+    /// Merges groups of rows of `row_len` bytes into one row each, and returns those back to back.
+    ///
+    /// `order` lists indices of `rows`, group after group, and `ends` says where each group ends in
+    /// `order`. We combine the rows of a group in that order, so the result is deterministic.
+    /// 16-bit floats are combined in `f32`, and only the merged row is rounded to 16 bits.
+    pub fn merge(self, rows: &[u8], row_len: usize, order: &[u32], ends: &[u32]) -> Vec<u8> {
+        specialized!(self, merge(rows, row_len, order, ends))
     }
 
     /// Encodes the first field of an ACCUMULATE body. The rest is the same as for a WRITEV.
@@ -81,20 +129,71 @@ impl Accumulation {
     }
 }
 
+/// Propagates NaN, which we recognize in any type as a value that isn't comparable with itself.
 #[inline]
-fn combine<const N: usize>(
+fn min<T: PartialOrd>(a: T, b: T) -> T {
+    if a < b || a.partial_cmp(&a).is_none() {
+        a
+    } else {
+        b
+    }
+}
+
+/// Propagates NaN, like [`min`].
+#[inline]
+fn max<T: PartialOrd>(a: T, b: T) -> T {
+    if a > b || a.partial_cmp(&a).is_none() {
+        a
+    } else {
+        b
+    }
+}
+
+#[inline]
+fn apply<N: Number>(
+    op: impl Fn(N::Value, N::Value) -> N::Value,
     elements: &mut [u8],
     operands: &[u8],
-    result: impl Fn([u8; N], [u8; N]) -> [u8; N],
 ) {
-    for (element, operand) in elements
-        .as_chunks_mut()
-        .0
-        .iter_mut()
-        .zip(operands.as_chunks().0)
-    {
-        *element = result(*element, *operand);
+    let operands = operands.chunks_exact(N::SIZE);
+    for (element, operand) in elements.chunks_exact_mut(N::SIZE).zip(operands) {
+        N::store(op(N::load(element), N::load(operand)), element);
     }
+}
+
+fn merge<N: Number>(
+    op: impl Fn(N::Value, N::Value) -> N::Value,
+    rows: &[u8],
+    row_len: usize,
+    order: &[u32],
+    ends: &[u32],
+) -> Vec<u8> {
+    let row = |index: u32| &rows[index as usize * row_len..][..row_len];
+    let mut merged = vec![0; ends.len() * row_len];
+    let mut values = Vec::new();
+    let mut start = 0;
+    for (target, &end) in merged.chunks_exact_mut(row_len).zip(ends) {
+        let first = row(order[start]);
+        let others = &order[start + 1..end as usize];
+        start = end as usize;
+        // Single elements are the usual case, and can stay in a register.
+        if row_len == N::SIZE {
+            let operands = others.iter().map(|&index| N::load(row(index)));
+            N::store(operands.fold(N::load(first), &op), target);
+            continue;
+        }
+        values.clear();
+        values.extend(first.chunks_exact(N::SIZE).map(N::load));
+        for &index in others {
+            for (value, operand) in values.iter_mut().zip(row(index).chunks_exact(N::SIZE)) {
+                *value = op(*value, N::load(operand));
+            }
+        }
+        for (element, value) in target.chunks_exact_mut(N::SIZE).zip(&values) {
+            N::store(*value, element);
+        }
+    }
+    merged
 }
 
 #[cfg(test)]
@@ -123,6 +222,24 @@ mod tests {
             )*};
         }
         check!(I8 i8, I16 i16, I32 i32, I64 i64, U8 u8, U16 u16, U32 u32, U64 u64);
+    }
+
+    #[test]
+    fn merged_halves_are_rounded_once() {
+        // In float16 arithmetic, 2048 + 1 is 2048. In bfloat16, 256 + 1 is 256.
+        let order: Vec<u32> = (0..4096).collect();
+        for (element, one, sum) in [
+            (ElementType::F16, 0x3c00u16, 0x6c00u16),
+            (ElementType::Bf16, 0x3f80, 0x4580),
+        ] {
+            let op = AccumulateOp::Add;
+            for columns in [1, 3] {
+                let rows = one.to_le_bytes().repeat(4096 * columns);
+                let merged =
+                    Accumulation { op, element }.merge(&rows, 2 * columns, &order, &[4096]);
+                assert_eq!(merged, sum.to_le_bytes().repeat(columns), "{element}");
+            }
+        }
     }
 
     #[test]

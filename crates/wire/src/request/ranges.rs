@@ -1,10 +1,12 @@
 //! The list of address ranges in a vectored request (READV, WRITEV or ACCUMULATE).
 //!
-//! The ranges can share a [`Pattern`], which makes them strided. The list can also end with the
+//! The ranges can share a [`Pattern`], which makes them strided. Many short ranges of one length
+//! form a sorted list instead (see [`ListedBlock`]). A list can also end with the
 //! layout of a [`Source`], if the data that follows it is broadcast. `docs/internals/protocol.md`
 //! specifies the encoding.
 
 use super::FieldReader;
+use super::list::{ListedBlock, SortedList};
 use crate::{BLOCK_SIZE, InvalidPattern, Malformed, Pattern, Source, StridedRange, limits};
 
 /// The fields that each entry of a list has. We choose the shortest form that fits all entries.
@@ -15,12 +17,14 @@ enum EntryForm {
     Address = 1,
     /// The third field is the position in the pattern at which the range starts.
     AddressLengthAndSkip = 2,
+    /// Each entry is a block of a sorted list.
+    Block = 3,
 }
 
 impl EntryForm {
     fn words(self) -> usize {
         match self {
-            EntryForm::Address => 1,
+            EntryForm::Address | EntryForm::Block => 1,
             EntryForm::AddressAndLength => 2,
             EntryForm::AddressLengthAndSkip => 3,
         }
@@ -49,7 +53,10 @@ pub struct DecodedRanges<'a> {
     form: EntryForm,
     /// The length of every range, if the form is [`EntryForm::Address`].
     common_len: u64,
+    /// The entries, unless the form is [`EntryForm::Block`].
     entries: &'a [[u8; 8]],
+    /// The entries if the form is [`EntryForm::Block`].
+    list: SortedList<'a>,
     pattern: Pattern,
     /// How the request's data is broadcast: the layout of the source for the whole client call,
     /// which can span several requests, and the position in that layout where this request's data
@@ -63,28 +70,23 @@ impl<'a> Ranges<'a> {
 
     /// Parses the list of ranges at the start of `body`, and returns it with the remaining bytes.
     pub fn parse(body: &'a [u8]) -> Result<(Ranges<'a>, &'a [u8]), Malformed> {
-        Ranges::parse_up_to(limits::MAX_RANGES, body)
-    }
-
-    /// Like [`Ranges::parse`], but with a custom limit on the number of ranges.
-    pub(crate) fn parse_up_to(
-        max: usize,
-        body: &'a [u8],
-    ) -> Result<(Ranges<'a>, &'a [u8]), Malformed> {
         let mut fields = FieldReader(body);
-        let decoded = DecodedRanges::parse(max, &mut fields)?;
+        let decoded = DecodedRanges::parse(&mut fields)?;
         let is_broadcast = !decoded.source.0.is_contiguous();
         let max_total = if is_broadcast {
             limits::MAX_SPAN
         } else {
             limits::MAX_PAYLOAD as u64
         };
-        let total = decoded
-            .iter()
-            .fold(0, |sum: u64, range| sum.saturating_add(range.len));
+        let mut total = decoded.list.check()?;
+        for range in decoded.unlisted() {
+            total = total.saturating_add(range.len);
+        }
         check_limit(total, max_total)?;
         let touched_len = if decoded.is_strided() {
             decoded.check_strided()? * BLOCK_SIZE
+        } else if decoded.form == EntryForm::Block {
+            decoded.listed().len() as u64 * BLOCK_SIZE
         } else if is_broadcast {
             total
         } else {
@@ -123,10 +125,7 @@ impl<'a> Ranges<'a> {
         } else {
             EntryForm::AddressAndLength
         };
-        let (layout, source_skip) = source.map_or((&Pattern::CONTIGUOUS, 0), Source::layout);
-        let axis_counts = [pattern, layout].map(|pattern| pattern.axes().len() as u8);
-        out.extend_from_slice(&(ranges.len() as u32).to_le_bytes());
-        out.extend_from_slice(&[form as u8, axis_counts[0], axis_counts[1], 0]);
+        emit_head(ranges.len(), form, pattern, source, out);
         emit_pattern(pattern, out);
         if form == EntryForm::Address {
             out.extend_from_slice(&first.len.to_le_bytes());
@@ -135,16 +134,29 @@ impl<'a> Ranges<'a> {
             let entry = [range.addr, range.len, range.skip].map(u64::to_le_bytes);
             out.extend_from_slice(entry[..form.words()].as_flattened());
         }
-        emit_pattern(layout, out);
-        if !layout.is_contiguous() {
-            out.extend_from_slice(&source_skip.to_le_bytes());
-        }
-        out.extend_from_slice(source.map_or(&[], Source::buffer));
+        emit_source(source, out);
+    }
+
+    /// Appends a sorted list to `out`. The `blocks` must ascend, and have ranges of the same
+    /// length. `source` has the same meaning as in [`Ranges::emit_strided`].
+    ///
+    /// # Panics
+    /// If there are no blocks, or if they span more than [`limits::MAX_LIST_SPAN`].
+    pub fn emit_sorted(blocks: &[ListedBlock<'_>], source: Option<Source<'_>>, out: &mut Vec<u8>) {
+        emit_head(
+            blocks.len(),
+            EntryForm::Block,
+            &Pattern::CONTIGUOUS,
+            source,
+            out,
+        );
+        SortedList::emit(blocks, out);
+        emit_source(source, out);
     }
 
     /// Decodes the list, so that the caller can iterate over its ranges.
     pub fn decode(&self) -> DecodedRanges<'a> {
-        DecodedRanges::parse(usize::MAX, &mut FieldReader(self.bytes)).expect("parsed before")
+        DecodedRanges::parse(&mut FieldReader(self.bytes)).expect("parsed before")
     }
 
     /// Returns the list in its encoded form.
@@ -157,8 +169,9 @@ impl<'a> Ranges<'a> {
         self.total as usize
     }
 
-    /// Returns how many bytes of memory the server touches for a strided or broadcast request,
-    /// which can be far more than the request or its reply carries. Returns 0 for other requests.
+    /// Returns how many bytes of memory the server touches for a strided, sorted or broadcast
+    /// request, which can be far more than the request or its reply carries. Returns 0 for other
+    /// requests.
     pub(crate) fn touched_len(&self) -> u64 {
         self.touched_len.into()
     }
@@ -185,16 +198,18 @@ impl<'a> Ranges<'a> {
 }
 
 impl<'a> DecodedRanges<'a> {
-    fn parse(max: usize, fields: &mut FieldReader<'a>) -> Result<DecodedRanges<'a>, Malformed> {
+    fn parse(fields: &mut FieldReader<'a>) -> Result<DecodedRanges<'a>, Malformed> {
         let count = u32::from_le_bytes(fields.bytes()?) as usize;
         let [form, axes, source_axes, reserved] = fields.bytes()?;
         let form = match (form, reserved) {
             (0, 0) => EntryForm::AddressAndLength,
             (1, 0) => EntryForm::Address,
             (2, 0) if axes > 0 => EntryForm::AddressLengthAndSkip,
+            (3, 0) if axes == 0 => EntryForm::Block,
             _ => return Err(Malformed::Reserved),
         };
-        if count > max {
+        let max = limits::MAX_RANGES;
+        if count > max && form != EntryForm::Block {
             return Err(Malformed::TooMany { count, max });
         }
         let pattern = parse_pattern(axes, fields)?;
@@ -202,13 +217,21 @@ impl<'a> DecodedRanges<'a> {
             EntryForm::Address => fields.u64()?,
             _ => 0,
         };
-        let entries = fields.0.split_off(..8 * form.words() * count);
+        let mut entries = &[][..];
+        let mut list = SortedList::default();
+        if form == EntryForm::Block {
+            list = SortedList::parse(count, fields)?;
+        } else {
+            let bytes = fields.0.split_off(..8 * form.words() * count);
+            entries = bytes.ok_or(Malformed::Short)?.as_chunks().0;
+        }
         let layout = parse_pattern(source_axes, fields)?;
         let source_skip = if source_axes > 0 { fields.u64()? } else { 0 };
         Ok(DecodedRanges {
             form,
             common_len,
-            entries: entries.ok_or(Malformed::Short)?.as_chunks().0,
+            entries,
+            list,
             pattern,
             source: (layout, source_skip),
         })
@@ -218,7 +241,7 @@ impl<'a> DecodedRanges<'a> {
     fn check_strided(&self) -> Result<u64, Malformed> {
         self.pattern.check_ascending()?;
         let mut blocks = 0;
-        for range in self.iter() {
+        for range in self.unlisted() {
             if range.skip.saturating_add(range.len) > self.pattern.selected_len() {
                 return Err(InvalidPattern::BeyondEnd.into());
             }
@@ -233,8 +256,25 @@ impl<'a> DecodedRanges<'a> {
         !self.pattern.is_contiguous()
     }
 
-    /// Iterates over the ranges in request order.
-    pub fn iter(&self) -> impl ExactSizeIterator<Item = StridedRange<'_>> + Clone {
+    /// Iterates over the ranges in request order. Those of a sorted list are cut at block
+    /// boundaries. It is much faster to handle such a list [block by block](Self::listed).
+    pub fn iter(&self) -> impl Iterator<Item = StridedRange<'_>> + Clone {
+        let listed = self.listed().flat_map(|listed| {
+            listed.ranges().map(move |range| {
+                StridedRange::contiguous(listed.addr + range.start as u64, range.len() as u64)
+            })
+        });
+        self.unlisted().chain(listed)
+    }
+
+    /// Iterates over the blocks of a sorted list. Other lists have none.
+    #[inline]
+    pub fn listed(&self) -> impl ExactSizeIterator<Item = ListedBlock<'a>> + Clone + use<'a> {
+        self.list.blocks()
+    }
+
+    /// Iterates over the ranges in request order, unless they form a sorted list.
+    pub fn unlisted(&self) -> impl ExactSizeIterator<Item = StridedRange<'_>> + Clone {
         self.entries.chunks_exact(self.form.words()).map(|entry| {
             let field = |index: usize| entry.get(index).copied().map(u64::from_le_bytes);
             StridedRange {
@@ -248,8 +288,9 @@ impl<'a> DecodedRanges<'a> {
 
     /// Returns the bytes to write to the ranges, given the `data` of the same request.
     pub fn source<'s>(&'s self, data: &'s [u8]) -> Source<'s> {
-        let total = self.iter().map(|range| range.len).sum();
-        self.try_source(data, total)
+        let listed: usize = self.listed().map(ListedBlock::selected_len).sum();
+        let unlisted: u64 = self.unlisted().map(|range| range.len).sum();
+        self.try_source(data, listed as u64 + unlisted)
             .expect("checked when the request was parsed")
     }
 
@@ -264,6 +305,30 @@ fn check_limit(length: u64, max: u64) -> Result<(), Malformed> {
         return Err(Malformed::TooLarge { length, max });
     }
     Ok(())
+}
+
+/// Appends the first eight bytes of a list with `count` entries.
+fn emit_head(
+    count: usize,
+    form: EntryForm,
+    pattern: &Pattern,
+    source: Option<Source<'_>>,
+    out: &mut Vec<u8>,
+) {
+    let source_axes = source.map_or(0, |source| source.layout().0.axes().len());
+    out.extend_from_slice(&(count as u32).to_le_bytes());
+    out.extend_from_slice(&[form as u8, pattern.axes().len() as u8, source_axes as u8, 0]);
+}
+
+/// Appends the layout and the buffer of broadcast data, if there is any.
+fn emit_source(source: Option<Source<'_>>, out: &mut Vec<u8>) {
+    let Some(source) = source else { return };
+    let (layout, skip) = source.layout();
+    emit_pattern(layout, out);
+    if !layout.is_contiguous() {
+        out.extend_from_slice(&skip.to_le_bytes());
+    }
+    out.extend_from_slice(source.buffer());
 }
 
 /// Appends the run and the axes of a pattern. A contiguous pattern has no encoding.

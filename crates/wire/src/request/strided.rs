@@ -635,6 +635,16 @@ impl<'a> Source<'a> {
         self.bytes
     }
 
+    /// Returns the sequence as a slice, unless it has to be [expanded](Source::expand) first.
+    pub fn as_slice(self) -> Option<&'a [u8]> {
+        self.layout.is_contiguous().then_some(self.bytes)
+    }
+
+    /// Whether the layout repeats the same bytes every `len` bytes.
+    pub fn repeats_every(self, len: u64) -> bool {
+        len.is_multiple_of(self.layout.period())
+    }
+
     /// Returns the same sequence, taken from a copy of its [buffer](Source::buffer).
     pub fn with_buffer(self, copy: &'a [u8]) -> Source<'a> {
         assert_eq!(copy.len(), self.bytes.len(), "length of the copy");

@@ -167,7 +167,7 @@ fn an_accumulation_is_checked() {
         error_with(9, 64),
         Malformed::TooMany {
             count: 16_385,
-            max: limits::MAX_ACCUMULATE_RANGES
+            max: limits::MAX_RANGES
         }
     );
     assert_eq!(
@@ -196,6 +196,88 @@ fn a_list_of_equal_ranges_sends_their_length_once() {
     assert_eq!(body, words.as_flattened());
 }
 
+/// Encodes a sorted list as docs/internals/protocol.md describes it. Each block has its distance
+/// from block `first`, its head and its offsets.
+fn sorted_list(first: u64, run: u32, blocks: &[(u32, u16, &[u16])]) -> Vec<u8> {
+    let offsets: Vec<u16> = blocks.iter().flat_map(|block| block.2).copied().collect();
+    let mut body = (blocks.len() as u32).to_le_bytes().to_vec();
+    body.extend([3, 0, 0, 0]);
+    body.extend(first.to_le_bytes());
+    body.extend((offsets.len() as u32).to_le_bytes());
+    body.extend(run.to_le_bytes());
+    for (distance, head, offsets) in blocks {
+        body.extend(distance.to_le_bytes());
+        body.extend(head.to_le_bytes());
+        body.extend((offsets.len() as u16).to_le_bytes());
+    }
+    body.extend(offsets.iter().flat_map(|offset| offset.to_le_bytes()));
+    body
+}
+
+#[test]
+fn a_sorted_list_cuts_its_ranges_between_blocks() {
+    let body = sorted_list(2, 6, &[(0, 0, &[100, 4094]), (1, 4, &[4090]), (9, 4, &[])]);
+    let (ranges, _) = Ranges::parse(&body).unwrap();
+    let decoded = ranges.decode();
+    let found: Vec<_> = decoded
+        .iter()
+        .map(|range| (range.addr, range.len))
+        .collect();
+    assert_eq!(
+        found,
+        [(8292, 6), (12286, 2), (12288, 4), (16378, 6), (45056, 4)]
+    );
+    assert_eq!(ranges.total(), 22);
+    // The second block has a gap, so it must not pass for one that a write replaces.
+    let spans: Vec<_> = Request::ReadV(ranges).access().reads.iter().collect();
+    assert_eq!(spans, [(8292, 3996), (12288, 1), (12289, 4095), (45056, 4)]);
+    let mut emitted = Vec::new();
+    Ranges::emit_sorted(&decoded.listed().collect::<Vec<_>>(), None, &mut emitted);
+    assert_eq!(emitted, body);
+}
+
+#[test]
+fn a_sorted_list_is_checked() {
+    let error = |body: Vec<u8>| Ranges::parse(&body).unwrap_err();
+    for blocks in [
+        &[(0, 0, &[8, 4][..])][..],
+        &[(0, 0, &[4, 4])],
+        &[(0, 0, &[4, 7])],
+        &[(0, 5, &[4])],
+        &[(0, 0, &[4096])],
+        &[(0, 4097, &[])],
+        &[(0, 0, &[])],
+        &[(1, 0, &[0]), (0, 0, &[0])],
+        &[(0, 0, &[0]), (0, 0, &[8])],
+    ] {
+        assert_eq!(
+            error(sorted_list(0, 4, blocks)),
+            Malformed::Unsorted,
+            "{blocks:?}"
+        );
+    }
+    for run in [0, 4097, (1 << 16) + 4] {
+        assert_eq!(
+            error(sorted_list(0, run, &[(0, 0, &[0])])),
+            Malformed::Unsorted
+        );
+    }
+    assert_eq!(
+        error(sorted_list(1 << 52, 4, &[(0, 0, &[0])])),
+        Malformed::Reserved
+    );
+    let mut miscounted = sorted_list(0, 4, &[(0, 0, &[0])]);
+    miscounted[30] = 2;
+    assert_eq!(error(miscounted), Malformed::Reserved);
+    let whole: Vec<_> = (0..257).map(|distance| (distance, 4096, &[][..])).collect();
+    assert!(matches!(
+        error(sorted_list(0, 4, &whole)),
+        Malformed::TooLarge { .. }
+    ));
+    let too_many = sorted_list(0, 1, &[(0, 0, &vec![0; limits::MAX_LISTED + 1])]);
+    assert!(matches!(error(too_many), Malformed::TooMany { .. }));
+}
+
 #[test]
 fn a_strided_write_can_broadcast_its_data() {
     // Bytes 1 to 4 of three runs of 2 bytes, from the sequence "ababab".
@@ -209,7 +291,7 @@ fn a_strided_write_can_broadcast_its_data() {
     range.scatter(decoded.source(data).expand(&mut [0; 4]), &mut memory);
     assert_eq!(&memory[100..], b".b........ab........a.");
     let mut emitted = Vec::new();
-    Ranges::emit_strided(decoded.iter(), Some(decoded.source(data)), &mut emitted);
+    Ranges::emit_strided(decoded.unlisted(), Some(decoded.source(data)), &mut emitted);
     assert_eq!(emitted, body);
 }
 
@@ -241,7 +323,8 @@ fn hostile_descriptors_are_rejected() {
         Malformed::Reserved
     );
     assert_eq!(error([2, 0, 0], &[0, 1, 0], b"a"), Malformed::Reserved);
-    assert_eq!(error([3, 0, 0], &[0, 1], b"a"), Malformed::Reserved);
+    assert_eq!(error([4, 0, 0], &[0, 1], b"a"), Malformed::Reserved);
+    assert_eq!(error([3, 1, 0], &[0, 1], b"a"), Malformed::Reserved);
     let too_many_blocks = error([0, 1, 0], &[1, 1 << 20, 8192, 0, 16_385], &[0; 16_385]);
     let too_long = error([0, 0, 1], &[0, 1 << 40, 1, 1 << 40, 0, 0], b"a");
     for error in [too_many_blocks, too_long] {

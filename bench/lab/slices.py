@@ -198,7 +198,32 @@ def count_elements(count):
     for operation, action in operations(array, ids, values).items():
         moved = least_bytes(action)
         title = f"{operation} {count:,} random elements: bytes / selected"
-        rows.append(Row(title, moved / values.nbytes, at_most=3.1))
+        rows.append(Row(title, moved / values.nbytes, at_most=1.9))
+    return rows
+
+
+def repeats_and_columns(is_quick):
+    """Index arrays that repeat their positions, or that select a few columns."""
+    lab.start_cluster("64MiB")
+    return lab.on(1, count_repeats, 200_000 if is_quick else 1_000_000).result()
+
+
+def count_repeats(count):
+    ids = np.random.default_rng(1).integers(1000, size=count)
+    table = mcomp.create("table", (count // 10, 128), "f4")
+    columns = np.arange(len(table), dtype="f4")[:, None] + np.zeros(2, "f4")
+    rows = []
+    for title, action, selected in [
+        ("read 8,192 of 100 rows", lambda: table[ids[:8192] % 100], 100 * 512),
+        ("add_at 100,000 times to 1,000 rows", lambda: table.add_at(ids[:100_000], 1), 1000 * 512),
+        ("read table[:, [3, 70]]", lambda: table[:, [3, 70]], columns.nbytes),
+        (
+            "write table[:, [3, 70]]",
+            lambda: table.write(np.s_[:, [3, 70]], columns),
+            columns.nbytes,
+        ),
+    ]:
+        rows.append(Row(f"{title}: bytes / selected", least_bytes(action) / selected, at_most=1.1))
     return rows
 
 
@@ -291,4 +316,13 @@ def put_hdf5(size_mib):
     return Row(title, peak / MIB, f"{cost.seconds:.2f} s", at_most=64)
 
 
-CASES = [slice_traffic, slice_times, slice_replicas, random_elements, scalar_fill, tables, hdf5_put]
+CASES = [
+    slice_traffic,
+    slice_times,
+    slice_replicas,
+    random_elements,
+    repeats_and_columns,
+    scalar_fill,
+    tables,
+    hdf5_put,
+]

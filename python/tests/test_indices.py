@@ -10,6 +10,7 @@ import random
 import warnings
 
 import mcomp._array._transfer
+import ml_dtypes
 import numpy as np
 import pytest
 
@@ -285,6 +286,56 @@ def test_every_duplicate_counts_across_requests_and_pieces(servers):
     values = np.arange(20_000)
     array.add_at(np.full(len(values), -1, "i2"), values)
     assert array[...].tolist() == [0, 0, values.sum()]
+
+
+@pytest.mark.parametrize("dtype", ["u1", "i8", "f2", ml_dtypes.bfloat16, "f4", "f8", "c8", "c16"])
+def test_random_lists_of_rows(servers, dtype):
+    """The rows repeat, and cross blocks and servers. The sums stay exact even in bfloat16."""
+    numbers = np.random.default_rng(SEED)
+    for shape in [(9000,), (3000, 3), (200, 61), (20, 1100)]:
+        local = numbers.integers(0, 9, shape).astype(dtype)
+        shared = servers.put("rows", local, replace=True, split=True)
+        for method in ["add_at", "__setitem__", "min_at", "max_at"]:
+            if local.dtype.kind == "c" and method in ("min_at", "max_at"):
+                continue
+            ids = numbers.integers(-len(local), len(local), 2 * len(local))
+            values = numbers.integers(0, 9, (len(ids), *shape[1:])).astype(dtype)
+            if local.dtype.kind == "c":
+                values += 1j * values[::-1]
+            if local.dtype.kind not in "iu":
+                values.flat[numbers.integers(values.size, size=5)] = np.nan
+            target = Batched(servers, shared) if numbers.random() < 0.3 else shared
+            getattr(target, method)(ids, values)
+            if method in UFUNCS:
+                with np.errstate(invalid="ignore"):
+                    UFUNCS[method].at(local, ids, values)
+            else:
+                assign_in_order(local, ids, values)
+            for index in (..., ids):
+                found, expected = target[index].astype("c16"), local[index].astype("c16")
+                assert np.array_equal(found, expected, equal_nan=True), (shape, method)
+
+
+@pytest.mark.parametrize("dtype", ["f2", ml_dtypes.bfloat16])
+def test_duplicates_of_short_floats_are_merged_in_float32(servers, dtype):
+    array = servers.put("short", np.zeros((2, 3), dtype), replace=True)
+    array.add_at(np.zeros(4096, int), 1.0)
+    array.add_at((np.ones(4096, int), 2), 1)
+    assert array[...].astype(int).tolist() == [[4096] * 3, [0, 0, 4096]]
+
+
+def test_floats_are_rounded_alike_on_any_servers_and_in_a_batch(servers):
+    numbers = np.random.default_rng(SEED)
+    ids, values = numbers.integers(5000, size=300_000), numbers.random(300_000, "f4")
+    expected = np.zeros(5000, "f4")
+    for piece in (slice(1 << 18), slice(1 << 18, None)):
+        merged = np.zeros_like(expected)
+        np.add.at(merged, ids[piece], values[piece])
+        expected += merged
+    for split in (False, True):
+        array = servers.create("rounded", 5000, "f4", replace=True, split=split)
+        (Batched(servers, array) if split else array).add_at(ids, values)
+        assert np.array_equal(array[...], expected)
 
 
 LARGE_SLICES = [

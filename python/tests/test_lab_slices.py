@@ -38,7 +38,14 @@ def test_the_relay_counts_waits_and_not_requests():
 
 
 @pytest.mark.parametrize(
-    "case", [slices.slice_traffic, slices.random_elements, slices.scalar_fill, slices.tables]
+    "case",
+    [
+        slices.slice_traffic,
+        slices.random_elements,
+        slices.repeats_and_columns,
+        slices.scalar_fill,
+        slices.tables,
+    ],
 )
 def test_a_selection_costs_its_own_bytes_and_one_round_trip(case):
     rows = lab.run(case, True, machines=2)

@@ -216,8 +216,8 @@ class Batch:  # numpydoc ignore=PR01
         Raises
         ------
         TypeError
-            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
-            be cast to it.
+            If the array's dtype is not a native integer, float16 to float64, bfloat16, complex64 or
+            complex128, or if `values` cannot be cast to it.
         ValueError
             If the array is read-only, or in the same cases as `get`.
 

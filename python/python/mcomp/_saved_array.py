@@ -8,6 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, cast
 
+import numpy as np
+from numpy.typing import NDArray
+
 from mcomp import _core, _display, _pickles
 from mcomp._array import Array, _label
 from mcomp._array._operators import XARRAY_ATTRIBUTES, read_only
@@ -30,7 +33,25 @@ class _FileHandle:
         self._dataset.read_into(self._name, offset, into)
 
     def read_strided(self, selection: _core._Selection, into: Any) -> None:
-        self._dataset.read_strided(self._name, selection, into)
+        offsets, (run, axes) = selection
+        is_short_runs = isinstance(offsets, np.ndarray) and not axes and run <= 16
+        if not (is_short_runs and self._read_dense_list(np.asarray(offsets), run, into)):
+            self._dataset.read_strided(self._name, selection, into)
+
+    def _read_dense_list(self, offsets: NDArray[np.uint64], run: int, into: Any) -> bool:
+        """Read `run` bytes at each offset by reading the whole span that contains them.
+
+        That is much faster for a mask. Does nothing and returns False if the gaps are large.
+        """
+        first = int(offsets.min())
+        last = int(offsets.max())
+        if last - first >= len(offsets) * (run + 8):
+            return False
+        span = np.empty(last + run - first, "u1")
+        self.read_into(first, span)
+        at_each_byte = np.ndarray(last - first + 1, f"V{run}", span, 0, (1,))
+        np.ndarray(len(offsets), f"V{run}", into)[...] = at_each_byte[offsets.view("i8") - first]
+        return True
 
     def __getattr__(self, name: str) -> NoReturn:
         raise _not_in_memory("usage", self._name)

@@ -590,7 +590,12 @@ class Array(Operators):  # numpydoc ignore=PR01
             raise make("usage", f"{self.name!r} cannot be used without a copy: {error}") from error
 
     def __getitem__(self, index: Any) -> Any:
-        view = self._whole.select(index)
+        whole = self._whole
+        if type(index) in (list, np.ndarray) and (rows := whole.few_rows(index)):
+            found: Any = np.empty((len(index), *whole.shape[1:]), whole.dtype)
+            self._handle.read_strided(rows, found)
+            return found
+        view = whole.select(index)
         found = self._read(view, self._zeros(view))
         return found[()] if is_element(index, view) else found
 
@@ -748,10 +753,11 @@ class Array(Operators):  # numpydoc ignore=PR01
         not read or written atomically.
 
         **Index arrays and masks.** All servers are asked at once, so a call takes one round trip
-        for up to 8,192 indices and 64 MiB, or for up to a million rows of at least 128 bytes. With
-        replicas, a round trip covers at most 1,024 blocks per server. Larger calls work in pieces,
-        and need little memory besides their result. That includes a mask, unless the same index
-        has further arrays: it then needs 8 bytes for each selected position and dimension.
+        for up to 8,192 indices and 64 MiB, or for up to 262,144 rows of at least 32 bytes. A row
+        that such a piece of the index names several times is fetched once. With replicas, a round
+        trip covers at most 1,024 blocks per server. Larger calls work in pieces, and need little
+        memory besides their result. That includes a mask, unless the same index has further arrays:
+        it then needs 8 bytes for each selected position and dimension.
 
         **Local reads.** From a server on this machine, the elements are copied directly out of its
         memory. A sequential read leaves about 16 MiB of it resident in this process. Pages that you
@@ -1259,8 +1265,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         Raises
         ------
         TypeError
-            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
-            be cast to it.
+            If the array's dtype is not a native integer, float16 to float64, bfloat16, complex64 or
+            complex128, or if `values` cannot be cast to it.
         ValueError
             If the array is read-only, or the elements are an unaligned field of a record.
         mcomp.errors.UnknownOutcomeError
@@ -1268,8 +1274,12 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Notes
         -----
-        A sum of floats can differ in its last digits from run to run, because the rounding depends
-        on the order in which the additions arrive. NaN propagates.
+        The values of a repeated index are summed in their order before they are sent, within each
+        piece of up to 262,144 indices and 64 MiB. For 16-bit floats, that sum is computed in
+        float32 and then converted back, which can overflow. So the result can be rounded
+        differently than that of `numpy.add.at`, but the same call on the same array always gives
+        the same result. Concurrent calls arrive in any order, which can change the last digits. NaN
+        propagates. The two parts of a complex number are added separately.
 
         Examples
         --------
@@ -1298,8 +1308,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         OverflowError
             If an integer value does not fit in the array's dtype.
         TypeError
-            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
-            be cast to it.
+            If the array's dtype is not a native integer, float16 to float64 or bfloat16, or if
+            `values` cannot be cast to it.
         ValueError
             If the array is read-only, or the elements are an unaligned field of a record.
 
@@ -1330,8 +1340,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         OverflowError
             If an integer value does not fit in the array's dtype.
         TypeError
-            If the array's dtype is not a native integer, float32 or float64, or if `values` cannot
-            be cast to it.
+            If the array's dtype is not a native integer, float16 to float64 or bfloat16, or if
+            `values` cannot be cast to it.
         ValueError
             If the array is read-only, or the elements are an unaligned field of a record.
 

@@ -20,7 +20,7 @@ Operation = Literal["add", "min", "max"]
 
 _TYPES = {
     np.dtype(name).str: name
-    for name in ("i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f4", "f8")
+    for name in ("i1", "i2", "i4", "i8", "u1", "u2", "u4", "u8", "f2", "f4", "f8")
 }
 """The dtypes that servers can do arithmetic on. Maps `dtype.str` to the Rust client's name."""
 
@@ -48,20 +48,39 @@ def operands(
 
 def type_name(view: View) -> str:
     """Return the native client's name for the dtype of a view that `operands` has accepted."""
-    return _TYPES[view.dtype.str]
+    return _name_of(_part_of(view.dtype)) or ""
+
+
+def _part_of(dtype: np.dtype[Any]) -> np.dtype[Any]:
+    """Return the type of the numbers that servers see. A complex number is two floats to them."""
+    if dtype.kind == "c":
+        return np.dtype(f"{dtype.byteorder}f{dtype.itemsize // 2}")
+    return dtype
+
+
+def _name_of(dtype: np.dtype[Any]) -> str | None:
+    if dtype.str in _TYPES:
+        return _TYPES[dtype.str]
+    return "bfloat16" if dtype.name == "bfloat16" and dtype.isnative else None
 
 
 def _check(view: View, operation: Operation) -> None:
     """Raise unless the elements have a supported dtype and are aligned to their size."""
-    if view.dtype.str not in _TYPES:
+    part = _part_of(view.dtype)
+    if _name_of(part) is None:
         raise TypeError(
             f"{operation}_at does not support dtype {view.dtype}: "
-            "use native integers, float32 or float64"
+            "use native integers, or floats or complex numbers of at most double precision"
+        )
+    if view.dtype.kind == "c" and operation != "add":
+        raise TypeError(
+            f"{operation}_at does not support dtype {view.dtype}, which has no order: "
+            "keep the real and imaginary parts in separate arrays"
         )
     strides = [
         stride for length, stride in zip(view.shape, view.strides, strict=True) if length > 1
     ]
-    if any(offset % view.dtype.itemsize for offset in (view.offset, *strides)):
+    if any(offset % part.itemsize for offset in (view.offset, *strides)):
         raise make(
             "usage",
             f"the {view.dtype} elements are not aligned, which {operation}_at requires: "
@@ -77,12 +96,16 @@ def _cast(values: Any, dtype: np.dtype[Any], operation: Operation) -> NDArray[An
     array = np.asarray(values)
     is_integer = array.dtype.kind in "iu" or array.size == 0
     is_untyped = is_integer and isinstance(values, (int, list, tuple, range))
-    cast = array.astype(dtype, casting="unsafe" if is_untyped else "same_kind", copy=False)
+    # NumPy doesn't know that bfloat16, from another package, is of the same kind as its floats.
+    is_real = dtype.kind == "V" and array.dtype.kind in "biuf"
+    cast = array.astype(
+        dtype, casting="unsafe" if is_untyped or is_real else "same_kind", copy=False
+    )
     # The cast wraps integers that are out of range. That is harmless for a sum, which wraps anyway,
     # but would give the wrong minimum or maximum, so we check the range for those.
     if (
         operation != "add"
-        and dtype.kind != "f"
+        and dtype.kind in "iu"
         and not np.can_cast(array.dtype, dtype)
         and array.size > 0
     ):

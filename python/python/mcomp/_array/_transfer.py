@@ -27,20 +27,13 @@ from mcomp import _core, _display
 from mcomp._array._index import Kind, MaskLookup
 from mcomp._array._view import MAX_AXES, View
 
-# A large view is transferred in pieces, each with a limited number of offsets. That limit grows
-# with the view's size, and is clamped to these bounds.
-_MIN_OFFSETS = 1 << 13
 _MAX_OFFSETS = 1 << 20
+"""The maximum number of offsets in one native call, which sorts a quarter of them at a time."""
 
-_BOOKKEEPING_BYTES = 128
-"""An upper bound on the memory that each offset needs, in Python and in the native client.
-
-As far as `_MIN_OFFSETS` allows, we limit the offsets per piece so that this overhead stays below
-the size of the data.
-"""
-
-_OFFSET_BYTES = 8
-"""The bytes that a request spends on each offset."""
+# A read also limits its offsets by the size of its result, so that it needs less than twice that
+# much memory for bookkeeping. It does so only down to `_MIN_OFFSETS`.
+_BOOKKEEPING_BYTES = 20
+_MIN_OFFSETS = 1 << 13
 
 SLAB_BYTES = 8 << 20
 """How much of a large value we hold at a time, while we convert it or copy it from elsewhere."""
@@ -155,7 +148,7 @@ def send(call: Send, view: View, data: NDArray[Any], name: str, uncut: int) -> N
     `uncut` is the length in bytes of the unit (an element or a whole run) that must not be split
     between two pieces. We raise the size limit for a piece to that length if necessary.
     """
-    max_size = view.limit_for_mask(_piece_size(view, uncut))
+    max_size = view.limit_for_mask(_piece_size(view, uncut, _MAX_OFFSETS))
     if view.size <= max_size:
         _send_piece(call, view, data)
         return
@@ -262,7 +255,8 @@ def _field_spans(dtype: np.dtype[Any]) -> list[range]:
 
 
 def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> None:
-    max_size = view.limit_for_mask(_piece_size(view, view.run()[1]))
+    offsets = min(max(view.nbytes // _BOOKKEEPING_BYTES, _MIN_OFFSETS), _MAX_OFFSETS)
+    max_size = view.limit_for_mask(_piece_size(view, view.run()[1], offsets))
     if view.size <= max_size:
         _read_piece(handle, view, out)
         return
@@ -285,40 +279,17 @@ def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str
 def _read_piece(handle: _core.Cluster, view: View, out: NDArray[Any]) -> None:
     """Read a view into `out` with a single native call."""
     packed = out if out.flags.c_contiguous else np.empty(out.shape, out.dtype)
-    offsets, (run, axes) = view.selection()
-    is_short_runs = view.lookups and not axes and run <= 2 * _OFFSET_BYTES
-    if not (is_short_runs and _read_dense_list(handle, offsets, run, packed)):
-        handle.read_strided((offsets, (run, axes)), packed)
+    handle.read_strided(view.selection(), packed)
     if packed is not out:
         out[...] = packed
 
 
-def _read_dense_list(
-    handle: _core.Cluster, offsets: NDArray[np.uint64], run: int, out: NDArray[Any]
-) -> bool:
-    """Read `run` bytes at each offset by fetching the whole span that contains them.
-
-    Does nothing and returns False, unless that moves fewer bytes than sending the offsets would.
-    It typically does for a boolean mask.
-    """
-    first = int(offsets.min())
-    last = int(offsets.max())
-    if last - first >= len(offsets) * (run + _OFFSET_BYTES):
-        return False
-    span = np.empty(last + run - first, "u1")
-    handle.read_into(first, span)
-    at_each_byte = np.ndarray(last - first + 1, f"V{run}", span, 0, (1,))
-    np.ndarray(len(offsets), f"V{run}", out)[...] = at_each_byte[offsets.view(np.int64) - first]
-    return True
-
-
-def _piece_size(view: View, uncut: int) -> int:
-    """Return the maximum number of elements to transfer in one native call.
+def _piece_size(view: View, uncut: int, offsets: int) -> int:
+    """Return the maximum number of elements to transfer with this many offsets.
 
     The result always covers at least `uncut` bytes.
     """
     axis, _ = view.pattern()
-    offsets = min(max(view.nbytes // _BOOKKEEPING_BYTES, _MIN_OFFSETS), _MAX_OFFSETS)
     max_bytes = max(_display.PART, uncut)
     return min(offsets * math.prod(view.shape[axis:]), max_bytes // view.dtype.itemsize)
 

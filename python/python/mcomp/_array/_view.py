@@ -21,6 +21,15 @@ from mcomp._array._index import Kind, Lookup, MaskLookup
 MAX_AXES = 8
 """The maximum number of strided axes in a request."""
 
+_FEW_ROWS = 64
+"""The longest index list that a Python loop resolves faster than NumPy."""
+
+_FEW_ROWS_BYTES = 1 << 20
+"""Longer rows take the general path, which transfers in pieces and shows its progress."""
+
+_BLOCK = 4096
+"""The size of a block in bytes."""
+
 
 @dataclass(slots=True)
 class View:
@@ -65,6 +74,29 @@ class View:
         shape, strides, offset, lookups, kind = _index.select(self.shape, self.strides, index)
         return View(self.dtype, shape, strides, self.offset + offset, lookups, kind)
 
+    def few_rows(self, index: list[Any] | NDArray[Any]) -> _core._Selection | None:
+        """Describe a short list of contiguous rows for the native client, or else return None.
+
+        This is a fast path, because `select` needs a dozen calls of NumPy for any index array.
+        """
+        if isinstance(index, np.ndarray):
+            if index.ndim != 1 or index.size > _FEW_ROWS or index.dtype.kind not in "iu":
+                return None
+            index = index.tolist()
+        if not self.shape or len(index) > _FEW_ROWS:
+            return None
+        length = self.shape[0]
+        stride = self.strides[0]
+        offsets = []
+        for row in index:
+            if type(row) is not int or not -length <= row < length:
+                return None
+            offsets.append(self.offset + row % length * stride)
+        row_bytes = self.dtype.itemsize * math.prod(self.shape[1:])
+        if not 0 < row_bytes <= _FEW_ROWS_BYTES or self.run()[0] > 1:
+            return None
+        return offsets, (row_bytes, [])
+
     def field(self, name: str) -> View:
         """Return the view of one field of a structured dtype. `self` must not use index arrays."""
         if self.dtype.fields is None:
@@ -83,7 +115,7 @@ class View:
 
         Iterating in C order then follows the layout in the cluster's memory. Axes that come from
         index arrays keep their relative order, so the last of several duplicate indices is still
-        written last.
+        written last. They come first if they select just a few columns.
         """
         if self.strides and min(self.strides) < 0:
             flip = tuple(slice(None, None, -1 if stride < 0 else 1) for stride in self.strides)
@@ -91,10 +123,32 @@ class View:
         if order == "C" and not self.lookups:
             return self, array
         widest = max((abs(lookup.stride) for lookup in self.lookups), default=0)
+        if self.lookups and self._has_few_columns(widest):
+            widest = max(self.strides) + 1
         axes = sorted(range(len(self.shape)), key=lambda axis: -(abs(self.strides[axis]) or widest))
         if axes == sorted(axes):
             return self, array
         return self._transposed(axes), array.transpose(axes)
+
+    def _has_few_columns(self, lookup_stride: int) -> bool:
+        """Return whether to transfer a selection like ``a[:, [3, 70]]`` column by column.
+
+        A column is then one strided range, instead of an offset for each of its elements. But the
+        server visits a block once for each column, so there must not be many columns in a block.
+        """
+        rows = 1
+        columns = 1
+        element_bytes = self.dtype.itemsize
+        for length, stride in zip(self.shape, self.strides, strict=True):
+            if stride > lookup_stride:
+                rows *= length
+            elif stride == 0:
+                columns *= length
+            else:
+                element_bytes *= length
+        if rows < 16 or element_bytes > 64:
+            return False
+        return columns <= max(16, 8 * max(self.strides) // _BLOCK)
 
     def _transposed(self, axes: Sequence[int]) -> View:
         shape = tuple(self.shape[axis] for axis in axes)
@@ -167,11 +221,16 @@ class View:
         Each offset is that of the first element at this position. The axes from `axis` on must not
         come from index arrays.
         """
-        offsets = np.full(
-            self.shape[:axis] + (1,) * (len(self.shape) - axis), self.offset, np.int64
-        )
-        for lookup in self.lookups:
-            offsets += lookup.offsets()
+        shape = self.shape[:axis] + (1,) * (len(self.shape) - axis)
+        terms = (lookup.offsets() for lookup in self.lookups)
+        # Usually the first index array has the full shape, and we can save a pass over the offsets.
+        offsets = next(terms, np.zeros((), np.int64))
+        if offsets.shape != shape:
+            offsets = np.broadcast_to(offsets, shape).copy()
+        if self.offset:
+            offsets += self.offset
+        for term in terms:
+            offsets += term
         for at, (length, stride) in enumerate(zip(self.shape[:axis], self.strides, strict=False)):
             if length > 1 and stride != 0:
                 offsets += (np.arange(length) * stride).reshape(

@@ -317,12 +317,16 @@ def test_a_loop_needs_few_requests(name, shape):
     for call, expected in [
         (list, local),
         (lambda rows: list(reversed(rows)), local[::-1]),
-        (lambda rows: pyarrow.array(rows).to_pylist(), local),
     ]:
         recorder.reads.clear()
         assert np.array_equal(call(array), expected)
         assert len(recorder.reads) < 10
         assert sum(recorder.reads) == local.nbytes
+
+
+def test_pyarrow_keeps_its_options(name):
+    array = mcomp.put(name, np.array([1, np.nan], ">f8"))
+    assert pyarrow.array(array, from_pandas=True).to_pylist() == [1, None]
 
 
 def test_a_loop_holds_little_and_reads_little_in_vain(name):

@@ -607,13 +607,6 @@ class Array(Operators):  # numpydoc ignore=PR01
         # A generator would end silently if a program continues with it after an error.
         return map(lambda index: read_only(rows.row(index))[()], indices)
 
-    def __arrow_array__(self, type: Any = None) -> Any:
-        """Convert the array for ``pyarrow.array``, which would otherwise index each row twice."""
-        import pyarrow
-
-        elements = self.read()
-        return pyarrow.array(elements if elements.ndim < 2 else list(elements), type)
-
     def __getitems__(self, ids: ArrayLike) -> list[NDArray[Any]]:
         """Return ``[a[i] for i in ids]`` with a single indexing operation.
 

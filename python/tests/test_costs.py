@@ -3,6 +3,7 @@
 import contextlib
 import itertools
 import tracemalloc
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import dask.array
@@ -186,7 +187,30 @@ def test_a_cast_that_fails_in_the_last_slab_writes_nothing(name):
     array = mcomp.create(name, 20_000)
     with pytest.raises(ValueError, match="could not convert"):
         array[...] = np.array(["1"] * 19_999 + ["x"])
+    late_nan = np.append(np.ones(40_000), np.nan)
+    integers = mcomp.create(f"{name}/integers", late_nan.shape, "i4")
+    with warnings.catch_warnings(action="error"), pytest.raises(RuntimeWarning):
+        integers[...] = late_nan
+    with warnings.catch_warnings(), np.errstate(invalid="raise"):
+        warnings.resetwarnings()
+        with pytest.raises(FloatingPointError):
+            integers[...] = late_nan
     assert not array[...].any()
+    assert not integers[...].any()
+
+
+@pytest.mark.usefixtures("small_slabs")
+def test_any_exception_after_a_partial_write_says_so(name):
+    array = mcomp.create(name, 20_000, "i1")
+    values = mcomp.put(f"{name}/values", np.append(np.full(19_999, -1), 1000))
+    with pytest.raises(OverflowError, match="had already been written"):
+        array.min_at(..., values)
+    assert array[[0, -1]].tolist() == [-1, 0]
+    with pytest.raises(ValueError, match="might have been written"):
+        array[:2] = dask.array.from_array(np.array(["1", "x"]), chunks=1)
+    growing = mcomp.create(f"{name}/growing", 0, maxshape=20_000)
+    with pytest.raises(ValueError, match="no rows were added"):
+        growing.append(mcomp.put(f"{name}/text", np.array(["1"] * 19_999 + ["x"])))
 
 
 @pytest.mark.usefixtures("small_slabs")

@@ -87,7 +87,8 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
     """Yield a callback that counts transferred bytes, and shows a bar if the transfer is slow.
 
     Set `writes` if the transfer modifies shared memory. An error after the first counted bytes then
-    means a partial write, so we re-raise it with the outcome "unknown".
+    means a partial write, so we re-raise it with the outcome "unknown". An exception that isn't
+    ours, such as that of a failed cast, keeps its type and gets a note.
     """
     began = time.monotonic()
     done = 0
@@ -108,6 +109,10 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
         if writes and done > 0:
             raise partly_written(error, done, name) from error
         raise
+    except Exception as error:
+        if writes and done > 0:
+            error.add_note(_written(done, name))
+        raise
     finally:
         if bar is not None:
             bar.close()
@@ -115,7 +120,11 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
 
 def partly_written(error: Error, done: int, name: str) -> Error:
     """Build the exception for a write that failed after `done` bytes had been written."""
-    return make("unknown", f"{error}; {size(done)} had already been written to {name!r}", True)
+    return make("unknown", f"{error}; {_written(done, name)}", True)
+
+
+def _written(done: int, name: str) -> str:
+    return f"{size(done)} had already been written to {name!r}"
 
 
 def _bar(name: str, done: int, total: int) -> Any:

@@ -60,6 +60,9 @@ def new_rows(
         except Error as error:
             # Even if some rows were written, nobody will ever see them.
             raise _not_added(error, name) from error
+        except Exception as error:
+            error.add_note(f"no rows were added to {name!r}")
+            raise
         _commit(append, name)
 
 

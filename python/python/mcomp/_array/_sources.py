@@ -165,11 +165,14 @@ class Source:
         if self.is_dask and not target.is_fenced:
             try:
                 self.data.store(_Checked(target), lock=False)
-            except Error as error:
+            except Exception as error:
                 if is_draft:
                     raise
-                text = f"{error}; other chunks might have been written to {name!r}"
-                raise make("unknown", text, is_unknown=True) from error
+                text = f"other chunks might have been written to {name!r}"
+                if isinstance(error, Error):
+                    raise make("unknown", f"{error}; {text}", is_unknown=True) from error
+                error.add_note(text)
+                raise
             return
         source = self
         if self.is_dask:

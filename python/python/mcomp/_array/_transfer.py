@@ -16,6 +16,7 @@ The caller must have brought each view and its array into order with `View.in_me
 from __future__ import annotations
 
 import math
+import warnings
 from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
@@ -109,9 +110,19 @@ def write_large(handle: _core.Cluster, view: View, data: NDArray[Any], name: str
 
 def _check_cast(view: View, data: NDArray[Any], slab_size: int) -> None:
     """Try a cast that can fail for some values, so that it fails before we write anything."""
-    if data.dtype != view.dtype and data.dtype.kind not in "biufc":
+    if data.dtype != view.dtype and (data.dtype.kind not in "biufc" or _might_overflow_raise()):
         for index, _ in view.pieces(slab_size):
             copy_of(data[index], view.dtype)
+
+
+def _might_overflow_raise() -> bool:
+    """Return whether an overflow or a NaN in a cast might raise. By default, NumPy only warns."""
+    if not {"raise", "call", "log"}.isdisjoint(np.geterr().values()):
+        return True
+    return any(
+        action == "error" and issubclass(RuntimeWarning, category)
+        for action, _, category, _, _ in warnings.filters
+    )
 
 
 def _write_long_run(

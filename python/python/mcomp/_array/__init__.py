@@ -1682,6 +1682,8 @@ def _cast_dtype(source: np.dtype[Any], requested: DTypeLike) -> np.dtype[Any]:
         raise TypeError(f"dtype {dtype} would change the shape: use {dtype.base}")
     if dtype.itemsize == 0 and source.kind in "OT":
         raise TypeError(f"dtype {dtype} has no length: specify one, as in 'U16'")
+    if dtype.name in ("datetime64", "timedelta64") and source.kind in "OSTU":
+        raise TypeError(f"dtype {dtype} has no unit of time: specify a unit, as in '{dtype}[s]'")
     # The cast fills in a missing length or unit of time.
     return np.empty(0, source).astype(dtype).dtype
 

@@ -418,6 +418,16 @@ def test_a_loop_sees_stores_to_an_earlier_mapping(name):
     assert array[-1] == 99
 
 
+@pytest.mark.parametrize("look_up", [mcomp.get, mcomp.attach])
+def test_a_loop_sees_writes_that_precede_an_awaited_name(name, look_up):
+    loop = iter(mcomp.create(name, 100, "i8"))
+    assert not any(itertools.islice(loop, 50))
+    code = "mcomp.attach(sys.argv[1])[50:] = 1; mcomp.create(sys.argv[1] + '/done', 1)"
+    with program(code, name):
+        look_up(f"{name}/done", wait=TIMEOUT)
+    assert all(loop)
+
+
 def test_a_loop_sees_writes_that_it_has_waited_for_and_a_removal(name):
     array = mcomp.create(name, 100, "i8")
     loop = iter(array)

@@ -13,6 +13,7 @@ from collections.abc import Callable
 from typing import TypeVar
 
 from mcomp import _core
+from mcomp._client import report_change
 from mcomp._core import Allocation
 from mcomp._errors import Error, make
 
@@ -47,8 +48,12 @@ def poll(look_up: Callable[[str], _T | None], name: str, wait: float) -> _T | No
     while True:
         found = look_up(name)
         if found is not None or time.monotonic() >= deadline:
-            return found
+            break
         time.sleep(_POLL)
+    # A caller waits for a name to learn that another process has finished its writes.
+    if wait > 0:
+        report_change()
+    return found
 
 
 def no_such_name(name: str) -> Error:

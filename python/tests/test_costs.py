@@ -13,6 +13,7 @@ import numpy as np
 import pyarrow
 import pytest
 import xarray as xr
+from mcomp import _mappings
 from mcomp._array import _mask, _transfer
 from support import TIMEOUT, program
 
@@ -266,6 +267,16 @@ def test_to_dask_needs_no_memory_for_each_row(name):
     with memory_below(array.nbytes / 2):
         lazy = array.to_dask("1MB")
     assert set(lazy.chunks[0]) == {1_000_000}
+
+
+@pytest.mark.parametrize("store", [mcomp.put, mcomp.create])
+def test_replacing_an_array_unmaps_what_dask_has_mapped(name, store, monkeypatch):
+    monkeypatch.setattr(_mappings, "_LINGER_SECONDS", TIMEOUT)
+    ones = mcomp.put(name, np.ones(1000))
+    assert ones.to_dask(copy=False).sum().compute(scheduler="sync") == 1000
+    assert _mappings._lingering
+    store(name, 1, replace=True)
+    assert not _mappings._lingering
 
 
 def assert_same(found, expected):

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from mcomp import _core, _display
+from mcomp import _core, _display, _mappings
 from mcomp._client import reports_change
 from mcomp._errors import Error, NotFoundError, make
 from mcomp._places import handle_of, poll
@@ -234,6 +234,7 @@ class Drafts:
     def publish(self) -> _core.Allocation:
         """Give the only draft its name, and return the published allocation."""
         [publication] = self._publications
+        self._unmap_replaced()
         allocation = self.core.publish(*publication, self._replace)
         self._needs_discard = False
         return allocation
@@ -245,8 +246,14 @@ class Drafts:
     @reports_change
     def publish_all(self) -> None:
         """Give all drafts their names."""
+        self._unmap_replaced()
         self.core.publish_all(self._publications, self._replace)
         self._needs_discard = False
+
+    def _unmap_replaced(self) -> None:
+        """Drop lingering mappings, which would keep the memory of a replaced array in use."""
+        if self._replace:
+            _mappings.stop_lingering()
 
 
 @contextlib.contextmanager

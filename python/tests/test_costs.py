@@ -4,6 +4,7 @@ import contextlib
 import itertools
 import tracemalloc
 import warnings
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
 import dask.array
@@ -302,20 +303,22 @@ def test_take_and_compress_read_what_they_return(name, order):
         lambda a: np.take(a, [-5, 10**9], mode="clip"),
         lambda a: np.take(a, [1, 2], out=np.zeros(2, "f4")),
         lambda a: np.compress([0, 1, 1], a, axis=0),
+        lambda a: np.compress(np.ma.array([1, 1, 1], mask=[0, 1, 0]), a, axis=0),
     ]:
         recorder.reads.clear()
         assert_same(call(array), call(local))
         assert sum(recorder.reads) <= 3 * call(local).nbytes
     for arguments, error in [
         (([200], 0), IndexError),
-        (([local.size],), IndexError),
-        (([-local.size - 1],), IndexError),
         (([0], 3), np.exceptions.AxisError),
         ((np.array([0.5]),), TypeError),
         (([0], None, array), TypeError),
     ]:
         with pytest.raises(error):
             np.take(array, *arguments)
+    for flat in local.size, [0, -local.size - 1]:
+        with pytest.raises(IndexError, match=r"index (150000|-150001) .* size 150000"):
+            np.take(array, flat)
 
 
 @pytest.mark.parametrize("order", "CF")
@@ -339,8 +342,9 @@ def test_other_functions_and_libraries_see_an_ordinary_object(name):
     array = mcomp.put(name, np.arange(2))
     for other in np.arange(2), array, array.mapped("r"), np.ma.arange(2):
         assert np.concatenate([array, other]).tolist() == [0, 1, 0, 1]
+        assert np.concatenate(deque([array, other])).tolist() == [0, 1, 0, 1]
     for pair in itertools.permutations([array, dask.array.arange(2)]):
-        assert np.concatenate(pair).compute().tolist() == [0, 1, 0, 1]
+        assert np.concatenate(deque(pair)).compute().tolist() == [0, 1, 0, 1]
     assert (xr.DataArray(array) + 1).values.tolist() == [1, 2]
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 import operator
+from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Any
 
@@ -55,7 +56,7 @@ def _dispatch(
         return result
     # The arrays of other libraries reject a call if `types` contains a class that they don't know,
     # so we ask them ourselves.
-    overriding = [kind for kind in others if kind is not np.ndarray]
+    overriding = [kind for kind in others if _method_of(kind) is not _method_of(np.ndarray)]
     if not overriding:
         return np.empty(0).__array_function__(function, others, arguments, keywords)
     for value in _leaves((*arguments, *keywords.values())):
@@ -73,7 +74,7 @@ def _method_of(kind: Any) -> Any:
 
 def _leaves(values: Iterable[Any]) -> Iterator[Any]:
     for value in values:
-        if isinstance(value, (list, tuple)):
+        if isinstance(value, (list, tuple, deque)):
             yield from _leaves(value)
         else:
             yield value
@@ -120,7 +121,10 @@ def _take(
     if axis is not None or array.ndim == 1:
         found = array.read((slice(None),) * (axis or 0) + (positions,))
     else:
-        # The first index is out of bounds exactly if the flat one is, and can stay negative.
+        outside = positions[(positions < -length) | (positions >= length)]
+        if outside.size > 0:
+            raise IndexError(f"index {outside[0]} is out of bounds for size {length}")
+        # The index of the row can stay negative.
         rows, within_rows = np.divmod(positions, math.prod(array.shape[1:]))
         inner = np.unravel_index(within_rows.ravel(), array.shape[1:])
         found = array.read((rows.ravel(), *inner)).reshape(positions.shape)
@@ -134,4 +138,4 @@ def _compress(array: Any, condition: Any, a: Any, axis: Any = None, out: Any = N
     """Implement `numpy.compress`, which NumPy also defines by `numpy.take`."""
     if a is not array or np.ndim(condition) != 1:
         return NotImplemented
-    return _take(array, a, np.flatnonzero(condition), axis, out)
+    return _take(array, a, np.flatnonzero(np.asarray(condition)), axis, out)

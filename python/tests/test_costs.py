@@ -338,6 +338,21 @@ def test_the_like_functions_read_nothing(name, order):
     assert recorder.reads == []
 
 
+@pytest.mark.usefixtures("small_slabs")
+@pytest.mark.parametrize("order", "CF")
+def test_a_search_holds_a_few_slabs_and_stops_at_a_hit(name, order):
+    array = mcomp.put(name, TABLE, order=order)
+    for value in -1, TABLE[-1, -1], None, [*[-1] * 24, 49], TABLE[0, ::-1] + 0.5:
+        expected = value in TABLE
+        with memory_below(TABLE.nbytes / 4):
+            assert (value in array) is expected
+    assert [[[7]]] in array
+    recorder = Recorder(array)
+    assert 0 in array
+    assert sum(recorder.reads) <= SLAB
+    mcomp.remove(name)
+
+
 def test_other_functions_and_libraries_see_an_ordinary_object(name):
     array = mcomp.put(name, np.arange(2))
     for other in np.arange(2), array, array.mapped("r"), np.ma.arange(2):

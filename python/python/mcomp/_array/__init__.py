@@ -607,6 +607,20 @@ class Array(Operators):  # numpydoc ignore=PR01
         # A generator would end silently if a program continues with it after an error.
         return map(lambda index: read_only(rows.row(index))[()], indices)
 
+    def __contains__(self, value: Any) -> bool:
+        array = self._frozen()
+        if isinstance(value, (list, tuple)):
+            value = np.asarray(value)
+        shape = np.shape(value)
+        # NumPy compares with broadcasting. We can only cut a value that matches our last axes.
+        if shape and not (isinstance(value, np.ndarray) and shape == array.shape[-len(shape) :]):
+            return value in array.read()
+        for box in _source_of(array).slabs():
+            part = value[box[-len(shape) :]] if shape else value
+            if part in array.read(box):
+                return True
+        return False
+
     def __getitems__(self, ids: ArrayLike) -> list[NDArray[Any]]:
         """Return ``[a[i] for i in ids]`` with a single indexing operation.
 

@@ -60,9 +60,6 @@ class Operators(Unbuffered):
     def __reversed__(self) -> Iterator[Any]:
         return self._loop(-1)
 
-    def __contains__(self, value: object) -> bool:
-        return value in self.read()
-
     def __bool__(self) -> bool:
         array = self._frozen()
         if any(length != 1 for length in array.shape):

@@ -180,7 +180,7 @@ class Source:
             # target. They keep the result instead, and we fetch and write it in slabs.
             source = replace(self, data=self.data.persist(), chunks=self.data.chunksize)
         with _display.progress(name, self.nbytes, writes=not is_draft) as advance:
-            for box in source._slabs():
+            for box in source.slabs():
                 shape = tuple(part.stop - part.start for part in box)
                 target[box] = source._read(box, shape)
                 advance(math.prod(shape) * self.dtype.itemsize)
@@ -197,7 +197,8 @@ class Source:
             )
         return values
 
-    def _slabs(self) -> Iterator[Box]:
+    def slabs(self) -> Iterator[Box]:
+        """Yield the position of each slab."""
         if 0 in self.shape:
             return
         slab = self._slab_shape()

@@ -127,8 +127,29 @@ def test_other_ways_to_write_hold_a_few_slabs(name, large_values):
             array.write(..., value, signal=(ready, 0))
         array.add_at(..., padded)
         array.add_at(..., chunked)
-    assert np.array_equal(array[...], 3 * TABLE)
+        array.add_at(..., large_values[1])
+    assert np.array_equal(array[...], 4 * TABLE)
     assert ready[0] == len(large_values)
+
+
+@pytest.mark.usefixtures("small_slabs")
+@pytest.mark.parametrize(
+    ("shape", "is_streamed"), [((100, 4, 1000), True), ((100, 1, 1000), True), ((4, 1000), False)]
+)
+def test_a_source_is_broadcast_over_index_arrays(name, shape, is_streamed, monkeypatch):
+    monkeypatch.setattr(_transfer, "SLAB_BYTES", 3000)
+    random = np.random.default_rng(0)
+    index = np.s_[:, random.integers(0, 50, (100, 4))]
+    local = random.random(shape, "f4")
+    expected = np.zeros((2, 50, 1000), "f4")
+    expected[index] = local
+    array = mcomp.create(name, expected.shape, "f4")
+    source = mcomp.put(f"{name}/source", local)
+    recorder = Recorder(source)
+    array[index] = source
+    assert np.array_equal(array[...], expected)
+    assert (max(recorder.reads) <= 3000) is is_streamed
+    mcomp.remove(name, recursive=True)
 
 
 @pytest.mark.usefixtures("small_slabs")

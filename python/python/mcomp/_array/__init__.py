@@ -666,8 +666,12 @@ class Array(Operators):  # numpydoc ignore=PR01
             self._handle.checksum(0, 1)
             # Dask might run a task twice, which would also accumulate twice.
             needs_slabs = operation is None
+        elif source.is_in_memory:
+            # An assignment casts in slabs by itself, but an accumulation would cast a whole file.
+            is_file = isinstance(source.data, np.memmap) and not self._might_overlap(source.data)
+            needs_slabs = is_file and operation is not None and source.dtype != view.dtype
         else:
-            needs_slabs = not source.is_in_memory and source.nbytes > _transfer.SLAB_BYTES
+            needs_slabs = source.nbytes > _transfer.SLAB_BYTES
         if not (needs_slabs and source.can_stream_to(view)):
             self._store(view, index, source.load(), operation)
             return
@@ -1373,7 +1377,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     @reports_change
     def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
-        if _is_source(values):
+        if _is_source(values) or isinstance(values, np.memmap):
             self._frozen()._assign_source(index, _source_of(values), operation)
         else:
             self._check_writable()
@@ -1718,7 +1722,9 @@ def _source_of(value: Any) -> _sources.Source:
             dims=value.dims,
             attrs=value.attrs,
         )
-    return _sources.source_of(value if _sources.is_source(value) else np.asarray(value))
+    if _sources.is_source(value) or isinstance(value, np.memmap):
+        return _sources.source_of(value)
+    return _sources.source_of(np.asarray(value))
 
 
 def _open_draft(core: _core.Cluster, draft: _core.Allocation, name: str) -> Array:

@@ -98,7 +98,7 @@ class Source:
 
     @property
     def is_in_memory(self) -> bool:
-        """Whether `data` is an ndarray, so that there is nothing to gain from slabs."""
+        """Whether `data` is an ndarray, so that loading it costs nothing."""
         return isinstance(self.data, np.ndarray)
 
     def check_fits(self, view: View) -> None:
@@ -114,14 +114,18 @@ class Source:
         if any(own not in (1, length) for own, length in lengths):
             return False
         # An index array can repeat an element, whose last value must win. Dask's tasks run in any
-        # order, and a broadcast value would reach several axes of index arrays in the wrong one.
+        # order.
         if self.is_dask:
             return not view.lookups
-        return view.count_index_axes() < 2 or self.shape == view.shape
+        # A slab covers the whole of an axis on which we are broadcast. That keeps the order of the
+        # values only if we don't vary along a later axis of index arrays.
+        shape = (1,) * len(view.shape) + self.shape
+        is_broadcast = [shape[axis - len(view.shape)] == 1 for axis in view.index_axes()]
+        return is_broadcast == sorted(is_broadcast)
 
     def in_order_for(self, view: View, order: str) -> Source:
         """Return this source with the best slabs for `view`, of an array with this order."""
-        if view.count_index_axes() > 1:
+        if len(view.index_axes()) > 1:
             # Only with these slabs does the last of several values for an element come last.
             return replace(self, order="C", chunks=None)
         return replace(self, order=order) if self.is_seekable else self

@@ -238,10 +238,10 @@ class View:
                 )
         return offsets.ravel()
 
-    def count_index_axes(self) -> int:
-        """Return how many axes come from index arrays, and have several positions."""
-        axes = zip(self.shape, self.strides, strict=True)
-        return sum(length > 1 and stride == 0 for length, stride in axes)
+    def index_axes(self) -> list[int]:
+        """Return the axes that come from index arrays, and have several positions."""
+        axes = enumerate(zip(self.shape, self.strides, strict=True))
+        return [axis for axis, (length, stride) in axes if length > 1 and stride == 0]
 
     def limit_for_mask(self, max_size: int) -> int:
         """Lower the size of a piece if it would need too many positions of a large mask."""

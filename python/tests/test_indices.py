@@ -119,6 +119,8 @@ def outcome(operation, *arguments):
     """The result, or the type of the exception."""
     try:
         return operation(*arguments)
+    except DeprecationWarning:
+        return IndexError  # the only warning that `test_random_indices` turns into an error
     except Exception as error:
         return type(error)
 
@@ -262,6 +264,8 @@ def test_random_indices(servers, split, monkeypatch):
             is_batched = cases.random() < 0.25 and not local.dtype.names
             try:
                 with warnings.catch_warnings(action="ignore"):
+                    # An old NumPy only warns of this if the result is empty.
+                    warnings.filterwarnings("error", "Out of bound index")
                     compare(Batched(servers, shared) if is_batched else shared, local, index, cases)
                 assert_same(shared[...], local)
             except Exception as error:

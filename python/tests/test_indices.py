@@ -326,6 +326,8 @@ def test_duplicates_of_short_floats_are_merged_in_float32(servers, dtype):
     array.add_at(np.zeros(4096, int), 1.0)
     array.add_at((np.ones(4096, int), 2), 1)
     assert array[...].astype(int).tolist() == [[4096] * 3, [0, 0, 4096]]
+    array[0] = np.ma.array([1.0, 2, 3], mask=[0, 1, 0])
+    assert np.isnan(array[0]).tolist() == [False, True, False]
 
 
 def test_floats_are_rounded_alike_on_any_servers_and_in_a_batch(servers):

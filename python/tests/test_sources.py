@@ -101,6 +101,8 @@ def test_put_keeps_the_byte_order(name, hdf5, netcdf):
 
 def test_put_casts_like_astype_or_raises(name, netcdf):
     assert_equal(mcomp.put(name, np.array(-5, "i1"), dtype="U"), np.array(-5, "i1").astype("U"))
+    with pytest.raises(OverflowError):
+        mcomp.put(name, [300], dtype="u1", replace=True)
     with pytest.raises(TypeError, match="specify a unit"):
         mcomp.put(name, np.array(["2020-01-01"]), dtype="M8", replace=True)
     missing = mcomp.put(name, netcdf.createVariable("a", "i4", ("y",)), dtype="f4", replace=True)

@@ -50,6 +50,13 @@ def test_a_custom_collate_function_can_change_the_list(name):
         return default_collate(rows)
 
     assert np.array_equal(next(iter(DataLoader(table, 4, collate_fn=reverse))), local[3::-1])
+
+    def reshape(rows):
+        for row in rows:
+            row.resize((2, 1))
+        return default_collate(rows)
+
+    assert next(iter(DataLoader(table, 4, collate_fn=reshape))).shape == (4, 2, 1)
     rows, others = next(iter(DataLoader(StackDataset(table, -local), 4)))
     assert (rows.tolist(), others.tolist()) == (local[:4].tolist(), (-local[:4]).tolist())
 

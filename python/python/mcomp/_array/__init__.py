@@ -1656,6 +1656,9 @@ def add_draft(
 
     Returns a function that makes the copy, and returns the draft as an array.
     """
+    if dtype is not None and np.dtype(dtype).kind in "iu" and type(value) in (int, list, tuple):
+        # Unlike a cast from int64, this rejects a Python integer that is out of range.
+        value = np.array(value, dtype)
     source = _source_of(value)
     if order is None:
         order = "C" if align_rows else source.order

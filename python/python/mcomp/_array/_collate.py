@@ -49,6 +49,9 @@ class _Collate:
         # A custom `collate_fn` might have filtered or reordered the list before it calls us.
         if len(samples) != len(rows) or not all(map(operator.is_, samples, rows)):
             return self.original(samples, **options)
+        # It might also have reshaped the rows in place.
+        if samples[0].shape != np.shape(batch)[1:]:
+            return self.original(samples, **options)
         _latest = None
         # As a batch of one sample, it is copied once. In a worker, that copy is in shared memory.
         return self.original([batch], **options)[0]

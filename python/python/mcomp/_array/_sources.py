@@ -336,12 +336,13 @@ def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
     # The mask of a record has one flag for each field.
     if not np.ascontiguousarray(value.mask).view(bool).any():
         return value.data
-    if dtype.kind not in _MISSING:
+    kind = "f" if dtype.name == "bfloat16" else dtype.kind
+    if kind not in _MISSING:
         raise ValueError(
             f"the values have masked elements, but dtype {dtype} has no NaN: store them in an "
             "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
         )
-    missing = np.full((), _MISSING[dtype.kind], dtype)
+    missing = np.full((), _MISSING[kind], dtype)
     # `np.ma.masked` stands for a masked scalar of any dtype, but its own dtype is float64.
     if value is np.ma.masked:
         return missing

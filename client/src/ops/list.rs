@@ -386,13 +386,13 @@ impl Sorted {
         }
         let mask = (1 << bits) - 1;
         let key = |(position, start): (usize, &u64)| {
-            (start >> shift & mask) << POSITION_BITS | position as u64
+            (((start >> shift) & mask) << POSITION_BITS) | position as u64
         };
         let keys = radix_sort(starts.iter().enumerate().map(key).collect(), bits);
         let common = starts[0] & !(mask << shift);
         Sorted::group(keys, |key| {
             let position = key & ((1 << POSITION_BITS) - 1);
-            (common | (key >> POSITION_BITS) << shift, position as u32)
+            (common | ((key >> POSITION_BITS) << shift), position as u32)
         })
     }
 
@@ -464,7 +464,7 @@ fn radix_sort(mut keys: Vec<u64>, bits: u32) -> Vec<u64> {
         // Each pass also counts the digits for the next one, which saves reading the keys again.
         for key in &keys {
             let digits = (key >> (POSITION_BITS + pass * digit_bits)) as usize;
-            counts[digits >> digit_bits & mask] += 1;
+            counts[(digits >> digit_bits) & mask] += 1;
             let place = &mut places[digits & mask];
             sorted[*place as usize] = *key;
             *place += 1;
@@ -507,7 +507,7 @@ mod tests {
         let mut random = fastrand::Rng::with_seed(1);
         for bits in [0, 1, 10, 11, 12, 23, 45, 46, 47, 60] {
             for (origin, shift) in [(0, 0), (5, 3), (u64::MAX << 62, 2)] {
-                let start = |_| origin | random.u64(..1 << bits) << shift;
+                let start = |_| origin | (random.u64(..1 << bits) << shift);
                 let starts: Vec<u64> = (0..4 * MIN_RADIX_KEYS).map(start).collect();
                 let mut pairs: Vec<(u64, u32)> = starts.iter().copied().zip(0..).collect();
                 pairs.sort_by_key(|(start, _)| *start);

@@ -475,7 +475,7 @@ fn store_list(record: &RedoRecord, listed: ListedBlock<'_>) {
         // The offsets ascend, so a word that is valid already is the previous one. Whether it is,
         // is a coin toss for random offsets, so we avoid a branch.
         let is_same_word = valid_words & (1 << index) != 0;
-        word = std::hint::select_unpredictable(is_same_word, word, 0) | 1 << (offset % 64);
+        word = std::hint::select_unpredictable(is_same_word, word, 0) | (1 << (offset % 64));
         record.starts[index].store(word, Relaxed);
         valid_words |= 1 << index;
     }

@@ -48,9 +48,10 @@ impl<'a> ListedBlock<'a> {
         if self.head() > BLOCK_LEN || !(1..=BLOCK_LEN).contains(&self.run()) {
             return false;
         }
-        let (Some(first), Some(last)) = (self.offsets().next(), self.offsets().next_back()) else {
+        let Some(first) = self.offsets().next() else {
             return self.head > 0;
         };
+        let last = self.offsets().next_back().unwrap_or(first);
         // Without an early exit, the compiler can vectorize this loop.
         let mut is_sorted = true;
         for (offset, next) in self.offsets().zip(self.offsets().skip(1)) {
@@ -244,7 +245,7 @@ impl Entry {
     #[inline]
     fn emit(self) -> [u8; 8] {
         let word =
-            u64::from(self.distance) | u64::from(self.head) << 32 | u64::from(self.count) << 48;
+            u64::from(self.distance) | (u64::from(self.head) << 32) | (u64::from(self.count) << 48);
         word.to_le_bytes()
     }
 }

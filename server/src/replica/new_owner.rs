@@ -156,9 +156,9 @@ impl Replicas {
         }
         // Each snapshot wants all of a dead server's allocations, so remember how far we have got.
         for some in ranges.chunks(MAX_BLOCKS) {
-            self.prepare_wanted(some, |_| true)?;
             // The entry of the last range can have more ranges in the next chunk.
             let complete = self.log_number(some[some.len() - 1].index.saturating_sub(1));
+            self.prepare_wanted(some, |_| true)?;
             self.ready_up_to.lock().insert(home, complete);
         }
         Some(())

@@ -489,3 +489,13 @@ def test_a_loop_sees_writes_that_it_has_waited_for_and_a_removal(name):
     mcomp.remove(name)
     with pytest.raises(FileNotFoundError):
         next(loop)
+
+
+def test_a_late_value_of_a_mapped_file_fails_before_any_change(name, tmp_path):
+    values = np.memmap(tmp_path / "values", "i8", "w+", shape=_transfer.SLAB_BYTES // 4)
+    values[:] = 1
+    values[-1] = 2**40
+    array = mcomp.create(name, len(values), "i4")
+    with pytest.raises(OverflowError):
+        array.max_at(..., values)
+    assert not array[...].any()

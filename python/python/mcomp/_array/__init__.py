@@ -675,6 +675,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         if not (needs_slabs and source.can_stream_to(view)):
             self._store(view, index, source.load(), operation)
             return
+        if operation is not None and source.is_in_memory:
+            _accumulate.check_values(operation, view, (source.data[box] for box in source.slabs()))
         view = _transfer.with_private_lookups(view)
         with ExitStack() as cleanup:
             # As in NumPy, the result must be as if the source had been copied first. Otherwise

@@ -5,6 +5,7 @@ We validate the dtype, cast the values and send them. The servers do the arithme
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from functools import partial
 from typing import Any, Literal
 
@@ -44,6 +45,14 @@ def operands(
     _check(view, operation)
     data = np.broadcast_to(_cast(values, view.dtype, operation), view.shape)
     return view.in_memory_order(data, order)
+
+
+def check_values(operation: Operation, view: View, slabs: Iterable[NDArray[Any]]) -> None:
+    """Try a cast that can reject some values, so that it fails before anything changes."""
+    _check(view, operation)
+    if operation != "add" or _transfer.might_overflow_raise():
+        for slab in slabs:
+            _cast(slab, view.dtype, operation)
 
 
 def type_name(view: View) -> str:

@@ -110,12 +110,12 @@ def write_large(handle: _core.Cluster, view: View, data: NDArray[Any], name: str
 
 def _check_cast(view: View, data: NDArray[Any], slab_size: int) -> None:
     """Try a cast that can fail for some values, so that it fails before we write anything."""
-    if data.dtype != view.dtype and (data.dtype.kind not in "biufc" or _might_overflow_raise()):
+    if data.dtype != view.dtype and (data.dtype.kind not in "biufc" or might_overflow_raise()):
         for index, _ in view.pieces(slab_size):
             copy_of(data[index], view.dtype)
 
 
-def _might_overflow_raise() -> bool:
+def might_overflow_raise() -> bool:
     """Return whether an overflow or a NaN in a cast might raise. By default, NumPy only warns."""
     if not {"raise", "call", "log"}.isdisjoint(np.geterr().values()):
         return True

@@ -631,10 +631,10 @@ mod tests {
         assert_eq!(regions.table_bytes, 1 << 20);
         assert_eq!(regions.data_offset, 0x101000);
         assert_eq!(regions.slots_offset, 0x4101000);
-        assert_eq!(regions.slot_pages_offset, 0x4107000);
-        assert_eq!(regions.progress_offset, 0x4187000);
-        assert_eq!(regions.shadow_offset, 0x41c7000);
-        assert_eq!(regions.file_bytes, 0x81c7000);
+        assert_eq!(regions.slot_pages_offset, 0x4117000);
+        assert_eq!(regions.progress_offset, 0x4197000);
+        assert_eq!(regions.shadow_offset, 0x41d7000);
+        assert_eq!(regions.file_bytes, 0x81d7000);
     }
 
     #[test]
@@ -642,7 +642,7 @@ mod tests {
         let one = Regions::new(1 << 20, 1, 4096).unwrap();
         let more = Regions::new(1 << 20, 65, 4096).unwrap();
         assert_eq!(more.data_offset, one.data_offset);
-        assert_eq!(more.shadow_offset, one.shadow_offset + 3 * 4096 + 64 * 4096);
+        assert_eq!(more.shadow_offset, one.shadow_offset + 11 * 4096 + 64 * 4096);
     }
 
     #[test]

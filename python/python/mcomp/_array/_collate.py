@@ -50,7 +50,7 @@ class _Collate:
         if len(samples) != len(rows) or not all(map(operator.is_, samples, rows)):
             return self.original(samples, **options)
         # It might also have reshaped the rows in place.
-        if {sample.shape for sample in samples} != {np.shape(batch)[1:]}:
+        if batch is None or {sample.shape for sample in samples} != {batch.shape[1:]}:
             return self.original(samples, **options)
         _latest = None
         # As a batch of one sample, it is copied once. In a worker, that copy is in shared memory.

@@ -43,7 +43,7 @@ module mcomp
     integer(c_int), parameter :: mcomp_add = 1, mcomp_min = 2, mcomp_max = 3
     integer(c_int), parameter :: mcomp_int8 = 1, mcomp_int16 = 2, mcomp_int32 = 3, &
         mcomp_int64 = 4, mcomp_uint8 = 5, mcomp_uint16 = 6, mcomp_uint32 = 7, mcomp_uint64 = 8, &
-        mcomp_float32 = 9, mcomp_float64 = 10
+        mcomp_float32 = 9, mcomp_float64 = 10, mcomp_float16 = 11, mcomp_bfloat16 = 12
 
     ! The flags of mcomp_create_array_with.
     integer(c_int), parameter :: mcomp_replace = 1, mcomp_split = 2

@@ -21,10 +21,13 @@ def test_workers_load_each_row_once(name, start):
 
 def test_a_batch_is_one_call(name, monkeypatch):
     table = mcomp.put(name, np.arange(20).reshape(10, 2))
-    calls, read = [], mcomp._array._transfer.read
-    monkeypatch.setattr(
-        mcomp._array._transfer, "read", lambda *arguments: calls.append(read(*arguments))
-    )
+    calls, read = [], type(table).__getitem__
+
+    def counted(array, index):
+        calls.append(index)
+        return read(array, index)
+
+    monkeypatch.setattr(type(table), "__getitem__", counted)
     batches = [batch.tolist() for batch in DataLoader(Subset(table, [9, 0, 4]), 2)]
     assert (batches, len(calls)) == ([[[18, 19], [0, 1]], [[8, 9]]], 2)
 

@@ -642,7 +642,10 @@ mod tests {
         let one = Regions::new(1 << 20, 1, 4096).unwrap();
         let more = Regions::new(1 << 20, 65, 4096).unwrap();
         assert_eq!(more.data_offset, one.data_offset);
-        assert_eq!(more.shadow_offset, one.shadow_offset + 11 * 4096 + 64 * 4096);
+        assert_eq!(
+            more.shadow_offset,
+            one.shadow_offset + 11 * 4096 + 64 * 4096
+        );
     }
 
     #[test]

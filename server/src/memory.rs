@@ -242,6 +242,10 @@ impl Memory {
             Request::Accumulate(accumulation, ranges, operands) => {
                 self.accumulate(accumulation, ranges, operands, execution)
             }
+            Request::Resumable(_) => Err(RequestError::new(
+                Status::UnknownKind,
+                "this server can't resume an accumulation",
+            )),
             Request::Read { .. }
             | Request::Write { .. }
             | Request::Batch(_)

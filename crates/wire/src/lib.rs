@@ -94,7 +94,7 @@ pub use remedy::{ClusterProcess, Needs, Remedy, ShellCommand, Supervision, shell
 pub use request::{
     Access, AccessRanges, Accumulation, AtomicReply, BatchItem, BatchItems, Cas16Reply,
     DecodedRanges, Generation, ITEM_HEADER, InvalidPattern, ListedBlock, Malformed, Pattern,
-    Ranges, ReadReplicaReply, Request, Source, StridedRange, Strip, emit_item,
+    Ranges, ReadReplicaReply, Request, Resumable, Resume, Source, StridedRange, Strip, emit_item,
     emit_item_generation, emit_reply_item, emit_write_head, set_batch_stops,
 };
 pub use space::{AddressRange, OutOfRange, ServerRange, ServerRanges, Space};

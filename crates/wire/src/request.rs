@@ -11,9 +11,10 @@ mod batch;
 mod generation;
 mod list;
 mod ranges;
+mod resume;
 mod strided;
 
-use crate::{AccumulateOp, AtomicOp, BLOCK_SIZE, ElementType, Kind, limits};
+use crate::{AtomicOp, BLOCK_SIZE, Kind, limits};
 
 pub use access::{Access, AccessRanges};
 pub use accumulation::Accumulation;
@@ -24,6 +25,7 @@ pub use batch::{
 pub use generation::Generation;
 pub use list::ListedBlock;
 pub use ranges::{DecodedRanges, Ranges};
+pub use resume::{Resumable, Resume};
 pub use strided::{InvalidPattern, Pattern, Source, StridedRange, Strip};
 
 /// Why the body of a frame could not be parsed.
@@ -170,6 +172,9 @@ pub enum Request<'a> {
     /// Updates the numbers in several ranges elementwise, for example by adding to them.
     /// [`DecodedRanges::source`] turns the slice into one operand per element. The reply is empty.
     Accumulate(Accumulation, Ranges<'a>, &'a [u8]),
+    /// An ACCUMULATE that skips the operands that its record counts as applied, and advances the
+    /// record with each block. The reply is empty.
+    Resumable(Resumable<'a>),
     /// Executes several requests in order. The reply contains one item for each of them.
     Batch(BatchItems<'a>),
     /// Reads a range from just the receiving replica, without a Paxos round. The client can use the
@@ -357,6 +362,7 @@ impl<'a> Request<'a> {
                 out.extend_from_slice(ranges.bytes());
                 out.extend_from_slice(operands);
             }
+            Request::Resumable(resumable) => out.extend_from_slice(resumable.bytes()),
             Request::Batch(batch) => {
                 out.extend_from_slice(batch.bytes());
             }
@@ -387,7 +393,7 @@ impl<'a> Request<'a> {
             Request::Cas16 { .. } => Kind::Cas16,
             Request::ReadV(_) => Kind::ReadV,
             Request::WriteV(..) => Kind::WriteV,
-            Request::Accumulate(..) => Kind::Accumulate,
+            Request::Accumulate(..) | Request::Resumable(_) => Kind::Accumulate,
             Request::Batch(_) => Kind::Batch,
             Request::ReadReplica { .. } => Kind::ReadReplica,
             Request::WriteStaged { .. } => Kind::WriteStaged,
@@ -405,12 +411,13 @@ impl<'a> Request<'a> {
     }
 
     /// Returns the highest allocation generation inside the request's body, where it can appear on
-    /// the source of a copy or on the items of a batch. A generation in the frame's prefix is not
-    /// included.
+    /// the source of a copy, the record of a resumable ACCUMULATE, or the items of a batch. A
+    /// generation in the frame's prefix is not included.
     #[inline]
     pub fn newest_generation(&self) -> Option<Generation> {
         match self {
             Request::Copy { source, .. } => *source,
+            Request::Resumable(resumable) => Some(resumable.generation()),
             Request::Batch(batch) => batch.newest_generation(),
             _ => None,
         }
@@ -428,6 +435,7 @@ impl<'a> Request<'a> {
             Request::ReadV(ranges)
             | Request::WriteV(ranges, _)
             | Request::Accumulate(_, ranges, _) => ranges.touched_len(),
+            Request::Resumable(resumable) => resumable.ranges().touched_len(),
             Request::Batch(batch) => batch.requests().map(|request| request.touched_len()).sum(),
             _ => 0,
         }
@@ -451,6 +459,7 @@ impl<'a> Request<'a> {
             Request::ReadV(ranges) => ranges.bytes().len(),
             Request::WriteV(ranges, data) => ranges.bytes().len() + data.len(),
             Request::Accumulate(_, ranges, operands) => 8 + ranges.bytes().len() + operands.len(),
+            Request::Resumable(resumable) => resumable.bytes().len(),
             Request::Batch(batch) => batch.bytes().len(),
         }
     }
@@ -668,14 +677,17 @@ impl<'a> FieldReader<'a> {
     }
 
     fn accumulate(&mut self) -> Result<Request<'a>, Malformed> {
-        let [op, element, 0, 0, 0, 0, 0, 0] = self.bytes()? else {
+        let body = self.0;
+        let [op, element, form @ (0 | resume::HAS_RESUME), 0, 0, 0, 0, 0] = self.bytes()? else {
             return Err(Malformed::Reserved);
         };
-        let known = AccumulateOp::from_wire(op).zip(ElementType::from_wire(element));
-        let (op, element) = known.ok_or(Malformed::Accumulation(op, element))?;
+        let accumulation = Accumulation::from_wire(op, element)?;
+        if form == resume::HAS_RESUME {
+            return Resumable::parse(body, self).map(Request::Resumable);
+        }
         let ranges = self.ranges()?;
         Ok(Request::Accumulate(
-            Accumulation { op, element },
+            accumulation,
             ranges,
             self.payload_of(ranges)?,
         ))

@@ -76,6 +76,7 @@ pub(crate) fn is_one_round(request: &Request<'_>) -> bool {
         | Request::Checksum { .. }
         | Request::ReadV(_)
         | Request::Accumulate(..)
+        | Request::Resumable(_)
         | Request::Batch(_)
         | Request::ReadReplica { .. }
         | Request::WriteStaged { .. } => false,
@@ -139,6 +140,10 @@ impl Replicas {
             Request::WriteStaged { .. } => Err(RequestError::new(
                 Status::Malformed,
                 "replicated memory accepts no staged writes",
+            )),
+            Request::Resumable(_) => Err(RequestError::new(
+                Status::Malformed,
+                "replicated memory accepts no resumable accumulations",
             )),
             Request::Fill { addr, len, .. } => {
                 let parts = self.parts(addr, len)?;

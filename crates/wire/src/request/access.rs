@@ -49,6 +49,7 @@ impl<'a> Request<'a> {
             Request::WriteV(ranges, _) | Request::Accumulate(_, ranges, _) => {
                 (None, Vector(ranges))
             }
+            Request::Resumable(resumable) => (None, Vector(resumable.ranges())),
             Request::Batch(batch) => (
                 Batch(batch, |item| item.access().reads),
                 Batch(batch, |item| item.access().writes),

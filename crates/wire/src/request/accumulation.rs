@@ -4,7 +4,7 @@
 
 use half::{bf16, f16};
 
-use crate::{AccumulateOp, ElementType, StridedRange};
+use crate::{AccumulateOp, ElementType, Malformed, StridedRange};
 
 /// What an ACCUMULATE request computes: an operation, and the numeric type to apply it to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -112,6 +112,13 @@ impl Accumulation {
     /// Encodes the first field of an ACCUMULATE body. The rest is the same as for a WRITEV.
     pub fn emit(self) -> [u8; 8] {
         [self.op as u8, self.element as u8, 0, 0, 0, 0, 0, 0]
+    }
+
+    /// Decodes the first two bytes of an ACCUMULATE body.
+    pub(super) fn from_wire(op: u8, element: u8) -> Result<Accumulation, Malformed> {
+        let known = AccumulateOp::from_wire(op).zip(ElementType::from_wire(element));
+        let (op, element) = known.ok_or(Malformed::Accumulation(op, element))?;
+        Ok(Accumulation { op, element })
     }
 
     /// Whether a range consists of whole, naturally aligned elements. Alignment guarantees that no

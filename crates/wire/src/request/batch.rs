@@ -94,6 +94,7 @@ impl<'a> BatchItems<'a> {
                     reply_bytes += request.reply_len();
                     touched_bytes += request.touched_len();
                     modifies |= request.modifies();
+                    newest_generation = newest_generation.max(request.newest_generation());
                 }
             }
             Ok(())
@@ -144,7 +145,7 @@ impl<'a> BatchItems<'a> {
         self.bytes
     }
 
-    /// Returns the highest allocation generation that any item carries.
+    /// Returns the highest allocation generation that any item carries or contains.
     #[inline]
     pub(crate) fn newest_generation(&self) -> Option<Generation> {
         self.newest_generation

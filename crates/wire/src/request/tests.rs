@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use proptest::prelude::*;
 
 use super::*;
+use crate::{AccumulateOp, ElementType};
 use crate::{Status, emit_item, emit_reply_item};
 
 fn emitted(request: &Request<'_>) -> Vec<u8> {
@@ -177,6 +178,54 @@ fn an_accumulation_is_checked() {
     let mut items = Vec::new();
     emit_item(&Request::parse(ACCUMULATE, &body).unwrap(), &mut items);
     assert!(BatchItems::parse(&items).unwrap().modifies());
+}
+
+#[test]
+fn a_resumable_accumulation_is_checked() {
+    const ACCUMULATE: u8 = Kind::Accumulate as u8;
+    let accumulation = Accumulation {
+        op: AccumulateOp::Add,
+        element: ElementType::U16,
+    };
+    let body_with = |resume: Resume| {
+        let mut body = Vec::new();
+        accumulation.emit_resumable(&resume, &mut body);
+        Ranges::emit(&[(4, 2)], &mut body);
+        body.extend_from_slice(b"ab");
+        body
+    };
+    let resume = Resume {
+        record: 4096,
+        generation: 7,
+        position: u64::MAX - 2,
+    };
+    let body = body_with(resume);
+    let request = Request::parse(ACCUMULATE, &body).unwrap();
+    assert_eq!(emitted(&request), body);
+    assert_eq!(request.body_len(), body.len());
+    let Request::Resumable(resumable) = request else {
+        panic!("parsed as {request:?}");
+    };
+    assert_eq!(resumable.accumulation(), accumulation);
+    assert_eq!(resumable.resume(), resume);
+    assert_eq!(resumable.operands(), b"ab");
+
+    let mut items = Vec::new();
+    emit_item(&request, &mut items);
+    let batch = Request::parse(Kind::Batch as u8, &items).unwrap();
+    assert_eq!(batch.newest_generation(), crate::Generation::new(7));
+
+    let error_with = |resume| Request::parse(ACCUMULATE, &body_with(resume)).unwrap_err();
+    let unowned = Resume {
+        generation: 0,
+        ..resume
+    };
+    assert_eq!(error_with(unowned), Malformed::NoGeneration);
+    let overflowing = Resume {
+        position: u64::MAX - 1,
+        ..resume
+    };
+    assert_eq!(error_with(overflowing), Malformed::Reserved);
 }
 
 /// Encodes a list with one entry as docs/internals/protocol.md describes it, followed by `data`.

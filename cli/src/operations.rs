@@ -323,6 +323,7 @@ impl AllocationDetails {
             Owner::Session(id) => Some(id.to_string()),
             Owner::Cluster => None,
             Owner::Orphaned => Some("orphaned".to_owned()),
+            Owner::Parent { addr, .. } => Some(format!("parent {addr:#x}")),
         };
         AllocationDetails {
             capacity: allocation.capacity,

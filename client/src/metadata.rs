@@ -6,6 +6,7 @@
 //! acknowledged before it. Commands, which modify the metadata, are sent through a [`Session`].
 
 mod allocation;
+mod children;
 mod reference;
 mod renewed_session;
 mod session;
@@ -115,9 +116,17 @@ impl Cluster {
         self.open_allocation(&allocation)
     }
 
-    /// Returns all allocations, sorted by address. A long list is fetched in pages, so it isn't
-    /// necessarily a consistent view if allocations change in the meantime.
+    /// Returns all allocations except [children](Cluster::add_child), sorted by address. A long
+    /// list is fetched in pages, so it isn't necessarily a consistent view if allocations change in
+    /// the meantime.
     pub fn allocations(&self) -> Result<Vec<Allocation>, Error> {
+        let mut allocations = self.allocations_and_children()?;
+        allocations.retain(|allocation| allocation.parent().is_none());
+        Ok(allocations)
+    }
+
+    /// Like [`Cluster::allocations`], but includes children, and so covers all allocated memory.
+    pub fn allocations_and_children(&self) -> Result<Vec<Allocation>, Error> {
         all_pages(0, |from| {
             match self.query(&Query::Allocations { from })? {
                 QueryResult::Allocations { allocations, next } => Ok((allocations, next)),

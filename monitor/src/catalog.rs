@@ -125,6 +125,7 @@ impl Catalog {
                 .map_or("a session that has ended", String::as_str),
             Owner::Cluster => "the cluster",
             Owner::Orphaned => "none (orphan)",
+            Owner::Parent { .. } => "its parent",
         }
     }
 

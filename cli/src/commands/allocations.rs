@@ -215,6 +215,7 @@ fn owner(owner: Owner) -> String {
         Owner::Session(id) => id.simple().to_string()[..8].to_owned(),
         Owner::Cluster => "-".to_owned(),
         Owner::Orphaned => "orphaned".to_owned(),
+        Owner::Parent { addr, .. } => format!("parent {addr:#x}"),
     }
 }
 

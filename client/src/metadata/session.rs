@@ -256,7 +256,7 @@ impl Cluster {
 }
 
 /// Sends a command, retrying until a server replies or `deadline` passes.
-fn send_command(
+pub(super) fn send_command(
     cluster: &Cluster,
     request: &CommandRequest,
     deadline: Instant,

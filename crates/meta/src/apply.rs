@@ -96,6 +96,12 @@ impl MetadataState {
         if let Some(result) = self.run_command_of_server(&request.command) {
             return Some(result.map(|result| self.reply_with(result)));
         }
+        if let Command::AddChild { .. } | Command::FreeChildren { .. } = request.command {
+            let result = self.change_children(request.command, context);
+            return Some(
+                result.map(|result| self.reply_after(result, &context.result.effects[earlier..])),
+            );
+        }
         if let Command::Record(event) = request.command {
             return Some(self.record(event));
         }
@@ -175,6 +181,24 @@ impl MetadataState {
         })
     }
 
+    /// Executes a command that adds or frees child allocations. These have no session either.
+    fn change_children(
+        &mut self,
+        command: Command,
+        context: &mut ApplyContext,
+    ) -> Result<CommandResult, CommandError> {
+        self.check_no_restore(&command)?;
+        match command {
+            Command::AddChild {
+                parent,
+                version,
+                spec,
+            } => self.add_child(parent, version, spec, context),
+            Command::FreeChildren { parent, first } => self.free_children(parent, first, context),
+            _ => unreachable!("not a command about children"),
+        }
+    }
+
     fn record(&mut self, event: SnapshotEvent) -> Result<CommandReply, CommandError> {
         if !event.is_valid() {
             return Err(invalid(
@@ -235,7 +259,9 @@ impl MetadataState {
                 self.end_session(session, Owner::Cluster, context);
                 Ok(Some(CommandResult::Done))
             }
-            Command::Allocate(spec) => self.allocate(session, spec, context).map(Some),
+            Command::Allocate(spec) => self
+                .allocate(Owner::Session(session), spec, context)
+                .map(Some),
             Command::Free { addr, generation } => self.free(addr, generation, context).map(Some),
             Command::Resize {
                 addr,
@@ -335,6 +361,8 @@ impl MetadataState {
             | Command::Describe { .. }
             | Command::AdmitDisk { .. }
             | Command::DecideMove { .. }
+            | Command::AddChild { .. }
+            | Command::FreeChildren { .. }
             | Command::Record(_)
             | Command::ReportCopy => unreachable!("executed without a stored reply"),
         }

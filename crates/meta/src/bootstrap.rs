@@ -101,12 +101,19 @@ impl MetadataState {
             allocation.lease = None;
         }
         // Drop allocations on servers that have since been removed. A lost entry must have freed
-        // them.
+        // them. That entry also freed all their children or siblings.
         entries.retain(|addr, allocation| {
             allocation
                 .runs(*addr)
                 .all(|run| run.addr + run.capacity <= self.space.size())
         });
+        for (&(parent, _), child) in &self.children {
+            if !entries.contains_key(&parent) || !entries.contains_key(child) {
+                for sibling in self.children_of(parent, 0) {
+                    entries.remove(&sibling);
+                }
+            }
+        }
         let allocations = AllocationMap::new(entries, self.index);
         let mut next = MetadataState {
             allocations,

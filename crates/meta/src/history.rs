@@ -205,6 +205,7 @@ mod tests {
             created_ms: 0,
             zeroed,
             extents: Vec::new(),
+            children_version: 0,
         })
     }
 

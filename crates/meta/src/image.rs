@@ -276,6 +276,13 @@ impl MetadataState {
                     .ok_or_else(|| format!("{addr} has no owner"))?;
                 owner.owned.insert(addr);
             }
+            if let Owner::Parent {
+                addr: parent,
+                position,
+            } = allocation.owner
+            {
+                self.children.insert((parent, position), addr);
+            }
         }
         for run in self.withheld().collect::<Vec<_>>() {
             self.allocator

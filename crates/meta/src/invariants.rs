@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use mcomp_wire::limits;
 use mcomp_wire::meta::{Owner, are_extents, is_name};
 
 use crate::allocator::Run;
@@ -27,6 +28,7 @@ impl MetadataState {
             format!("{:?} of {:?}", self.space, self.members.shape)
         })?;
         self.check_table()?;
+        self.check_children()?;
         self.check_leases()?;
         self.check_sessions()?;
         self.check_references()?;
@@ -153,6 +155,39 @@ impl MetadataState {
         }
         ensure(extents == self.extents, || {
             format!("the extents are {extents:?}, not {:?}", self.extents)
+        })
+    }
+
+    pub(crate) fn check_children(&self) -> InvariantResult {
+        let mut count = 0;
+        for (addr, child) in self.allocations.iter() {
+            let Owner::Parent {
+                addr: parent,
+                position,
+            } = child.owner
+            else {
+                continue;
+            };
+            count += 1;
+            ensure(child.name.is_none() && child.lease.is_none(), || {
+                format!("the child at {addr} has a name or a lease")
+            })?;
+            let has_parent = self
+                .allocations
+                .get(&parent)
+                .is_some_and(|parent| !matches!(parent.owner, Owner::Parent { .. }));
+            ensure(has_parent, || {
+                format!("the parent of the child at {addr} is missing, or is a child itself")
+            })?;
+            let is_in_order = position < limits::MAX_CHILDREN
+                && self.children.get(&(parent, position)) == Some(addr)
+                && (position == 0 || self.children.contains_key(&(parent, position - 1)));
+            ensure(is_in_order, || {
+                format!("the child at {addr} cannot have position {position}")
+            })?;
+        }
+        ensure(count == self.children.len(), || {
+            format!("the index has {} of {count} children", self.children.len())
         })
     }
 

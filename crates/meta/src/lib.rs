@@ -15,6 +15,7 @@
 //! - An *allocation* is an address range with an owner and an optional name. It becomes an *orphan*
 //!   if its owner's session expires. A *split* allocation consists of several *extents*, usually on
 //!   different servers.
+//! - A *child* is an unnamed allocation whose owner is another allocation, its *parent*.
 //! - A *generation* is a number that identifies one allocation and is never reused. Clients send it
 //!   with their requests, so that servers can reject access to memory that has been freed. An
 //!   allocation gets a new generation when it moves or shrinks.
@@ -34,6 +35,7 @@
 //! - Fencing tokens and generations only increase.
 //! - Every command acts on all extents of a split allocation. Such an allocation has one
 //!   generation, a fixed size, and no lease.
+//! - A child never outlives its parent, and is only freed together with all its siblings.
 //!
 //! The metadata is also the authority on the servers' addresses; those in mcomp.cfg only serve to
 //! find the cluster. Servers are added and removed only at the end of the address space.
@@ -44,6 +46,7 @@
 pub mod allocator;
 mod apply;
 mod bootstrap;
+mod children;
 mod entry;
 mod growth;
 mod history;

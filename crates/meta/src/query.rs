@@ -5,8 +5,8 @@ use std::ops::Bound::{Included, Unbounded};
 
 use mcomp_wire::limits;
 use mcomp_wire::meta::{
-    Allocation, ChangesReport, ConsensusReport, LockReport, Query, QueryResult, SessionReport,
-    SpaceReport,
+    Allocation, ChangesReport, ChildrenPage, ConsensusReport, LockReport, ParentId, Query,
+    QueryResult, SessionReport, SpaceReport,
 };
 use uuid::Uuid;
 
@@ -34,7 +34,7 @@ const HOLDER_BYTES: usize = 28;
 pub struct MetadataCounts {
     /// The number of live sessions.
     pub sessions: usize,
-    /// The number of allocations.
+    /// The number of allocations, not counting children.
     pub allocations: usize,
     /// The total requested size of all allocations.
     pub requested_bytes: u64,
@@ -52,7 +52,7 @@ impl MetadataState {
     pub fn counts(&self) -> MetadataCounts {
         MetadataCounts {
             sessions: self.sessions.len(),
-            allocations: self.allocations.len(),
+            allocations: self.allocations.len() - self.children.len(),
             requested_bytes: self.requested_bytes,
             taken_bytes: self.allocator.taken_bytes()
                 - self.closed_run().map_or(0, |run| run.capacity),
@@ -89,6 +89,9 @@ impl MetadataState {
             Query::Locks { from } => self.lock_reports(from),
             Query::Sessions { from } => self.session_reports(*from),
             Query::Names { prefix, from } => self.named_allocations(prefix, from),
+            Query::Children { parent, from } => {
+                QueryResult::Children(self.children_page(*parent, *from))
+            }
             Query::Changes { from, all_until } => {
                 QueryResult::Changes(self.changes(*from, *all_until))
             }
@@ -130,6 +133,17 @@ impl MetadataState {
             .next()
             .and_then(|addr| self.allocations[&addr].name.clone());
         QueryResult::Names { allocations, next }
+    }
+
+    fn children_page(&self, parent: ParentId, from: u32) -> Option<ChildrenPage> {
+        let version = self.find_parent(parent).ok()?.children_version;
+        let mut addrs = self.children_of(parent.addr, from);
+        let children = self.first_allocations(&mut addrs);
+        Some(ChildrenPage {
+            version,
+            children,
+            is_last: addrs.next().is_none(),
+        })
     }
 
     /// Takes as many allocations from `addrs` as fit into one reply.
@@ -181,7 +195,7 @@ impl MetadataState {
                 - self.closed_run().map_or(0, |run| run.capacity),
             retained,
             largest_free: stats.largest_free_run,
-            allocations: self.allocations.len() as u64,
+            allocations: self.counts().allocations as u64,
             leases: self.leases.len() as u64,
             sessions: self.sessions.len() as u64,
             servers: stats

@@ -18,8 +18,10 @@
 //! server in the shortened ring, rebuilt from the remaining replicas. So the removal takes a single
 //! step, and needs nothing from the removed server.
 
+use std::collections::BTreeSet;
+
 use mcomp_wire::members::{RemovalCheck, RemovedServer};
-use mcomp_wire::meta::CommandResult;
+use mcomp_wire::meta::{CommandResult, Owner};
 use mcomp_wire::{ClusterSize, ReplicaPlacement, Space, Status, limits};
 use uuid::Uuid;
 
@@ -151,11 +153,17 @@ impl MetadataState {
     fn check_no_allocations(&self, server: u32) -> Result<(), CommandError> {
         let first = u64::from(server) * self.space.k();
         let is_there = |run: Run| run.addr + run.capacity > first;
-        let allocations = self
-            .allocations
-            .iter()
-            .filter(|(addr, allocation)| allocation.runs(**addr).any(is_there));
-        let allocations = allocations.map(|(addr, allocation)| match &allocation.name {
+        // No listing shows children, so we name their parents instead.
+        let mut addrs = BTreeSet::new();
+        for (&addr, allocation) in self.allocations.iter() {
+            if allocation.runs(addr).any(is_there) {
+                addrs.insert(match allocation.owner {
+                    Owner::Parent { addr: parent, .. } => parent,
+                    _ => addr,
+                });
+            }
+        }
+        let allocations = addrs.iter().map(|addr| match &self.allocations[addr].name {
             Some(name) => format!("{:?}", &name[..name.floor_char_boundary(NAME_BYTES)]),
             None => format!("the one at {addr}"),
         });

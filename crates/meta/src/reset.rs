@@ -73,6 +73,11 @@ impl MetadataState {
         }
         if let Some(above) = last {
             let incoming = self.incoming.take().expect("a part was added");
+            // A child can arrive before its parent, so we can't check this any earlier.
+            incoming
+                .table
+                .check_children()
+                .map_err(|problem| CommandError::new(Status::BadData, problem))?;
             self.install_table(incoming.table, session, above);
             context.result.effects.extend(self.guards());
         }
@@ -111,6 +116,7 @@ impl MetadataState {
         let zeroes = matches!(
             command,
             Command::Allocate(_)
+                | Command::AddChild { .. }
                 | Command::Resize { .. }
                 | Command::Replace { .. }
                 | Command::Publish(_)
@@ -181,7 +187,9 @@ impl MetadataState {
             created_ms,
             zeroed,
             extents,
+            children_version: 0,
         };
+        self.link_owner(addr, owner);
         self.allocations.insert(addr, Box::new(allocation));
         Ok(())
     }

@@ -23,6 +23,8 @@ use crate::{ApplyResult, CommandError, MemoryEffect, Stamp};
 ///   server being removed, they are exactly what the allocator has handed out.
 /// - A split allocation is a single entry in `allocations`, keyed by its first extent. It has no
 ///   lease.
+/// - A child has neither a name nor a lease. Its parent exists and is no child. The positions of a
+///   parent's children count up from 0.
 /// - `retained` counts the references held by all sessions.
 /// - Each name and each lease belongs to one allocation, which refers back to it.
 /// - Each session, lease and waiting command has one entry in `expiries`, at a deadline no earlier
@@ -78,6 +80,9 @@ pub struct MetadataState {
     pub(crate) allocator: Allocator,
     /// Maps the address of each extent of a split allocation to the allocation's own address.
     pub(crate) extents: BTreeMap<u64, u64>,
+    /// The address of each child allocation, by its parent's address and its position among that
+    /// parent's children.
+    pub(crate) children: BTreeMap<(u64, u32), u64>,
     /// The total requested size of all allocations.
     pub(crate) requested_bytes: u64,
     /// Resource usage per client origin (address or local user), for enforcing quotas.
@@ -162,6 +167,7 @@ impl MetadataState {
             expiries: BTreeSet::new(),
             allocator: Allocator::new(space.k(), space.n()),
             extents: BTreeMap::new(),
+            children: BTreeMap::new(),
             requested_bytes: 0,
             origins: BTreeMap::new(),
             lock_links: 0,

@@ -68,7 +68,7 @@ impl AllocationEntry {
 impl MetadataState {
     pub(crate) fn allocate(
         &mut self,
-        session: Uuid,
+        owner: Owner,
         spec: AllocationSpec,
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
@@ -85,11 +85,7 @@ impl MetadataState {
         if let Some(name) = &spec.name {
             self.names.insert(name.clone(), addr);
         }
-        self.sessions
-            .get_mut(&session)
-            .expect("the session was checked")
-            .owned
-            .insert(addr);
+        self.link_owner(addr, owner);
         self.extents
             .extend(extents.iter().map(|extent| (extent.addr, addr)));
         self.requested_bytes += spec.size;
@@ -99,12 +95,13 @@ impl MetadataState {
             capacity,
             generation,
             name: spec.name,
-            owner: Owner::Session(session),
+            owner,
             lease,
             labels: spec.labels,
             created_ms: self.now_ms,
             zeroed: vec![(addr, self.index)],
             extents,
+            children_version: 0,
         };
         context.effect(MemoryEffect::Begin(generation));
         context.result.effects.extend(allocation.zero_all(addr));
@@ -156,6 +153,7 @@ impl MetadataState {
         context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         self.check_unleased(addr, generation)?;
+        self.check_not_child(addr)?;
         Ok(CommandResult::Freed {
             allocations: 1,
             bytes: self.remove(addr, context),
@@ -184,6 +182,7 @@ impl MetadataState {
         let shrinks = size < allocation.size;
         if shrinks {
             self.check_unmapped(addr)?;
+            self.check_childless(addr)?;
         }
         if size > old.capacity && !self.can_resize(old, size) {
             self.reclaim_until(context, |state| state.can_resize(old, size));
@@ -199,6 +198,7 @@ impl MetadataState {
         };
         let Some(run) = resized else {
             self.check_unmapped(addr)?;
+            self.check_childless(addr)?;
             let message =
                 format!("the allocation at {addr} cannot have {size} bytes at its present address");
             return Err(CommandError::new(Status::Full, message));
@@ -277,9 +277,11 @@ impl MetadataState {
     ) -> Result<CommandResult, CommandError> {
         self.check_changeable(session, from, None)?;
         self.check_unmapped(from)?;
+        self.check_childless(from)?;
         let old = self.find(from, None)?;
         let new = self.find(to, Some(generation))?;
         check_not_split(to, new)?;
+        self.check_childless(to)?;
         if old.generation > new.generation {
             let message =
                 format!("the allocation at {from} is newer than its copy: another one was copied");
@@ -356,9 +358,10 @@ impl MetadataState {
         }
     }
 
-    /// Removes an allocation along with its name and lease, and returns its size. If it is still
-    /// mapped, its memory is released only when the last reference is dropped.
+    /// Removes an allocation along with its name, lease and children, and returns its own size. If
+    /// it is still mapped, its memory is released only when the last reference is dropped.
     pub(crate) fn remove(&mut self, addr: u64, context: &mut ApplyContext) -> u64 {
+        self.remove_children(addr, context);
         let allocation = self
             .allocations
             .remove(&addr)
@@ -379,13 +382,7 @@ impl MetadataState {
                 .remove(&(lease.deadline_ms, Expiry::Lease(id)));
             context.effect(MemoryEffect::Unguard { addr });
         }
-        if let Owner::Session(session) = allocation.owner {
-            self.sessions
-                .get_mut(&session)
-                .expect("an owner is a live session")
-                .owned
-                .remove(&addr);
-        }
+        self.unlink_owner(addr, allocation.owner);
         self.requested_bytes -= allocation.size;
         self.text_bytes -= size::of_texts(allocation.name.as_ref(), &allocation.labels);
         match self.retained.get_mut(&addr) {
@@ -424,15 +421,39 @@ impl MetadataState {
             .get_mut(&addr)
             .expect("the allocation was found");
         let before = std::mem::replace(&mut allocation.owner, owner);
-        if let Owner::Session(id) = before
-            && let Some(session) = self.sessions.get_mut(&id)
-        {
-            session.owned.remove(&addr);
-        }
+        self.unlink_owner(addr, before);
+        self.link_owner(addr, owner);
+    }
+
+    /// Adds the allocation at `addr` to the index of what `owner` owns.
+    pub(crate) fn link_owner(&mut self, addr: u64, owner: Owner) {
         if let Owner::Session(id) = owner
             && let Some(session) = self.sessions.get_mut(&id)
         {
             session.owned.insert(addr);
+        }
+        if let Owner::Parent {
+            addr: parent,
+            position,
+        } = owner
+        {
+            self.children.insert((parent, position), addr);
+        }
+    }
+
+    /// Reverses [`Self::link_owner`].
+    fn unlink_owner(&mut self, addr: u64, owner: Owner) {
+        if let Owner::Session(id) = owner
+            && let Some(session) = self.sessions.get_mut(&id)
+        {
+            session.owned.remove(&addr);
+        }
+        if let Owner::Parent {
+            addr: parent,
+            position,
+        } = owner
+        {
+            self.children.remove(&(parent, position));
         }
     }
 
@@ -476,8 +497,8 @@ impl MetadataState {
     }
 
     /// Checks that `session` is allowed to resize or replace the allocation at `addr`. The
-    /// allocation must not be split into extents. Nor can another session hold an exclusive lease
-    /// on it, because that session would lose writes while the memory is being copied.
+    /// allocation must not be a child, or split into extents. Nor can another session hold an
+    /// exclusive lease on it, because that session would lose writes while the memory is copied.
     fn check_changeable(
         &self,
         session: Uuid,
@@ -485,6 +506,7 @@ impl MetadataState {
         generation: Option<u64>,
     ) -> Result<(), CommandError> {
         let allocation = self.find(addr, generation)?;
+        self.check_not_child(addr)?;
         check_not_split(addr, allocation)?;
         let is_foreign = |lease: Uuid| {
             !self.leases[&lease].shared && allocation.owner != Owner::Session(session)

@@ -144,6 +144,9 @@ pub const MAX_LEASES: usize = 1 << 20;
 /// The maximum number of allocations in a cluster.
 pub const MAX_ALLOCATIONS: usize = 1 << 24;
 
+/// The maximum number of children of one allocation ([`crate::meta::Command::AddChild`]).
+pub const MAX_CHILDREN: u32 = 4096;
+
 /// The maximum number of extents (contiguous parts) in an allocation that is split across servers.
 pub const MAX_EXTENTS: usize = MAX_SERVERS as usize;
 

@@ -438,6 +438,44 @@ pub enum Command {
         /// The allocation's name.
         name: String,
     },
+    /// Allocates zeroed memory as the next *child* of another allocation ([`Owner::Parent`]), and
+    /// returns the new [`Allocation`]. It needs no session.
+    AddChild {
+        /// The allocation that gets the child. It must not be a child itself.
+        parent: ParentId,
+        /// The [`ChildrenPage::version`] that the sender saw. If the children have changed since,
+        /// the command fails with [`crate::Status::Exists`], so a resent copy has no effect.
+        version: u64,
+        /// What to allocate. It must have neither a name nor a lease.
+        spec: AllocationSpec,
+    },
+    /// Frees all children of an allocation. It needs no session.
+    FreeChildren {
+        /// The allocation whose children to free.
+        parent: ParentId,
+        /// The generation that the first child must have. Otherwise the command does nothing, so a
+        /// resent copy can't free newer children.
+        first: u64,
+    },
+}
+
+/// Identifies an allocation in the commands and queries about its children.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ParentId {
+    /// The allocation's start address.
+    pub addr: u64,
+    /// The allocation's generation (its unique ID), which guards against reuse of the address.
+    pub generation: u64,
+}
+
+impl ParentId {
+    /// Returns the error message for the case that the allocation no longer exists.
+    pub fn gone_message(self) -> String {
+        format!(
+            "the allocation at {} was freed, replaced, moved or shrunk: open it again",
+            self.addr
+        )
+    }
 }
 
 /// One of the allocations that a [`Command::Publish`] gives a name to.
@@ -641,6 +679,14 @@ impl Allocation {
         !self.extents.is_empty()
     }
 
+    /// If this is a child allocation, returns the start address of its parent.
+    pub fn parent(&self) -> Option<u64> {
+        match self.owner {
+            Owner::Parent { addr, .. } => Some(addr),
+            _ => None,
+        }
+    }
+
     /// Returns the address and size of each contiguous part, in the order of the allocation's
     /// contents. The sizes add up to `size`.
     pub fn ranges(&self) -> impl Iterator<Item = (u64, u64)> + Clone {
@@ -675,9 +721,10 @@ impl Allocation {
 
     /// Returns who will own this allocation after it is restored from a snapshot. A restore drops
     /// all sessions and leases, so leased and ephemeral allocations become orphans, and orphans
-    /// stay orphans. All other allocations pass to the cluster.
+    /// stay orphans. Children stay with their parents. All other allocations pass to the cluster.
     pub fn owner_after_restore(&self) -> Owner {
         match self.owner {
+            Owner::Parent { .. } => self.owner,
             Owner::Session(_) if is_ephemeral(&self.labels) => Owner::Orphaned,
             Owner::Session(_) | Owner::Cluster if self.lease.is_none() => Owner::Cluster,
             _ => Owner::Orphaned,
@@ -703,6 +750,14 @@ pub enum Owner {
     /// The allocation has lost its owner, because the session expired or a restore dropped the
     /// lease. `mcomp gc` frees such allocations.
     Orphaned,
+    /// The allocation is a *child* of another one, and is freed together with it. A child has no
+    /// name, no lease and no children, and can't be freed or resized alone.
+    Parent {
+        /// The parent's start address. An allocation can't move while it has children.
+        addr: u64,
+        /// The number of the parent's children that were created before this one.
+        position: u32,
+    },
 }
 
 /// A lease on an allocation. Unless the lease is renewed, the allocation is freed at its deadline.
@@ -797,7 +852,7 @@ pub enum CommandResult {
 /// command that completed before the query was sent.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Query {
-    /// Lists allocations in address order, one page at a time.
+    /// Lists allocations, including children, in address order, one page at a time.
     Allocations {
         /// The address at which to start listing.
         from: u64,
@@ -864,6 +919,13 @@ pub enum Query {
         /// The sequence number of the [`Command::RetainSoftly`] that took it.
         taken_by: u64,
     },
+    /// Lists the children of an allocation in the order of their creation, one page at a time.
+    Children {
+        /// The allocation whose children to list.
+        parent: ParentId,
+        /// The number of children to skip.
+        from: u32,
+    },
 }
 
 /// The reply to a [`Query`].
@@ -909,6 +971,20 @@ pub enum QueryResult {
     Changes(ChangesReport),
     /// What the metadata has recorded about snapshots and restores.
     Snapshots(SnapshotRecords),
+    /// One page of an allocation's children, or `None` if that allocation no longer exists.
+    Children(Option<ChildrenPage>),
+}
+
+/// One page of an allocation's children, in reply to [`Query::Children`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ChildrenPage {
+    /// A counter that increases whenever a child is added or the children are freed. Pages with the
+    /// same version belong to the same list.
+    pub version: u64,
+    /// The children on this page, in the order of their creation.
+    pub children: Vec<Allocation>,
+    /// Whether this is the last page.
+    pub is_last: bool,
 }
 
 /// One page of the recent changes to allocations, in reply to [`Query::Changes`].
@@ -1092,7 +1168,7 @@ pub struct SpaceReport {
     pub retained: u64,
     /// The size of the largest free range in bytes.
     pub largest_free: u64,
-    /// The number of allocations.
+    /// The number of allocations, not counting children. The byte counts do include them.
     pub allocations: u64,
     /// The number of leased allocations.
     pub leases: u64,

@@ -290,7 +290,7 @@ impl PendingRequests {
 fn zeroes_memory(request: &CommandRequest) -> bool {
     matches!(
         request.command,
-        Command::Allocate(_) | Command::Resize { .. }
+        Command::Allocate(_) | Command::AddChild { .. } | Command::Resize { .. }
     )
 }
 

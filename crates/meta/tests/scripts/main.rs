@@ -582,6 +582,7 @@ impl Runner {
             Owner::Session(session) => self.client(session),
             Owner::Cluster => "cluster",
             Owner::Orphaned => "orphaned",
+            Owner::Parent { addr, position } => &format!("{}[{position}]", show_number(addr)),
         };
         let (addr, size, capacity) = (
             show_number(*addr),

@@ -1,0 +1,125 @@
+//! Child allocations: unnamed allocations that live exactly as long as their parent.
+
+use std::time::Instant;
+
+use mcomp_wire::Status;
+use mcomp_wire::meta::{
+    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, ParentId, Query, QueryResult,
+};
+use uuid::Uuid;
+
+use super::session::send_command;
+use crate::{Cluster, Error};
+
+impl Cluster {
+    /// Returns the children of this [handle](Cluster::open)'s allocation, in the order of their
+    /// creation. The list is linearizable. Use [`Cluster::open_allocation`] to access a child.
+    ///
+    /// # Errors
+    ///
+    /// - [`Status::NotFound`]: this handle's allocation no longer exists.
+    /// - [`Error::Usage`]: this is not a handle.
+    pub fn children(&self) -> Result<Vec<Allocation>, Error> {
+        Ok(self.versioned_children()?.1)
+    }
+
+    /// Allocates zeroed memory as the next *child* of this [handle](Cluster::open)'s allocation, if
+    /// the present last child has the generation `after`. `None` means that there must be no child.
+    ///
+    /// A child lives exactly as long as its parent, whichever program created it. Snapshots save
+    /// and restore the two together, and [`Cluster::allocations`] doesn't list the child. It can't
+    /// be freed, resized or published alone, and its parent can't move or shrink.
+    ///
+    /// Returns `false` if `after` is out of date. That includes the case that we had to resend the
+    /// command, and its first copy added the child. So after either result, [`Cluster::children`]
+    /// shows how to go on. One call never adds two children, however late a copy arrives.
+    ///
+    /// `spec` can have labels of up to 4,096 bytes each (key and value), and 8,192 bytes in total.
+    /// We don't wait for the child's servers: a handle does that when it first uses them.
+    ///
+    /// # Errors
+    ///
+    /// - [`Status::Full`]: there is no room, or the parent has
+    ///   [`MAX_CHILDREN`](mcomp_wire::limits::MAX_CHILDREN) children.
+    /// - [`Status::Invalid`]: `spec` has a name or a lease, or the parent is itself a child.
+    /// - The errors of [`Cluster::children`].
+    pub fn add_child(&self, after: Option<u64>, spec: AllocationSpec) -> Result<bool, Error> {
+        // `after` can't be the command's condition, because `None` becomes true again when the
+        // children are freed. A delayed copy of the command would then add its child a second time.
+        let (version, children) = self.versioned_children()?;
+        if children.last().map(|child| child.generation) != after {
+            return Ok(false);
+        }
+        let command = Command::AddChild {
+            parent: self.parent_id()?,
+            version,
+            spec,
+        };
+        match self.send_idempotent(command) {
+            Ok(_) => Ok(true),
+            Err(Error::Metadata {
+                status: Status::Exists,
+                ..
+            }) => Ok(false),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Atomically frees all children of this [handle](Cluster::open)'s allocation, if the first one
+    /// has the generation `first`. Otherwise this does nothing.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Cluster::children`].
+    pub fn free_children(&self, first: u64) -> Result<(), Error> {
+        let parent = self.parent_id()?;
+        let reply = self.send_idempotent(Command::FreeChildren { parent, first })?;
+        self.whole().await_freed(&reply.ended_on, reply.index);
+        Ok(())
+    }
+
+    /// Returns the version of the list of children, and the list.
+    fn versioned_children(&self) -> Result<(u64, Vec<Allocation>), Error> {
+        let parent = self.parent_id()?;
+        let mut children = Vec::new();
+        let mut last_version = None;
+        loop {
+            let from = children.len() as u32;
+            let QueryResult::Children(page) = self.query(&Query::Children { parent, from })? else {
+                return Err(self.unexpected_reply());
+            };
+            let page = page.ok_or_else(|| Error::not_found(parent.gone_message()))?;
+            if from > 0 && last_version != Some(page.version) {
+                // The list has changed since our previous page.
+                children.clear();
+                continue;
+            }
+            last_version = Some(page.version);
+            children.extend(page.children);
+            if page.is_last {
+                return Ok((page.version, children));
+            }
+        }
+    }
+
+    fn parent_id(&self) -> Result<ParentId, Error> {
+        let Some(allocation) = self.allocation() else {
+            let message = "only an allocation has children: use a handle from `Cluster::open`";
+            return Err(Error::Usage(message.to_owned()));
+        };
+        Ok(ParentId {
+            addr: allocation.addr,
+            generation: allocation.generation,
+        })
+    }
+
+    /// Sends a command that needs no session, because it is safe to execute it several times.
+    fn send_idempotent(&self, command: Command) -> Result<CommandReply, Error> {
+        // The random ID only serves to route the reply back to us.
+        let request = CommandRequest {
+            session: Uuid::new_v4(),
+            ..CommandRequest::without_session(command)
+        };
+        send_command(self, &request, Instant::now() + self.pool(0).timeout())
+    }
+}

@@ -25,6 +25,7 @@
 mod annotations;
 mod dtype;
 mod growth;
+mod keys;
 mod layout;
 #[cfg(feature = "ndarray")]
 mod ndarray_views;
@@ -41,6 +42,7 @@ use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Replaces};
 pub use annotations::{dims_label, dims_of, fill_value_label, fill_value_of};
 pub use dtype::{Dtype, Element};
 pub use growth::{Append, Growth};
+pub use keys::{Addition, AppendKey, Claims, Group, Key, Keys};
 pub use layout::{LABEL, Layout, MAX_DIMS, Order};
 pub use selection::{Runs, Selection};
 pub use shards::Placement;
@@ -65,6 +67,7 @@ const EMPTY: (&str, &str) = ("length", "0");
 pub struct Array {
     handle: Cluster,
     layout: Arc<Layout>,
+    keys: Keys,
     /// The session that holds the lock during an append. It is only opened by the first append.
     session: Arc<RenewedSession>,
 }
@@ -111,8 +114,10 @@ impl Array {
 
     /// Like [`Array::attach`], for a [handle](Cluster::open). This sends no message.
     pub fn open(handle: Cluster) -> Result<Array, Error> {
+        let layout = Layout::of(allocation_of(&handle)?)?;
         Ok(Array {
-            layout: Arc::new(Layout::of(allocation_of(&handle)?)?),
+            keys: Keys::new(&handle, &layout),
+            layout: Arc::new(layout),
             session: append_session(&handle),
             handle,
         })
@@ -160,7 +165,8 @@ impl Array {
     /// Selects the whole array.
     pub fn all(&self) -> Result<Selection<'_>, Error> {
         let shape = self.shape()?;
-        Selection::patch(&self.handle, &self.layout, &vec![0; shape.len()], &shape)
+        let start = vec![0; shape.len()];
+        Selection::patch(&self.handle, &self.layout, Some(&self.keys), &start, &shape)
     }
 
     /// Selects the patch that has `count[d]` elements in dimension `d`, beginning at the index
@@ -184,7 +190,7 @@ impl Array {
                 )));
             }
         }
-        Selection::patch(&self.handle, &self.layout, start, count)
+        Selection::patch(&self.handle, &self.layout, Some(&self.keys), start, count)
     }
 
     /// Selects the rows at these positions of the first dimension, like `a[positions]` in NumPy. If
@@ -207,7 +213,7 @@ impl Array {
                 self.name()
             )));
         }
-        Selection::rows(&self.handle, &self.layout, positions)
+        Selection::rows(&self.handle, &self.layout, Some(&self.keys), positions)
     }
 
     /// Adds one or more rows to the end of an array that was created with
@@ -226,6 +232,57 @@ impl Array {
     ///
     /// Unless the error's [outcome](Error::outcome) is unknown, no rows were added.
     pub fn append<T: Element>(&self, values: &[T]) -> Result<Range<u64>, Error> {
+        let count = self.count_rows(values)?;
+        self.grow(Growth::By(count), |rows| rows.write(values))
+    }
+
+    /// Like [`Array::append`], but adds the rows only once, however many threads and processes make
+    /// this call with this key. All of them get the same positions. If no rows are added, the key
+    /// stays unused.
+    ///
+    /// # Errors
+    ///
+    /// Also [`Error::KeyReused`], if the key belongs to a call with other values. After an unknown
+    /// outcome, repeat the call.
+    pub fn append_once<T: Element>(
+        &self,
+        values: &[T],
+        key: impl Into<Key>,
+    ) -> Result<Range<u64>, Error> {
+        self.append_packed_once(self.count_rows(values)?, T::bytes_of(values), key.into())
+    }
+
+    /// Like [`Array::append_once`], for the bytes of `count` rows of any dtype.
+    pub fn append_packed_once(
+        &self,
+        count: u64,
+        rows: &[u8],
+        key: Key,
+    ) -> Result<Range<u64>, Error> {
+        let key = self.keys.append_key(key, count, rows);
+        self.run_append(
+            |session| Append::begin_once(&self.handle, &self.layout, session, &key),
+            |selection| selection.write_packed(rows),
+        )
+    }
+
+    /// Returns, for each key, whether its call has yet to finish, so that a job which is run again
+    /// can skip the finished tasks.
+    pub fn pending(&self, keys: &[Key]) -> Result<Vec<bool>, Error> {
+        self.keys.pending(keys)
+    }
+
+    /// Drops all of the array's keys; see [`Keys::forget`].
+    pub fn forget(&self) -> Result<(), Error> {
+        self.keys.forget()
+    }
+
+    /// Returns the number of keys in use; see [`Keys::count`].
+    pub fn key_count(&self) -> Result<u64, Error> {
+        self.keys.count()
+    }
+
+    fn count_rows<T: Element>(&self, values: &[T]) -> Result<u64, Error> {
         self.layout.check_dtype(&Dtype::of::<T>(), self.name())?;
         let row_len: u64 = self.layout.maxshape().iter().skip(1).product();
         let len = values.len() as u64;
@@ -235,8 +292,7 @@ impl Array {
                 self.name()
             )));
         }
-        let count = len.checked_div(row_len).unwrap_or(0);
-        self.grow(Growth::By(count), |rows| rows.write(values))
+        Ok(len.checked_div(row_len).unwrap_or(0))
     }
 
     /// Grows the array to `length` rows. The new elements get the array's fill value, which is zero
@@ -255,6 +311,17 @@ impl Array {
         growth: Growth,
         write: impl FnOnce(&Selection<'_>) -> Result<(), Error>,
     ) -> Result<Range<u64>, Error> {
+        self.run_append(
+            |session| Append::begin(&self.handle, &self.layout, session, growth),
+            write,
+        )
+    }
+
+    fn run_append(
+        &self,
+        begin: impl Fn(&Arc<Session>) -> Result<Append, Error>,
+        write: impl FnOnce(&Selection<'_>) -> Result<(), Error>,
+    ) -> Result<Range<u64>, Error> {
         if self.handle.fence().is_some() {
             return Err(Error::Usage(format!(
                 "{:?} was opened with a fencing token: call Append::begin with the session that \
@@ -263,11 +330,10 @@ impl Array {
             )));
         }
         // Before the commit, no failure has an effect: nobody will ever see the rows.
-        let append = self
-            .session
-            .run(|session| Append::begin(&self.handle, &self.layout, session, growth))
-            .map_err(Error::of_unsent_request)?;
-        write(&append.selection()?).map_err(Error::of_unsent_request)?;
+        let append = self.session.run(begin).map_err(Error::of_unsent_request)?;
+        if !append.is_repeated() {
+            write(&append.selection()?).map_err(Error::of_unsent_request)?;
+        }
         append.commit()
     }
 

@@ -82,6 +82,15 @@ pub enum Error {
     /// The call or its arguments are invalid for this cluster. Nothing was sent. Fix the call.
     #[error("{0}")]
     Usage(String),
+    /// The [idempotency key](crate::array::Key) belongs to a call with other arguments. Nothing was
+    /// changed. Give each call its own key, and make the task deterministic.
+    #[error("{message}")]
+    KeyReused {
+        /// Whether that other call has finished.
+        is_complete: bool,
+        /// The message for the user.
+        message: String,
+    },
     /// The memory can't be mapped, or an existing mapping is no longer valid. The message says what
     /// to do.
     #[error(transparent)]
@@ -262,6 +271,7 @@ impl Error {
             Error::TooLarge { .. } => "too_large",
             Error::Options(_) => "config",
             Error::Usage(_) => "usage",
+            Error::KeyReused { .. } => "key_reused",
             Error::Map(_) => "map",
             Error::Unavailable(_) => "unavailable",
             Error::Timeout(_) => "timeout",
@@ -359,6 +369,7 @@ impl Error {
             Error::OutOfRange { .. }
             | Error::Unaligned { .. }
             | Error::TooLarge { .. }
+            | Error::KeyReused { .. }
             | Error::Usage(_) => 64,
             Error::Torn(_) | Error::Corrupt(_) => 65,
             Error::Unavailable(_) | Error::MemoryLost(_) => 69,

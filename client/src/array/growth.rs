@@ -26,7 +26,7 @@ use std::time::Duration;
 
 use mcomp_wire::meta::Fence;
 
-use super::{Layout, Selection, allocation_of, name_of};
+use super::{AppendKey, Layout, Selection, allocation_of, name_of};
 use crate::{Cluster, Error, Lock, Session, Status};
 
 /// The longest wait of a single request for the lock. We then ask again.
@@ -52,6 +52,18 @@ pub struct Append {
     layout: Layout,
     length_offset: u64,
     rows: Range<u64>,
+    commit: Commit,
+}
+
+/// How an append makes its rows visible.
+#[derive(Debug)]
+enum Commit {
+    /// It only increases the length.
+    Length,
+    /// It records its key along with the length.
+    WithKey(AppendKey),
+    /// An earlier attempt with the same key has already done so.
+    Repeated,
 }
 
 impl Append {
@@ -71,7 +83,23 @@ impl Append {
         growth: Growth,
     ) -> Result<Append, Error> {
         // `reserve` only locks and reads the length, so a failure never changes the array.
-        Append::reserve(handle, layout, session, growth).map_err(Error::of_unsent_request)
+        Append::reserve(handle, layout, session, growth, None).map_err(Error::of_unsent_request)
+    }
+
+    /// Like [`Append::begin`], for rows with an idempotency key. The caller must not write them if
+    /// the append [is repeated](Append::is_repeated).
+    ///
+    /// # Errors
+    ///
+    /// Also [`Error::KeyReused`], if the key belongs to another call.
+    pub fn begin_once(
+        handle: &Cluster,
+        layout: &Layout,
+        session: &Session,
+        key: &AppendKey,
+    ) -> Result<Append, Error> {
+        Append::reserve(handle, layout, session, Growth::By(key.count()), Some(key))
+            .map_err(Error::of_unsent_request)
     }
 
     fn reserve(
@@ -79,6 +107,7 @@ impl Append {
         layout: &Layout,
         session: &Session,
         growth: Growth,
+        key: Option<&AppendKey>,
     ) -> Result<Append, Error> {
         let name = name_of(handle);
         let Some(length_offset) = layout.length_offset() else {
@@ -98,6 +127,24 @@ impl Append {
             // because both locks belong to one session and expire together.
             handle.read_at(length_offset, &mut [0; 8])?;
         }
+        let mut append = Append {
+            lock,
+            handle: fenced,
+            layout: layout.clone(),
+            length_offset,
+            rows: start..start,
+            commit: Commit::Length,
+        };
+        if let Some(key) = key {
+            if let Some(rows) = key.earlier_rows()? {
+                append.rows = rows;
+                append.commit = Commit::Repeated;
+                return Ok(append);
+            }
+            if key.count() > 0 {
+                append.commit = Commit::WithKey(key.clone());
+            }
+        }
         let end = match growth {
             Growth::By(count) => start.saturating_add(count),
             Growth::To(length) => length,
@@ -114,13 +161,13 @@ impl Append {
                 layout.maxshape()
             )));
         }
-        Ok(Append {
-            lock,
-            handle: fenced,
-            layout: layout.clone(),
-            length_offset,
-            rows: start..end,
-        })
+        append.rows.end = end;
+        Ok(append)
+    }
+
+    /// Whether an earlier call with the same key has already added [the rows](Append::rows).
+    pub fn is_repeated(&self) -> bool {
+        matches!(self.commit, Commit::Repeated)
     }
 
     /// Returns the positions of the new rows.
@@ -139,7 +186,7 @@ impl Append {
         count[0] = self.rows.end - self.rows.start;
         let mut start = vec![0; count.len()];
         start[0] = self.rows.start;
-        Selection::patch(&self.handle, &self.layout, &start, &count)
+        Selection::patch(&self.handle, &self.layout, None, &start, &count)
     }
 
     /// Makes the new rows visible, releases the lock, and returns their positions.
@@ -148,30 +195,52 @@ impl Append {
     ///
     /// Unless the error's [outcome](Error::outcome) is unknown, no rows were added.
     pub fn commit(self) -> Result<Range<u64>, Error> {
-        let name = name_of(&self.handle);
-        let Range { start, end } = self.rows;
-        let exchanged = match self.handle.compare_exchange(self.length_offset, start, end) {
-            Err(Error::Unknown(mut error)) => {
-                error.message = format!(
-                    "the rows {start}:{end} may or may not have been added to {name:?} ({}): check \
-                     what these rows contain before you repeat the call",
-                    error.message
-                );
-                return Err(Error::Unknown(error));
-            }
-            result => result?,
-        };
-        if !exchanged.swapped {
-            return Err(Error::Usage(format!(
-                "the length of {name:?} changed from {start} to {} during an append: don't write \
-                 to its raw bytes",
-                exchanged.previous
-            )));
+        match &self.commit {
+            Commit::Length => self.commit_length()?,
+            Commit::WithKey(key) => self.commit_with(key)?,
+            Commit::Repeated => {}
         }
         // The commit alone decides the outcome. If we reported that the lock was lost after the
         // commit, the caller would retry and append the same rows again.
         let _ = self.lock.unlock();
-        Ok(start..end)
+        Ok(self.rows)
+    }
+
+    fn commit_length(&self) -> Result<(), Error> {
+        let Range { start, end } = self.rows;
+        let remedy = "check what these rows contain before you repeat the call";
+        let exchanged = self.handle.compare_exchange(self.length_offset, start, end);
+        let exchanged = exchanged.map_err(|error| self.explain(error, remedy))?;
+        if !exchanged.swapped {
+            return Err(Error::Usage(format!(
+                "the length of {:?} changed from {start} to {} during an append: don't write to \
+                 its raw bytes",
+                name_of(&self.handle),
+                exchanged.previous
+            )));
+        }
+        Ok(())
+    }
+
+    fn commit_with(&self, key: &AppendKey) -> Result<(), Error> {
+        let bytes = key.prepare_commit(self.rows.end);
+        let bytes = bytes.map_err(Error::of_unsent_request)?;
+        let written = self.handle.write_at(self.length_offset, &bytes);
+        written.map_err(|error| self.explain(error, "repeat the call with the same key"))
+    }
+
+    /// Says what an unknown outcome of the commit means for the caller.
+    fn explain(&self, error: Error, remedy: &str) -> Error {
+        let Error::Unknown(mut error) = error else {
+            return error;
+        };
+        let Range { start, end } = self.rows;
+        error.message = format!(
+            "the rows {start}:{end} may or may not have been added to {:?} ({}): {remedy}",
+            name_of(&self.handle),
+            error.message
+        );
+        Error::Unknown(error)
     }
 }
 

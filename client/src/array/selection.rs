@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use mcomp_wire::limits::MAX_AXES;
 use mcomp_wire::{AccumulateOp, Pattern, Source};
 
-use super::{Dtype, Element, Layout, Order, name_of};
+use super::{Addition, Dtype, Element, Key, Keys, Layout, Order, name_of};
 use crate::{Cluster, Error};
 
 /// Some elements of an [`Array`](super::Array): a patch, or a list of rows.
@@ -28,6 +28,8 @@ use crate::{Cluster, Error};
 pub struct Selection<'a> {
     handle: &'a Cluster,
     layout: &'a Layout,
+    /// `None` for the rows of an append in progress.
+    keys: Option<&'a Keys>,
     shape: Vec<u64>,
     /// The dimensions in the sequence of the packed form, slowest first.
     axes: Vec<usize>,
@@ -41,6 +43,7 @@ impl<'a> Selection<'a> {
     pub(super) fn patch(
         handle: &'a Cluster,
         layout: &'a Layout,
+        keys: Option<&'a Keys>,
         start: &[u64],
         count: &[u64],
     ) -> Result<Selection<'a>, Error> {
@@ -49,13 +52,14 @@ impl<'a> Selection<'a> {
             let steps = start.iter().zip(layout.strides());
             offsets.push(steps.map(|(index, stride)| index * stride).sum());
         }
-        Selection::new(handle, layout, count.to_vec(), 0, offsets)
+        Selection::new(handle, layout, keys, count.to_vec(), 0, offsets)
     }
 
     /// Selects the rows at `positions`, which must be in bounds.
     pub(super) fn rows(
         handle: &'a Cluster,
         layout: &'a Layout,
+        keys: Option<&'a Keys>,
         positions: &[u64],
     ) -> Result<Selection<'a>, Error> {
         let mut shape = layout.maxshape().to_vec();
@@ -63,7 +67,30 @@ impl<'a> Selection<'a> {
         // Repeated rows can make the selection larger than the array, so check its size too.
         Layout::dense(layout.dtype().clone(), &shape, Order::C)?;
         let offsets = positions.iter().map(|row| row * layout.strides()[0]);
-        Selection::new(handle, layout, shape, 1, offsets.collect())
+        let offsets: Vec<u64> = offsets.collect();
+        if layout.order() == Order::C || offsets.len() < 2 || shape.contains(&0) {
+            return Selection::new(handle, layout, keys, shape, 1, offsets);
+        }
+        // The rows are interleaved, so we list their elements in the order of memory, and a server
+        // visits each block once. Python does the same, which makes it the same call for a key.
+        let axes: Vec<usize> = (0..shape.len()).rev().collect();
+        let outer = axes[..axes.len() - 1].iter();
+        let outer: Vec<_> = outer
+            .map(|&axis| (shape[axis], layout.strides()[axis]))
+            .collect();
+        let mut starts = Vec::new();
+        visit_axes(&outer, 0, &mut |column| {
+            starts.extend(offsets.iter().map(|offset| column + offset));
+        });
+        Ok(Selection {
+            handle,
+            layout,
+            keys,
+            shape,
+            axes,
+            starts,
+            pattern: Pattern::new(layout.dtype().itemsize(), &[])?,
+        })
     }
 
     /// Selects the dimensions from `first_axis` on at each of the `offsets`, which stand for the
@@ -71,6 +98,7 @@ impl<'a> Selection<'a> {
     fn new(
         handle: &'a Cluster,
         layout: &'a Layout,
+        keys: Option<&'a Keys>,
         shape: Vec<u64>,
         first_axis: usize,
         offsets: Vec<u64>,
@@ -94,6 +122,7 @@ impl<'a> Selection<'a> {
         Ok(Selection {
             handle,
             layout,
+            keys,
             shape,
             axes,
             starts,
@@ -139,6 +168,23 @@ impl<'a> Selection<'a> {
         self.accumulate(AccumulateOp::Add, values)
     }
 
+    /// Like [`Selection::add`], but counts only once, however many threads and processes make this
+    /// call with this key.
+    ///
+    /// If an earlier call with the key has finished, this one sends no data. If it was interrupted
+    /// or is still running, this one adds what is missing. The key costs three more round trips,
+    /// and belongs to the array until [`Array::forget`](super::Array::forget).
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::KeyReused`]: the key belongs to a call with other elements or values.
+    /// - [`Status::Full`](crate::Status::Full): a server of the array has no room for more keys.
+    /// - [`Error::Unknown`]: repeat the call. With replicas, an interrupted call can't be resumed,
+    ///   so each repetition waits for the timeout and fails in this way, without adding anything.
+    pub fn add_once<T: Element>(&self, values: &[T], key: impl Into<Key>) -> Result<(), Error> {
+        self.add_packed_once(&self.pack(values)?, key.into())
+    }
+
     /// Like [`Selection::add`], but can also keep the minimum or the maximum. Complex numbers only
     /// support additions, and `bool` supports no operation.
     pub fn accumulate<T: Element>(&self, op: AccumulateOp, values: &[T]) -> Result<(), Error> {
@@ -165,6 +211,28 @@ impl<'a> Selection<'a> {
         }
         self.handle
             .accumulate_strided(op, element, &self.starts, &self.pattern, operands.into())
+    }
+
+    /// Like [`Selection::add_once`], with operands in the packed form.
+    pub fn add_packed_once(&self, operands: &[u8], key: Key) -> Result<(), Error> {
+        self.packed_addition(operands, key)?.run()
+    }
+
+    /// Prepares [`Selection::add_packed_once`], so that it can share its round trips with others
+    /// through [`Claims`](super::Claims).
+    pub fn packed_addition<'s>(
+        &'s self,
+        operands: &'s [u8],
+        key: Key,
+    ) -> Result<Addition<'s>, Error> {
+        let Some(keys) = self.keys else {
+            return Err(Error::Usage(format!(
+                "these rows of {:?} are not committed yet: give the append itself a key",
+                name_of(self.handle)
+            )));
+        };
+        let element = self.layout.dtype().element_for(AccumulateOp::Add)?;
+        keys.addition(key, element, &self.starts, &self.pattern, operands.into())
     }
 
     /// Sets every element to the same bytes, which we send only once per request.

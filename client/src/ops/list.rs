@@ -62,6 +62,8 @@ pub(crate) struct List<'a> {
     pub(crate) pattern: &'a Pattern,
     /// The number of bytes that each row selects.
     pub(crate) row_len: u64,
+    /// Whether to merge repeated rows even where that doesn't pay; see [`List::resumable`].
+    must_merge: bool,
 }
 
 /// A section of a [`List`], ready to be divided among the servers.
@@ -114,6 +116,7 @@ impl<'a> List<'a> {
             starts,
             pattern,
             row_len: pattern.selected_len(),
+            must_merge: false,
         }
     }
 
@@ -124,6 +127,16 @@ impl<'a> List<'a> {
             starts,
             pattern: &Pattern::CONTIGUOUS,
             row_len: len,
+            must_merge: false,
+        }
+    }
+
+    /// Makes the order of an accumulation's elements independent of whether its operands are
+    /// broadcast, so that any attempt can [resume](super::resumable) any other.
+    pub(crate) fn resumable(self) -> List<'a> {
+        List {
+            must_merge: true,
+            ..self
         }
     }
 
@@ -208,8 +221,8 @@ impl<'a> List<'a> {
                 let merged_len = sorted.starts.len() as u64 * self.row_len;
                 let is_cheap = source.as_slice().is_some()
                     || merged_len <= starts.len() as u64 * MAX_LISTED_ROW;
-                if is_cheap || matches!(accumulation.element, ElementType::F16 | ElementType::Bf16)
-                {
+                let is_short = matches!(accumulation.element, ElementType::F16 | ElementType::Bf16);
+                if is_cheap || is_short || self.must_merge {
                     piece.merge_rows(sorted, accumulation, source);
                 } else {
                     piece.starts = starts.to_vec();

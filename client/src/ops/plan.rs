@@ -10,10 +10,13 @@
 
 use std::ops::Range;
 
-use mcomp_wire::{BLOCK_SIZE, Kind, ListedBlock, Pattern, Ranges, Source, StridedRange, limits};
+use mcomp_wire::{
+    BLOCK_SIZE, Kind, ListedBlock, Pattern, Ranges, Resume, Source, StridedRange, limits,
+};
 
 use crate::cluster::MAX_PART;
 use crate::ops::list::{Action, List, Piece};
+use crate::ops::resumable::Progress;
 use crate::transport::request::OutgoingRequest;
 use crate::transport::scattered::is_scattered;
 use crate::{Cluster, Error};
@@ -39,6 +42,8 @@ pub(crate) struct TransferPlan<'a> {
     /// The ranges for each server, indexed by server ID, in the order in which they must be
     /// executed. The list ends with the last server that the call involves.
     pub(crate) parts: Vec<Vec<Part>>,
+    /// For a resumable call, each server's progress record, and the position of its first part.
+    records: Vec<Option<Resume>>,
 }
 
 /// A range that lies on one server and fits into one request, together with the location of its
@@ -68,6 +73,7 @@ pub(crate) struct Frame<'p> {
     total: u64,
     /// The number of blocks that the parts touch, or 0 if there is no block limit to enforce.
     pub(crate) blocks: u64,
+    resume: Option<Resume>,
 }
 
 /// One server's share of a call: the server's ID, and the frames to send to it.
@@ -90,6 +96,7 @@ impl<'a> TransferPlan<'a> {
             range_count: 0,
             is_sorted: false,
             parts: Vec::new(),
+            records: Vec::new(),
         };
         if !pattern.is_contiguous() {
             plan.pattern = pattern;
@@ -98,21 +105,49 @@ impl<'a> TransferPlan<'a> {
         plan
     }
 
-    /// Fills an empty plan with one piece of `list`.
+    /// Fills an empty plan with the next piece of `list`, and advances `progress` past it.
     pub(crate) fn add_piece(
         &mut self,
         cluster: &Cluster,
         list: &List<'_>,
         mut piece: Piece,
+        progress: &mut Progress,
     ) -> Result<(), Error> {
         let starts = std::mem::take(&mut piece.starts);
         self.piece = piece;
-        if self.piece.is_listed {
-            return self.add_sorted_list(cluster, &starts, list.row_len);
+        if !progress.applied.is_empty() {
+            self.add_remainder(cluster, &starts, list.row_len, progress)?;
+        } else if self.piece.is_listed {
+            self.add_sorted_list(cluster, &starts, list.row_len)?;
+        } else {
+            for (index, start) in starts.into_iter().enumerate() {
+                let at = self.piece.offset_of_row(index);
+                self.add(cluster, start, list.row_len, at as u64)?;
+            }
         }
-        for (index, start) in starts.into_iter().enumerate() {
-            let at = self.piece.offset_of_row(index);
-            self.add(cluster, start, list.row_len, at as u64)?;
+        self.records.clone_from(&progress.records);
+        for (record, parts) in progress.records.iter_mut().zip(&self.parts) {
+            if let Some(record) = record {
+                record.position += parts.iter().map(|part| part.len).sum::<u64>();
+            }
+        }
+        Ok(())
+    }
+
+    /// Adds those sections of the rows at `starts` that were not applied before a restore.
+    fn add_remainder(
+        &mut self,
+        cluster: &Cluster,
+        starts: &[u64],
+        len: u64,
+        progress: &mut Progress,
+    ) -> Result<(), Error> {
+        self.piece.is_listed = false;
+        for (index, start) in starts.iter().enumerate() {
+            let at = self.piece.offset_of_row(index) as u64;
+            for section in progress.remainder_of(self.row_at(*start, len)) {
+                self.add_section(cluster, section, at)?;
+            }
         }
         Ok(())
     }
@@ -176,15 +211,30 @@ impl<'a> TransferPlan<'a> {
         len: u64,
         at: u64,
     ) -> Result<(), Error> {
-        let mut rest = StridedRange {
-            addr: start,
+        self.add_section(cluster, self.row_at(start, len), at)
+    }
+
+    #[inline]
+    fn row_at(&self, addr: u64, len: u64) -> StridedRange<'a> {
+        StridedRange {
+            addr,
             len,
             skip: 0,
             pattern: self.pattern,
-        };
+        }
+    }
+
+    /// Like [`TransferPlan::add`], for a section of a row. `at` is the offset of the whole row.
+    #[inline]
+    fn add_section(
+        &mut self,
+        cluster: &Cluster,
+        mut rest: StridedRange<'a>,
+        at: u64,
+    ) -> Result<(), Error> {
         self.range_count += 1;
-        let mut extent_start = start;
-        for extent in cluster.locate(start, rest.span())?.pieces(cluster.k()) {
+        let mut extent_start = rest.addr;
+        for extent in cluster.locate(rest.addr, rest.span())?.pieces(cluster.k()) {
             let extent_end = extent_start + extent.len;
             if rest.addr < extent_end {
                 let mut share = rest.split_off(rest.len_within(extent_end - rest.addr));
@@ -315,8 +365,13 @@ impl<'a> TransferPlan<'a> {
             }
             let mut rest = &parts[..];
             let mut frames = Vec::new();
+            let mut resume = self.records.get(server as usize).copied().flatten();
             while !rest.is_empty() {
-                frames.push(self.next_frame(&mut rest, self.max_blocks));
+                let frame = self.next_frame(&mut rest, self.max_blocks);
+                frames.push(Frame { resume, ..frame });
+                if let Some(resume) = &mut resume {
+                    resume.position += frame.total;
+                }
             }
             shares.push((server, frames));
         }
@@ -338,6 +393,7 @@ impl<'a> TransferPlan<'a> {
             parts: &[],
             total: 0,
             blocks: 0,
+            resume: None,
         };
         // When a server enforces `MAX_STRIDED_BLOCKS`, it counts a block once for every range that
         // touches the block. That total can exceed `frame.blocks`, so we track it separately.
@@ -397,6 +453,7 @@ impl<'a> TransferPlan<'a> {
             parts: parts.split_off(..count).expect("as many as we counted"),
             total,
             blocks: count as u64,
+            resume: None,
         }
     }
 }
@@ -439,7 +496,10 @@ impl Frame<'_> {
     pub(crate) fn body(&self) -> Vec<u8> {
         let mut body = Vec::new();
         if let Action::Accumulate(accumulation, _) = self.plan.action {
-            body.extend_from_slice(&accumulation.emit());
+            match &self.resume {
+                Some(resume) => accumulation.emit_resumable(resume, &mut body),
+                None => body.extend_from_slice(&accumulation.emit()),
+            }
         }
         let broadcast = self.broadcast_source();
         if self.plan.piece.is_listed {

@@ -14,6 +14,7 @@ use mcomp_wire::{
 use crate::error::ServerLabel;
 use crate::ops::list::{Action, List};
 use crate::ops::plan::Frame;
+use crate::ops::resumable::Progress;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 
@@ -99,7 +100,7 @@ impl Cluster {
         list.check(&cluster, len)?;
         if cluster.shares_frames_with(&counters)
             && list.piece_count() == 1
-            && let plan = cluster.plan_piece(&list, list.piece(0))?
+            && let plan = cluster.plan_piece(&list, list.piece(0), &mut Progress::default())?
             && let [(server, frames)] = &plan.shares()[..]
             && let [frame] = &frames[..]
             && *server == counter.server

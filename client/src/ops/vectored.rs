@@ -21,6 +21,7 @@ use mcomp_wire::{Kind, Pattern, Source};
 use crate::cluster::zeros;
 use crate::ops::list::{Action, List, Piece};
 use crate::ops::plan::{Frame, Part, Share, TransferPlan};
+use crate::ops::resumable::Progress;
 use crate::transport::request::{MAX_COPIED_REPLY, ReplySink};
 use crate::transport::scattered::ScatteredCall;
 use crate::{Cluster, Error};
@@ -147,9 +148,10 @@ impl Cluster {
         &self,
         list: &List<'a>,
         piece: Piece,
+        progress: &mut Progress,
     ) -> Result<TransferPlan<'a>, Error> {
         let mut plan = self.new_plan(list.action, list.pattern);
-        plan.add_piece(self, list, piece)?;
+        plan.add_piece(self, list, piece, progress)?;
         Ok(plan)
     }
 
@@ -170,7 +172,7 @@ impl Cluster {
     fn read_pieces(&self, list: List<'_>, into: &mut [u8]) -> Result<(), Error> {
         let reconnect_epoch = self.reconnect_epoch()?;
         let read = for_each_piece(list, |piece, meanwhile| {
-            let mut plan = self.plan_piece(&list, piece)?;
+            let mut plan = self.plan_piece(&list, piece, &mut Progress::default())?;
             if self.read_from_segments(&mut plan, into)? {
                 self.send_plan(&mut plan, into, meanwhile)?;
             }
@@ -185,6 +187,15 @@ impl Cluster {
 
     /// Executes a write or an accumulation.
     pub(super) fn change_list(&self, list: List<'_>) -> Result<(), Error> {
+        self.change_list_from(list, &mut Progress::default())
+    }
+
+    /// Like [`Cluster::change_list`], for an accumulation that earlier attempts might have begun.
+    pub(crate) fn change_list_from(
+        &self,
+        list: List<'_>,
+        progress: &mut Progress,
+    ) -> Result<(), Error> {
         self.check_mutable()?;
         let pinned = self.pin_epoch()?;
         // Our own requests could overwrite arguments that lie in a mapping before we have used
@@ -205,9 +216,11 @@ impl Cluster {
         list.check(&pinned, list.action.source().map_or(0, Source::len))?;
         let mut changed_server = None;
         let result = for_each_piece(list, |piece, meanwhile| {
-            let mut plan = pinned.plan_piece(&list, piece)?;
+            let mut plan = pinned.plan_piece(&list, piece, progress)?;
             pinned.send_plan(&mut plan, &mut [], meanwhile)?;
-            changed_server = Some(plan.parts.len() as u32 - 1);
+            if let Some(last) = plan.parts.len().checked_sub(1) {
+                changed_server = Some(last as u32);
+            }
             Ok(())
         });
         result.map_err(|error| match changed_server {

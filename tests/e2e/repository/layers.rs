@@ -344,7 +344,8 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "client",
         "ops",
-        "atomics barrier copy list range_io read stream wait | plan | batch signal vectored | accumulate",
+        "atomics barrier copy list range_io read resumable stream wait | plan | \
+         batch signal vectored | accumulate",
     ),
     (
         "client",

@@ -6,6 +6,7 @@ use super::{Batch, BatchOutcome};
 use crate::Error;
 use crate::ops::list::{Action, List};
 use crate::ops::plan::TransferPlan;
+use crate::ops::resumable::Progress;
 
 impl<'a> Batch<'a> {
     /// Adds a read like [`Cluster::read_strided`](crate::Cluster::read_strided). Its result is
@@ -55,7 +56,24 @@ impl<'a> Batch<'a> {
 
     /// Adds an operation on `len` bytes in total.
     fn add_list(&mut self, list: List<'_>, len: u64, into: &'a mut [u8]) -> &mut Self {
-        let plans = match self.plan_pieces(list, len) {
+        let plans = self.plan_pieces(list, len, &mut Progress::default());
+        self.add_plans(plans, len, into)
+    }
+
+    /// Adds an accumulation that earlier attempts might have begun.
+    pub(crate) fn add_resumable(&mut self, list: List<'_>, progress: &mut Progress) -> &mut Self {
+        let len = list.starts.len() as u64 * list.row_len;
+        let plans = self.plan_pieces(list, len, progress);
+        self.add_plans(plans, len, &mut [])
+    }
+
+    fn add_plans(
+        &mut self,
+        plans: Result<Vec<TransferPlan<'_>>, Error>,
+        len: u64,
+        into: &'a mut [u8],
+    ) -> &mut Self {
+        let plans = match plans {
             Ok(plans) => plans,
             Err(error) => return self.add_failed(error),
         };
@@ -67,13 +85,18 @@ impl<'a> Batch<'a> {
     }
 
     /// Plans all pieces up front, because an operation can't fail once it has parts in the batch.
-    fn plan_pieces<'l>(&self, list: List<'l>, len: u64) -> Result<Vec<TransferPlan<'l>>, Error> {
+    fn plan_pieces<'l>(
+        &self,
+        list: List<'l>,
+        len: u64,
+        progress: &mut Progress,
+    ) -> Result<Vec<TransferPlan<'l>>, Error> {
         let handle = self.handles.usable()?;
         if !matches!(list.action, Action::Read) {
             handle.check_mutable()?;
         }
         list.check(handle, len)?;
-        let plan = |index| handle.plan_piece(&list, list.piece(index));
+        let plan = |index| handle.plan_piece(&list, list.piece(index), progress);
         (0..list.piece_count()).map(plan).collect()
     }
 

@@ -12,6 +12,7 @@ use pyo3::types::PyBytes;
 
 use crate::cluster::{Allocation, Cluster};
 use crate::error::{call, exception_of};
+use crate::keys::{AppendKey, Keys};
 
 /// The contents of an array's label. Sizes, strides and offsets are in bytes.
 #[pyclass(frozen, module = "mcomp._core")]
@@ -173,13 +174,19 @@ impl Layout {
         .map(pair)
     }
 
-    /// Starts to grow the array by `rows` rows or, with `is_total`, to that many.
+    fn keys(&self, handle: &Cluster) -> Keys {
+        Keys::new(handle, &self.0)
+    }
+
+    /// Starts to grow the array by `rows` rows or, with `is_total`, to that many. A `key` must have
+    /// been made for `rows` rows.
     fn begin_append(
         &self,
         py: Python<'_>,
         handle: &Cluster,
         rows: u64,
         is_total: bool,
+        key: Option<&AppendKey>,
     ) -> PyResult<Append> {
         let growth = if is_total {
             Growth::To(rows)
@@ -188,10 +195,14 @@ impl Layout {
         };
         let append = handle.access(py, |client| {
             let session = &handle.session;
-            session.run(|session| array::Append::begin(client, &self.0, session, growth))
+            session.run(|session| match key {
+                Some(key) => array::Append::begin_once(client, &self.0, session, &key.0),
+                None => array::Append::begin(client, &self.0, session, growth),
+            })
         })?;
         Ok(Append {
             rows: pair(append.rows()),
+            is_repeated: append.is_repeated(),
             handle: handle.fenced(append.fence()),
             append: Mutex::new(Some(append)),
         })
@@ -210,6 +221,9 @@ pub(crate) struct Append {
     /// The positions of the new rows.
     #[pyo3(get)]
     rows: Rows,
+    /// Whether an earlier call with the same key has added the rows, so they must not be written.
+    #[pyo3(get)]
+    is_repeated: bool,
     /// The handle through which the rows must be written, because it carries the fencing token.
     #[pyo3(get)]
     handle: Cluster,

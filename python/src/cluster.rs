@@ -210,7 +210,7 @@ impl Cluster {
 
 /// Returns the element of `all` whose string form is `name`, or raises a `ValueError` that lists
 /// the valid names.
-fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
+pub(crate) fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
     let names = || all.iter().map(T::to_string).collect::<Vec<_>>().join(", ");
     let found = all.iter().find(|value| value.to_string() == name);
     found.copied().ok_or_else(|| {

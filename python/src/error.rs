@@ -84,7 +84,13 @@ fn run_in_call(run: impl FnOnce(Python<'_>) -> PyResult<()>) -> bool {
 
 /// Converts an error of the client library to a Python exception.
 pub(crate) fn exception_of(py: Python<'_>, error: &Error) -> PyErr {
-    exception(py, kind_of(error), error.outcome(), &error.to_string())
+    let exception = exception(py, kind_of(error), error.outcome(), &error.to_string());
+    if let Error::KeyReused { is_complete, .. } = error
+        && let Err(failure) = exception.value(py).setattr("is_complete", is_complete)
+    {
+        return failure;
+    }
+    exception
 }
 
 /// Like [`Error::kind`], but singles out an allocation that exceeds the whole cluster, because

@@ -17,6 +17,7 @@ mod buffer;
 mod cluster;
 mod dataset;
 mod error;
+mod keys;
 mod resident;
 mod strided;
 #[expect(unsafe_code, reason = "a class with a slot in C")]
@@ -38,6 +39,8 @@ mod _core {
     use super::cluster::{Allocation, Cluster, Lock, SoftReference};
     #[pymodule_export]
     use super::dataset::{Created, Dataset, create_snapshot};
+    #[pymodule_export]
+    use super::keys::{AppendKey, Group, Key, Keys};
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import builtins
 import functools
 import numbers
 import operator
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from mcomp import _pickles
+from mcomp import _once, _pickles
 from mcomp._client import reports_change
 from mcomp._errors import Error, make
 from mcomp._places import Place, find, handle_of, locate
@@ -65,6 +66,8 @@ class Batch:  # numpydoc ignore=PR01
         self._has_ended = False
         self._find = functools.cache(find)
         self._items: list[_core._BatchItem] = []
+        # The keys of the queued additions, each with its array's generation.
+        self._keys: builtins.set[tuple[int, _core.Key]] = set()
         # For each array that can grow, by `id`: that array, and the rows that we last saw in it.
         self._known_rows: dict[int, tuple[Array, Array]] = {}
         # For the position of each `get`, a function that returns its elements once they are read.
@@ -81,6 +84,7 @@ class Batch:  # numpydoc ignore=PR01
         getters = self._getters
         self._items = []
         self._getters = {}
+        self._keys = set()
         self._find.cache_clear()
         if exception is not None:
             return
@@ -196,8 +200,8 @@ class Batch:  # numpydoc ignore=PR01
             copy = _transfer.native_data(data, copy=True)
             self._items.append(("write_strided", handle, view.selection(), copy))
 
-    def add_at(self, array: Array, index: Any, values: Any) -> None:
-        """Queue ``array.add_at(index, values)``.
+    def add_at(self, array: Array, index: Any, values: Any, *, once: Any = _once.UNSET) -> None:
+        """Queue ``array.add_at(index, values, once=once)``.
 
         A batch of only reads and `add_at` takes one round trip for up to 128 operations per server.
         It waits for a server that was killed, and still adds each value exactly once, but a `get`
@@ -212,6 +216,9 @@ class Batch:  # numpydoc ignore=PR01
             Any NumPy index. Repeated indices accumulate.
         values : array_like
             Broadcast to the selection, cast with ``casting="same_kind"``, and copied now.
+        once : int, str, bytes, path or tuple of these, optional
+            An idempotency key, as in `Array.add_at`. All keys of a batch share three more round
+            trips.
 
         Raises
         ------
@@ -219,7 +226,8 @@ class Batch:  # numpydoc ignore=PR01
             If the array's dtype is not a native integer, float16 to float64, bfloat16, complex64 or
             complex128, or if `values` cannot be cast to it.
         ValueError
-            If the array is read-only, or in the same cases as `get`.
+            If the array is read-only, if the batch already has this key for this array, or in the
+            same cases as `get`.
 
         Examples
         --------
@@ -234,9 +242,22 @@ class Batch:  # numpydoc ignore=PR01
         from mcomp._array import _accumulate, _transfer
 
         handle = self._handle_of(array)
-        view, data = self._rows_for(array, index)._operands("add", index, values)
+        has_key = _once.has_key(once, "add_at")
+        view, data = self._rows_for(array, index)._operands("add", index, values, has_key=has_key)
         operands = _accumulate.type_name(view), _transfer.native_data(data, copy=True)
-        self._items.append(("add_strided", handle, view.selection(), operands))
+        if not has_key:
+            self._items.append(("add_strided", handle, view.selection(), operands))
+            return
+        keys, key = _once.resolve(handle, array._layout, once)
+        identity = array._allocation.generation, key
+        if identity in self._keys:
+            raise make(
+                "usage",
+                f"the batch already adds to {array.name!r} with the key {once!r}: "
+                "give each call its own key",
+            )
+        self._items.append(("add_once", handle, view.selection(), (keys, key, *operands)))
+        self._keys.add(identity)
 
     def _check_open(self) -> None:
         if self._has_ended:

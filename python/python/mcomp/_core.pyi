@@ -13,9 +13,13 @@ from mcomp._errors import Error
 __all__ = [
     "Allocation",
     "Append",
+    "AppendKey",
     "Cluster",
     "Created",
     "Dataset",
+    "Group",
+    "Key",
+    "Keys",
     "Layout",
     "Lock",
     "Mapping",
@@ -39,6 +43,7 @@ _BatchItem: TypeAlias = (
     | tuple[Literal["read_strided"], Cluster, _Selection, Any]
     | tuple[Literal["write_strided"], Cluster, _Selection, _Data]
     | tuple[Literal["add_strided"], Cluster, _Selection, tuple[str, _Data]]
+    | tuple[Literal["add_once"], Cluster, _Selection, tuple[Keys, Key, str, _Data]]
 )
 _Rows: TypeAlias = tuple[int, int]
 _Draft: TypeAlias = tuple[Allocation, str, list[tuple[str, str]]]
@@ -168,13 +173,47 @@ class Layout:
     ) -> list[tuple[int, int]]: ...
     def shards(self, handle: Cluster, rows: _Rows) -> list[tuple[int, _Rows]]: ...
     def local_rows(self, handle: Cluster, rows: _Rows) -> _Rows: ...
-    def begin_append(self, handle: Cluster, rows: int, is_total: bool) -> Append: ...
+    def keys(self, handle: Cluster) -> Keys: ...
+    def begin_append(
+        self, handle: Cluster, rows: int, is_total: bool, key: AppendKey | None
+    ) -> Append: ...
+
+@final
+class Key:
+    """An idempotency key, made from an integer, a string, bytes, a path or a tuple of these."""
+
+    def __new__(cls, value: Any) -> Self: ...
+    @staticmethod
+    def of_slot(index: int) -> Key: ...
+
+@final
+class Keys:
+    """The idempotency keys of one array."""
+
+    def add(self, key: Key, dtype: str, selection: _Selection, data: _Data) -> None: ...
+    def append_key(self, key: Key, count: int, rows: Any) -> AppendKey: ...
+    def pending(self, keys: list[Any]) -> list[bool]: ...
+    def forget(self) -> None: ...
+    def begin_group(self, key: Key, description: bytes) -> Group: ...
+    def create_private(self, count: int) -> Allocation: ...
+    def private(self, table: Allocation) -> Keys: ...
+
+@final
+class AppendKey:
+    """The key and the digest of an append."""
+
+@final
+class Group:
+    """The key of a group of calls, which is pending until the caller finishes it."""
+
+    def finish(self) -> None: ...
 
 @final
 class Append:
     """An append in progress. `handle` carries the fencing token of the array's lock."""
 
     rows: _Rows
+    is_repeated: bool
     handle: Cluster
     def commit(self) -> None: ...
     def discard(self) -> None: ...

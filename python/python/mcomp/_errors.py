@@ -55,6 +55,21 @@ class UsageError(Error, ValueError):
     """An argument or the configuration is invalid."""
 
 
+class KeyReusedError(UsageError):
+    """The key in ``once=`` belongs to a call with another index or other values.
+
+    Nothing was changed. Each call needs its own key, and a task that is run again must compute the
+    same values.
+
+    Attributes
+    ----------
+    is_complete : bool
+        Whether that other call has finished.
+    """
+
+    is_complete: bool = False
+
+
 class UnavailableError(Error, ConnectionError):
     """A server cannot be reached, or a scratch cluster failed to start."""
 
@@ -118,6 +133,10 @@ class OverlapWarning(RuntimeWarning):
     """An array is mapped at two addresses, so NumPy cannot detect overlaps between them."""
 
 
+class RerunWarning(RuntimeWarning):
+    """A task adds or appends without ``once=``, so it counts twice if Dask or Ray runs it again."""
+
+
 _CLASSES = {
     "not_found": NotFoundError,
     "exists": ExistsError,
@@ -127,6 +146,7 @@ _CLASSES = {
     "too_large": UsageError,
     "usage": UsageError,
     "config": UsageError,
+    "key_reused": KeyReusedError,
     "unavailable": UnavailableError,
     "timeout": WaitError,
     "locked": WaitError,

@@ -26,11 +26,11 @@ import textwrap
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, TypeVar, cast
 
 import numpy as np
 
-from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _values
+from mcomp import _core, _display, _mapped, _mappings, _once, _pickles, _shards, _values
 from mcomp._array import (
     _accumulate,
     _annotations,
@@ -54,6 +54,8 @@ if TYPE_CHECKING:
     import dask.array
     import xarray
     from numpy.typing import ArrayLike, DTypeLike, NDArray
+
+_T = TypeVar("_T")
 
 _JOBLIB_PROTOCOL = 3
 """The pickle protocol that joblib uses to hash arguments.
@@ -651,7 +653,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Return whether an ndarray might be a mapping of our allocation."""
         address, _ = value.__array_interface__["data"]
         generation = self._allocation.generation
-        return _transfer._is_mapped(value) and _mappings.might_map(address, generation)
+        return _transfer.is_mapped(value) and _mappings.might_map(address, generation)
 
     def _assign_source(
         self, index: Any, source: _sources.Source, operation: _accumulate.Operation | None = None
@@ -937,15 +939,12 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     # Growing
 
-    def append(self, rows: ArrayLike) -> slice:
+    def append(self, rows: ArrayLike, *, once: Any = _once.UNSET) -> slice:
         """Add rows to the end of an array that was created with `maxshape`.
 
         The call is atomic: readers and snapshots see either all of the new rows or none. Any number
         of threads and processes can append, one after another. If one of them is stopped or killed
         during its call, the others wait for up to 10 seconds, and then continue without its rows.
-
-        The call is not idempotent, so a retried Dask or Ray task appends twice. In such jobs, call
-        `resize` first, and let each task assign its own rows.
 
         Parameters
         ----------
@@ -953,6 +952,10 @@ class Array(Operators):  # numpydoc ignore=PR01
             Either several rows, with shape ``(n, *a.shape[1:])``, or a single one, with shape
             ``a.shape[1:]``. They are converted as in ``a[...] = rows``, but not broadcast. A Dask
             array is first computed into a temporary array, so the cluster needs room for that.
+        once : int, str, bytes, path or tuple of these, optional
+            An idempotency key, as in `add_at`. Only the first call with this key adds the rows, and
+            all of them return the same slice, with or without replicas. If no rows are added, the
+            key stays unused. The rows must fit in this process's memory.
 
         Returns
         -------
@@ -964,6 +967,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         ValueError
             If the rows have the wrong shape or would exceed `maxshape`, or if the array is
             read-only or has a fixed size.
+        mcomp.errors.KeyReusedError
+            If the key belongs to a call with other rows.
         mcomp.errors.LockLostError
             If this process was stopped for so long that it lost its turn. No rows were added.
         mcomp.errors.UnknownOutcomeError
@@ -976,8 +981,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         rows several at a time. Readers never wait.
 
         Ctrl-C leaves the outcome open, just as `mcomp.errors.UnknownOutcomeError` does. To settle
-        it, append nothing with ``a.append(a[:0])``. Once that has succeeded, the earlier call can
-        no longer take effect, and you can look for its rows.
+        it, repeat the call with the same key. Without a key, append nothing with
+        ``a.append(a[:0])``. Once that has succeeded, the earlier call can no longer take effect,
+        and you can look for its rows.
 
         Every call on an array that can grow first reads its length, including ``len(a)`` and
         `shape`, which costs a round trip from another machine. A `Batch` reads it only once
@@ -1002,12 +1008,24 @@ class Array(Operators):  # numpydoc ignore=PR01
         if isinstance(rows, Array):
             rows = rows._frozen()
         count = _growth.count_rows(rows, capacity, self._name)
+        if _once.has_key(once, "append"):
+            return self._append_once(capacity, count, rows, once)
         with ExitStack() as cleanup:
             if _sources.is_source(rows) and (source := _sources.source_of(rows)).is_dask:
                 # Computing under the lock could deadlock, because all of Dask's threads might be
                 # running tasks that wait for the same lock.
                 rows = cast(Any, cleanup.enter_context(self._temporary_copy(source, self.dtype)))
             return self._grow(capacity, count, rows, is_total=False)
+
+    def _append_once(self, capacity: View, count: int, rows: Any, once: Any) -> slice:
+        keys, key = _once.resolve(self._handle, self._layout, once)
+        self._check_dim_order(rows)
+        # The digest covers the bytes that we store, so we convert the rows before anything else.
+        data = np.zeros((count, *capacity.shape[1:]), capacity.dtype)
+        data[...] = _sources.in_memory(rows, capacity.dtype)
+        append_key = keys.append_key(key, count, _transfer.bytes_of(data))
+        with _once.naming(once):
+            return self._grow(capacity, count, data, is_total=False, key=append_key)
 
     def resize(self, length: int) -> None:
         """Grow an array that was created with `maxshape`, filling the new rows with `fill_value`.
@@ -1047,15 +1065,25 @@ class Array(Operators):  # numpydoc ignore=PR01
             raise make("usage", f"a shard of {self.name!r} cannot grow: use the whole array")
         raise make("usage", f"{self.name!r} has a fixed size: create it with maxshape=")
 
-    def _grow(self, capacity: View, count: int, value: Any, *, is_total: bool) -> slice:
+    def _grow(
+        self,
+        capacity: View,
+        count: int,
+        value: Any,
+        *,
+        is_total: bool,
+        key: _core.AppendKey | None = None,
+    ) -> slice:
         """Grow by `count` rows, or to that many, and assign `value` to the new ones."""
         reservation = _growth.new_rows(
-            self._handle, self._layout, self._name, count, is_total=is_total
+            self._handle, self._layout, self._name, count, is_total=is_total, key=key
         )
-        with reservation as (fenced, rows):
-            part = self._part(capacity, rows)
-            part._handle = fenced
-            part[...] = value
+        with reservation as append:
+            rows = slice(*append.rows)
+            if not append.is_repeated:
+                part = self._part(capacity, rows)
+                part._handle = append.handle
+                part[...] = value
         return rows
 
     # Mappings
@@ -1260,13 +1288,14 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     # Atomic operations
 
-    def add_at(self, index: Any, values: ArrayLike) -> None:
+    def add_at(self, index: Any, values: ArrayLike, *, once: Any = _once.UNSET) -> None:
         """Add `values` to the selected elements in place, like `numpy.add.at`.
 
         Each element is updated atomically on its server, so concurrent additions are never lost.
         The call as a whole is not atomic. It is applied exactly once even if requests have to be
-        resent, but it is not idempotent: a retried Dask or Ray task adds twice. Pass ``pure=False``
-        to Dask's ``Client.map``, which otherwise merges tasks that have equal arguments.
+        resent. But Dask and Ray run a task again when its worker dies, so a task must pass a key in
+        `once`. Pass ``pure=False`` to Dask's ``Client.map`` if tasks can have equal arguments,
+        because it would merge them.
 
         Parameters
         ----------
@@ -1274,6 +1303,12 @@ class Array(Operators):  # numpydoc ignore=PR01
             Any NumPy index. Repeated indices accumulate.
         values : array_like
             Broadcast to the selection and cast with ``casting="same_kind"``. Integers wrap around.
+        once : int, str, bytes, path or tuple of these, optional
+            An idempotency key, such as the name of the task's input file. However many processes
+            make this call with this key, it counts once: a repetition adds only what an interrupted
+            call has left out. The key belongs to this array until `forget`, also in snapshots, and
+            costs three more round trips. ``False`` says that a rerun may add again. Without `once`,
+            a call inside a Dask or Ray task warns with `mcomp.errors.RerunWarning`.
 
         Raises
         ------
@@ -1282,8 +1317,12 @@ class Array(Operators):  # numpydoc ignore=PR01
             complex128, or if `values` cannot be cast to it.
         ValueError
             If the array is read-only, or the elements are an unaligned field of a record.
+        mcomp.errors.KeyReusedError
+            If the key belongs to a call with another index or other values.
         mcomp.errors.UnknownOutcomeError
-            If the call failed, but some elements might have changed.
+            If the call failed, but some elements might have changed. With a key, repeat the call.
+            With replicas, an interrupted call can't be resumed: its repetitions wait for the
+            client's timeout, and then raise this error without adding anything.
 
         Notes
         -----
@@ -1300,8 +1339,72 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> counts.add_at([0, 2, 2], 1)
         >>> counts[:].tolist()
         [1, 0, 2]
+        >>> for attempt in range(3):
+        ...     counts.add_at(1, 10, once="monday.csv")
+        ...
+        >>> counts[:].tolist()
+        [1, 10, 2]
         """
-        self._accumulate("add", index, values)
+        self._accumulate("add", index, values, once)
+
+    @reports_change
+    def pending(self, keys: Iterable[_T]) -> list[_T]:
+        """Return the keys whose `add_at` or `append` has not finished, so a job can skip the rest.
+
+        Parameters
+        ----------
+        keys : iterable
+            Keys as for `once`. They need not have been used.
+
+        Returns
+        -------
+        list
+            Those of `keys` that are unused, or whose calls were interrupted or are still running,
+            in their order.
+
+        Raises
+        ------
+        TypeError
+            If a key has an unsupported type, or `keys` is a single string.
+
+        Examples
+        --------
+        >>> total = mcomp.create("total", 3)
+        >>> total.add_at(0, 1.5, once="a.nc")
+        >>> total.pending(["a.nc", "b.nc"])
+        ['b.nc']
+        """
+        if isinstance(keys, (str, bytes)):
+            raise TypeError(f"{keys!r} is a single key: pass a list of keys")
+        keys = list(keys)
+        flags = _once.keys_of(self._handle, self._layout).pending(keys)
+        return [key for key, is_pending in zip(keys, flags, strict=True) if is_pending]
+
+    @reports_change
+    def forget(self) -> None:
+        """Drop all keys of `add_at` and `append`, so that they can be used again.
+
+        Call it between two rounds of a job. The elements stay as they are, and conversely,
+        ``a[:] = 0`` keeps the keys. An `add_at` with a key that is running meanwhile can fail half
+        done.
+
+        Raises
+        ------
+        ValueError
+            If the array is read-only.
+
+        Examples
+        --------
+        >>> total = mcomp.create("total", 1, "i8")
+        >>> for epoch in range(2):
+        ...     total.add_at(0, 1, once="a.nc")
+        ...     total.forget()
+        ...
+        >>> total[:].tolist()
+        [2]
+        """
+        self._check_writable()
+        _once.keys_of(self._handle, self._layout).forget()
 
     def min_at(self, index: Any, values: ArrayLike) -> None:
         """Lower the selected elements to `values` in place, like `numpy.minimum.at`.
@@ -1368,22 +1471,34 @@ class Array(Operators):  # numpydoc ignore=PR01
         self._accumulate("max", index, values)
 
     def _operands(
-        self, operation: _accumulate.Operation, index: Any, values: ArrayLike
+        self, operation: _accumulate.Operation, index: Any, values: ArrayLike, *, has_key: bool
     ) -> tuple[View, NDArray[Any]]:
         """Like `_assignment`, for an accumulation."""
         self._check_writable()
         view = self._whole.select(index)
         self._check_dim_order(values)
         values = _sources.in_memory(values, view.dtype)
-        return _accumulate.operands(operation, view, self._order, values)
+        return _accumulate.operands(operation, view, self._order, values, has_key=has_key)
 
     @reports_change
-    def _accumulate(self, operation: _accumulate.Operation, index: Any, values: ArrayLike) -> None:
-        if _is_source(values) or isinstance(values, np.memmap):
+    def _accumulate(
+        self, operation: _accumulate.Operation, index: Any, values: ArrayLike, once: Any = False
+    ) -> None:
+        if _once.has_key(once, "add_at"):
+            self._add_once(index, values, once)
+        elif _is_source(values) or isinstance(values, np.memmap):
             self._frozen()._assign_source(index, _source_of(values), operation)
         else:
             self._check_writable()
             self._store(self._whole.select(index), index, values, operation)
+
+    def _add_once(self, index: Any, values: ArrayLike, once: Any) -> None:
+        """Add with a single native call, because the cut into pieces is the same in all languages."""
+        keys, key = _once.resolve(self._handle, self._layout, once)
+        view, data = self._operands("add", index, values, has_key=True)
+        native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
+        with _once.naming(once):
+            keys.add(key, _accumulate.type_name(view), view.selection(), native)
 
     @reports_change
     def fetch_add(self, index: Any, value: int) -> int:

@@ -39,12 +39,14 @@ def accumulate(
 
 
 def operands(
-    operation: Operation, view: View, order: str, values: Any
+    operation: Operation, view: View, order: str, values: Any, *, has_key: bool = False
 ) -> tuple[View, NDArray[Any]]:
     """Cast and broadcast `values` to a view. Returns both in memory order."""
     _check(view, operation)
     data = np.broadcast_to(_cast(values, view.dtype, operation), view.shape)
-    return view.in_memory_order(data, order)
+    # With a key, the order of the elements is part of the format. Rows in order "F" must be listed
+    # as Rust and C list them, however few they are.
+    return view.in_memory_order(data, order, by_columns=not (has_key and order == "F"))
 
 
 def check_values(operation: Operation, view: View, slabs: Iterable[NDArray[Any]]) -> None:

@@ -11,7 +11,7 @@ import numpy as np
 from mcomp import _core
 from mcomp._array import _sources
 from mcomp._array._view import View
-from mcomp._errors import Error, make
+from mcomp._errors import Error, KeyReusedError, make
 
 
 def read_length(handle: _core.Cluster, layout: _core.Layout, name: str) -> int:
@@ -45,18 +45,26 @@ def count_rows(rows: Any, capacity: View, name: str) -> int:
 
 @contextmanager
 def new_rows(
-    handle: _core.Cluster, layout: _core.Layout, name: str, rows: int, *, is_total: bool
-) -> Iterator[tuple[_core.Cluster, slice]]:
+    handle: _core.Cluster,
+    layout: _core.Layout,
+    name: str,
+    rows: int,
+    *,
+    is_total: bool,
+    key: _core.AppendKey | None,
+) -> Iterator[_core.Append]:
     """Grow an array by `rows` rows, or with `is_total` to that many, when the `with` block ends.
 
-    We yield a handle that carries the fencing token, and the positions of the new rows. The `with`
-    block must write all of the rows through that handle.
+    The `with` block must write all of the new rows through the append's handle, which carries the
+    fencing token, unless an earlier call with the same `key` has added them.
     """
     with ExitStack() as cleanup:
         try:
-            append = layout.begin_append(handle, rows, is_total)
+            append = layout.begin_append(handle, rows, is_total, key)
             cleanup.callback(append.discard)
-            yield append.handle, slice(*append.rows)
+            yield append
+        except KeyReusedError:
+            raise
         except Error as error:
             # Even if some rows were written, nobody will ever see them.
             raise _not_added(error, name) from error
@@ -70,7 +78,7 @@ def _commit(append: _core.Append, name: str) -> None:
     try:
         append.commit()
     except Error as error:
-        if error.outcome == "fail":
+        if error.outcome == "fail" and not isinstance(error, KeyReusedError):
             raise _not_added(error, name) from error
         raise
 

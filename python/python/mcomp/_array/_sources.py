@@ -142,7 +142,7 @@ class Source:
 
         def judge(value: Any) -> bool | None:
             if isinstance(value, np.ndarray):
-                return not value.dtype.hasobject and _transfer._is_mapped(value)
+                return not value.dtype.hasobject and _transfer.is_mapped(value)
             # `might_contain` searches unknown objects by pickling them, and assumes a match if that
             # fails. An open file cannot be pickled, but it cannot refer to the target array either,
             # so we rule it out here.

@@ -58,7 +58,7 @@ def read(handle: _core.Cluster, view: View, out: NDArray[Any], name: str) -> Non
         _read_fields(handle, view, out, name)
     elif not view.is_contiguous() or not out.flags.c_contiguous:
         _read_pieces(handle, view, out, name)
-    elif nbytes <= _display.PART or _is_mapped(out):
+    elif nbytes <= _display.PART or is_mapped(out):
         # If `out` is mapped cluster memory, it might overlap the bytes that we read. The native
         # client only handles such an overlap correctly within a single call.
         handle.read_into(view.offset, out)
@@ -79,7 +79,7 @@ def write(handle: _core.Cluster, view: View, data: NDArray[Any], name: str) -> N
         return
     if not data.flags.c_contiguous:
         data = copy_of(data)
-    if nbytes <= _display.PART or _is_mapped(data):
+    if nbytes <= _display.PART or is_mapped(data):
         handle.write(view.offset, data)
     else:
         _display.transfer(handle.write, view.offset, bytes_of(data), name, writes=True)
@@ -92,7 +92,7 @@ def write_large(handle: _core.Cluster, view: View, data: NDArray[Any], name: str
     """
     is_packed = data.dtype == view.dtype and data.flags.c_contiguous
     # Otherwise `write` would copy mapped memory or fields, in case they overlap.
-    if is_packed and (view.is_contiguous() or not (view.kind is Kind.FIELDS or _is_mapped(data))):
+    if is_packed and (view.is_contiguous() or not (view.kind is Kind.FIELDS or is_mapped(data))):
         write(handle, view, data, name)
         return
     view = with_private_lookups(view)
@@ -192,8 +192,8 @@ def is_plain(value: Any) -> bool:
     Subclasses other than `numpy.memmap` and our own might carry a mask or units.
     """
     kind = type(value)
-    is_mapped = kind is np.memmap or kind.__module__.startswith("mcomp.")
-    return isinstance(value, np.ndarray) and (kind is np.ndarray or is_mapped)
+    is_ours = kind is np.memmap or kind.__module__.startswith("mcomp.")
+    return isinstance(value, np.ndarray) and (kind is np.ndarray or is_ours)
 
 
 def order_of(array: NDArray[Any]) -> str:
@@ -244,7 +244,7 @@ def _read_fields(handle: _core.Cluster, view: View, out: NDArray[Any], name: str
     selected = view.size * sum(map(len, spans))
     saved = view.nbytes - selected
     # If `out` is mapped, storing one field might change what we read for the next.
-    if saved < max(selected // 4, len(spans) * _REQUEST_BYTES) or _is_mapped(out):
+    if saved < max(selected // 4, len(spans) * _REQUEST_BYTES) or is_mapped(out):
         _read_pieces(handle, view, out, name)
         return
     for span in spans:
@@ -273,7 +273,7 @@ def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str
         return
     # If `out` might share memory with the source or with an index array, storing one piece could
     # change what the later pieces read. In that case we read into a temporary array.
-    is_input = _is_mapped(out) or any(
+    is_input = is_mapped(out) or any(
         np.may_share_memory(out, lookup.positions)
         for lookup in view.lookups
         if not isinstance(lookup, MaskLookup)
@@ -320,7 +320,7 @@ def _private(array: NDArray[Any]) -> NDArray[Any]:
 
     A transfer in several pieces could otherwise overwrite its own input before it has used it all.
     """
-    return _compact_copy_of(array) if _is_mapped(array) else array
+    return _compact_copy_of(array) if is_mapped(array) else array
 
 
 def _compact_copy_of(array: NDArray[Any]) -> NDArray[Any]:
@@ -328,6 +328,6 @@ def _compact_copy_of(array: NDArray[Any]) -> NDArray[Any]:
     return np.broadcast_to(copy_of(_without_repetitions(array)), array.shape)
 
 
-def _is_mapped(array: NDArray[Any]) -> bool:
+def is_mapped(array: NDArray[Any]) -> bool:
     first = array[(slice(1),) * array.ndim + (...,)]
     return _core.Cluster.is_mapped(first)

@@ -110,20 +110,22 @@ class View:
         strides = [base.itemsize * math.prod(shape[axis + 1 :]) for axis in range(len(shape))]
         return View(base, self.shape + shape, (*self.strides, *strides), self.offset + offset)
 
-    def in_memory_order(self, array: NDArray[Any], order: str) -> tuple[View, NDArray[Any]]:
+    def in_memory_order(
+        self, array: NDArray[Any], order: str, *, by_columns: bool = True
+    ) -> tuple[View, NDArray[Any]]:
         """Make the strides positive and decreasing, in this view and an array of the same shape.
 
         Iterating in C order then follows the layout in the cluster's memory. Axes that come from
         index arrays keep their relative order, so the last of several duplicate indices is still
-        written last. They come first if they select just a few columns.
+        written last. With `by_columns`, they come first if they select just a few columns.
         """
         if self.strides and min(self.strides) < 0:
             flip = tuple(slice(None, None, -1 if stride < 0 else 1) for stride in self.strides)
-            return self.piece(flip).in_memory_order(array[flip], order)
+            return self.piece(flip).in_memory_order(array[flip], order, by_columns=by_columns)
         if order == "C" and not self.lookups:
             return self, array
         widest = max((abs(lookup.stride) for lookup in self.lookups), default=0)
-        if self.lookups and self._has_few_columns(widest):
+        if self.lookups and by_columns and self._has_few_columns(widest):
             widest = max(self.strides) + 1
         axes = sorted(range(len(self.shape)), key=lambda axis: -(abs(self.strides[axis]) or widest))
         if axes == sorted(axes):

@@ -1,0 +1,148 @@
+"""Python's side of idempotency keys. The protocol is in client/src/array/keys.rs."""
+
+from __future__ import annotations
+
+import enum
+import sys
+import warnings
+import weakref
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, NamedTuple, Protocol
+
+from mcomp import _core
+from mcomp._errors import Error, KeyReusedError, RerunWarning, make
+
+
+class _Array(Protocol):
+    """What we need from `mcomp.Array`, which imports this module."""
+
+    _handle: _core.Cluster
+    _layout: _core.Layout
+
+
+class Unset(enum.Enum):
+    """The default of `once`. It can't be None, which must be an error: see `_core.Key`."""
+
+    UNSET = enum.auto()
+
+    def __repr__(self) -> str:
+        return "<no key>"
+
+
+UNSET = Unset.UNSET
+
+_keys: weakref.WeakKeyDictionary[_core.Cluster, _core.Keys] = weakref.WeakKeyDictionary()
+"""The keys of each array, by its handle. Tasks that unpickle the same array share the handle."""
+
+_has_warned = False
+
+
+class ChunkKey(NamedTuple):
+    """The key of one chunk of a parallel addition, in the private table of its caller."""
+
+    table_address: int
+    table_generation: int
+    chunk: int
+
+
+def keys_of(handle: _core.Cluster, layout: _core.Layout) -> _core.Keys:
+    """Return the keys of the array with this handle and layout."""
+    if not isinstance(handle, _core.Cluster):
+        raise make("usage", "an array in a snapshot has no usable keys: restore it first")
+    keys = _keys.get(handle)
+    if keys is None:
+        keys = _keys.setdefault(handle, layout.keys(handle))
+    return keys
+
+
+def has_key(once: Any, operation: str) -> bool:
+    """Return whether the argument `once` is a key. If it is missing inside a task, we warn."""
+    if once is UNSET and not _has_warned:
+        _warn_in_task(operation)
+    return once is not UNSET and once is not False
+
+
+def resolve(handle: _core.Cluster, layout: _core.Layout, once: Any) -> tuple[_core.Keys, _core.Key]:
+    """Return the tables in which a key belongs, and the native key."""
+    keys = keys_of(handle, layout)
+    if not isinstance(once, ChunkKey):
+        return keys, _core.Key(once)
+    table = handle.find_at(once.table_address)
+    if table is None or table.generation != once.table_generation:
+        raise make(
+            "usage",
+            "the add_at call that this chunk belongs to has ended, or its process has lost its "
+            "session: pass once=key to make such a call resumable",
+        )
+    return keys.private(table), _core.Key.of_slot(once.chunk)
+
+
+@contextmanager
+def naming(once: Any) -> Iterator[None]:
+    """Tell the user which key was reused. The native client only knows its hash."""
+    try:
+        yield
+    except KeyReusedError as error:
+        error.add_note(f"the key is {once!r}")
+        raise
+
+
+@contextmanager
+def chunk_keys(
+    array: _Array, once: Any, chunking: tuple[Any, ...], count: int
+) -> Iterator[list[Any]]:
+    """Yield a picklable key for each of the `count` chunks of a parallel addition.
+
+    If `once` is a key, it is bound to `chunking`, and finishes with the `with` block. Otherwise the
+    keys are in a private table, which we free afterwards, so that a late rerun can't add again.
+    """
+    handle = array._handle
+    keys = keys_of(handle, array._layout)
+    if once is not UNSET and once is not False:
+        with naming(once):
+            group = keys.begin_group(_core.Key(once), repr((chunking, count)).encode())
+        yield [(once, chunk) for chunk in range(count)]
+        group.finish()
+        return
+    table = keys.create_private(count)
+    try:
+        yield [ChunkKey(table.addr, table.generation, chunk) for chunk in range(count)]
+    finally:
+        # If this fails, the table is freed with our session.
+        with suppress(Error):
+            handle.free(table.addr, table.generation)
+
+
+def _warn_in_task(operation: str) -> None:
+    global _has_warned
+    if _is_in_dask_task():
+        # This also shows the warning at the Dask client, where the user is looking.
+        warn = sys.modules["distributed"].warn
+        scheduler = "Dask"
+    elif _is_in_ray_task():
+        warn = warnings.warn
+        scheduler = "Ray"
+    else:
+        return
+    _has_warned = True
+    message = (
+        f"{operation} was called in a {scheduler} task without once=. {scheduler} runs a task "
+        "again if its worker dies, and the call then counts twice: pass once=key with a key that "
+        "identifies the task, or once=False if that does not matter"
+    )
+    warn(message, RerunWarning, stacklevel=4)
+
+
+def _is_in_dask_task() -> bool:
+    state = getattr(sys.modules.get("distributed.worker"), "thread_state", None)
+    return hasattr(state, "key") and not getattr(state, "actor", False)
+
+
+def _is_in_ray_task() -> bool:
+    """Return whether we are in a task that Ray retries. By default, it doesn't retry actors."""
+    ray = sys.modules.get("ray")
+    if ray is None or not hasattr(ray, "get_runtime_context") or not ray.is_initialized():
+        return False
+    context = ray.get_runtime_context()
+    return context.worker.mode == ray.WORKER_MODE and context.get_actor_id() is None

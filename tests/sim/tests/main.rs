@@ -33,5 +33,8 @@ mod owners;
 /// A server without replicas moves under all orders of events.
 mod moves;
 
+/// A call with an idempotency key counts once under all orders of events.
+mod keys;
+
 /// No message of a peer makes the rules of replicated or mapped blocks panic.
 mod forged;

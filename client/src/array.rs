@@ -75,6 +75,9 @@ pub struct Array {
 impl Array {
     /// Creates an array whose elements are zero. It exists until some program frees it.
     ///
+    /// Programs that create the same name [take turns](Session::lock_creation), so only one of them
+    /// needs the memory. The others get [`Status::Exists`], and can then attach.
+    ///
     /// # Errors
     ///
     /// - [`Error::Usage`]: `spec` contradicts itself.
@@ -393,15 +396,20 @@ fn allocate_draft(
     layout: &Layout,
 ) -> Result<(Session, Allocation), Error> {
     let parts = layout.parts(cluster, &spec.placement)?;
-    // Without this check, a cluster that has no room for a second copy would report that it is
-    // full.
-    if !spec.replace && cluster.allocation_named(name)?.is_some() {
-        return Err(Error::Metadata {
-            status: Status::Exists,
-            message: format!("{name:?} already exists: attach to it, free it, or replace it"),
-        });
-    }
     let session = cluster.session()?;
+    if !spec.replace {
+        if let Some(lock) = session.lock_creation(name, Some(layout.allocation_size()))? {
+            lock.keep_for_session();
+        }
+        // Without this check, a cluster that has no room for a second copy would report that it is
+        // full.
+        if cluster.allocation_named(name)?.is_some() {
+            return Err(Error::Metadata {
+                status: Status::Exists,
+                message: format!("{name:?} already exists: attach to it, free it, or replace it"),
+            });
+        }
+    }
     let draft = session.allocate(AllocationSpec {
         size: layout.allocation_size().max(1),
         labels: vec![(EPHEMERAL.0.to_owned(), EPHEMERAL.1.to_owned())],

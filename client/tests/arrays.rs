@@ -1,6 +1,7 @@
 //! Arrays agree with `ndarray` in every layout, and their labels with the shared examples.
 
 use std::fs;
+use std::sync::Barrier;
 use std::thread;
 
 use mcomp_client::array::{Array, ArraySpec, Dtype, Growth, Layout, Order, Placement};
@@ -266,4 +267,26 @@ fn many_threads_append_through_one_session() {
     values.sort_unstable();
     assert_eq!(values, Vec::from_iter(0..THREADS));
     assert_eq!(cluster.admin().sessions().unwrap().len(), 1);
+}
+
+#[test]
+fn only_one_creator_of_a_name_needs_the_memory() {
+    const THREADS: usize = 200;
+    let servers = TestCluster::start(1 << 20, 3, "");
+    let cluster = servers.client();
+    let spec = ArraySpec::of::<u8>(&[2 << 20]);
+    let start = Barrier::new(THREADS);
+    let create = || {
+        start.wait();
+        Array::create(&cluster, "array", &spec).err()
+    };
+    let errors: Vec<Error> = thread::scope(|scope| {
+        let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(create)).collect();
+        let results = threads.into_iter().map(|thread| thread.join().unwrap());
+        results.flatten().collect()
+    });
+    assert_eq!(errors.len(), THREADS - 1);
+    for error in errors {
+        assert_eq!(error.kind(), "exists", "{error}");
+    }
 }

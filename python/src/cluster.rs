@@ -687,6 +687,18 @@ impl Cluster {
         Ok(Lock::new(lock, slf.clone().unbind()))
     }
 
+    /// Waits for our turn to create a value of `size` bytes named `name`. See
+    /// [`Session::lock_creation`].
+    fn lock_creation(
+        slf: &Bound<'_, Self>,
+        name: &str,
+        size: Option<u64>,
+    ) -> PyResult<Option<Lock>> {
+        let cluster = slf.get();
+        let lock = cluster.command(slf.py(), |session| session.lock_creation(name, size))?;
+        Ok(lock.map(|lock| Lock::new(lock, slf.clone().unbind())))
+    }
+
     /// Waits for at most `wait` seconds until `parties` callers have arrived at the barrier `name`.
     /// Returns the ID of the round, which increases each time the barrier opens.
     fn barrier(&self, py: Python<'_>, name: &str, parties: u32, wait: f64) -> PyResult<u64> {

@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 from unittest import mock
@@ -96,6 +97,21 @@ def stop(process):
     """Stops all threads of a child."""
     process.send_signal(signal.SIGSTOP)
     os.waitpid(process.pid, os.WUNTRACED)
+
+
+def check_ctrl_c_ends(call):
+    """The call must be one that would otherwise wait for longer than `TIMEOUT`."""
+    main = threading.main_thread().ident
+    ctrl_c = threading.Timer(0.2, signal.pthread_kill, [main, signal.SIGINT])
+    deadline = time.monotonic() + TIMEOUT
+    ctrl_c.start()
+    try:
+        with pytest.raises(KeyboardInterrupt):
+            call()
+    finally:
+        ctrl_c.cancel()
+    # Python also raises the exception after a call that has ignored the signal.
+    assert time.monotonic() < deadline
 
 
 def check_exit_waits_for_the_pager(*line):

@@ -1,28 +1,10 @@
 """Ctrl-C ends each call that waits for servers or machines that don't reply."""
 
 import os
-import signal
-import threading
-import time
 
 import mcomp
 import pytest
-from support import TIMEOUT, command
-
-
-def check_ctrl_c_ends(call):
-    """The call must be one that would otherwise wait for longer than `TIMEOUT`."""
-    main = threading.main_thread().ident
-    ctrl_c = threading.Timer(0.2, signal.pthread_kill, [main, signal.SIGINT])
-    deadline = time.monotonic() + TIMEOUT
-    ctrl_c.start()
-    try:
-        with pytest.raises(KeyboardInterrupt):
-            call()
-    finally:
-        ctrl_c.cancel()
-    # Python also raises the exception after a call that has ignored the signal.
-    assert time.monotonic() < deadline
+from support import TIMEOUT, check_ctrl_c_ends, command
 
 
 @pytest.fixture(scope="module")

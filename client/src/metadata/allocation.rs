@@ -9,11 +9,13 @@ use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
-use mcomp_wire::meta::{Allocation, AllocationSpec, Command, Fence, Publication, Query, Replaces};
+use mcomp_wire::meta::{
+    Allocation, AllocationSpec, Command, Fence, Publication, Query, Replaces, lock_id,
+};
 use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{Kind, Status, control, limits};
 
-use super::Session;
+use super::{Lock, Session};
 use crate::cluster::immutable;
 use crate::handle::{Handle, is_immutable};
 use crate::layout::Located;
@@ -32,6 +34,13 @@ pub(crate) const ZEROED_PER_SECOND: u64 = 32 << 20;
 /// Maximum encoded size of a [`Command::Publish`]. It leaves room in the control message for the
 /// request's other fields.
 const MAX_PUBLISH_BYTES: usize = limits::MAX_CONTROL - 128;
+
+/// The smallest value, in bytes, whose creators take turns. The lock costs two more entries in the
+/// Raft log, which would double the time for storing a smaller value.
+const MIN_LOCKED_BYTES: u64 = 64 << 10;
+/// How long a creator waits for its turn before it looks up the name again. That lookup ends the
+/// wait if the name has appeared or the cluster is down.
+const CREATION_WAIT: Duration = Duration::from_secs(2);
 
 /// How long to wait for a server to zero a new allocation.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -136,6 +145,37 @@ impl Session {
             (Err(_), Ok(pool)) => Err(pool.label().partly_done(error)),
             _ => Ok(error),
         }
+    }
+
+    /// Waits until no other program is creating a value named `name`, and returns a lock that makes
+    /// later creators wait for us. Of several programs that create the same name, only one then
+    /// needs the memory. If it dies or is stopped, the expiry of its session frees its ephemeral
+    /// memory and passes the lock on.
+    ///
+    /// Returns `None` if the name exists, or if `size` says that the value has less than 64 KiB.
+    /// Either way, look up the name before you allocate. Hold the lock until you have published or
+    /// freed your allocation. Losing it is harmless, because [`Session::publish`] decides who wins.
+    ///
+    /// # Errors
+    ///
+    /// No error has an unknown outcome.
+    pub fn lock_creation(&self, name: &str, size: Option<u64>) -> Result<Option<Lock>, Error> {
+        if size.is_some_and(|size| size < MIN_LOCKED_BYTES) {
+            return Ok(None);
+        }
+        // We hash the name, because it might already have the maximum length.
+        let lock_name = format!("mcomp.create/{}", lock_id(name));
+        while self.cluster().allocation_named(name)?.is_none() {
+            match self.lock(&lock_name, CREATION_WAIT) {
+                Ok(lock) => return Ok(Some(lock)),
+                Err(Error::Metadata {
+                    status: Status::Locked,
+                    ..
+                }) => {}
+                Err(error) => return Err(error.of_unsent_request()),
+            }
+        }
+        Ok(None)
     }
 
     /// Attaches a name and labels to one of this session's allocations. From then on, the

@@ -939,6 +939,11 @@ impl Lock {
         result.map(drop)
     }
 
+    /// Keeps the lock until its session is closed or expires.
+    pub(crate) fn keep_for_session(mut self) {
+        self.is_held = false;
+    }
+
     fn unlock_command(&self) -> Command {
         Command::Unlock {
             name: self.name.clone(),

@@ -237,6 +237,7 @@ class Cluster:
         fill_value: Any = 0,
         maxshape: int | tuple[int, ...] | None = None,
         replace: bool = False,
+        exist_ok: bool = False,
         order: Literal["C", "F"] = "C",
         lifetime: Literal["forever", "process"] = "forever",
         align_rows: bool = False,
@@ -271,6 +272,9 @@ class Cluster:
             server.
         replace : bool, default False
             Atomically replace an existing value with this name, as in `put`.
+        exist_ok : bool, default False
+            If the name is taken, return that array, provided that it has this shape and dtype. With
+            `maxshape`, it must have that too, and can have grown. No other argument is compared.
         order : {"C", "F"}, default "C"
             Row-major or column-major layout.
         lifetime : {"forever", "process"}, default "forever"
@@ -292,12 +296,12 @@ class Cluster:
         Returns
         -------
         Array
-            The new array, open for writing.
+            The array, open for writing.
 
         Raises
         ------
         FileExistsError
-            If the name is taken and `replace` is false.
+            If the name is taken, unless `replace` or `exist_ok` allows that.
         MemoryError
             If there is not enough free memory. `server` and a list in `split` are requirements, so
             this includes one of those servers being full. The message names that server.
@@ -306,6 +310,13 @@ class Cluster:
         ValueError
             If the arguments are invalid or contradict each other, or if the name, the dtype or the
             attributes exceed the :doc:`/docs/reference/limits`.
+
+        Notes
+        -----
+        If several processes create the same name, one of them allocates and fills the array, and
+        the others wait for as long as that takes. If it fails, the next one takes over; if it is
+        killed or stopped, after 10 seconds. Calls with `replace` don't wait, and neither do calls
+        without `exist_ok` for less than 64 KiB.
 
         Examples
         --------
@@ -339,6 +350,7 @@ class Cluster:
             fill_value=fill_value,
             maxshape=maxshape,
             replace=replace,
+            exist_ok=exist_ok,
         )
 
     @overload
@@ -352,6 +364,7 @@ class Cluster:
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
+        exist_ok: bool = False,
         align_rows: bool = False,
         server: int | None = None,
         split: bool | Iterable[int] = False,
@@ -368,6 +381,7 @@ class Cluster:
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
+        exist_ok: bool = False,
         allow_pickle: bool = False,
         align_rows: bool = False,
         server: int | None = None,
@@ -384,6 +398,7 @@ class Cluster:
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
         replace: bool = False,
+        exist_ok: bool = False,
         allow_pickle: bool = False,
         align_rows: bool = False,
         server: int | None = None,
@@ -426,6 +441,10 @@ class Cluster:
         replace : bool, default False
             Atomically replace an existing value with this name. The cluster briefly needs room for
             both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.
+        exist_ok : bool, default False
+            If the name is taken, keep its value and don't read `value`. An array must have the
+            shape and dtype that the copy would have, and any object stands in for an object.
+            Concurrent calls take turns, as in `create`.
         allow_pickle : bool, default False
             Pickle a value of any other type instead of rejecting it. `get` then needs
             `allow_pickle` too. The ndarrays inside are still shared, an `Array` inside stays a
@@ -445,7 +464,7 @@ class Cluster:
         Raises
         ------
         FileExistsError
-            If the name is taken and `replace` is false.
+            If the name is taken, unless `replace` or `exist_ok` allows that.
         MemoryError
             If there is not enough free memory.
         TypeError
@@ -508,6 +527,7 @@ class Cluster:
             order=order,
             dims=dims,
             attrs=attrs,
+            exist_ok=exist_ok,
         )
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:

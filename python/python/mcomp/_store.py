@@ -43,6 +43,7 @@ def put(
     order: str | None,
     dims: Iterable[str] | None,
     attrs: Mapping[str, Any] | None,
+    exist_ok: bool,
 ) -> Array | None:
     """Implement `Cluster.put`."""
     _values.check_name(name)
@@ -53,7 +54,8 @@ def put(
 
         if order is None and not align_rows:
             _warn_of_order(name, value)
-        with _values.Drafts(core, replace) as drafts:
+
+        def copy_array(drafts: _values.Drafts) -> None:
             copy = _array.add_draft(
                 drafts,
                 name,
@@ -67,7 +69,11 @@ def put(
                 is_immutable=is_list,
             )
             copy()
-            return _array.Array(core, drafts.publish(), "r+")
+
+        allocation, is_new = _values.create(core, name, copy_array, replace, exist_ok)
+        if is_new:
+            return _array.Array(core, allocation, "r+")
+        return _array.existing_copy(core, allocation, value, dtype)
     if isinstance(value, (str, os.PathLike)) and (placement.is_split or dims is not None):
         raise make(
             "usage",
@@ -92,9 +98,13 @@ def put(
             "usage",
             f"a {type(value).__name__} has no rows to align: omit align_rows, or put an ndarray",
         )
-    with _values.Drafts(core, replace) as drafts:
+
+    def copy_object(drafts: _values.Drafts) -> None:
         add_object(drafts, name, value, allow_pickle, placement)
-        drafts.publish()
+
+    allocation, _ = _values.create(core, name, copy_object, replace, exist_ok)
+    if _values.OBJECT not in dict(allocation.labels):
+        raise _values.mismatch(allocation, "is not an object")
     return None
 
 

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 from mcomp import _core, _display, _mappings
 from mcomp._client import reports_change
-from mcomp._errors import Error, NotFoundError, make
+from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, make
 from mcomp._places import handle_of, poll
 
 _T = TypeVar("_T")
@@ -192,13 +192,27 @@ class Drafts:
         self._label = "draft", os.urandom(16).hex()
         self._publications: list[tuple[_core.Allocation, str, list[tuple[str, str]]]] = []
         self._needs_discard = False
+        self._lock: _core.Lock | None = None
 
     def __enter__(self) -> Drafts:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._needs_discard:
-            self.core.discard(self._label)
+        try:
+            if self._needs_discard:
+                self.core.discard(self._label)
+        finally:
+            # Unlock last, because the next creator might need the memory of our drafts.
+            if self._lock is not None:
+                self._lock.discard()
+
+    def take_turn(self, name: str, size: int | None = None) -> None:
+        """Wait for other creators of `name`, and make later ones wait until the block exits.
+
+        A small `size` skips this. We take at most one lock, so creators can't deadlock.
+        """
+        if not self._replace and self._lock is None:
+            self._lock = self.core.lock_creation(name, size)
 
     def add(
         self,
@@ -214,6 +228,7 @@ class Drafts:
         cluster chooses. With `flexible`, it uses any other free memory if that placement has no
         room.
         """
+        self.take_turn(name, size)
         if not self._replace and self.core.find(name) is not None:
             raise make(
                 "exists",
@@ -254,6 +269,44 @@ class Drafts:
         """Drop lingering mappings, which would keep the memory of a replaced array in use."""
         if self._replace:
             _mappings.stop_lingering()
+
+
+@reports_change
+def create(
+    core: _core.Cluster, name: str, fill: Callable[[Drafts], None], replace: bool, exist_ok: bool
+) -> tuple[_core.Allocation, bool]:
+    """Publish the draft that `fill` adds for `name`. With `exist_ok`, prefer an existing value.
+
+    Returns the allocation that has the name, and whether it is our draft.
+    """
+    if replace and exist_ok:
+        raise make("usage", "replace and exist_ok contradict each other: pass only one of them")
+    is_retry = False
+    while True:
+        if exist_ok and (existing := core.find(name)) is not None:
+            return existing, False
+        try:
+            with Drafts(core, replace) as drafts:
+                if exist_ok:
+                    drafts.take_turn(name)
+                fill(drafts)
+                return drafts.publish(), True
+        except ExistsError:
+            # The error might also come from the source that `fill` reads.
+            if not exist_ok or (is_retry and core.find(name) is None):
+                raise
+        except (NotFoundError, LockLostError):
+            # If this process was stopped until its session expired, our draft has been freed, and
+            # another creator might have taken over.
+            if not exist_ok or is_retry:
+                raise
+        is_retry = True
+
+
+def mismatch(existing: _core.Allocation, problem: str) -> Error:
+    """Build the error for an existing value that `exist_ok` can't accept."""
+    text = f"{existing.name!r} already exists, but {problem}: remove() it, or choose another name"
+    return make("exists", text)
 
 
 @contextlib.contextmanager

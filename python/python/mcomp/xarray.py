@@ -134,6 +134,7 @@ def put(
 
     # We allocate everything before we copy anything, so that most errors show up at once.
     with _values.Drafts(cluster._core, replace) as drafts:
+        drafts.take_turn(name)
         forms = {}
         copies = []
         for key, variable in dataset.variables.items():

@@ -1725,6 +1725,7 @@ def create(
     fill_value: Any,
     maxshape: Any,
     replace: bool,
+    exist_ok: bool,
 ) -> Array:
     """Implement `Cluster.create`."""
     _values.check_name(name)
@@ -1746,14 +1747,51 @@ def create(
         labels.append(_values.EPHEMERAL)
     parts = layout.parts(core, placement.servers, placement.is_split)
     shape += inner
-    with _values.Drafts(core, replace) as drafts:
+
+    def initialize(drafts: _values.Drafts) -> None:
         draft = drafts.add(name, layout.allocation_size, labels, parts, placement.is_flexible)
         with _values.filling(name):
             if maxshape is not None and shape[0] > 0:
                 layout.set_initial_length(core.open(draft), shape[0])
             if 0 not in shape and _transfer.bytes_of(fill).any():
                 _open_draft(core, draft, name)[...] = fill
-        return Array(core, drafts.publish(), "r+")
+
+    allocation, is_new = _values.create(core, name, initialize, replace, exist_ok)
+    if is_new:
+        return Array(core, allocation, "r+")
+    return _open_existing(core, allocation, layout, shape)
+
+
+def existing_copy(
+    core: _core.Cluster, allocation: _core.Allocation, value: Any, dtype: DTypeLike | None
+) -> Array:
+    """Open the array that `put` has found, if it has the shape and dtype of a copy of `value`."""
+    source, dtype = _source_and_dtype(value, dtype)
+    layout = _label.new_layout(dtype, source.shape, "C")
+    return _open_existing(core, allocation, layout, tuple(layout.maxshape))
+
+
+def _open_existing(
+    core: _core.Cluster, allocation: _core.Allocation, layout: _core.Layout, shape: tuple[int, ...]
+) -> Array:
+    """Open an array for `exist_ok`, if it can stand in for a new one with this layout and shape."""
+    if _values.ARRAY not in dict(allocation.labels):
+        raise _values.mismatch(allocation, "is not an array")
+    array = Array(core, allocation, "r+")
+    dtype = _label.view_of(layout, array.name).dtype
+    if array.dtype != dtype:
+        raise _values.mismatch(allocation, f"has dtype {array.dtype}, not {dtype}")
+    own = array.shape
+    if layout.length_offset is not None:
+        maxshape = tuple(layout.maxshape)
+        if array.maxshape != maxshape:
+            raise _values.mismatch(allocation, f"has maxshape {array.maxshape}, not {maxshape}")
+        # Other processes might have appended rows already.
+        if array._capacity is not None and own[0] > shape[0]:
+            return array
+    if own != shape:
+        raise _values.mismatch(allocation, f"has shape {own}, not {shape}")
+    return array
 
 
 def add_draft(
@@ -1773,13 +1811,9 @@ def add_draft(
 
     Returns a function that makes the copy, and returns the draft as an array.
     """
-    if dtype is not None and np.dtype(dtype).kind in "iu" and type(value) in (int, list, tuple):
-        # Unlike a cast from int64, this rejects a Python integer that is out of range.
-        value = np.array(value, dtype)
-    source = _source_of(value)
+    source, dtype = _source_and_dtype(value, dtype)
     if order is None:
         order = "C" if align_rows else source.order
-    dtype = source.dtype if dtype is None else _cast_dtype(source.dtype, dtype)
     layout = _label.new_layout(dtype, source.shape, order, align_rows=align_rows)
     view = _label.view_of(layout, name)
     dims = source.dims if dims is None else dims
@@ -1811,6 +1845,15 @@ def add_draft(
         return draft
 
     return copy
+
+
+def _source_and_dtype(value: Any, dtype: DTypeLike | None) -> tuple[_sources.Source, np.dtype[Any]]:
+    """Return the source for a copy of `value`, and the copy's dtype if `dtype` is requested."""
+    if dtype is not None and np.dtype(dtype).kind in "iu" and type(value) in (int, list, tuple):
+        # Unlike a cast from int64, this rejects a Python integer that is out of range.
+        value = np.array(value, dtype)
+    source = _source_of(value)
+    return source, source.dtype if dtype is None else _cast_dtype(source.dtype, dtype)
 
 
 def _cast_dtype(source: np.dtype[Any], requested: DTypeLike) -> np.dtype[Any]:

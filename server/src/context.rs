@@ -443,13 +443,9 @@ impl ServerContext {
                 .check_generation(generation, guard)
                 .map_err(DataError::NotExecuted)?;
         }
-        if let Request::Copy {
-            source: Some(source),
-            ..
-        } = *request
-        {
+        if let Some(generation) = request.second_generation() {
             fences
-                .check_generation(source, guard)
+                .check_generation(generation, guard)
                 .map_err(DataError::NotExecuted)?;
         }
         fences.check(request, fence).map_err(DataError::NotExecuted)

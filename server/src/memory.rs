@@ -12,12 +12,12 @@ use std::sync::Arc;
 
 use mcomp_shm::{
     BlockError, Execution, NotResumable, Progress, Segment, SegmentWriter, Selection, Span,
-    Staging, Torn,
+    Staging, StreamError, StreamPosition, Torn,
 };
 use mcomp_wire::{
     Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, DecodedRanges,
-    Generation, Kind, OutOfRange, Ranges, Request, Space, Status, StridedRange, emit_reply_item,
-    limits,
+    Generation, Kind, OutOfRange, Ranges, Request, Resumable, Space, Status, StridedRange,
+    emit_reply_item, limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -242,10 +242,7 @@ impl Memory {
             Request::Accumulate(accumulation, ranges, operands) => {
                 self.accumulate(accumulation, ranges, operands, execution)
             }
-            Request::Resumable(_) => Err(RequestError::new(
-                Status::UnknownKind,
-                "this server can't resume an accumulation",
-            )),
+            Request::Resumable(resumable) => self.accumulate_once(resumable),
             Request::Read { .. }
             | Request::Write { .. }
             | Request::Batch(_)
@@ -417,6 +414,32 @@ impl Memory {
             .map_err(|error| self.block_error(error))
     }
 
+    /// Like [`Memory::accumulate`], but skips the operands that the request's record counts as
+    /// applied. That record takes the place of the session's, in which the request has no parts.
+    #[inline(never)]
+    fn accumulate_once(&self, resumable: Resumable<'_>) -> Result<(), RequestError> {
+        let accumulation = resumable.accumulation();
+        let resume = resumable.resume();
+        let record = self.segment.word8(self.span(resume.record, 8)?.offset());
+        let start = StreamPosition {
+            record: record.ok_or_else(|| unaligned(resume.record, 8))?,
+            position: resume.position,
+            element_bytes: accumulation.element.size(),
+        };
+        let ranges = resumable.ranges().decode();
+        let selections = self.selections(&ranges)?;
+        check_elements(accumulation, &ranges)?;
+        self.reject_torn(&selections, false)?;
+        let combine = |elements: &mut [u8], operands: &[u8]| accumulation.apply(elements, operands);
+        let operands = ranges.source(resumable.operands());
+        self.segment
+            .accumulate_once(start, &selections, operands, combine)
+            .map_err(|error| match error {
+                StreamError::Block(error) => self.block_error(error),
+                _ => RequestError::new(Status::Invalid, error.to_string()),
+            })
+    }
+
     /// Converts all ranges of a request. Fails unless they lie entirely on this server.
     fn selections<'r>(
         &self,
@@ -464,6 +487,8 @@ impl Memory {
         let mut message_bytes = 0;
         let mut writer = None;
         let mut can_resend = execution.is_some() || !Request::Batch(batch).modifies();
+        // Resumable accumulations change the memory without a trace in the session's record.
+        let mut has_accumulated = false;
         counters.count(Kind::Batch, 0, 0);
         for (index, item) in batch.items().enumerate() {
             let request = item.request();
@@ -491,7 +516,13 @@ impl Memory {
                             return emit_item_result(lost, body, &mut message_bytes, out);
                         }
                     }
-                    self.execute_item(&request, execution, out)
+                    if let Request::Resumable(resumable) = request {
+                        has_accumulated = true;
+                        check_item(resumable.generation())
+                            .and_then(|()| self.accumulate_once(resumable))
+                    } else {
+                        self.execute_item(&request, execution, out)
+                    }
                 };
                 let Err(error) = result else {
                     return Status::Ok;
@@ -509,7 +540,7 @@ impl Memory {
                 continue;
             }
             if let Some(mut error) = interruption {
-                if execution.is_some_and(Execution::has_modified) {
+                if has_accumulated || execution.is_some_and(Execution::has_modified) {
                     error.status = Status::Unknown;
                 }
                 return Err(error);

@@ -9,7 +9,8 @@
 //! [`READ_TRIES`] failed attempts, the reader locks the block instead, because the writer may have
 //! been descheduled. The writer's side of the protocol is in the module `change`.
 //!
-//! The lock order is one redo slot, then one block at a time, with no other semaphore in between.
+//! The lock order is one redo slot, then one block at a time. Only the module `stream` takes
+//! another semaphore in between.
 //! [`SegmentWriter::copy`] passes its bytes through the redo slot so that it never has to lock two
 //! blocks.
 
@@ -433,7 +434,7 @@ impl SegmentWriter<'_> {
 
 /// Locates an aligned word within its block. Such a word never crosses a block boundary.
 #[inline]
-fn part_of_word(span: Span) -> BlockSpan {
+pub(crate) fn part_of_word(span: Span) -> BlockSpan {
     let within = (span.offset() % BLOCK_BYTES as u64) as usize;
     BlockSpan {
         block: span.offset() / BLOCK_BYTES as u64,

@@ -53,6 +53,10 @@ impl Segment {
         // Start holding back replies before we publish the new epoch. Any thread that sees that
         // epoch, in the header or in a block, must also see that it can't reply yet.
         self.header().hold.store(epoch, SeqCst);
+        // An open stream may be waiting for the release of the cut that we have just superseded.
+        wake_all(&self.header().hold);
+        // The record of an open stream lags behind its data, so no stream may be open at the cut.
+        let streams: Vec<_> = self.stream_locks.iter().map(semaphore::lock).collect();
         let is_mapped = match self.suspend_stores() {
             Ok(is_mapped) => is_mapped,
             Err(error) => {
@@ -61,10 +65,20 @@ impl Segment {
             }
         };
         self.header().cut.store((epoch << 1) | 1, SeqCst);
+        drop(streams);
         if is_mapped {
             self.await_changes();
         }
         Ok(())
+    }
+
+    /// Whether [`Segment::switch`] has started its hold, but not yet its epoch. This is only a hint
+    /// that it needs the stream locks, so the loads are Relaxed.
+    #[inline]
+    pub(crate) fn is_switching(&self) -> bool {
+        let header = self.header();
+        let hold = header.hold.load(Relaxed);
+        hold != 0 && hold > header.cut.load(Relaxed) >> 1
     }
 
     /// Stops holding back replies for the snapshot cut of `epoch`. Returns `false` if that epoch

@@ -258,6 +258,37 @@ pub enum BlockError {
     },
 }
 
+/// Why [`crate::Segment::accumulate_once`] stopped. Positions count operand bytes from the start
+/// of the stream.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StreamError {
+    /// Bytes that precede the request are missing, and advancing the record would count them too.
+    #[error(
+        "the request starts at byte {position} of its call, but only {applied} bytes have been \
+         applied: repeat the call from its start"
+    )]
+    Gap {
+        /// The value of the record.
+        applied: u64,
+        /// The position of the first byte that we were to apply.
+        position: u64,
+    },
+    /// The record points into the middle of one of the request's elements.
+    #[error(
+        "{applied} bytes of the call have been applied, which is inside an element of the request \
+         at byte {position}: use a record for only one call"
+    )]
+    InsideElement {
+        /// The value of the record.
+        applied: u64,
+        /// The position of the first byte that we were to apply.
+        position: u64,
+    },
+    /// The block of the record or of an element can't be accessed.
+    #[error(transparent)]
+    Block(#[from] BlockError),
+}
+
 /// The block is poisoned. Either a server crashed while writing it and recovery couldn't replay the
 /// write, or its newest contents were lost with the machine that cached them.
 ///

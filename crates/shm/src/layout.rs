@@ -1,4 +1,4 @@
-//! The format of a segment, version 5: the header, the block table, redo slots and progress
+//! The format of a segment: the header, the block table, redo slots and progress
 //! records, and where each region lies in the file.
 //!
 //! `docs/internals/segment.md` specifies the same format, so keep the two in sync. All words are
@@ -14,7 +14,7 @@ use crate::error::ShmError;
 
 /// The segment format that this build reads and writes. Segments with any other version are
 /// rejected.
-pub const LAYOUT_VERSION: u32 = 7;
+pub const LAYOUT_VERSION: u32 = 8;
 
 /// The size of a block, which is the unit of locking and atomicity. It equals the page size.
 pub const BLOCK_BYTES: usize = 4096;
@@ -53,7 +53,7 @@ const SLOT_COUNT_MAX: u32 = 1 << 16;
 
 /// The size of a redo slot's record, which describes a write. The data of the write goes into a
 /// separate array of pages, so that it stays page-aligned.
-pub(crate) const SLOT_RECORD_BYTES: usize = 704;
+pub(crate) const SLOT_RECORD_BYTES: usize = 768;
 
 /// The number of progress records in an unreplicated segment. Each client session needs one, so
 /// that it can resume a read-modify-write request after a server crash. This matches the default
@@ -281,6 +281,13 @@ pub(crate) struct RedoRecord {
     pub(crate) axes: [[AtomicU64; 2]; MAX_AXES],
     /// If `kind` is `SLOT_LISTED`: one bit for each offset in the block at which a range starts.
     pub(crate) starts: [AtomicU64; BLOCK_BYTES / 64],
+    /// The offset + 1 of the record of the thread's open stream, or 0 if it has none.
+    pub(crate) stream_record: AtomicU64,
+    /// The value that belongs in that record, or 0 if the stream hasn't advanced since it was
+    /// opened.
+    pub(crate) stream_applied: AtomicU64,
+    /// The value of `stream_applied` after the write.
+    pub(crate) stream_end: AtomicU64,
 }
 
 /// Tracks how much of a client session's last modifying request has been applied, so that a retry
@@ -614,6 +621,9 @@ mod tests {
             (offset_of!(RedoRecord, progress_word), 32),
             (offset_of!(RedoRecord, skip), 40),
             (offset_of!(RedoRecord, axes), 64),
+            (offset_of!(RedoRecord, stream_record), 704),
+            (offset_of!(RedoRecord, stream_applied), 712),
+            (offset_of!(RedoRecord, stream_end), 720),
             (offset_of!(ProgressRecord, session), 0),
             (offset_of!(ProgressRecord, origin), 16),
             (offset_of!(ProgressRecord, left_at), 32),
@@ -631,10 +641,10 @@ mod tests {
         assert_eq!(regions.table_bytes, 1 << 20);
         assert_eq!(regions.data_offset, 0x101000);
         assert_eq!(regions.slots_offset, 0x4101000);
-        assert_eq!(regions.slot_pages_offset, 0x4117000);
-        assert_eq!(regions.progress_offset, 0x4197000);
-        assert_eq!(regions.shadow_offset, 0x41d7000);
-        assert_eq!(regions.file_bytes, 0x81d7000);
+        assert_eq!(regions.slot_pages_offset, 0x4119000);
+        assert_eq!(regions.progress_offset, 0x4199000);
+        assert_eq!(regions.shadow_offset, 0x41d9000);
+        assert_eq!(regions.file_bytes, 0x81d9000);
     }
 
     #[test]
@@ -644,7 +654,7 @@ mod tests {
         assert_eq!(more.data_offset, one.data_offset);
         assert_eq!(
             more.shadow_offset,
-            one.shadow_offset + 11 * 4096 + 64 * 4096
+            one.shadow_offset + 12 * 4096 + 64 * 4096
         );
     }
 

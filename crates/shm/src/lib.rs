@@ -23,6 +23,8 @@
 //!   is *torn*: it is poisoned, so that reads fail until the whole block is overwritten.
 //! - **Exactly once** (`resume`). The redo slot also logs how far the client's request has got. So
 //!   if the client resends a request to the next server, that one applies only the missing blocks.
+//!   An accumulation can instead count its progress in a word of the data (`stream`), so that any
+//!   client can repeat it.
 //! - **Snapshots** (`cut`, `cut_read`). A snapshot captures the memory at one instant, the *cut*,
 //!   which starts a new epoch. From then on, the first writer of each block saves the old contents
 //!   in the block's *shadow page* (copy-on-write). Until every server has made the cut, replies to
@@ -108,6 +110,7 @@ mod shadow;
 mod slot;
 mod span;
 mod staging;
+mod stream;
 mod strided;
 mod sync;
 mod written;
@@ -119,7 +122,7 @@ pub use background::{STEP_BYTES, in_background, lower_priority};
 pub use block::SegmentWriter;
 pub use copy::{from_shared, to_shared};
 pub use cut_read::BlockMeta;
-pub use error::{BlockError, CutError, ReadError, ShmError, Torn};
+pub use error::{BlockError, CutError, ReadError, ShmError, StreamError, Torn};
 pub use export::{MissingProgram, PageTables};
 pub use file::object::FileId;
 pub use file::preflight::{Capacity, Limiter, capacities, cgroups, free_memory};
@@ -149,4 +152,5 @@ pub use resume::{Execution, NotResumable, Progress};
 pub use segment::{Opened, Segment};
 pub use span::{Selection, Span, Word8, Word16};
 pub use staging::Staging;
+pub use stream::StreamPosition;
 pub use written::BlockUse;

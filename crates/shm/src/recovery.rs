@@ -41,6 +41,7 @@ pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
     }
     for slot in 0..map.regions().slot_count {
         map.slot(slot).sem.store(0, Relaxed);
+        slot::close_interrupted_stream(map, slot, epoch);
     }
     report
 }

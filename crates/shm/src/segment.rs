@@ -17,6 +17,10 @@ use crate::mutant::{self, Mutant};
 use crate::shadow::{Allowance, Shadow};
 use crate::span::{Span, Word8, Word16};
 
+/// The number of stream locks. Unrelated calls should rarely share one, but each snapshot cut takes
+/// them all. A prime spreads records evenly, whatever the distance between them.
+const STREAM_LOCKS: usize = 1021;
+
 /// The shared memory that this server process serves. Any number of threads can use it
 /// concurrently.
 ///
@@ -42,6 +46,9 @@ pub struct Segment {
     pub(crate) page_tables: OnceLock<Arc<dyn PageTables>>,
     /// The number of programs' page faults that we are currently handling.
     pub(crate) faults: AtomicU64,
+    /// The semaphores of open streams (see the module `stream`). Each one covers the stream records
+    /// whose word index has the same remainder.
+    pub(crate) stream_locks: Vec<std::sync::atomic::AtomicU32>,
 }
 
 /// Tells whether [`Segment::open`] created a new segment or took over an existing one.
@@ -83,6 +90,7 @@ impl Segment {
             mutant: mutant::active(),
             page_tables: OnceLock::new(),
             faults: AtomicU64::new(0),
+            stream_locks: (0..STREAM_LOCKS).map(|_| 0.into()).collect(),
         }
     }
 

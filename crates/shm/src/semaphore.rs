@@ -1,5 +1,5 @@
-//! The locks that protect blocks and redo slots. We call them semaphores; each is a futex-based
-//! mutex that lives in one word of the segment.
+//! The locks that protect blocks, redo slots and streams. We call them semaphores; each is a
+//! futex-based mutex in one word, which for blocks and slots is part of the segment.
 //!
 //! The word is 0 while the lock is free. Otherwise bits 0 to 29 hold the owner's thread ID, which
 //! helps with debugging, and bit 31 says that other threads may be sleeping on it. Without

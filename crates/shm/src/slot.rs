@@ -14,6 +14,8 @@
 //!   block odd only after its record is complete.
 //! - **Progress.** The record can also hold a word for the session's progress record, which
 //!   recovery stores together with the bytes (see the module `resume`).
+//! - **Streams.** While its thread has a stream open, the slot holds the up-to-date value of the
+//!   stream's record, which recovery writes back (see the module `stream`).
 //! - **Lock order.** A thread locks one slot, before it locks any block. It unlocks the slot after
 //!   finishing the last block of its write, or of a series of writes.
 
@@ -59,7 +61,11 @@ impl<'a> RedoSlot<'a> {
     /// of them with [`RedoSlot::begin_part`].
     #[inline]
     pub(crate) fn lock_for(map: &'a Map, execution: Option<&'a Execution<'a>>) -> RedoSlot<'a> {
-        let index = thread_number() % map.regions().slot_count;
+        RedoSlot::lock_at(map, thread_number() % map.regions().slot_count, execution)
+    }
+
+    #[inline]
+    fn lock_at(map: &'a Map, index: u32, execution: Option<&'a Execution<'a>>) -> RedoSlot<'a> {
         let record = map.slot(index);
         let guard = semaphore::lock(&record.sem);
         let progress_record = execution.map_or(0, |execution| execution.record_index() + 1);
@@ -104,6 +110,36 @@ impl<'a> RedoSlot<'a> {
             Some(execution) => execution.without_redo(change),
             None => change(),
         }
+    }
+
+    /// Logs that the stream whose record is at `offset` is open, and hasn't advanced yet.
+    pub(crate) fn open_stream(&self, offset: u64) {
+        self.record.stream_applied.store(0, Relaxed);
+        compiler_fence(SeqCst);
+        self.record.stream_record.store(offset + 1, Relaxed);
+        compiler_fence(SeqCst);
+    }
+
+    /// Logs that the next write advances the open stream to the position `end`.
+    #[inline]
+    pub(crate) fn record_stream_end(&self, end: u64) {
+        // Recovery needs the previous position until our previous write is complete.
+        compiler_fence(SeqCst);
+        self.record.stream_end.store(end, Relaxed);
+    }
+
+    /// Advances the open stream to the position `end`. The `seq` of the block that we have changed
+    /// must still be odd.
+    #[inline]
+    pub(crate) fn advance_stream(&self, end: u64) {
+        self.record.stream_applied.store(end, Relaxed);
+    }
+
+    /// Logs that the record of the open stream is up to date.
+    pub(crate) fn close_stream(&self) {
+        compiler_fence(SeqCst);
+        self.record.stream_record.store(0, Relaxed);
+        compiler_fence(SeqCst);
     }
 
     /// Returns the value that identifies this slot in a block's `writer` field.
@@ -269,6 +305,42 @@ pub(crate) fn redo(map: &Map, block: u64, epoch: u64) -> RedoOutcome {
     outcome
 }
 
+/// If the slot's thread was killed with an open stream, writes the stream's count to its record,
+/// as a change of the snapshot epoch `epoch`. All blocks must have been replayed already, and
+/// the slot must be unlocked.
+pub(crate) fn close_interrupted_stream(map: &Map, slot: u32, epoch: u64) {
+    let record = map.slot(slot);
+    let Some(offset) = record.stream_record.load(Relaxed).checked_sub(1) else {
+        return;
+    };
+    let applied = record.stream_applied.load(Relaxed);
+    let block = offset / BLOCK_BYTES as u64;
+    let within = (offset % BLOCK_BYTES as u64) as usize;
+    if applied != 0 && block < map.regions().blocks() && within.is_multiple_of(8) {
+        let entry = map.entry(block);
+        if export::is_exported(entry) {
+            map.word(block, within).store(applied, Relaxed);
+        } else {
+            // Log the write as if the server had been killed in the middle of it, and replay it.
+            let part = BlockSpan {
+                block,
+                within,
+                len_bytes: 8,
+                skip_bytes: 0,
+            };
+            let own = RedoSlot::lock_at(map, slot, None);
+            // The slot may still announce a part that never began, and the replay would count it.
+            own.record_stream_end(applied);
+            own.record(&part, &applied.to_le_bytes());
+            entry.writer.store(own.writer(), Relaxed);
+            entry.seq.store(entry.seq.load(Relaxed) | 1, Release);
+            redo(map, block, epoch);
+        }
+    }
+    compiler_fence(SeqCst);
+    record.stream_record.store(0, Relaxed);
+}
+
 /// Replays every redo slot, even those whose write had completed. This is a deliberate bug that
 /// only tests enable; see [`mutant::Mutant::RedoEven`].
 pub(crate) fn redo_all(map: &Map) {
@@ -289,6 +361,8 @@ struct CheckedRecord {
     from: RedoSource,
     /// The index of a progress record, and the word to store there along with the bytes.
     progress: Option<(u32, u64)>,
+    /// The slot that holds the record.
+    slot: u32,
 }
 
 /// Which bytes of its block a replayed write changes.
@@ -306,9 +380,9 @@ enum RedoTarget {
 
 /// Where recovery finds the bytes of the write that it replays.
 enum RedoSource {
-    Page { slot: u32 },
+    Page,
     Byte(u8),
-    Register { slot: u32 },
+    Register,
 }
 
 impl CheckedRecord {
@@ -343,10 +417,10 @@ impl CheckedRecord {
         };
         let fill_byte = u8::try_from(record.byte.load(Relaxed));
         let from = match (kind, fill_byte) {
-            (SLOT_BYTES_OF_PAGE | SLOT_STRIDED | SLOT_LISTED, _) => RedoSource::Page { slot },
+            (SLOT_BYTES_OF_PAGE | SLOT_STRIDED | SLOT_LISTED, _) => RedoSource::Page,
             (SLOT_FILL, Ok(byte)) => RedoSource::Byte(byte),
             (SLOT_REGISTER, _) if map.regions().has_registers() && len_bytes == BLOCK_BYTES => {
-                RedoSource::Register { slot }
+                RedoSource::Register
             }
             _ => return None,
         };
@@ -365,6 +439,7 @@ impl CheckedRecord {
             target,
             from,
             progress,
+            slot,
         };
         checked.shape().is_some().then_some(checked)
     }
@@ -402,12 +477,13 @@ impl CheckedRecord {
             len_bytes,
             ..
         } = self.part;
+        let slot = self.slot;
         let mut page = [0; BLOCK_BYTES];
         let bytes = &mut page[..len_bytes];
         match self.from {
             // SAFETY: `in_slot` has checked that the range lies within one block, and the slot's
             // page is one block long.
-            RedoSource::Page { slot } => unsafe {
+            RedoSource::Page => unsafe {
                 copy::from_shared(
                     map.slot_page(slot).add(within),
                     bytes.as_mut_ptr(),
@@ -415,7 +491,7 @@ impl CheckedRecord {
                 );
             },
             RedoSource::Byte(byte) => bytes.fill(byte),
-            RedoSource::Register { slot } => {
+            RedoSource::Register => {
                 let mut register = [0; REGISTER_BYTES];
                 // SAFETY: the slot's page and register have the sizes that we copy, and `in_slot`
                 // has checked that `bytes` is a whole block.
@@ -434,6 +510,10 @@ impl CheckedRecord {
         // SAFETY: `in_slot` has checked that the target lies inside its block, which is mapped
         // writably. `bytes` is exactly as long as the target.
         unsafe { copy::scatter(bytes.as_ptr(), map.block(block), target) };
+        // Without an open stream, neither of these words has a meaning.
+        let record = map.slot(slot);
+        let stream_end = record.stream_end.load(Relaxed);
+        record.stream_applied.store(stream_end, Relaxed);
         if let Some((number, word)) = self.progress {
             mutant!(NoProgress, return);
             map.progress(number).word.store(word, Relaxed);

@@ -97,18 +97,23 @@ impl Segment {
         guard: &BlockGuard<'_>,
         slot: &RedoSlot<'_>,
     ) {
-        assert_eq!(packed.len(), part.len_bytes(), "bytes of a part");
         self.change(part.block(), guard, slot, false, || {
-            let scatter = |part: SelectedPart<'_>| {
-                // SAFETY: the part lies inside its block, which is mapped writably, and `packed` is
-                // at least as long as the part.
-                unsafe {
-                    copy::scatter(packed.as_ptr(), self.map.block(part.block()), part.shape())
-                }
-            };
-            mutant::pause_in_copy(packed.len(), |half| scatter(part.prefix(half)));
-            scatter(part);
+            self.store_selected(part, packed)
         });
+    }
+
+    /// Copies `packed` to the selected bytes of a block. Call this only from inside
+    /// [`Segment::change`], after logging the same bytes, which has checked their length.
+    #[inline]
+    pub(crate) fn store_selected(&self, part: SelectedPart<'_>, packed: &[u8]) {
+        assert_eq!(packed.len(), part.len_bytes(), "bytes of a part");
+        let scatter = |part: SelectedPart<'_>| {
+            // SAFETY: the part lies inside its block, which is mapped writably, and `packed` is
+            // at least as long as the part.
+            unsafe { copy::scatter(packed.as_ptr(), self.map.block(part.block()), part.shape()) }
+        };
+        mutant::pause_in_copy(packed.len(), |half| scatter(part.prefix(half)));
+        scatter(part);
     }
 }
 

@@ -17,7 +17,7 @@ mod semaphore; // semaphores with real threads and futexes
 mod span; // checked addresses, and the blocks of a span
 
 /// Bytes of 128 redo slots with their pages, and of the progress records.
-const SLOTS_BYTES: u64 = 128 * (704 + 4096) + 4096 * 64;
+const SLOTS_BYTES: u64 = 128 * (768 + 4096) + 4096 * 64;
 
 /// The cluster of one test. Dropping it removes its segments.
 pub(crate) struct Scratch {

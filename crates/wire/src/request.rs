@@ -416,9 +416,18 @@ impl<'a> Request<'a> {
     #[inline]
     pub fn newest_generation(&self) -> Option<Generation> {
         match self {
+            Request::Batch(batch) => batch.newest_generation(),
+            _ => self.second_generation(),
+        }
+    }
+
+    /// Returns the generation of the second allocation that the request accesses, if it names one:
+    /// that of a copy's source, or of a resumable ACCUMULATE's record.
+    #[inline]
+    pub fn second_generation(&self) -> Option<Generation> {
+        match self {
             Request::Copy { source, .. } => *source,
             Request::Resumable(resumable) => Some(resumable.generation()),
-            Request::Batch(batch) => batch.newest_generation(),
             _ => None,
         }
     }

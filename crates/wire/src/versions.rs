@@ -18,7 +18,7 @@ pub const FORMATS: &[Formats] = &[Formats {
     version: 1,
     protocol: 1,
     log: 11,
-    segment: 7,
+    segment: 8,
     snapshot: 4,
 }];
 

@@ -177,7 +177,7 @@ impl ServerContext {
         // An accumulation depends on the old bytes, and a strided write preserves them in its gaps.
         // So both need a block's current contents even if one of their ranges covers all of it.
         let needs_old_bytes = match request {
-            Request::Accumulate(..) => true,
+            Request::Accumulate(..) | Request::Resumable(_) => true,
             Request::WriteV(list, _) => list.decode().is_strided(),
             _ => false,
         };

@@ -16,6 +16,8 @@ use crate::raw::{self, Peer};
 
 /// Sorted lists: what they select, and what a server rejects.
 mod lists;
+/// Resumable accumulations, whose progress is in a record that all sessions share.
+mod resumable;
 /// Sums of many clients, beside kills, restarts and broken connections, and without any fault.
 mod sums;
 

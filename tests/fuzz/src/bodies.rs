@@ -69,6 +69,16 @@ fn check_sizes(request: &Request<'_>) {
             check_ranges(ranges);
             check_data(ranges, operands, Some(*accumulation));
         }
+        Request::Resumable(resumable) => {
+            let ranges = resumable.ranges();
+            check_ranges(&ranges);
+            check_data(
+                &ranges,
+                resumable.operands(),
+                Some(resumable.accumulation()),
+            );
+            assert_eq!(resumable.generation().get(), resumable.resume().generation);
+        }
         _ => {}
     }
 }
@@ -193,6 +203,15 @@ pub fn request_seeds() -> Vec<Seed> {
         op: AccumulateOp::Add,
         element: ElementType::I8,
     };
+    let resume = mcomp_wire::Resume {
+        record: 4096,
+        generation: 1,
+        position: 3,
+    };
+    let mut resumable = Vec::new();
+    sum.emit_resumable(&resume, &mut resumable);
+    Ranges::emit(&[(0, 2), (9, 3)], &mut resumable);
+    resumable.extend_from_slice(b"abcde");
     let requests = [
         (
             "read",
@@ -272,6 +291,10 @@ pub fn request_seeds() -> Vec<Seed> {
             Request::Accumulate(sum, broadcast, operands),
         ),
         ("writev", Request::WriteV(ranges, b"abcde")),
+        (
+            "accumulate_resumable",
+            Request::parse(mcomp_wire::Kind::Accumulate as u8, &resumable).expect("a request"),
+        ),
         ("accumulate", Request::Accumulate(sum, ranges, b"abcde")),
         (
             "batch",

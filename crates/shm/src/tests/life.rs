@@ -530,7 +530,7 @@ fn other_layout_versions_are_rejected_and_kept() {
     for (found, state) in [
         (1, SegmentState::CLEAN),
         (3, SegmentState::SERVING),
-        (8, SegmentState::RETIRED),
+        (9, SegmentState::RETIRED),
     ] {
         store(offset_of!(SegmentHeader, layout), found);
         store(offset_of!(SegmentHeader, state), state);

@@ -116,6 +116,9 @@ pub(crate) struct RedoRecord {
     pub(crate) axis_count: AtomicU64,
     pub(crate) axes: [[AtomicU64; 2]; MAX_AXES],
     pub(crate) starts: [AtomicU64; 1],
+    pub(crate) stream_record: AtomicU64,
+    pub(crate) stream_applied: AtomicU64,
+    pub(crate) stream_end: AtomicU64,
 }
 
 pub(crate) struct ProgressRecord {
@@ -140,6 +143,9 @@ impl RedoRecord {
             axis_count: AtomicU64::plain("record", 0),
             axes: [(); MAX_AXES].map(|()| [(); 2].map(|()| AtomicU64::plain("record", 0))),
             starts: [AtomicU64::plain("record", 0)],
+            stream_record: AtomicU64::plain("stream_record", 0),
+            stream_applied: AtomicU64::plain("stream_applied", 0),
+            stream_end: AtomicU64::plain("stream_end", 0),
         }
     }
 }

@@ -53,6 +53,8 @@ mod semaphore;
 mod slot;
 #[path = "../../src/span.rs"]
 mod span;
+#[path = "../../src/stream.rs"]
+mod stream;
 #[path = "../../src/strided.rs"]
 mod strided;
 
@@ -82,3 +84,4 @@ mod proof_orders; // the models find each weakened memory order and each known m
 mod proof_owners; // a client never accepts bytes of the next owner of its memory
 mod proof_resume; // a resent request takes effect once, wherever its servers die
 mod proof_semaphore; // a semaphore has one owner, and no wake is lost
+mod proof_stream; // a stream record counts the applied bytes, for every attempt, cut and recovery

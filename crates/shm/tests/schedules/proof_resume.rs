@@ -18,7 +18,7 @@ use crate::sync::atomic::Ordering::Relaxed;
 
 /// More accesses than a request makes, and than a recovery makes.
 const REQUEST_ACCESSES: usize = 120;
-const RECOVERY_ACCESSES: usize = 60;
+const RECOVERY_ACCESSES: usize = 70;
 
 const FIRST: Progress = Progress {
     record: 1,
@@ -31,7 +31,7 @@ const SECOND: Progress = Progress {
     follows: None,
 };
 
-fn add(words: &mut [u8], operands: &[u8]) {
+pub(crate) fn add(words: &mut [u8], operands: &[u8]) {
     for (word, operand) in words
         .as_chunks_mut()
         .0
@@ -68,7 +68,7 @@ fn correct_request(segment: &Segment, progress: Progress) {
     request(segment, progress, add);
 }
 
-fn recover(segment: &Segment) {
+pub(crate) fn recover(segment: &Segment) {
     assert_eq!(
         recover_blocks(&segment.map, end_old_cut(segment.header())).torn,
         0,
@@ -78,7 +78,7 @@ fn recover(segment: &Segment) {
 
 /// Runs `act` in a server that dies at any access, or after all of them. `accesses` exceeds their
 /// number.
-fn run_and_die(
+pub(crate) fn run_and_die(
     segment: &Arc<Segment>,
     accesses: usize,
     act: impl FnOnce(&Segment) + Send + 'static,

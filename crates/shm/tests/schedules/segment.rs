@@ -10,7 +10,7 @@ use crate::mutant::Mutant;
 use crate::reader::SegmentReader;
 use crate::shadow::Shadow;
 use crate::span::{Span, Word8};
-use crate::sync::atomic::AtomicU64;
+use crate::sync::atomic::{AtomicU32, AtomicU64};
 
 pub(crate) struct Segment {
     pub(crate) map: Arc<Map>,
@@ -19,6 +19,8 @@ pub(crate) struct Segment {
     pub(crate) mutant: Mutant,
     pub(crate) page_tables: OnceLock<Arc<dyn PageTables>>,
     pub(crate) faults: AtomicU64,
+    /// Empty in models without streams, whose cuts would only take more steps.
+    pub(crate) stream_locks: Vec<AtomicU32>,
 }
 
 impl Segment {
@@ -53,7 +55,16 @@ impl Segment {
             mutant: Mutant::None,
             page_tables: OnceLock::new(),
             faults: AtomicU64::shared("faults", 0, 0),
+            stream_locks: Vec::new(),
         }
+    }
+
+    /// A server on the same memory, with a stream lock of its own.
+    pub(crate) fn with_streams(&self) -> Arc<Segment> {
+        Arc::new(Segment {
+            stream_locks: vec![AtomicU32::shared("stream_sem", 0, 0)],
+            ..Segment::over(Arc::clone(&self.map))
+        })
     }
 
     pub(crate) fn path(&self) -> &Path {

@@ -22,6 +22,8 @@ pub enum AccessRanges<'a> {
     One(u64, u64),
     /// The list of ranges in a vectored request.
     Vector(Ranges<'a>),
+    /// The list of ranges in a resumable ACCUMULATE, followed by the address of its record.
+    Resumable(Ranges<'a>, u64),
     /// The combined ranges of all items in a batch. The function selects either the read or the
     /// write ranges of one item.
     Batch(BatchItems<'a>, fn(&Request<'a>) -> AccessRanges<'a>),
@@ -32,7 +34,7 @@ impl<'a> Request<'a> {
     /// check fencing tokens, count bytes and find the blocks that a request touches.
     #[inline]
     pub fn access(&self) -> Access<'a> {
-        use AccessRanges::{Batch, None, One, Vector};
+        use AccessRanges::{Batch, None, One, Resumable, Vector};
         let (reads, writes) = match *self {
             Request::Read { addr, len }
             | Request::ReadReplica { addr, len, .. }
@@ -49,7 +51,10 @@ impl<'a> Request<'a> {
             Request::WriteV(ranges, _) | Request::Accumulate(_, ranges, _) => {
                 (None, Vector(ranges))
             }
-            Request::Resumable(resumable) => (None, Vector(resumable.ranges())),
+            Request::Resumable(resumable) => (
+                None,
+                Resumable(resumable.ranges(), resumable.resume().record),
+            ),
             Request::Batch(batch) => (
                 Batch(batch, |item| item.access().reads),
                 Batch(batch, |item| item.access().writes),
@@ -92,18 +97,25 @@ impl<'a> AccessRanges<'a> {
         match self {
             AccessRanges::One(addr, len) => one = Some((addr, len)),
             AccessRanges::Vector(ranges) => list = spans_of(ranges),
+            AccessRanges::Resumable(ranges, record) => {
+                list = spans_of(ranges);
+                list.push((record, 8));
+            }
             AccessRanges::None | AccessRanges::Batch(..) => {}
         }
         one.into_iter().chain(list)
     }
 
-    /// Returns the number of bytes that the request accesses, without the gaps of strided ranges.
+    /// Returns the number of bytes that the request accesses, without the gaps of strided ranges
+    /// and the record of a resumable ACCUMULATE.
     #[inline]
     pub fn total(self) -> u64 {
         match self {
             AccessRanges::None => 0,
             AccessRanges::One(_, len) => len,
-            AccessRanges::Vector(ranges) => ranges.total() as u64,
+            AccessRanges::Vector(ranges) | AccessRanges::Resumable(ranges, _) => {
+                ranges.total() as u64
+            }
             AccessRanges::Batch(batch, of_item) => {
                 batch.requests().map(|item| of_item(&item).total()).sum()
             }

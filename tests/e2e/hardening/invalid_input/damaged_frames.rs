@@ -147,7 +147,7 @@ fn changes_guard(request: &Request<'_>) -> bool {
         }
         Request::Atomic { addr, .. } => reaches_guard(*addr, 8),
         Request::Cas16 { addr, .. } => reaches_guard(*addr, 16),
-        Request::WriteV(..) | Request::Accumulate(..) => request
+        Request::WriteV(..) | Request::Accumulate(..) | Request::Resumable(_) => request
             .access()
             .writes
             .iter()

@@ -4,7 +4,8 @@ use std::time::Instant;
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::{
-    Allocation, AllocationSpec, Command, CommandReply, CommandRequest, ParentId, Query, QueryResult,
+    Allocation, AllocationSpec, ChildrenPage, Command, CommandReply, CommandRequest, ParentId,
+    Query, QueryResult,
 };
 use uuid::Uuid;
 
@@ -20,7 +21,28 @@ impl Cluster {
     /// - [`Status::NotFound`]: this handle's allocation no longer exists.
     /// - [`Error::Usage`]: this is not a handle.
     pub fn children(&self) -> Result<Vec<Allocation>, Error> {
-        Ok(self.versioned_children()?.1)
+        let mut page = self.children_page(0)?;
+        let mut children = std::mem::take(&mut page.children);
+        while !page.is_last {
+            let version = page.version;
+            page = self.children_page(children.len() as u32)?;
+            if page.version != version {
+                // The list has changed since our previous page, so start again.
+                children.clear();
+                page = self.children_page(0)?;
+            }
+            children.append(&mut page.children);
+        }
+        Ok(children)
+    }
+
+    /// Returns the last element of [`Cluster::children`], without fetching the others.
+    ///
+    /// # Errors
+    ///
+    /// The errors of [`Cluster::children`].
+    pub fn last_child(&self) -> Result<Option<Allocation>, Error> {
+        Ok(self.children_page(u32::MAX)?.children.pop())
     }
 
     /// Allocates zeroed memory as the next *child* of this [handle](Cluster::open)'s allocation, if
@@ -46,7 +68,9 @@ impl Cluster {
     pub fn add_child(&self, after: Option<u64>, spec: AllocationSpec) -> Result<bool, Error> {
         // `after` can't be the command's condition, because `None` becomes true again when the
         // children are freed. A delayed copy of the command would then add its child a second time.
-        let (version, children) = self.versioned_children()?;
+        let ChildrenPage {
+            version, children, ..
+        } = self.children_page(u32::MAX)?;
         if children.last().map(|child| child.generation) != after {
             return Ok(false);
         }
@@ -78,27 +102,12 @@ impl Cluster {
         Ok(())
     }
 
-    /// Returns the version of the list of children, and the list.
-    fn versioned_children(&self) -> Result<(u64, Vec<Allocation>), Error> {
+    fn children_page(&self, from: u32) -> Result<ChildrenPage, Error> {
         let parent = self.parent_id()?;
-        let mut children = Vec::new();
-        let mut last_version = None;
-        loop {
-            let from = children.len() as u32;
-            let QueryResult::Children(page) = self.query(&Query::Children { parent, from })? else {
-                return Err(self.unexpected_reply());
-            };
-            let page = page.ok_or_else(|| Error::not_found(parent.gone_message()))?;
-            if from > 0 && last_version != Some(page.version) {
-                // The list has changed since our previous page.
-                children.clear();
-                continue;
-            }
-            last_version = Some(page.version);
-            children.extend(page.children);
-            if page.is_last {
-                return Ok((page.version, children));
-            }
+        match self.query(&Query::Children { parent, from })? {
+            QueryResult::Children(Some(page)) => Ok(page),
+            QueryResult::Children(None) => Err(Error::not_found(parent.gone_message())),
+            _ => Err(self.unexpected_reply()),
         }
     }
 

@@ -37,7 +37,7 @@ impl MetadataState {
                 "a child allocation cannot have a name or a lease: it lives as long as its parent",
             ));
         }
-        let position = self.children_of(addr, 0).count() as u32;
+        let position = self.child_count(addr);
         if position >= limits::MAX_CHILDREN {
             let message = format!(
                 "the allocation at {addr} has {position} children, which is the limit: free them \
@@ -91,6 +91,11 @@ impl MetadataState {
             .map(|(_, child)| *child)
     }
 
+    pub(crate) fn child_count(&self, parent: u64) -> u32 {
+        let mut children = self.children.range((parent, 0)..=(parent, u32::MAX));
+        children.next_back().map_or(0, |((_, last), _)| last + 1)
+    }
+
     /// Looks up a parent. Like a request through a handle, this fails with `NotFound` even if
     /// another allocation has taken its address.
     pub(crate) fn find_parent(&self, parent: ParentId) -> Result<&AllocationEntry, CommandError> {
@@ -111,7 +116,7 @@ impl MetadataState {
     /// Fails if the allocation at `addr` has children. Call this before moving or shrinking it,
     /// because the children might describe its present location or contents.
     pub(crate) fn check_childless(&self, addr: u64) -> Result<(), CommandError> {
-        if !self.children.contains_key(&(addr, 0)) {
+        if self.child_count(addr) == 0 {
             return Ok(());
         }
         let message = format!(

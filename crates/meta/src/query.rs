@@ -137,7 +137,8 @@ impl MetadataState {
 
     fn children_page(&self, parent: ParentId, from: u32) -> Option<ChildrenPage> {
         let version = self.find_parent(parent).ok()?.children_version;
-        let mut addrs = self.children_of(parent.addr, from);
+        let last = self.child_count(parent.addr).saturating_sub(1);
+        let mut addrs = self.children_of(parent.addr, from.min(last));
         let children = self.first_allocations(&mut addrs);
         Some(ChildrenPage {
             version,

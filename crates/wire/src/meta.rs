@@ -923,7 +923,8 @@ pub enum Query {
     Children {
         /// The allocation whose children to list.
         parent: ParentId,
-        /// The number of children to skip.
+        /// The position at which to start listing. A position beyond the end selects the last
+        /// child.
         from: u32,
     },
 }

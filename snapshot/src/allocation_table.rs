@@ -17,7 +17,7 @@
 //! allocations to let the zeroing catch up, but the pause can time out or miss a server. So we
 //! check each allocation here, and the master cuts again rather than save a previous owner's bytes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_client::Cluster;
 use mcomp_client::admin::AllocationHistory;
@@ -72,17 +72,21 @@ impl LogPosition {
                 None => table.remove(&addr),
             };
         }
-        let mut saved = Vec::new();
-        for (addr, allocation) in table {
-            match self.late_server(&allocation) {
-                None => saved.push(allocation.into()),
-                // A large value that a program is about to fill and publish must not hold up the
-                // snapshot. It would only be garbage after a restore.
-                Some(_) if is_temporary(&allocation) => {}
-                Some(server) => return Err(TableError::NotZeroed { server, addr }),
+        // A large value that a program is about to fill and publish must not hold up the snapshot.
+        // It would only be garbage after a restore. We keep or omit a parent and all its children
+        // together.
+        let mut omitted = BTreeSet::new();
+        for (&addr, allocation) in &table {
+            if let Some(server) = self.late_server(allocation) {
+                let root = root_of(allocation);
+                if !table.get(&root).is_some_and(is_temporary) {
+                    return Err(TableError::NotZeroed { server, addr });
+                }
+                omitted.insert(root);
             }
         }
-        Ok(saved)
+        table.retain(|_, allocation| !omitted.contains(&root_of(allocation)));
+        Ok(table.into_values().map(Into::into).collect())
     }
 
     /// Returns a server that might not have zeroed its part of the allocation before the cut.
@@ -94,6 +98,11 @@ impl LogPosition {
         };
         allocation.servers(self.k).into_iter().find(is_late)
     }
+}
+
+/// Returns the address of a child's parent, or of any other allocation itself.
+fn root_of(allocation: &Allocation) -> u64 {
+    allocation.parent().unwrap_or(allocation.addr)
 }
 
 /// Whether an allocation has no name, and would have no owner after a restore.
@@ -126,6 +135,7 @@ mod tests {
             is_orphan: false,
             is_leased: false,
             extents: Vec::new(),
+            parent: None,
         };
         Allocation {
             generation: index,
@@ -287,6 +297,34 @@ mod tests {
         assert_eq!(save(&temporary, &[5], K), Ok(1));
         assert_eq!(save(&temporary, &[4], K), Ok(0));
         assert_eq!(save(&named, &[4], K), Err(0));
+    }
+
+    #[test]
+    fn a_parent_is_never_saved_without_one_of_its_children() {
+        let save_family = |owner, zeroed: [u64; 3]| {
+            let child = |position| Allocation {
+                owner: Owner::Parent { addr: 0, position },
+                ..allocated((u64::from(position) + 1) * K, 5)
+            };
+            let parent = Allocation {
+                owner,
+                ..allocated(0, 5)
+            };
+            let history = AllocationHistory {
+                allocations: vec![parent, child(0), child(1)],
+                changes: Vec::new(),
+            };
+            let position = LogPosition {
+                index: 5,
+                zeroed: zeroed.to_vec(),
+                k: K,
+            };
+            position.table(history).ok().map(|table| table.len())
+        };
+        assert_eq!(save_family(Owner::Orphaned, [5, 5, 5]), Some(3));
+        assert_eq!(save_family(Owner::Orphaned, [4, 5, 5]), Some(0));
+        assert_eq!(save_family(Owner::Orphaned, [5, 5, 4]), Some(0));
+        assert_eq!(save_family(Owner::Cluster, [5, 5, 4]), None);
     }
 
     #[test]

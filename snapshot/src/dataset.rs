@@ -4,7 +4,7 @@
 //! - The files stay open, so reads keep working after the snapshot has been pruned.
 //! - Threads and forked processes can read concurrently without blocking each other.
 //!
-//! This module doesn't interpret labels, and ignores unnamed allocations.
+//! This module doesn't interpret labels, and ignores unnamed allocations other than children.
 
 use std::collections::BTreeMap;
 use std::ops::{Bound, Range};
@@ -27,6 +27,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 pub struct Dataset {
     chain: Chain,
     names: BTreeMap<String, Allocation>,
+    /// The child allocations, by their parent's address and their position.
+    children: BTreeMap<(u64, u32), Allocation>,
     /// Piece indexes and decoded memory. We only ever use `try_lock` on this, because a forked
     /// child can inherit the mutex in its locked state.
     cache: Mutex<ChunkCache>,
@@ -46,13 +48,19 @@ impl Dataset {
             path: newest.path().to_owned(),
         };
         let table = newest.allocation_table()?.ok_or_else(no_table)?;
-        let names = table
-            .into_iter()
-            .filter_map(|saved| Some((saved.name.clone()?, saved.into())))
-            .collect();
+        let mut names = BTreeMap::new();
+        let mut children = BTreeMap::new();
+        for saved in table {
+            if let Some(parent) = saved.parent {
+                children.insert(parent, saved.into());
+            } else if let Some(name) = saved.name.clone() {
+                names.insert(name, saved.into());
+            }
+        }
         Ok(Dataset {
             chain,
             names,
+            children,
             cache: Mutex::default(),
         })
     }
@@ -98,8 +106,27 @@ impl Dataset {
     /// [`Error::OutOfRange`] if the range extends past the end of the allocation, and any error
     /// from [`Dataset::find`] or [`Chain::read_at`].
     pub fn read_at(&self, name: &str, offset: u64, into: &mut [u8]) -> Result<(), SnapshotError> {
-        let allocation = self.find(name)?;
+        self.read_allocation(self.find(name)?, offset, into)
+    }
+
+    /// Like [`Dataset::read_at`], for any of the snapshot's allocations.
+    pub(crate) fn read_allocation(
+        &self,
+        allocation: &Allocation,
+        offset: u64,
+        into: &mut [u8],
+    ) -> Result<(), SnapshotError> {
         self.with_cache(|cache| self.read_range(allocation, offset, into, cache))
+    }
+
+    /// Returns the children of one of the snapshot's allocations, in the order of their creation.
+    pub(crate) fn children(
+        &self,
+        parent: &Allocation,
+    ) -> impl Iterator<Item = &Allocation> + use<'_> {
+        self.children
+            .range((parent.addr, 0)..=(parent.addr, u32::MAX))
+            .map(|(_, child)| child)
     }
 
     /// Reads the bytes that `pattern` selects at each of `offsets` in the named allocation, and

@@ -273,7 +273,10 @@ impl SnapshotAttempt<'_> {
                     file_bytes: finished.file_bytes,
                     hold_us,
                     took_us: limit.elapsed().as_micros() as u64,
-                    allocations: table.as_ref().map(|table| table.len() as u64),
+                    allocations: table.as_ref().map(|table| {
+                        let listed = table.iter().filter(|saved| saved.parent.is_none());
+                        listed.count() as u64
+                    }),
                     poisoned_blocks: finished.poisoned_blocks,
                 })
             }

@@ -4,6 +4,7 @@
 //! 1. Check that the snapshot has the contents of every name, and that all names fit into one
 //!    metadata command.
 //! 2. Allocate a *draft* for each name: an unnamed allocation that is freed if our session ends.
+//!    Give each draft a copy of each of the saved allocation's children.
 //! 3. Copy the bytes into the drafts, verifying each chunk as we read it.
 //! 4. Publish all drafts under their names with a single command, which also frees the allocations
 //!    they replace.
@@ -14,7 +15,7 @@
 //! Names that the snapshot doesn't contain are left alone. Leases and lifetimes aren't restored, so
 //! a restored allocation lives until it is explicitly freed.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_client::{Cancellation, Cluster, Error, Outcome, RenewedSession, Session};
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Publication, Replaces, is_name};
@@ -41,18 +42,17 @@ pub struct PrefixRestore<'a> {
     /// because in another order a small allocation could fragment the free space that a large one
     /// needs. This also makes our reads sequential.
     items: Vec<Item<'a>>,
+    /// The server ID and size of each part of each allocation, by its address in the snapshot, if
+    /// the caller has planned the placement.
+    plan: Option<&'a BTreeMap<u64, Vec<(u32, u64)>>>,
 }
 
-/// One allocation to restore.
+/// One named allocation to restore, along with its children.
 #[derive(Debug)]
 struct Item<'a> {
-    /// The allocation's name in the snapshot.
-    source: &'a str,
     /// The name it will have in the cluster.
     target: String,
     saved: &'a Allocation,
-    /// The server ID and size of each part, if the caller has planned the placement.
-    parts: Option<Vec<(u32, u64)>>,
 }
 
 impl<'a> PrefixRestore<'a> {
@@ -74,14 +74,12 @@ impl<'a> PrefixRestore<'a> {
         for source in dataset.names(prefix) {
             let saved = dataset.find(source)?;
             dataset.check_unpoisoned(saved)?;
+            for child in dataset.children(saved) {
+                dataset.check_unpoisoned(child)?;
+            }
             let target = format!("{to}{}", &source[prefix.len()..]);
             check_target(source, &target)?;
-            items.push(Item {
-                source,
-                target,
-                saved,
-                parts: None,
-            });
+            items.push(Item { target, saved });
         }
         if items.is_empty() {
             let wanted = format!("name that begins with {prefix:?}");
@@ -96,36 +94,46 @@ impl<'a> PrefixRestore<'a> {
             .map(|item| item.publication(item.saved))
             .collect();
         Session::check_publications(&publications)?;
-        Ok(PrefixRestore { dataset, items })
+        Ok(PrefixRestore {
+            dataset,
+            items,
+            plan: None,
+        })
     }
 
     /// Divides any number of named allocations into restores that each fit into one metadata
-    /// command. Each allocation comes with the server ID and size of its parts, and keeps its name.
+    /// command. They keep their names. `plan` has the server ID and size of the parts of these
+    /// allocations and their children, by address.
     pub(crate) fn batches(
         dataset: &'a Dataset,
-        placed: impl Iterator<Item = (&'a Allocation, Vec<(u32, u64)>)>,
+        named: impl Iterator<Item = &'a Allocation>,
+        plan: &'a BTreeMap<u64, Vec<(u32, u64)>>,
     ) -> Vec<PrefixRestore<'a>> {
+        let plan = Some(plan);
         let mut batches = Vec::new();
         let mut items = Vec::new();
         let mut bytes = 0;
-        for (saved, parts) in placed {
-            let source = saved.name.as_deref().expect("the allocations have names");
-            let item = Item {
-                source,
-                target: source.to_owned(),
-                saved,
-                parts: Some(parts),
-            };
+        for saved in named {
+            let target = saved.name.clone().expect("the allocations have names");
+            let item = Item { target, saved };
             bytes += control::encode(&item.publication(saved)).len();
             items.push(item);
             if bytes >= BATCH_BYTES {
                 let items = std::mem::take(&mut items);
-                batches.push(PrefixRestore { dataset, items });
+                batches.push(PrefixRestore {
+                    dataset,
+                    items,
+                    plan,
+                });
                 bytes = 0;
             }
         }
         if !items.is_empty() {
-            batches.push(PrefixRestore { dataset, items });
+            batches.push(PrefixRestore {
+                dataset,
+                items,
+                plan,
+            });
         }
         batches
     }
@@ -139,9 +147,16 @@ impl<'a> PrefixRestore<'a> {
             .into_iter()
     }
 
-    /// Returns the total size of the selected allocations in bytes.
+    /// Returns the total size of the selected allocations and their children in bytes.
     pub fn bytes(&self) -> u64 {
-        self.items.iter().map(|item| item.saved.size).sum()
+        self.sources().map(|saved| saved.size).sum()
+    }
+
+    /// Returns everything that we copy: first the named allocations, and then their children.
+    fn sources(&self) -> impl Iterator<Item = &Allocation> {
+        let named = self.items.iter().map(|item| item.saved);
+        let children = named.clone().flat_map(|saved| self.dataset.children(saved));
+        named.chain(children)
     }
 
     /// Reads and verifies all selected allocations without contacting a cluster. `progress`
@@ -191,6 +206,7 @@ impl<'a> PrefixRestore<'a> {
         result.map_err(without_effect)
     }
 
+    /// Allocates the memory for each of [`Self::sources`], in that order.
     fn allocate(
         &self,
         session: &Session,
@@ -202,24 +218,50 @@ impl<'a> PrefixRestore<'a> {
         ];
         let mut unresponsive = BTreeSet::new();
         let n = session.cluster().present_space()?.n();
-        let allocate = |item: &Item<'_>| {
-            let planned = item.parts.clone();
-            let parts = planned.unwrap_or_else(|| self.placement(item.saved, n));
+        let mut drafts = Vec::new();
+        for Item { saved, .. } in &self.items {
             let spec = AllocationSpec {
-                size: item.saved.size,
+                size: saved.size,
                 labels: labels.clone(),
-                parts,
+                parts: self.placement(saved, n),
                 ..Default::default()
             };
-            allocate_in_place(session, spec, &mut unresponsive)
-        };
-        self.items.iter().map(allocate).collect()
+            drafts.push(allocate_in_place(session, spec, &mut unresponsive)?);
+        }
+        for (index, item) in self.items.iter().enumerate() {
+            let parent = session.cluster().open_allocation(&drafts[index])?;
+            let mut last = None;
+            for saved in self.dataset.children(item.saved) {
+                let mut parts = self.placement(saved, n);
+                if parts
+                    .iter()
+                    .any(|(server, _)| unresponsive.contains(server))
+                {
+                    parts.clear();
+                }
+                let spec = AllocationSpec {
+                    size: saved.size,
+                    labels: saved.labels.clone(),
+                    parts,
+                    avoid: unresponsive.iter().copied().collect(),
+                    flexible: true,
+                    ..Default::default()
+                };
+                let child = add_child(&parent, last, spec)?;
+                last = Some(child.generation);
+                drafts.push(child);
+            }
+        }
+        Ok(drafts)
     }
 
-    /// Returns the (server ID, size) of each extent of a saved allocation, so that it is restored
-    /// onto the servers it came from. If the cluster now has fewer servers (`n`), the IDs wrap
-    /// around.
+    /// Returns the (server ID, size) of each part of a saved allocation's copy. Without a plan, it
+    /// is restored onto the servers it came from. If the cluster now has fewer servers (`n`), the
+    /// IDs wrap around.
     fn placement(&self, saved: &Allocation, n: u32) -> Vec<(u32, u64)> {
+        if let Some(plan) = self.plan {
+            return plan[&saved.addr].clone();
+        }
         let k = self.dataset.chain().meta().k_bytes;
         saved
             .ranges()
@@ -250,7 +292,7 @@ impl<'a> PrefixRestore<'a> {
     }
 
     /// Reads all selected allocations piece by piece, calling `on_part` with the index into
-    /// `items`, the offset within the allocation, and the bytes.
+    /// [`Self::sources`], the offset within the allocation, and the bytes.
     fn for_each_part(
         &self,
         progress: ProgressFn<'_>,
@@ -259,10 +301,10 @@ impl<'a> PrefixRestore<'a> {
         let mut done = 0;
         let total = self.bytes();
         let mut part = Vec::new();
-        for (index, Item { source, saved, .. }) in self.items.iter().enumerate() {
+        for (index, saved) in self.sources().enumerate() {
             for offset in (0..saved.size).step_by(PART_BYTES as usize) {
                 part.resize(PART_BYTES.min(saved.size - offset) as usize, 0);
-                self.dataset.read_at(source, offset, &mut part)?;
+                self.dataset.read_allocation(saved, offset, &mut part)?;
                 on_part(index, offset, &part)?;
                 done += part.len() as u64;
                 progress(done, total);
@@ -323,6 +365,24 @@ fn check_target(source: &str, target: &str) -> Result<(), Error> {
          bytes, and no control character",
         limits::MAX_NAME
     )))
+}
+
+/// Adds a child to a draft whose last child has the generation `after`, and returns the new child.
+fn add_child(
+    draft: &Cluster,
+    after: Option<u64>,
+    spec: AllocationSpec,
+) -> Result<Allocation, Error> {
+    // The result is also `false` if our own command was resent, so only the lookup can tell.
+    draft.add_child(after, spec.clone())?;
+    let is_ours = |child: &Allocation| {
+        Some(child.generation) != after && child.size == spec.size && child.labels == spec.labels
+    };
+    draft.last_child()?.filter(is_ours).ok_or_else(|| {
+        let message =
+            "another program has changed an allocation that was being restored: try again";
+        Error::Usage(message.to_owned())
+    })
 }
 
 /// Allocates `spec` on the servers it names. If one of them is full or doesn't reply, we let the
@@ -387,6 +447,7 @@ mod tests {
             is_orphan: false,
             is_leased: false,
             extents,
+            parent: None,
         }
     }
 
@@ -408,6 +469,20 @@ mod tests {
         assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 1]).is_ok());
         assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 2]).is_err());
         assert!(dataset.read_at("whole", 0x1fff, &mut [0; 2]).is_err());
+    }
+
+    #[test]
+    fn a_poisoned_child_stops_the_restore_of_its_parent() {
+        let child = SavedAllocation {
+            name: None,
+            parent: Some((0x4000, 0)),
+            ..two_blocks(0, "")
+        };
+        let dataset = dataset(Some(&[child, two_blocks(0x4000, "whole")])).unwrap();
+        assert!(matches!(
+            PrefixRestore::prepare(&dataset, "", ""),
+            Err(SnapshotError::File(FileError::Poisoned { .. }))
+        ));
     }
 
     #[test]

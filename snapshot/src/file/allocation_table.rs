@@ -5,9 +5,9 @@
 //! CRC-32. The hash in the file's trailer covers it too. We read the table in pieces and validate
 //! each record before moving on, so a corrupt length or count can't make us allocate much memory.
 //!
-//! Owners, leases and generations (allocation IDs) are not saved, because they don't survive a
-//! restore. We only record whether an allocation will be an orphan after the restore, and
-//! whether it had a lease.
+//! Sessions, leases and generations (allocation IDs) are not saved, because they don't survive a
+//! restore. We only record whether an allocation will be an orphan after the restore, whether it
+//! had a lease, and whose child it is.
 
 use std::collections::HashSet;
 
@@ -33,8 +33,13 @@ const LABEL_HEAD_BYTES: usize = 4;
 const EXTENT_BYTES: usize = 16;
 /// The value of a record's `is_orphan` byte for an allocation that had a lease.
 const LEASED: u8 = 2;
-/// Maximum size of a record's variable-length part: the allocation's name, labels and extents.
-const REST_BYTES_MAX: usize = limits::MAX_NAME
+/// The value of a record's `is_orphan` byte for a child allocation.
+const CHILD: u8 = 3;
+/// Encoded size of a child's parent address and position.
+const PARENT_BYTES: usize = 12;
+/// Maximum size of a record's variable-length part: the parent, name, labels and extents.
+const REST_BYTES_MAX: usize = PARENT_BYTES
+    + limits::MAX_NAME
     + limits::MAX_LABELS * LABEL_HEAD_BYTES
     + limits::MAX_LABEL_BYTES
     + limits::MAX_EXTENTS * EXTENT_BYTES;
@@ -64,6 +69,9 @@ pub struct SavedAllocation {
     /// If the allocation is split across servers, the address ranges that make it up, in logical
     /// order. Otherwise empty.
     pub extents: Vec<Extent>,
+    /// If this is a child allocation, its parent's address and its position among that parent's
+    /// children. A child has no name, and is neither leased nor an orphan.
+    pub parent: Option<(u64, u32)>,
 }
 
 /// The location and a summary of an open file's allocation table. We don't keep the records in
@@ -74,7 +82,7 @@ pub(super) struct AllocationTable {
     pub(super) at: u64,
     /// Size of the table in bytes.
     pub(super) bytes: u64,
-    /// Number of allocations in the table.
+    /// Number of allocations in the table, not counting children.
     pub(super) count: u64,
     /// The end address of the highest allocation (exclusive).
     pub(super) end: u64,
@@ -86,6 +94,10 @@ impl From<Allocation> for SavedAllocation {
     fn from(allocation: Allocation) -> SavedAllocation {
         let is_orphan = allocation.owner_after_restore() == Owner::Orphaned;
         let is_leased = allocation.lease.is_some();
+        let parent = match allocation.owner {
+            Owner::Parent { addr, position } => Some((addr, position)),
+            _ => None,
+        };
         let Allocation {
             addr,
             size,
@@ -106,13 +118,14 @@ impl From<Allocation> for SavedAllocation {
             is_orphan,
             is_leased,
             extents,
+            parent,
         }
     }
 }
 
 impl From<SavedAllocation> for Allocation {
-    /// Sessions and leases don't survive a restore, so the restored allocation is either owned by
-    /// the cluster as a whole or an orphan.
+    /// Sessions and leases don't survive a restore, so the restored allocation is owned by its
+    /// parent or by the cluster as a whole, or is an orphan.
     fn from(saved: SavedAllocation) -> Allocation {
         let SavedAllocation {
             addr,
@@ -124,11 +137,12 @@ impl From<SavedAllocation> for Allocation {
             is_orphan,
             is_leased: _,
             extents,
+            parent,
         } = saved;
-        let owner = if is_orphan {
-            Owner::Orphaned
-        } else {
-            Owner::Cluster
+        let owner = match parent {
+            Some((addr, position)) => Owner::Parent { addr, position },
+            None if is_orphan => Owner::Orphaned,
+            None => Owner::Cluster,
         };
         Allocation {
             addr,
@@ -208,6 +222,7 @@ pub(super) fn read(
         table_check.check_next(&allocation).map_err(in_file)?;
         on_allocation(allocation);
     }
+    let count = table_check.possible_parents.len() as u64;
     let end = table_check.finish().map_err(in_file)?;
     let unread = reader.unread_bytes();
     ensure(unread <= CRC_BYTES as u64, FilePart::Allocations, || {
@@ -239,6 +254,10 @@ struct TableCheck {
     /// aren't in address order, so we can only check for overlaps at the end.
     ranges: Vec<(u64, u64)>,
     names: HashSet<String>,
+    /// The addresses of the allocations that aren't children, in ascending order.
+    possible_parents: Vec<u64>,
+    /// The parent's address and the position of each child.
+    children: Vec<(u64, u32)>,
 }
 
 impl TableCheck {
@@ -258,6 +277,8 @@ impl TableCheck {
             end: 0,
             ranges: Vec::new(),
             names: HashSet::new(),
+            possible_parents: Vec::new(),
+            children: Vec::new(),
         })
     }
 
@@ -298,11 +319,39 @@ impl TableCheck {
             let is_unique = self.names.insert(name.clone());
             require(is_unique, "has the same name as another one")?;
         }
+        match allocation.parent {
+            Some(parent) => {
+                let is_plain = name.is_none() && !allocation.is_orphan && !allocation.is_leased;
+                require(is_plain, "is a child, but has a name or another owner")?;
+                self.children.push(parent);
+            }
+            None => self.possible_parents.push(*addr),
+        }
         require(limits::are_labels(&allocation.labels), "has invalid labels")
     }
 
-    /// Checks that no two allocated ranges overlap, and returns the end address of the highest one.
+    /// Checks that each child has a parent, and that each parent's children are numbered from 0.
+    fn check_children(&mut self) -> Result<(), FormatError> {
+        self.children.sort_unstable();
+        for siblings in self.children.chunk_by(|left, right| left.0 == right.0) {
+            let (parent, _) = siblings[0];
+            let has_parent = self.possible_parents.binary_search(&parent).is_ok();
+            ensure(has_parent, FilePart::Allocations, || {
+                format!("the parent at {parent} is missing, or is a child itself")
+            })?;
+            let positions = siblings.iter().map(|(_, position)| *position);
+            let expected = (0..limits::MAX_CHILDREN).take(siblings.len());
+            ensure(positions.eq(expected), FilePart::Allocations, || {
+                format!("the children of the allocation at {parent} have invalid positions")
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Checks the children, and that no two allocated ranges overlap. Returns the end address of
+    /// the highest range.
     fn finish(mut self) -> Result<u64, FormatError> {
+        self.check_children()?;
         self.ranges.sort_unstable();
         let mut end = 0;
         for (start, next_end) in self.ranges {
@@ -319,7 +368,8 @@ impl SavedAllocation {
     fn rest_bytes(&self) -> usize {
         let label_bytes =
             |(key, value): &(String, String)| LABEL_HEAD_BYTES + key.len() + value.len();
-        self.name.as_ref().map_or(0, String::len)
+        self.parent.map_or(0, |_| PARENT_BYTES)
+            + self.name.as_ref().map_or(0, String::len)
             + self.labels.iter().map(label_bytes).sum::<usize>()
             + EXTENT_BYTES * self.extents.len()
     }
@@ -333,7 +383,9 @@ impl SavedAllocation {
             created_ms: U64::new(self.created_ms),
             name_bytes: U16::new(name.len() as u16),
             labels: self.labels.len() as u8,
-            is_orphan: if self.is_leased {
+            is_orphan: if self.parent.is_some() {
+                CHILD
+            } else if self.is_leased {
                 LEASED
             } else {
                 self.is_orphan.into()
@@ -341,6 +393,10 @@ impl SavedAllocation {
             rest_bytes: U32::new(self.rest_bytes() as u32),
         };
         out.extend_from_slice(head.as_bytes());
+        if let Some((addr, position)) = self.parent {
+            out.extend_from_slice(&addr.to_le_bytes());
+            out.extend_from_slice(&position.to_le_bytes());
+        }
         out.extend_from_slice(name.as_bytes());
         for (key, value) in &self.labels {
             out.extend_from_slice(&(key.len() as u16).to_le_bytes());
@@ -358,6 +414,11 @@ impl SavedAllocation {
     /// Returns `None` if the record is malformed, for example if its lengths don't add up or a
     /// string isn't UTF-8.
     fn parse(head: &AllocationBytes, mut rest: &[u8]) -> Option<SavedAllocation> {
+        let mut parent = None;
+        if head.is_orphan == CHILD {
+            let (addr, position) = U64::read_from_prefix(rest.split_off(..PARENT_BYTES)?).ok()?;
+            parent = Some((addr.get(), U32::read_from_bytes(position).ok()?.get()));
+        }
         let name = string(rest.split_off(..usize::from(head.name_bytes.get()))?)?;
         let mut labels = Vec::new();
         for _ in 0..head.labels {
@@ -368,7 +429,7 @@ impl SavedAllocation {
             labels.push((key, value));
         }
         let extents = <[[U64; 2]]>::ref_from_bytes(rest).ok()?;
-        if head.is_orphan > LEASED {
+        if head.is_orphan > CHILD {
             return None;
         }
         Some(SavedAllocation {
@@ -378,7 +439,7 @@ impl SavedAllocation {
             created_ms: head.created_ms.get(),
             name: (!name.is_empty()).then_some(name),
             labels,
-            is_orphan: head.is_orphan != 0,
+            is_orphan: head.is_orphan != 0 && parent.is_none(),
             is_leased: head.is_orphan == LEASED,
             extents: extents
                 .iter()
@@ -387,6 +448,7 @@ impl SavedAllocation {
                     size: size.get(),
                 })
                 .collect(),
+            parent,
         })
     }
 }

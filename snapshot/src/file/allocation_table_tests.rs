@@ -18,6 +18,7 @@ fn allocation(addr: u64, size: u64) -> SavedAllocation {
         is_orphan: false,
         is_leased: false,
         extents: Vec::new(),
+        parent: None,
     }
 }
 
@@ -34,6 +35,13 @@ fn split(extents: &[(u64, u64)]) -> SavedAllocation {
         capacity,
         extents,
         ..first
+    }
+}
+
+fn child(addr: u64, parent: u64, position: u32) -> SavedAllocation {
+    SavedAllocation {
+        parent: Some((parent, position)),
+        ..allocation(addr, 16)
     }
 }
 
@@ -120,6 +128,20 @@ fn extents_keep_their_order() {
         SnapshotFile::open(write(&dir, full(1, 8), Some(&allocations)).unwrap().path).unwrap();
     assert_eq!(snapshot.allocations_end(), 32_768 + 8192);
     assert_eq!(snapshot.allocation_table().unwrap(), Some(allocations));
+}
+
+#[test]
+fn children_keep_their_parent_and_position_and_are_not_counted() {
+    let folder = tempfile::tempdir().unwrap();
+    let dir = Dir::open(folder.path()).unwrap();
+    let allocations = vec![child(0, 16, 1), allocation(16, 16), child(32, 16, 0)];
+    let path = write(&dir, full(1, 8), Some(&allocations)).unwrap().path;
+    let snapshot = SnapshotFile::open(&path).unwrap();
+    assert_eq!(snapshot.allocation_count(), Some(1));
+    assert_eq!(snapshot.allocation_table().unwrap(), Some(allocations));
+    let mut first = [3u64, 0, 16, 16, 7].map(u64::to_le_bytes).concat();
+    first.extend(b"\0\0\0\x03\x0c\0\0\0\x10\0\0\0\0\0\0\0\x01\0\0\0");
+    assert_eq!(fs::read(path).unwrap()[580..][..first.len()], first);
 }
 
 /// If most servers have lost their metadata, scheduled snapshots have no allocation table.
@@ -324,6 +346,23 @@ fn invalid_allocation_tables_are_not_written() {
         (vec![named(0, "a\nb")], "name"),
         (vec![named(0, "")], "name"),
         (vec![named(0, "a"), named(16, "a")], "name"),
+        (vec![child(0, 16, 0)], "parent"),
+        (vec![child(0, 0, 0)], "parent"),
+        (vec![allocation(0, 16), child(16, 0, 1)], "positions"),
+        (
+            vec![allocation(0, 16), child(16, 0, 0), child(32, 0, 0)],
+            "positions",
+        ),
+        (
+            vec![
+                allocation(0, 16),
+                SavedAllocation {
+                    name: Some("a".into()),
+                    ..child(16, 0, 0)
+                },
+            ],
+            "child",
+        ),
         (labelled(vec![("", "v".into())]), "label"),
         (
             labelled(vec![("k", "v".repeat(mcomp_wire::limits::MAX_LABEL))]),

@@ -10,6 +10,9 @@
 //! 3. The others follow, largest first. Each returns to its old server (modulo the number of
 //!    servers) if that has room, and otherwise goes to the emptiest one. If no single server has
 //!    room, it is split across the emptiest ones.
+//!
+//! A split child allocation is placed in step 3, and each of its extents returns to its old server
+//! if they all have room. Its creator has put them next to the parent's, which might not move.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -22,7 +25,7 @@ use mcomp_wire::meta::Allocation;
 /// The server ID and size in bytes of each part of an allocation, in the order of its contents.
 pub(super) type Parts = Vec<(u32, u64)>;
 
-/// One allocation that isn't split, or several small ones that share a block.
+/// One allocation that can go anywhere, or several small ones that share a block.
 struct Unit {
     /// Indices into the list of allocations.
     members: Vec<usize>,
@@ -52,6 +55,12 @@ pub(super) fn place(
         .collect::<Option<_>>()?;
     for Unit { members, blocks } in units(allocations) {
         let first = &allocations[members[0]];
+        if first.is_split()
+            && let Some(parts) = take_old_servers(first, saved_k, &mut free)
+        {
+            placed[members[0]] = parts;
+            continue;
+        }
         let mut server = (first.addr / saved_k % u64::from(servers)) as usize;
         if free[server] < blocks {
             server = emptiest(&free);
@@ -67,6 +76,20 @@ pub(super) fn place(
         }
     }
     Some(placed)
+}
+
+/// Takes each extent of a split allocation from the `free` blocks of its old server, unless one of
+/// them has too few.
+fn take_old_servers(allocation: &Allocation, saved_k: u64, free: &mut [u64]) -> Option<Parts> {
+    let mut left = free.to_vec();
+    let mut parts = Vec::new();
+    for (addr, size) in allocation.ranges() {
+        let server = (addr / saved_k % free.len() as u64) as usize;
+        left[server] = left[server].checked_sub(size.div_ceil(BLOCK_SIZE))?;
+        parts.push((server as u32, size));
+    }
+    free.copy_from_slice(&left);
+    Some(parts)
 }
 
 /// Places the split allocations and those that must stay contiguous, which doesn't depend on the
@@ -88,18 +111,24 @@ fn place_inflexible(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
     placed
 }
 
-/// Arrays and objects are accessed through handles, which work with any extents.
+/// Whether the allocation is to be divided evenly among all servers.
+fn must_split_evenly(allocation: &Allocation) -> bool {
+    allocation.is_split() && allocation.parent().is_none()
+}
+
+/// Arrays, objects and children are accessed through handles, which work with any extents.
 fn must_stay_contiguous(allocation: &Allocation) -> bool {
     let mut keys = allocation.labels.iter().map(|(key, _)| key);
     let is_value = keys.any(|key| key == array::LABEL || key == "object");
-    !is_value && !allocation.is_split() && allocation.size > BLOCK_SIZE
+    let is_child = allocation.parent().is_some();
+    !is_value && !is_child && !allocation.is_split() && allocation.size > BLOCK_SIZE
 }
 
-/// Returns the parts of each split allocation, and an empty list for each other one.
+/// Returns the parts of each allocation that we split evenly, and an empty list for each other one.
 fn place_split(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
     let space = Space::new(BLOCK_SIZE, servers).expect("a valid number of servers");
     let parts_of = |allocation: &Allocation| {
-        if !allocation.is_split() {
+        if !must_split_evenly(allocation) {
             return Vec::new();
         }
         if servers == 1 {
@@ -131,7 +160,7 @@ fn layout_to_split(allocation: &Allocation) -> Option<Layout> {
 fn units(allocations: &[Allocation]) -> Vec<Unit> {
     let mut by_capacity = BTreeMap::<u64, Vec<usize>>::new();
     for (index, allocation) in allocations.iter().enumerate() {
-        if !allocation.is_split() && !must_stay_contiguous(allocation) {
+        if !must_split_evenly(allocation) && !must_stay_contiguous(allocation) {
             let equals = by_capacity.entry(allocation.capacity).or_default();
             equals.push(index);
         }
@@ -192,15 +221,15 @@ mod tests {
 
     const SAVED_K: u64 = 64 * BLOCK_SIZE;
 
-    /// An object, raw memory, or an array of single bytes. Only the sizes and the first address
-    /// matter, so allocations may overlap.
+    /// An object, raw memory, a child, or an array of single bytes. Only the sizes and the first
+    /// address matter, so allocations may overlap.
     fn allocation() -> impl Strategy<Value = Allocation> {
         let size = prop_oneof![1..100u64, 1..2 * BLOCK_SIZE, 1..40 * BLOCK_SIZE];
-        let choices = (size, 0..3u64, 0..3usize, any::<bool>());
+        let choices = (size, 0..3u64, 0..4usize, any::<bool>());
         choices.prop_map(|(size, server, kind, is_split)| {
             let addr = server * SAVED_K;
             let array = ArraySpec::of::<u8>(&[size]).layout().unwrap().label();
-            let key = ["object", "raw", "array"][kind];
+            let key = ["object", "raw", "array", "child"][kind];
             let mut saved = SavedAllocation {
                 addr,
                 size,
@@ -211,6 +240,7 @@ mod tests {
                 is_orphan: false,
                 is_leased: false,
                 extents: Vec::new(),
+                parent: (key == "child").then_some((0, 0)),
             };
             if is_split && size > BLOCK_SIZE {
                 let ranges = [(addr, BLOCK_SIZE), (addr + SAVED_K, size - BLOCK_SIZE)];

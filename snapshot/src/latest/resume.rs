@@ -8,10 +8,11 @@
 //!   size, if the names don't describe all of the data, or if it is the only way that fits.
 //!
 //! Either way, allocations that would have ended with their program (leased and ephemeral ones) are
-//! gone afterwards. All others belong to the cluster. That includes the orphans of a killed
-//! program, because otherwise their survival would depend on whether its session had already
-//! expired when the snapshot was taken.
+//! gone afterwards, and so are their children. All others belong to the cluster. That includes the
+//! orphans of a killed program, because otherwise their survival would depend on whether its
+//! session had already expired when the snapshot was taken.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
@@ -40,7 +41,7 @@ pub struct Resume {
     /// Identifies the files that we authenticated, so that [`Resume::run`] notices a replacement.
     fingerprint: String,
     newer_exit_snapshot: Option<PathBuf>,
-    /// The allocations that outlive their program, in address order.
+    /// The allocations that outlive their program, and their children, in address order.
     kept: Vec<Allocation>,
     /// Whether only a restore by address can reproduce the memory.
     needs_addresses: bool,
@@ -108,14 +109,21 @@ impl Resume {
         let Some(table) = newest.allocation_table()? else {
             return Err(SnapshotError::NoTable { path });
         };
+        let ended: BTreeSet<u64> = table
+            .iter()
+            .filter(|saved| ends_with_program(saved))
+            .map(|saved| saved.addr)
+            .collect();
         let kept: Vec<Allocation> = table
             .into_iter()
-            .filter(|saved| !ends_with_program(saved))
             .map(Allocation::from)
+            .filter(|allocation| !ended.contains(&allocation.parent().unwrap_or(allocation.addr)))
             .collect();
         let data_end = chain.non_zero_end()?.max(chain.poisoned_blocks().end());
         let uses_raw_addresses = kept.is_empty() && data_end > 0;
-        let has_unnamed = kept.iter().any(|allocation| allocation.name.is_none());
+        let has_unnamed = kept
+            .iter()
+            .any(|allocation| allocation.name.is_none() && allocation.parent().is_none());
         // Only a restore by address can poison blocks.
         let needs_addresses = uses_raw_addresses || has_unnamed || has_poison(&chain, &kept);
         Ok(Resume {
@@ -226,7 +234,13 @@ impl Resume {
     ) -> Result<(), SnapshotError> {
         let dataset = Dataset::of(chain)?;
         let session = RenewedSession::new(cluster.clone());
-        for batch in PrefixRestore::batches(&dataset, self.kept.iter().zip(placed)) {
+        let addrs = self.kept.iter().map(|allocation| allocation.addr);
+        let plan: BTreeMap<u64, placement::Parts> = addrs.zip(placed).collect();
+        let named = self
+            .kept
+            .iter()
+            .filter(|allocation| allocation.name.is_some());
+        for batch in PrefixRestore::batches(&dataset, named, &plan) {
             batch.run(cluster, &session, &Cancellation::default(), &mut |_, _| {})?;
         }
         Ok(session.close()?)
@@ -344,6 +358,7 @@ mod tests {
             is_orphan: false,
             is_leased: false,
             extents: Vec::new(),
+            parent: None,
         };
         let table = [allocation];
         for (poisoned, needed) in [(6, 1), (7, 8)] {

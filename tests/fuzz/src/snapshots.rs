@@ -89,7 +89,7 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
     assert_eq!(
         allocations
             .as_ref()
-            .map(|allocations| allocations.len() as u64),
+            .map(|table| table.iter().filter(|saved| saved.parent.is_none()).count() as u64),
         snapshot.allocation_count()
     );
     let mut writer = begin(
@@ -351,6 +351,7 @@ fn allocations() -> Vec<SavedAllocation> {
         is_orphan,
         is_leased: false,
         extents: Vec::new(),
+        parent: None,
     };
     let labels = vec![
         ("by".to_owned(), "me".to_owned()),
@@ -367,6 +368,7 @@ fn allocations() -> Vec<SavedAllocation> {
         is_orphan,
         is_leased: false,
         extents: Vec::new(),
+        parent: None,
     };
     vec![bare, whole]
 }

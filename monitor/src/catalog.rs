@@ -18,7 +18,7 @@ pub struct Catalog {
     /// A hash of the allocations' addresses, sizes, names and owners, which lets viewers detect
     /// changes. It is 0 until the first listing has been fetched.
     pub revision: u64,
-    /// All allocations, sorted by address.
+    /// All allocations except children, sorted by address.
     pub allocations: Vec<Allocation>,
     /// The address ranges that the allocations occupy, sorted by address.
     pub ranges: Vec<AllocatedRange>,
@@ -46,7 +46,12 @@ pub struct AllocatedRange {
 
 impl Catalog {
     pub(crate) fn fetch(cluster: &Cluster) -> Result<Catalog, Error> {
-        let allocations = cluster.allocations()?;
+        let mut allocations = cluster.allocations_and_children()?;
+        let allocated_bytes = allocations
+            .iter()
+            .map(|allocation| allocation.size)
+            .fold(0, u64::saturating_add);
+        allocations.retain(|allocation| allocation.parent().is_none());
         let fetched = Some(Instant::now());
         let mut leased: Vec<usize> = (0..allocations.len())
             .filter(|at| allocations[*at].lease.is_some())
@@ -57,10 +62,6 @@ impl Catalog {
                 .as_ref()
                 .map(|lease| lease.deadline_ms)
         });
-        let allocated_bytes = allocations
-            .iter()
-            .map(|allocation| allocation.size)
-            .fold(0, u64::saturating_add);
         let ranges = ranges_of(&allocations);
         let locks = cluster.locks()?;
         let sessions = cluster

@@ -21,7 +21,7 @@ use mcomp_config::Config;
 use mcomp_net::is_loopback;
 use mcomp_shm::{MemoryState, ReplicaState, SegmentReader, ShmError};
 use mcomp_wire::members::MemberState;
-use mcomp_wire::meta::{Command, CommandRequest, CommandResult};
+use mcomp_wire::meta::{Command, CommandRequest, CommandResult, OnLoss};
 use mcomp_wire::timeouts::LOG_TIMEOUT;
 use mcomp_wire::{Remedy, Status};
 use uuid::Uuid;
@@ -59,7 +59,7 @@ impl ServerContext {
             // segment rather than ours.
             (LogStatus::Joined, _)
                 if self.metadata.status.summary().member_state != Some(MemberState::Present) => {}
-            (LogStatus::Joined, _) => match self.report_memory(false) {
+            (LogStatus::Joined, _) => match self.report_memory(OnLoss::Wait) {
                 Ok(is_lost) => {
                     self.apply_report(is_lost);
                     return true;
@@ -83,9 +83,9 @@ impl ServerContext {
 
     /// Records our segment in the metadata log in place of a lost one, and accepts it as the
     /// server's memory.
-    pub(crate) fn replace_lost_memory(&self) -> Result<(), RequestError> {
+    pub(crate) fn replace_lost_memory(&self, on_loss: OnLoss) -> Result<(), RequestError> {
         if self.segment.memory_state() != MemoryState::Accepted {
-            self.report_memory(true)?;
+            self.report_memory(on_loss)?;
             self.apply_report(false);
         }
         Ok(())
@@ -96,7 +96,7 @@ impl ServerContext {
     pub(crate) fn accept_loss(&self) -> Result<(), RequestError> {
         match self.segment.memory_state() {
             _ if self.segment.is_restoring() => reason_if_closed(&self.segment).map_or(Ok(()), Err),
-            MemoryState::Lost => self.replace_lost_memory(),
+            MemoryState::Lost => self.replace_lost_memory(OnLoss::Accept),
             _ => Err(RequestError::new(
                 Status::Invalid,
                 "this server has lost nothing of its memory, as far as it knows",
@@ -121,16 +121,22 @@ impl ServerContext {
     }
 
     /// Reports our segment's ID to the metadata log, and returns true if this server's earlier
-    /// memory was lost. If `replaces` is set, the log records our segment in place of the lost one.
-    fn report_memory(&self, replaces: bool) -> Result<bool, RequestError> {
+    /// memory was lost.
+    fn report_memory(&self, on_loss: OnLoss) -> Result<bool, RequestError> {
         let memory = Uuid::from_bytes(self.segment.segment_id());
         let command = Command::ReportMemory {
             server: self.id,
             memory,
-            replaces,
+            on_loss,
         };
         let request = CommandRequest::without_session(command);
-        match self.metadata.command(request)?.result {
+        let reply = self.metadata.command(request)?;
+        if on_loss == OnLoss::Accept {
+            // The command revokes the generations of child allocations. Until we have applied it,
+            // we would serve our zeros to handles that are still open for them.
+            self.metadata.await_index(reply.index, None, &self.moves)?;
+        }
+        match reply.result {
             CommandResult::MemoryReported { is_lost } => Ok(is_lost),
             other => Err(RequestError::new(
                 Status::Internal,

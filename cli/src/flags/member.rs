@@ -148,7 +148,8 @@ Examples:
 A server without replicas loses its memory when its machine reboots. Reads and writes at its \
 addresses then fail with exit code 69 until `mcomp restore` has restored a snapshot. If you have \
 no snapshot, use this command, after which the server's memory reads as zeros. Other servers and \
-all allocations are unaffected.
+all allocations are unaffected, except that an array with memory or idempotency keys on this \
+server refuses keyed calls until you `forget` its keys.
 
 Examples:
   mcomp member accept-loss 1")]

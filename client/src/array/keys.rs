@@ -130,11 +130,15 @@ impl Keys {
     /// rounds of a job: a keyed addition that is running meanwhile can fail half done.
     pub fn forget(&self) -> Result<(), Error> {
         self.array.check_mutable()?;
-        let tables = self.refresh()?;
-        let Some(first) = tables.0.first() else {
+        // We don't interpret the tables, because this is also the way to get rid of unusable ones.
+        let Some(first) = self.fetch_tables()?.into_iter().next() else {
             return Ok(());
         };
-        match first.handle.write_at(TOMBSTONE, &1u64.to_le_bytes()) {
+        match self
+            .array
+            .open_allocation(&first)?
+            .write_at(TOMBSTONE, &1u64.to_le_bytes())
+        {
             Err(error) if !is_freed(&error) => return Err(error),
             _ => {}
         }
@@ -147,8 +151,7 @@ impl Keys {
         self.length_offset.is_some()
     }
 
-    /// Fetches the list of tables.
-    fn refresh(&self) -> Result<Arc<Tables>, Error> {
+    fn fetch_tables(&self) -> Result<Vec<Allocation>, Error> {
         if self.is_private {
             return Err(Error::Usage(format!(
                 "the parallel addition to {:?} that this chunk belongs to has ended: its result \
@@ -156,9 +159,14 @@ impl Keys {
                 name_of(&self.array)
             )));
         }
+        self.array.children()
+    }
+
+    /// Fetches and opens the present tables.
+    fn refresh(&self) -> Result<Arc<Tables>, Error> {
         let known = self.known.load_full();
         let mut tables = Vec::new();
-        for child in self.array.children()? {
+        for child in self.fetch_tables()? {
             // A new handle would have to ask its servers again whether the memory is ready.
             let open = known
                 .0

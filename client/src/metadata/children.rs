@@ -50,7 +50,9 @@ impl Cluster {
     ///
     /// A child lives exactly as long as its parent, whichever program created it. Snapshots save
     /// and restore the two together, and [`Cluster::allocations`] doesn't list the child. It can't
-    /// be freed, resized or published alone, and its parent can't move or shrink.
+    /// be freed, resized or mapped alone, and its parent can't move or shrink. If an operator
+    /// accepts that a server has lost memory of the parent or of a child, all the children get new
+    /// generations, and [`LOST`](crate::meta::LOST) becomes their only label.
     ///
     /// Returns `false` if `after` is out of date. That includes the case that we had to resend the
     /// command, and its first copy added the child. So after either result, [`Cluster::children`]

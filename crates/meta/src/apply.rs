@@ -93,8 +93,10 @@ impl MetadataState {
                 &context.result.effects[earlier..],
             )));
         }
-        if let Some(result) = self.run_command_of_server(&request.command) {
-            return Some(result.map(|result| self.reply_with(result)));
+        if let Some(result) = self.run_command_of_server(&request.command, context) {
+            return Some(
+                result.map(|result| self.reply_after(result, &context.result.effects[earlier..])),
+            );
         }
         if let Command::AddChild { .. } | Command::FreeChildren { .. } = request.command {
             let result = self.change_children(request.command, context);
@@ -136,6 +138,7 @@ impl MetadataState {
     fn run_command_of_server(
         &mut self,
         command: &Command,
+        context: &mut ApplyContext,
     ) -> Option<Result<CommandResult, CommandError>> {
         Some(match *command {
             Command::Join {
@@ -154,8 +157,8 @@ impl MetadataState {
             Command::ReportMemory {
                 server,
                 memory,
-                replaces,
-            } => self.report_memory(server, memory, replaces),
+                on_loss,
+            } => self.report_memory(server, memory, on_loss, context),
             Command::RemovalChecked {
                 server,
                 epoch,

@@ -2,13 +2,15 @@
 //!
 //! A child holds data that is only meaningful together with its parent's contents, such as an
 //! array's idempotency keys. So it is freed by whichever command frees the parent, and no command
-//! can free, resize or publish it alone. A parent's children form a list, which can only be
+//! can free, resize, map or publish it alone. A parent's children form a list, which can only be
 //! appended to or freed as a whole.
 //!
 //! The commands need no session, so a resent one is executed again, possibly much later. Each
 //! therefore carries a condition that its own execution makes false for good.
 
-use mcomp_wire::meta::{AllocationSpec, CommandResult, Owner, ParentId};
+use std::collections::BTreeSet;
+
+use mcomp_wire::meta::{AllocationSpec, CommandResult, LOST, Owner, ParentId, servers_of};
 use mcomp_wire::{Status, limits};
 
 use crate::records::AllocationEntry;
@@ -72,6 +74,33 @@ impl MetadataState {
         let children: Vec<u64> = self.children_of(parent, 0).collect();
         for child in children {
             self.remove(child, context);
+        }
+    }
+
+    /// Invalidates all children of each parent that has memory on `server`, or has a child with
+    /// memory there, because that memory now reads as zeros.
+    ///
+    /// Such children no longer describe their parent. Freeing them would hide that: an array would
+    /// forget its keys, and count their additions again. So we keep them, but revoke their
+    /// generations, and give them the label [`LOST`] in place of those that explain their contents.
+    pub(crate) fn mark_lost_children(&mut self, server: u32, context: &mut ApplyContext) {
+        let is_affected = |addr: u64| {
+            let mut runs = self.allocations[&addr].runs(addr);
+            runs.any(|run| servers_of(run.addr, run.capacity, self.space.k()).contains(&server))
+        };
+        let mut parents = BTreeSet::new();
+        for (&(parent, _), &child) in &self.children {
+            if is_affected(parent) || is_affected(child) {
+                parents.insert(parent);
+            }
+        }
+        for parent in parents {
+            let children: Vec<u64> = self.children_of(parent, 0).collect();
+            for child in children {
+                self.renew_generation(child, context);
+                self.set_labels(child, vec![(LOST.0.to_owned(), LOST.1.to_owned())]);
+            }
+            self.advance_children_version(parent);
         }
     }
 

@@ -78,8 +78,8 @@ impl CommandKey {
             Command::ReportMemory {
                 server,
                 memory,
-                replaces,
-            } => (memory, (u64::from(replaces) << 32) | u64::from(server)),
+                on_loss,
+            } => (memory, ((on_loss as u64) << 32) | u64::from(server)),
             Command::CopiesReceived {
                 server,
                 memory,

@@ -7,11 +7,11 @@
 
 use mcomp_wire::Status;
 use mcomp_wire::members::MemberState;
-use mcomp_wire::meta::{CommandResult, Member, MembersReport};
+use mcomp_wire::meta::{CommandResult, Member, MembersReport, OnLoss};
 use uuid::Uuid;
 
 use crate::servers::{check_records, not_a_member};
-use crate::state::{InvariantResult, invalid};
+use crate::state::{ApplyContext, InvariantResult, invalid};
 use crate::{CommandError, MetadataState, mutant};
 
 impl MetadataState {
@@ -113,24 +113,27 @@ impl MetadataState {
     }
 
     /// Records the memory ID of an unreplicated server, and reports whether the server's earlier
-    /// memory is lost. We keep the earlier ID unless `replaces` is set, because that memory might
-    /// still turn up.
+    /// memory is lost. `on_loss` decides whether the new ID then replaces the earlier one.
     pub(crate) fn report_memory(
         &mut self,
         server: u32,
         memory: Uuid,
-        replaces: bool,
+        on_loss: OnLoss,
+        context: &mut ApplyContext,
     ) -> Result<CommandResult, CommandError> {
         if server >= self.members.shape.servers() {
             return Err(invalid(format!("there is no server {server}")));
         }
         self.check_not_removed(memory)?;
-        let recorded = self.memories.entry(server).or_insert(memory);
-        if replaces {
-            *recorded = memory;
+        let recorded = *self.memories.entry(server).or_insert(memory);
+        if on_loss == OnLoss::Accept && recorded != memory {
+            self.mark_lost_children(server, context);
+        }
+        if on_loss != OnLoss::Wait {
+            self.memories.insert(server, memory);
         }
         Ok(CommandResult::MemoryReported {
-            is_lost: *recorded != memory,
+            is_lost: self.memories[&server] != memory,
         })
     }
 

@@ -152,7 +152,7 @@ impl MetadataState {
         self.names.insert(name, addr);
     }
 
-    fn set_labels(&mut self, addr: u64, labels: Vec<(String, String)>) {
+    pub(crate) fn set_labels(&mut self, addr: u64, labels: Vec<(String, String)>) {
         let allocation = self
             .allocations
             .get_mut(&addr)

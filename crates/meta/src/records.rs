@@ -33,7 +33,7 @@ pub(crate) struct AllocationEntry {
     pub(crate) zeroed: Vec<(u64, u64)>,
     /// The parts of an allocation that is split over several ranges. Otherwise empty.
     pub(crate) extents: Vec<Extent>,
-    /// How often a child was added to this allocation, or its children were freed.
+    /// How often this allocation's children have changed.
     pub(crate) children_version: u64,
 }
 

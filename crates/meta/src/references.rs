@@ -56,7 +56,11 @@ impl MetadataState {
             .filter(|retained| retained.generation == generation && self.is_mapped(addr));
         let present = match own.and_then(|retained| retained.freed.as_ref()) {
             Some(runs) => runs.iter().map(|run| run.capacity).sum(),
-            None => self.find(addr, Some(generation))?.size,
+            None => {
+                let allocation = self.find(addr, Some(generation))?;
+                self.check_not_child(addr)?;
+                allocation.size
+            }
         };
         if present < size {
             let message = format!(

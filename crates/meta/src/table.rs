@@ -229,7 +229,7 @@ impl MetadataState {
 
     /// Revokes an allocation's generation and assigns it a new one, which invalidates existing
     /// handles.
-    fn renew_generation(&mut self, addr: u64, context: &mut ApplyContext) {
+    pub(crate) fn renew_generation(&mut self, addr: u64, context: &mut ApplyContext) {
         let generation = self.next_serial();
         let allocation = self
             .allocations

@@ -304,9 +304,8 @@ pub enum Command {
         server: u32,
         /// The ID of the server's current segment.
         memory: Uuid,
-        /// Whether this segment should replace the lost one on record, because a restore has filled
-        /// it or an operator has accepted the loss.
-        replaces: bool,
+        /// What to do if another segment is on record.
+        on_loss: OnLoss,
     },
     /// Atomically assigns names and labels to unnamed allocations: either all of them are
     /// published, or none. Their ownership passes from the session to the cluster, unless the new
@@ -458,6 +457,22 @@ pub enum Command {
         first: u64,
     },
 }
+
+/// What a [`Command::ReportMemory`] does if the server has lost the segment that is on record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OnLoss {
+    /// Keep the record, because the lost segment might still turn up.
+    Wait,
+    /// Record the new segment, which a restore has filled.
+    Restored,
+    /// Record the new segment, because an operator has accepted that its memory reads as zeros.
+    /// Children that this affects get the label [`LOST`].
+    Accept,
+}
+
+/// The label (key and value) of a child whose contents can't be trusted, because it, its parent or
+/// a sibling has lost memory ([`OnLoss::Accept`]). It replaces all other labels of the child.
+pub const LOST: (&str, &str) = ("contents", "lost");
 
 /// Identifies an allocation in the commands and queries about its children.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -979,8 +994,8 @@ pub enum QueryResult {
 /// One page of an allocation's children, in reply to [`Query::Children`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChildrenPage {
-    /// A counter that increases whenever a child is added or the children are freed. Pages with the
-    /// same version belong to the same list.
+    /// A counter that increases whenever the children change. Pages with the same version belong to
+    /// the same list.
     pub version: u64,
     /// The children on this page, in the order of their creation.
     pub children: Vec<Allocation>,

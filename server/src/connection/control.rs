@@ -4,7 +4,7 @@
 use mcomp_consensus::RaftPeer;
 use mcomp_net::{PeerOrigin, ReceivedFrame, begin_frame};
 use mcomp_wire::control::{AwaitApplied, Identify, RestoreEnd, RestorePoison, encode};
-use mcomp_wire::meta::{Command, CommandRequest, PeerFragment, Query, SessionOrigin};
+use mcomp_wire::meta::{Command, CommandRequest, OnLoss, PeerFragment, Query, SessionOrigin};
 use mcomp_wire::replica::Envelope;
 use mcomp_wire::{Header, Kind, Role, Status, control, limits};
 use serde::de::DeserializeOwned;
@@ -101,7 +101,7 @@ impl ServedConnection {
             Kind::RestoreEnd => {
                 let request: RestoreEnd = self.read_control(frame, Role::Admin)?;
                 restores.check(id, request.restore)?;
-                self.context.replace_lost_memory()?;
+                self.context.replace_lost_memory(OnLoss::Restored)?;
                 encode(&restores.end(id, &request)?)
             }
             Kind::RestoreAbort => {

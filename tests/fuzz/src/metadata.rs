@@ -16,7 +16,7 @@ use mcomp_wire::control::{AwaitApplied, decode, encode};
 use mcomp_wire::members::{ListPosition, ServerLocation, VersionRange};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT,
-    Fence, Owner, PeerFragment, Publication, Query, QueryResult, Replaces,
+    Fence, OnLoss, Owner, PeerFragment, Publication, Query, QueryResult, Replaces,
 };
 use mcomp_wire::recover::{LogReport, RecoverStep};
 use mcomp_wire::{ClusterSize, Space};
@@ -711,7 +711,7 @@ fn a_story() -> Vec<(&'static str, Entry)> {
             Command::ReportMemory {
                 server: 1,
                 memory: id(80),
-                replaces: false,
+                on_loss: OnLoss::Wait,
             },
         ),
         (

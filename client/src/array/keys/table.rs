@@ -9,7 +9,7 @@
 
 use std::ops::Range;
 
-use mcomp_wire::meta::{Allocation, AllocationSpec};
+use mcomp_wire::meta::{Allocation, AllocationSpec, LOST};
 use mcomp_wire::{BLOCK_SIZE, Resume};
 use serde::{Deserialize, Serialize};
 use twox_hash::XxHash3_64;
@@ -163,6 +163,13 @@ impl Table {
         can_append: bool,
         allocation: &Allocation,
     ) -> Result<Table, Error> {
+        if find_label(allocation, LOST.0) == Some(LOST.1) {
+            return Err(Error::Usage(format!(
+                "the keys of {:?} no longer tell what it contains, because one of its servers has \
+                 lost its memory: reset the array, forget its keys, and run the job again",
+                name_of(array)
+            )));
+        }
         let Some((label, streams)) = parse_labels(array, can_append, allocation) else {
             return Err(Error::Usage(format!(
                 "{:?} has a key table with invalid labels: upgrade mcomp if a later release has \

@@ -17,10 +17,11 @@
 //! | `CLIENT rename FROM TO`, `free-named NAME`, `discard KEY VALUE` | |
 //! | `CLIENT retain ADDR GENERATION`, `unretain NUMBER` | option: `size=N`; the number is that of the command `retain` |
 //! | `CLIENT retain-softly NAME` | |
+//! | `CLIENT add-child SIZE`, `free-children FIRST` | `parent=ADDR generation=N`; `add-child` has `version=N` and the options of `alloc` |
 //! | `CLIENT renew LEASE TIME`, `release LEASE`, `transfer LEASE CLIENT` | leases are named L1, L2, … as they appear |
 //! | `CLIENT lock NAME`, `barrier NAME PARTIES` | options: `wait=TIME permits=N` |
 //! | `CLIENT unlock NAME` | of its last `lock` or `barrier`, or of the one with number `taken-by=N` |
-//! | `CLIENT restore PART` | a part of an allocation table: `alloc=ADDR,SIZE,CAPACITY[,NAME] split=ADDR:SIZE,… last above=N` |
+//! | `CLIENT restore PART` | a part of an allocation table: `alloc=ADDR,SIZE,CAPACITY[,NAME] split=ADDR:SIZE,… child=ADDR,PARENT,POSITION last above=N` |
 //! | `CLIENT move SERVER ADDRESS`, `add-server SERVER ADDRESS` | the address `-` cancels a move; `replicas=N epoch=N` |
 //! | `CLIENT remove-server SERVER` | `discard replicas=N epoch=N` |
 //! | `checked SERVER` | a server has searched the memory of the last one: `written=ADDR epoch=N` |
@@ -30,7 +31,7 @@
 //! | `admit SERVER ADDRESS DISK`, `describe SERVER ADDRESS DISK`, `forget SERVER DISK` | the leader finds a disk; a server reports its address; Raft removes a disk |
 //! | `switch SERVER BACK`, `cancel SERVER BACK` | a decision of the attempt that was announced BACK entries before the latest one |
 //! | `received SERVER MEMORY STEP` | a server has received its copies in this step: `replicas=N epoch=N` |
-//! | `report SERVER MEMORY` | a server without replicas reports its memory: `replaces` |
+//! | `report SERVER MEMORY` | a server without replicas reports its memory: `restored` or `accept` |
 //! | `allocations`, `at ADDR`, `locks`, `members` | queries |
 //! | `stop`, `start` | a server stops; later it starts, and zeroes what it missed |
 
@@ -41,7 +42,7 @@ use mcomp_meta::{CommandError, CommandKey, Entry, MemoryEffect, MetadataState, S
 use mcomp_wire::members::{ListPosition, ServerLocation, VersionRange};
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, CommandReply, CommandRequest, CommandResult, Extent,
-    FIRST_WAIT, Lease, Owner, Publication, Query, QueryResult, Replaces,
+    FIRST_WAIT, Lease, OnLoss, Owner, ParentId, Publication, Query, QueryResult, Replaces,
 };
 use mcomp_wire::recover::LogReport;
 use mcomp_wire::{ClusterSize, Space};
@@ -271,6 +272,11 @@ impl Runner {
     fn command(&self, client: &str, words: &Words<'_>) -> Command {
         let generation = words.option("generation").map(number);
         let wait_ms = words.option("wait").map_or(0, time);
+        let parent = || {
+            let addr = number(words.option("parent").expect("parent=ADDR"));
+            let generation = generation.unwrap_or_else(|| self.generation_at(addr));
+            ParentId { addr, generation }
+        };
         match words.at(1) {
             "open" => Command::OpenSession {
                 token: Uuid::from_u128((1 << 80) | self.random),
@@ -281,6 +287,15 @@ impl Runner {
             "close" => Command::CloseSession,
             "free-orphans" => Command::FreeOrphans,
             "alloc" => Command::Allocate(spec(words)),
+            "add-child" => Command::AddChild {
+                parent: parent(),
+                version: words.option("version").map_or(0, number),
+                spec: spec(words),
+            },
+            "free-children" => Command::FreeChildren {
+                parent: parent(),
+                first: number(words.at(2)),
+            },
             "free" => Command::Free {
                 addr: number(words.at(2)),
                 generation,
@@ -370,6 +385,7 @@ impl Runner {
                     .filter_map(|word| word.strip_prefix("alloc="))
                     .map(restored)
                     .chain(words.option("split").map(restored_split))
+                    .chain(words.option("child").map(restored_child))
                     .collect(),
             },
             "move" => {
@@ -474,11 +490,16 @@ impl Runner {
     }
 
     fn report(&mut self, words: &Words<'_>) -> Vec<String> {
-        let (server, replaces) = (number(words.at(1)) as u32, words.has("replaces"));
+        let server = number(words.at(1)) as u32;
+        let on_loss = match words.0.get(3) {
+            Some(&"restored") => OnLoss::Restored,
+            Some(&"accept") => OnLoss::Accept,
+            _ => OnLoss::Wait,
+        };
         let command = Command::ReportMemory {
             server,
             memory: memory(words.at(2)),
-            replaces,
+            on_loss,
         };
         self.apply(Some(CommandRequest::without_session(command)))
     }
@@ -757,6 +778,19 @@ fn pairs(text: &str) -> impl Iterator<Item = (u64, u64)> {
     text.split(',')
         .filter_map(|pair| pair.split_once(':'))
         .map(|(first, second)| (number(first), number(second)))
+}
+
+/// A child of 16 bytes in a snapshot: `ADDR,PARENT,POSITION`.
+fn restored_child(text: &str) -> Allocation {
+    let numbers: Vec<u64> = text.split(',').map(number).collect();
+    Allocation {
+        addr: numbers[0],
+        owner: Owner::Parent {
+            addr: numbers[1],
+            position: numbers[2] as u32,
+        },
+        ..restored("0,16,16")
+    }
 }
 
 /// A split allocation of a snapshot: `ADDR:SIZE,…`.

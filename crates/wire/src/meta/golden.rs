@@ -9,10 +9,10 @@ use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
 use super::{
-    Allocation, AllocationChange, AllocationSpec, ChangesReport, Command, CommandReply,
-    CommandRequest, CommandResult, ConsensusReport, Extent, Lease, LockReport, Member,
-    MembersReport, Owner, Publication, Query, QueryResult, Replaces, SessionOrigin, SessionReport,
-    SpaceReport,
+    Allocation, AllocationChange, AllocationSpec, ChangesReport, ChildrenPage, Command,
+    CommandReply, CommandRequest, CommandResult, ConsensusReport, Extent, Lease, LockReport,
+    Member, MembersReport, OnLoss, Owner, ParentId, Publication, Query, QueryResult, Replaces,
+    SessionOrigin, SessionReport, SpaceReport,
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
@@ -361,9 +361,9 @@ fn golden_commands() {
         &Command::ReportMemory {
             server: 300,
             memory: ID,
-            replaces: true,
+            on_loss: OnLoss::Accept,
         },
-        &[&[21, 0xac, 2], ID_BYTES, &[1]],
+        &[&[21, 0xac, 2], ID_BYTES, &[2]],
     );
 }
 
@@ -425,6 +425,51 @@ fn golden_owners() {
     same(&Owner::Session(ID), &[&[0], ID_BYTES]);
     same(&Owner::Cluster, &[&[1]]);
     same(&Owner::Orphaned, &[&[2]]);
+    same(
+        &Owner::Parent {
+            addr: 300,
+            position: 1,
+        },
+        &[&[3], &[0xac, 2], &[1]],
+    );
+}
+
+#[test]
+fn golden_children() {
+    let parent = ParentId {
+        addr: 300,
+        generation: 9,
+    };
+    let spec = AllocationSpec {
+        size: 5,
+        ..AllocationSpec::default()
+    };
+    same(
+        &Command::AddChild {
+            parent,
+            version: 4,
+            spec,
+        },
+        &[&[37], &[0xac, 2, 9], &[4], &[5, 0, 0, 0, 0, 0, 0, 0]],
+    );
+    same(
+        &Command::FreeChildren { parent, first: 10 },
+        &[&[38], &[0xac, 2, 9], &[10]],
+    );
+    same(
+        &Query::Children { parent, from: 2 },
+        &[&[14], &[0xac, 2, 9], &[2]],
+    );
+    let page = ChildrenPage {
+        version: 4,
+        children: vec![an_allocation()],
+        is_last: true,
+    };
+    same(
+        &QueryResult::Children(Some(page)),
+        &[&[10], &[1], &[4], &[1], &allocation_bytes(), &[1]],
+    );
+    same(&QueryResult::Children(None), &[&[10], &[0]]);
 }
 
 #[test]

@@ -560,6 +560,67 @@ fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
 }
 
 #[test]
+fn children_resume_with_their_parent() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots = dir.path().join("snapshots");
+    let label = |key: &str, value: &str| vec![(key.to_owned(), value.to_owned())];
+    let children = [3 * BLOCK, 5 * BLOCK + 1].map(|last| AllocationSpec {
+        size: BLOCK + last,
+        parts: vec![(0, BLOCK), (1, last)],
+        labels: label("last", &last.to_string()),
+        ..AllocationSpec::default()
+    });
+    let contents = |spec: &AllocationSpec| random_bytes(spec.size as usize, spec.size);
+    {
+        let first = start_job(&dir.path().join("first"), &snapshots, 2, 1 << 20);
+        let client = first.client();
+        let session = client.session().unwrap();
+        for (name, labels) in [
+            ("kept", Vec::new()),
+            ("ephemeral", label(EPHEMERAL.0, EPHEMERAL.1)),
+        ] {
+            let spec = AllocationSpec {
+                size: 4 * BLOCK,
+                name: Some(name.to_owned()),
+                parts: vec![(0, 2 * BLOCK), (1, 2 * BLOCK)],
+                labels,
+                ..AllocationSpec::default()
+            };
+            let parent = client
+                .open_allocation(&session.allocate(spec).unwrap())
+                .unwrap();
+            let mut after = None;
+            for spec in &children {
+                parent.add_child(after, spec.clone()).unwrap();
+                let child = parent.last_child().unwrap().unwrap();
+                let handle = client.open_allocation(&child).unwrap();
+                handle.write_at(0, &contents(spec)).unwrap();
+                after = Some(child.generation);
+            }
+        }
+        create_exit_snapshot(&first.config, MID_STEP).unwrap();
+    }
+    let resume = Resume::find(&snapshots).unwrap().unwrap();
+    let tight = |n| (n, resume.min_server_bytes(n));
+    assert_eq!(tight(1), (1, 15 * BLOCK));
+    for (n, k) in [tight(1), tight(3), (2, 1 << 19), (2, 1 << 20)] {
+        let next = start_job(&dir.path().join(format!("{n}-{k}")), &snapshots, n, k);
+        resume.run(&next.config).unwrap();
+        let client = next.client();
+        assert_eq!(client.allocations_and_children().unwrap().len(), 3);
+        let found = client.open("kept").unwrap().children().unwrap();
+        assert_eq!(found.len(), children.len());
+        for (child, spec) in found.iter().zip(&children) {
+            assert_eq!(child.labels, spec.labels);
+            let handle = client.open_allocation(child).unwrap();
+            assert!(handle.read_vec(0, spec.size).unwrap() == contents(spec));
+            let parts = child.ranges().map(|(addr, size)| ((addr / k) as u32, size));
+            assert!(n != 2 || parts.eq(spec.parts.clone()), "{child:?}");
+        }
+    }
+}
+
+#[test]
 fn a_forged_number_does_not_exhaust_the_numbers() {
     for number in [MAX_NUMBER / 2, MAX_NUMBER] {
         let dir = tempfile::tempdir().unwrap();

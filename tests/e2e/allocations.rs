@@ -1,5 +1,8 @@
 //! Names, handles, leases and locks, and the reuse of memory.
 
+/// Child allocations stay with their parent through races, snapshots and lost memory.
+mod children;
+
 /// Calls through a name stay in its allocation.
 mod handles;
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::meta::{Publication, Replaces};
+use mcomp_wire::meta::{ParentId, Publication, Replaces};
 use proptest::prelude::*;
 
 use super::*;
@@ -76,6 +76,17 @@ enum Step {
     FreeOrphans {
         client: usize,
     },
+    AddChild {
+        nth: usize,
+        parts: Vec<(u32, u64)>,
+    },
+    FreeChildren {
+        nth: usize,
+    },
+    /// A delayed copy of an earlier command that has added or freed children.
+    Resend {
+        nth: usize,
+    },
     Recode,
 }
 
@@ -107,6 +118,9 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..4usize).prop_map(|client| Step::Repeat { client }),
         1 => (0..4usize).prop_map(|client| Step::Reopen { client }),
         1 => (0..4usize).prop_map(|client| Step::FreeOrphans { client }),
+        5 => (0..9usize, parts()).prop_map(|(nth, parts)| Step::AddChild { nth, parts }),
+        2 => (0..9usize).prop_map(|nth| Step::FreeChildren { nth }),
+        2 => (0..9usize).prop_map(|nth| Step::Resend { nth }),
         1 => Just(Step::Recode),
     ]
 }
@@ -129,6 +143,8 @@ struct ModelAllocation {
     is_orphan: bool,
     is_split: bool,
     name: Option<String>,
+    /// In the order of their creation.
+    children: Vec<Allocation>,
 }
 
 /// A soft reference in the model.
@@ -160,6 +176,8 @@ struct Model {
     locks: BTreeMap<u8, Vec<InQueue>>,
     fence: u64,
     references: Vec<ModelReference>,
+    /// The commands that have added or freed children.
+    executed: Vec<Command>,
 }
 
 const TTL_MS: u64 = 2500;
@@ -178,6 +196,7 @@ impl Model {
             locks: BTreeMap::new(),
             fence: 0,
             references: Vec::new(),
+            executed: Vec::new(),
         }
     }
 
@@ -297,6 +316,8 @@ impl Model {
                 let allocation = &self.allocations[&addr];
                 let is_foreign = allocation.lease.is_some() && allocation.owner != Some(client);
                 let is_split = allocation.is_split;
+                let has_children = !allocation.children.is_empty();
+                let shrinks = size < allocation.size;
                 match self
                     .request(
                         client,
@@ -310,6 +331,9 @@ impl Model {
                 {
                     reply if is_split => assert_eq!(reply, Err(Status::Invalid)),
                     reply if is_foreign => assert_eq!(reply, Err(Status::Fenced)),
+                    reply if has_children && (shrinks || reply.is_err()) => {
+                        assert_eq!(reply, Err(Status::Locked))
+                    }
                     Ok(CommandResult::Allocation(allocation)) => {
                         assert_eq!((allocation.addr, allocation.size), (addr, size));
                         let model = self.allocations.get_mut(&addr).unwrap();
@@ -384,6 +408,21 @@ impl Model {
             Step::Repeat { client } => self.repeat(client),
             Step::Reopen { client } => self.reopen(client),
             Step::FreeOrphans { client } => self.free_orphans(client),
+            Step::AddChild { nth, parts } => {
+                if let Some(addr) = addr_of(&self.allocations, nth) {
+                    self.add_child(addr, parts);
+                }
+            }
+            Step::FreeChildren { nth } => {
+                if let Some(addr) = addr_of(&self.allocations, nth) {
+                    self.free_children(addr);
+                }
+            }
+            Step::Resend { nth } => {
+                if let Some(command) = self.executed.iter().nth_back(nth).cloned() {
+                    let _ = self.without_session(command);
+                }
+            }
             Step::Recode => {
                 let encoded = self.harness.state.encode();
                 self.harness.state =
@@ -446,8 +485,72 @@ impl Model {
             is_orphan: false,
             is_split,
             name,
+            children: Vec::new(),
         };
         self.allocations.insert(allocation.addr, new);
+    }
+
+    fn without_session(&mut self, command: Command) -> Result<CommandResult, Status> {
+        let mut nobody = TestClient {
+            session: Uuid::nil(),
+            number: 0,
+        };
+        nobody.request(&mut self.harness, command)
+    }
+
+    fn parent_id(&self, addr: u64) -> ParentId {
+        ParentId {
+            addr,
+            generation: self.allocations[&addr].generation,
+        }
+    }
+
+    /// Returns the version of an allocation's list of children, and the list.
+    fn query_children(&self, addr: u64) -> (u64, Vec<Allocation>) {
+        let query = Query::Children {
+            parent: self.parent_id(addr),
+            from: 0,
+        };
+        match self.harness.state.query(&query) {
+            QueryResult::Children(Some(page)) => (page.version, page.children),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn add_child(&mut self, addr: u64, parts: Vec<(u32, u64)>) {
+        let size = parts.iter().map(|(_, size)| size).sum();
+        let command = Command::AddChild {
+            parent: self.parent_id(addr),
+            version: self.query_children(addr).0,
+            spec: AllocationSpec {
+                parts: parts.clone(),
+                ..bytes(size)
+            },
+        };
+        let reply = self.without_session(command.clone());
+        self.forget_reclaimed();
+        let Ok(CommandResult::Allocation(child)) = reply else {
+            return assert_eq!(reply, Err(Status::Full));
+        };
+        self.check_place(&child, &parts);
+        self.allocations
+            .get_mut(&addr)
+            .unwrap()
+            .children
+            .push(*child);
+        self.executed.push(command);
+    }
+
+    fn free_children(&mut self, addr: u64) {
+        let parent = self.parent_id(addr);
+        let children = std::mem::take(&mut self.allocations.get_mut(&addr).unwrap().children);
+        let first = children.first().map_or(0, |first| first.generation);
+        let command = Command::FreeChildren { parent, first };
+        assert_eq!(
+            self.without_session(command.clone()),
+            Ok(CommandResult::Done)
+        );
+        self.executed.push(command);
     }
 
     /// Counts the blocks that no allocation touches. Those that only readers keep count as free.
@@ -519,7 +622,18 @@ impl Model {
             .values()
             .map(|allocation| allocation.generation);
         let of_references = self.references.iter().map(|reference| reference.generation);
-        assert_eq!(accepted, of_allocations.chain(of_references).collect());
+        let of_children = self
+            .allocations
+            .values()
+            .flat_map(|allocation| &allocation.children)
+            .map(|child| child.generation);
+        assert_eq!(
+            accepted,
+            of_allocations
+                .chain(of_references)
+                .chain(of_children)
+                .collect()
+        );
     }
 
     /// Checks that a new allocation overlaps no other one, is where its parts demand, and is found
@@ -801,6 +915,7 @@ impl Model {
             .harness
             .state
             .all_allocations()
+            .filter(|r| r.parent().is_none())
             .map(|r| (r.addr, r.size, r.generation, r.name))
             .collect();
         let expected: Vec<_> = self
@@ -809,6 +924,9 @@ impl Model {
             .map(|(a, h)| (*a, h.size, h.generation, h.name.clone()))
             .collect();
         assert_eq!(actual, expected);
+        for (addr, allocation) in &self.allocations {
+            assert_eq!(self.query_children(*addr).1, allocation.children);
+        }
         self.compare_generations();
         let QueryResult::Locks { locks, .. } = self.harness.state.query(&Query::Locks {
             from: String::new(),

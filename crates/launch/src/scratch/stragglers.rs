@@ -143,20 +143,20 @@ impl JobEnd<'_> {
             return false;
         }
         if let Some(owner) = self.owner
-            && contains(
-                &proc_file(pid, "status"),
-                format!("\nPPid:\t{owner}\n").as_bytes(),
-            )
+            && let Some(parent) = parent_of(pid)
         {
+            let is_fork = !command.is_empty() && command == proc_file(parent, "cmdline");
             // The owning program set `$MCOMP_CONFIG` after it started, so /proc doesn't show the
-            // variable for its forked children. We recognize them because they have the same
-            // command line as the owning program.
-            if !command.is_empty() && command == proc_file(owner, "cmdline") {
+            // variable for its forked children.
+            if is_fork && parent == owner {
                 return true;
             }
-            // The helper processes of Python's multiprocessing exit only after the owning program
-            // does. That program is waiting for us, so we must not wait for them.
-            if contains(&command, b"resource_tracker") || contains(&command, b".forkserver") {
+            // The helper processes of Python's multiprocessing exit only after their parent does.
+            // That is the owning program or one of its ranks, which is waiting for us, so we must
+            // not wait for them. The forks of a fork server are workers, though.
+            let is_helper =
+                contains(&command, b".resource_tracker") || contains(&command, b".forkserver");
+            if is_helper && !is_fork {
                 return false;
             }
         }
@@ -183,6 +183,14 @@ fn is_interrupted(controller: &mut Controller) -> bool {
 /// the file.
 fn proc_file(pid: impl ToString, name: &str) -> Vec<u8> {
     fs::read(Path::new("/proc").join(pid.to_string()).join(name)).unwrap_or_default()
+}
+
+/// Returns the ID of the parent of process `pid`, or `None` if that process has exited.
+fn parent_of(pid: u32) -> Option<i32> {
+    let status = proc_file(pid, "status");
+    let status = String::from_utf8_lossy(&status);
+    let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
+    parent.trim().parse().ok()
 }
 
 fn contains(bytes: &[u8], part: &[u8]) -> bool {

@@ -21,6 +21,8 @@ import numpy as np
 import psutil
 import pytest
 from distributed import Client, LocalCluster
+from mcomp._jobs import _proxy
+from mcomp._jobs._controller import Controller, spawn_controller
 from support import TIMEOUT, command, program, wait_until
 
 NO_START = f"^the cluster did not start on {os.uname().nodename}: "
@@ -550,6 +552,60 @@ def test_a_script_is_warned_when_a_second_cluster_hides_its_arrays():
         with pytest.warns(RuntimeWarning, match="'hidden'"), mcomp.scratch(1, "1MiB"):
             assert mcomp.ls() == []
         assert mcomp.ls() == ["hidden"]
+
+
+STARTS_IN_CHILD_AND_PARENT = """
+import mcomp, multiprocessing
+def start():
+    mcomp.scratch(1, "1MiB").close()
+child = multiprocessing.get_context("fork").Process(target=start)
+child.start()
+child.join()
+start()
+"""
+
+
+@pytest.mark.parametrize(
+    ("variables", "warnings"),
+    [
+        ({"WORLD_SIZE": "2"}, 1),
+        ({"PMI_SIZE": "2"}, 1),
+        ({"SLURM_STEP_NUM_TASKS": "2"}, 1),
+        ({"WORLD_SIZE": "1"}, 0),
+        # The script of a batch job is no rank.
+        ({"SLURM_NTASKS": "2", "SLURM_PROCID": "0"}, 0),
+    ],
+)
+def test_a_rank_is_warned_of_a_private_cluster_but_its_worker_is_not(variables, warnings):
+    line = [sys.executable, "-c", STARTS_IN_CHILD_AND_PARENT]
+    env = os.environ | variables
+    env.pop("MCOMP_CONFIG")
+    ended = subprocess.run(line, env=env, capture_output=True, text=True, check=True)
+    assert ended.stderr.count("RuntimeWarning: this process is one of 2 ranks") == warnings
+
+
+def test_a_job_of_the_command_is_warned_of_a_private_cluster():
+    line = [*SCRATCH, "--", sys.executable, "-c", "import mcomp; mcomp.scratch(1, '1MiB')"]
+    ended = subprocess.run(line, capture_output=True, text=True, check=True)
+    assert "<string>:1: RuntimeWarning: this program runs under `mcomp scratch`" in ended.stderr
+
+
+def test_only_a_rank_with_the_token_can_hold_a_cluster():
+    proxy = [sys.executable, _proxy.__file__]
+    first = Controller(*spawn_controller(["--servers=1", "--size=1MiB"], proxy))
+    with contextlib.ExitStack() as stack:
+        stack.callback(first.close)
+        first.await_cluster()
+        first.send({"listen": "127.0.0.1", "token": "right", "ranks": 2})
+        address = ("127.0.0.1", first.receive("port")["port"])
+        silent, stranger, rank = (
+            stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(3)
+        )
+        stranger.sendall(b"wrong\n")
+        assert stranger.recv(100) == b""
+        rank.sendall(b"right\n")
+        assert rank.recv(100) == b'{"joined": true}\n'
+        assert silent.recv(100) == b""
 
 
 def test_snapshots_can_be_left_uncompressed():

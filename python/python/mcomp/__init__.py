@@ -129,6 +129,10 @@ def scratch(
     A server that dies is restarted with its memory. If one keeps dying, the cluster ends: calls
     then fail, and closing it raises the reason.
 
+    Under torchrun or mpiexec, every rank calls this function with the same arguments, including
+    ``on="torch"`` or a communicator. They all get one cluster, which lasts until the last of them
+    has closed it. See :doc:`/docs/how-to/torchrun-and-mpi`.
+
     In a notebook or REPL, a second call with the same arguments returns the running cluster, so
     running a cell again keeps the arrays.
 
@@ -142,9 +146,10 @@ def scratch(
         `resume` needs it.
     replicas : {1, 3, 5}, default 1
         Number of copies of each block.
-    on : distributed.Client, "ray", "slurm" or list of str, optional
-        Where to run the servers: on the machines of a Dask, Ray or Slurm job, or on a list of ssh
-        hosts. Defaults to this machine.
+    on : distributed.Client, "ray", "slurm", "torch", mpi4py.MPI.Comm or list of str, optional
+        Where to run the servers: on the machines of a Dask, Ray or Slurm job, on those of the ranks
+        in PyTorch's default process group or in a communicator, or on a list of ssh hosts. Defaults
+        to this machine.
     workers : distributed.Client or "ray", optional
         Workers that use the cluster without running its servers, so that they can come and go.
     launcher : str, optional
@@ -188,6 +193,12 @@ def scratch(
         snapshot to resume from is damaged.
     ConnectionError
         If the cluster fails to start. The message names the machine.
+
+    Warns
+    -----
+    RuntimeWarning
+        If the cluster would be private to one of several ranks, or hides the cluster of the command
+        ``mcomp scratch``.
 
     Notes
     -----

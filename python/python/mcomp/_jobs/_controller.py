@@ -12,7 +12,7 @@ import os
 import signal
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 from mcomp import _command
@@ -29,43 +29,63 @@ _saving: list[Controller] = []
 """The controllers that must save their cluster before SIGTERM ends this process."""
 
 
+def spawn_controller(flags: list[str], proxy: Sequence[str] = ()) -> tuple[socket.socket, int]:
+    """Start a controller, and return our connection to it and the ID of our child process.
+
+    If there is a `proxy` command, that becomes our child, and owns the controller in our place.
+    """
+    command = [*proxy, _command.path(), "--json", "scratch"]
+    if not proxy:
+        command.append(f"--owner={os.getpid()}")
+    # Tell `mcomp scratch` which cluster this program already uses. If that one saves snapshots, the
+    # command warns that they won't include the new cluster's data, and refuses to save to the same
+    # folder.
+    if outer := os.getenv("MCOMP_CONFIG"):
+        command.append(f"--owner-config={outer}")
+    near, far = socket.socketpair()
+    with far:
+        return near, _command.spawn([*command, *flags], far)
+
+
 class Controller:
     """The `mcomp scratch` process. It removes the cluster when we disconnect or exit."""
 
-    def __init__(self, flags: list[str]) -> None:
-        self._socket, far = socket.socketpair()
+    def __init__(self, connection: socket.socket, pid: int | None) -> None:
+        self._socket = connection
         self._socket.settimeout(None)
+        self._pid = pid
         # Our SIGTERM handler sends too, and can interrupt a `send` of the same thread.
         self._sending = threading.RLock()
         self._received = b""
-        self._is_running = False
-        # Tell `mcomp scratch` which cluster this program already uses. If that one saves snapshots,
-        # the command warns that they won't include the new cluster's data, and refuses to save to
-        # the same folder.
-        if outer := os.getenv("MCOMP_CONFIG"):
-            flags = [*flags, f"--owner-config={outer}"]
-        with far:
-            self._pid = _command.spawn(
-                [_command.path(), "--json", "scratch", f"--owner={os.getpid()}", *flags], far
-            )
+        self.is_running = False
 
     def start(self, launcher: Launcher) -> dict[str, Any]:
+        """Start the node daemons, and then continue like `await_cluster`."""
+        if launcher.starts_node_daemons:
+            launcher.launch(self.receive("launch_spec")["launch_spec"], self._report)
+        started = self.await_cluster()
+        self.is_running = True
+        return started
+
+    def await_cluster(self) -> dict[str, Any]:
         """Wait until the cluster is ready, and return the message that describes it."""
+        started = self.receive("config")
+        for note in started["notes"]:
+            log(note)
+        return started
+
+    def receive(self, key: str) -> dict[str, Any]:
+        """Return the next startup message that has this key, or raise the controller's error."""
         said = ""
         for line in self._lines():
             # The controller's stderr arrives on the same socket as its JSON messages. We collect
             # the non-JSON lines in `said`, for the error message in case the startup fails.
-            message = _parse(line)
-            if "config" in message:
-                for note in message["notes"]:
-                    _log(note)
-                self._is_running = True
+            message = parse(line)
+            if key in message:
                 return message
             if "error" in message:
                 kind = message["kind"] if message["kind"] in _ERROR_KINDS else "unavailable"
                 raise make(kind, message["error"])
-            if "launch_spec" in message:
-                launcher.launch(message["launch_spec"], self._report)
             if message:
                 said = ""
             else:
@@ -99,6 +119,10 @@ class Controller:
         with self._sending, contextlib.suppress(OSError):
             self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
 
+    def report_end(self, has_succeeded: bool) -> None:
+        """Tell the controller whether this program has done its work without a signal or error."""
+        self.send({"succeeded": has_succeeded})
+
     def save_on_sigterm(self) -> None:
         """On SIGTERM, keep this process alive until the controller has saved a snapshot.
 
@@ -115,14 +139,18 @@ class Controller:
         """Tell the controller that we have received SIGTERM, and that it must end the cluster."""
         # Unlike a signal, the message certainly arrives before the request to close the cluster.
         self.send({"signal": signal.SIGTERM})
-        with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_WR)
+        self._disconnect()
         # But we can't send the message if we are closing already, and the controller might be
         # waiting for a full disk.
+        assert self._pid is not None
         with contextlib.suppress(ChildProcessError, ProcessLookupError):
             # This fails if the process has been reaped, so that its ID might have been reused.
             os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
             os.kill(self._pid, signal.SIGTERM)
+
+    def _disconnect(self) -> None:
+        with contextlib.suppress(OSError):
+            self._socket.shutdown(socket.SHUT_WR)
 
     def has_exited(self) -> bool:
         """Return whether the controller has exited, without waiting."""
@@ -138,7 +166,8 @@ class Controller:
             failure = self._await_end(is_saving)
         except BaseException:
             if is_saving:
-                _log(f"process {self._pid} goes on saving the exit snapshot in the background")
+                saver = "the cluster" if self._pid is None else f"process {self._pid}"
+                log(f"{saver} goes on saving the exit snapshot in the background")
             raise
         finally:
             if self in _saving:
@@ -153,25 +182,26 @@ class Controller:
         if is_saving:
             failure = "no snapshot was saved at the end of the job: `mcomp scratch` was killed"
         with self._socket:
-            with contextlib.suppress(OSError):
-                self._socket.shutdown(socket.SHUT_WR)
+            self._disconnect()
             for line in self._lines():
-                message = _parse(line)
+                message = parse(line)
                 if "note" in message:
-                    _log(message["note"])
+                    log(message["note"])
                 elif "ended" in message:
                     failure = None
-                elif "error" in message and self._is_running:
+                elif "error" in message and self.is_running:
                     failure = message["error"]
-        _command.wait(self._pid)
+        if self._pid is not None:
+            _command.wait(self._pid)
         return failure
 
 
-def _log(note: str) -> None:
+def log(note: str) -> None:
+    """Show a message of the controller to the user."""
     logging.getLogger("mcomp").warning("mcomp: %s", note)
 
 
-def _parse(line: str) -> dict[str, Any]:
+def parse(line: str) -> dict[str, Any]:
     """Return the message in a line of the controller's output, or {} if it is plain text."""
     return json.loads(line) if line.startswith('{"') else {}
 

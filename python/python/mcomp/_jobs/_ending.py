@@ -31,6 +31,24 @@ _PIPE_BYTES_MIN = 4096
 """The smallest capacity that Linux gives a pipe."""
 
 
+class Script:
+    """The main script, which must be running when this object is created."""
+
+    def __init__(self) -> None:
+        self._frame = _outermost_frame()
+
+    def has_failed(self) -> bool:
+        """Return whether the script has ended with an exception or with `sys.exit`.
+
+        An `atexit` handler cannot learn the exit code, but the script's frame still shows whether
+        its last instruction was a return.
+        """
+        frame = self._frame
+        if frame is None or frame is _outermost_frame():
+            return False
+        return not opcode.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN_")
+
+
 class Ending:
     """Watches this program from the start of a cluster until that cluster is closed.
 
@@ -40,7 +58,7 @@ class Ending:
     """
 
     def __init__(self) -> None:
-        self._script = _outermost_frame()
+        self._script = Script()
         self._earlier_error = _last_error()
         self._has_left_workers = False
         self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
@@ -68,7 +86,7 @@ class Ending:
             error = None
         if self._has_left_workers or _last_error() is not self._earlier_error:
             return False
-        return error is None and not self._has_script_failed() and not self._was_signaled()
+        return error is None and not self._script.has_failed() and not self._was_signaled()
 
     def close(self) -> None:
         """Stop watching for signals."""
@@ -80,17 +98,6 @@ class Ending:
             _swap_wakeup_fd(self._writer, -1)
         os.close(self._reader)
         os.close(self._writer)
-
-    def _has_script_failed(self) -> bool:
-        """Return whether the main script has ended with an exception or with `sys.exit`.
-
-        An `atexit` handler cannot learn the exit code, but the script's frame still shows whether
-        its last instruction was a return.
-        """
-        script = self._script
-        if script is None or script is _outermost_frame():
-            return False
-        return not opcode.opname[script.f_code.co_code[script.f_lasti]].startswith("RETURN_")
 
     def _was_signaled(self) -> bool:
         """Return whether the program might have handled one of `_STOP_SIGNALS`."""

@@ -2,7 +2,7 @@
 
 The node daemon runs that machine's servers on behalf of the controller, the `mcomp scratch`
 process. The controller can start daemons locally, over ssh and through Slurm by itself. For Dask
-and Ray, this process has to start them.
+and Ray, this process has to start them. The ranks of a job start their own; see `_on_ranks`.
 
 A Dask or Ray worker also starts a node daemon without servers for itself, which writes the
 cluster's configuration and secret on the worker's machine. That is how a late worker joins.
@@ -133,6 +133,7 @@ class Launcher:
 
     def __init__(self, *flags: str) -> None:
         self.flags = flags
+        self.starts_node_daemons = any(flag.startswith("--machine=") for flag in flags)
 
     def launch(self, launch_spec: str, report: Callable[[int, str], None]) -> None:
         """Start a node daemon for each `--machine` flag, in background threads.

@@ -16,12 +16,16 @@ from typing import Any
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import Error, make
-from mcomp._jobs._controller import Controller
+from mcomp._jobs._collectives import Group, count_ranks, group_of
+from mcomp._jobs._controller import Controller, spawn_controller
 from mcomp._jobs._discovery import import_ray
 from mcomp._jobs._ending import Ending
 from mcomp._jobs._launchers import Launcher, LaunchSpec
 
 _BLOCK_BYTES = 4096
+
+_FOLDER_PREFIX = "/dev/shm/mcomp-scratch-"
+"""How the path to the folder of a scratch cluster begins."""
 
 _DEFAULTS = (("replicas", 1), ("keep", 3))
 """The arguments of `mcomp.scratch` whose default is a number."""
@@ -50,7 +54,8 @@ class Settings:
     compress: bool
     encrypt: bool
 
-    def __post_init__(self) -> None:
+    def check(self) -> None:
+        """Raise if an argument is invalid, and round the size up."""
         if self.servers is not None and not hasattr(self.servers, "__index__"):
             raise TypeError(
                 f"servers has type {type(self.servers).__name__}: "
@@ -77,6 +82,15 @@ class Settings:
                 raise make("usage", "this process is not connected to Ray: call ray.init() first")
             if _is_dask(system) and system.asynchronous:
                 raise make("usage", "the Dask Client is asynchronous: pass a synchronous one")
+
+    def describe_for_ranks(self) -> tuple[str, list[str]]:
+        """Check the arguments of one rank, and return them as text and as flags."""
+        if self.workers is not None or self.launcher is not None:
+            raise make(
+                "usage", "a cluster of ranks takes neither workers= nor launcher=: omit them"
+            )
+        self.check()
+        return str(dataclasses.replace(self, on=None)), self.flags()
 
     def flags(self) -> list[str]:
         """Return the controller's flags, except those that list the machines."""
@@ -126,17 +140,24 @@ def scratch(settings: Settings) -> Scratch:
     A cluster that no `with` block manages is probably meant to last. In a notebook, a second call
     usually comes from running the same cell again, and the user expects the arrays to stay.
     """
+    group = group_of(settings.on)
+    # Ranks check their arguments together, so that a mistake on one of them raises on all.
+    if group is None:
+        settings.check()
+        _warn_if_private(settings)
+    # All ranks must take part in a start, so none can decide by itself to reuse a cluster.
+    is_interactive = group is None and _is_interactive()
     previous = _running[-1] if _running else None
     if previous is None or previous._owner != os.getpid() or previous._is_in_with_block:
-        return Scratch(settings)
+        return Scratch(settings, group)
     if previous._controller.has_exited():
         # Nobody else would tell a notebook's user why the cluster is gone.
         try:
             previous.close()
         except Error as error:
             warnings.warn(str(error), RuntimeWarning, stacklevel=3)
-        return Scratch(settings)
-    if _is_interactive() and previous._settings.is_like(settings):
+        return Scratch(settings, group)
+    if is_interactive and previous._settings.is_like(settings):
         previous._is_reused = True
         return previous
     try:
@@ -145,7 +166,7 @@ def scratch(settings: Settings) -> Scratch:
     except Error as error:
         hidden = f"any values that it still has ({error})"
     if hidden is not None:
-        if _is_interactive():
+        if is_interactive:
             raise make(
                 "usage",
                 f"a scratch cluster with other arguments is running, and a new one would hide "
@@ -158,7 +179,32 @@ def scratch(settings: Settings) -> Scratch:
             RuntimeWarning,
             stacklevel=3,
         )
-    return Scratch(settings)
+    return Scratch(settings, group)
+
+
+def _warn_if_private(settings: Settings) -> None:
+    """Warn if the job's other processes probably expect to share this cluster, but won't."""
+    is_for_workers = _is_ray(settings.on) or _is_dask(settings.on) or settings.workers is not None
+    # If this process or the one that forked it has a cluster, another one is no accident.
+    if is_for_workers or _running:
+        return
+    outer = os.getenv("MCOMP_CONFIG", "")
+    # Unlike a Python program that owns a cluster, the command also sets $MCOMP_PROGRAM.
+    is_in_command = "MCOMP_PROGRAM" in os.environ and outer.startswith(_FOLDER_PREFIX)
+    if is_in_command and os.path.exists(outer):
+        message = (
+            "this program runs under `mcomp scratch`, and mcomp.scratch() hides that cluster "
+            "behind a private one: remove the call to share arrays with the rest of the job"
+        )
+    elif (ranks := count_ranks()) > 1:
+        message = (
+            f"this process is one of {ranks} ranks, and mcomp.scratch() starts a private cluster "
+            'that the others do not see: to share one, pass on="torch" or on=MPI.COMM_WORLD on '
+            "every rank, or run the job under `mcomp scratch`"
+        )
+    else:
+        return
+    warnings.warn(message, RuntimeWarning, stacklevel=4)
 
 
 class Scratch(Cluster):
@@ -167,8 +213,7 @@ class Scratch(Cluster):
     resumed: str | None
     """The snapshot file that this cluster has started from, or None if it started empty."""
 
-    def __init__(self, settings: Settings) -> None:
-        launcher = _choose_launcher(settings.on)
+    def __init__(self, settings: Settings, group: Group | None) -> None:
         self._settings = settings
         self._owner = os.getpid()
         self._is_in_with_block = False
@@ -178,10 +223,16 @@ class Scratch(Cluster):
             # The workers must stay until the controller has exited, because its last snapshot needs
             # the dirty pages of their mappings.
             sharing = stack.enter_context(contextlib.ExitStack())
-            controller = Controller([*settings.flags(), *launcher.flags])
-            stack.callback(controller.close)
+            if group is None:
+                launcher = _choose_launcher(settings.on)
+                controller = Controller(*spawn_controller([*settings.flags(), *launcher.flags]))
+                stack.callback(controller.close)
+                started = controller.start(launcher)
+            else:
+                from mcomp._jobs import _on_ranks
+
+                controller, started = _on_ranks.start(group, settings.describe_for_ranks, stack)
             self._controller = controller
-            started = controller.start(launcher)
             super().__init__(started["config"])
             self.resumed = started["resumed"]
             if settings.snapshots is not None or settings.resume is not None:
@@ -189,7 +240,8 @@ class Scratch(Cluster):
                 self._ending = Ending()
                 stack.callback(self._ending.close)
             sharing.enter_context(default_client.replaced_by(self._core))
-            self._share(sharing, launcher, LaunchSpec(started["join_spec"]))
+            if group is None:
+                self._share(sharing, launcher, LaunchSpec(started["join_spec"]))
             self._end = stack.pop_all()
         _running.append(self)
         atexit.register(self.close)
@@ -224,7 +276,8 @@ class Scratch(Cluster):
 
         If the snapshot can't be saved, as on a full disk or while a server keeps dying, this logs
         the reason and waits until it can. In a forked child, it only closes the child's client, and
-        the cluster keeps running.
+        the cluster keeps running. If ranks share the cluster, only the last one to close it does
+        all this, and the others return at once.
 
         Raises
         ------
@@ -239,7 +292,7 @@ class Scratch(Cluster):
         try:
             super().close()
             if self._ending is not None and self in _running and os.getpid() == self._owner:
-                self._controller.send({"succeeded": self._ending.is_clean(error)})
+                self._controller.report_end(self._ending.is_clean(error))
         finally:
             if os.getpid() == self._owner:
                 atexit.unregister(self.close)
@@ -289,5 +342,7 @@ def _choose_launcher(on: Any) -> Launcher:
 
         return DaskLauncher(on)
     raise make(
-        "usage", f'invalid on={on!r}: pass a Dask Client, "ray", "slurm", or a list of ssh hosts'
+        "usage",
+        f'invalid on={on!r}: pass a Dask Client, "ray", "slurm", "torch", an mpi4py communicator, '
+        "or a list of ssh hosts",
     )

@@ -1,0 +1,162 @@
+"""The ranks of an MPI or torch.distributed job, and how they exchange a few small values."""
+
+from __future__ import annotations
+
+import json
+import multiprocessing
+import os
+import sys
+from collections.abc import Callable
+from typing import Any
+
+from mcomp._errors import make
+
+_SIZE_VARIABLES = (
+    "WORLD_SIZE",
+    "OMPI_COMM_WORLD_SIZE",
+    "PMI_SIZE",
+    "SLURM_STEP_NUM_TASKS",
+)
+"""Where torchrun, Open MPI, MPICH and srun put the number of ranks, innermost launcher first."""
+
+
+class Group:
+    """The processes that call `mcomp.scratch` together."""
+
+    rank: int
+    size: int
+
+    def gather(self, value: Any) -> list[Any]:
+        """Send a value to rank 0, which returns those of all ranks. `broadcast` must follow."""
+        raise NotImplementedError
+
+    def broadcast(self, value: Any) -> Any:
+        """Return the value that rank 0 has passed."""
+        raise NotImplementedError
+
+    def step(self, on_each: Callable[[], Any], on_first: Callable[[list[Any]], Any]) -> Any:
+        """Call `on_each` on every rank, and then `on_first` on rank 0 with the list of results.
+
+        Every rank returns the result of `on_first`. If either function raises on any rank, all
+        ranks raise, so that none is left waiting for the others. Results must be valid JSON.
+        """
+        own_error = None
+        try:
+            outcome = {"value": on_each()}
+        except Exception as error:
+            own_error = error
+            outcome = self._describe(error)
+        outcomes = self.gather(outcome)
+        if self.rank == 0:
+            failures = [each for each in outcomes if "error" in each]
+            try:
+                if failures:
+                    outcome = failures[0]
+                else:
+                    outcome = {"value": on_first([each["value"] for each in outcomes])}
+            except Exception as error:
+                own_error = error
+                outcome = self._describe(error)
+        outcome = self.broadcast(outcome)
+        if own_error is not None:
+            raise own_error
+        if "error" in outcome:
+            raise make(outcome["kind"], outcome["error"])
+        return outcome["value"]
+
+    def _describe(self, error: Exception) -> dict[str, Any]:
+        """Return what the other ranks need in order to raise a similar error."""
+        kind = "usage" if isinstance(error, (TypeError, ValueError)) else "unavailable"
+        return {"kind": getattr(error, "kind", kind), "error": f"on rank {self.rank}: {error}"}
+
+
+class _MpiGroup(Group):
+    def __init__(self, comm: Any) -> None:
+        if not comm or comm.Is_inter():
+            raise make(
+                "usage",
+                "on= is a null communicator or an intercommunicator: pass one such as "
+                "MPI.COMM_WORLD, and only in the ranks that belong to it",
+            )
+        self._comm = comm
+        self.rank = comm.Get_rank()
+        self.size = comm.Get_size()
+
+    def gather(self, value: Any) -> list[Any]:
+        return self._comm.gather(value) or []
+
+    def broadcast(self, value: Any) -> Any:
+        return self._comm.bcast(value)
+
+
+class _TorchGroup(Group):
+    """Talks through the default process group's key-value store.
+
+    The group's own collectives would need a GPU under NCCL, and would pick GPU 0 on all ranks if
+    the program has not chosen a device yet. Each key has one reader, which deletes it, so the
+    cluster's secret doesn't stay in the store, and the next step can use the same keys.
+    """
+
+    def __init__(self) -> None:
+        distributed = _torch_distributed()
+        if distributed is None:
+            raise make(
+                "usage",
+                "this process has no process group: call torch.distributed.init_process_group() "
+                "first",
+            )
+        self._store = distributed.distributed_c10d._get_default_store()
+        self.rank = distributed.get_rank()
+        self.size = distributed.get_world_size()
+
+    def gather(self, value: Any) -> list[Any]:
+        if self.rank != 0:
+            self._store.set(f"mcomp/from/{self.rank}", json.dumps(value))
+            return []
+        return [value, *(self._take(f"mcomp/from/{rank}") for rank in range(1, self.size))]
+
+    def broadcast(self, value: Any) -> Any:
+        if self.rank != 0:
+            return self._take(f"mcomp/to/{self.rank}")
+        for rank in range(1, self.size):
+            self._store.set(f"mcomp/to/{rank}", json.dumps(value))
+        return value
+
+    def _take(self, key: str) -> Any:
+        """Wait for a key, up to the process group's timeout, and delete it."""
+        value = json.loads(self._store.get(key))
+        self._store.delete_key(key)
+        return value
+
+
+def _torch_distributed() -> Any:
+    """Return the module torch.distributed, or None if this process has no process group."""
+    distributed = sys.modules.get("torch.distributed")
+    if distributed is not None and distributed.is_available() and distributed.is_initialized():
+        return distributed
+    return None
+
+
+def group_of(on: Any) -> Group | None:
+    """Return the ranks that the `on` argument of `mcomp.scratch` names, if it names any."""
+    if isinstance(on, str) and on == "torch":
+        return _TorchGroup()
+    if isinstance(on, getattr(sys.modules.get("mpi4py.MPI"), "Comm", ())):
+        return _MpiGroup(on)
+    return None
+
+
+def count_ranks() -> int:
+    """Return the size of the job of which this process is a rank, or 1 if it is no rank."""
+    # Workers inherit their rank's environment, and forked ones also its process group.
+    data = sys.modules.get("torch.utils.data")
+    if data is not None and data.get_worker_info() is not None:
+        return 1
+    if (distributed := _torch_distributed()) is not None:
+        return distributed.get_world_size()
+    if multiprocessing.parent_process() is not None:
+        return 1
+    for name in _SIZE_VARIABLES:
+        if os.getenv(name, "").isdecimal():
+            return int(os.environ[name])
+    return 1

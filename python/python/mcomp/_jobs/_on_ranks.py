@@ -1,0 +1,299 @@
+"""One scratch cluster for all ranks of an MPI or torch.distributed job.
+
+The ranks use their job's own communication only to start the cluster. From then on, each of them
+is connected to the proxy (see `_proxy`), so a rank can close the cluster without waiting for the
+others, and after MPI or the process group has shut down.
+"""
+
+from __future__ import annotations
+
+import atexit
+import contextlib
+import multiprocessing
+import os
+import secrets
+import select
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+from mcomp._client import open_core
+from mcomp._errors import Error, make
+from mcomp._jobs import _proxy
+from mcomp._jobs._collectives import Group
+from mcomp._jobs._controller import Controller, log, parse, spawn_controller
+from mcomp._jobs._ending import Script
+from mcomp._jobs._launchers import TIMEOUT, LaunchSpec
+
+_FAILED_EXIT_TIMEOUT = 2
+"""Seconds for which a rank that exits with an error waits for the others to close the cluster."""
+
+_LAUNCHER_CHECK_INTERVAL = 0.5
+"""Seconds between two checks that torchrun is still running."""
+
+_connected: list[RankController] = []
+"""This process's open connections to proxies."""
+
+
+def start(
+    group: Group, describe: Callable[[], tuple[str, list[str]]], stack: contextlib.ExitStack
+) -> tuple[Controller, dict[str, Any]]:
+    """Start a cluster together with the other ranks, and make `stack` close it.
+
+    `describe` checks this rank's arguments, and returns them as text and as the controller's flags.
+    We return this rank's connection, and the `config` and `resumed` that the controller reported.
+    """
+    for earlier in list(_connected):
+        earlier.forget_if_ended()
+    parent = os.getppid()
+    launch = _Launch(group, describe, stack)
+    plan = group.step(launch.introduce, launch.start_controller)
+    started = group.step(lambda: launch.start_node_daemon(plan), launch.await_cluster)
+    group.step(lambda: launch.join(started), lambda _: None)
+    if "TORCHELASTIC_RUN_ID" in os.environ:
+        watch = launch.controller.watch_torchrun
+        threading.Thread(target=watch, args=[parent], name="mcomp-torchrun", daemon=True).start()
+    return launch.controller, started
+
+
+class _Launch:
+    """The steps of a start, in their order. Those that take all ranks' results run on rank 0."""
+
+    controller: RankController
+
+    def __init__(
+        self,
+        group: Group,
+        describe: Callable[[], tuple[str, list[str]]],
+        stack: contextlib.ExitStack,
+    ) -> None:
+        self._group = group
+        self._describe = describe
+        self._stack = stack
+
+    def introduce(self) -> dict[str, Any]:
+        arguments, self._flags = self._describe()
+        host = socket.gethostname()
+        # Containers can have the same host name, but each needs a node daemon for its /dev/shm.
+        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+        return {
+            "arguments": arguments,
+            "host": host,
+            "machine": f"{host} {boot} {os.stat('/dev/shm').st_dev}",
+            "cpus": list(os.sched_getaffinity(0)),
+        }
+
+    def start_controller(self, ranks: list[dict[str, Any]]) -> dict[str, Any]:
+        """Return the launch spec, and which rank starts the node daemon on each machine."""
+        by_machine: dict[str, dict[str, Any]] = {}
+        for number, rank in enumerate(ranks):
+            if rank["arguments"] != ranks[0]["arguments"]:
+                raise make(
+                    "usage",
+                    f"rank 0 calls {ranks[0]['arguments']}, but rank {number} calls "
+                    f"{rank['arguments']}: pass the same arguments on all ranks",
+                )
+            first = {"rank": number, "host": rank["host"], "cpus": []}
+            machine = by_machine.setdefault(rank["machine"], first)
+            machine["cpus"] = sorted({*machine["cpus"], *rank["cpus"]})
+        machines = list(by_machine.values())
+        self._starters = [machine["rank"] for machine in machines]
+
+        flags = [*self._flags, *(f"--machine={machine['host']}" for machine in machines)]
+        if len(machines) > 1:
+            # A host's own name often resolves to a loopback address.
+            flags.append("--remote-workers")
+        else:
+            machines[0]["host"] = "127.0.0.1"
+        with _running_on(machines[0]["cpus"]):
+            proxy = [sys.executable, "-P", "-S", _proxy.__file__]
+            self._connect(*spawn_controller(flags, proxy))
+        launch_spec = self.controller.receive("launch_spec")["launch_spec"]
+        return {"launch_spec": launch_spec, "machines": machines}
+
+    def start_node_daemon(self, plan: dict[str, Any]) -> str | None:
+        """Return the node daemon's output, if this rank is the first on its machine."""
+        for machine in plan["machines"]:
+            if machine["rank"] == self._group.rank:
+                try:
+                    with _running_on(machine["cpus"]):
+                        return LaunchSpec(plan["launch_spec"]).start_node_daemon(machine["host"])
+                except OSError as error:
+                    # The controller must still connect to the other node daemons, to stop them.
+                    return f"{type(error).__name__}: {error}"
+        return None
+
+    def await_cluster(self, outputs: list[str | None]) -> dict[str, Any]:
+        """Return what the ranks need in order to join the running cluster."""
+        for machine, rank in enumerate(self._starters):
+            self.controller.send({"machine": machine, "output": outputs[rank]})
+        started = self.controller.await_cluster()
+        # Server 0 runs on this machine, at an address that all ranks can reach.
+        host = open_core(started["config"]).host(0)
+        token = secrets.token_hex()
+        self.controller.send({"listen": host, "token": token, "ranks": self._group.size})
+        return {
+            "config": started["config"],
+            "resumed": started["resumed"],
+            "host": host,
+            "port": self.controller.receive("port")["port"],
+            "token": token,
+        }
+
+    def join(self, started: dict[str, Any]) -> None:
+        if self._group.rank != 0:
+            try:
+                connection = socket.create_connection((started["host"], started["port"]), TIMEOUT)
+            except OSError as error:
+                raise make(
+                    "unavailable",
+                    f"cannot connect to rank 0's machine at {started['host']} ({error}): allow TCP "
+                    "between the machines, or choose another network with interface=",
+                ) from error
+            _proxy.detect_dead_peer(connection)
+            self._connect(connection, None)
+            with contextlib.suppress(OSError):
+                connection.sendall(f"{started['token']}\n".encode(), socket.MSG_NOSIGNAL)
+            self.controller.receive("joined")
+        # If this rank cannot read the cluster's files, the others must learn that in this step.
+        open_core(started["config"])
+        self.controller.is_running = True
+
+    def _connect(self, connection: socket.socket, pid: int | None) -> None:
+        self.controller = RankController(connection, pid)
+        self._stack.callback(self.controller.close)
+
+
+@contextlib.contextmanager
+def _running_on(cpus: list[int]) -> Iterator[None]:
+    """Let the processes that this thread starts in a `with` block use these CPUs.
+
+    mpiexec and srun bind a rank to one core, on which it spins while it waits for a message. The
+    servers work for all of the machine's ranks, so they get the CPUs of all of them.
+    """
+    own = os.sched_getaffinity(0)
+    os.sched_setaffinity(0, cpus)
+    try:
+        yield
+    finally:
+        os.sched_setaffinity(0, own)
+
+
+class RankController(Controller):
+    """A rank's connection to the controller, through the proxy. Only rank 0 has the proxy's PID."""
+
+    def __init__(self, connection: socket.socket, pid: int | None) -> None:
+        super().__init__(connection, pid)
+        self._script = Script()
+        self._has_left = False
+        self._is_dying = False
+        _connected.append(self)
+
+    def watch_torchrun(self, pid: int) -> None:
+        """Release this rank's hold if its parent process dies before it has closed the cluster.
+
+        Unlike mpiexec and srun, a torchrun that gets SIGKILL leaves its ranks running. They would
+        keep the memory, and the lock on the snapshot folder that the next job needs.
+        """
+        while not self._has_left:
+            if os.getppid() != pid:
+                self.send({"closed": True})
+                log(f"torchrun (process {pid}) has died, so this rank closes the scratch cluster")
+                return
+            time.sleep(_LAUNCHER_CHECK_INTERVAL)
+
+    def report_end(self, has_succeeded: bool) -> None:
+        # The controller looks for unfinished workers itself, but only on its own machine, and it
+        # cannot recognize the forks of a process other than its parent.
+        super().report_end(has_succeeded and not multiprocessing.active_children())
+
+    def begin_to_end(self) -> None:
+        self._is_dying = True
+        self.send({"signal": signal.SIGTERM})
+
+    def has_exited(self) -> bool:
+        return self._socket.fileno() < 0 or self._await_hangup(0)
+
+    def _await_hangup(self, seconds: float) -> bool:
+        hangup = select.poll()
+        hangup.register(self._socket, select.POLLRDHUP)
+        return bool(hangup.poll(seconds * 1000))
+
+    def close(self) -> None:
+        """Leave the cluster to the other ranks. The last one waits for its end, like an owner.
+
+        Waiting for the others here could deadlock, because they might be waiting for this rank in a
+        collective operation.
+        """
+        if self._is_dying or self._leave() == 0:
+            self._wait()
+
+    def _leave(self) -> int:
+        """Release this rank's hold, and return the number of ranks that still have one."""
+        self._has_left = True
+        self.send({"closed": True})
+        for line in self._lines():
+            message = parse(line)
+            if "remaining" in message:
+                return message["remaining"]
+            if "note" in message:
+                log(message["note"])
+            elif "error" in message or "ended" in message:
+                # The cluster has ended without waiting for us. `_wait` reads this line again.
+                self._received = f"{line}\n".encode() + self._received
+                break
+        return 0
+
+    def _disconnect(self) -> None:
+        """Stay connected, because we might still have to report a SIGTERM."""
+
+    def _wait(self) -> None:
+        try:
+            super().close()
+        finally:
+            if self in _connected:
+                _connected.remove(self)
+
+    def forget_if_ended(self) -> None:
+        """Free the connection to a cluster that we have left, and that the others have ended."""
+        if self._has_left and self.has_exited():
+            self._wait_and_log()
+
+    def wait_at_exit(self) -> None:
+        """Keep this process alive until the cluster has ended, as `MPI_Finalize` would.
+
+        Slurm kills a node's servers when the node's last rank has exited. But a rank that has
+        failed must exit, because only then does the launcher stop the other ranks.
+        """
+        if not self._has_left:
+            return
+        has_succeeded = self.is_running and not self._script.has_failed()
+        if has_succeeded or self._await_hangup(_FAILED_EXIT_TIMEOUT) or self._leave() == 0:
+            self._wait_and_log()
+
+    def _wait_and_log(self) -> None:
+        try:
+            self._wait()
+        except Error as error:
+            log(str(error))
+
+
+@atexit.register
+def _wait_at_exit() -> None:
+    """Run after each cluster's own exit handler, which is registered later, has closed it."""
+    for controller in list(_connected):
+        controller.wait_at_exit()
+
+
+def _forget_after_fork() -> None:
+    """Keep a forked child from holding the cluster for a rank that has died."""
+    while _connected:
+        _connected.pop()._socket.close()
+
+
+os.register_at_fork(after_in_child=_forget_after_fork)

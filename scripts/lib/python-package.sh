@@ -25,6 +25,9 @@ add_torch() {
     [ -d "$torch/torch" ] || micromamba create -qy -p "$work/torch" -c conda-forge "python=$version" 'pytorch=*=cpu_generic*'
     # Its packages come last on the path.
     echo "$torch" >"$work/$1/lib/python$version/site-packages/torch.pth"
+    # Its own torchrun would start the ranks with its own interpreter, which lacks mcomp.
+    printf '#!/bin/sh\nexec "%s" -m torch.distributed.run "$@"\n' "$work/$1/bin/python" >"$work/$1/bin/torchrun"
+    chmod +x "$work/$1/bin/torchrun"
     # It needs a newer C++ library than the system's, which NumPy would load first.
     export LD_PRELOAD=$work/torch/lib/libstdc++.so.6
 }

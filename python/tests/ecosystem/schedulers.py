@@ -1,4 +1,4 @@
-"""The real sshd, Slurm, Dask and Ray on the machines of a lab, for an ordinary user."""
+"""The real sshd, Slurm, MPI, Dask and Ray on the machines of a lab, for an ordinary user."""
 
 import contextlib
 import os
@@ -169,6 +169,16 @@ def start_ssh():
     for machine in 0, 1:
         start(as_user(machine, "/usr/sbin/sshd", "-De", "-f", "/dev/null", *options))
         wait_until(lambda machine=machine: succeeds(2, "ssh", f"m{machine}", "true"))
+
+
+def configure_mpi():
+    """Open MPI must share the few cores with other tests, and a lab has only TCP."""
+    os.environ |= {
+        "OMPI_MCA_rmaps_base_oversubscribe": "1",
+        "OMPI_MCA_mpi_yield_when_idle": "1",
+        "OMPI_MCA_pml": "ob1",
+        "OMPI_MCA_btl": "self,tcp",
+    }
 
 
 def start_slurm():

@@ -1,4 +1,4 @@
-"""The pages of the manual that need PyTorch, Ray, Slurm or sshd work as they are written."""
+"""The pages of the manual that need PyTorch, MPI, Ray, Slurm or sshd work as they are written."""
 
 import subprocess
 import sys
@@ -27,6 +27,16 @@ def follow_dataloader():
 
 def test_dataloader():
     run_in_lab(follow_dataloader, machines=1)
+
+
+def follow_torchrun_and_mpi():
+    schedulers.create_user()
+    schedulers.configure_mpi()
+    follow("torchrun-and-mpi.md", machine=0)
+
+
+def test_torchrun_and_mpi():
+    run_in_lab(follow_torchrun_and_mpi, machines=1)
 
 
 def follow_dask_and_ray():

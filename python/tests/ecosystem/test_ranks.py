@@ -1,0 +1,178 @@
+"""The ranks of the real mpiexec and torchrun share one scratch cluster. ranks.py has their code."""
+
+import ast
+import contextlib
+import subprocess
+import sys
+from pathlib import Path
+
+import mcomp
+import numpy as np
+import pytest
+
+sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
+import schedulers  # noqa: E402
+from schedulers import HOME, as_user, remains, run_in_lab  # noqa: E402
+from support import wait_until  # noqa: E402
+
+pytestmark = schedulers.MARKS
+
+RANKS = Path(__file__).with_name("ranks.py")
+JOB_TIMEOUT_S = 90
+
+
+def prepare_mpi():
+    schedulers.create_user()
+    schedulers.start_ssh()
+    schedulers.configure_mpi()
+
+
+def mpiexec(job, hosts):
+    """The command that runs one rank for each entry of `hosts`."""
+    ranks = [sys.executable, "-m", "mpi4py", RANKS, job]
+    return ["mpiexec", "--host", hosts, *ranks]
+
+
+def torchrun(*arguments):
+    return ["torchrun", "--standalone", "--nproc-per-node=2", RANKS, "train_with_torch", *arguments]
+
+
+@contextlib.contextmanager
+def launched(command):
+    """Runs a launcher on m0. After the block, nothing of the job or its cluster may remain."""
+    for path in HOME.glob("rank?"):
+        path.unlink()
+    with schedulers.logs_on_failure():
+        # The shell reports the launcher's ID in its machine's PID namespace.
+        script = 'echo $$; exec "$@" >&2'
+        line = as_user(0, "sh", "-c", script, "sh", *command)
+        process = subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE)
+        yield process, int(process.stdout.readline())
+        process.wait(JOB_TIMEOUT_S)
+        wait_until(lambda: not remains() and not has_ranks(), interval=0.1)
+
+
+def kill(signal, pid):
+    """Signals a process of m0."""
+    schedulers.output(0, "kill", f"-{signal}", str(pid))
+
+
+def has_ranks():
+    return any(bytes(RANKS) in command for command in schedulers.contents("*/cmdline"))
+
+
+def results(count):
+    """Waits for what each of the ranks records."""
+    paths = [HOME / f"rank{rank}" for rank in range(count)]
+    wait_until(lambda: all(path.exists() for path in paths))
+    return [ast.literal_eval(path.read_text()) for path in paths]
+
+
+def run(command):
+    with launched(command) as (process, _):
+        assert process.wait(JOB_TIMEOUT_S) == 0
+        # The launcher has waited for the last rank, and that rank for the machines.
+        assert not remains()
+
+
+def last_snapshot():
+    """Returns the values in the saved table, and whether the job had finished."""
+    path = max((HOME / "saved").glob("*.mcs"), key=lambda path: path.stat().st_mtime)
+    snapshot = mcomp.open_snapshot(path, unsigned=True)
+    return np.unique(snapshot["table"][...]).tolist(), snapshot.finished
+
+
+def train_and_resume_with_mpi():
+    prepare_mpi()
+    run(mpiexec("train_with_mpi", "m0,m0,m1"))
+    assert results(3) == [([6], ["m0", "m1"])] * 3
+    assert last_snapshot() == ([6], True)
+    run(mpiexec("train_with_mpi", "m1,m1"))
+    assert [values for values, _ in results(2)] == [[9]] * 2
+
+
+def test_mpi_ranks_on_two_machines_train_one_table_and_resume_on_one():
+    run_in_lab(train_and_resume_with_mpi)
+
+
+def leave_one_by_one():
+    prepare_mpi()
+    with launched(mpiexec("outlive_the_others", "m0,m1,m1")) as (process, _):
+        assert process.wait(JOB_TIMEOUT_S) == 0
+    assert (HOME / "closed").read_text() == "1"
+    # Rank 0 has vanished without closing the cluster.
+    assert last_snapshot() == ([5], False)
+
+
+def test_the_cluster_lives_until_the_last_rank_has_closed_it():
+    run_in_lab(leave_one_by_one)
+
+
+def fail_to_start():
+    prepare_mpi()
+    run(mpiexec("fail_to_start", "m0,m0,m1"))
+    return results(3)
+
+
+def test_a_failed_start_raises_on_all_ranks():
+    for rank, errors in enumerate(run_in_lab(fail_to_start)):
+        invalid, different, replicas, size, private, daemon, retry = errors
+        assert "pass True or False" in invalid
+        assert invalid.startswith("TypeError") if rank == 2 else "on rank 2" in invalid
+        assert "rank 2 calls mcomp.scratch(servers=3" in different
+        assert "replicas" in replicas
+        assert "--shm-size" in size
+        assert private.startswith("RuntimeWarning: this process is one of 3 ranks")
+        assert "did not start on m1" in daemon
+        assert "/missing/mcomp" in daemon
+        assert retry == "no error"
+
+
+def split_the_world():
+    prepare_mpi()
+    run(mpiexec("split_the_world", "m0,m0,m1"))
+    return results(3)
+
+
+def test_each_communicator_has_its_own_cluster():
+    assert run_in_lab(split_the_world) == [([4], 2), ([2], 1), ([4], 2)]
+
+
+def end_mpi_job(mishap):
+    prepare_mpi()
+    with launched(mpiexec("block_in_mpi", "m0,m1")) as (_, launcher):
+        first_rank, _ = results(2)
+        if mishap == "rank fails":
+            (HOME / "fail").touch()
+        elif mishap == "rank is terminated":
+            kill("SIGTERM", first_rank)
+        else:
+            kill(mishap, launcher)
+    assert last_snapshot() == ([2], False)
+
+
+@pytest.mark.parametrize("mishap", ["SIGKILL", "SIGTERM", "rank fails", "rank is terminated"])
+def test_an_mpi_job_that_dies_is_saved_and_leaves_nothing(mishap):
+    run_in_lab(end_mpi_job, mishap)
+
+
+def train_with_torchrun():
+    schedulers.create_user()
+    with launched(torchrun("forever")) as (_, launcher):
+        assert results(2) == [[3]] * 2
+        kill("SIGTERM", launcher)
+    assert last_snapshot() == ([3], False)
+
+    # torchrun starts each rank in a session of its own, so the ranks outlive it. They exit
+    # only because the cluster ends.
+    with launched(torchrun("forever")) as (_, launcher):
+        assert results(2) == [[6]] * 2
+        kill("SIGKILL", launcher)
+    assert last_snapshot() == ([6], False)
+
+    run(torchrun())
+    assert last_snapshot() == ([9], True)
+
+
+def test_torchrun_trains_one_table_through_kills_and_resumes():
+    run_in_lab(train_with_torchrun, machines=1)

@@ -19,7 +19,7 @@ def wait_for_the_test(event):
 
 def add_one(array):
     """Uses a pickled array, whose cluster does not have to be the default one."""
-    array.add_at(..., 1)
+    array.add_at(..., 1, once=False)
     return socket.gethostname()
 
 

@@ -1,22 +1,19 @@
-"""A batch job for test_preemption.py. It fills an array from dask-jobqueue workers, and continues
-where it was after a requeue. It takes no snapshot itself, and has no handler for SIGTERM.
+"""A batch job for test_preemption.py. It bins files on dask-jobqueue workers, and continues where
+it was after a requeue. It takes no snapshot itself, and has no handler for SIGTERM.
 """
 
 import json
 import os
+import signal
 import socket
 import threading
+import time
 from pathlib import Path
 
+import binning
 import mcomp
-import numpy as np
 from dask_jobqueue import SLURMCluster
-from distributed import Client
-
-CHUNKS = 16
-ROWS_PER_CHUNK = 8
-COLUMNS = 1000
-RESTARTS = int(os.getenv("SLURM_RESTART_COUNT", "0"))
+from distributed import Client, wait
 
 
 def record(**event):
@@ -24,20 +21,50 @@ def record(**event):
         events.write(json.dumps(event) + "\n")
 
 
-def fill(squares, chunk):
-    """Idempotent: it only assigns, and sets the chunk's flag after its rows."""
-    done = mcomp.attach("done")
-    for row in range(chunk * ROWS_PER_CHUNK, (chunk + 1) * ROWS_PER_CHUNK):
-        squares[row] = np.arange(row * COLUMNS, (row + 1) * COLUMNS) ** 2
-        # The first run stands still in the middle of a task, until the test has it preempted.
-        if RESTARTS == 0 and done[...].sum() >= CHUNKS // 2:
-            Path("midway").touch()
-            threading.Event().wait()
-    done[chunk] = True
-    record(chunk=chunk, restarts=RESTARTS, host=socket.gethostname())
+def wait_for_file(path):
+    """The test gives up if this takes too long."""
+    while not Path(path).exists():
+        time.sleep(0.05)
+
+
+def suffer_faults(client, paths):
+    """Finishes the first eight files, interrupts the next two, and waits to be preempted."""
+
+    def submit(number, fault=None, worker=None):
+        return client.submit(binning.process, paths[number], fault, workers=worker, pure=False)
+
+    # Dask also reruns the finished tasks of a killed worker, because we keep their futures.
+    client.wait_for_workers(2)
+    tasks = [submit(0), submit(1)]
+    client.gather(tasks)
+    tasks += [submit(2, "exit"), submit(3, "kill")]
+    client.gather(tasks)
+
+    tasks = [submit(number) for number in (4, 5, 6)]
+    wait(tasks, return_when="FIRST_COMPLETED")
+    os.kill(mcomp.status()[0]["pid"], signal.SIGKILL)
+    client.gather(tasks)
+
+    # One worker finishes the file of a paused one, which then wakes up and continues.
+    client.wait_for_workers(2)
+    first, second = client.nthreads()
+    paused = submit(7, "pause", first)
+    wait_for_file(f"{paths[7]}.paused")
+    submit(7, worker=second).result()
+    os.remove(f"{paths[7]}.paused")
+    paused.result()
+
+    tasks = [submit(8, "hang", first)]
+    wait_for_file(f"{paths[8]}.hangs")
+    tasks.append(submit(9, "pause", second))
+    wait_for_file(f"{paths[9]}.paused")
+    Path("midway").touch()
+    threading.Event().wait()
 
 
 def main():
+    os.environ["PYTHONPATH"] = str(Path(__file__).parent)
+    paths = binning.write_files(Path.cwd())
     jobs = SLURMCluster(
         cores=1,
         memory="1GiB",
@@ -51,17 +78,21 @@ def main():
         Client(jobs) as client,
         mcomp.scratch(on="slurm", workers=client, resume="saved") as cluster,
     ):
+        binning.create_arrays()
+        shards = mcomp.attach("keyed/sum").shards
+        todo = binning.pending(paths)
+        record(
+            servers=[socket.gethostbyaddr(shard.host)[0] for shard in shards],
+            todo=[int(path.stem) for path in todo],
+        )
         if cluster.resumed is None:
-            mcomp.create("squares", (CHUNKS * ROWS_PER_CHUNK, COLUMNS), "i8", split=True)
-            mcomp.create("done", CHUNKS, bool)
-        squares = mcomp.attach("squares")
-        servers = [socket.gethostbyaddr(shard.host)[0] for shard in squares.shards]
-        record(servers=servers, resumed=cluster.resumed is not None)
+            jobs.scale(jobs=2)
+            suffer_faults(client, todo)
 
         jobs.adapt(maximum_jobs=2, target_duration="1s")
-        missing = np.flatnonzero(~mcomp.attach("done")[...]).tolist()
-        client.gather([client.submit(fill, squares, chunk) for chunk in missing])
-        np.save("result.npy", squares[...])
+        client.gather(client.map(binning.process, todo))
+        record(exact=binning.exact_arrays(paths), todo=binning.pending(paths))
+        Path("finished").touch()
 
 
 if __name__ == "__main__":

@@ -7,9 +7,9 @@ import sys
 from pathlib import Path
 
 import mcomp
-import numpy as np
 
 sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
+import binning  # noqa: E402
 import lab  # noqa: E402
 import schedulers  # noqa: E402
 from schedulers import HOME, LOGS, SCRATCH, output, remains, run_in_lab  # noqa: E402
@@ -72,7 +72,8 @@ def preempt_and_resume():
     with schedulers.logs_on_failure():
         options = "--partition=preemptible --requeue --nodes=1-2 --exclude=m[2-3]"
         job = submit("job", options, sys.executable, RESUMABLE)
-        wait_until((HOME / "midway").exists)
+        for step in "3.npy.attempted", "7.npy.attempted", "midway":
+            wait_until((HOME / step).exists)
         secret = output(0, "sh", "-c", "cat /dev/shm/mcomp-scratch-*/mcomp.secret").split()[-1]
         assert not schedulers.is_public(secret)
 
@@ -83,7 +84,7 @@ def preempt_and_resume():
         subprocess.check_call(
             lab.command_on(0, "scontrol", "update", f"job={job}", "StartTime=now")
         )
-        wait_until((HOME / "result.npy").exists)
+        wait_until((HOME / "finished").exists)
         wait_for_state(job, "COMPLETED")
 
         # Besides the urgent job, a worker that started too late can still wait for its scheduler.
@@ -91,22 +92,16 @@ def preempt_and_resume():
         wait_until(lambda: not processes_of_the_user(), interval=0.25)
         assert not remains()
         assert not schedulers.is_public(secret)
-    events = [json.loads(line) for line in (HOME / "events").read_text().splitlines()]
-    return np.load(HOME / "result.npy"), events
+    return [json.loads(line) for line in (HOME / "events").read_text().splitlines()]
 
 
-def test_a_preempted_job_resumes_on_fewer_nodes_with_late_workers():
-    result, events = run_in_lab(preempt_and_resume, machines=4)
-    assert np.array_equal(result, np.arange(16 * 8 * 1000).reshape(-1, 1000) ** 2)
-
-    first, second = (event for event in events if "servers" in event)
-    assert (first["servers"], first["resumed"]) == (["m0", "m1"], False)
-    assert (second["servers"], second["resumed"]) == (["m1"], True)
-
-    tasks = [event for event in events if "chunk" in event]
-    assert sorted(task["chunk"] for task in tasks) == list(range(16))
-    assert {task["restarts"] for task in tasks} == {0, 1}
-    assert {task["host"] for task in tasks} <= {"m2", "m3"}
+def test_a_job_is_exact_after_kills_pauses_and_a_resume_on_fewer_nodes():
+    first, second, end = run_in_lab(preempt_and_resume, machines=4)
+    assert first == {"servers": ["m0", "m1"], "todo": list(range(binning.FILES))}
+    assert second["servers"] == ["m1"]
+    # File 9 was paused at a random moment, which might have been after its last call.
+    assert second["todo"] in ([8, 9, 10, 11], [8, 10, 11])
+    assert end == {"exact": binning.ONLY_KEYED, "todo": []}
 
 
 def end_jobs_in_each_way():

@@ -1,5 +1,5 @@
-"""Two actors of Ray store to one mapped array. The end of one harms neither the other one nor any
-store.
+"""Ray's workers end at any time. That loses no store of an actor to a mapped array, and repeats no
+addition of a task that has a key.
 """
 
 import contextlib
@@ -8,8 +8,10 @@ import os
 import signal
 import tempfile
 import uuid
+import warnings
 from pathlib import Path
 
+import binning
 import mcomp
 import numpy as np
 import pytest
@@ -74,6 +76,7 @@ def ray_cluster(cluster):
     ):
         for variable in ["HOME", "TMPDIR", "RAY_TMPDIR"]:
             patch.setenv(variable, folder)
+        patch.setenv("PYTHONPATH", str(Path(__file__).parent))
         # Even without statistics, Ray asks the metadata services of clouds where it runs. Nothing
         # listens at this proxy.
         patch.setenv("http_proxy", "http://127.0.0.1:9")
@@ -150,3 +153,36 @@ def test_an_actor_outlives_the_other(name, is_remote, leaver, end):
     end_actor(actors, survivor, end)
     assert (array[leaver] == 2).all()
     assert (array[survivor] == 4).all()
+
+
+def test_the_tasks_of_killed_workers_count_once(tmp_path):
+    paths = binning.write_files(tmp_path)
+    binning.create_arrays()
+    process = ray.remote(binning.process)
+    faults = {2: "exit", 5: "kill", 8: "kill"}
+    result([process.remote(path, faults.get(number)) for number, path in enumerate(paths)])
+    assert binning.pending(paths) == []
+    assert binning.exact_arrays(paths) == binning.ONLY_KEYED
+
+
+def test_only_a_task_without_a_key_warns(name):
+    hits = mcomp.create(name, 1, "i8")
+
+    def count_warnings(**key):
+        with warnings.catch_warnings(record=True) as warned:
+            warnings.simplefilter("always")
+            hits.add_at(0, 1, **key)
+        return sum("once=" in str(each.message) for each in warned)
+
+    @ray.remote(max_calls=1)
+    def task():
+        return [count_warnings(**key) for key in ({"once": 1}, {"once": False}, {}, {})]
+
+    @ray.remote(num_cpus=0)
+    class Actor:
+        def call(self):
+            return count_warnings()
+
+    assert result(task.remote()) == [0, 0, 1, 0]
+    actor = Actor.remote()
+    assert result(actor.call.remote()) == 0

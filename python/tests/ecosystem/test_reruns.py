@@ -1,0 +1,62 @@
+"""The real Dask reruns the tasks of a killed worker, and additions with a key still count once."""
+
+import os
+import signal
+import warnings
+
+import binning
+import dask
+import dask.array as da
+import mcomp
+import pytest
+from distributed import Client, wait
+from support import TIMEOUT, wait_until
+
+
+@pytest.fixture(scope="module")
+def client(tmp_path_factory):
+    with (
+        dask.config.set(temporary_directory=str(tmp_path_factory.mktemp("dask"))),
+        Client(n_workers=2, threads_per_worker=1, dashboard_address=None) as client,
+    ):
+        yield client
+
+
+def test_finished_tasks_run_again_with_three_replicas(client, tmp_path):
+    paths = binning.write_files(tmp_path)
+    with mcomp.scratch(3, "4MiB", replicas=3, workers=client):
+        binning.create_arrays()
+        tasks = client.map(binning.process, paths)
+        client.gather(tasks)
+        [holder] = client.who_has(tasks)[tasks[0].key]
+        os.kill(client.run(os.getpid)[holder], signal.SIGKILL)
+        # This task needs all results, so Dask must compute the lost ones again.
+        client.submit(len, tasks).result(TIMEOUT)
+        assert binning.pending(paths) == []
+        assert binning.exact_arrays(paths) == binning.ONLY_KEYED
+
+
+def test_each_chunk_of_a_dask_array_counts_once(client, name):
+    hits = mcomp.create(name, 100, "i8", split=True)
+    runs = mcomp.create(f"{name}/runs", 1, "i8")
+
+    def kill_one_worker(chunk):
+        # By the 20th chunk, this worker has finished some additions, whose results die with it.
+        if runs.fetch_add(0, 1) == 20:
+            os.kill(os.getpid(), signal.SIGKILL)
+        return chunk
+
+    client.wait_for_workers(2, TIMEOUT)
+    ids = da.arange(3000, chunks=100) % 100
+    hits.add_at(ids.map_blocks(kill_one_worker, meta=ids._meta), 1)
+    assert runs[0] > ids.npartitions + 1
+    assert (hits[:] == 30).all()
+
+
+def test_a_task_without_a_key_warns_at_the_client(client, name):
+    hits = mcomp.create(name, 1, "i8")
+    with warnings.catch_warnings(record=True) as warned:
+        warnings.simplefilter("always")
+        wait(client.submit(hits.add_at, 0, 1), TIMEOUT)
+        wait_until(lambda: any("once=" in str(each.message) for each in warned))
+    assert hits[0] == 1

@@ -16,7 +16,8 @@ needs the view or the shape more than once first calls `_frozen`.
 
 An indexing operation first narrows the view (`_view`, `_index`), then converts the values
 (`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`). A value that lives in a
-file, in Dask or in another `Array` takes these steps piece by piece (`_sources`).
+file, in Dask or in another `Array` takes these steps piece by piece (`_sources`). An accumulation
+of Dask arrays takes them on the workers (`_lazy`).
 """
 
 from __future__ import annotations
@@ -666,8 +667,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         if source.is_dask:
             # Once Dask runs, any error might follow a partial write. So check now that we exist.
             self._handle.checksum(0, 1)
-            # Dask might run a task twice, which would also accumulate twice.
-            needs_slabs = operation is None
+            needs_slabs = True
         elif source.is_in_memory:
             # An assignment casts in slabs by itself, but an accumulation would cast a whole file.
             is_file = isinstance(source.data, np.memmap) and not self._might_overlap(source.data)
@@ -1326,12 +1326,23 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Notes
         -----
-        The values of a repeated index are summed in their order before they are sent, within each
-        piece of up to 262,144 indices and 64 MiB. For 16-bit floats, that sum is computed in
-        float32 and then converted back, which can overflow. So the result can be rounded
-        differently than that of `numpy.add.at`, but the same call on the same array always gives
-        the same result. Concurrent calls arrive in any order, which can change the last digits. NaN
-        propagates. The two parts of a complex number are added separately.
+        **Dask arrays** can be the index, parts of it, or the values, and so can the columns of a
+        Dask DataFrame. The call then returns when the workers have added all chunks, and counts
+        each chunk once without needing `once`. With `once`, an interrupted call can be repeated, if
+        its chunks are the same. If one chunk fails, others might have been added. Chunks of unknown
+        length are paired by position, as in Dask's arithmetic; if the arguments differ in their
+        number, Dask first computes the lengths.
+
+        Prefer that to calling `add_at` in ``map_blocks`` or ``map_partitions``. Unless you pass
+        ``meta``, Dask first calls your function on invented data to learn the type of its result,
+        and that data would be added too. The same goes for `min_at`, `max_at` and assignments.
+
+        **Rounding.** The values of a repeated index are summed in their order before they are sent,
+        within each piece of up to 262,144 indices and 64 MiB. For 16-bit floats, that sum is
+        computed in float32 and then converted back, which can overflow. So the result can be
+        rounded differently than that of `numpy.add.at`, but the same call on the same array always
+        gives the same result. Concurrent calls arrive in any order, which can change the last
+        digits. NaN propagates. The two parts of a complex number are added separately.
 
         Examples
         --------
@@ -1410,7 +1421,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Lower the selected elements to `values` in place, like `numpy.minimum.at`.
 
         Each element is updated atomically on its server, but the call as a whole is not atomic.
-        Unlike `add_at`, it is idempotent. NaN propagates.
+        Unlike `add_at`, it needs no key to be idempotent. NaN propagates. The index and the values
+        can be Dask arrays, as in `add_at`.
 
         Parameters
         ----------
@@ -1442,7 +1454,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Raise the selected elements to `values` in place, like `numpy.maximum.at`.
 
         Each element is updated atomically on its server, but the call as a whole is not atomic.
-        Unlike `add_at`, it is idempotent. NaN propagates.
+        Unlike `add_at`, it needs no key to be idempotent. NaN propagates. The index and the values
+        can be Dask arrays, as in `add_at`.
 
         Parameters
         ----------
@@ -1473,7 +1486,12 @@ class Array(Operators):  # numpydoc ignore=PR01
     def _operands(
         self, operation: _accumulate.Operation, index: Any, values: ArrayLike, *, has_key: bool
     ) -> tuple[View, NDArray[Any]]:
-        """Like `_assignment`, for an accumulation."""
+        """Like `_assignment`, for an accumulation in a batch."""
+        if _sources.has_lazy(index, values):
+            raise TypeError(
+                "a batch can't add Dask arrays, because their chunks are added on the workers: "
+                "call the array's own add_at()"
+            )
         self._check_writable()
         view = self._whole.select(index)
         self._check_dim_order(values)
@@ -1484,18 +1502,25 @@ class Array(Operators):  # numpydoc ignore=PR01
     def _accumulate(
         self, operation: _accumulate.Operation, index: Any, values: ArrayLike, once: Any = False
     ) -> None:
-        if _once.has_key(once, "add_at"):
-            self._add_once(index, values, once)
+        if _sources.has_lazy(index, values):
+            from mcomp._array import _lazy
+
+            _lazy.accumulate(self._frozen(), operation, index, values, once)
+        elif _once.has_key(once, "add_at"):
+            self._check_writable()
+            self._check_dim_order(values)
+            self._add_once(self._whole.select(index), values, once)
         elif _is_source(values) or isinstance(values, np.memmap):
             self._frozen()._assign_source(index, _source_of(values), operation)
         else:
             self._check_writable()
             self._store(self._whole.select(index), index, values, operation)
 
-    def _add_once(self, index: Any, values: ArrayLike, once: Any) -> None:
-        """Add with a single native call, because the cut into pieces is the same in all languages."""
+    def _add_once(self, view: View, values: ArrayLike, once: Any) -> None:
+        """Add with a single native call, so that all languages cut it into the same pieces."""
         keys, key = _once.resolve(self._handle, self._layout, once)
-        view, data = self._operands("add", index, values, has_key=True)
+        values = _sources.in_memory(values, view.dtype)
+        view, data = _accumulate.operands("add", view, self._order, values, has_key=True)
         native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
         with _once.naming(once):
             keys.add(key, _accumulate.type_name(view), view.selection(), native)

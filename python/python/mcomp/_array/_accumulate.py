@@ -42,11 +42,16 @@ def operands(
     operation: Operation, view: View, order: str, values: Any, *, has_key: bool = False
 ) -> tuple[View, NDArray[Any]]:
     """Cast and broadcast `values` to a view. Returns both in memory order."""
-    _check(view, operation)
-    data = np.broadcast_to(_cast(values, view.dtype, operation), view.shape)
+    data = np.broadcast_to(cast(operation, view, values), view.shape)
     # With a key, the order of the elements is part of the format. Rows in order "F" must be listed
     # as Rust and C list them, however few they are.
     return view.in_memory_order(data, order, by_columns=not (has_key and order == "F"))
+
+
+def cast(operation: Operation, view: View, values: Any) -> NDArray[Any]:
+    """Cast `values` to the dtype of a view. Raises unless that dtype supports `operation`."""
+    _check(view, operation)
+    return _cast(values, view.dtype, operation)
 
 
 def check_values(operation: Operation, view: View, slabs: Iterable[NDArray[Any]]) -> None:
@@ -109,7 +114,7 @@ def _cast(values: Any, dtype: np.dtype[Any], operation: Operation) -> NDArray[An
     is_untyped = is_integer and isinstance(values, (int, list, tuple, range))
     # NumPy doesn't know that bfloat16, from another package, is of the same kind as its floats.
     is_real = dtype.kind == "V" and array.dtype.kind in "biuf"
-    cast = array.astype(
+    result = array.astype(
         dtype, casting="unsafe" if is_untyped or is_real else "same_kind", copy=False
     )
     # The cast wraps integers that are out of range. That is harmless for a sum, which wraps anyway,
@@ -123,4 +128,4 @@ def _cast(values: Any, dtype: np.dtype[Any], operation: Operation) -> NDArray[An
         for value in (int(array.min()), int(array.max())):
             if not np.iinfo(dtype).min <= value <= np.iinfo(dtype).max:
                 raise OverflowError(f"{value} is out of bounds for {dtype}: clip the values")
-    return cast
+    return result

@@ -142,7 +142,7 @@ def select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sele
 
 
 def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Selection:
-    parts = [_part(part) for part in index] if isinstance(index, tuple) else [_part(index)]
+    parts = [normalize(part) for part in index] if isinstance(index, tuple) else [normalize(index)]
     lengths: list[int] = []
     steps: list[int] = []
     arrays: list[_IndexArray] = []
@@ -166,12 +166,12 @@ def _select(shape: tuple[int, ...], strides: tuple[int, ...], index: Any) -> Sel
             lengths.append(1)
             steps.append(0)
         elif part is ...:
-            end = axis + _unused_dimensions(parts, len(shape))
+            end = axis + unused_dimensions(parts, len(shape))
             lengths += shape[axis:end]
             steps += strides[axis:end]
             axis = end
         else:
-            end = axis + _dimensions(part)
+            end = axis + dimensions(part)
             arrays.append(_IndexArray(part, axis, shape[axis:end], strides[axis:end], len(lengths)))
             axis = end
     basic: Selection = (*lengths, *shape[axis:]), (*steps, *strides[axis:]), offset, (), Kind.BASIC
@@ -206,7 +206,7 @@ class _IndexArray:
     def positions(self) -> tuple[tuple[int, ...], tuple[NDArray[Any], ...]]:
         """Return the shape of the selected positions, and one position array per indexed axis."""
         array = self.array
-        if len(self.lengths) != _dimensions(array):
+        if len(self.lengths) != dimensions(array):
             raise IndexError(f"too many indices, starting at axis {self.axis}")
         if array.dtype != bool:
             # NumPy reinterprets uint64 indices as signed, so 2**64 - 1 means -1.
@@ -274,7 +274,7 @@ def _with_large_mask(basic: Selection, array: _IndexArray, at: int, kind: Kind) 
     return shape, strides, offset, (lookup,), kind
 
 
-def _part(part: Any) -> Any:
+def normalize(part: Any) -> Any:
     """Normalize one entry of an index to None, `...`, a slice, an int, a mask or an int array.
 
     A 0-dimensional integer array becomes an int.
@@ -296,16 +296,16 @@ def _part(part: Any) -> Any:
     return int(array) if array.ndim == 0 and array.dtype != bool else array
 
 
-def _dimensions(part: Any) -> int:
+def dimensions(part: Any) -> int:
     """Return how many of the array's axes this entry of an index consumes."""
     if part is None or part is ...:
         return 0
-    return part.ndim if isinstance(part, np.ndarray) and part.dtype == bool else 1
+    return 1 if isinstance(part, (int, slice)) or part.dtype != bool else part.ndim
 
 
-def _unused_dimensions(parts: list[Any], ndim: int) -> int:
+def unused_dimensions(parts: list[Any], ndim: int) -> int:
     """Return how many axes the ellipsis stands for."""
-    unused = ndim - sum(map(_dimensions, parts))
+    unused = ndim - sum(map(dimensions, parts))
     if unused < 0 or sum(part is ... for part in parts) > 1:
         raise IndexError(f"the index has several ellipses, or more than {ndim} dimensions")
     return unused

@@ -15,6 +15,7 @@ import itertools
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
 from typing import Any, Protocol
 
@@ -25,7 +26,7 @@ from numpy.typing import NDArray
 from mcomp import _display
 from mcomp._array import _transfer
 from mcomp._array._view import View
-from mcomp._errors import Error, make
+from mcomp._errors import Error, KeyReusedError, make
 from mcomp._values import is_instance
 
 _MAX_CHUNKS = 1024
@@ -167,16 +168,8 @@ class Source:
         # We run a Dask graph in a single call, so that tasks which several chunks depend on run
         # only once.
         if self.is_dask and not target.is_fenced:
-            try:
+            with nullcontext() if is_draft else writing_chunks(name):
                 self.data.store(_Checked(target), lock=False)
-            except Exception as error:
-                if is_draft:
-                    raise
-                text = f"other chunks might have been written to {name!r}"
-                if isinstance(error, Error):
-                    raise make("unknown", f"{error}; {text}", is_unknown=True) from error
-                error.add_note(text)
-                raise
             return
         source = self
         if self.is_dask:
@@ -236,6 +229,20 @@ class Source:
         return slab
 
 
+@contextmanager
+def writing_chunks(name: str) -> Iterator[None]:
+    """Report the failure of one Dask task as a partial write to the array `name`."""
+    try:
+        yield
+    except Exception as error:
+        text = f"other chunks might have been written to {name!r}"
+        # An unknown outcome invites a retry, which can't help if a key was reused.
+        if isinstance(error, Error) and not isinstance(error, KeyReusedError):
+            raise make("unknown", f"{error}; {text}", is_unknown=True) from error
+        error.add_note(text)
+        raise
+
+
 @dataclass
 class _Checked:
     """Passes Dask's chunks on to a target, unless their shape isn't what their array declares.
@@ -288,6 +295,21 @@ def is_source(value: Any) -> bool:
     if isinstance(value, (np.ndarray, np.generic, int, float, list)):
         return False
     return isinstance(value, Source) or any(is_instance(value, *kind) for kind in _TYPES)
+
+
+def is_lazy(value: Any) -> bool:
+    """Return whether a value is a Dask collection, or an array of xarray that contains one."""
+    # Every accumulation passes through here, so the usual values skip the search.
+    if isinstance(value, (np.ndarray, int, float, slice)):
+        return False
+    return hasattr(type(value), "__dask_graph__") and value.__dask_graph__() is not None
+
+
+def has_lazy(index: Any, values: Any) -> bool:
+    """Return whether Dask must compute a part of the index or the values."""
+    if isinstance(index, tuple):
+        return is_lazy(values) or any(map(is_lazy, index))
+    return is_lazy(values) or is_lazy(index)
 
 
 def source_of(value: Any) -> Source:

@@ -53,7 +53,7 @@ unsafe impl Sync for Map {}
 impl Map {
     pub(crate) fn new(regions: Regions) -> Map {
         let (blocks, slots) = (regions.blocks() as usize, regions.slot_count as usize);
-        let array: Box<[_]> = (0..(2 * blocks + slots) * WORDS)
+        let array: Box<[_]> = (0..(2 * blocks + slots + 1) * WORDS)
             .map(|_| UnsafeCell::new(0))
             .collect();
         let mut words = Vec::new();
@@ -117,7 +117,14 @@ impl Map {
     }
 
     pub(crate) fn slot_page(&self, slot: u32) -> *mut u8 {
-        self.page(2 * self.regions.blocks() + u64::from(slot))
+        // A thread dies by unwinding, which runs destructors. Their writes go to a spare page,
+        // because a killed thread would not make them.
+        let index = if std::thread::panicking() {
+            self.regions.slot_count
+        } else {
+            slot
+        };
+        self.page(2 * self.regions.blocks() + u64::from(index))
     }
 
     pub(crate) fn slot_register(&self, slot: u32) -> *mut u8 {

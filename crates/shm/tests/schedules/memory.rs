@@ -22,7 +22,7 @@ use std::sync::atomic::Ordering::{self, AcqRel, Acquire, Relaxed, Release, SeqCs
 use crate::explore::choose;
 
 /// Maximum number of words in a model.
-const WORDS_MAX: usize = 36;
+const WORDS_MAX: usize = 48;
 
 /// For each word, the number of values that are too old to be seen.
 #[derive(Clone, Copy)]

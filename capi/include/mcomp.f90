@@ -4,7 +4,7 @@
 ! mcomp.h documents each function in full, including its errors and thread safety. Functions return
 ! 0 on success, or an error code whose message you get from mcomp_message(). The differences from C
 ! are:
-! - Names are Fortran strings, and trailing blanks are ignored.
+! - Names and keys are Fortran strings, and trailing blanks are ignored.
 ! - Arrays are column-major (order "F") by default.
 ! - Clients, handles and mappings are values of type(c_ptr). Free clients and handles with
 !   mcomp_close, and mappings with mcomp_unmap.
@@ -26,6 +26,8 @@ module mcomp
         accumulate_complex128
     private :: append, append_int8, append_int16, append_int32, append_int64, append_float32, &
         append_float64, append_complex64, append_complex128
+    private :: add_rows, add_rows_int8, add_rows_int16, add_rows_int32, add_rows_int64, &
+        add_rows_float32, add_rows_float64, add_rows_complex64, add_rows_complex128
     private :: get_bool, put_bool, append_bool
     private :: mcomp_replace, mcomp_split
 
@@ -37,7 +39,8 @@ module mcomp
     integer(c_int), parameter :: mcomp_ok = 0, mcomp_no = 1, mcomp_unknown = 2, mcomp_usage = 64, &
         mcomp_bad_data = 65, mcomp_unavailable = 69, mcomp_bug = 70, mcomp_full = 73, &
         mcomp_local_io = 74, mcomp_try_again = 75, mcomp_protocol = 76, mcomp_not_permitted = 77, &
-        mcomp_configuration = 78, mcomp_timed_out = 124, mcomp_cancelled = 130
+        mcomp_configuration = 78, mcomp_key_reused = 79, mcomp_timed_out = 124, &
+        mcomp_cancelled = 130
 
     ! The operations and element types of accumulations.
     integer(c_int), parameter :: mcomp_add = 1, mcomp_min = 2, mcomp_max = 3
@@ -54,6 +57,7 @@ module mcomp
     !     code = mcomp_put_patch(array, lo, hi, values)
     !     code = mcomp_accumulate_patch(array, lo, hi, values)        ! adds
     !     code = mcomp_accumulate_patch(array, lo, hi, values, op=mcomp_max)
+    !     code = mcomp_accumulate_patch(array, lo, hi, values, once=key)   ! mcomp_add_patch_once
     !
     ! `values` must have the array's type. If it also has the array's rank, it can be larger than
     ! the patch: its extents are the leading dimensions, and only its first elements in each
@@ -78,12 +82,21 @@ module mcomp
     !
     !     code = mcomp_append(array, values)
     !     code = mcomp_append(array, values, first)      ! also returns the first new index
+    !     code = mcomp_append(array, values, once=key)   ! mcomp_append_once
     !
     ! An array grows in its first dimension. If it has the shape (n, nx, ny), `values` is either one
     ! row of shape (nx, ny), or m rows of shape (m, nx, ny).
     interface mcomp_append
         module procedure append_int8, append_int16, append_int32, append_int64, append_float32, &
             append_float64, append_complex64, append_complex128, append_bool
+    end interface
+
+    ! Add values(i, ...) to array(rows(i), ...) for each i, unless the key's call has done so:
+    !
+    !     code = mcomp_add_rows_once(array, rows, values, once=key)
+    interface mcomp_add_rows_once
+        module procedure add_rows_int8, add_rows_int16, add_rows_int32, add_rows_int64, &
+            add_rows_float32, add_rows_float64, add_rows_complex64, add_rows_complex128
     end interface
 
     interface
@@ -199,6 +212,10 @@ module mcomp
             integer(c_int64_t), value :: addr, timeout_ms
             integer(c_int32_t), value :: parties
         end function
+        integer(c_int) function mcomp_forget(array) bind(c)
+            import
+            type(c_ptr), value :: array
+        end function
         integer(c_int) function mcomp_sync(mapping) bind(c)
             import
             type(c_ptr), value :: mapping
@@ -301,6 +318,42 @@ module mcomp
             integer(c_size_t), value :: ndim
             integer(c_int64_t), intent(in) :: count(*)
             integer(c_int64_t), intent(out) :: first
+        end function
+        integer(c_int) function c_add_patch_once(array, key, dtype, order, ndim, start, count, &
+                values, ld) bind(c, name="mcomp_add_patch_once")
+            import
+            type(c_ptr), value :: array, values
+            character(kind=c_char), intent(in) :: key(*), dtype(*)
+            integer(c_signed_char), value :: order
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
+        end function
+        integer(c_int) function c_add_rows_once(array, key, dtype, order, ndim, rows, count, &
+                values, ld) bind(c, name="mcomp_add_rows_once")
+            import
+            type(c_ptr), value :: array, values, ld
+            character(kind=c_char), intent(in) :: key(*), dtype(*)
+            integer(c_signed_char), value :: order
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(in) :: rows(*), count(*)
+        end function
+        integer(c_int) function c_append_once(array, key, dtype, order, ndim, count, values, ld, &
+                first) bind(c, name="mcomp_append_once")
+            import
+            type(c_ptr), value :: array, values, ld
+            character(kind=c_char), intent(in) :: key(*), dtype(*)
+            integer(c_signed_char), value :: order
+            integer(c_size_t), value :: ndim
+            integer(c_int64_t), intent(in) :: count(*)
+            integer(c_int64_t), intent(out) :: first
+        end function
+        integer(c_int) function c_pending(array, keys, count, is_pending) &
+                bind(c, name="mcomp_pending")
+            import
+            type(c_ptr), value :: array
+            type(c_ptr), intent(in) :: keys(*)
+            integer(c_size_t), value :: count
+            integer(c_int), intent(out) :: is_pending(*)
         end function
         integer(c_int) function c_snapshot(cluster, path) bind(c, name="mcomp_snapshot")
             import
@@ -516,6 +569,24 @@ contains
         code = c_free(handle, c_null_ptr)
     end function
 
+    ! Finds out, for each key, whether its call has yet to finish.
+    integer(c_int) function mcomp_pending(array, keys, is_pending) result(code)
+        type(c_ptr), intent(in) :: array
+        character(*), intent(in) :: keys(:)
+        logical, allocatable, intent(out) :: is_pending(:)
+        character(len(keys) + 1, c_char), allocatable, target :: texts(:)
+        type(c_ptr), allocatable :: pointers(:)
+        integer(c_int), allocatable :: answers(:)
+        integer :: i
+        allocate (texts(size(keys)), pointers(size(keys)), answers(size(keys)))
+        do i = 1, size(keys)
+            texts(i) = text(keys(i))
+            pointers(i) = c_loc(texts(i))
+        end do
+        code = c_pending(array, pointers, size(keys, kind=c_size_t), answers)
+        if (code == mcomp_ok) is_pending = answers /= 0
+    end function
+
     ! Returns the message of the calling thread's last error.
     function mcomp_message() result(message)
         character(:), allocatable :: message
@@ -643,27 +714,54 @@ contains
             count, address_of(values), ld)
     end function
 
-    integer(c_int) function accumulate_patch(array, dtype, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_patch(array, dtype, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         character(*), intent(in) :: dtype
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         type(*), intent(in), contiguous, target :: values(..)
         integer(c_int), intent(in), optional :: op
+        character(*), intent(in), optional :: once
         integer(c_int64_t) :: count(size(lo)), ld(size(lo))
         integer(c_int) :: op_or_add
         op_or_add = mcomp_add
         if (present(op)) op_or_add = op
         code = check_patch(lo, hi, values, count, ld)
         if (code /= mcomp_ok) return
-        code = c_accumulate_patch(array, op_or_add, text(dtype), order_or_f(), &
-            size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
+        if (.not. present(once)) then
+            code = c_accumulate_patch(array, op_or_add, text(dtype), order_or_f(), &
+                size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
+        else if (op_or_add == mcomp_add) then
+            code = c_add_patch_once(array, text(once), text(dtype), order_or_f(), &
+                size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
+        else
+            code = c_usage_error(text("only an addition takes a key: leave out once"))
+        end if
     end function
 
-    integer(c_int) function append(array, dtype, values, first) result(code)
+    integer(c_int) function add_rows(array, dtype, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        character(*), intent(in) :: dtype, once
+        integer(c_int64_t), intent(in) :: rows(:)
+        type(*), intent(in), contiguous, target :: values(..)
+        integer(c_int64_t) :: count(rank(values))
+        logical :: fits
+        count = shape(values, c_int64_t)
+        fits = rank(values) > 0 .and. all(count >= 0)
+        if (fits) fits = count(1) == size(rows, kind=c_int64_t)
+        if (.not. fits) then
+            code = c_usage_error(text("values does not fit rows: pass one row for each index"))
+            return
+        end if
+        code = c_add_rows_once(array, text(once), text(dtype), order_or_f(), &
+            size(count, kind=c_size_t), rows - 1, count, address_of(values), c_null_ptr)
+    end function
+
+    integer(c_int) function append(array, dtype, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         character(*), intent(in) :: dtype
         type(*), intent(in), contiguous, target :: values(..)
         integer(c_int64_t), intent(out), optional :: first
+        character(*), intent(in), optional :: once
         type(c_ptr) :: own_dtype
         integer(c_size_t) :: ndim
         integer(c_int64_t) :: count(0:rank(values)), start
@@ -678,8 +776,14 @@ contains
             return
         end if
         from = merge(0, 1, rank(values) == ndim - 1)
-        code = c_append(array, text(dtype), order_or_f(), size(count(from:), kind=c_size_t), &
-            count(from:), address_of(values), c_null_ptr, start)
+        ndim = size(count(from:), kind=c_size_t)
+        if (present(once)) then
+            code = c_append_once(array, text(once), text(dtype), order_or_f(), ndim, count(from:), &
+                address_of(values), c_null_ptr, start)
+        else
+            code = c_append(array, text(dtype), order_or_f(), ndim, count(from:), &
+                address_of(values), c_null_ptr, start)
+        end if
         if (code == mcomp_ok .and. present(first)) first = start + 1
     end function
 
@@ -812,130 +916,211 @@ contains
         code = put_patch(array, "bool", lo, hi, values)
     end function
 
-    integer(c_int) function accumulate_int8(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_int8(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int8_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "int8", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "int8", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function accumulate_int16(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_int16(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int16_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "int16", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "int16", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function accumulate_int32(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_int32(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int32_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "int32", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "int32", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function accumulate_int64(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_int64(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int64_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "int64", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "int64", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function accumulate_float32(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_float32(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         real(c_float), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "float32", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "float32", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function accumulate_float64(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_float64(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         real(c_double), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "float64", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "float64", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function accumulate_complex64(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_complex64(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         complex(c_float_complex), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "complex64", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "complex64", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function accumulate_complex128(array, lo, hi, values, op) result(code)
+    integer(c_int) function accumulate_complex128(array, lo, hi, values, op, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         complex(c_double_complex), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
-        code = accumulate_patch(array, "complex128", lo, hi, values, op)
+        character(*), intent(in), optional :: once
+        code = accumulate_patch(array, "complex128", lo, hi, values, op, once)
     end function
 
-    integer(c_int) function append_int8(array, values, first) result(code)
+    integer(c_int) function append_int8(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int8_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "int8", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "int8", values, first, once)
     end function
 
-    integer(c_int) function append_int16(array, values, first) result(code)
+    integer(c_int) function append_int16(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int16_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "int16", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "int16", values, first, once)
     end function
 
-    integer(c_int) function append_int32(array, values, first) result(code)
+    integer(c_int) function append_int32(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int32_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "int32", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "int32", values, first, once)
     end function
 
-    integer(c_int) function append_int64(array, values, first) result(code)
+    integer(c_int) function append_int64(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "int64", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "int64", values, first, once)
     end function
 
-    integer(c_int) function append_float32(array, values, first) result(code)
+    integer(c_int) function append_float32(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         real(c_float), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "float32", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "float32", values, first, once)
     end function
 
-    integer(c_int) function append_float64(array, values, first) result(code)
+    integer(c_int) function append_float64(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         real(c_double), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "float64", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "float64", values, first, once)
     end function
 
-    integer(c_int) function append_complex64(array, values, first) result(code)
+    integer(c_int) function append_complex64(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         complex(c_float_complex), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "complex64", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "complex64", values, first, once)
     end function
 
-    integer(c_int) function append_complex128(array, values, first) result(code)
+    integer(c_int) function append_complex128(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         complex(c_double_complex), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "complex128", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "complex128", values, first, once)
     end function
 
-    integer(c_int) function append_bool(array, values, first) result(code)
+    integer(c_int) function append_bool(array, values, first, once) result(code)
         type(c_ptr), intent(in) :: array
         logical(c_bool), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
-        code = append(array, "bool", values, first)
+        character(*), intent(in), optional :: once
+        code = append(array, "bool", values, first, once)
+    end function
+
+    integer(c_int) function add_rows_int8(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        integer(c_int8_t), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "int8", rows, values, once)
+    end function
+
+    integer(c_int) function add_rows_int16(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        integer(c_int16_t), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "int16", rows, values, once)
+    end function
+
+    integer(c_int) function add_rows_int32(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        integer(c_int32_t), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "int32", rows, values, once)
+    end function
+
+    integer(c_int) function add_rows_int64(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        integer(c_int64_t), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "int64", rows, values, once)
+    end function
+
+    integer(c_int) function add_rows_float32(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        real(c_float), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "float32", rows, values, once)
+    end function
+
+    integer(c_int) function add_rows_float64(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        real(c_double), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "float64", rows, values, once)
+    end function
+
+    integer(c_int) function add_rows_complex64(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        complex(c_float_complex), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "complex64", rows, values, once)
+    end function
+
+    integer(c_int) function add_rows_complex128(array, rows, values, once) result(code)
+        type(c_ptr), intent(in) :: array
+        integer(c_int64_t), intent(in) :: rows(:)
+        complex(c_double_complex), intent(in), contiguous :: values(..)
+        character(*), intent(in) :: once
+        code = add_rows(array, "complex128", rows, values, once)
     end function
 end module

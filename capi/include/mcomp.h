@@ -4,10 +4,10 @@
 
 /** @file
  *
- * **Errors.** A function whose result is an `int` returns MCOMP_OK or an error code. The codes are
- * also the exit codes of the `mcomp` command. mcomp_error() and mcomp_error_kind() then describe
- * the failure. After MCOMP_UNKNOWN or MCOMP_BUG, the call might have taken effect. After any other
- * error, it had no effect on the cluster's memory.
+ * **Errors.** A function whose result is an `int` returns MCOMP_OK or an error code. Except for
+ * MCOMP_KEY_REUSED, the codes are also the exit codes of the `mcomp` command. mcomp_error() and
+ * mcomp_error_kind() then describe the failure. After MCOMP_UNKNOWN or MCOMP_BUG, the call might
+ * have taken effect. After any other error, it had no effect on the cluster's memory.
  *
  * **Outages.** If a server is away, a call waits for it for up to `client.timeout` (see mcomp.cfg).
  * If the server returns in time, the call takes effect exactly once. A call that has failed can't
@@ -77,6 +77,8 @@ enum {
     MCOMP_NOT_PERMITTED = 77,
     /** The configuration is missing or invalid. */
     MCOMP_CONFIGURATION = 78,
+    /** The idempotency key belongs to a call with other arguments. */
+    MCOMP_KEY_REUSED = 79,
     /** A server didn't reply in time, or a wait timed out. */
     MCOMP_TIMED_OUT = 124,
     /** mcomp_cancel() interrupted the call. */
@@ -398,6 +400,44 @@ int mcomp_local_patch(const mcomp *array, size_t ndim, uint64_t *start, uint64_t
 /** Like mcomp_local_patch(), but finds the patch that the server with the ID `server` holds. */
 int mcomp_server_patch(const mcomp *array, uint32_t server, size_t ndim, uint64_t *start,
                        uint64_t *count);
+
+/* --- Idempotency keys --- */
+
+/** Like mcomp_accumulate_patch() with MCOMP_ADD, but counts only once, however many threads and
+ * processes make this call with this `key`. So a program that is run again can repeat its calls.
+ *
+ * A key is any string, such as the path of an input file, and is the same key as that string in
+ * Python's `once=`. It belongs to the array until mcomp_forget(), and is in its snapshots. If the
+ * key's call has finished, this one sends no data. If that call was interrupted or is still
+ * running, this one adds what is missing. So after MCOMP_UNKNOWN, repeat the call. With replicas,
+ * an interrupted call can't be resumed, and each repetition returns MCOMP_UNKNOWN without adding.
+ *
+ * Returns MCOMP_KEY_REUSED if the key belongs to a call with other elements or values, and
+ * MCOMP_FULL if a server of the array has no room for more keys. */
+int mcomp_add_patch_once(const mcomp *array, const char *key, const char *dtype, char order,
+                         size_t ndim, const uint64_t *start, const uint64_t *count,
+                         const void *data, const uint64_t *ld);
+
+/** Like mcomp_add_patch_once(), but adds row i of the buffer to row `rows[i]` of the array, for
+ * each i below `count[0]`. The other lengths in `count` must be those of the array. The rows of a
+ * vector are its elements, and repeated rows accumulate. */
+int mcomp_add_rows_once(const mcomp *array, const char *key, const char *dtype, char order,
+                        size_t ndim, const uint64_t *rows, const uint64_t *count, const void *data,
+                        const uint64_t *ld);
+
+/** Like mcomp_append(), but with a key as in mcomp_add_patch_once(). Every repetition gets the same
+ * `*first`. An interrupted append can be repeated with replicas too. */
+int mcomp_append_once(const mcomp *array, const char *key, const char *dtype, char order,
+                      size_t ndim, const uint64_t *count, const void *data, const uint64_t *ld,
+                      uint64_t *first);
+
+/** For each of the `count` keys, stores 0 in `is_pending` if its call has finished, and otherwise
+ * 1. That includes keys which were never used. */
+int mcomp_pending(const mcomp *array, const char *const *keys, size_t count, int *is_pending);
+
+/** Drops all keys of an array, so that each can be used again. Call it between two rounds of a job,
+ * because a keyed addition that is running meanwhile can fail half done. */
+int mcomp_forget(const mcomp *array);
 
 /* --- Atomics, signals and barriers --- */
 

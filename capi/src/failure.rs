@@ -16,6 +16,9 @@ use crate::client::Client;
 /// other data.
 static IS_CANCELLED: AtomicBool = AtomicBool::new(false);
 
+/// The only code that is not an exit code of the `mcomp` command, which has no keyed calls.
+const KEY_REUSED: c_int = 79;
+
 /// A failed call. `code` is the exit code that the `mcomp` command uses for the same error.
 #[derive(Default)]
 pub(crate) struct Failure {
@@ -49,7 +52,11 @@ impl Failure {
 
 impl From<Error> for Failure {
     fn from(error: Error) -> Failure {
-        Failure::new(error.exit_code(), error.kind(), &error.to_string())
+        let code = match error {
+            Error::KeyReused { .. } => KEY_REUSED as u8,
+            _ => error.exit_code(),
+        };
+        Failure::new(code, error.kind(), &error.to_string())
     }
 }
 

@@ -12,6 +12,7 @@ mod arguments;
 mod array;
 mod client;
 mod failure;
+mod keys;
 mod patch;
 mod placement;
 mod signal;

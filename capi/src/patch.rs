@@ -11,13 +11,14 @@ use std::borrow::Cow;
 use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
 
-use mcomp_client::array::{Array, Growth, Layout, Order, Selection};
+use mcomp_client::array::{Array, Growth, Layout, Order, Runs, Selection};
 use mcomp_client::{AccumulateOp, Error};
 
 use crate::arguments::{Out, Text, buffer, constant, required};
 use crate::array::{dtype_of, order_of};
 use crate::client::Client;
 use crate::failure::code_of;
+use crate::keys::key_of;
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_get_patch(
@@ -88,6 +89,53 @@ unsafe extern "C" fn mcomp_accumulate_patch(
 }
 
 #[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_add_patch_once(
+    array: Option<&Client>,
+    key: Text,
+    dtype: Text,
+    order: c_char,
+    ndim: usize,
+    start: Option<NonNull<u64>>,
+    count: Option<NonNull<u64>>,
+    data: Option<NonNull<u8>>,
+    ld: Option<NonNull<u64>>,
+) -> c_int {
+    code_of(|| {
+        let key = key_of(&key)?;
+        // SAFETY: as in `mcomp_put_patch`.
+        unsafe {
+            let local = LocalArray::new(array, &dtype, order, ndim, count, data, ld)?;
+            let patch = local.patch_at(start)?;
+            Ok(patch.add_packed_once(&local.pack(&patch)?, key)?)
+        }
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_add_rows_once(
+    array: Option<&Client>,
+    key: Text,
+    dtype: Text,
+    order: c_char,
+    ndim: usize,
+    rows: Option<NonNull<u64>>,
+    count: Option<NonNull<u64>>,
+    data: Option<NonNull<u8>>,
+    ld: Option<NonNull<u64>>,
+) -> c_int {
+    code_of(|| {
+        let key = key_of(&key)?;
+        // SAFETY: as in `mcomp_put_patch`. The selected rows have the shape `count`.
+        unsafe {
+            let local = LocalArray::new(array, &dtype, order, ndim, count, data, ld)?;
+            let positions = buffer(rows, local.row_count()? as usize, "rows")?;
+            let rows = local.array.rows(positions.as_ref())?;
+            Ok(rows.add_packed_once(&local.pack(&rows)?, key)?)
+        }
+    })
+}
+
+#[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_append(
     array: Option<&Client>,
     dtype: Text,
@@ -101,13 +149,37 @@ unsafe extern "C" fn mcomp_append(
     code_of(|| {
         // SAFETY: as in `mcomp_put_patch`.
         let local = unsafe { LocalArray::new(array, &dtype, order, ndim, count, data, ld) }?;
-        let (rows, row_shape) = local.count.split_first().unwrap_or((&0, &[]));
-        local.array.check_row_shape(row_shape)?;
-        let added = local.array.grow(Growth::By(*rows), |new| {
+        let added = local.array.grow(Growth::By(local.row_count()?), |new| {
             // SAFETY: as in `mcomp_put_patch`. The new rows have the shape `count`.
             new.write_packed(&unsafe { local.pack(new) }?)
         })?;
         first.set(added.start);
+        Ok(())
+    })
+}
+
+#[unsafe(no_mangle)]
+unsafe extern "C" fn mcomp_append_once(
+    array: Option<&Client>,
+    key: Text,
+    dtype: Text,
+    order: c_char,
+    ndim: usize,
+    count: Option<NonNull<u64>>,
+    data: Option<NonNull<u8>>,
+    ld: Option<NonNull<u64>>,
+    first: Out<'_, u64>,
+) -> c_int {
+    code_of(|| {
+        let key = key_of(&key)?;
+        // SAFETY: as in `mcomp_put_patch`.
+        let local = unsafe { LocalArray::new(array, &dtype, order, ndim, count, data, ld) }?;
+        let rows = local.row_count()?;
+        let itemsize = local.array.layout().dtype().itemsize();
+        let runs = Runs::of_rows(itemsize, local.count, &local.strides()?);
+        // SAFETY: as in `mcomp_put_patch`. The runs come from the buffer's own shape and strides.
+        let packed = unsafe { local.pack_runs(&runs) }?;
+        first.set(local.array.append_packed_once(rows, &packed, key)?.start);
         Ok(())
     })
 }
@@ -164,6 +236,13 @@ impl<'a> LocalArray<'a> {
         self.array.patch(start, self.count)
     }
 
+    /// Returns the number of rows in the buffer. Fails unless they are whole rows of the array.
+    fn row_count(&self) -> Result<u64, Error> {
+        let (rows, row_shape) = self.count.split_first().unwrap_or((&0, &[]));
+        self.array.check_row_shape(row_shape)?;
+        Ok(*rows)
+    }
+
     /// Returns the distance in bytes between the buffer's elements, in each dimension.
     fn strides(&self) -> Result<Vec<u64>, Error> {
         let LocalArray { count, ld, .. } = *self;
@@ -195,13 +274,21 @@ impl<'a> LocalArray<'a> {
     /// `patch` must have the shape `count`, and its elements in the buffer must be readable for as
     /// long as the result lives.
     unsafe fn pack(&self, patch: &Selection<'_>) -> Result<Cow<'_, [u8]>, Error> {
-        let runs = patch.runs_in(&self.strides()?);
-        let data = buffer(self.data, patch.nbytes(), "data")?;
+        // SAFETY: we pass on the caller's guarantees.
+        unsafe { self.pack_runs(&patch.runs_in(&self.strides()?)) }
+    }
+
+    /// Returns the runs of the buffer back to back.
+    ///
+    /// # Safety
+    /// The runs must be readable for as long as the result lives.
+    unsafe fn pack_runs(&self, runs: &Runs) -> Result<Cow<'_, [u8]>, Error> {
+        let data = buffer(self.data, runs.nbytes(), "data")?;
         if runs.is_contiguous() {
             // SAFETY: there are no gaps between the patch's elements.
             return Ok(Cow::Borrowed(unsafe { data.as_ref() }));
         }
-        let mut packed = patch.packed_buffer()?;
+        let mut packed = runs.packed_buffer()?;
         runs.visit(|at, to, len| {
             let run = &mut packed[to..][..len];
             // SAFETY: a run consists of the patch's elements, and `packed` is our own memory.
@@ -226,7 +313,7 @@ impl<'a> LocalArray<'a> {
             // SAFETY: there are no gaps between the patch's elements.
             return patch.read_packed(unsafe { into.as_mut() });
         }
-        let mut packed = patch.packed_buffer()?;
+        let mut packed = runs.packed_buffer()?;
         patch.read_packed(&mut packed)?;
         runs.visit(|at, from, len| {
             let run = &packed[from..][..len];

@@ -296,3 +296,39 @@ def test_fortran_appends_and_takes_a_snapshot(build):
         for series in mcomp.attach("series"), mcomp.open_snapshot(path)["series"]:
             assert (series.dims, series.maxshape) == (("time", "x", "y"), (4, 2, 3))
             np.testing.assert_array_equal(series[...], [field, 10 * field, 100 * field])
+
+
+@pytest.mark.parametrize("order", ["C", "F"])
+@pytest.mark.parametrize("is_python_first", [False, True])
+@pytest.mark.parametrize(
+    ("compiler", "source"),
+    [("cc", "tests/keys.c"), pytest.param("gfortran", "tests/keys.f90", marks=needs("gfortran"))],
+)
+def test_a_keyed_call_is_the_same_in_every_language(
+    build, compiler, source, is_python_first, order
+):
+    program = build(compiler, source)
+    values = np.arange(1, 7).reshape(2, 3)
+    with mcomp.scratch(2, "4MiB"):
+        sums = mcomp.create("sums", (600, 3), "i8", order=order, split=True)
+        log = mcomp.create("log", (0, 3), "i8", maxshape=(9, 3))
+        log.append([0, 0, 0])
+        mcomp.create("round", 1, "i8").add_at(0, 1, once="patch")
+
+        def call_in_python():
+            sums.add_at(np.s_[4:6, 1:3], values[:, :2], once="patch")
+            sums.add_at([599, 0], values, once="r\u00f6ws")
+            assert log.append(values, once="append") == slice(1, 3)
+
+        if is_python_first:
+            call_in_python()
+        pending = run(program, timeout=TIMEOUT).split()
+        assert pending == (["0", "0", "1"] if is_python_first else ["1", "1", "1"])
+        call_in_python()
+
+        expected = np.zeros((600, 3))
+        expected[4:6, 1:3] = values[:, :2]
+        expected[[599, 0]] = values
+        np.testing.assert_array_equal(sums[...], expected)
+        np.testing.assert_array_equal(log[1:], values)
+        assert mcomp.attach("round").pending(["patch"]) == ["patch"]

@@ -292,6 +292,24 @@ class CUser(User):
         self.call("append", self.rows, *ARRAY, words(1), self.next(), None, byref(self.result))
         self.expect(self.result.value, self.count)
 
+    def appends_once(self):
+        key = str(self.count).encode()
+        row = words(1), self.next(), None
+        for _ in range(2):
+            self.call("append_once", self.rows, key, *ARRAY, *row, byref(self.result))
+            self.expect(self.result.value, self.count)
+
+    def adds_once(self, function):
+        def add_twice():
+            for _ in range(2):
+                self.call(function, self.handle, b"key", *PATCH, words(1), None)
+
+        self.changes(add_twice, 0)
+        is_pending = c_int()
+        self.call("pending", self.handle, byref(ctypes.c_char_p(b"key")), 1, byref(is_pending))
+        self.expect(is_pending.value, 0)
+        self.call("forget", self.handle)
+
     def stores(self, function, *arguments, index=0):
         self.changes(lambda: self.call(function, self.handle, *arguments), index)
 
@@ -341,6 +359,9 @@ C = {
         )
     ),
     "append": CUser.appends,
+    "append_once": CUser.appends_once,
+    "add_patch_once pending forget": lambda u: u.adds_once("add_patch_once"),
+    "add_rows_once": lambda u: u.adds_once("add_rows_once"),
     "snapshot": lambda u: u.call("snapshot", u.cluster, None),
     "read": lambda u: u.call("read", u.handle, 0, words(0), 8),
     "gather": lambda u: u.call("gather", u.handle, *ENDS, words(0, 0)),

@@ -150,7 +150,7 @@ impl<'a> Selection<'a> {
             if runs.is_contiguous() {
                 return self.read_packed(bytes);
             }
-            let mut packed = self.packed_buffer()?;
+            let mut packed = runs.packed_buffer()?;
             self.read_packed(&mut packed)?;
             runs.visit(|at, from, len| bytes[at..][..len].copy_from_slice(&packed[from..][..len]));
             Ok(())
@@ -251,12 +251,6 @@ impl<'a> Selection<'a> {
         (self.shape.iter().product::<u64>() * self.layout.dtype().itemsize()) as usize
     }
 
-    /// Returns zeroed memory for the packed form. Unlike `vec!`, this doesn't abort the program if
-    /// there is not enough memory.
-    pub fn packed_buffer(&self) -> Result<Vec<u8>, Error> {
-        zeroed(self.nbytes())
-    }
-
     /// Relates the packed form to a buffer with these strides in bytes, one for each dimension.
     pub fn runs_in(&self, strides: &[u64]) -> Runs {
         let itemsize = self.layout.dtype().itemsize();
@@ -289,7 +283,7 @@ impl<'a> Selection<'a> {
         if runs.is_contiguous() {
             return Ok(Cow::Borrowed(bytes));
         }
-        let mut packed = self.packed_buffer()?;
+        let mut packed = runs.packed_buffer()?;
         runs.visit(|at, to, len| packed[to..][..len].copy_from_slice(&bytes[at..][..len]));
         Ok(Cow::Owned(packed))
     }
@@ -331,6 +325,25 @@ impl Runs {
             axes.pop();
         }
         Runs { len, axes }
+    }
+
+    /// Relates memory with this shape and these strides in bytes to the packed form of appended
+    /// rows, which is row-major. Its total size must fit in a `u64`.
+    pub fn of_rows(itemsize: u64, shape: &[u64], strides: &[u64]) -> Runs {
+        let axes: Vec<usize> = (0..shape.len()).collect();
+        Runs::new(itemsize, &axes, shape, strides)
+    }
+
+    /// Returns the total size of the runs in bytes.
+    pub fn nbytes(&self) -> usize {
+        let count: u64 = self.axes.iter().map(|(count, _)| count).product();
+        (count * self.len) as usize
+    }
+
+    /// Returns zeroed memory for the packed form. Unlike `vec!`, this doesn't abort the program if
+    /// there is not enough memory.
+    pub fn packed_buffer(&self) -> Result<Vec<u8>, Error> {
+        zeroed(self.nbytes())
     }
 
     /// Whether the memory has the packed form already.

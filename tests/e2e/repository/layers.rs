@@ -279,7 +279,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "capi",
-        "arguments client | failure | array signal snapshot | patch placement",
+        "arguments client | failure | array keys signal snapshot | patch placement",
     ),
     (
         "bench",

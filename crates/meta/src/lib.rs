@@ -46,7 +46,6 @@
 pub mod allocator;
 mod apply;
 mod bootstrap;
-mod children;
 mod entry;
 mod growth;
 mod history;

@@ -8,6 +8,8 @@
 //! An allocation that is split into several extents is a single entry, keyed by the address of its
 //! first extent. So every command acts on all its extents or on none.
 
+mod children;
+
 use std::ops::Range;
 
 use mcomp_wire::meta::{Allocation, AllocationSpec, CommandResult, Lease, Owner, is_name};

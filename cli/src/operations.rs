@@ -42,7 +42,14 @@ pub(crate) struct AllocationReply {
     size: u64,
     #[serde(flatten)]
     pub(crate) details: AllocationDetails,
+    /// In a listing, the array's entry in [`KeyCounts`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    keys: Option<Option<u64>>,
 }
+
+/// The number of idempotency keys of each array that has any, by its address. It is `None` if we
+/// couldn't read them.
+pub(crate) type KeyCounts = BTreeMap<u64, Option<u64>>;
 
 /// Everything that we report about an allocation apart from its address and size.
 #[derive(Debug, Serialize)]
@@ -307,6 +314,7 @@ impl AllocationReply {
             addr: addr_of(allocation),
             size: allocation.size,
             details: AllocationDetails::of(allocation, k),
+            keys: None,
         }
     }
 }
@@ -350,6 +358,14 @@ impl ListReply {
                 .map(|allocation| AllocationReply::of(allocation, k))
                 .collect(),
         }
+    }
+
+    /// Adds the key counts to the listing of `allocations`.
+    pub(crate) fn with_keys(mut self, allocations: &[Allocation], keys: &KeyCounts) -> ListReply {
+        for (reply, allocation) in self.allocations.iter_mut().zip(allocations) {
+            reply.keys = keys.get(&allocation.addr).copied();
+        }
+        self
     }
 }
 

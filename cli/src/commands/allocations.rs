@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mcomp_client::array;
+use mcomp_client::array::{self, Array};
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, is_plain_name};
+use mcomp_client::{Cluster, Error};
 use mcomp_config::{format_duration, format_size};
 use mcomp_monitor::{ClusterHealth, CurrentMembers, Installation, Topology};
 use mcomp_wire::ProblemKind::{MemoryLost, Restoring};
@@ -14,7 +15,7 @@ use serde_json::{Map, Value, json};
 use crate::exit::{CliError, Exit};
 use crate::flags::{AllocArgs, FreeArgs, GcArgs, ListArgs, ReallocArgs, StatArgs};
 use crate::globals::Globals;
-use crate::operations::{self, AllocationReply, ListReply, SpaceReply, WholeAllocation};
+use crate::operations::{self, AllocationReply, KeyCounts, ListReply, SpaceReply, WholeAllocation};
 use crate::output::{self, table};
 use crate::position::addr_of;
 
@@ -116,14 +117,52 @@ pub(crate) fn realloc(globals: &Globals, args: &ReallocArgs) -> anyhow::Result<E
 
 pub(crate) fn ls(globals: &Globals, args: &ListArgs) -> anyhow::Result<Exit> {
     let cluster = globals.cluster()?;
+    let (children, mut allocations): (Vec<_>, Vec<_>) = cluster
+        .allocations_and_children()?
+        .into_iter()
+        .partition(|allocation| allocation.parent().is_some());
+    let mut none = "there are no allocations".to_owned();
     if let Some(prefix) = &args.prefix {
-        let none = format!("no name starts with {prefix:?}");
-        print_allocations(globals, &cluster.allocations_with_prefix(prefix)?, &none)?;
-    } else {
-        print_allocations(globals, &cluster.allocations()?, "there are no allocations")?;
+        allocations = cluster.allocations_with_prefix(prefix)?;
+        none = format!("no name starts with {prefix:?}");
     }
+    let parents: BTreeSet<u64> = children.iter().filter_map(Allocation::parent).collect();
+    let keyed = allocations
+        .iter()
+        .filter(|each| parents.contains(&each.addr));
+    let keys = count_keys(globals, &cluster, keyed);
+    print_allocations(globals, &allocations, &keys, &none)?;
     note_lost_memory(globals)?;
     Ok(Exit::DONE)
+}
+
+/// Counts the idempotency keys of arrays. That reads their memory, which the rest of the listing
+/// doesn't need, so a failure only leaves the count unknown.
+fn count_keys<'a>(
+    globals: &Globals,
+    cluster: &Cluster,
+    arrays: impl Iterator<Item = &'a Allocation>,
+) -> KeyCounts {
+    let mut counts = KeyCounts::new();
+    let mut has_timed_out = false;
+    for allocation in arrays.filter(|allocation| array::summary(allocation).is_some()) {
+        counts.insert(allocation.addr, None);
+        if has_timed_out {
+            continue;
+        }
+        let array = cluster.open_allocation(allocation).and_then(Array::open);
+        match array.and_then(|array| array.key_count()) {
+            Ok(count) => {
+                counts.insert(allocation.addr, Some(count));
+            }
+            Err(error) => {
+                has_timed_out = matches!(error, Error::Timeout(_));
+                let name = allocation.name.as_deref().unwrap_or_default();
+                globals.note(format_args!("cannot count the keys of {name:?}: {error}"));
+            }
+        }
+    }
+    counts
 }
 
 /// Prints a warning if a server has lost its memory or is being restored. The listing comes from
@@ -147,11 +186,14 @@ fn note_lost_memory(globals: &Globals) -> anyhow::Result<()> {
 pub(crate) fn print_allocations(
     globals: &Globals,
     allocations: &[Allocation],
+    keys: &KeyCounts,
     none: &str,
 ) -> anyhow::Result<()> {
     let k = globals.config()?.k();
     if globals.json {
-        return Ok(output::ok(ListReply::of(allocations, k))?);
+        return Ok(output::ok(
+            ListReply::of(allocations, k).with_keys(allocations, keys),
+        )?);
     }
     if allocations.is_empty() {
         globals.note(none);
@@ -171,14 +213,21 @@ pub(crate) fn print_allocations(
     ];
     Ok(output::line(table(
         &headers,
-        allocations.iter().map(|allocation| row(allocation, k)),
+        allocations
+            .iter()
+            .map(|allocation| row(allocation, keys, k)),
     ))?)
 }
 
-fn row(allocation: &Allocation, k: u64) -> Vec<String> {
+fn row(allocation: &Allocation, keys: &KeyCounts, k: u64) -> Vec<String> {
     let description = array::summary(allocation);
     let is_array = description.is_some();
     let mut labels = Vec::from_iter(description);
+    match keys.get(&allocation.addr) {
+        Some(Some(count)) => labels.push(format!("keys={count}")),
+        Some(None) => labels.push("keys=?".to_owned()),
+        None => {}
+    }
     for (key, value) in &allocation.labels {
         if !(is_array && array::LABELS.contains(&key.as_str())) {
             labels.push(format!("{key}={value}"));
@@ -290,6 +339,7 @@ pub(crate) fn gc(globals: &Globals, args: &GcArgs) -> anyhow::Result<Exit> {
         print_allocations(
             globals,
             &orphans,
+            &KeyCounts::new(),
             "there are no orphans: `mcomp ls` lists all allocations",
         )?;
         return Ok(Exit::DONE);

@@ -13,7 +13,7 @@ use super::allocations::print_allocations;
 use crate::exit::{CliError, Exit};
 use crate::flags::{InputSource, LeaseArgs, LeaseCommand};
 use crate::globals::Globals;
-use crate::operations::{self, AllocationReply};
+use crate::operations::{self, AllocationReply, KeyCounts};
 use crate::output::{self, Stdout, Text};
 
 pub(crate) fn run(globals: &Globals, args: LeaseArgs) -> anyhow::Result<Exit> {
@@ -34,7 +34,7 @@ pub(crate) fn run(globals: &Globals, args: LeaseArgs) -> anyhow::Result<Exit> {
                 .into_iter()
                 .filter(|allocation| allocation.lease.is_some())
                 .collect();
-            print_allocations(globals, &leased, "there are no leases")?;
+            print_allocations(globals, &leased, &KeyCounts::new(), "there are no leases")?;
             Ok(Exit::DONE)
         }
     }

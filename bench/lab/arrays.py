@@ -16,6 +16,7 @@ import mcomp
 import numpy as np
 
 import global_arrays
+import keys
 import lab
 import lists
 import others
@@ -526,6 +527,7 @@ CASES = [
     shuffled_zstd,
     *slices.CASES,
     *lists.CASES,
+    *keys.CASES,
 ]
 
 if __name__ == "__main__":

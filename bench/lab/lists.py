@@ -58,10 +58,10 @@ def granule(number, size, shape):
     return (rows * shape[1] + columns).ravel(), np.random.default_rng(number).random(size, "f4")
 
 
-def add_granule(points, sums, counts):
+def add_granule(points, sums, counts, once):
     cells, values = points
-    sums.add_at(cells, values)
-    counts.add_at(cells, 1)
+    sums.add_at(cells, values, once=once)
+    counts.add_at(cells, 1, once=once)
 
 
 def split_granule(points, band_size):
@@ -100,10 +100,12 @@ def bin_points(shape, points, targets):
         )
         wait(granules)
 
-        def with_mcomp():
+        def with_mcomp(keys):
             sums = mcomp.create("sums", cells, "f4", split=True)
             counts = mcomp.create("counts", cells, "i4", split=True)
-            dask.compute([dask.delayed(add_granule)(each, sums, counts) for each in granules])
+            add = dask.delayed(add_granule)
+            pairs = zip(granules, keys, strict=False)
+            dask.compute([add(each, sums, counts, key) for each, key in pairs])
             return sums, counts
 
         def with_tree():
@@ -136,20 +138,22 @@ def bin_points(shape, points, targets):
                     mcomp.remove(name)
             return lab.median(costs), totals
 
-        ours, totals = measure(with_mcomp)
-        assert totals[1].sum() == points
+        plain, totals = measure(lambda: with_mcomp(itertools.repeat(False)))
+        keyed, keyed_totals = measure(lambda: with_mcomp(itertools.count()))
+        assert totals[1].sum() == keyed_totals[1].sum() == points
         rows = []
         for other, at_most in targets.items():
             theirs, expected = measure(with_shuffle if other == "shuffle" else with_tree)
             assert np.allclose(totals, expected, rtol=1e-4)
             title = f"bin {points / 1e6:g}M points into {shape[0]} x {shape[1]}"
-            row = Row(
-                f"{title}: time / Dask, {other}",
-                ours.seconds / theirs.seconds,
-                f"mcomp: {ours.seconds:.2f} s; {other}: {theirs.seconds:.2f} s",
-                at_most=at_most,
-            )
-            rows.append(row)
+            for ours, suffix, slack in ((plain, "", 1), (keyed, " with keys", 1.25)):
+                row = Row(
+                    f"{title}{suffix}: time / Dask, {other}",
+                    ours.seconds / theirs.seconds,
+                    f"mcomp: {ours.seconds:.2f} s; {other}: {theirs.seconds:.2f} s",
+                    at_most=at_most * slack,
+                )
+                rows.append(row)
     return rows
 
 

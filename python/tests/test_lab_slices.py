@@ -8,6 +8,7 @@ import pytest
 from support import ROOT
 
 sys.path.append(str(ROOT / "bench/lab"))
+import keys
 import lab
 import slices
 from relay import Relay
@@ -50,4 +51,9 @@ def test_the_relay_counts_waits_and_not_requests():
 def test_a_selection_costs_its_own_bytes_and_one_round_trip(case):
     rows = lab.run(case, True, machines=2)
     assert rows
+    assert [str(row) for row in rows if row.value > row.at_most] == []
+
+
+def test_a_key_costs_three_round_trips_and_its_repetition_no_data():
+    rows = lab.run(keys.key_traffic, True, machines=2)
     assert [str(row) for row in rows if row.value > row.at_most] == []

@@ -191,7 +191,12 @@ impl AppendKey {
                 .keys
                 .look_up(self.keys.known.load_full(), &[reservation.key])?;
             let probe = lookup.probe(reservation.key);
-            if self.is_reserved(&probe)? {
+            // If another attempt has committed our rows, we have lost the lock, and the caller will
+            // learn that from the commit.
+            let is_committed = probe
+                .finished()
+                .is_some_and(|entry| entry.claim == self.claim);
+            if is_committed || self.is_reserved(&probe)? {
                 return Ok(probe.entries[0].slot.table().round());
             }
             let Some(slot) = probe.vacancy else {

@@ -181,3 +181,32 @@ impl Claim {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Snapshots contain claims, so a change here makes a resumed job add everything again.
+    #[test]
+    fn a_claim_has_the_documented_bits() {
+        let key = Key::tuple(&[7.into(), "a".into(), Key::bytes(b"a")]);
+        let pattern = Pattern::new(8, &[(2, 24)]).unwrap();
+        let digest = Digest::of_addition(ElementType::I64, &[16], &pattern, [1; 16][..].into());
+        let state = State::Begun;
+        let claim = Claim { key, digest, state };
+        assert_eq!(claim.to_bits(), 0x45a7_3aeb_e03f_78b4_2ac9_ba17_3351_a191);
+        assert_eq!(Claim::parse(&claim.to_bits().to_le_bytes()), Some(claim));
+    }
+
+    #[test]
+    fn a_broadcast_has_the_digest_of_its_expansion() {
+        for row in [&[1u8, 2][..], &[1, 2, 3]] {
+            let layout = Pattern::new(row.len() as u64, &[(100_000, 0)]).unwrap();
+            let broadcast = Source::broadcast(row, &layout).unwrap();
+            assert_eq!(
+                Digest::of(0, Vec::new(), broadcast),
+                Digest::of(0, Vec::new(), row.repeat(100_000)[..].into())
+            );
+        }
+    }
+}

@@ -177,6 +177,9 @@ impl Keys {
                 None => Table::open(&self.array, self.can_append(), &child)?,
             });
         }
+        // Each handle fails after a restore. This makes sure that none is newer than the array's,
+        // so that no call takes a slot in one memory and goes on with it in another.
+        self.array.reconnect_epoch()?;
         let tables = Arc::new(Tables(tables));
         self.known.store(Arc::clone(&tables));
         Ok(tables)

@@ -10,9 +10,8 @@ use mcomp_client::array::{self, ArraySpec, Dtype, Growth, Placement};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::cluster::{Allocation, Cluster};
+use crate::cluster::{Allocation, AppendKey, Cluster, Keys};
 use crate::error::{call, exception_of};
-use crate::keys::{AppendKey, Keys};
 
 /// The contents of an array's label. Sizes, strides and offsets are in bytes.
 #[pyclass(frozen, module = "mcomp._core")]

@@ -21,9 +21,11 @@ use crate::resident::refresh_limit;
 use crate::strided::{Data, Selection};
 
 mod batch;
+mod keys;
 mod lock;
 mod soft_reference;
 
+pub(crate) use keys::{AppendKey, Group, Key, Keys};
 pub(crate) use lock::Lock;
 pub(crate) use soft_reference::SoftReference;
 
@@ -210,7 +212,7 @@ impl Cluster {
 
 /// Returns the element of `all` whose string form is `name`, or raises a `ValueError` that lists
 /// the valid names.
-pub(crate) fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
+fn named<T: Copy + ToString>(all: &[T], name: &str) -> PyResult<T> {
     let names = || all.iter().map(T::to_string).collect::<Vec<_>>().join(", ");
     let found = all.iter().find(|value| value.to_string() == name);
     found.copied().ok_or_else(|| {

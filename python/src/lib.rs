@@ -17,7 +17,6 @@ mod buffer;
 mod cluster;
 mod dataset;
 mod error;
-mod keys;
 mod resident;
 mod strided;
 #[expect(unsafe_code, reason = "a class with a slot in C")]
@@ -36,11 +35,9 @@ mod _core {
     #[pymodule_export]
     use super::buffer::{Mapping, Pinned, ReleaseMapping, Unbuffered, address_of};
     #[pymodule_export]
-    use super::cluster::{Allocation, Cluster, Lock, SoftReference};
+    use super::cluster::{Allocation, AppendKey, Cluster, Group, Key, Keys, Lock, SoftReference};
     #[pymodule_export]
     use super::dataset::{Created, Dataset, create_snapshot};
-    #[pymodule_export]
-    use super::keys::{AppendKey, Group, Key, Keys};
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]

@@ -9,9 +9,10 @@ import operator
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, Protocol
 
-from mcomp import _once, _pickles
+from mcomp import _pickles
 from mcomp._client import reports_change
 from mcomp._errors import Error, make
+from mcomp._jobs import _once
 from mcomp._places import Place, find, handle_of, locate
 
 if TYPE_CHECKING:

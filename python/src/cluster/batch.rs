@@ -6,10 +6,9 @@ use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
-use super::{Cluster, named};
+use super::{Cluster, Key, Keys, named};
 use crate::buffer::Buffer;
 use crate::error::{call, exception_of};
-use crate::keys::{Key, Keys};
 use crate::strided::{Data, Selection};
 
 /// The name of the operation that adds with an idempotency key.

@@ -31,7 +31,7 @@ from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, TypeVar, ca
 
 import numpy as np
 
-from mcomp import _core, _display, _mapped, _mappings, _once, _pickles, _shards, _values
+from mcomp import _core, _display, _mapped, _mappings, _pickles, _shards, _values
 from mcomp._array import (
     _accumulate,
     _annotations,
@@ -49,6 +49,7 @@ from mcomp._array._read_ahead import ReadAhead
 from mcomp._array._view import View, is_element, split_subarray
 from mcomp._client import reports_change
 from mcomp._errors import Error, FullError, MapError, NotFoundError, UsageError, make
+from mcomp._jobs import _once
 from mcomp._places import find, handle_of
 
 if TYPE_CHECKING:

@@ -27,9 +27,9 @@ from dask.base import compute, persist
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 
-from mcomp import _once
 from mcomp._array import _accumulate, _index, _sources
 from mcomp._array._view import View
+from mcomp._jobs import _once
 from mcomp._values import is_instance
 
 Lengths = tuple[Any, ...]

@@ -1,1 +1,1 @@
-"""Scratch clusters, which run on the machines of a job and last no longer than the job."""
+"""Support for jobs: scratch clusters on their machines, and keys for tasks that are run again."""

@@ -9,8 +9,8 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyString, PyTuple};
 
+use super::{Allocation, Cluster, named};
 use crate::buffer::Buffer;
-use crate::cluster::{Allocation, Cluster, named};
 use crate::error::call;
 use crate::strided::{Data, Selection};
 

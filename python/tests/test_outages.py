@@ -123,6 +123,13 @@ class User:
         self.client.remove(self.other, recursive=True)
 
 
+def add_once(u):
+    for _ in range(2):
+        u.changes(lambda: u.array.add_at(..., 1, once="key"))
+    assert u.array.pending(["key", "other"]) == ["other"]
+    u.array.forget()
+
+
 def append(u):
     u.expect(u.growing.append(u.count).start, u.count)
 
@@ -217,6 +224,7 @@ PYTHON = {
     "Array.write with a signal": signal_write,
     "Array.__setitem__": lambda u: u.changes(lambda: u.array.__setitem__(..., u.count + 1)),
     "Array.add_at": lambda u: u.changes(lambda: u.array.add_at(..., 1)),
+    "Array.pending Array.forget": add_once,
     "Array.max_at": lambda u: u.changes(lambda: u.array.max_at([0, 999], u.count + 1), [0, 999]),
     "Array.min_at": lambda u: u.array.min_at([0, 999], -1),
     "Array.fetch_add": lambda u: u.expect(u.array.fetch_add(0, 1), u.count),

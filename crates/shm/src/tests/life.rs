@@ -543,7 +543,7 @@ fn other_layout_versions_are_rejected_and_kept() {
             let message = error.to_string();
             assert!(
                 message.contains(&format!(
-                    "layout version {found}, but this mcomp requires version 7"
+                    "layout version {found}, but this mcomp requires version 8"
                 )),
                 "{message}"
             );

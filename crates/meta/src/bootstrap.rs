@@ -2,7 +2,7 @@
 //! After `mcomp member recover`, it continues from the most up-to-date surviving log.
 
 use mcomp_wire::members::{ListPosition, ServerLocation, ServerRecord, VersionRange};
-use mcomp_wire::meta::{MembersReport, Owner};
+use mcomp_wire::meta::{LOST, MembersReport, Owner};
 use mcomp_wire::recover::{Contents, LogReport, newest_memory, process_of};
 use mcomp_wire::{Space, limits};
 
@@ -77,7 +77,8 @@ impl MetadataState {
     /// Log entries might have been lost, so clients cannot rely on anything that they hold. We
     /// therefore drop all sessions, leases, locks and mapping references, and give each allocation
     /// a new generation, which invalidates old handles. Names and the contents of the memory
-    /// survive.
+    /// survive. If lost entries were applied to the memory, a parent might have had further children,
+    /// so we label the surviving ones [`LOST`].
     #[must_use]
     pub fn recovered(mut self, unix_ms: u64, reports: &[LogReport]) -> MetadataState {
         self.follow_segments(reports);
@@ -93,12 +94,18 @@ impl MetadataState {
             .all_allocations()
             .map(|allocation| allocation.owner_after_restore())
             .collect();
+        let has_lost_entries = reports
+            .iter()
+            .any(|report| report.memory.applied > self.index);
         let mut entries = self.allocations.clone().into_entries();
         for (allocation, owner) in entries.values_mut().zip(owners) {
             serial = serial.saturating_add(1);
             allocation.generation = serial;
             allocation.owner = owner;
             allocation.lease = None;
+            if has_lost_entries && matches!(owner, Owner::Parent { .. }) {
+                allocation.labels = vec![(LOST.0.to_owned(), LOST.1.to_owned())];
+            }
         }
         // Drop allocations on servers that have since been removed. A lost entry must have freed
         // them. That entry also freed all their children or siblings.

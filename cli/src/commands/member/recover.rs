@@ -62,7 +62,8 @@ fn print(globals: &Globals, recovered: &Recovered) -> anyhow::Result<()> {
     if lost > 0 {
         output::line(format_args!(
             "entries {} to {} are lost, and were applied to the memory: their allocations are \
-             unknown, and names may have other contents",
+             unknown, names may have other contents, and arrays may have lost idempotency keys \
+             whose additions they contain",
             last + 1,
             last + lost
         ))?;

@@ -165,8 +165,8 @@ impl Table {
     ) -> Result<Table, Error> {
         if find_label(allocation, LOST.0) == Some(LOST.1) {
             return Err(Error::Usage(format!(
-                "the keys of {:?} no longer tell what it contains, because one of its servers has \
-                 lost its memory: reset the array, forget its keys, and run the job again",
+                "the keys of {:?} no longer tell what it contains, because memory or metadata was \
+                 lost: reset the array, forget its keys, and run the job again",
                 name_of(array)
             )));
         }

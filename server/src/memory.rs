@@ -517,9 +517,9 @@ impl Memory {
                         }
                     }
                     if let Request::Resumable(resumable) = request {
-                        has_accumulated = true;
-                        check_item(resumable.generation())
-                            .and_then(|()| self.accumulate_once(resumable))
+                        let checked = check_item(resumable.generation());
+                        has_accumulated |= checked.is_ok();
+                        checked.and_then(|()| self.accumulate_once(resumable))
                     } else {
                         self.execute_item(&request, execution, out)
                     }

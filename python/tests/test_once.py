@@ -91,6 +91,9 @@ def test_a_key_is_bound_to_its_index_and_values(name):
 def test_the_calls_of_a_batch_fail_on_their_own(name):
     array = mcomp.create(name, 2, "i8")
     array.add_at(0, 1, once="old")
+    with pytest.raises(OverflowError), mcomp.batch() as batch:  # noqa: PT012
+        batch.add_at(array, 1, 99, once="new")
+        batch.raw.read(-1, 8)
     with pytest.raises(UnknownOutcomeError), mcomp.batch() as batch:  # noqa: PT012
         batch.add_at(array, 0, 5, once="old")
         batch.add_at(array, 1, 7, once="new")

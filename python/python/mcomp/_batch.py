@@ -230,6 +230,11 @@ class Batch:  # numpydoc ignore=PR01
             If the array is read-only, if the batch already has this key for this array, or in the
             same cases as `get`.
 
+        Notes
+        -----
+        If the key belongs to another call, this operation's entry in `results` is a
+        `mcomp.errors.KeyReusedError`.
+
         Examples
         --------
         >>> sums, counts = mcomp.create("sums", 3), mcomp.create("counts", 3, "i8")

@@ -13,6 +13,7 @@ use crate::strided::{Data, Selection};
 
 /// The name of the operation that adds with an idempotency key.
 const ADD_ONCE: &str = "add_once";
+const RAW_OPERATIONS: [&str; 3] = ["read", "write", "add"];
 
 /// One operation: its name, the cluster or open allocation to access, an address or a [`Selection`]
 /// within it, and the operand.
@@ -31,6 +32,16 @@ pub(super) fn run(
 ) -> PyResult<Vec<Py<PyAny>>> {
     let keyed = items.iter().filter(|item| item.0 == ADD_ONCE);
     let keyed = keyed.map(KeyedAddition::of).collect::<PyResult<Vec<_>>>()?;
+    if !keyed.is_empty() {
+        // Nothing may raise between claiming a key and running the batch, because with replicas the
+        // key would stay unfinished. Only the raw operations carry the user's unchecked numbers.
+        for item in items
+            .iter()
+            .filter(|item| RAW_OPERATIONS.contains(&item.0.as_str()))
+        {
+            add(&mut cluster.client.batch(), item, &mut None)?;
+        }
+    }
     let mut claims = KeyedAddition::claim_all(py, cluster, &keyed)?;
 
     let mut buffers: Vec<Option<Buffer>> = items.iter().map(|_| None).collect();

@@ -128,7 +128,7 @@ def test_a_call_with_a_key_resumes(name):
     ids = da.arange(10, chunks=2)
     with pytest.raises(OSError, match="other chunks might have been written"):
         hits.add_at(ids.map_blocks(fail_last, meta=ids._meta), 1, once="key")
-    assert hits.pending(["key"]) == ["key"]
+    assert hits.pending(["key", ("key", 0)]) == ["key", ("key", 0)]
     hits.add_at(ids, 1, once="key")
     assert (hits[:].tolist(), hits.pending(["key"])) == ([1] * 10, [])
 
@@ -174,3 +174,18 @@ def test_wrong_arguments_change_nothing(name):
         with pytest.raises(TypeError, match="a batch can't add Dask"), mcomp.batch() as batch:
             batch.add_at(array, *arguments)
     assert not array[:].any()
+
+
+def test_other_values_for_an_interrupted_call_have_an_unknown_outcome(name):
+    hits = mcomp.create(name, 4, "i8")
+    with dask.config.set(scheduler="synchronous"):
+        hits.add_at(0, dd.from_pandas(pd.Series([0, 0]), 2).sum())
+        # Whichever chunk Dask runs first, one of these calls adds a chunk before it fails.
+        for index in ([0, 1, 2, 99], [99, 1, 2, 3]):
+            with pytest.raises(IndexError):
+                hits.add_at(da.from_array(np.array(index), 2), 1, once="key")
+            if hits[:].any():
+                break
+        with pytest.raises(mcomp.errors.KeyReusedError, match="chunks of both") as caught:
+            hits.add_at(da.arange(4, chunks=2), 7, once="key")
+    assert (caught.value.outcome, caught.value.is_complete) == ("unknown", False)

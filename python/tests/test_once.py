@@ -85,7 +85,11 @@ def test_a_key_is_bound_to_its_index_and_values(name):
             other()
         assert pickle.loads(pickle.dumps(caught.value)).is_complete
         assert caught.value.__notes__ == ["the key is 'k'"]
-    assert array[:].tolist() == [1, 2, 0, 0]
+    array.append(5, once="row")
+    with pytest.raises(KeyReusedError) as caught:
+        array.add_at(0, 1, once="row")
+    assert caught.value.is_complete
+    assert array[:].tolist() == [1, 2, 0, 0, 5]
 
 
 def test_the_calls_of_a_batch_fail_on_their_own(name):

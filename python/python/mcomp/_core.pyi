@@ -207,6 +207,8 @@ class AppendKey:
 class Group:
     """The key of a group of calls, which is pending until the caller finishes it."""
 
+    @property
+    def was_finished(self) -> bool: ...
     def finish(self) -> None: ...
 
 @final

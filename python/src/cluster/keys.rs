@@ -168,6 +168,11 @@ pub(crate) struct Group(array::Group);
 
 #[pymethods]
 impl Group {
+    #[getter]
+    fn was_finished(&self) -> bool {
+        self.0.was_finished()
+    }
+
     fn finish(&self, py: Python<'_>) -> PyResult<()> {
         call(py, || self.0.finish())
     }

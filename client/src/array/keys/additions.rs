@@ -13,6 +13,7 @@ use std::time::Instant;
 
 use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Source};
 
+use super::appends::LastAppend;
 use super::claim::{Claim, Digest, Key, State};
 use super::lookup::{Entry, Lookup, Probe, Slot};
 use super::{Keys, is_freed};
@@ -125,6 +126,11 @@ pub struct Group {
 }
 
 impl Group {
+    /// Whether an earlier attempt had finished the group before this one began.
+    pub fn was_finished(&self) -> bool {
+        self.slot.is_none()
+    }
+
     /// Records that all calls of the group have finished.
     pub fn finish(&self) -> Result<(), Error> {
         let Some(slot) = &self.slot else {
@@ -219,6 +225,7 @@ impl<'a> Claims<'a> {
         batch.on(&request.keys.array);
         match &mut self.steps[index] {
             Ok(Step::Apply(_, progress)) => batch.add_resumable(*list, progress),
+            // An empty read sends nothing, and keeps the positions of the later items.
             _ => batch.read(0, 0),
         };
     }
@@ -279,7 +286,12 @@ impl Request<'_> {
         let is_complete = probe.finished().is_some();
         let is_other_call = |entry: &Entry| entry.claim.finished() != self.claim.finished();
         if probe.entries.iter().any(is_other_call) {
-            return Err(self.keys.reused(is_complete));
+            // The last append has finished, although its slot doesn't say so yet.
+            let last = LastAppend::read(self.keys)?;
+            let appended = last.and_then(|last| last.key_in(&self.keys.known.load()));
+            return Err(self
+                .keys
+                .reused(is_complete || appended == Some(self.claim.key)));
         }
         if is_complete {
             return Ok(Some(Claimed::Finished));

@@ -106,6 +106,8 @@ def _to_dask_array(value: Any) -> Any:
     if is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable"):
         return value.data
     if hasattr(type(value), "to_dask_array"):
+        if value.ndim == 0:
+            return dask.array.asarray(value.compute())  # type: ignore[no-untyped-call]
         return value.to_dask_array()
     raise TypeError(f"a {type(value).__name__} has no shape: convert it to a Dask array")
 

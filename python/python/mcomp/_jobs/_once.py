@@ -35,6 +35,8 @@ UNSET = Unset.UNSET
 _keys: weakref.WeakKeyDictionary[_core.Cluster, _core.Keys] = weakref.WeakKeyDictionary()
 """The keys of each array, by its handle. Tasks that unpickle the same array share the handle."""
 
+_CHUNK_TAG = b"\0mcomp.chunk"
+
 _has_warned = False
 
 
@@ -102,7 +104,11 @@ def chunk_keys(
     if once is not UNSET and once is not False:
         with naming(once):
             group = keys.begin_group(_core.Key(once), repr((chunking, count)).encode())
-        yield [(once, chunk) for chunk in range(count)]
+        try:
+            # The tag keeps these keys apart from the user's own, such as ``(path, step)``.
+            yield [(_CHUNK_TAG, once, chunk) for chunk in range(count)]
+        except KeyReusedError as error:
+            raise _reused_chunk(once, group.was_finished) from error
         group.finish()
         return
     table = keys.create_private(count)
@@ -112,6 +118,24 @@ def chunk_keys(
         # If this fails, the table is freed with our session.
         with suppress(Error):
             handle.free(table.addr, table.generation)
+
+
+def _reused_chunk(once: Any, was_finished: bool) -> KeyReusedError:
+    """Build the error for a chunk that differs from the same chunk of an earlier attempt."""
+    if was_finished:
+        effect = "finished call with another index or other values, so nothing was changed:"
+    else:
+        effect = (
+            "unfinished call with another index or other values, and the array might now contain "
+            "chunks of both calls: reset it, forget its keys, and"
+        )
+    error = KeyReusedError(
+        f"the key {once!r} belongs to an earlier, {effect} make the computation deterministic"
+    )
+    error.kind = "key_reused"
+    error.outcome = "fail" if was_finished else "unknown"
+    error.is_complete = was_finished
+    return error
 
 
 def _warn_in_task(operation: str) -> None:

@@ -210,6 +210,18 @@ def test_an_append_without_rows_leaves_its_key_unused(name):
     assert array.append([4], once="k") == slice(3, 4)
 
 
+def test_the_padding_of_long_doubles_is_no_part_of_the_digest(name):
+    dtype = np.dtype([("z", "G"), ("flag", "?")], align=True)
+    array = mcomp.create(name, 0, dtype, maxshape=4)
+    for garbage in (1, 2):
+        rows = np.full(2 * dtype.itemsize, garbage, "u1").view(dtype)
+        rows["z"] = 0
+        rows["z"] += 1 + 2j
+        rows["flag"] = True
+        assert array.append(rows, once="k") == slice(0, 2)
+    assert array["z"].tolist() == [1 + 2j] * 2
+
+
 def test_an_appender_finds_its_predecessor_in_a_table_that_it_did_not_know(name, cluster):
     array = mcomp.create(name, 1, "i8", maxshape=99)
     clients = [mcomp.connect(cluster.config).attach(name) for _ in range(10)]

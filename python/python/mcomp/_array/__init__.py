@@ -1024,6 +1024,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         # The digest covers the bytes that we store, so we convert the rows before anything else.
         data = np.zeros((count, *capacity.shape[1:]), capacity.dtype)
         data[...] = _sources.in_memory(rows, capacity.dtype)
+        _transfer.clear_padding(data)
         append_key = keys.append_key(key, count, _transfer.bytes_of(data))
         with _once.naming(once):
             return self._grow(capacity, count, data, is_total=False, key=append_key)

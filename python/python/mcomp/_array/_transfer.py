@@ -211,6 +211,17 @@ def copy_of(array: NDArray[Any], dtype: np.dtype[Any] | None = None) -> NDArray[
     return copy
 
 
+def clear_padding(array: NDArray[Any]) -> None:
+    """Zero the unused bytes of each x87 `longdouble`, which NumPy leaves uninitialized."""
+    dtype = array.dtype
+    for name in dtype.names or ():
+        clear_padding(array[name])
+    if dtype.char in "gG" and dtype.isnative and np.finfo(dtype).nmant == 63:
+        size = np.dtype("g").itemsize
+        for start in range(0, dtype.itemsize, size):
+            array.getfield(np.dtype(f"S{size - 10}"), start + 10)[...] = b""
+
+
 def bytes_of(array: NDArray[Any]) -> NDArray[np.uint8]:
     """View a C-contiguous array as bytes. `memoryview` would reject dtypes such as datetime64."""
     return np.ndarray(array.nbytes, "u1", array)

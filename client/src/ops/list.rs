@@ -8,7 +8,8 @@
 //! sends 2 for offset 0, and 4 for offset 64.
 //!
 //! None of this depends on the servers, so a call always gives the same result, down to the
-//! rounding of floats.
+//! rounding of floats. [Progress records](super::resumable) in snapshots count elements in this
+//! order, so the size of a piece is part of the format of arrays.
 
 use std::ops::Range;
 

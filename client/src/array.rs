@@ -398,7 +398,7 @@ fn allocate_draft(
     let parts = layout.parts(cluster, &spec.placement)?;
     let session = cluster.session()?;
     if !spec.replace {
-        if let Some(lock) = session.lock_creation(name, Some(layout.allocation_size()))? {
+        if let Some(lock) = session.lock_creation(name, Some(layout.allocation_size()), true)? {
             lock.keep_for_session();
         }
         // Without this check, a cluster that has no room for a second copy would report that it is

@@ -695,9 +695,12 @@ impl Cluster {
         slf: &Bound<'_, Self>,
         name: &str,
         size: Option<u64>,
+        may_wait: bool,
     ) -> PyResult<Option<Lock>> {
         let cluster = slf.get();
-        let lock = cluster.command(slf.py(), |session| session.lock_creation(name, size))?;
+        let lock = cluster.command(slf.py(), |session| {
+            session.lock_creation(name, size, may_wait)
+        })?;
         Ok(lock.map(|lock| Lock::new(lock, slf.clone().unbind())))
     }
 

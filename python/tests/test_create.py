@@ -12,6 +12,7 @@ import mcomp.xarray
 import numpy as np
 import pytest
 import xarray as xr
+from distributed import Client
 from support import TIMEOUT, check_ctrl_c_ends, program, stop
 
 MIB = 1 << 20
@@ -158,3 +159,13 @@ def test_another_creator_takes_over_from_one_that_is_killed_or_stopped():
             assert creator.communicate("\n", TIMEOUT)[0] == outcome
     for name in "killed", "patient", "strict":
         assert (mcomp.get(name) == 2).all()
+
+
+def test_waiting_dask_tasks_leave_their_threads_to_the_creator(name):
+    def task(_):
+        return mcomp.put(name, da.ones(100_000, chunks=25_000), exist_ok=True)[:].sum()
+
+    options = {"processes": False, "dashboard_address": None, "protocol": "inproc://"}
+    with Client(n_workers=1, threads_per_worker=2, **options) as client:
+        sums = [each.result(TIMEOUT) for each in client.map(task, range(6))]
+    assert sums == [100_000] * 6

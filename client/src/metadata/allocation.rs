@@ -158,20 +158,31 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// No error has an unknown outcome.
-    pub fn lock_creation(&self, name: &str, size: Option<u64>) -> Result<Option<Lock>, Error> {
+    /// [`Status::Locked`] if we would have to wait, but `may_wait` is false. No error has an unknown
+    /// outcome.
+    pub fn lock_creation(
+        &self,
+        name: &str,
+        size: Option<u64>,
+        may_wait: bool,
+    ) -> Result<Option<Lock>, Error> {
         if size.is_some_and(|size| size < MIN_LOCKED_BYTES) {
             return Ok(None);
         }
         // We hash the name, because it might already have the maximum length.
         let lock_name = format!("mcomp.create/{}", lock_id(name));
+        let wait = if may_wait {
+            CREATION_WAIT
+        } else {
+            Duration::ZERO
+        };
         while self.cluster().allocation_named(name)?.is_none() {
-            match self.lock(&lock_name, CREATION_WAIT) {
+            match self.lock(&lock_name, wait) {
                 Ok(lock) => return Ok(Some(lock)),
                 Err(Error::Metadata {
                     status: Status::Locked,
                     ..
-                }) => {}
+                }) if may_wait => {}
                 Err(error) => return Err(error.of_unsent_request()),
             }
         }

@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 from mcomp import _core, _display, _mappings
 from mcomp._client import reports_change
-from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, make
+from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, WaitError, make
 from mcomp._places import handle_of, poll
 
 _T = TypeVar("_T")
@@ -178,6 +178,25 @@ def load(
     return read_version(core, name, read, is_contended=is_contended)
 
 
+@contextlib.contextmanager
+def _outside_dasks_threads() -> Iterator[None]:
+    """Let a Dask worker run other tasks while this one waits.
+
+    The creator that we wait for might be computing a Dask array, and need our thread for it.
+    """
+    state = getattr(sys.modules.get("distributed.threadpoolexecutor"), "thread_state", None)
+    # `proceed` is only true on a thread of a worker's pool that hasn't seceded yet.
+    if not getattr(state, "proceed", False):
+        yield
+        return
+    distributed = sys.modules["distributed"]
+    distributed.secede()
+    try:
+        yield
+    finally:
+        distributed.rejoin()
+
+
 class Drafts:
     """Unnamed allocations that we fill, and then publish under their names in one atomic step.
 
@@ -211,8 +230,15 @@ class Drafts:
 
         A small `size` skips this. We take at most one lock, so creators can't deadlock.
         """
-        if not self._replace and self._lock is None:
-            self._lock = self.core.lock_creation(name, size)
+        if self._replace or self._lock is not None:
+            return
+        try:
+            self._lock = self.core.lock_creation(name, size, False)
+        except WaitError as error:
+            if error.kind != "locked":
+                raise
+            with _outside_dasks_threads():
+                self._lock = self.core.lock_creation(name, size, True)
 
     def add(
         self,

@@ -106,6 +106,12 @@ class _TorchGroup(Group):
                 "first",
             )
         self._store = distributed.distributed_c10d._get_default_store()
+        innermost = self._store
+        while isinstance(innermost, distributed.PrefixStore):
+            innermost = innermost.underlying_store
+        if isinstance(innermost, distributed.FileStore):
+            # This store only appends, so the secret stays in its file until the job ends.
+            os.chmod(innermost.path, 0o600)
         self.rank = distributed.get_rank()
         self.size = distributed.get_world_size()
 

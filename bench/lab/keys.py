@@ -2,6 +2,7 @@
 
 import itertools
 import json
+import subprocess
 
 import mcomp
 import numpy as np
@@ -92,7 +93,7 @@ def many_keys(is_quick):
 
 def measure_many_keys(count):
     def allocated():
-        return json.loads(lab.command(3, "--json", "stat"))["allocated"]
+        return json.loads(subprocess.check_output([*lab.MCOMP, "--json", "stat"]))["allocated"]
 
     def time_calls(prefix):
         ids = np.linspace(0, len(array) - 1, 8, dtype=int)

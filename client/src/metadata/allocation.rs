@@ -158,8 +158,8 @@ impl Session {
     ///
     /// # Errors
     ///
-    /// [`Status::Locked`] if we would have to wait, but `may_wait` is false. No error has an unknown
-    /// outcome.
+    /// [`Status::Locked`] if we would have to wait, but `may_wait` is false. No error has an
+    /// unknown outcome.
     pub fn lock_creation(
         &self,
         name: &str,

@@ -77,8 +77,8 @@ impl MetadataState {
     /// Log entries might have been lost, so clients cannot rely on anything that they hold. We
     /// therefore drop all sessions, leases, locks and mapping references, and give each allocation
     /// a new generation, which invalidates old handles. Names and the contents of the memory
-    /// survive. If lost entries were applied to the memory, a parent might have had further children,
-    /// so we label the surviving ones [`LOST`].
+    /// survive. If lost entries were applied to the memory, a parent might have had further
+    /// children, so we label the surviving ones [`LOST`].
     #[must_use]
     pub fn recovered(mut self, unix_ms: u64, reports: &[LogReport]) -> MetadataState {
         self.follow_segments(reports);

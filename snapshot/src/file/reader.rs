@@ -92,8 +92,8 @@ impl SnapshotFile {
         Mac::check(self.signature.as_ref(), &self.hash, &self.meta, keys)
     }
 
-    /// Returns the number of allocations in the snapshot, not counting children, or `None` if it has
-    /// no allocation table.
+    /// Returns the number of allocations in the snapshot, not counting children, or `None` if it
+    /// has no allocation table.
     pub fn allocation_count(&self) -> Option<u64> {
         self.allocations
             .as_ref()

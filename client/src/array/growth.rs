@@ -61,7 +61,7 @@ enum Commit {
     /// It only increases the length.
     Length,
     /// It records its key along with the length.
-    WithKey(AppendKey),
+    WithKey(Box<AppendKey>),
     /// An earlier attempt with the same key has already done so.
     Repeated,
 }
@@ -142,7 +142,7 @@ impl Append {
                 return Ok(append);
             }
             if key.count() > 0 {
-                append.commit = Commit::WithKey(key.clone());
+                append.commit = Commit::WithKey(Box::new(key.clone()));
             }
         }
         let end = match growth {

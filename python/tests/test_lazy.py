@@ -189,3 +189,13 @@ def test_other_values_for_an_interrupted_call_have_an_unknown_outcome(name):
         with pytest.raises(mcomp.errors.KeyReusedError, match="chunks of both") as caught:
             hits.add_at(da.arange(4, chunks=2), 7, once="key")
     assert (caught.value.outcome, caught.value.is_complete) == ("unknown", False)
+
+
+def test_a_key_needs_a_shuffle_that_can_be_repeated(name):
+    hits = mcomp.create(name, 4, "i8")
+    frame = dd.from_pandas(pd.DataFrame({"cell": np.arange(40) % 4}), 4)
+    with pytest.raises(ValueError, match="shuffle_method='tasks'"):
+        hits.add_at(frame.shuffle("cell", shuffle_method="disk").cell, 1, once="key")
+    for _ in range(2):
+        hits.add_at(frame.shuffle("cell", shuffle_method="tasks").cell, 1, once="key")
+    assert hits[:].tolist() == [10] * 4

@@ -248,7 +248,7 @@ class Batch:  # numpydoc ignore=PR01
         from mcomp._array import _accumulate, _transfer
 
         handle = self._handle_of(array)
-        has_key = _once.has_key(once, "add_at")
+        has_key = _once.check_key(once, "add_at")
         view, data = self._rows_for(array, index)._operands("add", index, values, has_key=has_key)
         operands = _accumulate.type_name(view), _transfer.native_data(data, copy=True)
         if not has_key:

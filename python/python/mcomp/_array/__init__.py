@@ -1009,7 +1009,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         if isinstance(rows, Array):
             rows = rows._frozen()
         count = _growth.count_rows(rows, capacity, self._name)
-        if _once.has_key(once, "append"):
+        if _once.check_key(once, "append"):
             return self._append_once(capacity, count, rows, once)
         with ExitStack() as cleanup:
             if _sources.is_source(rows) and (source := _sources.source_of(rows)).is_dask:
@@ -1508,7 +1508,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             from mcomp._array import _lazy
 
             _lazy.accumulate(self._frozen(), operation, index, values, once)
-        elif _once.has_key(once, "add_at"):
+        elif _once.check_key(once, "add_at"):
             self._check_writable()
             self._check_dim_order(values)
             self._add_once(self._whole.select(index), values, once)

@@ -71,7 +71,7 @@ def accumulate(
     if values.ndim > ndim:
         raise ValueError(f"could not broadcast shape {values.shape} into {ndim} dimensions")
     operands.append(_Operand(values, range(ndim - values.ndim, ndim), None))
-    _check_row_order(operands)
+    _check_row_order(operands, _once.is_key(once))
 
     with ExitStack() as cleanup:
         for operand in operands:
@@ -198,7 +198,7 @@ def _values_for(operation: _accumulate.Operation, view: View, values: Any) -> An
     return lazy
 
 
-def _check_row_order(operands: list[_Operand]) -> None:
+def _check_row_order(operands: list[_Operand], has_key: bool) -> None:
     """Reject operands whose rows might be in different orders.
 
     Dask optimizes each column of a DataFrame separately when it becomes an array. Every column then
@@ -213,6 +213,11 @@ def _check_row_order(operands: list[_Operand]) -> None:
         raise ValueError(
             "the arguments come from separate shuffles of a DataFrame, so their rows can be in "
             "different orders: pass fields of one df.to_records(), or persist() the DataFrame first"
+        )
+    if has_key and any("zpartd" in str(key) for keys in shuffles for key in keys):
+        raise ValueError(
+            "Dask's shuffle on disk orders the rows differently each time, so a call with a key "
+            "could not be repeated: pass shuffle_method='tasks', or use a distributed Client"
         )
 
 

@@ -58,11 +58,16 @@ def keys_of(handle: _core.Cluster, layout: _core.Layout) -> _core.Keys:
     return keys
 
 
-def has_key(once: Any, operation: str) -> bool:
-    """Return whether the argument `once` is a key. If it is missing inside a task, we warn."""
+def is_key(once: Any) -> bool:
+    """Return whether the argument `once` is meant as a key."""
+    return once is not UNSET and once is not False
+
+
+def check_key(once: Any, operation: str) -> bool:
+    """Like `is_key`, but warns if `once` is missing inside a task."""
     if once is UNSET and not _has_warned:
         _warn_in_task(operation)
-    return once is not UNSET and once is not False
+    return is_key(once)
 
 
 def resolve(handle: _core.Cluster, layout: _core.Layout, once: Any) -> tuple[_core.Keys, _core.Key]:
@@ -101,7 +106,7 @@ def chunk_keys(
     """
     handle = array._handle
     keys = keys_of(handle, array._layout)
-    if once is not UNSET and once is not False:
+    if is_key(once):
         with naming(once):
             group = keys.begin_group(_core.Key(once), repr((chunking, count)).encode())
         try:

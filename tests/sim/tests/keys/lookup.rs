@@ -259,7 +259,8 @@ impl Turn<'_> {
         let known = self.known();
         let is_newest = known.clone().last() == self.state.children().last();
         let has_none = self.state.children().is_empty();
-        if !is_newest && !(has_none && self.bug == Bug::GrowthNamesNoPredecessor) {
+        let skips_check = has_none && self.bug == Bug::GrowthNamesNoPredecessor;
+        if !is_newest && !skips_check {
             return self.go("finds that the tables have changed", Ok(Stage::ListTables));
         }
         let starts_series = !self.known().any(|table| self.is_writable(table));

@@ -11,6 +11,7 @@ import pandas as pd
 import pytest
 import xarray as xr
 from distributed import Client
+from mcomp._jobs import _once
 
 SHAPE = (6, 5, 4)
 IDS = np.array([5, 0, 5, -1, 2, 2, 0])
@@ -199,3 +200,15 @@ def test_a_key_needs_a_shuffle_that_can_be_repeated(name):
     for _ in range(2):
         hits.add_at(frame.shuffle("cell", shuffle_method="tasks").cell, 1, once="key")
     assert hits[:].tolist() == [10] * 4
+
+
+def test_forget_stops_the_late_chunks_of_a_failed_call(name):
+    hits = mcomp.create(name, 2, "i8")
+    with _once.chunk_keys(hits, "key", ((1, 1),), 2) as keys:
+        hits.add_at(0, 1, once=keys[0])
+    hits.forget()
+    for _ in ("without tables", "with those of the next round"):
+        with pytest.raises(ValueError, match="keys were forgotten"):
+            hits.add_at(1, 1, once=keys[1])
+        hits.add_at(0, 0, once="next")
+    assert hits[:].tolist() == [1, 0]

@@ -48,6 +48,8 @@ pub struct Keys {
     known: Arc<ArcSwap<Tables>>,
     /// Whether `known` is a single private table, instead of the array's children.
     is_private: bool,
+    /// If set, additions fail unless the tables have this ID; see [`Keys::in_round`].
+    round: Option<u64>,
 }
 
 impl Keys {
@@ -58,6 +60,16 @@ impl Keys {
             length_offset: layout.length_offset(),
             known: Arc::default(),
             is_private: false,
+            round: None,
+        }
+    }
+
+    /// Returns keys whose additions fail once the keys of this [round](Group::round) are forgotten.
+    /// The calls of a failed group might still be running, and must not count in the next round.
+    pub fn in_round(&self, round: u64) -> Keys {
+        Keys {
+            round: Some(round),
+            ..self.clone()
         }
     }
 
@@ -153,11 +165,7 @@ impl Keys {
 
     fn fetch_tables(&self) -> Result<Vec<Allocation>, Error> {
         if self.is_private {
-            return Err(Error::Usage(format!(
-                "the parallel addition to {:?} that this chunk belongs to has ended: its result \
-                 is no longer needed",
-                name_of(&self.array)
-            )));
+            return Err(self.group_has_ended());
         }
         self.array.children()
     }
@@ -260,6 +268,14 @@ impl Keys {
             // An empty table is no effect that the caller could notice.
             Err(error) => Err(error.of_unsent_request()),
         }
+    }
+
+    fn group_has_ended(&self) -> Error {
+        Error::Usage(format!(
+            "the parallel addition to {:?} that this chunk belongs to has ended, or its keys were \
+             forgotten: make the whole call again if you still need it",
+            name_of(&self.array)
+        ))
     }
 
     fn reused(&self, is_complete: bool) -> Error {

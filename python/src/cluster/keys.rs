@@ -142,6 +142,13 @@ impl Keys {
         self.handle.access(py, begin).map(Group)
     }
 
+    fn in_round(&self, round: u64) -> Keys {
+        Keys {
+            keys: self.keys.in_round(round),
+            handle: self.handle.clone(),
+        }
+    }
+
     fn create_private(&self, py: Python<'_>, count: u64) -> PyResult<Allocation> {
         let session = &self.handle.session;
         call(py, || {
@@ -168,6 +175,11 @@ pub(crate) struct Group(array::Group);
 
 #[pymethods]
 impl Group {
+    #[getter]
+    fn round(&self) -> u64 {
+        self.0.round()
+    }
+
     #[getter]
     fn was_finished(&self) -> bool {
         self.0.was_finished()

@@ -101,7 +101,16 @@ impl Keys {
             Claimed::Finished => None,
             Claimed::Unfinished { slot, .. } => Some(slot),
         };
+        let round = match &slot {
+            Some(slot) => slot.table().round(),
+            None => self
+                .known
+                .load()
+                .round()
+                .ok_or_else(|| self.group_has_ended())?,
+        };
         Ok(Group {
+            round,
             keys: self.clone(),
             claim: request.claim,
             slot,
@@ -123,9 +132,15 @@ pub struct Group {
     keys: Keys,
     claim: Claim,
     slot: Option<Slot>,
+    round: u64,
 }
 
 impl Group {
+    /// Returns an ID that changes when the array's keys are forgotten, for [`Keys::in_round`].
+    pub fn round(&self) -> u64 {
+        self.round
+    }
+
     /// Whether an earlier attempt had finished the group before this one began.
     pub fn was_finished(&self) -> bool {
         self.slot.is_none()
@@ -420,6 +435,12 @@ fn next_move(
     // Another key of the batch, or another thread, might already have dealt with these tables.
     let is_outdated = keys.known.load().last_generation() != lookup.tables.last_generation();
     if is_outdated || keys.replacement_for(lookup, read)?.is_some() {
+        return Ok(Move::LookAgain);
+    }
+    if keys.round.is_some() && keys.round != lookup.tables.round() {
+        if keys.round != keys.refresh()?.round() {
+            return Err(keys.group_has_ended());
+        }
         return Ok(Move::LookAgain);
     }
     let probe = lookup.probe(request.claim.key);

@@ -48,6 +48,16 @@ class ChunkKey(NamedTuple):
     chunk: int
 
 
+class GroupKey(NamedTuple):
+    """The key of one chunk of a parallel addition that has the key `once`."""
+
+    round: int
+    """Dask doesn't stop running tasks when a call fails. This makes `forget` stop them."""
+
+    once: Any
+    chunk: int
+
+
 def keys_of(handle: _core.Cluster, layout: _core.Layout) -> _core.Keys:
     """Return the keys of the array with this handle and layout."""
     if not isinstance(handle, _core.Cluster):
@@ -73,6 +83,9 @@ def check_key(once: Any, operation: str) -> bool:
 def resolve(handle: _core.Cluster, layout: _core.Layout, once: Any) -> tuple[_core.Keys, _core.Key]:
     """Return the tables in which a key belongs, and the native key."""
     keys = keys_of(handle, layout)
+    if isinstance(once, GroupKey):
+        # The tag keeps these keys apart from the user's own, such as ``(path, step)``.
+        return keys.in_round(once.round), _core.Key((_CHUNK_TAG, once.once, once.chunk))
     if not isinstance(once, ChunkKey):
         return keys, _core.Key(once)
     table = handle.find_at(once.table_address)
@@ -107,11 +120,13 @@ def chunk_keys(
     handle = array._handle
     keys = keys_of(handle, array._layout)
     if is_key(once):
-        with naming(once):
-            group = keys.begin_group(_core.Key(once), repr((chunking, count)).encode())
         try:
-            # The tag keeps these keys apart from the user's own, such as ``(path, step)``.
-            yield [(_CHUNK_TAG, once, chunk) for chunk in range(count)]
+            group = keys.begin_group(_core.Key(once), repr((chunking, count)).encode())
+        except KeyReusedError as error:
+            error.add_note(f"the key is {once!r}; to resume its call, pass the same chunks as then")
+            raise
+        try:
+            yield [GroupKey(group.round, once, chunk) for chunk in range(count)]
         except KeyReusedError as error:
             raise _reused_chunk(once, group.was_finished) from error
         group.finish()

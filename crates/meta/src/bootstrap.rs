@@ -94,9 +94,15 @@ impl MetadataState {
             .all_allocations()
             .map(|allocation| allocation.owner_after_restore())
             .collect();
+        // The log can end beyond `self.index`, with entries that don't concern the state.
+        let end = reports
+            .iter()
+            .map(|report| report.end)
+            .max()
+            .unwrap_or_default();
         let has_lost_entries = reports
             .iter()
-            .any(|report| report.memory.applied > self.index);
+            .any(|report| report.memory.applied > end.index);
         let mut entries = self.allocations.clone().into_entries();
         for (allocation, owner) in entries.values_mut().zip(owners) {
             serial = serial.saturating_add(1);

@@ -1,7 +1,8 @@
 //! Cases that need loops or damaged bytes. Sequences of commands are scripts
 //! (`crates/meta/tests/scripts`).
 
-use mcomp_wire::meta::SessionOrigin;
+use mcomp_wire::meta::{LOST, ParentId, SessionOrigin};
+use mcomp_wire::recover::LogReport;
 use mcomp_wire::{BLOCK_SIZE, limits};
 
 use super::*;
@@ -496,4 +497,29 @@ fn reclaiming_stops_at_the_first_fit_and_examines_only_64_readers() {
         .collect();
     let expected: Vec<u64> = (26..150).step_by(2).chain([156, 157]).collect();
     assert_eq!(spared, expected);
+}
+
+#[test]
+fn a_recovery_invalidates_children_only_if_it_loses_entries() {
+    let mut harness = Harness::new();
+    let mut client = harness.open(1000);
+    let Allocation {
+        addr, generation, ..
+    } = client.allocate(&mut harness, bytes(8)).unwrap();
+    let add_child = Command::AddChild {
+        parent: ParentId { addr, generation },
+        version: 0,
+        spec: bytes(8),
+    };
+    client.request(&mut harness, add_child).unwrap();
+    for (lost_entries, labels) in [(0, vec![]), (1, vec![LOST.0])] {
+        // The log ends with a new leader's empty entry.
+        let mut report = LogReport::default();
+        report.end.index = harness.state.index() + 1;
+        report.memory.applied = report.end.index + lost_entries;
+        let state = harness.state.clone().recovered(0, &[report]);
+        let child = state.children_of(addr, 0).next().unwrap();
+        let found = state.allocations[&child].labels.iter();
+        assert_eq!(Vec::from_iter(found.map(|(key, _)| key.as_str())), labels);
+    }
 }

@@ -180,7 +180,6 @@ def test_wrong_arguments_change_nothing(name):
 def test_other_values_for_an_interrupted_call_have_an_unknown_outcome(name):
     hits = mcomp.create(name, 4, "i8")
     with dask.config.set(scheduler="synchronous"):
-        hits.add_at(0, dd.from_pandas(pd.Series([0, 0]), 2).sum())
         # Whichever chunk Dask runs first, one of these calls adds a chunk before it fails.
         for index in ([0, 1, 2, 99], [99, 1, 2, 3]):
             with pytest.raises(IndexError):
@@ -212,3 +211,9 @@ def test_forget_stops_the_late_chunks_of_a_failed_call(name):
             hits.add_at(1, 1, once=keys[1])
         hits.add_at(0, 0, once="next")
     assert hits[:].tolist() == [1, 0]
+
+
+def test_the_scalar_of_a_dataframe_is_a_value(name):
+    hits = mcomp.create(name, 2, "i8")
+    hits.add_at(0, dd.from_pandas(pd.Series([3, 4]), 2).sum())
+    assert hits[:].tolist() == [7, 0]

@@ -178,23 +178,10 @@ def load(
     return read_version(core, name, read, is_contended=is_contended)
 
 
-@contextlib.contextmanager
-def _outside_dasks_threads() -> Iterator[None]:
-    """Let a Dask worker run other tasks while this one waits.
-
-    The creator that we wait for might be computing a Dask array, and need our thread for it.
-    """
+def _occupies_dask_thread() -> bool:
+    """Return whether we run in the thread pool of a Dask worker, and haven't seceded from it."""
     state = getattr(sys.modules.get("distributed.threadpoolexecutor"), "thread_state", None)
-    # `proceed` is only true on a thread of a worker's pool that hasn't seceded yet.
-    if not getattr(state, "proceed", False):
-        yield
-        return
-    distributed = sys.modules["distributed"]
-    distributed.secede()
-    try:
-        yield
-    finally:
-        distributed.rejoin()
+    return getattr(state, "proceed", False)
 
 
 class Drafts:
@@ -232,13 +219,24 @@ class Drafts:
         """
         if self._replace or self._lock is not None:
             return
-        try:
-            self._lock = self.core.lock_creation(name, size, False)
-        except WaitError as error:
-            if error.kind != "locked":
-                raise
-            with _outside_dasks_threads():
-                self._lock = self.core.lock_creation(name, size, True)
+        may_wait = not _occupies_dask_thread()
+        while True:
+            try:
+                self._lock = self.core.lock_creation(name, size, may_wait)
+                return
+            except WaitError as error:
+                if error.kind != "locked":
+                    raise
+            # The creator that we wait for might be computing a Dask array, and need our thread. We
+            # unlock before we rejoin the pool, because that waits for some other task to end.
+            distributed = sys.modules["distributed"]
+            distributed.secede()
+            try:
+                lock = self.core.lock_creation(name, size, True)
+                if lock is not None:
+                    lock.discard()
+            finally:
+                distributed.rejoin()
 
     def add(
         self,

@@ -239,7 +239,7 @@ fn an_array_refuses_keys_after_an_accepted_loss_until_it_forgets_them() {
 
     let array = Array::attach(&cluster.client(), "total").unwrap();
     let error = add(&array).unwrap_err().to_string();
-    assert!(error.contains("lost its memory"), "{error}");
+    assert!(error.contains("was lost"), "{error}");
     cluster.ok(&["ls"]);
     array.all().unwrap().write(&[0i64; 1024]).unwrap();
     array.forget().unwrap();

@@ -106,7 +106,7 @@ def test_a_fill_value_must_fit_its_dtype(name, dtype, value):
         ({"attrs": {"a": [np.timedelta64(1, "ns")]}}, TypeError, r"attrs\['a'\]\[0\]"),
         ({"attrs": {"a": "é" * 2048}}, ValueError, "attrs needs 4104 bytes"),
         ({"attrs": {"a": "a" * 4080}, "dims": ("x" * 4080, "y")}, ValueError, "labels"),
-        ({"fill_value": np.nan}, ValueError, "NaN"),
+        ({"fill_value": np.nan}, ValueError, "nan would become"),
         ({"fill_value": [1, 2]}, (ValueError, TypeError), "sequence|list"),
     ],
 )

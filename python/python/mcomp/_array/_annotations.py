@@ -14,6 +14,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp._array import _exact
 from mcomp._core import Allocation, Layout
 from mcomp._errors import make
 
@@ -54,22 +55,15 @@ def fill_element(dtype: np.dtype[Any], fill_value: Any) -> NDArray[Any]:
     # h5py, zarr and netCDF4 spell their default as None.
     if fill_value is None or (type(fill_value) is int and fill_value == 0):
         return element
-    with np.errstate(all="ignore"):
-        element[()] = fill_value
-    if dtype.kind in "biu":
-        fits = element.item() == fill_value
-    elif dtype.kind in "SU":
-        fits = element.item() == np.array(fill_value, dtype.kind).item()
-    elif dtype.kind in "fc":
-        fits = np.isinf(element) == np.isinf(np.array(fill_value, np.clongdouble))
-    else:
-        fits = True
-    if not fits:
-        raise make(
-            "usage",
-            f"fill_value {fill_value!r} would become {element.item()!r} in dtype {dtype}: "
-            "choose a value that this dtype can hold",
-        )
+    if dtype.names is not None and not isinstance(fill_value, (tuple, np.void, np.ndarray)):
+        # As in NumPy, a scalar fills all fields of a record.
+        for name in dtype.names:
+            element[name] = fill_element(dtype[name].base, fill_value)
+        return element
+    try:
+        element[()] = _exact.cast(fill_value, dtype)
+    except (ValueError, OverflowError) as error:
+        raise make("usage", f"invalid fill_value: {error}") from None
     return element
 
 

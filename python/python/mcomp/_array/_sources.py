@@ -24,7 +24,7 @@ from numpy.lib.format import drop_metadata
 from numpy.typing import NDArray
 
 from mcomp import _display
-from mcomp._array import _transfer
+from mcomp._array import _exact, _transfer
 from mcomp._array._view import View
 from mcomp._errors import Error, KeyReusedError, make
 from mcomp._values import is_instance
@@ -271,22 +271,19 @@ def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
     declares float32 for a result in float64.
     """
     values = np.asanyarray(chunk)
-    if values is np.ma.masked or values.dtype == declared:
+    if values is np.ma.masked or values.dtype == declared or declared.kind in "OT":
         return values
-    if values.size == 0:
-        return np.empty(values.shape, declared)
-    if np.can_cast(values.dtype, declared, "same_kind"):
-        cast = values.astype(declared)
-        if declared.kind not in "iuSUmM":
-            return cast
-        exact = values.astype(declared.kind) if declared.kind in "SU" else values
-        # `exact != exact` accepts NaT, which never compares equal, even to itself.
-        if np.ma.filled((cast == exact) | (exact != exact), True).all():
-            return cast
-    raise ValueError(
-        f"a Dask chunk has dtype {values.dtype}, but its array declares {declared}: "
-        "correct the array's dtype"
-    )
+    try:
+        if not np.ma.isMaskedArray(values):
+            return _exact.cast(values, declared)
+        # The placeholders of masked elements need not fit.
+        data = _exact.cast(np.ma.filled(values, np.zeros(1, values.dtype)[0]), declared)
+        return np.ma.array(data, mask=np.ma.getmask(values))
+    except (TypeError, ValueError, OverflowError) as error:
+        raise ValueError(
+            f"a Dask chunk has dtype {values.dtype}, but its array declares {declared}: "
+            "correct the array's dtype"
+        ) from error
 
 
 def is_source(value: Any) -> bool:

@@ -105,7 +105,7 @@ def test_append_and_resize(name):
     array = mcomp.create(name, (1, 2), "i4", maxshape=(7, 2), fill_value=-1)
     assert (array.shape, array.maxshape) == ((1, 2), (7, 2))
     assert array.append([[1, 2], [3, 4]]) == slice(1, 3)
-    assert array.append(np.array([5.5, 6])) == slice(3, 4)
+    assert array.append(np.array([5.0, 6])) == slice(3, 4)
     assert array.append(np.empty((0, 2))) == slice(4, 4)
     array.resize(5)
     array.resize(5)
@@ -115,7 +115,7 @@ def test_append_and_resize(name):
         (lambda: array.resize(4), "cannot shrink"),
         (lambda: array.append(1), "shape"),
         (lambda: array.append([[1], [2]]), "shape"),
-        (lambda: array.append(np.array(["1", "x"])), "invalid literal"),
+        (lambda: array.append(np.array([5.5, 6])), "5.5 would become 5"),
         (lambda: mcomp.attach(name, mode="r").append([1, 2]), "mode='r'"),
         (lambda: array.shards[0].array.append([1, 2]), "shard"),
     ]:
@@ -142,9 +142,8 @@ def test_rows_from_files_and_other_packages(name, tmp_path):
     array.append(array.to_dask(1) * 2)
     array.append(step)
     array.append(np.ma.masked_equal(step.values, 2))
-    with pytest.raises(ValueError, match="transpose"):
-        array.append(step.T)
-    assert_array_equal(array[:, 0, 1], [2, 2, 4, 4, 2, np.nan])
+    array.append(step.T)
+    assert_array_equal(array[:, 0, 1], [2, 2, 4, 4, 2, np.nan, 2])
 
 
 @pytest.mark.parametrize(

@@ -1,18 +1,30 @@
 """A value is kept or refused: it is never truncated, wrapped, or stripped of what it knows."""
 
 import datetime as dt
+import functools
+import itertools
 import math
 import tracemalloc
 from decimal import Decimal
 
+import astropy.table
+import astropy.units
+import dask.array
+import h5py
+import mcomp
 import ml_dtypes
+import netCDF4
 import numpy as np
 import pandas as pd
+import pint
 import pytest
+import xarray as xr
+from astropy.utils.masked import Masked
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from mcomp._array import _exact
+from mcomp._array import _dimensions, _exact, _transfer
+from numpy.testing import assert_array_equal
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -83,7 +95,7 @@ def test_a_number_is_refused_only_if_numpy_would_change_it(values, dtype, as_lis
     is_rounded = type(before) is type(after) is float and math.isinf(before) == math.isinf(after)
     source = [before] if as_list else values
     if before == after or is_rounded:
-        np.testing.assert_array_equal(_exact.cast(source, dtype), expected, strict=True)
+        assert_array_equal(_exact.cast(source, dtype), expected, strict=True)
     else:
         with pytest.raises((ValueError, OverflowError), match="would become"):
             _exact.cast(source, dtype)
@@ -98,3 +110,184 @@ def test_a_large_cast_needs_little_memory_and_names_the_first_bad_value():
     _, peak = tracemalloc.get_traced_memory()
     tracemalloc.stop()
     assert peak < values.size * 1.5
+
+
+def test_an_append_from_any_source_is_exact_or_adds_nothing(name, tmp_path, monkeypatch):
+    monkeypatch.setattr(_transfer, "SLAB_BYTES", 8)
+    array = mcomp.create(name, 0, "i4", maxshape=100)
+
+    def sources(values, file):
+        yield from (values.tolist(), values, pd.Series(values), xr.DataArray(values))
+        yield dask.array.from_array(values, 2)
+        yield mcomp.put(f"{name}/source", values, replace=True)
+        yield file.create_dataset(str(values), data=values)
+
+    with h5py.File(tmp_path / "rows.h5", "w") as file:
+        for source in sources(np.array([1, 2, 2.5]), file):
+            for once in False, "key":
+                with pytest.raises(ValueError, match="2.5 would become 2"):
+                    array.append(source, once=once)
+        assert len(array) == 0
+        for source in sources(np.array([1.0, 2, 3]), file):
+            assert array[array.append(source)].tolist() == [1, 2, 3]
+    with pytest.raises(TypeError, match="cannot be stored"):
+        array.append(dask.array.from_delayed(dask.delayed(pytest.fail)(), (1,), "U1"))
+
+
+def test_an_append_does_not_promote_columns_or_masked_integers(name):
+    array = mcomp.create(name, (0, 2), "i8", maxshape=(1, 2))
+    array.append(pd.DataFrame({"a": [2**53 + 1], "b": [1.0]}))
+    assert array[0].tolist() == [2**53 + 1, 1]
+    floats = mcomp.create(f"{name}/floats", 0, maxshape=2)
+    with pytest.raises(ValueError, match="would become"):
+        floats.append(np.ma.array([2**53 + 1, 0], mask=[0, 1]))
+    floats.append(np.ma.array([2**53 + 1, 0], mask=[1, 0]))
+    assert_array_equal(floats[:], [np.nan, 0])
+
+
+def calls_of(array):
+    """Return the calls that assign to an array, and those that accumulate."""
+    ready = mcomp.create(f"{array.name}/ready", 1, "i8")
+
+    def in_batch(method):
+        def call(index, values):
+            with mcomp.batch() as batch:
+                getattr(batch, method)(array, index, values)
+
+        return call
+
+    def add_once(index, values):
+        array.forget()
+        array.add_at(index, values, once="key")
+
+    assignments = [array.write, functools.partial(array.write, signal=(ready, 0)), in_batch("set")]
+    return assignments, [array.add_at, array.max_at, add_once, in_batch("add_at")]
+
+
+def test_every_call_goes_by_dimension_names(name, tmp_path, monkeypatch):
+    monkeypatch.setattr(_transfer, "SLAB_BYTES", 16)
+    array = mcomp.create(name, (2, 2, 2), dims=("t", "y", "x"))
+    assignments, accumulations = calls_of(array)
+    value = xr.DataArray([[1.0, 2], [3, 4]], dims=("y", "t"))
+    expected = xr.DataArray(array[...], dims=array.dims)
+    expected[...] = value
+    path = tmp_path / "value.nc"
+    value.to_netcdf(path, engine="netcdf4")
+    with netCDF4.Dataset(path) as file, xr.open_dataarray(path, engine="netcdf4") as lazy:
+        sources = value, lazy, *file.variables.values(), mcomp.put(f"{name}/value", value)
+        cases = list(itertools.product(assignments + accumulations, sources))
+        cases += [(array.write, value.chunk(1)), (array.add_at, value.chunk(1))]
+        for call, source in cases:
+            array[...] = 0
+            call(..., source)
+            assert_array_equal(array[...], expected)
+
+
+def test_names_follow_the_index(name):
+    array = mcomp.create(name, (2, 2, 2), dims=("t", "y", "x"))
+    value = xr.DataArray([[1.0, 2], [3, 4]], dims=("x", "y"))
+    both = np.array([0, 1])
+    for index in 0, (0, None), (0, slice(None), both), (0, both >= 0), (0, *np.ix_(both, both)):
+        array[...] = 0
+        array[index] = value
+        assert_array_equal(array[0], value.T)
+    array[...] = [value, value + 1]
+    assert_array_equal(array[1], value.T + 1)
+    array[0] = xr.DataArray(value.values)
+    assert_array_equal(array[0], value)
+    array.add_at((0, 0, both), xr.DataArray([1, 1], dims="sample"))
+    bins = xr.DataArray([1, 0], dims="sample")
+    array[0, :, bins] = value.rename(x="sample").T
+    assert array[0].tolist() == [[3, 1], [4, 2]]
+    for index, source in [
+        ((..., 0), value),
+        (0, value.rename(x="lon")),
+        (0, value.rename(x="lon", y="lat")),
+        ((0, both, both), value[0]),
+    ]:
+        with pytest.raises(ValueError, match="doesn't identify an axis"):
+            array[index] = source
+
+
+def test_the_selected_axes_are_those_of_numpy(name):
+    whole = mcomp.create(name, (2, 3, 4, 5))._whole
+    entries = 0, slice(None), None, ..., "all"
+    for parts in itertools.product(entries, repeat=3):
+        if parts.count("all") > 1 or parts.count(...) > 1:
+            continue
+        index = tuple([0] * 7 if part == "all" else part for part in parts)
+        lengths = []
+        for axis in _dimensions.selected_axes(whole, index):
+            lengths.append(
+                1 if axis.origin is None else np.ones(whole.shape[axis.origin])[axis.entry].size
+            )
+        assert tuple(lengths) == whole.select(index).shape
+
+
+def test_a_transposed_value_can_read_its_target(name):
+    values = np.arange(9).reshape(3, 3)
+    array = mcomp.put(name, values, dims=("y", "x"))
+    array[...] = array.to_xarray(1).rename(x="y", y="x")
+    assert_array_equal(array[...], values.T)
+
+
+def test_put_renames_dimensions_but_does_not_mix_them_up(name):
+    value = xr.DataArray([[1, 2], [3, 4]], dims=("x", "y"))
+    assert_array_equal(mcomp.put(name, value, dims=("y", "x"), order="C")[...], value.T)
+    assert_array_equal(mcomp.put(name, value, dims=("lon", "y"), replace=True)[...], value)
+    with pytest.raises(ValueError, match="another axis"):
+        mcomp.put(name, value, dims=("y", "z"), replace=True)
+
+
+def test_units_are_never_dropped(name):
+    array = mcomp.create(name, 2, maxshape=9, attrs={"units": "m"})
+    assignments, accumulations = calls_of(array)
+    calls = [*assignments, *accumulations, lambda _, rows: array.append(rows)]
+    for km in (
+        np.ones(2) * astropy.units.km,
+        pint.UnitRegistry(["km = [length]"]).Quantity(np.ones(2), "km"),
+    ):
+        for call, value in itertools.product(calls, [km, list(km), xr.DataArray(km)]):
+            with pytest.raises(TypeError, match="have the unit 'km'"):
+                call(..., value)
+        lazy = dask.array.from_delayed(dask.delayed(lambda km=km: km)(), (2,), float)
+        for call in array.write, array.add_at, calls[-1]:
+            with pytest.raises(TypeError, match="have the unit 'km'"):
+                call(..., lazy)
+    for call in calls:
+        with pytest.raises(ValueError, match="has the units 'km'"):
+            call(..., xr.DataArray([1, 1], attrs={"units": "km"}))
+    array.append(xr.DataArray([1], attrs={"units": "m"}))
+    assert array[:].tolist() == [0, 0, 1]
+
+
+def test_masked_elements_are_assigned_as_nan_and_never_accumulated(name):
+    array = mcomp.create(name, 2, maxshape=20)
+    assignments, accumulations = calls_of(array)
+    masked = np.ma.array([1.0, 2], mask=[False, True])
+    column = pd.Series([1, None], dtype="Int64")
+    values = (
+        masked,
+        list(masked),
+        Masked(masked),
+        astropy.table.MaskedColumn(masked),
+        column,
+        [1, pd.NA],
+    )
+    for value in values:
+        for call in assignments:
+            array[:2] = 0
+            call(slice(2), value)
+            assert_array_equal(array[:2], [1, np.nan])
+        assert_array_equal(array[array.append(value)], [1, np.nan])
+        for call in accumulations:
+            with pytest.raises(ValueError, match="masked elements"):
+                call(slice(2), value)
+    array[:2] = 0
+    for lazy in (
+        dask.array.from_array(masked),
+        dask.array.ma.masked_equal(array.to_dask()[:2], 0),
+    ):
+        with pytest.raises(ValueError, match="masked elements"):
+            array.add_at(slice(2), lazy)
+    assert not array[:2].any()

@@ -1,7 +1,6 @@
 """Arrays of h5py, zarr, netCDF4, Dask and xarray as the value of `put` and of an assignment."""
 
 import contextlib
-import functools
 import json
 import sys
 import threading
@@ -169,8 +168,6 @@ def test_a_data_array_brings_its_labels(name):
     with pytest.warns(mcomp.errors.OrderWarning):
         array = mcomp.put(name, source)
     assert (array.dims, array.attrs, array.order) == (("y", "x"), {"units": "K"}, "F")
-    with pytest.raises(ValueError, match="transpose"):
-        array[...] = source.T
     array = mcomp.put(name, source, order="C", dims=("a", "b"), attrs={}, replace=True)
     assert (array.dims, array.attrs) == (("a", "b"), {})
 
@@ -225,7 +222,9 @@ def test_missing_floats_become_nan(name, netcdf):
         array = mcomp.create(name, (3, 5), "f4", replace=True)
         array[0] = source
         array[[1]] = source
-        array.add_at(2, source)
+        with pytest.raises(ValueError, match="masked elements"):
+            array.add_at(2, source)
+        array[2:] = source
         assert_equal(array, np.stack([expected] * 3))
     scalar = netcdf.createVariable("scalar", "f4")
     assert_equal(mcomp.put(name, scalar, replace=True), np.float32("nan"))
@@ -379,19 +378,6 @@ def test_missing_values_in_a_list_of_rows(name, netcdf):
     assert_equal(array, np.tile(np.array([1, 1, np.nan, np.nan, np.nan], "f4"), (3, 1, 1)))
     with pytest.raises(ValueError, match="has no NaN"):
         mcomp.create(name, (1, 5), "i4", replace=True)[...] = [variable[:]]
-
-
-def test_every_write_rejects_a_transposed_value(name):
-    array = mcomp.create(name, (2, 2), dims=("y", "x"))
-    ready = mcomp.create(f"{name}/ready", 1, "i8")
-    labelled = xr.DataArray(np.ones((2, 2)), dims=("x", "y"))
-    for value in labelled, mcomp.put(f"{name}/value", labelled):
-        for write in array.write, array.add_at, functools.partial(array.write, signal=(ready, 0)):
-            with pytest.raises(ValueError, match="transpose"):
-                write(..., value)
-        with pytest.raises(ValueError, match="transpose"), mcomp.batch() as batch:
-            batch.set(array, ..., value)
-    assert not array[...].any()
 
 
 @pytest.mark.parametrize("change", [lambda chunk: chunk / 2, lambda chunk: chunk[:1]])

@@ -433,7 +433,8 @@ class Cluster:
             is Fortran-contiguous, like the result of ``DataFrame.to_numpy()``, and otherwise "C".
         dims : tuple of str, optional
             As in `create`. Only valid if the value becomes an `Array`. Defaults to the dimension
-            names of `value`, if it has a name for every axis.
+            names of `value`, if it has a name for every axis. New names rename its axes, but its
+            own names in another order transpose an array of xarray, and are otherwise refused.
         attrs : dict, optional
             As in `create`, with the same restriction as `dims`. Defaults to the attributes of an
             `Array` or an `xarray.DataArray`. Those of h5py, zarr and netCDF4 are not copied,

@@ -13,7 +13,7 @@ import functools
 import importlib.util
 import os
 import sys
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
 from mcomp import _core, _mappings, _pickles, _values
@@ -52,6 +52,9 @@ def put(
     if is_list or _is_array(value):
         from mcomp import _array
 
+        if isinstance(dims, Iterator):
+            dims = tuple(dims)
+        value = _array.with_dims(value, dims)
         if order is None and not align_rows:
             _warn_of_order(name, value)
 

@@ -18,6 +18,10 @@ An indexing operation first narrows the view (`_view`, `_index`), then converts 
 (`_assignment`, `_accumulate`), and finally moves the bytes (`_transfer`). A value that lives in a
 file, in Dask or in another `Array` takes these steps piece by piece (`_sources`). An accumulation
 of Dask arrays takes them on the workers (`_lazy`).
+
+Every call that takes values passes them through two methods. `_aligned` matches dimension names and
+units (`_dimensions`), once for the whole value. `_in_memory` then deals with masks and quantities
+(`_extras`), and with the exact cast of an append (`_exact`), for each piece.
 """
 
 from __future__ import annotations
@@ -25,9 +29,10 @@ from __future__ import annotations
 import operator
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
+from dataclasses import replace
 from types import MappingProxyType
-from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Literal, Self, SupportsIndex, TypeVar
 
 import numpy as np
 
@@ -37,6 +42,7 @@ from mcomp._array import (
     _annotations,
     _assignment,
     _collate,
+    _dimensions,
     _growth,
     _label,
     _signals,
@@ -65,6 +71,9 @@ _JOBLIB_PROTOCOL = 3
 joblib offers no hook for cache keys. So when we are pickled with this protocol, we assume that
 joblib is the caller, and add a checksum of the contents to the pickle.
 """
+
+_NAMELESS = np.ndarray, float, int, np.generic, _sources.Source
+"""The usual values that `Array._aligned` has nothing to do for."""
 
 
 class Array(Operators):  # numpydoc ignore=PR01
@@ -635,15 +644,59 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     @reports_change
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
-        if _is_source(value):
-            self._frozen()._assign_source(index, _source_of(value))
+        value = self._aligned(index, value)
+        if isinstance(value, _sources.Source):
+            self._frozen()._assign_source(index, value, "exact" if value.is_exact else "assign")
         else:
             self._check_writable()
-            self._assign(self._whole.select(index), index, value)
+            self._store(self._whole.select(index), index, value, "assign")
 
-    def _assign(self, view: View, index: Any, value: Any) -> None:
-        """Assign a value that is in this process's memory. `view` is what `index` selects."""
-        if _assignment.is_large(view, value) and not self._might_overlap(value):
+    def _aligned(self, index: Any, value: Any) -> Any:
+        """Match the dimension names and units of a value with the elements that `index` selects.
+
+        For an array of another package or an `Array`, returns a `Source` that broadcasts correctly
+        by position. Any other value, including a `Source`, is returned as it is.
+        """
+        if isinstance(value, _NAMELESS):
+            return value
+        is_list = isinstance(value, (list, tuple))
+        if not _is_source(value[0] if is_list and value else value):
+            return value
+        # We read the layout without asking for the length, and leave bounds checks to the caller.
+        whole = self._capacity or self._whole
+        dims = self.dims
+        results = []
+        for item in value if is_list else [value]:
+            if _is_source(item):
+                _dimensions.check_units(item, self.attrs)
+                item = _source_of(item)
+                if dims and item.dims:
+                    axes = _dimensions.selected_axes(whole, index)
+                    # The items of a list are rows, so they can only lie along the last axes.
+                    item = _dimensions.align(
+                        item, axes[-len(item.dims) :] if is_list else axes, dims
+                    )
+                if is_list:
+                    item = item.load()
+            results.append(item)
+        if not is_list:
+            return results[0]
+        return tuple(results) if isinstance(value, tuple) else results
+
+    def _in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
+        """Prepare a value, or one slab or chunk of it, for our elements or a field of `dtype`.
+
+        This can run on a Dask worker, and can get its own result again.
+        """
+        return _sources.in_memory(value, dtype, mode)
+
+    def _store(self, view: View, index: Any, value: Any, mode: _sources.Mode) -> None:
+        """Store a value that is in this process's memory. `view` is what `index` selects."""
+        value = self._in_memory(value, view.dtype, mode)
+        if mode != "assign" and mode != "exact":
+            view, data = _accumulate.operands(mode, view, self._order, value)
+            _accumulate.accumulate(self._handle, mode, view, data, self._name)
+        elif _assignment.is_large(view, value) and not self._might_overlap(value):
             data = _assignment.broadcast(view, np.asarray(value))
             _transfer.write_large(
                 self._handle, *view.in_memory_order(data, self._order), self._name
@@ -657,54 +710,56 @@ class Array(Operators):  # numpydoc ignore=PR01
         generation = self._allocation.generation
         return _transfer.is_mapped(value) and _mappings.might_map(address, generation)
 
-    def _assign_source(
-        self, index: Any, source: _sources.Source, operation: _accumulate.Operation | None = None
-    ) -> None:
+    def _assign_source(self, index: Any, source: _sources.Source, mode: _sources.Mode) -> None:
         """Assign or accumulate an array that might not fit in this process's memory."""
         self._check_writable()
         view = self._whole.select(index)
         source.check_fits(view)
-        self._check_dim_order(source)
         if source.is_dask:
             # Once Dask runs, any error might follow a partial write. So check now that we exist.
             self._handle.checksum(0, 1)
             needs_slabs = True
         elif source.is_in_memory:
-            # An assignment casts in slabs by itself, but an accumulation would cast a whole file.
-            is_file = isinstance(source.data, np.memmap) and not self._might_overlap(source.data)
-            needs_slabs = is_file and operation is not None and source.dtype != view.dtype
+            # A plain assignment casts in slabs by itself. The other modes would cast a whole file.
+            is_large = mode == "exact" or isinstance(source.data, np.memmap)
+            needs_cast = mode != "assign" and source.dtype != view.dtype
+            needs_slabs = is_large and needs_cast and not self._might_overlap(source.data)
         else:
             needs_slabs = source.nbytes > _transfer.SLAB_BYTES
         if not (needs_slabs and source.can_stream_to(view)):
-            self._store(view, index, source.load(), operation)
+            self._store(view, index, source.load(), mode)
             return
-        if operation is not None and source.is_in_memory:
-            _accumulate.check_values(operation, view, (source.data[box] for box in source.slabs()))
+        if mode != "assign" and mode != "exact":
+            # A partial accumulation can't be repeated, so we first look for bad values.
+            slabs = (source.data[box] for box in source.slabs())
+            if source.is_in_memory:
+                _accumulate.check_values(mode, view, slabs)
+            elif _values.is_instance(source.base, "netCDF4", "Variable") and source.base.mask:
+                for slab in slabs:
+                    self._in_memory(slab, view.dtype, mode)
         view = _transfer.with_private_lookups(view)
         with ExitStack() as cleanup:
             # As in NumPy, the result must be as if the source had been copied first. Otherwise
             # `a[::-1] = a` or `a[...] = a.to_dask().T` would read what it has already overwritten.
             if source.might_read(self._is_same_memory):
-                source = cleanup.enter_context(self._temporary_copy(source, view.dtype))
-            elif self._shares_bytes(view, source.data):
+                source = cleanup.enter_context(self._computed(source, view.dtype, mode))
+            elif self._shares_bytes(view, source.base):
                 try:
                     source = cleanup.enter_context(self._temporary_copy(source, source.dtype))
                 except FullError:
                     # Our own memory is the only other place for the copy.
                     source = _source_of(source.load())
-            target = _Selection(self, view, source.shape, operation)
+            target = _Selection(self, view, source.shape, mode)
             source.in_order_for(view, self._order).copy_to(target, self._name, is_draft=False)
 
-    def _store(
-        self, view: View, index: Any, value: Any, operation: _accumulate.Operation | None
-    ) -> None:
-        """Like `_assign`, but accumulates the value if there is an `operation`."""
-        if operation is None:
-            self._assign(view, index, value)
-        else:
-            values = _sources.in_memory(value, view.dtype)
-            view, data = _accumulate.operands(operation, view, self._order, values)
-            _accumulate.accumulate(self._handle, operation, view, data, self._name)
+    def _computed(
+        self, source: _sources.Source, dtype: np.dtype[Any], mode: _sources.Mode
+    ) -> AbstractContextManager[_sources.Source]:
+        """Like `_temporary_copy` for a Dask array, whose chunks we convert as if we stored them."""
+        # An array with a fencing token cannot be sent to Dask's workers.
+        convert = self._in_memory if self._handle.fence is None else _sources.in_memory
+        data = source.data.map_blocks(convert, dtype, mode, meta=np.empty(0, dtype))
+        return self._temporary_copy(replace(source, data=data, dtype=dtype), dtype)
 
     @contextmanager
     def _temporary_copy(
@@ -815,8 +870,8 @@ class Array(Operators):  # numpydoc ignore=PR01
             Any NumPy index. If it repeats an element, the last value wins.
         values : array_like
             Broadcast to the selection, and cast as in a NumPy assignment. This can also be another
-            `Array`, or an array of h5py, zarr, netCDF4, Dask or xarray. Masked elements become NaN,
-            NaT or empty strings.
+            `Array`, or an array of h5py, zarr, netCDF4, Dask or xarray. If both have dimension
+            names, it goes by name, as in xarray. Masked elements become NaN, NaT or empty strings.
         signal : tuple of (Array, index), optional
             One int64 or uint64 element that is incremented, exactly once, after the write. A
             process that sees the new count also sees all the values, and an incomplete write never
@@ -826,10 +881,13 @@ class Array(Operators):  # numpydoc ignore=PR01
         ------
         IndexError
             If an index is invalid or out of bounds.
+        TypeError
+            If the values are quantities of pint, astropy or unyt, which would lose their unit.
         ValueError
             If either array is read-only, or `signal` does not select exactly one 64-bit integer.
             Also if the values cannot be broadcast, have masked elements that the dtype cannot
-            represent, or have the array's dimension names in a different order.
+            represent, have a dimension that the selection lacks, or have a "units" attribute that
+            differs from the array's.
 
         Notes
         -----
@@ -877,7 +935,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             )
         counters, counter_index = signal
         counter = counters._counter(counter_index)
-        value: Any = _source_of(values) if _is_source(values) else values
+        value = self._aligned(index, values)
         if getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
             _signals.write_long(lambda: self.write(index, value), value.nbytes, self._name, counter)
         else:
@@ -901,34 +959,13 @@ class Array(Operators):  # numpydoc ignore=PR01
         Both are transposed so that iterating in C order follows the layout in the cluster.
         """
         self._check_writable()
-        self._check_dim_order(value)
-        return self._converted(self._whole.select(index), index, value)
+        view = self._whole.select(index)
+        value = self._in_memory(self._aligned(index, value), view.dtype, "assign")
+        return self._converted(view, index, value)
 
     def _converted(self, view: View, index: Any, value: ArrayLike) -> tuple[View, NDArray[Any]]:
-        """Like `_assignment`, for a caller that has already resolved `index` to `view`."""
-        value = _sources.in_memory(value, view.dtype)
+        """Like `_assignment`, for the view that `index` selects and a result of `_in_memory`."""
         return view.in_memory_order(_assignment.elements(view, index, value), self._order)
-
-    def _check_dim_order(self, value: Any) -> None:
-        """Reject a value whose dimension names show that it is transposed.
-
-        We match axes by position, so equal lengths would hide that mistake.
-        """
-        if _sources.is_source(value):
-            value_dims = _sources.source_of(value).dims or ()
-        elif isinstance(value, Array):
-            value_dims = value.dims or ()
-        else:
-            return
-        dims = self.dims or ()
-        # A repeated name, as in a covariance matrix, doesn't identify an axis, so we ignore it.
-        shared = [dim for dim in value_dims if value_dims.count(dim) == dims.count(dim) == 1]
-        if shared != [dim for dim in dims if dim in shared]:
-            raise make(
-                "usage",
-                f"the value has the dimensions {value_dims}, but the array has {dims}: "
-                "transpose the value",
-            )
 
     def _check_writable(self) -> None:
         if self._mode == "r":
@@ -951,8 +988,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         ----------
         rows : array_like
             Either several rows, with shape ``(n, *a.shape[1:])``, or a single one, with shape
-            ``a.shape[1:]``. They are converted as in ``a[...] = rows``, but not broadcast. A Dask
-            array is first computed into a temporary array, so the cluster needs room for that.
+            ``a.shape[1:]``. Dimension names, masks and units count as in `write`, but the rows are
+            not broadcast, and every value must fit the dtype exactly. Only floats are rounded, to a
+            narrower float type. A Dask array is first computed into a temporary array, so the
+            cluster needs room for that.
         once : int, str, bytes, path or tuple of these, optional
             An idempotency key, as in `add_at`. Only the first call with this key adds the rows, and
             all of them return the same slice, with or without replicas. If no rows are added, the
@@ -965,8 +1004,13 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Raises
         ------
+        TypeError
+            If the rows are of another kind than the array, such as strings for numbers.
+        OverflowError
+            If a number is out of the dtype's range.
         ValueError
-            If the rows have the wrong shape or would exceed `maxshape`, or if the array is
+            If a value would change, such as 0.5 as an integer, or a string that is too long. Also
+            if the rows have the wrong shape or would exceed `maxshape`, or if the array is
             read-only or has a fixed size.
         mcomp.errors.KeyReusedError
             If the key belongs to a call with other rows.
@@ -1006,24 +1050,29 @@ class Array(Operators):  # numpydoc ignore=PR01
         ((3, 2), [5, 6])
         """
         capacity = self._capacity_to_fill()
-        if isinstance(rows, Array):
-            rows = rows._frozen()
-        count = _growth.count_rows(rows, capacity, self._name)
+        value = self._aligned(..., rows)
+        is_large = (
+            _transfer.is_plain(value) and value.size * self.dtype.itemsize > _transfer.SLAB_BYTES
+        )
+        if is_large or isinstance(value, _sources.Source):
+            value = _source_of(value).exactly(capacity.dtype)
+        else:
+            value = self._in_memory(value, capacity.dtype, "exact")
+        count = _growth.count_rows(value.shape, capacity, self._name)
         if _once.check_key(once, "append"):
-            return self._append_once(capacity, count, rows, once)
+            return self._append_once(capacity, count, value, once)
         with ExitStack() as cleanup:
-            if _sources.is_source(rows) and (source := _sources.source_of(rows)).is_dask:
+            if isinstance(value, _sources.Source) and value.is_dask:
                 # Computing under the lock could deadlock, because all of Dask's threads might be
                 # running tasks that wait for the same lock.
-                rows = cast(Any, cleanup.enter_context(self._temporary_copy(source, self.dtype)))
-            return self._grow(capacity, count, rows, is_total=False)
+                value = cleanup.enter_context(self._computed(value, capacity.dtype, "exact"))
+            return self._grow(capacity, count, value, is_total=False)
 
     def _append_once(self, capacity: View, count: int, rows: Any, once: Any) -> slice:
         keys, key = _once.resolve(self._handle, self._layout, once)
-        self._check_dim_order(rows)
         # The digest covers the bytes that we store, so we convert the rows before anything else.
         data = np.zeros((count, *capacity.shape[1:]), capacity.dtype)
-        data[...] = _sources.in_memory(rows, capacity.dtype)
+        data[...] = self._in_memory(rows, capacity.dtype, "exact")
         _transfer.clear_padding(data)
         append_key = keys.append_key(key, count, _transfer.bytes_of(data))
         with _once.naming(once):
@@ -1305,6 +1354,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             Any NumPy index. Repeated indices accumulate.
         values : array_like
             Broadcast to the selection and cast with ``casting="same_kind"``. Integers wrap around.
+            Dimension names and units count as in `write`, but masked elements are refused.
         once : int, str, bytes, path or tuple of these, optional
             An idempotency key, such as the name of the task's input file. However many processes
             make this call with this key, it counts once: a repetition adds only what an interrupted
@@ -1431,7 +1481,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         index : array_like, slice or tuple
             Any NumPy index. If an index is repeated, the smallest of its values counts.
         values : array_like
-            Broadcast to the selection and cast with ``casting="same_kind"``.
+            Broadcast to the selection and cast with ``casting="same_kind"``. Dimension names, units
+            and masks count as in `add_at`.
 
         Raises
         ------
@@ -1464,7 +1515,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         index : array_like, slice or tuple
             Any NumPy index. If an index is repeated, the largest of its values counts.
         values : array_like
-            Broadcast to the selection and cast with ``casting="same_kind"``.
+            Broadcast to the selection and cast with ``casting="same_kind"``. Dimension names, units
+            and masks count as in `add_at`.
 
         Raises
         ------
@@ -1496,8 +1548,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             )
         self._check_writable()
         view = self._whole.select(index)
-        self._check_dim_order(values)
-        values = _sources.in_memory(values, view.dtype)
+        values = self._in_memory(self._aligned(index, values), view.dtype, operation)
         return _accumulate.operands(operation, view, self._order, values, has_key=has_key)
 
     @reports_change
@@ -1508,11 +1559,12 @@ class Array(Operators):  # numpydoc ignore=PR01
             from mcomp._array import _lazy
 
             _lazy.accumulate(self._frozen(), operation, index, values, once)
-        elif _once.check_key(once, "add_at"):
+            return
+        values = self._aligned(index, values)
+        if _once.check_key(once, "add_at"):
             self._check_writable()
-            self._check_dim_order(values)
             self._add_once(self._whole.select(index), values, once)
-        elif _is_source(values) or isinstance(values, np.memmap):
+        elif isinstance(values, (_sources.Source, np.memmap)):
             self._frozen()._assign_source(index, _source_of(values), operation)
         else:
             self._check_writable()
@@ -1521,7 +1573,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     def _add_once(self, view: View, values: ArrayLike, once: Any) -> None:
         """Add with a single native call, so that all languages cut it into the same pieces."""
         keys, key = _once.resolve(self._handle, self._layout, once)
-        values = _sources.in_memory(values, view.dtype)
+        values = self._in_memory(values, view.dtype, "add")
         view, data = _accumulate.operands("add", view, self._order, values, has_key=True)
         native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
         with _once.naming(once):
@@ -1874,6 +1926,13 @@ def add_draft(
     return copy
 
 
+def with_dims(value: Any, dims: Iterable[str] | None) -> Any:
+    """Return the value to copy for ``put(value, dims=dims)``."""
+    if not _is_source(value) or not isinstance(dims, (list, tuple)):
+        return value
+    return _dimensions.for_put(value, _source_of(value).dims, dims)
+
+
 def _source_and_dtype(value: Any, dtype: DTypeLike | None) -> tuple[_sources.Source, np.dtype[Any]]:
     """Return the source for a copy of `value`, and the copy's dtype if `dtype` is requested."""
     if dtype is not None and np.dtype(dtype).kind in "iu" and type(value) in (int, list, tuple):
@@ -1935,12 +1994,12 @@ class _Selection:
         array: Array,
         view: View,
         shape: tuple[int, ...],
-        operation: _accumulate.Operation | None = None,
+        mode: _sources.Mode = "assign",
     ) -> None:
         self._array = array
         self._view = view
         self._shape = shape
-        self._operation = operation
+        self._mode = mode
         self.is_fenced = array._handle.fence is not None
 
     def __setitem__(self, box: _sources.Box, values: NDArray[Any]) -> None:
@@ -1950,7 +2009,7 @@ class _Selection:
         for axis in range(-min(len(index), len(box)), 0):
             if self._shape[axis] > 1:
                 index[axis] = box[axis]
-        self._array._store(self._view.piece(tuple(index)), ..., values, self._operation)
+        self._array._store(self._view.piece(tuple(index)), ..., values, self._mode)
 
     def __dask_tokenize__(self) -> object:
         return _pickles.new_token()

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
-
-import numpy as np
 
 from mcomp import _core
-from mcomp._array import _sources
 from mcomp._array._view import View
 from mcomp._errors import Error, KeyReusedError, make
 
@@ -22,15 +18,8 @@ def read_length(handle: _core.Cluster, layout: _core.Layout, name: str) -> int:
     return layout.length_from(bytes(word), name)
 
 
-def count_rows(rows: Any, capacity: View, name: str) -> int:
-    """Return how many rows an argument of `Array.append` contains."""
-    if _sources.is_source(rows):
-        shape = _sources.source_of(rows).shape
-    elif hasattr(rows, "shape"):
-        shape = tuple(rows.shape)
-    else:
-        # NumPy needs the dtype to tell the fields of a record from an axis.
-        shape = np.asarray(rows, capacity.dtype).shape
+def count_rows(shape: tuple[int, ...], capacity: View, name: str) -> int:
+    """Return how many rows an argument of `Array.append` with this shape contains."""
     row_shape = capacity.shape[1:]
     if shape == row_shape:
         return 1

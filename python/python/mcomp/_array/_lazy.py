@@ -27,7 +27,7 @@ from dask.base import compute, persist
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 
-from mcomp._array import _accumulate, _index, _sources
+from mcomp._array import _accumulate, _extras, _index, _sources
 from mcomp._array._view import View
 from mcomp._jobs import _once
 from mcomp._values import is_instance
@@ -62,11 +62,11 @@ def accumulate(
 ) -> None:
     """Implement `add_at`, `min_at` or `max_at` for an `Array` that doesn't grow."""
     array._check_writable()
-    if not _is_dask(values):
-        array._check_dim_order(values)
     parts = _index_parts(array.shape, index)
     operands, view, index_axes = _index_operands(array._whole, parts)
-    values = _values_for(operation, view, values)
+    if not _is_dask(values):
+        values = array._aligned(index, values)
+    values = _values_for(array, operation, view, values)
     ndim = len(view.shape)
     if values.ndim > ndim:
         raise ValueError(f"could not broadcast shape {values.shape} into {ndim} dimensions")
@@ -75,7 +75,7 @@ def accumulate(
 
     with ExitStack() as cleanup:
         for operand in operands:
-            operand.data = _isolate(array, operand.data, cleanup)
+            operand.data = _isolate(array, operation, operand.data, cleanup)
         chunks = _common_chunks(operands, view.shape, index_axes)
         if chunks is None:
             for operand in operands:
@@ -109,6 +109,7 @@ def _to_dask_array(value: Any) -> Any:
         if value.ndim == 0:
             return dask.array.asarray(value.compute())  # type: ignore[no-untyped-call]
         return value.to_dask_array()
+    _extras.refuse_units(value)
     raise TypeError(f"a {type(value).__name__} has no shape: convert it to a Dask array")
 
 
@@ -189,11 +190,14 @@ def _index_operands(whole: View, parts: list[Any]) -> tuple[list[_Operand], View
     return operands, view, range(start, end)
 
 
-def _values_for(operation: _accumulate.Operation, view: View, values: Any) -> Any:
+def _values_for(array: Any, operation: _accumulate.Operation, view: View, values: Any) -> Any:
     """Return the values as a Dask array or an ndarray. Raises if `view` rejects their dtype."""
+    if isinstance(values, _sources.Source) and values.is_dask:
+        values = values.data
     if not _sources.is_lazy(values):
-        return _accumulate.cast(operation, view, _sources.in_memory(values, view.dtype))
+        return _accumulate.cast(operation, view, array._in_memory(values, view.dtype, operation))
     lazy = _to_dask_array(values)
+    _extras.refuse_units(lazy._meta)
     _accumulate.cast(operation, view, np.empty(0, lazy.dtype))
     return lazy
 
@@ -221,7 +225,7 @@ def _check_row_order(operands: list[_Operand], has_key: bool) -> None:
         )
 
 
-def _isolate(array: Any, data: Any, cleanup: ExitStack) -> Any:
+def _isolate(array: Any, operation: _accumulate.Operation, data: Any, cleanup: ExitStack) -> Any:
     """Copy an operand that might read `array`, so that no task sees the results of another."""
     if not _is_dask(data):
         # An ndarray might be a mapping of `array`, but `from_array` copies it before any task runs.
@@ -229,7 +233,9 @@ def _isolate(array: Any, data: Any, cleanup: ExitStack) -> Any:
     if not _sources.Source(data, data.dtype, data.shape).might_read(array._is_same_memory):
         return data
     data = _with_known_chunks(data)
-    copy = cleanup.enter_context(array._temporary_copy(_sources.source_of(data), data.dtype))
+    # The copy would turn masked elements into NaN, so we must refuse them on the way.
+    checked = data.map_blocks(_sources.in_memory, data.dtype, operation, meta=data._meta)
+    copy = cleanup.enter_context(array._temporary_copy(_sources.source_of(checked), data.dtype))
     return dask.array.from_array(copy.data, data.chunks, name=False)  # type: ignore[no-untyped-call]
 
 

@@ -17,22 +17,20 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any, Protocol
+from typing import Any, Literal, Protocol
 
 import numpy as np
 from numpy.lib.format import drop_metadata
 from numpy.typing import NDArray
 
 from mcomp import _display
-from mcomp._array import _exact, _transfer
+from mcomp._array import _exact, _extras, _transfer
 from mcomp._array._view import View
 from mcomp._errors import Error, KeyReusedError, make
 from mcomp._values import is_instance
 
 _MAX_CHUNKS = 1024
 """The most chunks in a slab. HDF5 and zarr need several KiB of memory for each chunk of a read."""
-
-_MAX_DIMENSIONS = 64
 
 _TYPES = (
     ("h5py", "Dataset"),
@@ -44,12 +42,8 @@ _TYPES = (
     ("xarray", "Variable"),
 )
 
-_MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": ""}
-"""What a masked element becomes, by `dtype.kind`.
-
-The string kinds are included because netCDF4 masks the NUL characters that pad a string. Replacing
-those with "" restores the padding.
-"""
+Mode = Literal["assign", "exact", "add", "min", "max"]
+"""How we store values: cast as in a NumPy assignment, cast by `_exact`, or accumulated."""
 
 Box = tuple[slice, ...]
 """The position of a slab or chunk within its source, as one slice for each axis."""
@@ -87,6 +81,9 @@ class Source:
     dims: tuple[str, ...] | None = None
     attrs: Mapping[str, Any] | None = None
 
+    is_exact: bool = False
+    """Whether an assignment of this source refuses a value that its cast would change."""
+
     @property
     def nbytes(self) -> int:
         """The size of the elements in bytes."""
@@ -101,6 +98,29 @@ class Source:
     def is_in_memory(self) -> bool:
         """Whether `data` is an ndarray, so that loading it costs nothing."""
         return isinstance(self.data, np.ndarray)
+
+    @property
+    def base(self) -> Any:
+        """The array of another package that we read, even if we have rearranged its axes."""
+        return self.data.source.base if isinstance(self.data, _Arranged) else self.data
+
+    def exactly(self, dtype: np.dtype[Any]) -> Source:
+        """Return this source with `is_exact`. Raises at once if `dtype` can't hold its kind."""
+        if 0 not in self.shape:
+            _exact.check_kinds(self.dtype, dtype)
+        return replace(self, is_exact=True)
+
+    def arranged(self, axes: Sequence[int | None]) -> Source:
+        """Return a source with our axes in this order, and a new axis of length 1 for each None."""
+        if list(axes) == list(range(len(self.shape))):
+            return self
+        shape = tuple(1 if axis is None else self.shape[axis] for axis in axes)
+        chunks = self.chunks and [1 if axis is None else self.chunks[axis] for axis in axes]
+        if self.is_dask or self.is_in_memory:
+            data = _arrange(self.data, axes)
+        else:
+            data = _Arranged(self, axes)
+        return replace(self, data=data, shape=shape, chunks=chunks, dims=None)
 
     def check_fits(self, view: View) -> None:
         """Reject a source that is too large for `view` before we read any data."""
@@ -229,6 +249,27 @@ class Source:
         return slab
 
 
+@dataclass
+class _Arranged:
+    """The data of `Source.arranged` for an array that can't transpose itself without being read."""
+
+    source: Source
+    axes: Sequence[int | None]
+
+    @property
+    def ndim(self) -> int:
+        return len(self.axes)
+
+    def __getitem__(self, box: Box) -> NDArray[Any]:
+        own = tuple(box[self.axes.index(axis)] for axis in range(len(self.source.shape)))
+        return _arrange(np.asanyarray(self.source.data[own]), self.axes)
+
+
+def _arrange(array: Any, axes: Sequence[int | None]) -> Any:
+    transposed = array.transpose([axis for axis in axes if axis is not None])
+    return transposed[tuple(None if axis is None else slice(None) for axis in axes)]
+
+
 @contextmanager
 def writing_chunks(name: str) -> Iterator[None]:
     """Report the failure of one Dask task as a partial write to the array `name`."""
@@ -270,7 +311,7 @@ def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
     Dask doesn't check such declarations. We accept the rounding of floats, because Dask often
     declares float32 for a result in float64.
     """
-    values = np.asanyarray(chunk)
+    values = np.asanyarray(_extras.to_numpy(chunk))
     if values is np.ma.masked or values.dtype == declared or declared.kind in "OT":
         return values
     try:
@@ -331,6 +372,7 @@ def source_of(value: Any) -> Source:
     if isinstance(value, np.ndarray):
         order = _transfer.order_of(value)
         return Source(value, value.dtype, value.shape, is_seekable=True, order=order)
+    _extras.refuse_units(value._meta)
     if any(math.isnan(length) for length in value.shape):
         raise make(
             "usage",
@@ -340,53 +382,50 @@ def source_of(value: Any) -> Source:
     return Source(checked, value.dtype, tuple(map(int, value.shape)))
 
 
-def in_memory(value: Any, dtype: np.dtype[Any]) -> Any:
-    """Prepare a value for an array of `dtype`: load a source, and replace masked elements.
+def in_memory(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
+    """Prepare a value for an array of `dtype`: load a source, and deal with masks and units.
 
-    NumPy would drop the mask and expose the placeholder values underneath, which in a netCDF file
-    is typically 1e20.
+    In the mode "exact", the result is an ndarray of `dtype`. Otherwise the caller still casts it.
     """
+    kind = type(value)
+    if kind not in _extras.SCALARS and (kind is not np.ndarray or value.dtype.hasobject):
+        value = _without_extras(value, dtype, mode)
+    return _exact.cast(value, dtype) if mode == "exact" else value
+
+
+def _without_extras(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
+    if isinstance(value, (list, tuple)):
+        if not _extras.might_hide_in(value):
+            return value
+        if isinstance(value, tuple) and dtype.names and len(value) == len(dtype.names):
+            fields = zip(value, dtype.names, strict=True)
+            return tuple(in_memory(item, dtype[name].base, mode) for item, name in fields)
+        items = [in_memory(item, dtype, mode) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
     if is_source(value):
         value = source_of(value).load()
-    if isinstance(value, (list, tuple)) and dtype.names is None and _might_hide_masks(value):
-        return [in_memory(item, dtype) for item in value]
-    if not is_instance(value, "numpy.ma", "MaskedArray"):
-        return value
-    # The mask of a record has one flag for each field.
-    if not np.ascontiguousarray(value.mask).view(bool).any():
-        return value.data
-    kind = "f" if dtype.name == "bfloat16" else dtype.kind
-    if kind not in _MISSING:
-        raise ValueError(
-            f"the values have masked elements, but dtype {dtype} has no NaN: store them in an "
-            "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
-        )
-    missing = np.full((), _MISSING[kind], dtype)
-    # `np.ma.masked` stands for a masked scalar of any dtype, but its own dtype is float64.
-    if value is np.ma.masked:
-        return missing
-    return np.where(value.mask, missing, value.data)
-
-
-def _might_hide_masks(items: Sequence[Any]) -> bool:
-    """Return whether a nested list contains a masked array or a netCDF4 variable.
-
-    We compare the types of a whole nesting level at once, because a list can hold millions of
-    numbers.
-    """
-    if "numpy.ma" not in sys.modules:
-        return False
-    masked = np.ma.MaskedArray, getattr(sys.modules.get("netCDF4"), "Variable", ())
-    for _ in range(_MAX_DIMENSIONS):
-        kinds = set(map(type, items))
-        if any(issubclass(kind, masked) for kind in kinds):
-            return True
-        if kinds.isdisjoint((list, tuple)):
-            return False
-        # Visit each distinct row once, in case a list contains itself several times.
-        rows = {id(item): item for item in items if type(item) in (list, tuple)}
-        items = list(itertools.chain.from_iterable(rows.values()))
-    return False
+    if is_instance(value, "pandas", "DataFrame") and value.size > 0:
+        # NumPy would promote all columns to one dtype, which can round integers and lose masks.
+        kinds = set(value.dtypes)
+        is_mixed = mode == "exact" and len(kinds) > 1
+        if is_mixed or not all(isinstance(kind, np.dtype) for kind in kinds):
+            return np.stack([in_memory(column, dtype, mode) for _, column in value.items()], axis=1)
+    value = _extras.to_numpy(value)
+    if is_instance(value, "numpy.ma", "MaskedArray"):
+        if not _extras.has_masked_elements(value):
+            return np.asarray(value)
+        if mode not in ("assign", "exact"):
+            raise ValueError(
+                f"the values have masked elements, which {mode}_at cannot skip: leave them out, or "
+                "replace them with a neutral value, as with filled(0) for a sum"
+            )
+        return _extras.filled(value, dtype, is_exact=mode == "exact")
+    is_array = isinstance(value, np.ndarray) or is_instance(value, "pandas", "Series")
+    if is_array and value.dtype == object and value.size > 0:
+        items = np.asarray(value).tolist()
+        if _extras.might_hide_in([items]):
+            return in_memory(items, dtype, mode)
+    return value
 
 
 def _of_hdf5(dataset: Any, view: Any) -> Source:
@@ -426,6 +465,7 @@ def _of_netcdf(variable: Any) -> Source:
 
 
 def _of_xarray(variable: Any) -> Source:
+    _extras.refuse_units(variable._data)
     # xarray has no public way to ask whether `data` would read a whole file.
     if variable.chunks is None and not variable._in_memory:
         source = Source(variable, variable.dtype, variable.shape)
@@ -435,6 +475,8 @@ def _of_xarray(variable: Any) -> Source:
             source.is_compressed = _has_filters(variable.encoding)
     elif is_source(variable.data) or type(variable.data).__module__.startswith(("numpy", "mcomp.")):
         source = source_of(variable.data)
+    elif is_instance(variable.data, "astropy.utils.masked", "Masked"):
+        source = source_of(_extras.to_numpy(variable.data))
     else:
         raise TypeError(
             f"the xarray variable holds a {type(variable.data).__name__}, which might carry more "

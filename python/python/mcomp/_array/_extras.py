@@ -1,0 +1,127 @@
+"""Values that know more than their elements: which of them are missing, or what units they have.
+
+NumPy drops both when it converts such a value. It then exposes the placeholders of masked elements,
+which in a netCDF file are typically 1e20, and stores 1 km and 1 m as the same number. As in
+`_sources`, we recognize the types of other packages without importing them.
+"""
+
+from __future__ import annotations
+
+import datetime
+import itertools
+import sys
+from collections.abc import Iterable
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mcomp._array import _exact
+from mcomp._values import is_instance
+
+SCALARS = frozenset(
+    {bool, int, float, complex, str, bytes, datetime.date, datetime.datetime, datetime.timedelta}
+    | set(np.sctypeDict.values())
+)
+"""The usual types of single elements, none of which has a mask or units."""
+
+_PACKAGES = "numpy.ma", "astropy", "pandas", "pint", "unyt"
+
+_MAX_DIMENSIONS = 64
+
+_MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": ""}
+"""What a masked element becomes, by `dtype.kind`.
+
+The string kinds are included because netCDF4 masks the NUL characters that pad a string. Replacing
+those with "" restores the padding.
+"""
+
+
+def might_hide_in(items: Iterable[Any]) -> bool:
+    """Return whether a nested list contains anything but plain scalars and ndarrays.
+
+    We compare the types of a whole nesting level at once, because a list can hold millions of
+    numbers.
+    """
+    if sys.modules.keys().isdisjoint(_PACKAGES):
+        return False
+    for _ in range(_MAX_DIMENSIONS):
+        kinds = set(map(type, items)) - SCALARS
+        if not kinds <= {list, tuple, np.ndarray}:
+            return True
+        if kinds.isdisjoint((list, tuple)):
+            return False
+        # Visit each distinct row once, in case a list contains itself several times.
+        rows = {id(item): item for item in items if type(item) in (list, tuple)}
+        items = list(itertools.chain.from_iterable(rows.values()))
+    return False
+
+
+def refuse_units(value: Any) -> None:
+    """Raise if a value is a quantity of pint, astropy or unyt, or a table's column with a unit."""
+    if is_instance(value, "pint.facets.plain", "PlainQuantity"):
+        remedy = "value.m_as(unit)"
+    elif is_instance(value, "astropy.units", "Quantity") or is_instance(
+        value, "unyt", "unyt_array"
+    ):
+        remedy = "value.to_value(unit)"
+    elif is_instance(value, "astropy.table.column", "BaseColumn") and value.unit is not None:
+        remedy = "column.data"
+    else:
+        return
+    unit = value.units if hasattr(value, "units") else value.unit
+    raise TypeError(
+        f"the values have the unit {str(unit)!r}, which the array would lose: "
+        f"pass plain numbers in the array's unit, as from {remedy}"
+    )
+
+
+def to_numpy(value: Any) -> Any:
+    """Refuse a value with units, and convert the masks of astropy and pandas to NumPy's."""
+    refuse_units(value)
+    if is_instance(value, "astropy.utils.masked", "Masked"):
+        return np.ma.array(value.unmasked, mask=value.mask)
+    if is_instance(value, "astropy.table", "Table"):
+        for column in value.itercols():
+            refuse_units(column)
+        return value.as_array()
+    pandas = sys.modules.get("pandas")
+    if pandas is None:
+        return value
+    if value is pandas.NA:
+        return np.ma.masked
+    is_column = isinstance(
+        value, (pandas.Series, pandas.Index, pandas.api.extensions.ExtensionArray)
+    )
+    if not is_column or isinstance(value.dtype, np.dtype):
+        return value
+    mask = np.asarray(value.isna())
+    if not mask.any():
+        return value
+    present = np.asarray(value[~mask])
+    data = np.zeros(mask.shape, present.dtype)
+    data[~mask] = present
+    return np.ma.array(data, mask=mask)
+
+
+def has_masked_elements(value: Any) -> bool:
+    """Return whether any element of a masked array is masked."""
+    # The mask of a record has one flag for each field.
+    return bool(np.ascontiguousarray(value.mask).view(bool).any())
+
+
+def filled(value: Any, dtype: np.dtype[Any], *, is_exact: bool) -> NDArray[Any]:
+    """Cast a masked array to `dtype`, with NaN, NaT or "" in place of its masked elements."""
+    kind = "f" if dtype.name == "bfloat16" else dtype.kind
+    if kind not in _MISSING:
+        raise ValueError(
+            f"the values have masked elements, but dtype {dtype} has no NaN: store them in an "
+            "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
+        )
+    result = np.full(value.shape, _MISSING[kind], dtype)
+    # We only cast the other elements, because a placeholder need not fit in `dtype`.
+    is_present = ~value.mask
+    present = np.asarray(value)[is_present]
+    if present.size > 0:
+        result[is_present] = _exact.cast(present, dtype) if is_exact else present
+    return result

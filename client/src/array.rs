@@ -23,6 +23,7 @@
 //! `docs/internals/arrays.md` specifies it.
 
 mod annotations;
+mod dataset;
 mod dtype;
 mod growth;
 mod keys;
@@ -37,9 +38,11 @@ use std::any::Any;
 use std::ops::Range;
 use std::sync::{Arc, Weak};
 
+use arc_swap::ArcSwapOption;
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Replaces};
 
 pub use annotations::{dims_label, dims_of, fill_value_label, fill_value_of};
+pub use dataset::{dataset_of, length_owner};
 pub use dtype::{Dtype, Element};
 pub use growth::{Append, Growth};
 pub use keys::{Addition, AppendKey, Claims, Group, Key, Keys};
@@ -51,7 +54,15 @@ pub use spec::ArraySpec;
 use crate::{Cluster, Error, RenewedSession, Session, Status};
 
 /// The keys of all labels that belong to an array, and which [`summary`] replaces in a listing.
-pub const LABELS: [&str; 4] = [LABEL, annotations::DIMS, "attrs", annotations::FILL_VALUE];
+pub const LABELS: [&str; 7] = [
+    LABEL,
+    annotations::DIMS,
+    annotations::FILL_VALUE,
+    dataset::VARIABLE,
+    "attrs",
+    "form",
+    "packed",
+];
 
 /// The label that marks an array as empty, because an allocation always has at least one byte.
 const EMPTY: (&str, &str) = ("length", "0");
@@ -68,6 +79,8 @@ pub struct Array {
     handle: Cluster,
     layout: Arc<Layout>,
     keys: Keys,
+    /// The handle of the dataset whose length the array shares, once we have looked it up.
+    dataset: Arc<ArcSwapOption<Cluster>>,
     /// The session that holds the lock during an append. It is only opened by the first append.
     session: Arc<RenewedSession>,
 }
@@ -121,6 +134,7 @@ impl Array {
         Ok(Array {
             keys: Keys::new(&handle, &layout),
             layout: Arc::new(layout),
+            dataset: Arc::default(),
             session: append_session(&handle),
             handle,
         })
@@ -144,12 +158,26 @@ impl Array {
     /// Returns the number of elements that each dimension has now.
     pub fn shape(&self) -> Result<Vec<u64>, Error> {
         let mut shape = self.layout.maxshape().to_vec();
-        if let Some(offset) = self.layout.length_offset() {
+        if self.layout.can_grow() {
             let mut word = [0; 8];
-            self.handle.read_at(offset, &mut word)?;
+            match self.layout.length_offset() {
+                Some(offset) => self.handle.read_at(offset, &mut word)?,
+                None => self.dataset()?.read_at(dataset::LENGTH_OFFSET, &mut word)?,
+            }
             shape[0] = self.layout.length_from(word, self.name())?;
         }
         Ok(shape)
+    }
+
+    fn dataset(&self) -> Result<Arc<Cluster>, Error> {
+        if let Some(handle) = self.dataset.load_full() {
+            return Ok(handle);
+        }
+        let variable = allocation_of(&self.handle)?;
+        let dataset = dataset_of(variable, |name| self.handle.allocation_named(name))?;
+        let handle = Arc::new(self.handle.open_allocation(&dataset)?);
+        self.dataset.store(Some(Arc::clone(&handle)));
+        Ok(handle)
     }
 
     /// Returns the names of the dimensions, or `None` if the array was created without them.

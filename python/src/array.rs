@@ -100,6 +100,15 @@ impl Layout {
     }
 
     #[getter]
+    fn can_grow(&self) -> bool {
+        self.0.can_grow()
+    }
+
+    fn with_shared_length(&self, py: Python<'_>) -> PyResult<Layout> {
+        compute(py, || self.0.clone().with_shared_length().map(Layout))
+    }
+
+    #[getter]
     fn length_offset(&self) -> Option<u64> {
         self.0.length_offset()
     }

@@ -675,6 +675,12 @@ impl Cluster {
         Ok(call(py, || self.client.allocation_at(addr))?.map(Allocation))
     }
 
+    /// Returns the dataset of `mcomp.xarray` that a variable belongs to.
+    fn dataset_of(&self, py: Python<'_>, variable: &Allocation) -> PyResult<Allocation> {
+        let find = |name: &str| self.client.allocation_named(name);
+        call(py, || mcomp_client::array::dataset_of(&variable.0, find)).map(Allocation)
+    }
+
     /// Returns the allocations whose names start with `prefix`, sorted by name.
     fn with_prefix(&self, py: Python<'_>, prefix: &str) -> PyResult<Vec<Allocation>> {
         let found = call(py, || self.client.allocations_with_prefix(prefix))?;

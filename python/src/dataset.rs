@@ -135,6 +135,15 @@ impl Dataset {
             .map_err(|error| exception_of(py, &error))
     }
 
+    /// Returns the dataset of `mcomp.xarray` that a variable belongs to.
+    fn dataset_of(&self, py: Python<'_>, variable: &Allocation) -> PyResult<Allocation> {
+        let find = |name: &str| Ok(self.0.find(name).ok().cloned());
+        let dataset = mcomp_client::array::dataset_of(&variable.0, find);
+        dataset
+            .map(Allocation)
+            .map_err(|error| crate::error::exception_of(py, &error))
+    }
+
     /// Fills the buffer `into` with the bytes of the allocation `name`, starting at `offset`.
     fn read_into(
         &self,

@@ -17,7 +17,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use mcomp_client::{Cancellation, Cluster, Error, Outcome, RenewedSession, Session};
+use mcomp_client::{Cancellation, Cluster, Error, Outcome, RenewedSession, Session, array};
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Publication, Replaces, is_name};
 use mcomp_wire::{Status, control, limits};
 use uuid::Uuid;
@@ -63,8 +63,8 @@ impl<'a> PrefixRestore<'a> {
     ///
     /// - [`SnapshotError::NotSaved`] if no name has the prefix.
     /// - [`SnapshotError::File`] if an allocation contains a poisoned block.
-    /// - [`Error::Usage`] if a new name is invalid, or the names don't fit into one metadata
-    ///   command.
+    /// - [`Error::Usage`] if a new name is invalid, the names don't fit into one metadata
+    ///   command, or they include an array but not [its length](array::length_owner).
     pub fn prepare(
         dataset: &'a Dataset,
         prefix: &'a str,
@@ -76,6 +76,15 @@ impl<'a> PrefixRestore<'a> {
             dataset.check_unpoisoned(saved)?;
             for child in dataset.children(saved) {
                 dataset.check_unpoisoned(child)?;
+            }
+            if let Some(owner) = array::length_owner(saved)
+                && !owner.starts_with(prefix)
+                && dataset.find(owner).is_ok()
+            {
+                return Err(SnapshotError::from(Error::Usage(format!(
+                    "{source:?} shares its length with the dataset {owner:?}: restore them \
+                     together, with the prefix {owner:?}"
+                ))));
             }
             let target = format!("{to}{}", &source[prefix.len()..]);
             check_target(source, &target)?;

@@ -20,6 +20,10 @@
 //!   its length, or can never commit.
 //! - We write every row that we commit, even if it is all zeros. A late write by the previous
 //!   holder then either comes first and is overwritten, or is rejected, or lands beyond the length.
+//!
+//! Neither rule needs the rows and the length to be in one allocation. So a
+//! [dataset](super::dataset_of) grows in the same way: we treat its own allocation as an array whose
+//! rows are empty, and write the rows of all its variables with that append's fencing token.
 
 use std::ops::Range;
 use std::time::Duration;
@@ -74,8 +78,8 @@ impl Append {
     ///
     /// # Errors
     ///
-    /// [`Error::Usage`] if the array has a fixed size, would exceed its `maxshape`, or would
-    /// shrink. No error has an unknown outcome.
+    /// [`Error::Usage`] if the array has a fixed size, is a variable of a dataset, would exceed its
+    /// `maxshape`, or would shrink. No error has an unknown outcome.
     pub fn begin(
         handle: &Cluster,
         layout: &Layout,
@@ -110,6 +114,12 @@ impl Append {
         key: Option<&AppendKey>,
     ) -> Result<Append, Error> {
         let name = name_of(handle);
+        if layout.has_shared_length() {
+            return Err(Error::Usage(format!(
+                "{name:?} shares its length with the other variables of a dataset: grow all of \
+                 them at once, with mcomp.xarray.append() in Python"
+            )));
+        }
         let Some(length_offset) = layout.length_offset() else {
             return Err(Error::Usage(format!(
                 "{name:?} has a fixed size: create it with a maxshape"
@@ -154,11 +164,11 @@ impl Append {
                 "{name:?} has {start} rows, and cannot shrink to {end}"
             )));
         }
-        if end > layout.maxshape()[0] {
+        let limit = layout.maxshape()[0];
+        if end > limit {
             return Err(Error::Usage(format!(
-                "{end} rows would exceed the maxshape {:?} of {name:?}: copy it into an array with \
-                 a larger maxshape",
-                layout.maxshape()
+                "{end} rows would exceed the maxshape of {name:?}, which allows {limit}: make a \
+                 copy with a larger maxshape"
             )));
         }
         append.rows.end = end;
@@ -258,7 +268,7 @@ fn wait_for_lock(session: &Session, name: &str) -> Result<Lock, Error> {
 
 impl Layout {
     /// Stores the length of a new array that no other process can see yet. This does nothing if
-    /// the array's size is fixed.
+    /// the array has no length of its own.
     pub fn set_initial_length(&self, handle: &Cluster, length: u64) -> Result<(), Error> {
         match self.length_offset() {
             Some(offset) => handle.write_at(offset, &length.to_le_bytes()),

@@ -52,7 +52,18 @@ pub struct Layout {
     maxshape: Vec<u64>,
     order: Order,
     strides: Vec<u64>,
-    can_grow: bool,
+    length: Length,
+}
+
+/// Where the length of an array's first dimension is stored.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Length {
+    /// In the label, so it can't change.
+    Fixed,
+    /// In a block after the rows.
+    Own,
+    /// In the array's [dataset](super::dataset_of).
+    Shared,
 }
 
 /// The value of the label. A key from a later version could change what the bytes mean, so we must
@@ -75,6 +86,8 @@ struct Label {
     #[serde(default, deserialize_with = "not_null")]
     #[serde(skip_serializing_if = "Option::is_none")]
     length_offset: Option<u64>,
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    shared_length: bool,
 }
 
 fn not_null<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
@@ -104,7 +117,7 @@ impl Layout {
             maxshape: shape.to_vec(),
             order,
             strides,
-            can_grow: false,
+            length: Length::Fixed,
         })
     }
 
@@ -139,8 +152,20 @@ impl Layout {
                 self.maxshape, self.order
             )));
         }
-        self.can_grow = true;
+        self.length = Length::Own;
         Ok(())
+    }
+
+    /// Returns the layout of a variable that grows with its [dataset](super::dataset_of), up to
+    /// this layout's `maxshape`.
+    ///
+    /// # Errors
+    ///
+    /// [`Error::Usage`] unless the order is "C" and there is at least one dimension.
+    pub fn with_shared_length(mut self) -> Result<Layout, Error> {
+        self.let_grow()?;
+        self.length = Length::Shared;
+        Ok(self)
     }
 
     fn has_contiguous_rows(&self) -> bool {
@@ -203,10 +228,16 @@ impl Layout {
         if label.maxshape.is_some() {
             layout.let_grow()?;
         }
+        if label.shared_length {
+            if label.maxshape.is_none() {
+                return Err(invalid("it has a shared_length, but no maxshape"));
+            }
+            layout = layout.with_shared_length()?;
+        }
         if label.length_offset != layout.length_offset() {
             return Err(match layout.length_offset() {
                 Some(needed) => invalid(&format!("its maxshape needs the length_offset {needed}")),
-                None => invalid("it has a length_offset, but no maxshape"),
+                None => invalid("it has a length_offset, but no length of its own"),
             });
         }
         Ok(layout)
@@ -218,11 +249,12 @@ impl Layout {
         let label = Label {
             dtype: RawValue::from_string(self.dtype.to_json()).expect("a dtype is valid JSON"),
             itemsize: self.dtype.itemsize(),
-            shape: (!self.can_grow).then(shape),
-            maxshape: self.can_grow.then(shape),
+            shape: (!self.can_grow()).then(shape),
+            maxshape: self.can_grow().then(shape),
             order: format!("{:?}", self.order),
             row_stride: (self.strides != self.dense_strides(self.order)).then(|| self.strides[0]),
             length_offset: self.length_offset(),
+            shared_length: self.has_shared_length(),
         };
         serde_json::to_string(&label).expect("a label is valid JSON")
     }
@@ -247,16 +279,21 @@ impl Layout {
         &self.strides
     }
 
-    /// Whether rows can be appended to the array.
+    /// Whether the length of the array's first dimension can change.
     pub fn can_grow(&self) -> bool {
-        self.can_grow
+        self.length != Length::Fixed
     }
 
-    /// If the array can grow, returns the offset of the 64-bit word that holds its current length.
-    /// That word starts the first block after the rows.
+    /// Whether the array only grows together with the other variables of its
+    /// [dataset](super::dataset_of).
+    pub fn has_shared_length(&self) -> bool {
+        self.length == Length::Shared
+    }
+
+    /// If the array can grow by itself, returns the offset of the 64-bit word that holds its
+    /// current length. That word starts the first block after the rows.
     pub fn length_offset(&self) -> Option<u64> {
-        self.can_grow
-            .then(|| self.data_size().next_multiple_of(BLOCK_SIZE))
+        (self.length == Length::Own).then(|| self.data_size().next_multiple_of(BLOCK_SIZE))
     }
 
     /// Returns the number of bytes that the array needs, which is 0 for an empty array of fixed

@@ -1,5 +1,10 @@
 """Datasets in `mcomp.xarray`, and `Array.to_xarray`."""
 
+import pickle
+import random
+import subprocess
+import sys
+import zlib
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
@@ -7,6 +12,7 @@ import cftime
 import dask.array
 import iris_sample_data
 import mcomp
+import netCDF4
 import numpy as np
 import pandas as pd
 import pytest
@@ -18,6 +24,39 @@ from xarray.testing import assert_identical
 def name(name):
     yield name
     mcomp.remove(name, recursive=True, missing_ok=True)
+
+
+def contents_of(path):
+    """Return all that a netCDF file says, with its types, and without decoding anything."""
+
+    def attributes(owner):
+        found = {key: owner.getncattr(key) for key in owner.ncattrs()}
+        return {
+            key: (type(value), np.asarray(value).dtype, repr(value)) for key, value in found.items()
+        }
+
+    with netCDF4.Dataset(path) as file:
+        file.set_auto_maskandscale(False)
+        file.set_auto_chartostring(False)
+        contents = {"": attributes(file)}
+        for key, dim in file.dimensions.items():
+            contents[key, "dimension"] = len(dim), dim.isunlimited()
+        for key, variable in file.variables.items():
+            values = np.asarray(variable[...])
+            digest = repr(values.tolist()).encode() if values.dtype == object else values.tobytes()
+            contents[key] = (
+                variable.dimensions,
+                values.dtype,
+                zlib.crc32(digest),
+                attributes(variable),
+            )
+    return contents
+
+
+def assert_saved_alike(found, original, folder, **options):
+    original.to_netcdf(folder / "original.nc", **options)
+    found.to_netcdf(folder / "found.nc", **options)
+    assert contents_of(folder / "found.nc") == contents_of(folder / "original.nc")
 
 
 @pytest.mark.filterwarnings("error:Variable .* has datetime type and a bounds variable")
@@ -36,10 +75,9 @@ def test_real_files_survive_a_snapshot_and_a_restore(tmp_path):
         saved.restore("in/", to="out/")
         for path in paths:
             restored = mcomp.xarray.attach(f"out/{path.stem}")
-            restored.to_netcdf(tmp_path / path.name)
             original = xr.load_dataset(path)
             assert_identical(restored, original)
-            assert_identical(xr.load_dataset(tmp_path / path.name), original)
+            assert_saved_alike(restored, original, tmp_path)
             assert restored.dtypes == original.dtypes
 
 
@@ -140,11 +178,11 @@ def fail(block):
     ("variables", "error", "message"),
     [
         ({"z": ("x", np.array(["a", 1], object))}, TypeError, "astype"),
-        ({"z": ("x", np.array(["a\0"], object))}, TypeError, "trailing NULs"),
+        ({"z": ("x", np.array(["a\0"], object))}, ValueError, "would become"),
         ({"z": ("x", pd.Categorical(["a"]))}, TypeError, "variable 'z'"),
-        ({"z": ((), 1, {"history": "x" * 5000})}, ValueError, "variable 'z'"),
+        ({"z": ((), 1, {"phase": 1j})}, TypeError, "variable 'z'"),
         ({1: 1}, TypeError, "not a string"),
-        ({f"v{i}": ((), 1, {"text": "x" * 4000}) for i in range(17)}, ValueError, "fewer names"),
+        ({f"{i:0200}": 1 for i in range(150)}, ValueError, "fewer names"),
         ({}, OSError, "the file is gone"),
     ],
 )
@@ -165,12 +203,13 @@ def test_attach_never_mixes_two_versions(name, monkeypatch):
     mcomp.xarray.put(name, xr.Dataset(coords={"a": 1}, attrs={"version": 1}))
     new = xr.Dataset(coords={"a": 2}, attrs={"version": 2})
 
-    def replace_and_attach(_, *arguments, **options):
+    def read_and_replace(*arguments):
         monkeypatch.undo()
+        manifest = mcomp.xarray._stored.manifest_of(*arguments)
         mcomp.xarray.put(name, new, replace=True)
-        return mcomp.attach(*arguments, **options)
+        return manifest
 
-    monkeypatch.setattr(mcomp.Cluster, "attach", replace_and_attach)
+    monkeypatch.setattr(mcomp.xarray._stored, "manifest_of", read_and_replace)
     assert_identical(mcomp.xarray.attach(name), new)
 
 
@@ -185,8 +224,9 @@ def test_other_names_are_no_datasets(name):
 
 def test_a_dataset_is_not_mistaken_for_a_single_value(name):
     mcomp.xarray.put(name, xr.Dataset({"a": ("x", [1])}))
-    with pytest.raises(ValueError, match=r"mcomp\.xarray\.attach"):
-        mcomp.attach(name)
+    for call in mcomp.attach, mcomp.get:
+        with pytest.raises(ValueError, match=r"mcomp\.xarray\.attach"):
+            call(name)
     with pytest.raises(ValueError, match="recursive=True"):
         mcomp.remove(name)
     assert mcomp.ls(name) == [name, f"{name}/a"]
@@ -215,3 +255,156 @@ def test_threads_store_and_open_datasets(name):
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(round_trip, range(8)))
     assert mcomp.ls(name) == []
+
+
+def test_put_runs_a_shared_task_once(name):
+    runs = []
+
+    def model(block):
+        runs.append(1)
+        return np.random.default_rng().integers(1000, size=block.shape)
+
+    def to_text(block):
+        return block.astype(str).astype(object)
+
+    base = dask.array.zeros(8, chunks=2).map_blocks(model, meta=np.empty(0, int))
+    text = base.map_blocks(to_text, meta=np.empty(0, object))
+    dataset = xr.Dataset(
+        {"a": ("x", base), "b": ("x", base), "c": ("x", 2 * base), "text": ("x", text)}
+    )
+    mcomp.xarray.put(name, dataset)
+    with mcomp.lock(name) as fenced:
+        mcomp.xarray.put(f"{name}/fenced", dataset, cluster=fenced)
+    assert len(runs) == 2 * 4
+    for each in name, f"{name}/fenced":
+        found = mcomp.xarray.attach(each).compute()
+        assert found.a.equals(found.b)
+        assert found.c.equals(2 * found.a)
+        assert found.text.astype(int).equals(found.a)
+
+
+ATTRS = {
+    "scale": np.float32(0.01), "range": np.array([0, 3000], "i2"), "one": np.array([1.5]),
+    "none": np.empty((0, 2), "u1"), "zero-d": np.array(np.nan), "huge": np.uint64(2**64 - 1),
+    "text": np.str_("é"), "texts": np.array(["a", "bc"]), "byte": np.bytes_(b"\xff"),
+    "bytes": b"\0\xff\0", "date": np.datetime64("2024-01-01"), "gap": np.timedelta64("NaT", "s"),
+    "flag": np.True_, "plain": [1, 2.5, "x", None, {"nested": np.int8(1)}],
+}  # fmt: skip
+
+
+@pytest.mark.parametrize("history", ["short", "long " * 2000])
+def test_attributes_of_any_size_keep_their_types(name, history):
+    attrs = {**ATTRS, "history": history}
+    dates = [cftime.DatetimeNoLeap(1, 1, 1)]
+    mcomp.xarray.put(
+        name, xr.Dataset({"a": ("x", [1], attrs), "t": ("x", dates, attrs)}, attrs=attrs)
+    )
+    dataset = mcomp.xarray.attach(name)
+    array = mcomp.attach(f"{name}/a")
+    for found in dataset, dataset.a, dataset.t, array, array.to_xarray():
+        assert repr(dict(found.attrs)) == repr(attrs)
+    assert mcomp.attach(f"{name}/t").attrs["calendar"] == "noleap"
+
+
+def test_the_attributes_of_many_variables_exceed_one_publication(name):
+    dataset = xr.Dataset({f"v{i}": ((), i, {"text": "x" * 3000}) for i in range(30)})
+    mcomp.xarray.put(name, dataset)
+    assert_identical(xr.open_dataset(name, engine="mcomp"), dataset)
+
+
+def test_to_netcdf_chooses_the_encoding_that_it_would_without_mcomp(name, tmp_path):
+    days = xr.date_range("2024-01-01", periods=2)
+    dates = xr.date_range("2024-01-01", periods=2, calendar="360_day")
+    cloud = np.dtype("u1", metadata={"enum": {"clear": 0, "overcast": 1}, "enum_name": "cover"})
+    dataset = xr.Dataset(
+        {
+            "free": ("x", days),
+            "only units": ("x", days, {}, {"units": "hours since 2000-01-01"}),
+            "dates": ("x", dates),
+            "gaps": ("x", days - days[0]),
+            "text": ("x", np.array(["a", "bc"], object), {}, {"dtype": "S1"}),
+            "flags": ("x", [True, False]),
+            "packed": (
+                "x",
+                [1.5, np.nan],
+                {},
+                {"dtype": "i2", "scale_factor": 0.5, "_FillValue": -1},
+            ),
+            "unfilled": ("x", [1.5, 2], {}, {"_FillValue": None}),
+            "cloud": ("x", np.array([0, 1], "u1"), {}, {"dtype": cloud}),
+        }
+    )
+    dataset.encoding["unlimited_dims"] = {"x"}
+    mcomp.xarray.put(name, dataset)
+    assert_saved_alike(mcomp.xarray.attach(name), dataset, tmp_path)
+    assert_saved_alike(xr.open_dataset(name, engine="mcomp"), dataset, tmp_path)
+
+
+def test_the_chunks_of_all_variables_follow_the_largest(name):
+    variables = {
+        "bounds": (("t", "side"), np.ones((100, 2))),
+        "sst": (("t", "x"), np.ones((100, 300))),
+    }
+    mcomp.xarray.put(name, xr.Dataset(variables), split=True)
+    shards = tuple(len(shard.array) for shard in mcomp.attach(f"{name}/sst").shards)
+    assert len(shards) > 1
+    for found in mcomp.xarray.attach(name), xr.open_dataset(name, engine="mcomp", chunks={}):
+        assert found.chunks["t"] == shards
+        assert found.map_blocks(lambda part: part + 1).bounds.sum() == 400
+    assert len(mcomp.xarray.attach(name, chunks="20kB").chunks["t"]) > len(shards)
+
+
+def test_the_backend_selects_like_xarray(name):
+    cube = np.arange(120).reshape(2, 3, 4, 5)
+    dataset = xr.Dataset(
+        {"a": (tuple("wxyz"), cube), "b": (tuple("wxyz"), cube.astype(str).astype(object))}
+    )
+    mcomp.xarray.put(name, dataset)
+    found = xr.open_dataset(name, engine="mcomp", cache=False)
+    chance = random.Random(1)
+    parts = [
+        -1,
+        slice(None),
+        slice(1, None, -1),
+        slice(0),
+        [1, -2, 1],
+        [],
+        xr.Variable("p", [1, 0]),
+    ]
+    for _ in range(150):
+        index = {dim: chance.choice(parts) for dim in dataset.dims}
+        order = chance.sample(list(dataset.dims), 4)
+        assert_identical(
+            found.transpose(*order).isel(index).load(), dataset.transpose(*order).isel(index)
+        )
+    assert_identical(pickle.loads(pickle.dumps(found)), dataset)
+    assert list(xr.open_dataset(name, engine="mcomp", drop_variables="a")) == ["b"]
+
+
+@pytest.mark.filterwarnings("ignore:The specified chunks separate")
+def test_two_opens_never_share_dask_keys(name):
+    mcomp.xarray.put(name, xr.Dataset({"a": ("x", [1, 2])}))
+    opens = [
+        lambda: xr.open_dataset(name, engine="mcomp", chunks={}),
+        lambda: xr.open_dataset(name, engine="mcomp", chunks=1),
+        lambda: xr.open_dataset(name, engine="mcomp").chunk(),
+        lambda: mcomp.xarray.attach(name),
+    ]
+    old = [call().persist() for call in opens]
+    mcomp.attach(f"{name}/a")[...] = 5
+    for call, before in zip(opens, old, strict=True):
+        assert (call() - before).a.values.tolist() == [4, 3]
+
+
+def test_datasets_need_no_dask(name):
+    program = f"""
+import sys
+sys.modules["dask"] = None
+import mcomp, xarray as xr
+step = xr.Dataset({{"a": ("t", [1.5])}}, {{"t": [7]}})
+mcomp.xarray.put({name!r}, step, maxshape={{"t": 2}})
+mcomp.xarray.write({name!r}, step * 2, "auto")
+mcomp.xarray.append({name!r}, step)
+assert xr.open_dataset({name!r}, engine="mcomp").a.values.tolist() == [3, 1.5]
+"""
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

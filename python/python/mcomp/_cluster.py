@@ -674,7 +674,7 @@ class Cluster:
         """
         _mappings.stop_lingering()
         found = None if recursive else self._core.find(name)
-        if found is not None and _values.DATASET in found.labels:
+        if found is not None and _values.DATASET in dict(found.labels):
             raise make(
                 "usage", f"{name!r} is a dataset: pass recursive=True to remove its variables too"
             )

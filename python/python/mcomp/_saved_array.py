@@ -12,7 +12,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _display, _pickles
-from mcomp._array import Array, _label
+from mcomp._array import Array, _label, _variable
 from mcomp._array._operators import XARRAY_ATTRIBUTES, read_only
 from mcomp._array._view import View
 from mcomp._errors import make
@@ -22,12 +22,19 @@ if TYPE_CHECKING:
     from numpy.typing import NDArray
 
 
-class _FileHandle:
+class FileHandle:
     """Stands in for a native handle, and serves its reads from one name in a snapshot."""
 
     def __init__(self, dataset: _core.Dataset, name: str) -> None:
         self._dataset = dataset
         self._name = name
+
+    def open(self, allocation: _core.Allocation) -> FileHandle:
+        """Return the handle for another name in the same snapshot."""
+        return FileHandle(self._dataset, allocation.name or "")
+
+    def dataset_of(self, variable: _core.Allocation) -> _core.Allocation:
+        return self._dataset.dataset_of(variable)
 
     def read_into(self, offset: int, into: Any) -> None:
         self._dataset.read_into(self._name, offset, into)
@@ -72,7 +79,8 @@ class SavedArray(Array):
 
     def _open(self, dataset: _core.Dataset) -> None:
         self._allocation = dataset.find(self._name)
-        self._handle = _FileHandle(dataset, self._name)  # type: ignore[assignment]
+        self._handle = FileHandle(dataset, self._name)  # type: ignore[assignment]
+        self._membership = _variable.Membership.of(self._handle, self._allocation)
 
     def _connect(self, reference: _pickles.Reference) -> None:
         self._open(_pickles.reopen_snapshot(*reference.location))
@@ -86,7 +94,7 @@ class SavedArray(Array):
         return self
 
     def _location(self) -> tuple[Any, ...]:
-        dataset = cast(_FileHandle, self._handle)._dataset
+        dataset = cast(FileHandle, self._handle)._dataset
         return str(dataset.path), dataset.fingerprint
 
     def _facts(self) -> dict[str, object]:

@@ -222,6 +222,7 @@ class Snapshot:  # numpydoc ignore=PR01
         {'step': 7}
         """
         allocation = self._dataset.find(name)
+        _values.check_not_dataset(allocation)
         labels = dict(allocation.labels)
         if _values.ARRAY in labels and _values.OBJECT not in labels:
             return _store.value_of(self[name])

@@ -103,7 +103,12 @@ def put(
         )
 
     def copy_object(drafts: _values.Drafts) -> None:
-        add_object(drafts, name, value, allow_pickle, placement)
+        pieces = _codec.encode(value, allow_pickle)
+        labels = (_values.OBJECT, os.urandom(16).hex()), _values.IMMUTABLE
+        size = sum(map(len, pieces))
+        parts = placement.parts_of_bytes(core, size)
+        draft = drafts.add(name, size, labels, parts, placement.is_flexible)
+        _values.write(core.open(draft), pieces, name)
 
     allocation, _ = _values.create(core, name, copy_object, replace, exist_ok)
     if _values.OBJECT not in dict(allocation.labels):
@@ -128,23 +133,6 @@ def _warn_of_order(name: str, value: Any) -> None:
         )
 
 
-def add_object(
-    drafts: _values.Drafts,
-    name: str,
-    value: Any,
-    allow_pickle: bool,
-    placement: Placement,
-    extra_labels: Iterable[tuple[str, str]] = (),
-) -> None:
-    """Encode a value as an immutable object, and write it to a new draft."""
-    pieces = _codec.encode(value, allow_pickle)
-    labels = (_values.OBJECT, os.urandom(16).hex()), _values.IMMUTABLE, *extra_labels
-    size = sum(map(len, pieces))
-    parts = placement.parts_of_bytes(drafts.core, size)
-    draft = drafts.add(name, size, labels, parts, placement.is_flexible)
-    _values.write(drafts.core.open(draft), pieces, name)
-
-
 def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
     """Implement `Cluster.get`."""
     found = _values.read_version(core, name, functools.partial(_read, core), wait)
@@ -166,6 +154,7 @@ def decode(name: str, memory: Any, allow_pickle: bool) -> Any:
 
 def _read(core: _core.Cluster, version: _values.Version) -> Any:
     """Return the encoding of an object, or a private copy of any other kind of value."""
+    _values.check_not_dataset(version.allocation)
     labels = dict(version.allocation.labels)
     if _values.OBJECT in labels:
         return _copies.memory_of(version.handle, version.allocation)

@@ -37,8 +37,11 @@ ARRAY = "array"
 OBJECT = "object"
 """The key of the label that marks an encoded Python object. Its value is random for each `put`."""
 
-DATASET = ("dataset", "xarray")
-"""The label of the object that lists the variables of a dataset. See `mcomp.xarray`."""
+DATASET = "dataset"
+"""The key of the label that marks a dataset of `mcomp.xarray`. Its value is a random ID."""
+
+VARIABLE = "variable"
+"""The key of the label that marks an array as a dataset's variable. Its value is ``ID/KEY``."""
 
 IMMUTABLE = ("access", "immutable")
 """The label that makes the Rust client refuse writes. Objects and lists of numbers carry it."""
@@ -108,6 +111,12 @@ def check_name(name: object) -> None:
 def size_of(allocation: _core.Allocation) -> int:
     """Return the length of a value in bytes, which unlike its allocation's size can be zero."""
     return 0 if _EMPTY in allocation.labels else allocation.size
+
+
+def check_not_dataset(allocation: _core.Allocation) -> None:
+    """Raise if the allocation describes a dataset, and so has no value of its own."""
+    if DATASET in dict(allocation.labels):
+        raise make("usage", f"{allocation.name!r} is a dataset: open it with mcomp.xarray.attach()")
 
 
 def check_mutable(allocation: _core.Allocation) -> None:

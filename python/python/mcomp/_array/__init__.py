@@ -48,6 +48,7 @@ from mcomp._array import (
     _signals,
     _sources,
     _transfer,
+    _variable,
 )
 from mcomp._array._index import Kind
 from mcomp._array._operators import Operators, read_only
@@ -122,6 +123,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         "_capacity",
         "_handle",
         "_layout",
+        "_membership",
         "_mode",
         "_name",
         "_order",
@@ -134,6 +136,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         layout = _label.layout_of(allocation)
         self._handle = handle_of(core, allocation)
         self._allocation = allocation
+        # Only set if this array is a variable of a dataset.
+        self._membership = _variable.Membership.of(self._handle, allocation)
         self._name = allocation.name or ""
         self._mode = "r" if _values.IMMUTABLE in allocation.labels else mode
         # If this array covers only some rows of the stored array (a shard), their start and end.
@@ -159,8 +163,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         def __getattr__(self, name: str) -> Any:
             if name == "_whole" and self._capacity is not None:
                 return self._current_rows(self._capacity)
-            if name in ("_allocation", "_capacity", "_handle", "_layout", "_order", "_whole"):
-                self._fill_slots(needs_connection=name in ("_allocation", "_handle"))
+            needs_connection = name in ("_allocation", "_handle", "_membership")
+            if needs_connection or name in ("_capacity", "_layout", "_order", "_whole"):
+                self._fill_slots(needs_connection)
                 return object.__getattribute__(self, name)
             return super().__getattr__(name)
 
@@ -182,7 +187,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def _set_layout(self, layout: _core.Layout) -> None:
         view = _label.view_of(layout, self._name)
-        can_grow = layout.length_offset is not None
+        can_grow = layout.can_grow
         self._layout = layout
         self._order = layout.order
         if self._rows is not None:
@@ -200,7 +205,11 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def _current_rows(self, capacity: View) -> View:
         """Read the length of an array that can grow, and return the view of that many rows."""
-        length = _growth.read_length(self._handle, self._layout, self._name)
+        handle = self._handle
+        if self._layout.length_offset is None:
+            membership = self._membership or _variable.Membership(handle, self._allocation)
+            handle, _ = membership.dataset()
+        length = _growth.read_length(handle, self._layout, self._name)
         return View(capacity.dtype, (length, *capacity.shape[1:]), capacity.strides)
 
     def _frozen(self) -> Array:
@@ -210,7 +219,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         return self._part(self._capacity, slice(0, len(self)))
 
     def _connect(self, reference: _pickles.Reference) -> None:
-        """Set `_allocation` and `_handle`.
+        """Set `_allocation`, `_handle` and `_membership`.
 
         We find the allocation by its address and generation (an ID that is never reused), because
         its name might have changed or been reused.
@@ -230,6 +239,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             )
         self._handle = handle_of(core, allocation)
         self._allocation = allocation
+        self._membership = _variable.Membership.of(self._handle, allocation)
 
     def _to_reference(self) -> _pickles.Reference:
         """Return what a pickle needs to find this array again, without connecting."""
@@ -306,12 +316,23 @@ class Array(Operators):  # numpydoc ignore=PR01
     @property
     def attrs(self) -> Mapping[str, Any]:
         """The attributes that the array was created with, such as its units. They are read-only."""
-        return MappingProxyType(_annotations.attrs_of(self._allocation))
+        if self._membership and _annotations.ATTRS_IN_DATASET in self._allocation.labels:
+            attrs = self._membership.attrs()
+        else:
+            attrs = _annotations.attrs_of(self._allocation)
+        if self._membership and isinstance(form := self._form(), _variable.Dates):
+            # With these, a program can decode our integers like those of a netCDF variable.
+            attrs.update(units=form.UNITS, calendar=form.calendar)
+        return MappingProxyType(attrs)
 
     @property
     def fill_value(self) -> Any:
         """The value of elements that have never been written, as a NumPy scalar."""
         return np.ndarray((), self.dtype, bytearray(self._layout.fill_value(self._allocation)))[()]
+
+    def _form(self) -> _variable.Form:
+        """Return how this array stores the values of a dataset's variable."""
+        return _variable.form_of(self._allocation, self.dtype, self.fill_value)
 
     @property
     def ndim(self) -> int:
@@ -974,6 +995,8 @@ class Array(Operators):  # numpydoc ignore=PR01
                 "usage",
                 f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write",
             )
+        if self._membership is not None:
+            self._membership.before_write()
 
     # Growing
 
@@ -1246,6 +1269,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         if self._capacity is not None:
             return self._frozen().mapped(mode, prefetch=prefetch)
         _check_mode(mode)
+        if mode == self._mode == "r+":
+            self._check_writable()
         if self.size == 0:
             return self._zeros(self._whole)
         # `frombuffer` keeps our memoryview as the array's base, so if that view is read-only,
@@ -1833,7 +1858,7 @@ def create(
             if maxshape is not None and shape[0] > 0:
                 layout.set_initial_length(core.open(draft), shape[0])
             if 0 not in shape and _transfer.bytes_of(fill).any():
-                _open_draft(core, draft, name)[...] = fill
+                open_draft(core, draft, name)[...] = fill
 
     allocation, is_new = _values.create(core, name, initialize, replace, exist_ok)
     if is_new:
@@ -1861,7 +1886,7 @@ def _open_existing(
     if array.dtype != dtype:
         raise _values.mismatch(allocation, f"has dtype {array.dtype}, not {dtype}")
     own = array.shape
-    if layout.length_offset is not None:
+    if layout.can_grow:
         maxshape = tuple(layout.maxshape)
         if array.maxshape != maxshape:
             raise _values.mismatch(allocation, f"has maxshape {array.maxshape}, not {maxshape}")
@@ -1911,7 +1936,7 @@ def add_draft(
     allocation = drafts.add(name, size, labels, parts, placement.is_flexible)
 
     def copy() -> Array:
-        draft = _open_draft(drafts.core, allocation, name)
+        draft = open_draft(drafts.core, allocation, name)
         data = source.data
         has_layout = _transfer.is_plain(data) and data.flags[f"{order}_CONTIGUOUS"]
         if has_layout and data.dtype == view.dtype and data.nbytes == size:
@@ -1976,7 +2001,7 @@ def _source_of(value: Any) -> _sources.Source:
     return _sources.source_of(np.asarray(value))
 
 
-def _open_draft(core: _core.Cluster, draft: _core.Allocation, name: str) -> Array:
+def open_draft(core: _core.Cluster, draft: _core.Allocation, name: str) -> Array:
     """Open an unnamed allocation as an array, which error messages call `name`."""
     array = Array(core, draft, "r+")
     array._name = name

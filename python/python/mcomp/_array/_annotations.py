@@ -1,13 +1,14 @@
 """The optional labels of an array: its dimension names, attributes and fill value.
 
-The Rust client encodes the names and the fill value. The attributes are a JSON object in which we
-also allow NaN and the infinities, and only Python reads them. See docs/internals/arrays.md.
+The Rust client encodes the names and the fill value. Only Python reads the attributes, which are
+JSON with two extensions: NaN and the infinities, and *typed values* for bytes and for NumPy's
+scalars and arrays. See docs/internals/arrays.md.
 """
 
 from __future__ import annotations
 
-import contextlib
 import json
+import re
 from collections.abc import Iterable, Mapping
 from typing import Any
 
@@ -18,8 +19,17 @@ from mcomp._array import _exact
 from mcomp._core import Allocation, Layout
 from mcomp._errors import make
 
-_MAX_LABEL = 4096
+MAX_LABEL = 4096
 """The cluster's limit for the key and value of one label, in bytes."""
+
+ATTRS_IN_DATASET = ("attrs", '"dataset"')
+"""The label of a dataset's variable whose attributes are in the dataset's manifest instead."""
+
+_TYPE_KEY = "$dtype"
+"""The key that marks a JSON object as a typed value."""
+
+_TYPES = re.compile(r"[SU]|\|b1|[<>|][iu][1248]|[<>]f[248]|[<>][mM]8(\[[A-Za-z]{1,2}\])?")
+"""Matches the dtypes of typed values. Strings have no width, so a peer can't make it huge."""
 
 
 def encode(
@@ -30,14 +40,14 @@ def encode(
     if attrs is not None and not isinstance(attrs, Mapping):
         raise TypeError(f"attrs has type {type(attrs).__name__}: pass a dict")
     if attrs:
-        labels.append(("attrs", _to_json(_plain(attrs, "attrs"))))
+        labels.append(("attrs", to_json(attrs)))
 
     for key, text in labels:
         size = len(text.encode())
-        if len(key) + size > _MAX_LABEL:
+        if len(key) + size > MAX_LABEL:
             raise make(
                 "usage",
-                f"{key} needs {size} bytes, but at most {_MAX_LABEL - len(key)} can be stored with "
+                f"{key} needs {size} bytes, but at most {MAX_LABEL - len(key)} can be stored with "
                 "an array: put() large values under a name of their own",
             )
     return labels
@@ -70,10 +80,9 @@ def fill_element(dtype: np.dtype[Any], fill_value: Any) -> NDArray[Any]:
 def attrs_of(allocation: Allocation) -> dict[str, Any]:
     """Return a new dict with an array's attributes. Any client can have written the label."""
     text = dict(allocation.labels).get("attrs", "{}")
-    with contextlib.suppress(ValueError, RecursionError):
-        attrs = json.loads(text)
-        if type(attrs) is dict:
-            return attrs
+    attrs = from_json(text)
+    if type(attrs) is dict:
+        return attrs
     raise make(
         "usage",
         f"{allocation.name!r} has an invalid attrs label, {text!r:.80}: "
@@ -89,32 +98,70 @@ def _checked_dims(dims: Iterable[str]) -> list[str]:
     return names
 
 
+def to_json(value: Any, path: str = "attrs") -> str:
+    """Encode attributes. Raises `TypeError` for other values, whose place in `path` it names."""
+    text = json.dumps(_plain(value, path), ensure_ascii=False, separators=(",", ":"))
+    # UTF-8 cannot encode a lone surrogate, but Python's escape sequence for one is valid JSON.
+    return text.encode(errors="backslashreplace").decode()
+
+
+def from_json(text: str | bytearray) -> Any:
+    """Decode the result of `to_json`. Returns None if the text is invalid."""
+    try:
+        return json.loads(text, object_hook=_from_typed)
+    except (ValueError, TypeError, LookupError, AttributeError, OverflowError, RecursionError):
+        return None
+
+
 def _plain(value: Any, path: str) -> Any:
     """Convert an attribute to the types of JSON. `path` locates it in error messages."""
-    # We exclude dates and durations, which `tolist` would turn into integers without a unit.
-    if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind in "biufSUOT":
-        value = value.tolist()
-    # HDF5 files hold much of their text as bytes. We decode them as h5py decodes its other strings.
-    if isinstance(value, bytes):
-        return value.decode(errors="surrogateescape")
-    if value is None or isinstance(value, (str, int, float)):
+    if isinstance(value, np.generic) or type(value) is np.ndarray:
+        dtype = value.dtype.kind if value.dtype.kind in "SU" else value.dtype.str
+        if _TYPES.fullmatch(dtype):
+            return _to_typed(value, dtype)
+        if value.dtype.kind in "OT":
+            return _plain(value.tolist(), path)
+    elif isinstance(value, bytes):
+        return {_TYPE_KEY: "bytes", "values": [value.decode("latin-1")]}
+    elif value is None or isinstance(value, (str, int, float)):
         return value
     if isinstance(value, (list, tuple)):
         return [_plain(item, f"{path}[{at}]") for at, item in enumerate(value)]
     if not isinstance(value, Mapping):
         raise TypeError(
             f"{path} is {value!r:.80}, which cannot be stored as an attribute: "
-            "convert it to a string, a number, or a list or dict of these"
+            "convert it to a string, a real number, or a list or dict of these"
         )
     plain = {}
     for key, item in value.items():
-        if not isinstance(key, str):
-            raise TypeError(f"{path} has the key {key!r}: use only strings as keys")
+        if not isinstance(key, str) or key == _TYPE_KEY:
+            raise TypeError(f"{path} has the key {key!r}: use strings other than {_TYPE_KEY!r}")
         plain[key] = _plain(item, f"{path}[{key!r}]")
     return plain
 
 
-def _to_json(value: Any) -> str:
-    text = json.dumps(value, ensure_ascii=False, separators=(",", ":"))
-    # UTF-8 cannot encode a lone surrogate, but Python's escape sequence for one is valid JSON.
-    return text.encode(errors="backslashreplace").decode()
+def _to_typed(value: Any, dtype: str) -> dict[str, Any]:
+    flat = np.ravel(value)
+    if flat.dtype.kind in "mM":
+        flat = flat.astype("i8")
+    values = flat.tolist()
+    if dtype == "S":
+        values = [item.decode("latin-1") for item in values]
+    if isinstance(value, np.generic):
+        return {_TYPE_KEY: dtype, "values": values}
+    return {_TYPE_KEY: dtype, "values": values, "shape": value.shape}
+
+
+def _from_typed(fields: dict[str, Any]) -> Any:
+    if _TYPE_KEY not in fields:
+        return fields
+    dtype = fields[_TYPE_KEY]
+    values = fields["values"]
+    if dtype in ("S", "bytes"):
+        values = [item.encode("latin-1") for item in values]
+    if dtype == "bytes":
+        return values[0]
+    if not _TYPES.fullmatch(dtype):
+        raise ValueError(f"{dtype!r} is not the dtype of an attribute")
+    array = np.array(values, dtype)
+    return array.reshape(fields["shape"]) if "shape" in fields else array.reshape(())[()]

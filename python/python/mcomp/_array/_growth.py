@@ -11,10 +11,13 @@ from mcomp._errors import Error, KeyReusedError, make
 
 
 def read_length(handle: _core.Cluster, layout: _core.Layout, name: str) -> int:
-    """Return the number of committed rows. `handle` can also read from a snapshot file."""
-    assert layout.length_offset is not None
+    """Return the number of committed rows.
+
+    `handle` is that of the array or, if the length is shared, of its dataset. It can also read from
+    a snapshot file.
+    """
     word = bytearray(8)
-    handle.read_into(layout.length_offset, word)
+    handle.read_into(layout.length_offset or 0, word)
     return layout.length_from(bytes(word), name)
 
 

@@ -19,7 +19,7 @@ import numpy as np
 from mcomp._array._view import View, split_subarray
 from mcomp._core import Allocation, Layout
 from mcomp._errors import make
-from mcomp._values import DATASET, OBJECT
+from mcomp._values import OBJECT, check_not_dataset
 
 _TYPE = re.compile(r"[<>|]([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
 """Matches the strings that `dtype.str` can produce.
@@ -60,11 +60,7 @@ def new_layout(
 def layout_of(allocation: Allocation) -> Layout:
     """Return the layout of the array in an allocation, checking that it fits inside."""
     labels = dict(allocation.labels)
-    if DATASET in labels.items():
-        raise make(
-            "usage",
-            f"{allocation.name!r} is a dataset, not an array: open it with mcomp.xarray.attach()",
-        )
+    check_not_dataset(allocation)
     if OBJECT in labels:
         raise make(
             "usage",
@@ -151,6 +147,13 @@ def _dtype_of(described: Any) -> np.dtype[Any]:
             dtype = _struct(fields, itemsize, is_aligned)
             return np.dtype((np.record, dtype)) if is_record else dtype
     raise ValueError(f"{described!r} is not a dtype")
+
+
+def builtin_dtype(text: Any) -> np.dtype[Any]:
+    """Parse the `dtype.str` of a built-in type, which can come from any client."""
+    if not (isinstance(text, str) and _TYPE.fullmatch(text)):
+        raise make("usage", f"{text!r:.80} is not a dtype: store the value that names it again")
+    return np.dtype(text)
 
 
 def _single(name: str) -> np.dtype[Any]:

@@ -52,8 +52,9 @@ Box = tuple[slice, ...]
 class Target(Protocol):
     """Where we copy a source to. It is pickled if Dask workers write to it."""
 
-    is_fenced: bool
-    """Whether the writes carry a lock's fencing token, which must not leave this process."""
+    @property
+    def is_fenced(self) -> bool:
+        """Whether the writes carry a lock's fencing token, which must not leave this process."""
 
     def __setitem__(self, box: Box, values: NDArray[Any]) -> None: ...
 
@@ -270,6 +271,43 @@ def _arrange(array: Any, axes: Sequence[int | None]) -> Any:
     return transposed[tuple(None if axis is None else slice(None) for axis in axes)]
 
 
+@dataclass
+class Copy:
+    """A source, where it goes, and the name that labels errors and the progress bar."""
+
+    source: Source
+    target: Target
+    name: str
+
+
+def copy_all(copies: Sequence[Copy], is_draft: bool, also: Sequence[Any] = ()) -> list[Any]:
+    """Like `Source.copy_to` for each copy, but a Dask task that several of them need runs once.
+
+    `also` has further Dask arrays for the same computation, whose values we return.
+    """
+    lazy = [copy for copy in copies if copy.source.is_dask]
+    results: list[Any] = []
+    if lazy or also:
+        from dask.base import compute, persist
+
+        arrays = [copy.source.data for copy in lazy]
+        if any(copy.target.is_fenced for copy in lazy):
+            kept, also = persist(arrays, list(also))  # type: ignore[no-untyped-call]
+            for copy, data in zip(lazy, kept, strict=True):
+                replace(copy.source, data=data).copy_to(copy.target, copy.name, is_draft)
+            stores = []
+        else:
+            stores = [
+                data.store(_Checked(copy.target), lock=False, compute=False)
+                for copy, data in zip(lazy, arrays, strict=True)
+            ]
+        _, results = compute(stores, list(also))  # type: ignore[no-untyped-call]
+    for copy in copies:
+        if not copy.source.is_dask:
+            copy.source.copy_to(copy.target, copy.name, is_draft)
+    return results
+
+
 @contextmanager
 def writing_chunks(name: str) -> Iterator[None]:
     """Report the failure of one Dask task as a partial write to the array `name`."""
@@ -296,13 +334,17 @@ class _Checked:
 
     def __setitem__(self, box: Box, chunk: Any) -> None:
         values = np.asanyarray(chunk)
-        shape = tuple(part.stop - part.start for part in box)
-        if values.shape != shape:
-            raise ValueError(
-                f"a Dask chunk has shape {values.shape}, but its array declares {shape}: "
-                "correct the array's chunks"
-            )
+        check_chunk_shape(values.shape, tuple(part.stop - part.start for part in box))
         self.target[box] = values
+
+
+def check_chunk_shape(shape: tuple[int, ...], declared: tuple[int, ...]) -> None:
+    """Raise unless a result of Dask has the shape that its array declares."""
+    if shape != declared:
+        raise ValueError(
+            f"a Dask chunk has shape {shape}, but its array declares {declared}: "
+            "correct the array's chunks"
+        )
 
 
 def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:

@@ -50,7 +50,7 @@ class Array(Protocol):
 
 def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any, copy: bool) -> dask.array.Array:
     """Implement `Array.to_dask`."""
-    lengths = _chunk_lengths(array, shards, chunks)
+    lengths = chunk_lengths(array, shards, chunks)
     # Use a random name, since a hash of the contents would not reflect later writes.
     name = f"mcomp-{os.urandom(16).hex()}"
     # A snapshot's array has no shards, and all workers read it equally fast.
@@ -130,7 +130,7 @@ def _shard_of(index: tuple[slice, ...], shards: tuple[Shard, ...]) -> int:
     return bisect.bisect(shards, middle, key=lambda shard: shard.span.start) - 1
 
 
-def _chunk_lengths(
+def chunk_lengths(
     array: Array, shards: tuple[Shard, ...], chunks: Any
 ) -> tuple[tuple[int, ...], ...]:
     """Return Dask's chunk lengths for each axis. Automatic chunks end at every shard boundary."""

@@ -56,7 +56,7 @@ def load(leaf: Leaf, buffers: Buffers) -> Any:
     """Decode the scalar or array that `leaf` describes. Arrays are views of a buffer."""
     layout = Layout.parse(leaf["layout"])
     view = _label.view_of(layout, leaf["kind"])
-    if layout.length_offset is not None:
+    if layout.can_grow:
         raise ValueError("an array within an object cannot have a maxshape")
     memory = buffers.take(leaf["buffer"])
     bounds = view.bounds() if view.size > 0 else (0, 0)

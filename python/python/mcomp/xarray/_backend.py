@@ -1,0 +1,187 @@
+"""Turning a stored dataset into an `xarray.Dataset`, for `attach` and for `xarray.open_dataset`.
+
+pyproject.toml registers `Backend` with xarray under the name "mcomp".
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import xarray as xr
+from numpy.typing import NDArray
+from xarray.backends import BackendArray, BackendEntrypoint
+from xarray.core import indexing
+
+from mcomp import _array, _pickles, _values
+from mcomp._array import Array
+from mcomp._array._variable import Form, Objects
+from mcomp._cluster import Cluster, default_cluster
+from mcomp._snapshots import Snapshot
+from mcomp.xarray import _encoding, _stored
+
+_MAX_UNCHUNKED_TIMES = 1 << 20
+"""Up to this many times or strings, `attach` doesn't put a variable into Dask by itself."""
+
+Lengths = tuple[int, ...]
+"""The length of each chunk along one dimension."""
+
+
+class Backend(BackendEntrypoint):
+    """Opens a dataset that `mcomp.xarray.put` has stored."""
+
+    description = "Open a dataset in the memory of an mcomp cluster"
+
+    def open_dataset(
+        self,
+        filename_or_obj: Any,
+        *,
+        drop_variables: str | Iterable[str] | None = None,
+        cluster: Cluster | Snapshot | None = None,
+    ) -> xr.Dataset:
+        """Open the dataset with this name. xarray then loads the indexes, and applies `chunks`."""
+        opened = _Opened(cluster, os.fspath(filename_or_obj))
+        variables = {}
+        for key, own in opened.stored.variables.items():
+            data = opened.lazy_data(key)
+            variables[key] = _ChangingVariable(own.dims, data, own.attrs, opened.encoding(key))
+        if importlib.util.find_spec("dask") is not None:
+            lengths = opened.common_chunks("auto")
+            for variable in variables.values():
+                preferred = {dim: lengths[dim] for dim in variable.dims if dim in lengths}
+                variable.encoding["preferred_chunks"] = preferred
+        return opened.dataset(variables).drop_vars(drop_variables or (), errors="ignore")
+
+
+def attach(cluster: Cluster | Snapshot | None, name: str, chunks: Any) -> xr.Dataset:
+    """Implement `mcomp.xarray.attach`."""
+    opened = _Opened(cluster, name)
+    lengths = opened.common_chunks(chunks)
+    variables = {}
+    for key, array in opened.arrays.items():
+        own = opened.stored.variables[key]
+        # `to_netcdf` fits the units of times and the width of strings to the values, unless they
+        # are in Dask. It then rejects encodings that would have worked for the original dataset.
+        is_fitted = own.form.value_dtype.kind in "mMO" and array.size <= _MAX_UNCHUNKED_TIMES
+        data: Any
+        if own.is_coordinate:
+            data = own.form.decode(array.read())
+        elif is_fitted and chunks == "auto":
+            data = indexing.CopyOnWriteArray(opened.lazy_data(key))
+        else:
+            data = array.to_dask(tuple(lengths[dim] for dim in own.dims))
+            if isinstance(own.form, Objects):
+                data = data.map_blocks(own.form.decode, meta=np.empty((0,) * data.ndim, object))
+        variables[key] = xr.Variable(own.dims, data, own.attrs, opened.encoding(key))
+    return opened.dataset(variables)
+
+
+class _Opened:
+    """A stored dataset with the length that it had when we opened it."""
+
+    def __init__(self, cluster: Cluster | Snapshot | None, name: str) -> None:
+        _values.check_name(name)
+        if isinstance(cluster, Snapshot):
+            self.stored = _stored.open_saved(cluster, name)
+        else:
+            self.stored = _stored.open_live((cluster or default_cluster)._core, name, "r")
+        self.arrays, self._changed = self.stored.freeze()
+
+    def encoding(self, key: str) -> dict[str, Any]:
+        encoding = _encoding.from_manifest(self.stored.variables[key].encoding)
+        return _encoding.unpacked(encoding) if key in self._changed else encoding
+
+    def lazy_data(self, key: str) -> Any:
+        reader = _Reader(self.arrays[key], self.stored.variables[key].form)
+        return indexing.LazilyIndexedArray(reader)
+
+    def dataset(self, variables: Mapping[str, xr.Variable]) -> xr.Dataset:
+        coordinates = [key for key, own in self.stored.variables.items() if own.is_coordinate]
+        dataset = xr.Dataset(variables, attrs=self.stored.attrs).set_coords(coordinates)
+        dataset.encoding = dict(self.stored.encoding)
+        return dataset
+
+    def common_chunks(self, chunks: Any) -> dict[Any, Lengths]:
+        """Choose the chunks of each dimension, as the largest variable that has it would."""
+        from mcomp import _dask
+
+        variables = self.stored.variables
+        dims = {dim for own in variables.values() for dim in own.dims}
+        if isinstance(chunks, Mapping):
+            _array.check_dims(chunks, dims)
+            wanted = {dim: chunks.get(dim, -1) for dim in dims}
+        else:
+            wanted = dict.fromkeys(dims, chunks)
+        lengths: dict[Any, Lengths] = {}
+        for key in sorted(variables, key=lambda key: -self.arrays[key].nbytes):
+            array = self.arrays[key]
+            own_dims = variables[key].dims
+            if all(dim in lengths for dim in own_dims):
+                continue
+            asked = tuple(lengths.get(dim, wanted[dim]) for dim in own_dims)
+            # An array in a snapshot has no shards.
+            chosen = _dask.chunk_lengths(array, getattr(array, "shards", ()), asked)
+            for dim, of_dim in zip(own_dims, chosen, strict=True):
+                lengths.setdefault(dim, of_dim)
+        return lengths
+
+
+class _ChangingVariable(xr.Variable):
+    """A variable that gets new Dask keys whenever it is chunked.
+
+    `open_dataset` derives the keys from the name of the dataset, and offers a backend no hook to
+    change that. Dask would then take two opens for the same data, whatever was written in between.
+    """
+
+    __slots__ = ()
+
+    def chunk(self, *arguments: Any, **options: Any) -> Any:
+        for_dask = options.get("from_array_kwargs") or {}
+        if for_dask.get("name"):
+            options["from_array_kwargs"] = {**for_dask, "name": f"mcomp-{os.urandom(16).hex()}"}
+        return self.to_base_variable().chunk(*arguments, **options)
+
+
+@dataclass(eq=False)
+class _Reader(BackendArray):
+    """Reads just the elements of an array that xarray selects."""
+
+    array: Array
+    form: Form
+
+    @property
+    def shape(self) -> tuple[int, ...]:
+        return self.array.shape
+
+    @property
+    def dtype(self) -> np.dtype[Any]:
+        return self.form.value_dtype
+
+    def __getitem__(self, key: indexing.ExplicitIndexer) -> NDArray[Any]:
+        # xarray's lazy wrappers only pass vectorized indexers without slices, which mean the same
+        # as in NumPy.
+        if isinstance(key, indexing.OuterIndexer):
+            return self.form.decode(self._read_outer(key.tuple))
+        return self.form.decode(self.array.read((*key.tuple, ...)))
+
+    def _read_outer(self, parts: tuple[Any, ...]) -> NDArray[Any]:
+        """Read all combinations of the positions, as `numpy.ix_` would select them."""
+        integer_axes = tuple(axis for axis, part in enumerate(parts) if isinstance(part, int))
+        index = list(parts)
+        for axis in integer_axes:
+            position = parts[axis] % self.shape[axis]
+            index[axis] = slice(position, position + 1)
+        # NumPy only leaves the axes of index arrays in place if there is no slice between them.
+        array_axes = [axis for axis, part in enumerate(parts) if isinstance(part, np.ndarray)]
+        if len(array_axes) > 1:
+            axes = range(array_axes[0], array_axes[-1] + 1)
+            positions = [np.arange(self.shape[axis])[index[axis]] for axis in axes]
+            index[axes.start : axes.stop] = np.ix_(*positions)
+        return self.array.read((*index, ...)).squeeze(integer_axes)
+
+    def __dask_tokenize__(self) -> object:
+        return _pickles.new_token()

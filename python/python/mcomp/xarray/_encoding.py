@@ -1,0 +1,84 @@
+"""The part of xarray's `encoding` that we keep, so that `to_netcdf` writes what it would have.
+
+It describes a file, and has no effect on how we store a variable.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from numpy.lib.format import drop_metadata
+
+from mcomp._array import _label
+
+_PACKING_KEYS = (
+    "scale_factor", "add_offset", "_Unsigned", "least_significant_digit", "significant_digits",
+    "quantize_mode",
+)  # fmt: skip
+"""The keys that, like a narrower dtype, limit the values that the file can hold."""
+
+_FILL_KEYS = ("_FillValue", "missing_value")
+
+_KEPT_KEYS = (
+    *_PACKING_KEYS, *_FILL_KEYS, "units", "calendar", "_Encoding", "char_dim_name",
+    # The CF attributes that name other variables.
+    "coordinates", "bounds", "cell_measures", "climatology", "formula_terms", "grid_mapping",
+    "geometry", "node_coordinates", "node_count", "part_node_count", "interior_ring",
+    # We omit the chunks, because `to_zarr` would insist that those of Dask agree with them.
+    "zlib", "complevel", "shuffle",
+)  # fmt: skip
+
+
+def to_manifest(encoding: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the keys that we keep, with values that an attribute could have."""
+    kept = {key: encoding[key] for key in _KEPT_KEYS if key in encoding}
+    dtype = encoding.get("dtype")
+    if dtype is str:
+        kept["dtype"] = "str"
+    elif dtype is not None:
+        dtype = np.dtype(dtype)
+        kept["dtype"] = drop_metadata(dtype).str
+        if dtype.metadata and "enum" in dtype.metadata:
+            kept["enumeration"] = dict(dtype.metadata)
+    return kept
+
+
+def from_manifest(kept: Mapping[str, Any]) -> dict[str, Any]:
+    """Reverse `to_manifest`."""
+    encoding = dict(kept)
+    enumeration = encoding.pop("enumeration", None)
+    if kept.get("dtype") == "str":
+        encoding["dtype"] = str
+    elif "dtype" in kept:
+        encoding["dtype"] = _label.builtin_dtype(kept["dtype"])
+        if enumeration is not None:
+            encoding["dtype"] = np.dtype(encoding["dtype"], metadata=enumeration)
+    return encoding
+
+
+def is_packed(encoding: Mapping[str, Any], dtype: np.dtype[Any]) -> bool:
+    """Return whether a file with this encoding might not hold every value of `dtype`."""
+    if any(key in encoding for key in _PACKING_KEYS):
+        return True
+    # With "S1" or `str`, xarray makes room for the longest string.
+    in_file = encoding.get("dtype")
+    if in_file is None or in_file is str or in_file == "S1":
+        return False
+    return not np.can_cast(dtype, in_file)
+
+
+def unpacked(encoding: Mapping[str, Any]) -> dict[str, Any]:
+    """Return an encoding with which a file holds any value that a packed variable can have."""
+    result = {key: value for key, value in encoding.items() if key not in _PACKING_KEYS}
+    in_file = np.dtype(result.pop("dtype", "f8"))
+    # xarray only moves "units" to the encoding when it decodes times. We keep them, because other
+    # programs misread a time axis whose bounds have other units.
+    if "units" in encoding:
+        is_integer = in_file.kind in "iu" and "scale_factor" not in encoding
+        result["dtype"] = np.dtype("i8" if is_integer else "f8")
+    else:
+        for key in _FILL_KEYS:
+            result.pop(key, None)
+    return result

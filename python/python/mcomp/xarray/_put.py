@@ -1,0 +1,278 @@
+"""Storing a new dataset. We fill drafts for all its parts, and publish them in one step."""
+
+from __future__ import annotations
+
+import operator
+import os
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import numpy as np
+import xarray as xr
+from numpy.typing import NDArray
+
+from mcomp import _array, _core, _values
+from mcomp._array import _annotations, _label, _sources, _variable
+from mcomp._errors import LockLostError, NotFoundError, UsageError, make
+from mcomp._places import find, handle_of
+from mcomp._shards import Placement
+from mcomp._values import is_instance
+from mcomp.xarray import _encoding, _stored
+from mcomp.xarray._target import Target
+
+_LABEL_BUDGET = 48 << 10
+"""How much of the 64 KiB for publishing we plan to use for names and labels."""
+
+_OTHER_LABELS = 256
+"""About how many bytes a variable needs of that budget, apart from its attributes."""
+
+
+def put(
+    core: _core.Cluster,
+    name: str,
+    dataset: xr.Dataset,
+    placement: Placement,
+    maxshape: Mapping[str, int] | None,
+    replace: bool,
+) -> None:
+    """Implement `mcomp.xarray.put`."""
+    growth = None if maxshape is None else _check_maxshape(dataset, maxshape)
+    obsolete = _obsolete_arrays(core, name, dataset) if replace else []
+
+    # We allocate everything before we copy anything, so that most errors show up at once. Only
+    # Python objects in Dask must wait, because their values decide how we store them.
+    with _values.Drafts(core, replace) as drafts:
+        drafts.take_turn(name)
+        builder = _Builder(drafts, name, dataset, placement, growth)
+        copies = []
+        deferred = {}
+        for key in builder.keys:
+            variable = dataset.variables[key]
+            if variable.dtype.kind in "OT" and variable.chunks is not None:
+                deferred[key] = variable.data
+            else:
+                copies.append(builder.add_variable(key))
+        builder.add_manifest()
+        drafts.check_size()
+        with _values.filling(name):
+            computed = _sources.copy_all(copies, is_draft=True, also=list(deferred.values()))
+        copies = list(map(builder.add_variable, deferred, computed))
+        with _values.filling(name):
+            _sources.copy_all(copies, is_draft=True)
+        drafts.publish_all()
+    # We identify the obsolete arrays by address and generation (an ID that is never reused),
+    # because a later version of the dataset might reuse their names.
+    for allocation in obsolete:
+        # If the array is gone and its address has been reused, the error is `LockLostError`.
+        with suppress(NotFoundError, LockLostError):
+            core.free(allocation.addr, allocation.generation)
+
+
+def _check_maxshape(dataset: xr.Dataset, maxshape: Mapping[str, int]) -> tuple[str, int]:
+    """Return the dimension along which a dataset is to grow, and its greatest length."""
+    if not isinstance(maxshape, Mapping) or len(maxshape) != 1 or None in maxshape.values():
+        raise make(
+            "usage",
+            f"invalid maxshape {maxshape!r}: name the one dimension that grows, with the length to "
+            "reserve memory for, as in {'time': 366}",
+        )
+    [(dim, length)] = maxshape.items()
+    if dim in dataset.coords and dim not in dataset.dims:
+        raise make("usage", f"{dim!r} is no dimension yet: call expand_dims({dim!r}) first")
+    _array.check_dims([dim], [str(each) for each in dataset.dims])
+    if not dataset.sizes[dim] <= operator.index(length) < 2**63:
+        raise make(
+            "usage",
+            f"{dim!r} already has the length {dataset.sizes[dim]}, so its maxshape cannot be "
+            f"{length}: reserve at least as much as it has",
+        )
+    for key, variable in dataset.variables.items():
+        if dim in variable.dims[1:]:
+            raise make(
+                "usage",
+                f"the variable {key!r} has the dimensions {variable.dims}, but only the first can "
+                f"grow: call transpose({dim!r}, ...) first",
+            )
+    return dim, operator.index(length)
+
+
+def _obsolete_arrays(core: _core.Cluster, name: str, new: xr.Dataset) -> list[_core.Allocation]:
+    """Find the arrays of the dataset `name` whose variables are missing from its new version."""
+    try:
+        old = find(core, name)
+        old_keys = _stored.manifest_of(handle_of(core, old), old)["variables"]
+    except (NotFoundError, UsageError):
+        return []
+    names = {f"{name}/{key}" for key in old_keys if key not in new.variables}
+    return [each for each in core.with_prefix(f"{name}/") if each.name in names]
+
+
+class _Builder:
+    """Allocates the drafts of one dataset."""
+
+    def __init__(
+        self,
+        drafts: _values.Drafts,
+        name: str,
+        dataset: xr.Dataset,
+        placement: Placement,
+        growth: tuple[str, int] | None,
+    ) -> None:
+        self.keys: list[str] = []
+        for key in dataset.variables:
+            if not isinstance(key, str):
+                raise TypeError(f"the variable name {key!r} is not a string: rename() it")
+            self.keys.append(key)
+        self._drafts = drafts
+        self._name = name
+        self._dataset = dataset
+        self._placement = placement
+        self._growth = growth
+        self._id = os.urandom(8).hex()
+        # The attributes that don't fit into their variable's label.
+        self._large_attrs = {key for key in self.keys if not self._fit_label(key)}
+
+    def _fit_label(self, key: str) -> bool:
+        attrs = self._dataset.variables[key].attrs
+        with self._naming(key):
+            size = len(_annotations.to_json(attrs).encode())
+        share = min(_LABEL_BUDGET // len(self.keys), _annotations.MAX_LABEL)
+        return not attrs or size + _OTHER_LABELS <= share
+
+    @contextmanager
+    def _naming(self, key: str) -> Iterator[None]:
+        try:
+            yield
+        except (TypeError, ValueError) as error:
+            error.add_note(f"while storing the variable {key!r} of {self._name!r}")
+            raise
+
+    def add_variable(self, key: str, computed: Any = None) -> _sources.Copy:
+        """Allocate a variable's array. `computed` replaces its values if it isn't None."""
+        variable = self._dataset.variables[key]
+        with self._naming(key):
+            if not _holds_objects(variable):
+                source = _sources.source_of(variable)
+                return self._allocate(key, source, _variable.Form(source.dtype))
+            values = variable.values if computed is None else computed
+            objects = np.asarray(_sources.in_memory(values, np.dtype(object)), object)
+            form = _form_for(objects, variable.encoding, self._grows(variable))
+            return self._allocate(key, _sources.source_of(form.encode(objects)), form)
+
+    def _grows(self, variable: xr.Variable) -> bool:
+        return self._growth is not None and self._growth[0] in variable.dims
+
+    def _allocate(self, key: str, source: _sources.Source, form: _variable.Form) -> _sources.Copy:
+        variable = self._dataset.variables[key]
+        name = f"{self._name}/{key}"
+        if self._growth is not None and self._grows(variable):
+            maxshape = self._growth[1], *source.shape[1:]
+            layout = _label.new_layout(form.dtype, maxshape, "C").with_shared_length()
+        else:
+            layout = _label.new_layout(form.dtype, source.shape, "C")
+        placement = self._placement
+        if key in self._dataset.coords or variable.ndim == 0:
+            placement = Placement.of(None, False)
+        parts = layout.parts(self._drafts.core, placement.servers, placement.is_split)
+        labels = self._labels(key, layout, form)
+        draft = self._drafts.add(name, layout.allocation_size, labels, parts, placement.is_flexible)
+        array = _array.open_draft(self._drafts.core, draft, name)
+        if array._capacity is not None:
+            array = array._part(array._capacity, slice(0, source.shape[0]))
+        target = Target.whole(array, _variable.Form(form.dtype))
+        return _sources.Copy(source.in_order_for(array._whole, "C"), target, name)
+
+    def _labels(
+        self, key: str, layout: _core.Layout, form: _variable.Form
+    ) -> list[tuple[str, str]]:
+        variable = self._dataset.variables[key]
+        labels = [(_values.ARRAY, layout.label), (_values.VARIABLE, f"{self._id}/{key}")]
+        attrs = dict(variable.attrs)
+        fill = np.zeros((), form.dtype)
+        if isinstance(form, _variable.Objects):
+            labels.append(form.label())
+            fill[()] = form.missing
+        if key in self._large_attrs:
+            labels.append(_annotations.ATTRS_IN_DATASET)
+            attrs = {}
+        if _encoding.is_packed(variable.encoding, form.value_dtype):
+            flag = _variable.CHANGED_FLAGS.start + self.keys.index(key)
+            labels.append((_variable.PACKED, str(flag)))
+        dims: Any = variable.dims
+        return labels + _annotations.encode(layout, dims, attrs, fill)
+
+    def add_manifest(self) -> None:
+        """Allocate and fill the dataset's own allocation."""
+        dataset = self._dataset
+        entries = {}
+        for key in self.keys:
+            variable = dataset.variables[key]
+            entries[key] = {
+                "is_coordinate": key in dataset.coords,
+                "encoding": _encoding.to_manifest(variable.encoding),
+                "attrs": variable.attrs if key in self._large_attrs else None,
+            }
+        encoding = {}
+        unlimited = dataset.encoding.get("unlimited_dims")
+        if unlimited is not None:
+            encoding["unlimited_dims"] = [unlimited] if isinstance(unlimited, str) else [*unlimited]
+        manifest = {
+            "attrs": dataset.attrs,
+            "encoding": encoding,
+            "maxshape": self._growth,
+            "variables": entries,
+        }
+        length = 0 if self._growth is None else dataset.sizes[self._growth[0]]
+        state = length.to_bytes(_variable.MANIFEST_OFFSET, "little")
+        contents = state + _annotations.to_json(manifest, "dataset").encode()
+        draft = self._drafts.add(self._name, len(contents), [(_values.DATASET, self._id)])
+        _values.write(self._drafts.core.open(draft), contents, self._name)
+
+
+def _holds_objects(variable: xr.Variable) -> bool:
+    dtype = variable.dtype
+    if isinstance(dtype, np.dtype) or dtype.type is str:
+        return dtype.kind in "OT"
+    raise TypeError(f"pandas dtype {dtype} cannot be stored: convert it with astype()")
+
+
+def _form_for(objects: NDArray[Any], encoding: Mapping[str, Any], grows: bool) -> _variable.Objects:
+    """Choose how to store these Python objects."""
+    present = objects[~_variable.find_missing(objects)].tolist()
+    integers = np.dtype("<i8")
+    no_date = np.iinfo(integers).min
+    if present and is_instance(present[0], "cftime", "datetime"):
+        return _variable.Dates(integers, no_date, present[0].calendar, present[0].has_year_zero)
+    if not present and "calendar" in encoding:
+        import cftime
+
+        date = cftime.datetime(1970, 1, 1, calendar=encoding["calendar"])
+        return _variable.Dates(integers, no_date, date.calendar, date.has_year_zero)
+
+    requested = np.dtype(encoding.get("dtype", object))
+    has_width = requested.kind in "SU" and requested.itemsize > 0 and requested != "S1"
+    if grows and not present and not has_width:
+        raise ValueError(
+            "the variable has no values yet that show what it will hold: include one step, or set "
+            "a calendar or a dtype such as 'U32' in its encoding"
+        )
+    kinds = set(map(type, present))
+    marker: Any
+    if kinds and kinds <= {bytes, np.bytes_} or not kinds and has_width and requested.kind == "S":
+        marker = b"\xff"
+    elif kinds <= {str, np.str_}:
+        # Unicode reserves this noncharacter for such internal uses.
+        marker = "\uffff"
+    else:
+        raise TypeError(
+            f"Python objects of the types {sorted(kind.__name__ for kind in kinds)} cannot be "
+            "stored, only cftime dates and strings: convert them with astype(), or a MultiIndex "
+            "with reset_index()"
+        )
+    while marker in present:
+        marker += marker[:1]
+    dtype = np.array([marker, max(present, key=len, default=marker)]).dtype
+    if has_width and requested.kind == dtype.kind:
+        dtype = np.result_type(dtype, requested)
+    return _variable.Strings(dtype, marker)

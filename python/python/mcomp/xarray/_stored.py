@@ -1,0 +1,221 @@
+"""An open dataset: its own allocation, and the arrays of its variables.
+
+The allocation ``NAME`` starts with one block for the state that changes, which is the length and
+the changed flags. The immutable *manifest* follows. docs/internals/arrays.md specifies both.
+"""
+
+from __future__ import annotations
+
+import weakref
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from typing import Any, cast
+
+from mcomp import _core, _values
+from mcomp._array import Array, _annotations, _variable
+from mcomp._errors import Error, NotFoundError, UsageError, make
+from mcomp._places import find, handle_of, no_such_name
+from mcomp._saved_array import FileHandle
+from mcomp._snapshots import Snapshot
+
+_OPEN_ATTEMPTS = 10
+_MAX_CACHED = 16
+
+_cache: weakref.WeakKeyDictionary[_core.Cluster, dict[str, tuple[list[int], StoredDataset]]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The datasets that each client has recently written, with the generations of their arrays."""
+
+
+@dataclass
+class StoredVariable:
+    """A variable's array, and all that a dataset knows about it."""
+
+    array: Array
+    dims: tuple[str, ...]
+    attrs: dict[str, Any]
+    encoding: dict[str, Any]
+    is_coordinate: bool
+    form: _variable.Form
+    changed_flag: int | None
+
+    def rows(self, start: int, stop: int) -> Array:
+        """Return these rows of an array that can grow, without asking for its length."""
+        assert self.array._capacity is not None
+        return self.array._part(self.array._capacity, slice(start, stop))
+
+
+@dataclass
+class StoredDataset:
+    """One version of a dataset, in a cluster or in a snapshot."""
+
+    name: str
+    handle: _core.Cluster
+    attrs: dict[str, Any]
+    encoding: dict[str, Any]
+    variables: dict[str, StoredVariable]
+
+    growing_dim: str | None
+    layout: _core.Layout
+    """Describes the dataset's allocation as an array with empty rows, to which we can append."""
+
+    _marked: set[int] = field(default_factory=set)
+    """The changed flags that we have set. Nothing ever clears one."""
+
+    def freeze(self) -> tuple[dict[str, Array], set[str]]:
+        """Return the arrays with the rows that exist now, and which packed ones have changed."""
+        state = bytearray(_variable.CHANGED_FLAGS.start + len(self.variables))
+        self.handle.read_into(0, state)
+        length = self.layout.length_from(bytes(state[:8]), self.name)
+        arrays = {}
+        changed = set()
+        for key, variable in self.variables.items():
+            arrays[key] = variable.array
+            # The length in a snapshot never changes, so its arrays agree by themselves.
+            if self.growing_dim in variable.dims and type(variable.array) is Array:
+                arrays[key] = variable.rows(0, length)
+            flag = variable.changed_flag
+            if flag is not None and state[flag : flag + 1] != b"\0":
+                changed.add(key)
+        return arrays, changed
+
+    def before_write(self, keys: Iterable[str]) -> None:
+        """Like `Membership.before_write` for each of these variables, in one round trip."""
+        flags = {self.variables[key].changed_flag for key in keys}
+        unmarked = {flag for flag in flags if flag is not None} - self._marked
+        if unmarked:
+            run_batch(self.handle, [("write", self.handle, flag, b"\1") for flag in unmarked])
+            self._marked |= unmarked
+
+
+def run_batch(client: _core.Cluster, items: list[_core._BatchItem]) -> None:
+    """Run native operations with the fencing token of `client`, and raise the first error."""
+    for result in client.batch(items):
+        if isinstance(result, Error):
+            raise result
+
+
+def length_layout(max_length: int) -> _core.Layout:
+    """Return `StoredDataset.layout` for a dataset that can grow to this length."""
+    return _core.Layout('"|u1"', 1, (0, 0), (max_length, 0), "C", False)
+
+
+def open_saved(snapshot: Snapshot, name: str) -> StoredDataset:
+    """Open a dataset in a snapshot."""
+    allocation = snapshot._dataset.find(name)
+    handle = cast(_core.Cluster, FileHandle(snapshot._dataset, name))
+    manifest = manifest_of(handle, allocation)
+    arrays = {key: snapshot[f"{name}/{key}"] for key in manifest["variables"]}
+    return _assemble(handle, allocation, manifest, arrays)
+
+
+def open_live(core: _core.Cluster, name: str, mode: str) -> StoredDataset:
+    """Open one version of a dataset. With the mode "r+", the result can be shared between calls."""
+    recent = _cache.setdefault(core, {}) if mode == "r+" else {}
+    allocation = find(core, name)
+    for _ in range(_OPEN_ATTEMPTS):
+        handle = handle_of(core, allocation)
+        listed = core.with_prefix(f"{name}/")
+        generations = [each.generation for each in listed]
+        known_generations, known = recent.get(name, ([], None))
+        if known is not None and known.handle is handle and known_generations == generations:
+            return known
+
+        failure = None
+        try:
+            dataset = _open_listed(core, handle, allocation, listed, mode)
+        except (NotFoundError, UsageError) as error:
+            failure = error
+        # `put` and a restore replace a dataset together with its arrays. So if it is still the same
+        # allocation, the arrays that we have listed belong to it.
+        current = find(core, name)
+        if current.generation != allocation.generation:
+            allocation = current
+            continue
+        if failure is not None:
+            raise failure
+        if len(recent) >= _MAX_CACHED:
+            recent.clear()
+        recent[name] = generations, dataset
+        return dataset
+    raise make(
+        "not_found",
+        f"{name!r} was replaced {_OPEN_ATTEMPTS} times while it was being opened: "
+        "replace it less often, or change it with mcomp.xarray.write()",
+    )
+
+
+def manifest_of(handle: _core.Cluster, allocation: _core.Allocation) -> dict[str, Any]:
+    """Read a dataset's manifest. We check the label first, so we never download a large array."""
+    if _values.DATASET not in dict(allocation.labels):
+        raise make(
+            "usage", f"{allocation.name!r} is not a dataset: use mcomp.attach() or mcomp.get()"
+        )
+    return _variable.read_manifest(handle, allocation)
+
+
+def _open_listed(
+    core: _core.Cluster,
+    handle: _core.Cluster,
+    allocation: _core.Allocation,
+    listed: list[_core.Allocation],
+    mode: str,
+) -> StoredDataset:
+    manifest = manifest_of(handle, allocation)
+    by_name = {each.name: each for each in listed}
+    arrays = {}
+    for key in manifest["variables"]:
+        name = f"{allocation.name}/{key}"
+        if name not in by_name:
+            raise no_such_name(name)
+        arrays[key] = Array(core, by_name[name], mode)
+    return _assemble(handle, allocation, manifest, arrays)
+
+
+def _assemble(
+    handle: _core.Cluster,
+    allocation: _core.Allocation,
+    manifest: dict[str, Any],
+    arrays: Mapping[str, Array],
+) -> StoredDataset:
+    growing_dim, max_length = manifest["maxshape"] or (None, 0)
+    dataset_id = dict(allocation.labels)[_values.DATASET]
+    variables = {}
+    for key, array in arrays.items():
+        # A program can replace a variable with any array, which the manifest then doesn't describe.
+        membership = array._membership
+        is_original = membership is not None and membership.dataset_id == dataset_id
+        variable = _variable_of(array, manifest["variables"][key], is_original)
+        if growing_dim in variable.dims and not (is_original and array._capacity is not None):
+            raise make(
+                "usage",
+                f"{array.name!r} was replaced by an array that doesn't grow with its dataset: "
+                "put() the whole dataset again",
+            )
+        variables[key] = variable
+    return StoredDataset(
+        allocation.name or "",
+        handle,
+        manifest["attrs"],
+        manifest["encoding"],
+        variables,
+        growing_dim,
+        length_layout(max_length),
+    )
+
+
+def _variable_of(array: Array, entry: dict[str, Any], is_original: bool) -> StoredVariable:
+    allocation = array._allocation
+    if is_original and entry["attrs"] is not None:
+        attrs = dict(entry["attrs"])
+    else:
+        attrs = _annotations.attrs_of(allocation)
+    return StoredVariable(
+        array,
+        array.dims or tuple(f"dim_{axis}" for axis in range(array.ndim)),
+        attrs,
+        entry["encoding"] if is_original else {},
+        entry["is_coordinate"],
+        array._form(),
+        _variable.changed_flag_of(allocation) if is_original else None,
+    )

@@ -1,4 +1,7 @@
 //! Executes the operations that `mcomp.batch` has queued.
+//!
+//! Even adding an item to a [`Batch`] can wait for a server, or for another thread that needs the
+//! GIL. So we first convert all arguments, and then build and run the batch without the GIL.
 
 use mcomp_client::array::Claims;
 use mcomp_client::{AccumulateOp, AtomicOp, Batch, BatchOutcome, ElementType};
@@ -13,7 +16,6 @@ use crate::strided::{Data, Selection};
 
 /// The name of the operation that adds with an idempotency key.
 const ADD_ONCE: &str = "add_once";
-const RAW_OPERATIONS: [&str; 3] = ["read", "write", "add"];
 
 /// One operation: its name, the cluster or open allocation to access, an address or a [`Selection`]
 /// within it, and the operand.
@@ -24,6 +26,9 @@ pub(super) type BatchItem<'py> = (
     Bound<'py, PyAny>,
 );
 
+/// Adds one operation to a batch, without touching a Python object.
+type Step<'a> = Box<dyn FnOnce(&mut Batch<'a>) + Send + 'a>;
+
 /// Runs the operations as one batch of `cluster`, and returns the result or exception of each.
 pub(super) fn run(
     py: Python<'_>,
@@ -32,33 +37,29 @@ pub(super) fn run(
 ) -> PyResult<Vec<Py<PyAny>>> {
     let keyed = items.iter().filter(|item| item.0 == ADD_ONCE);
     let keyed = keyed.map(KeyedAddition::of).collect::<PyResult<Vec<_>>>()?;
-    if !keyed.is_empty() {
-        // Nothing may raise between claiming a key and running the batch, because with replicas the
-        // key would stay unfinished. Only the raw operations carry the user's unchecked numbers.
-        for item in items
-            .iter()
-            .filter(|item| RAW_OPERATIONS.contains(&item.0.as_str()))
-        {
-            add(&mut cluster.client.batch(), item, &mut None)?;
-        }
+    let mut operations = Vec::new();
+    for item in items {
+        operations.push(Operation::of(item)?);
     }
+    let mut steps = Vec::new();
+    for (operation, (_, handle, ..)) in operations.iter_mut().zip(items) {
+        steps.push((&handle.get().client, operation.step()?));
+    }
+    // Nothing may raise between claiming a key and running the batch, because with replicas the key
+    // would stay unfinished.
     let mut claims = KeyedAddition::claim_all(py, cluster, &keyed)?;
-
-    let mut buffers: Vec<Option<Buffer>> = items.iter().map(|_| None).collect();
-    let mut batch = cluster.client.batch();
-    let mut keyed_positions = Vec::new();
-    for (item, buffer) in items.iter().zip(&mut buffers) {
-        if let Some(claims) = &mut claims
-            && item.0 == ADD_ONCE
-        {
-            let position = batch.len();
-            claims.add_to(&mut batch, keyed_positions.len());
-            keyed_positions.push(position);
-        } else {
-            add(&mut batch, item, buffer)?;
-        }
-    }
     let results = call(py, || {
+        let mut batch = cluster.client.batch();
+        let mut keyed_positions = Vec::new();
+        for (handle, step) in steps {
+            if let Some(step) = step {
+                step(batch.on(handle));
+            } else if let Some(claims) = &mut claims {
+                let position = batch.len();
+                claims.add_to(&mut batch, keyed_positions.len());
+                keyed_positions.push(position);
+            }
+        }
         let mut results = batch.run();
         if let Some(claims) = claims {
             let applied = keyed_positions
@@ -125,39 +126,74 @@ impl KeyedAddition {
     }
 }
 
-/// Adds one operation to `batch`. If the operation reads into a Python buffer, we store the borrow
-/// in `buffer`, so that the memory stays valid until the batch has run.
-fn add<'a>(
-    batch: &mut Batch<'a>,
-    (operation, handle, place, operand): &'a BatchItem<'_>,
-    buffer: &'a mut Option<Buffer>,
-) -> PyResult<()> {
-    batch.on(&handle.get().client);
-    match operation.as_str() {
-        "read" => batch.read(place.extract()?, operand.extract()?),
-        "write" => batch.write(place.extract()?, operand.extract::<&[u8]>()?),
-        "add" => batch.atomic(place.extract()?, AtomicOp::Add, operand.extract()?),
-        "read_strided" => {
-            let Selection(starts, layout) = place.extract()?;
-            let into = buffer.insert(Buffer::writable(operand)?).bytes_mut();
-            batch.read_strided(&starts, &layout.0, into)
-        }
-        "write_strided" => {
-            let Selection(starts, layout) = place.extract()?;
-            batch.write_strided(&starts, &layout.0, operand.extract::<Data>()?.source()?)
-        }
-        "add_strided" => {
-            let Selection(starts, layout) = place.extract()?;
-            let (dtype, data): (String, Data) = operand.extract()?;
-            let element = named(ElementType::ALL, &dtype)?;
-            let operands = data.source()?;
-            batch.accumulate_strided(AccumulateOp::Add, element, &starts, &layout.0, operands)
-        }
-        _ => {
-            return Err(PyValueError::new_err(format!(
-                "a batch has no operation {operation:?}"
-            )));
-        }
-    };
-    Ok(())
+/// The arguments of one operation. Its buffers stay borrowed from Python until it is dropped.
+enum Operation<'a> {
+    Read(u64, u64),
+    Write(u64, &'a [u8]),
+    Add(u64, u64),
+    ReadStrided(Selection, Buffer),
+    WriteStrided(Selection, Data),
+    AddStrided(Selection, ElementType, Data),
+    /// Its arguments are in a [`KeyedAddition`].
+    AddOnce,
+}
+
+impl<'a> Operation<'a> {
+    fn of((name, _, place, operand): &'a BatchItem<'_>) -> PyResult<Operation<'a>> {
+        Ok(match name.as_str() {
+            "read" => Operation::Read(place.extract()?, operand.extract()?),
+            "write" => Operation::Write(place.extract()?, operand.extract()?),
+            "add" => Operation::Add(place.extract()?, operand.extract()?),
+            "read_strided" => Operation::ReadStrided(place.extract()?, Buffer::writable(operand)?),
+            "write_strided" => Operation::WriteStrided(place.extract()?, operand.extract()?),
+            "add_strided" => {
+                let (dtype, data): (String, Data) = operand.extract()?;
+                Operation::AddStrided(place.extract()?, named(ElementType::ALL, &dtype)?, data)
+            }
+            ADD_ONCE => Operation::AddOnce,
+            _ => {
+                return Err(PyValueError::new_err(format!(
+                    "a batch has no operation {name:?}"
+                )));
+            }
+        })
+    }
+
+    /// Returns `None` for an addition with a key, which its claim adds to the batch.
+    fn step(&mut self) -> PyResult<Option<Step<'_>>> {
+        Ok(Some(match self {
+            Operation::Read(addr, len) => Box::new(|batch| {
+                batch.read(*addr, *len);
+            }),
+            Operation::Write(addr, bytes) => Box::new(|batch| {
+                batch.write(*addr, *bytes);
+            }),
+            Operation::Add(addr, delta) => Box::new(|batch| {
+                batch.atomic(*addr, AtomicOp::Add, *delta);
+            }),
+            Operation::ReadStrided(Selection(starts, layout), buffer) => {
+                let starts = &starts[..];
+                let into = buffer.bytes_mut();
+                Box::new(move |batch| {
+                    batch.read_strided(starts, &layout.0, into);
+                })
+            }
+            Operation::WriteStrided(Selection(starts, layout), data) => {
+                let starts = &starts[..];
+                let source = data.source()?;
+                Box::new(move |batch| {
+                    batch.write_strided(starts, &layout.0, source);
+                })
+            }
+            Operation::AddStrided(Selection(starts, layout), element, data) => {
+                let starts = &starts[..];
+                let source = data.source()?;
+                Box::new(move |batch| {
+                    let add = AccumulateOp::Add;
+                    batch.accumulate_strided(add, *element, starts, &layout.0, source);
+                })
+            }
+            Operation::AddOnce => return Ok(None),
+        }))
+    }
 }

@@ -15,6 +15,7 @@ import time
 import mcomp
 import numpy as np
 
+import datasets
 import global_arrays
 import keys
 import lab
@@ -528,6 +529,7 @@ CASES = [
     *slices.CASES,
     *lists.CASES,
     *keys.CASES,
+    *datasets.CASES,
 ]
 
 if __name__ == "__main__":

@@ -8,6 +8,7 @@ import pytest
 from support import ROOT
 
 sys.path.append(str(ROOT / "bench/lab"))
+import datasets
 import keys
 import lab
 import slices
@@ -56,4 +57,9 @@ def test_a_selection_costs_its_own_bytes_and_one_round_trip(case):
 
 def test_a_key_costs_three_round_trips_and_its_repetition_no_data():
     rows = lab.run(keys.key_traffic, True, machines=2)
+    assert [str(row) for row in rows if row.value > row.at_most] == []
+
+
+def test_ten_variables_cost_at_most_twice_the_round_trips_of_one_array():
+    rows = lab.run(datasets.dataset_traffic, True, machines=2)
     assert [str(row) for row in rows if row.value > row.at_most] == []

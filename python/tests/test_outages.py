@@ -193,8 +193,10 @@ def shared_memory(u):
 
 def dataset(u):
     data = xarray.Dataset({"v": ("x", [u.count])})
-    mcomp.xarray.put(u.other, data, replace=True, cluster=u.client)
-    u.expect(mcomp.xarray.attach(u.other, cluster=u.client).v.values, u.count)
+    mcomp.xarray.put(u.other, data * 0, maxshape={"x": 2}, replace=True, cluster=u.client)
+    mcomp.xarray.write(u.other, data, cluster=u.client)
+    mcomp.xarray.append(u.other, data, cluster=u.client)
+    u.expect(mcomp.xarray.attach(u.other, cluster=u.client).v.sum().values, 2 * u.count)
 
 
 def times_out(wait, notify, place):

@@ -323,6 +323,7 @@ def test_to_netcdf_chooses_the_encoding_that_it_would_without_mcomp(name, tmp_pa
             "dates": ("x", dates),
             "gaps": ("x", days - days[0]),
             "text": ("x", np.array(["a", "bc"], object), {}, {"dtype": "S1"}),
+            "padded": ((), np.array(b"ab", "S5")),
             "flags": ("x", [True, False]),
             "packed": (
                 "x",

@@ -21,7 +21,8 @@ of Dask arrays takes them on the workers (`_lazy`).
 
 Every call that takes values passes them through two methods. `_aligned` matches dimension names and
 units (`_dimensions`), once for the whole value. `_in_memory` then deals with masks and quantities
-(`_extras`), and with the exact cast of an append (`_exact`), for each piece.
+(`_extras`), and with the exact cast of an append (`_exact`), for each piece. If the array is a
+variable of a dataset, both also apply that dataset's rules (`_variable`).
 """
 
 from __future__ import annotations
@@ -332,7 +333,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     def _form(self) -> _variable.Form:
         """Return how this array stores the values of a dataset's variable."""
-        return _variable.form_of(self._allocation, self.dtype, self.fill_value)
+        return _variable.form_of(self._allocation, self._layout, self.dtype)
 
     @property
     def ndim(self) -> int:
@@ -690,9 +691,12 @@ class Array(Operators):  # numpydoc ignore=PR01
         for item in value if is_list else [value]:
             if _is_source(item):
                 _dimensions.check_units(item, self.attrs)
+                original = item
                 item = _source_of(item)
                 if dims and item.dims:
                     axes = _dimensions.selected_axes(whole, index)
+                    if self._membership and _values.is_instance(original, "xarray", "DataArray"):
+                        _variable.check_coordinates(self, original, axes)
                     # The items of a list are rows, so they can only lie along the last axes.
                     item = _dimensions.align(
                         item, axes[-len(item.dims) :] if is_list else axes, dims
@@ -709,7 +713,9 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         This can run on a Dask worker, and can get its own result again.
         """
-        return _sources.in_memory(value, dtype, mode)
+        if self._membership is None:
+            return _sources.in_memory(value, dtype, mode)
+        return self._form().in_memory(value, dtype, mode)
 
     def _store(self, view: View, index: Any, value: Any, mode: _sources.Mode) -> None:
         """Store a value that is in this process's memory. `view` is what `index` selects."""
@@ -777,9 +783,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         self, source: _sources.Source, dtype: np.dtype[Any], mode: _sources.Mode
     ) -> AbstractContextManager[_sources.Source]:
         """Like `_temporary_copy` for a Dask array, whose chunks we convert as if we stored them."""
-        # An array with a fencing token cannot be sent to Dask's workers.
-        convert = self._in_memory if self._handle.fence is None else _sources.in_memory
-        data = source.data.map_blocks(convert, dtype, mode, meta=np.empty(0, dtype))
+        data = source.data.map_blocks(self._form().in_memory, dtype, mode, meta=np.empty(0, dtype))
         return self._temporary_copy(replace(source, data=data, dtype=dtype), dtype)
 
     @contextmanager

@@ -29,7 +29,7 @@ _PACKAGES = "numpy.ma", "astropy", "pandas", "pint", "unyt"
 
 _MAX_DIMENSIONS = 64
 
-_MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": ""}
+_MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": "", "O": None}
 """What a masked element becomes, by `dtype.kind`.
 
 The string kinds are included because netCDF4 masks the NUL characters that pad a string. Replacing

@@ -102,8 +102,13 @@ class Source:
 
     @property
     def base(self) -> Any:
-        """The array of another package that we read, even if we have rearranged its axes."""
-        return self.data.source.base if isinstance(self.data, _Arranged) else self.data
+        """The array that we read in the end, behind our own wrappers and those of xarray."""
+        data = self.data.source.base if isinstance(self.data, _Arranged) else self.data
+        if is_instance(data, "xarray", "Variable"):
+            data = data._data
+            while hasattr(data, "array"):
+                data = data.array
+        return data
 
     def exactly(self, dtype: np.dtype[Any]) -> Source:
         """Return this source with `is_exact`. Raises at once if `dtype` can't hold its kind."""

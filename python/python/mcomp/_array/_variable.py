@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._array import _annotations, _exact
+from mcomp._array import _annotations, _dimensions, _exact, _sources
 from mcomp._errors import Error, NotFoundError, make
 from mcomp._values import VARIABLE
 
@@ -46,7 +46,11 @@ class Form:
 
     def encode(self, values: Any) -> NDArray[Any]:
         """Return the elements for these values. Raises if `decode` would not give them back."""
-        return _exact.cast(values, self.dtype)
+        return _sources.in_memory(values, self.dtype, "exact")
+
+    def in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
+        """Like `_sources.in_memory`, for a value that a program writes to the array itself."""
+        return _sources.in_memory(value, dtype, mode)
 
     def decode(self, elements: NDArray[Any]) -> NDArray[Any]:
         """Return the values of these elements."""
@@ -66,15 +70,21 @@ class Objects(Form):
     """The element that stands for a missing value. It is the array's fill value."""
 
     def encode(self, values: Any) -> NDArray[Any]:
-        # NumPy would turn these into plain integers.
-        if getattr(values, "dtype", self.dtype).kind in "mM":
-            raise self._wrong_type(values.dtype)
-        objects = np.asarray(values, object)
+        objects = to_objects(values)
         is_present = ~find_missing(objects)
         elements = np.full(objects.shape, self.missing, self.dtype)
         if is_present.any():
             elements[is_present] = self._encode_present(objects[is_present].tolist())
         return elements
+
+    def in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
+        if mode not in ("assign", "exact"):
+            return super().in_memory(value, dtype, mode)
+        value = _sources.in_memory(value, self.value_dtype, "assign")
+        # The array returns stored elements, so it must also accept them.
+        if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind == dtype.kind:
+            return _exact.cast(value, dtype)
+        return self.encode(value)
 
     def decode(self, elements: NDArray[Any]) -> NDArray[Any]:
         objects = np.full(elements.shape, np.nan, object)
@@ -178,6 +188,15 @@ class Dates(Objects):
         )
 
 
+def to_objects(values: Any) -> NDArray[Any]:
+    """Convert values to an array of Python objects, with None for masked elements."""
+    values = _sources.in_memory(values, np.dtype(object), "assign")
+    if isinstance(values, np.ndarray) and values.dtype.kind in "mM":
+        # A cast would turn some of these into plain integers.
+        return np.array(list(values.flat), object).reshape(values.shape)
+    return np.asarray(values, object)
+
+
 def find_missing(objects: NDArray[Any]) -> NDArray[np.bool_]:
     """Return which Python objects are None, NaN, NaT or pandas' NA."""
     not_available = getattr(sys.modules.get("pandas"), "NA", None)
@@ -197,11 +216,40 @@ def check_same(
         raise make("usage", f"{name!r} is {ours} where the values have {theirs}: {remedy}")
 
 
-def form_of(allocation: _core.Allocation, dtype: np.dtype[Any], fill_value: Any) -> Form:
+def check_coordinates(array: Any, value: Any, axes: list[_dimensions.Axis]) -> None:
+    """Like xarray, refuse a `DataArray` whose indexes differ from those of the selection."""
+    membership = array._membership
+    prefix = array._allocation.name.removesuffix(membership.key)
+    for axis in axes:
+        dim = None if axis.origin is None else array.dims[axis.origin]
+        # The labels of a coordinate itself are what the assignment changes.
+        if dim not in value.indexes or dim == membership.key or _sources.is_lazy(axis.entry):
+            continue
+        allocation = array._handle.find(f"{prefix}{dim}")
+        if (
+            allocation is None
+            or (VARIABLE, f"{membership.dataset_id}/{dim}") not in allocation.labels
+        ):
+            continue
+        coordinate = type(array)(array._handle, allocation, "r")._frozen()
+        if coordinate.dims != (dim,):
+            continue
+        if array._rows is not None and axis.origin == 0:
+            coordinate = coordinate._with_rows(slice(*array._rows))
+        form = coordinate._form()
+        stored = coordinate.read(axis.entry)
+        given = form.encode(value[dim].values)
+        if len(given) in (1, len(stored)):
+            remedy = "sort or select the values so that it agrees, or pass a plain array"
+            check_same(coordinate.name, form, stored, np.broadcast_to(given, stored.shape), remedy)
+
+
+def form_of(allocation: _core.Allocation, layout: _core.Layout, dtype: np.dtype[Any]) -> Form:
     """Return an array's form. Any client can have written the label."""
     text = dict(allocation.labels).get(FORM)
     if text is None:
         return Form(dtype)
+    fill_value = np.frombuffer(layout.fill_value(allocation), dtype)[0]
     match _annotations.from_json(text):
         case "strings" if dtype.kind in "SU":
             return Strings(dtype, fill_value)

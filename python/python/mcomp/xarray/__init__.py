@@ -256,8 +256,8 @@ def attach(
         The name of the dataset.
     chunks : int, str or dict, default "auto"
         As in `mcomp.Array.to_dask`. The largest variable that has a dimension decides its chunks,
-        so those of all variables agree. With "auto", variables of up to a million times or Python
-        objects are read without Dask, so that ``to_netcdf`` can fit their encoding to the values.
+        so those of all variables agree. With "auto", variables of up to a million times or
+        strings are read without Dask, so that ``to_netcdf`` can fit their encoding to the values.
     cluster : mcomp.Cluster or mcomp.Snapshot, optional
         The cluster to use instead of the default one, or a snapshot to read the dataset from.
 

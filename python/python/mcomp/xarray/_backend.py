@@ -66,11 +66,11 @@ def attach(cluster: Cluster | Snapshot | None, name: str, chunks: Any) -> xr.Dat
         own = opened.stored.variables[key]
         # `to_netcdf` fits the units of times and the width of strings to the values, unless they
         # are in Dask. It then rejects encodings that would have worked for the original dataset.
-        is_fitted = own.form.value_dtype.kind in "mMO" and array.size <= _MAX_UNCHUNKED_TIMES
+        is_fitted = own.form.value_dtype.kind in "mMOSU" and array.size <= _MAX_UNCHUNKED_TIMES
         data: Any
         if own.is_coordinate:
             data = own.form.decode(array.read())
-        elif is_fitted and chunks == "auto":
+        elif is_fitted and (chunks == "auto" or array.ndim == 0):
             data = indexing.CopyOnWriteArray(opened.lazy_data(key))
         else:
             data = array.to_dask(tuple(lengths[dim] for dim in own.dims))

@@ -156,7 +156,7 @@ class _Builder:
                 source = _sources.source_of(variable)
                 return self._allocate(key, source, _variable.Form(source.dtype))
             values = variable.values if computed is None else computed
-            objects = np.asarray(_sources.in_memory(values, np.dtype(object)), object)
+            objects = _variable.to_objects(values)
             form = _form_for(objects, variable.encoding, self._grows(variable))
             return self._allocate(key, _sources.source_of(form.encode(objects)), form)
 

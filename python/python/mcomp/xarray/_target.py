@@ -39,7 +39,7 @@ class Target:
 
     def __setitem__(self, box: _sources.Box, values: NDArray[Any]) -> None:
         try:
-            elements = encode(self.form, values)
+            elements = self.form.encode(values)
         except (TypeError, ValueError, OverflowError) as error:
             error.add_note(f"while writing to {self.array.name!r}")
             raise
@@ -47,8 +47,3 @@ class Target:
 
     def __dask_tokenize__(self) -> object:
         return _pickles.new_token()
-
-
-def encode(form: Form, values: Any) -> NDArray[Any]:
-    """Like `Form.encode`, for a piece of a source, which can be masked or have units."""
-    return form.encode(_sources.in_memory(values, form.value_dtype))

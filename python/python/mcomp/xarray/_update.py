@@ -24,7 +24,7 @@ from mcomp._errors import make
 from mcomp._jobs import _once
 from mcomp.xarray import _stored
 from mcomp.xarray._stored import StoredDataset, StoredVariable
-from mcomp.xarray._target import Target, encode
+from mcomp.xarray._target import Target
 
 _MAX_LOADED = 64 << 20
 """Up to this total size, we load the variables that are in a file or in Dask into this process."""
@@ -224,7 +224,7 @@ def _resolve_region(
 def _locate(own: StoredVariable, array: Array, wanted: xr.Variable) -> slice:
     """Find the one place at which a stored coordinate has these labels, in this order."""
     with _naming(own):
-        labels = encode(own.form, wanted.values)
+        labels = own.form.encode(wanted.values)
     if labels.size == 0:
         return slice(0, 0)
     known = array.read()
@@ -266,7 +266,9 @@ def _check_equal(
         items.append(("read_strided", array._handle, view.selection(), found[key]))
     _stored.run_batch(stored.handle, items)
     sources = {key: _source_of(stored.variables[key], variable) for key, variable in given.items()}
-    for key, elements in _load(stored, sources).items():
+    loaded = _load(stored, sources)
+    # If a coordinate differs, that is probably why other variables do.
+    for key in sorted(loaded, key=lambda key: not stored.variables[key].is_coordinate):
         own = stored.variables[key]
         if own.is_coordinate and own.dims != (key,):
             remedy = "to overwrite it, pass it to write() as a data variable, with reset_coords()"
@@ -274,7 +276,7 @@ def _check_equal(
             remedy = "sort, select or interpolate the values so that it agrees"
         else:
             remedy = "remove it with drop_vars(), and write() it in a call of its own"
-        _variable.check_same(own.array.name, own.form, found[key], elements, remedy)
+        _variable.check_same(own.array.name, own.form, found[key], loaded[key], remedy)
 
 
 def _source_of(own: StoredVariable, variable: xr.Variable) -> Source:
@@ -303,7 +305,7 @@ def _load(stored: StoredDataset, sources: Mapping[str, Source]) -> dict[str, NDA
         values = computed[key] if key in computed else source.load()
         with _naming(stored.variables[key]):
             _sources.check_chunk_shape(np.shape(values), source.shape)
-            elements = encode(stored.variables[key].form, values)
+            elements = stored.variables[key].form.encode(values)
         # A mapping might be of a variable that we overwrite, and padding bytes can hold anything.
         if _transfer.is_mapped(elements) or elements.dtype.char in "gGV":
             elements = _transfer.copy_of(elements)
@@ -337,7 +339,7 @@ def _might_read(sources: Mapping[str, Source], arrays: list[Array]) -> bool:
             return None
         return type(value) is Array and value._allocation.generation in generations
 
-    return any(source.might_read(is_target) for source in sources.values())
+    return any(is_target(each.base) or each.might_read(is_target) for each in sources.values())
 
 
 def _stage(

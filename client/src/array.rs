@@ -42,7 +42,7 @@ use arc_swap::ArcSwapOption;
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Replaces};
 
 pub use annotations::{dims_label, dims_of, fill_value_label, fill_value_of};
-pub use dataset::{dataset_of, length_owner};
+pub use dataset::{dataset_of, required_dataset};
 pub use dtype::{Dtype, Element};
 pub use growth::{Append, Growth};
 pub use keys::{Addition, AppendKey, Claims, Group, Key, Keys};

@@ -11,6 +11,7 @@ import cftime
 import dask.array
 import mcomp
 import numpy as np
+import pandas as pd
 import pytest
 import xarray as xr
 from mcomp._array import _growth, _transfer
@@ -109,7 +110,7 @@ REFUSED = {
     "is -60.0 where the values have 60.0": lambda day: day.sortby("lat", ascending=False),
     "height' is 2.0 where": lambda day: day.assign_coords(height=10.0),
     "depth' is 1.0 where": lambda day: day.assign(depth=day.depth + 1),
-    "the units 'K', but the values have 'degC'": with_attrs("sst", units="degC"),
+    "the units K, but the values have degC": with_attrs("sst", units="degC"),
     "scale_factor": with_attrs("count", scale_factor=0.1),
     "no variable 'wind'": lambda day: day.assign(wind=1),
     "the dimensions": lambda day: day.assign(sst=day.sst.isel(lat=0, drop=True)),
@@ -144,7 +145,7 @@ def test_wrong_regions_and_shapes_are_explained(name):
         "more than once": lambda: write(name, days(1), "auto"),
         "in another order": lambda: write(name, days(2, 0), "auto"),
         "where the values have 1970-01-03": lambda: write(name, days(2), {"time": slice(1)}),
-        "its place .* has 0": lambda: write(name, days(4), {"time": slice(4, 5)}),
+        "beyond the end": lambda: write(name, days(4), {"time": slice(4, 5)}),
         "its place .* has 4": lambda: write(name, days(0)),
         "no dimension 'day'": lambda: write(name, days(0), {"day": slice(1)}),
         "invalid region": lambda: write(name, days(0), {"time": 0}),
@@ -163,15 +164,59 @@ def test_wrong_regions_and_shapes_are_explained(name):
         append(name, days(1))
 
 
+def test_a_template_gets_its_other_coordinates_but_keeps_its_shared_variables(name):
+    def with_run(dataset):
+        return dataset.assign_coords(run=dataset["count"] + 0.5)
+
+    put(name, with_run(days(0)).reindex(time=days(0, 1).time))
+    write(name, with_run(days(1)), "auto")
+    assert load(name).run.values.tolist() == [0.5, 1.5]
+    with pytest.raises(ValueError, match="run' is 1.5 where"):
+        write(name, days(1).assign_coords(run=("time", [7])), "auto")
+    put(name, days(0), maxshape={"time": 2}, replace=True)
+    with pytest.raises(ValueError, match="depth' is nan where"):
+        write(name, days(0).fillna({"depth": 2}), "auto")
+
+
+def test_undecoded_numbers_only_take_numbers_that_mean_the_same(name):
+    attrs = {"scale_factor": 0.5, "units": "days since 2000-01-01"}
+    put(name, xr.Dataset({"a": ("t", [6], attrs), "b": ("t", [1.0], {"_FillValue": np.nan})}))
+    write(name, xr.Dataset({"a": ("t", [8], {**attrs, "calendar": "Gregorian"}), "b": ("t", [2])}))
+    for message, variable in {
+        "scale_factor 0.5": ("t", [3.0]),
+        "calendar standard": ("t", [3], {**attrs, "calendar": "360_day"}),
+    }.items():
+        with pytest.raises(ValueError, match=message):
+            write(name, xr.Dataset({"a": variable}))
+    with pytest.raises(ValueError, match="would become"):
+        write(name, xr.Dataset({"b": ("t", pd.array([2**53 + 1], "Int64"))}))
+    assert load(name).to_array().values.tolist() == [[8], [2]]
+
+
+@pytest.mark.parametrize("dtype", ["U", "S", object])
+def test_the_encoding_makes_room_for_longer_strings(name, dtype):
+    def sites(*names):
+        return xr.Dataset({"site": ("t", np.array(names, dtype))})
+
+    first = sites("Oslo")
+    first["site"].encoding["dtype"] = "U9"
+    put(name, first, maxshape={"t": 3})
+    append(name, sites("Trondheim"))
+    with pytest.raises(ValueError, match="variable's encoding"):
+        append(name, sites("Longyearbyen"))
+    assert load(name).equals(sites("Oslo", "Trondheim"))
+
+
 def test_a_dataset_can_start_empty(name):
     dates = xr.date_range("2024-02-29", periods=2, calendar="360_day")
     sites = np.array(["Trondheim", np.nan], object)
     steps = xr.Dataset({"site": ("time", sites)}, {"time": dates})
+    steps["sst"] = ("time", "y", "x"), np.ones((2, 180, 360), "f4")
     empty = steps.isel(time=slice(0))
     empty.time.encoding["calendar"] = "360_day"
     empty.site.encoding["dtype"] = "U16"
     put(name, empty, maxshape={"time": 3})
-    assert attach(name).sizes == load(name).sizes == {"time": 0}
+    assert attach(name).sizes == load(name).sizes == empty.sizes
     append(name, steps)
     for other in cftime.DatetimeNoLeap(2024, 3, 1), np.datetime64("2024-03-01", "ns"), 7:
         with pytest.raises(TypeError, match="calendar '360_day'"):
@@ -211,7 +256,7 @@ def test_bare_arrays_share_the_length_and_cannot_grow_alone(name):
 
     mcomp.create(array.name, 3, "i2", dims="time", replace=True)
     for call in load, lambda name: append(name, days(3)):
-        with pytest.raises(ValueError, match="doesn't grow with its dataset"):
+        with pytest.raises(ValueError, match="doesn't grow with it"):
             call(name)
     put(name, days(7), maxshape={"time": 5}, replace=True)
     append(name, days(8))
@@ -239,10 +284,14 @@ def test_bare_writes_keep_strings_dates_and_coordinates(name):
             lambda: site.write(0, 1.5),
             lambda: issued.write(0, np.datetime64("2024-01-01", "ns")),
             lambda: issued.write(0, cftime.Datetime360Day(2024, 1, 1)),
-            lambda: sst.write(0, days(9).sst[0, ::-1]),
+            lambda: sst.write(0, days(0).sst[0, ::-1]),
+            lambda: sst.write(0, days(9).sst[0]),
+            lambda: sst.write(0, days(0).sst[0].assign_attrs(scale_factor=2)),
             lambda: sst.add_at(slice(1), days(9).sst),
         ):
-            with pytest.raises((TypeError, ValueError), match="Trondheim|Oslofjord|holds|where"):
+            with pytest.raises(
+                (TypeError, ValueError), match="Trondheim|Oslofjord|holds|values have"
+            ):
                 call()
     sst[1:, [2, 0]] = days(1, 2).sst[:, [2, 0]].T
     found = load(name)

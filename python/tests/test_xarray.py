@@ -205,11 +205,11 @@ def test_attach_never_mixes_two_versions(name, monkeypatch):
 
     def read_and_replace(*arguments):
         monkeypatch.undo()
-        manifest = mcomp.xarray._stored.manifest_of(*arguments)
+        manifest = mcomp.xarray._stored._manifest_of(*arguments)
         mcomp.xarray.put(name, new, replace=True)
         return manifest
 
-    monkeypatch.setattr(mcomp.xarray._stored, "manifest_of", read_and_replace)
+    monkeypatch.setattr(mcomp.xarray._stored, "_manifest_of", read_and_replace)
     assert_identical(mcomp.xarray.attach(name), new)
 
 
@@ -310,6 +310,8 @@ def test_the_attributes_of_many_variables_exceed_one_publication(name):
     dataset = xr.Dataset({f"v{i}": ((), i, {"text": "x" * 3000}) for i in range(30)})
     mcomp.xarray.put(name, dataset)
     assert_identical(xr.open_dataset(name, engine="mcomp"), dataset)
+    with pytest.raises(ValueError, match="incomplete without the dataset"):
+        mcomp.snapshot().restore(f"{name}/v0", to=f"{name}/copy")
 
 
 def test_to_netcdf_chooses_the_encoding_that_it_would_without_mcomp(name, tmp_path):
@@ -339,6 +341,14 @@ def test_to_netcdf_chooses_the_encoding_that_it_would_without_mcomp(name, tmp_pa
     mcomp.xarray.put(name, dataset)
     assert_saved_alike(mcomp.xarray.attach(name), dataset, tmp_path)
     assert_saved_alike(xr.open_dataset(name, engine="mcomp"), dataset, tmp_path)
+
+
+@pytest.mark.filterwarnings("ignore::zarr.errors.UnstableSpecificationWarning")
+def test_a_zarr_store_comes_back(name, tmp_path):
+    dataset = xr.Dataset({"text": ("x", np.array(["a", "bc"], object)), "wave": ("x", [1j, 2])})
+    dataset.to_zarr(tmp_path, consolidated=False)
+    mcomp.xarray.put(name, xr.open_zarr(tmp_path, consolidated=False))
+    assert_identical(mcomp.xarray.attach(name), dataset)
 
 
 def test_the_chunks_of_all_variables_follow_the_largest(name):
@@ -378,7 +388,10 @@ def test_the_backend_selects_like_xarray(name):
         assert_identical(
             found.transpose(*order).isel(index).load(), dataset.transpose(*order).isel(index)
         )
+    with pytest.raises(IndexError):
+        found.a.isel(w=2, x=[0, 1]).load()
     assert_identical(pickle.loads(pickle.dumps(found)), dataset)
+    assert b"mcomp" not in pickle.dumps(found.compute())
     assert list(xr.open_dataset(name, engine="mcomp", drop_variables="a")) == ["b"]
 
 

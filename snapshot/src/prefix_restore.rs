@@ -64,7 +64,7 @@ impl<'a> PrefixRestore<'a> {
     /// - [`SnapshotError::NotSaved`] if no name has the prefix.
     /// - [`SnapshotError::File`] if an allocation contains a poisoned block.
     /// - [`Error::Usage`] if a new name is invalid, the names don't fit into one metadata
-    ///   command, or they include an array but not [its length](array::length_owner).
+    ///   command, or they include an array but not [its dataset](array::required_dataset).
     pub fn prepare(
         dataset: &'a Dataset,
         prefix: &'a str,
@@ -77,12 +77,12 @@ impl<'a> PrefixRestore<'a> {
             for child in dataset.children(saved) {
                 dataset.check_unpoisoned(child)?;
             }
-            if let Some(owner) = array::length_owner(saved)
+            if let Some(owner) = array::required_dataset(saved)
                 && !owner.starts_with(prefix)
                 && dataset.find(owner).is_ok()
             {
                 return Err(SnapshotError::from(Error::Usage(format!(
-                    "{source:?} shares its length with the dataset {owner:?}: restore them \
+                    "{source:?} is incomplete without the dataset {owner:?}: restore them \
                      together, with the prefix {owner:?}"
                 ))));
             }

@@ -48,12 +48,13 @@ pub fn dataset_of(
     })
 }
 
-/// If an allocation is an array that uses the length of a dataset, returns the dataset's name. The
-/// two only make sense together, because the array's rows beyond that length can hold anything.
-pub fn length_owner(allocation: &Allocation) -> Option<&str> {
+/// If an allocation is a variable that is incomplete without its dataset, returns the dataset's
+/// name. That holds the variable's attributes if they are large, and its length if it can grow.
+pub fn required_dataset(allocation: &Allocation) -> Option<&str> {
     let (name, _) = link_of(allocation)?;
-    let layout = Layout::of(allocation).ok()?;
-    layout.has_shared_length().then_some(name)
+    let has_shared_length = Layout::of(allocation).ok()?.has_shared_length();
+    let has_large_attrs = find_label(allocation, "attrs") == Some(r#""dataset""#);
+    (has_shared_length || has_large_attrs).then_some(name)
 }
 
 /// Returns the name and the ID of a variable's dataset.

@@ -317,14 +317,16 @@ class Array(Operators):  # numpydoc ignore=PR01
     @property
     def attrs(self) -> Mapping[str, Any]:
         """The attributes that the array was created with, such as its units. They are read-only."""
-        if self._membership and _annotations.ATTRS_IN_DATASET in self._allocation.labels:
-            attrs = self._membership.attrs()
-        else:
-            attrs = _annotations.attrs_of(self._allocation)
+        attrs = self._own_attrs()
         if self._membership and isinstance(form := self._form(), _variable.Dates):
             # With these, a program can decode our integers like those of a netCDF variable.
             attrs.update(units=form.UNITS, calendar=form.calendar)
         return MappingProxyType(attrs)
+
+    def _own_attrs(self) -> dict[str, Any]:
+        if self._membership and _annotations.ATTRS_IN_DATASET in self._allocation.labels:
+            return self._membership.attrs()
+        return _annotations.attrs_of(self._allocation)
 
     @property
     def fill_value(self) -> Any:
@@ -691,12 +693,11 @@ class Array(Operators):  # numpydoc ignore=PR01
         for item in value if is_list else [value]:
             if _is_source(item):
                 _dimensions.check_units(item, self.attrs)
-                original = item
+                if self._membership is not None:
+                    _variable.check_source(self, index, item)
                 item = _source_of(item)
                 if dims and item.dims:
                     axes = _dimensions.selected_axes(whole, index)
-                    if self._membership and _values.is_instance(original, "xarray", "DataArray"):
-                        _variable.check_coordinates(self, original, axes)
                     # The items of a list are rows, so they can only lie along the last axes.
                     item = _dimensions.align(
                         item, axes[-len(item.dims) :] if is_list else axes, dims

@@ -29,7 +29,7 @@ _TYPE_KEY = "$dtype"
 """The key that marks a JSON object as a typed value."""
 
 _TYPES = re.compile(r"[SU]|\|b1|[<>|][iu][1248]|[<>]f[248]|[<>][mM]8(\[[A-Za-z]{1,2}\])?")
-"""Matches the dtypes of typed values. Strings have no width, so a peer can't make it huge."""
+"""Matches the dtypes of typed values. The width of strings is that of their values."""
 
 
 def encode(
@@ -147,6 +147,9 @@ def _to_typed(value: Any, dtype: str) -> dict[str, Any]:
     values = flat.tolist()
     if dtype == "S":
         values = [item.decode("latin-1") for item in values]
+    if dtype in "SU":
+        width = max(map(len, values), default=0)
+        values = [item.ljust(width, "\0") for item in values]
     if isinstance(value, np.generic):
         return {_TYPE_KEY: dtype, "values": values}
     return {_TYPE_KEY: dtype, "values": values, "shape": value.shape}
@@ -157,6 +160,9 @@ def _from_typed(fields: dict[str, Any]) -> Any:
         return fields
     dtype = fields[_TYPE_KEY]
     values = fields["values"]
+    # Otherwise one long string among many short ones would need memory far beyond their size.
+    if dtype in ("S", "U") and len(set(map(str.__len__, values))) > 1:
+        raise ValueError("the strings of an array have different lengths")
     if dtype in ("S", "bytes"):
         values = [item.encode("latin-1") for item in values]
     if dtype == "bytes":

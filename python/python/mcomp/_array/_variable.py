@@ -8,6 +8,7 @@ docs/internals/arrays.md specifies the labels, and the dataset's own allocation.
 from __future__ import annotations
 
 import sys
+from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -16,9 +17,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._array import _annotations, _dimensions, _exact, _sources
+from mcomp._array import _annotations, _dimensions, _exact, _sources, _transfer
 from mcomp._errors import Error, NotFoundError, make
-from mcomp._values import VARIABLE
+from mcomp._values import VARIABLE, is_instance
 
 FORM = "form"
 """The key of the label that says how a variable stores Python objects. See `Form`."""
@@ -36,6 +37,14 @@ CHANGED_FLAGS = range(64, 4096)
 
 MANIFEST_OFFSET = CHANGED_FLAGS.stop
 
+FILL_KEYS = ("_FillValue", "missing_value")
+
+_WIDEN = (
+    "for longer strings, put() the dataset with a dtype such as 'U64' in the variable's encoding"
+)
+
+_CALENDAR_ALIASES = {"gregorian": "standard", "365_day": "noleap", "366_day": "all_leap"}
+
 
 @dataclass
 class Form:
@@ -46,7 +55,17 @@ class Form:
 
     def encode(self, values: Any) -> NDArray[Any]:
         """Return the elements for these values. Raises if `decode` would not give them back."""
-        return _sources.in_memory(values, self.dtype, "exact")
+        try:
+            elements = _sources.in_memory(values, self.dtype, "exact")
+        except ValueError as error:
+            if self.dtype.kind in "SU":
+                error.add_note(_WIDEN)
+            raise
+        # Padding bytes can hold anything, but a repeated append must have the same digest.
+        if self.dtype.char in "gGV":
+            elements = _transfer.copy_of(elements)
+            _transfer.clear_padding(elements)
+        return elements
 
     def in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
         """Like `_sources.in_memory`, for a value that a program writes to the array itself."""
@@ -55,6 +74,10 @@ class Form:
     def decode(self, elements: NDArray[Any]) -> NDArray[Any]:
         """Return the values of these elements."""
         return elements
+
+    def is_missing(self, elements: NDArray[Any]) -> NDArray[np.bool_]:
+        """Return which elements stand for a missing value, such as NaN or NaT."""
+        return np.asarray(elements != elements)
 
     @property
     def value_dtype(self) -> np.dtype[Any]:
@@ -88,10 +111,13 @@ class Objects(Form):
 
     def decode(self, elements: NDArray[Any]) -> NDArray[Any]:
         objects = np.full(elements.shape, np.nan, object)
-        is_present = elements != self.missing
+        is_present = ~self.is_missing(elements)
         if is_present.any():
             objects[is_present] = self._decode_present(elements[is_present])
         return objects
+
+    def is_missing(self, elements: NDArray[Any]) -> NDArray[np.bool_]:
+        return np.asarray(elements == self.missing)
 
     @property
     def value_dtype(self) -> np.dtype[Any]:
@@ -118,15 +144,14 @@ class Strings(Objects):
         return FORM, '"strings"'
 
     def _encode_present(self, items: list[Any]) -> NDArray[Any]:
-        width = self.dtype.itemsize // np.dtype((self.dtype.type, 1)).itemsize
+        width = width_of(self.dtype)
         for item in items:
             if not isinstance(item, self._item_type):
                 raise self._wrong_type(type(item).__name__)
             if len(item) > width:
                 raise ValueError(
                     f"{item!r:.80} is longer than the {width} characters that the variable has "
-                    "room for: put() the dataset with a wider dtype in the variable's encoding, "
-                    f"such as {{'dtype': '{self.dtype.kind}{2 * len(item)}'}}"
+                    f"room for: {_WIDEN}"
                 )
             if item == self.missing:
                 raise ValueError(f"{item!r} marks the variable's missing strings: use another one")
@@ -188,6 +213,11 @@ class Dates(Objects):
         )
 
 
+def width_of(dtype: np.dtype[Any]) -> int:
+    """Return how many characters a string dtype has room for."""
+    return dtype.itemsize // (4 if dtype.kind == "U" else 1)
+
+
 def to_objects(values: Any) -> NDArray[Any]:
     """Convert values to an array of Python objects, with None for masked elements."""
     values = _sources.in_memory(values, np.dtype(object), "assign")
@@ -216,32 +246,88 @@ def check_same(
         raise make("usage", f"{name!r} is {ours} where the values have {theirs}: {remedy}")
 
 
-def check_coordinates(array: Any, value: Any, axes: list[_dimensions.Axis]) -> None:
-    """Like xarray, refuse a `DataArray` whose indexes differ from those of the selection."""
-    membership = array._membership
-    prefix = array._allocation.name.removesuffix(membership.key)
-    for axis in axes:
+def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], given: Any) -> None:
+    """Raise if the attributes of an xarray variable give its numbers another meaning than ours.
+
+    The other arguments describe the stored variable. We know the attributes of the CF conventions.
+    """
+    for key in "units", "calendar", "scale_factor", "add_offset", "_Unsigned", *FILL_KEYS:
+        ours = _meaning(attrs, key)
+        theirs = _meaning(given.attrs, key)
+        is_unit = key in ("units", "calendar")
+        if theirs is None:
+            # xarray moves an attribute to the encoding when it applies it. Arithmetic drops that.
+            is_unpacked = not is_unit and given.dtype.kind == "f" and dtype.kind in "iu"
+            differs = ours is not None and (key in given.encoding or is_unpacked)
+        elif ours is None:
+            differs = not is_unit
+        else:
+            differs = not np.array_equal(ours, theirs)
+        if differs:
+            remedy = "decode the values, and put() a decoded dataset, as xarray opens it by default"
+            if is_unit and theirs is not None:
+                remedy = "convert them"
+            raise make(
+                "usage", f"{name!r} has the {key} {ours}, but the values have {theirs}: {remedy}"
+            )
+
+
+def _meaning(attrs: Mapping[str, Any], key: str) -> Any:
+    """Return an attribute in a form that we can compare, or None if it has no effect."""
+    value = attrs.get(key)
+    if isinstance(value, bytes) and key not in FILL_KEYS:
+        value = value.decode(errors="surrogateescape")
+    if key == "calendar" and " since " in str(attrs.get("units")):
+        value = str(value or "standard").lower()
+        return _CALENDAR_ALIASES.get(value, value)
+    return None if key in FILL_KEYS and is_neutral_fill(value) else value
+
+
+def is_neutral_fill(value: Any) -> bool:
+    """Return whether a fill value is absent or NaN, and so hides no other value."""
+    return value is None or (isinstance(value, (float, np.floating)) and bool(np.isnan(value)))
+
+
+def check_source(array: Any, index: Any, value: Any) -> None:
+    """Refuse a value of xarray that contradicts ``array[index]``, which is part of a dataset."""
+    if is_instance(value, "xarray", "Variable") or is_instance(value, "xarray", "DataArray"):
+        check_meaning(array.name, array.dtype, array._own_attrs(), value)
+    if not is_instance(value, "xarray", "DataArray"):
+        return
+    # An integer drops its axis, but the value can still have a scalar coordinate for it.
+    entries = []
+    for entry in index if isinstance(index, tuple) else (index,):
+        is_integer = isinstance(entry, (int, np.integer)) and not isinstance(entry, bool)
+        entries.append(slice(entry, entry + 1 or None) if is_integer else entry)
+    index = tuple(entries) if len(entries) != 1 else entries[0]
+    for axis in _dimensions.selected_axes(array._capacity or array._whole, index):
         dim = None if axis.origin is None else array.dims[axis.origin]
-        # The labels of a coordinate itself are what the assignment changes.
-        if dim not in value.indexes or dim == membership.key or _sources.is_lazy(axis.entry):
+        if dim not in value.coords or value[dim].dims not in ((), (dim,)):
             continue
-        allocation = array._handle.find(f"{prefix}{dim}")
-        if (
-            allocation is None
-            or (VARIABLE, f"{membership.dataset_id}/{dim}") not in allocation.labels
-        ):
-            continue
-        coordinate = type(array)(array._handle, allocation, "r")._frozen()
-        if coordinate.dims != (dim,):
+        coordinate = None if _sources.is_lazy(axis.entry) else _coordinate_of(array, dim)
+        if coordinate is None:
             continue
         if array._rows is not None and axis.origin == 0:
             coordinate = coordinate._with_rows(slice(*array._rows))
-        form = coordinate._form()
         stored = coordinate.read(axis.entry)
-        given = form.encode(value[dim].values)
-        if len(given) in (1, len(stored)):
+        # Other lengths either fail later, or repeat one step on purpose.
+        if value[dim].size == stored.size:
+            form = coordinate._form()
+            check_meaning(coordinate.name, form.dtype, coordinate._own_attrs(), value[dim])
+            given = form.encode(value[dim].values.ravel())
             remedy = "sort or select the values so that it agrees, or pass a plain array"
-            check_same(coordinate.name, form, stored, np.broadcast_to(given, stored.shape), remedy)
+            check_same(coordinate.name, form, stored, given, remedy)
+
+
+def _coordinate_of(array: Any, dim: Any) -> Any:
+    """Open the labels of one of a variable's dimensions, unless they are that variable itself."""
+    membership = array._membership
+    prefix = array._allocation.name.removesuffix(membership.key)
+    allocation = None if dim == membership.key else array._handle.find(f"{prefix}{dim}")
+    if allocation is None or (VARIABLE, f"{membership.dataset_id}/{dim}") not in allocation.labels:
+        return None
+    coordinate = type(array)(array._handle, allocation, "r")
+    return coordinate._frozen() if coordinate.dims == (dim,) else None
 
 
 def form_of(allocation: _core.Allocation, layout: _core.Layout, dtype: np.dtype[Any]) -> Form:

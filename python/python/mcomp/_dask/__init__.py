@@ -138,6 +138,9 @@ def chunk_lengths(
         return ()
     lengths: tuple[tuple[int, ...], ...]
     if 0 in array.shape:
+        # Dask would divide by zero to choose chunks, and there is nothing to divide anyway.
+        asked = chunks if isinstance(chunks, (tuple, list)) else (chunks,) * len(array.shape)
+        chunks = tuple(-1 if isinstance(each, str) else each for each in asked)
         lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype)  # type: ignore[no-untyped-call]
         return lengths
     # Dask scales automatic chunks up from this shape. Starting from a whole row (or column, in

@@ -86,15 +86,16 @@ def put(
     -----
     The arrays hold the decoded values, such as kelvins instead of a file's packed integers.
 
-    **Python objects** are loaded into this process. cftime dates are stored as integers with the
-    attributes "units" and "calendar". Strings get a dtype of fixed width that fits the longest one,
-    or a wider one if you set it, as in ``dataset.site.encoding["dtype"] = "U32"``. A longer string
-    is refused later. A missing object is stored as the array's `mcomp.Array.fill_value`, and comes
-    back as NaN.
+    **Strings** get a dtype of fixed width that fits the longest one, or a wider one if you ask for
+    it, as in ``dataset["site"].encoding["dtype"] = "U32"``. A longer string is refused later.
+
+    **Python objects** can be strings or cftime dates, and are loaded into this process. Dates are
+    stored as integers with the attributes "units" and "calendar". A missing object is stored as the
+    array's `mcomp.Array.fill_value`, and comes back as NaN.
 
     **A variable's encoding** keeps the type, packing, fill value, time units and compression that
-    it has in a file, but not its chunks. Once Python has written to a packed variable, it is opened
-    without its packing, because ``to_netcdf`` would wrap new values that are out of range.
+    it has in a file, but not its chunks. Once Python has written to a variable, it is opened
+    without a narrower type, packing or fill value, with which ``to_netcdf`` could alter it.
 
     Examples
     --------
@@ -196,9 +197,9 @@ def write(
         The name of the stored dataset.
     dataset : xarray.Dataset
         Some or all of the variables, in memory, in a file, or in Dask. Dimensions are matched by
-        name, and a scalar coordinate counts as a dimension of length 1. Coordinates are never
-        written, but must equal the stored ones in the region. So must any variable that has none
-        of the dimensions which the region divides.
+        name, and a scalar coordinate counts as a dimension of length 1. Coordinates must equal
+        the stored ones in the region, and only fill their missing values. A variable that has none
+        of the dimensions which the region divides must also be equal, and is not written.
     region : dict or "auto", optional
         Maps a dimension to a slice of positions, or to "auto" in order to look up the labels of its
         coordinate. These must be adjacent and in the stored order. "auto" alone applies to all

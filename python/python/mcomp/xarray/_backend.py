@@ -145,6 +145,10 @@ class _ChangingVariable(xr.Variable):
             options["from_array_kwargs"] = {**for_dask, "name": f"mcomp-{os.urandom(16).hex()}"}
         return self.to_base_variable().chunk(*arguments, **options)
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A dataset that has been loaded must be readable without mcomp.
+        return xr.Variable, (self.dims, self._data, self.attrs, self.encoding, True)
+
 
 @dataclass(eq=False)
 class _Reader(BackendArray):
@@ -173,7 +177,7 @@ class _Reader(BackendArray):
         integer_axes = tuple(axis for axis, part in enumerate(parts) if isinstance(part, int))
         index = list(parts)
         for axis in integer_axes:
-            position = parts[axis] % self.shape[axis]
+            position = range(self.shape[axis])[parts[axis]]
             index[axis] = slice(position, position + 1)
         # NumPy only leaves the axes of index arrays in place if there is no slice between them.
         array_axes = [axis for axis, part in enumerate(parts) if isinstance(part, np.ndarray)]

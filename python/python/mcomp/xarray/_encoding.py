@@ -12,6 +12,7 @@ import numpy as np
 from numpy.lib.format import drop_metadata
 
 from mcomp._array import _label
+from mcomp._array._variable import FILL_KEYS, is_neutral_fill
 
 _PACKING_KEYS = (
     "scale_factor", "add_offset", "_Unsigned", "least_significant_digit", "significant_digits",
@@ -19,10 +20,8 @@ _PACKING_KEYS = (
 )  # fmt: skip
 """The keys that, like a narrower dtype, limit the values that the file can hold."""
 
-_FILL_KEYS = ("_FillValue", "missing_value")
-
 _KEPT_KEYS = (
-    *_PACKING_KEYS, *_FILL_KEYS, "units", "calendar", "_Encoding", "char_dim_name",
+    *_PACKING_KEYS, *FILL_KEYS, "units", "calendar", "_Encoding", "char_dim_name",
     # The CF attributes that name other variables.
     "coordinates", "bounds", "cell_measures", "climatology", "formula_terms", "grid_mapping",
     "geometry", "node_coordinates", "node_count", "part_node_count", "interior_ring",
@@ -34,10 +33,12 @@ _KEPT_KEYS = (
 def to_manifest(encoding: Mapping[str, Any]) -> dict[str, Any]:
     """Return the keys that we keep, with values that an attribute could have."""
     kept = {key: encoding[key] for key in _KEPT_KEYS if key in encoding}
+    # zarr gives complex variables a fill value, which netCDF doesn't have.
+    kept = {key: value for key, value in kept.items() if not np.iscomplexobj(value)}
     dtype = encoding.get("dtype")
     if dtype is str:
         kept["dtype"] = "str"
-    elif dtype is not None:
+    elif dtype is not None and np.dtype(dtype).kind in "biufcmMSU":
         dtype = np.dtype(dtype)
         kept["dtype"] = drop_metadata(dtype).str
         if dtype.metadata and "enum" in dtype.metadata:
@@ -62,6 +63,9 @@ def is_packed(encoding: Mapping[str, Any], dtype: np.dtype[Any]) -> bool:
     """Return whether a file with this encoding might not hold every value of `dtype`."""
     if any(key in encoding for key in _PACKING_KEYS):
         return True
+    # A value that equals the fill value would be read back as missing.
+    if not all(is_neutral_fill(encoding.get(key)) for key in FILL_KEYS):
+        return True
     # With "S1" or `str`, xarray makes room for the longest string.
     in_file = encoding.get("dtype")
     if in_file is None or in_file is str or in_file == "S1":
@@ -73,12 +77,14 @@ def unpacked(encoding: Mapping[str, Any]) -> dict[str, Any]:
     """Return an encoding with which a file holds any value that a packed variable can have."""
     result = {key: value for key, value in encoding.items() if key not in _PACKING_KEYS}
     in_file = np.dtype(result.pop("dtype", "f8"))
+    if in_file == "S1":
+        result["dtype"] = in_file
     # xarray only moves "units" to the encoding when it decodes times. We keep them, because other
     # programs misread a time axis whose bounds have other units.
     if "units" in encoding:
         is_integer = in_file.kind in "iu" and "scale_factor" not in encoding
         result["dtype"] = np.dtype("i8" if is_integer else "f8")
     else:
-        for key in _FILL_KEYS:
+        for key in FILL_KEYS:
             result.pop(key, None)
     return result

@@ -14,11 +14,10 @@ from numpy.typing import NDArray
 
 from mcomp import _array, _core, _values
 from mcomp._array import _annotations, _label, _sources, _variable
-from mcomp._errors import LockLostError, NotFoundError, UsageError, make
-from mcomp._places import find, handle_of
+from mcomp._errors import LockLostError, NotFoundError, make
 from mcomp._shards import Placement
 from mcomp._values import is_instance
-from mcomp.xarray import _encoding, _stored
+from mcomp.xarray import _encoding
 from mcomp.xarray._target import Target
 
 _LABEL_BUDGET = 48 << 10
@@ -98,14 +97,16 @@ def _check_maxshape(dataset: xr.Dataset, maxshape: Mapping[str, int]) -> tuple[s
 
 
 def _obsolete_arrays(core: _core.Cluster, name: str, new: xr.Dataset) -> list[_core.Allocation]:
-    """Find the arrays of the dataset `name` whose variables are missing from its new version."""
-    try:
-        old = find(core, name)
-        old_keys = _stored.manifest_of(handle_of(core, old), old)["variables"]
-    except (NotFoundError, UsageError):
-        return []
-    names = {f"{name}/{key}" for key in old_keys if key not in new.variables}
-    return [each for each in core.with_prefix(f"{name}/") if each.name in names]
+    """Find the variables of any earlier version of the dataset that its new version lacks."""
+    obsolete = []
+    for allocation in core.with_prefix(f"{name}/"):
+        membership = _variable.Membership.of(core, allocation)
+        if membership is None or membership.key in new.variables:
+            continue
+        # A dataset can have another one below its name.
+        if allocation.name == f"{name}/{membership.key}":
+            obsolete.append(allocation)
+    return obsolete
 
 
 class _Builder:
@@ -154,7 +155,8 @@ class _Builder:
         with self._naming(key):
             if not _holds_objects(variable):
                 source = _sources.source_of(variable)
-                return self._allocate(key, source, _variable.Form(source.dtype))
+                dtype = _widened(source.dtype, variable.encoding)
+                return self._allocate(key, source, _variable.Form(dtype))
             values = variable.values if computed is None else computed
             objects = _variable.to_objects(values)
             form = _form_for(objects, variable.encoding, self._grows(variable))
@@ -250,8 +252,8 @@ def _form_for(objects: NDArray[Any], encoding: Mapping[str, Any], grows: bool) -
         date = cftime.datetime(1970, 1, 1, calendar=encoding["calendar"])
         return _variable.Dates(integers, no_date, date.calendar, date.has_year_zero)
 
-    requested = np.dtype(encoding.get("dtype", object))
-    has_width = requested.kind in "SU" and requested.itemsize > 0 and requested != "S1"
+    requested = np.dtype(encoding.get("dtype") or object)
+    has_width = requested.kind in "SU" and _variable.width_of(requested) > 1
     if grows and not present and not has_width:
         raise ValueError(
             "the variable has no values yet that show what it will hold: include one step, or set "
@@ -273,6 +275,13 @@ def _form_for(objects: NDArray[Any], encoding: Mapping[str, Any], grows: bool) -
     while marker in present:
         marker += marker[:1]
     dtype = np.array([marker, max(present, key=len, default=marker)]).dtype
-    if has_width and requested.kind == dtype.kind:
-        dtype = np.result_type(dtype, requested)
-    return _variable.Strings(dtype, marker)
+    return _variable.Strings(_widened(dtype, encoding), marker)
+
+
+def _widened(dtype: np.dtype[Any], encoding: Mapping[str, Any]) -> np.dtype[Any]:
+    """Return a dtype with room for as many characters as the encoding asks for."""
+    requested = np.dtype(encoding.get("dtype") or dtype)
+    if dtype.kind in "SU" and requested.kind in "SU":
+        width = _variable.width_of(requested)
+        return np.result_type(dtype, f"{dtype.kind}{width}") if width > 1 else dtype
+    return dtype

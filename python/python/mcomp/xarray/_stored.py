@@ -89,10 +89,15 @@ class StoredDataset:
 
 
 def run_batch(client: _core.Cluster, items: list[_core._BatchItem]) -> None:
-    """Run native operations with the fencing token of `client`, and raise the first error."""
-    for result in client.batch(items):
-        if isinstance(result, Error):
-            raise result
+    """Run native reads or writes with the fencing token of `client`, and raise the first error."""
+    errors = [result for result in client.batch(items) if isinstance(result, Error)]
+    if not errors:
+        return
+    has_no_effect = len(errors) == len(items) and all(each.outcome == "fail" for each in errors)
+    if has_no_effect or items[0][0] == "read_strided":
+        raise errors[0]
+    text = f"{errors[0]}; some of the values might have been written"
+    raise make("unknown", text, is_unknown=True) from errors[0]
 
 
 def length_layout(max_length: int) -> _core.Layout:
@@ -104,7 +109,7 @@ def open_saved(snapshot: Snapshot, name: str) -> StoredDataset:
     """Open a dataset in a snapshot."""
     allocation = snapshot._dataset.find(name)
     handle = cast(_core.Cluster, FileHandle(snapshot._dataset, name))
-    manifest = manifest_of(handle, allocation)
+    manifest = _manifest_of(handle, allocation)
     arrays = {key: snapshot[f"{name}/{key}"] for key in manifest["variables"]}
     return _assemble(handle, allocation, manifest, arrays)
 
@@ -145,7 +150,7 @@ def open_live(core: _core.Cluster, name: str, mode: str) -> StoredDataset:
     )
 
 
-def manifest_of(handle: _core.Cluster, allocation: _core.Allocation) -> dict[str, Any]:
+def _manifest_of(handle: _core.Cluster, allocation: _core.Allocation) -> dict[str, Any]:
     """Read a dataset's manifest. We check the label first, so we never download a large array."""
     if _values.DATASET not in dict(allocation.labels):
         raise make(
@@ -161,7 +166,7 @@ def _open_listed(
     listed: list[_core.Allocation],
     mode: str,
 ) -> StoredDataset:
-    manifest = manifest_of(handle, allocation)
+    manifest = _manifest_of(handle, allocation)
     by_name = {each.name: each for each in listed}
     arrays = {}
     for key in manifest["variables"]:
@@ -181,18 +186,25 @@ def _assemble(
     growing_dim, max_length = manifest["maxshape"] or (None, 0)
     dataset_id = dict(allocation.labels)[_values.DATASET]
     variables = {}
+    sizes = {} if growing_dim is None else {growing_dim: max_length}
     for key, array in arrays.items():
         # A program can replace a variable with any array, which the manifest then doesn't describe.
         membership = array._membership
         is_original = membership is not None and membership.dataset_id == dataset_id
         variable = _variable_of(array, manifest["variables"][key], is_original)
-        if growing_dim in variable.dims and not (is_original and array._capacity is not None):
+        pairs = zip(variable.dims, array.maxshape, strict=True)
+        fits = all(sizes.setdefault(dim, size) == size for dim, size in pairs)
+        if growing_dim in variable.dims:
+            fits = fits and is_original and array._layout.can_grow
+        if not fits or (array._layout.can_grow and variable.dims[0] != growing_dim):
             raise make(
                 "usage",
-                f"{array.name!r} was replaced by an array that doesn't grow with its dataset: "
-                "put() the whole dataset again",
+                f"{array.name!r} doesn't have the shape of its dataset, or doesn't grow with it, "
+                "because a variable was replaced: put() the whole dataset again",
             )
         variables[key] = variable
+    if growing_dim is not None and not any(array._layout.can_grow for array in arrays.values()):
+        raise make("usage", f"the dataset {allocation.name!r} is damaged: put() it again")
     return StoredDataset(
         allocation.name or "",
         handle,

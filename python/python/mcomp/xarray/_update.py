@@ -8,7 +8,7 @@ Large ones that are in a file or in Dask are copied piece by piece, and so are c
 from __future__ import annotations
 
 import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
 from typing import Any
@@ -18,7 +18,7 @@ import xarray as xr
 from numpy.typing import NDArray
 
 from mcomp import _array, _core, _values
-from mcomp._array import Array, _exact, _growth, _label, _sources, _transfer, _variable
+from mcomp._array import Array, _exact, _extras, _growth, _label, _sources, _transfer, _variable
 from mcomp._array._sources import Source
 from mcomp._errors import make
 from mcomp._jobs import _once
@@ -28,9 +28,6 @@ from mcomp.xarray._target import Target
 
 _MAX_LOADED = 64 << 20
 """Up to this total size, we load the variables that are in a file or in Dask into this process."""
-
-_UNIT_KEYS = ("units", "calendar")
-_PACKING_KEYS = ("scale_factor", "add_offset", "_Unsigned", "_FillValue", "missing_value")
 
 Region = dict[str, slice]
 """A range of positions for some dimensions. Each slice has a start and a stop, and no step."""
@@ -45,28 +42,30 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
     region = _resolve_region(stored, arrays, given, sizes, region)
     _check_sizes(name, given, {**sizes, **{dim: at.stop - at.start for dim, at in region.items()}})
 
-    # A variable that lies outside of the region is shared with the writers of all other regions.
-    cut_dims = {dim for dim, at in region.items() if at != slice(0, sizes[dim])}
-    compared = {}
-    for key, variable in given.items():
-        is_coordinate = key in dataset.coords and stored.variables[key].is_coordinate
-        if is_coordinate or (cut_dims and cut_dims.isdisjoint(variable.dims)):
-            compared[key] = variable
-    _check_equal(stored, arrays, compared, region)
+    # The writers of all other regions share a variable that has none of these dimensions. Other
+    # regions of a growing dimension might only appear later.
+    cut_dims = {
+        dim for dim, at in region.items() if at != slice(0, sizes[dim]) or dim == stored.growing_dim
+    }
+    shared = {key for key in given if cut_dims and cut_dims.isdisjoint(stored.variables[key].dims)}
+    compared = {key: given[key] for key in given if key in shared or key in dataset.coords}
+    # A template has gaps in such coordinates as the bounds of the time axis.
+    fillable = {key for key in compared if key not in shared and key not in sizes}
+    to_fill = _check_equal(stored, arrays, compared, region, fillable)
 
     targets = {}
-    for key, variable in given.items():
-        if key not in compared:
-            corner = tuple(region[dim].start if dim in region else 0 for dim in variable.dims)
-            targets[key] = Target(arrays[key], stored.variables[key].form, corner)
+    for key in given:
+        if key not in compared or key in to_fill:
+            own = stored.variables[key]
+            corner = tuple(region[dim].start if dim in region else 0 for dim in own.dims)
+            targets[key] = Target(arrays[key], own.form, corner)
     with ExitStack() as cleanup:
         sources = _prepare(stored, {key: given[key] for key in targets})
         # As in NumPy, the result must be as if the values had been copied first.
         if _might_read(sources, [target.array for target in targets.values()]):
             sources = _stage(core, stored, sources, cleanup)
         stored.before_write(targets)
-        with _sources.writing_chunks(name):
-            _store(core, sources, targets)
+        _store(core, sources, targets)
 
 
 def append(core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any) -> slice:
@@ -119,7 +118,7 @@ def _store_rows(stored: StoredDataset, sources: Mapping[str, Source], rows: _cor
     _store(rows.handle, sources, targets)
 
 
-def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, xr.Variable]:
+def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, Source]:
     """Return the given variables, with the dimensions of the stored ones in their order."""
     given = {}
     for key, variable in dataset.variables.items():
@@ -130,48 +129,21 @@ def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, xr.Variable]
                 "it with drop_vars(), or put() a dataset that has it",
             )
         own = stored.variables[key]
+        _variable.check_meaning(own.array.name, own.form.dtype, own.attrs, variable)
+        source = _source_of(own, variable)
         if variable.dims != own.dims:
             # `isel(time=3)` leaves a scalar coordinate in place of the dimension.
             scalars = [dim for dim in own.dims if dim in dataset.coords and not dataset[dim].ndim]
-            if sorted(own.dims) != sorted([*map(str, variable.dims), *scalars]):
+            dims = [*map(str, variable.dims), *scalars]
+            if sorted(own.dims) != sorted(set(dims)) or len(dims) != len(own.dims):
                 raise make(
                     "usage",
                     f"{own.array.name!r} has the dimensions {own.dims}, not {variable.dims}: "
                     "rename() them, or add the missing ones with expand_dims()",
                 )
-            if scalars:
-                variable = variable.set_dims(own.dims)  # type: ignore[no-untyped-call]
-            variable = variable.transpose(*own.dims)
-        _check_meaning(own, variable)
-        given[key] = variable
+            source = source.arranged([None if d in scalars else dims.index(d) for d in own.dims])
+        given[key] = replace(source, dims=own.dims)
     return given
-
-
-def _check_meaning(own: StoredVariable, variable: xr.Variable) -> None:
-    """Raise if a variable's attributes show that its numbers mean something else than ours."""
-    for key in _UNIT_KEYS + _PACKING_KEYS:
-        ours = own.attrs.get(key)
-        theirs = variable.attrs.get(key)
-        if theirs is None:
-            # xarray moves an attribute to the encoding when it applies it.
-            differs = ours is not None and key in variable.encoding
-        elif ours is None:
-            differs = key in _PACKING_KEYS and not _is_nan(theirs)
-        else:
-            differs = not (np.array_equal(ours, theirs) or _is_nan(ours) and _is_nan(theirs))
-        if differs:
-            remedy = "convert them" if key in _UNIT_KEYS else "decode them with xarray.decode_cf()"
-            if theirs is None:
-                remedy = "open them with decode_cf=False, like the stored ones"
-            raise make(
-                "usage",
-                f"{own.array.name!r} has the {key} {ours!r}, but the values have {theirs!r}: "
-                f"{remedy}",
-            )
-
-
-def _is_nan(value: Any) -> bool:
-    return isinstance(value, (float, np.floating)) and bool(np.isnan(value))
 
 
 def _sizes(stored: StoredDataset, arrays: Mapping[str, Array]) -> dict[str, int]:
@@ -182,25 +154,25 @@ def _sizes(stored: StoredDataset, arrays: Mapping[str, Array]) -> dict[str, int]
     return sizes
 
 
-def _check_sizes(name: str, given: Mapping[str, xr.Variable], sizes: Mapping[str, int]) -> None:
-    for key, variable in given.items():
-        for dim, size in zip(variable.dims, variable.shape, strict=True):
-            if size != sizes[str(dim)]:
+def _check_sizes(name: str, given: Mapping[str, Source], sizes: Mapping[str, int]) -> None:
+    for key, source in given.items():
+        for dim, size in zip(source.dims or (), source.shape, strict=True):
+            if size != sizes[dim]:
                 raise make(
                     "usage",
                     f"{key!r} has {size} elements along {dim!r}, but its place in {name!r} has "
-                    f"{sizes[str(dim)]}: select as many, or write() to a region that has as many",
+                    f"{sizes[dim]}: select as many, or write() with a region, such as 'auto'",
                 )
 
 
 def _resolve_region(
     stored: StoredDataset,
     arrays: Mapping[str, Array],
-    given: Mapping[str, xr.Variable],
+    given: Mapping[str, Source],
     sizes: Mapping[str, int],
     region: Any,
 ) -> Region:
-    dims = {str(dim) for variable in given.values() for dim in variable.dims}
+    dims = {dim for key in given for dim in stored.variables[key].dims}
     if isinstance(region, str) and region == "auto":
         region = dict.fromkeys(dims, "auto")
     if not isinstance(region, Mapping):
@@ -217,14 +189,20 @@ def _resolve_region(
                 f"invalid region {part!r} for {dim!r}: pass 'auto', or a slice without a step"
             )
         start, stop, _ = part.indices(sizes[dim])
+        if start == sizes[dim] and (part.stop or 0) > start:
+            raise make(
+                "usage",
+                f"the region {part} lies beyond the end of {dim!r}, which has the length {start}: "
+                "append() new steps",
+            )
         resolved[dim] = slice(start, max(start, stop))
     return resolved
 
 
-def _locate(own: StoredVariable, array: Array, wanted: xr.Variable) -> slice:
+def _locate(own: StoredVariable, array: Array, wanted: Source) -> slice:
     """Find the one place at which a stored coordinate has these labels, in this order."""
     with _naming(own):
-        labels = own.form.encode(wanted.values)
+        labels = own.form.encode(wanted.load())
     if labels.size == 0:
         return slice(0, 0)
     known = array.read()
@@ -239,8 +217,8 @@ def _locate(own: StoredVariable, array: Array, wanted: xr.Variable) -> slice:
         problem = "has these labels more than once: pass a slice as the region"
     elif is_unknown.any():
         problem = (
-            f"has no label {wanted.values[is_unknown][0]}: append() new steps, or reindex() the "
-            "values to the stored labels"
+            f"has no label {own.form.decode(labels[is_unknown])[0]}: give the values "
+            "the stored labels, or append() them if they are new steps"
         )
     else:
         problem = (
@@ -253,37 +231,45 @@ def _locate(own: StoredVariable, array: Array, wanted: xr.Variable) -> slice:
 def _check_equal(
     stored: StoredDataset,
     arrays: Mapping[str, Array],
-    given: Mapping[str, xr.Variable],
+    given: Mapping[str, Source],
     region: Region,
-) -> None:
-    """Raise unless the stored variables already have these values in the region."""
+    fillable: Collection[str] = (),
+) -> set[str]:
+    """Raise unless the stored variables already have these values in the region.
+
+    In `fillable` variables, stored values can also be missing. Returns those in which some are.
+    """
     items: list[_core._BatchItem] = []
     found = {}
-    for key, variable in given.items():
-        array = arrays[key]
-        view = array._whole.select((*(region.get(str(d), slice(None)) for d in variable.dims), ...))
+    for key in given:
+        index = [region.get(dim, slice(None)) for dim in stored.variables[key].dims]
+        view = arrays[key]._whole.select((*index, ...))
         found[key] = np.zeros(view.shape, view.dtype)
-        items.append(("read_strided", array._handle, view.selection(), found[key]))
+        items.append(("read_strided", arrays[key]._handle, view.selection(), found[key]))
     _stored.run_batch(stored.handle, items)
-    sources = {key: _source_of(stored.variables[key], variable) for key, variable in given.items()}
-    loaded = _load(stored, sources)
+    loaded = _load(stored, given)
+    with_gaps = set()
     # If a coordinate differs, that is probably why other variables do.
     for key in sorted(loaded, key=lambda key: not stored.variables[key].is_coordinate):
         own = stored.variables[key]
-        if own.is_coordinate and own.dims != (key,):
-            remedy = "to overwrite it, pass it to write() as a data variable, with reset_coords()"
-        elif own.is_coordinate:
+        if key in fillable and (is_gap := own.form.is_missing(found[key])).any():
+            found[key][is_gap] = loaded[key][is_gap]
+            with_gaps.add(key)
+        if own.dims == (key,):
             remedy = "sort, select or interpolate the values so that it agrees"
+        elif own.is_coordinate or key in fillable:
+            remedy = "to overwrite it, pass it to write() as a data variable, with reset_coords()"
         else:
             remedy = "remove it with drop_vars(), and write() it in a call of its own"
         _variable.check_same(own.array.name, own.form, found[key], loaded[key], remedy)
+    return with_gaps
 
 
 def _source_of(own: StoredVariable, variable: xr.Variable) -> Source:
     with _naming(own):
-        # pandas has dtypes of its own, as for the strings of an index.
+        # pandas has dtypes of its own, as for the strings of an index, or integers with gaps.
         if isinstance(variable, xr.IndexVariable) or not isinstance(variable.dtype, np.dtype):
-            return _sources.source_of(variable.values)
+            return _sources.source_of(np.asanyarray(_extras.to_numpy(variable.data)))
         return _sources.source_of(variable)
 
 
@@ -306,18 +292,17 @@ def _load(stored: StoredDataset, sources: Mapping[str, Source]) -> dict[str, NDA
         with _naming(stored.variables[key]):
             _sources.check_chunk_shape(np.shape(values), source.shape)
             elements = stored.variables[key].form.encode(values)
-        # A mapping might be of a variable that we overwrite, and padding bytes can hold anything.
-        if _transfer.is_mapped(elements) or elements.dtype.char in "gGV":
+        # A mapping might be of a variable that we overwrite.
+        if _transfer.is_mapped(elements):
             elements = _transfer.copy_of(elements)
-            _transfer.clear_padding(elements)
         loaded[key] = elements
     return loaded
 
 
-def _prepare(stored: StoredDataset, given: Mapping[str, xr.Variable]) -> dict[str, Source]:
-    """Return a source for each variable. Those that are in memory hold the elements to store."""
-    sources = {key: _source_of(stored.variables[key], variable) for key, variable in given.items()}
-    large = {key: source for key, source in sources.items() if not source.is_in_memory}
+def _prepare(stored: StoredDataset, given: Mapping[str, Source]) -> dict[str, Source]:
+    """Convert what we can. A result for which `_is_loaded` holds has the elements to store."""
+    sources = dict(given)
+    large = {key: source for key, source in sources.items() if not _is_loaded(source)}
     if sum(source.nbytes for source in large.values()) <= _MAX_LOADED:
         large = {}
     for key, source in large.items():
@@ -328,6 +313,10 @@ def _prepare(stored: StoredDataset, given: Mapping[str, xr.Variable]) -> dict[st
     for key, elements in _load(stored, small).items():
         sources[key] = _sources.source_of(elements)
     return sources
+
+
+def _is_loaded(source: Source) -> bool:
+    return source.is_in_memory and not isinstance(source.data, np.memmap)
 
 
 def _might_read(sources: Mapping[str, Source], arrays: list[Array]) -> bool:
@@ -350,7 +339,7 @@ def _stage(
     drafts = cleanup.enter_context(_values.Drafts(core, replace=True))
     copies = []
     for key, source in sources.items():
-        if not source.is_in_memory:
+        if not _is_loaded(source):
             own = stored.variables[key]
             layout = _label.new_layout(own.form.dtype, source.shape, "C")
             name = own.array.name
@@ -367,7 +356,7 @@ def _checksums(sources: Mapping[str, Source]) -> NDArray[np.uint8]:
     """Identify the elements of staged sources by the CRC-32 of each, wherever they are."""
     checksums = []
     for source in sources.values():
-        if source.is_in_memory:
+        if _is_loaded(source):
             elements = np.ascontiguousarray(source.data)
             checksums.append(zlib.crc32(_transfer.bytes_of(elements).data))
         else:
@@ -376,7 +365,7 @@ def _checksums(sources: Mapping[str, Source]) -> NDArray[np.uint8]:
 
 
 def _fits_batch(source: Source) -> bool:
-    return source.is_in_memory and source.nbytes <= _transfer.SLAB_BYTES
+    return _is_loaded(source) and source.nbytes <= _transfer.SLAB_BYTES
 
 
 def _store(
@@ -393,9 +382,11 @@ def _store(
             data = _transfer.native_data(elements)
             items.append(("write_strided", target.array._handle, view.selection(), data))
             continue
-        if source.is_in_memory or isinstance(source.data, Array):
+        if _is_loaded(source) or isinstance(source.data, Array):
             # These already hold the elements to store.
             target = replace(target, form=_variable.Form(target.form.dtype))
         copies.append(_sources.Copy(source, target, target.array.name))
     _stored.run_batch(client, items)
-    _sources.copy_all(copies, is_draft=False)
+    if copies:
+        with _sources.writing_chunks(copies[0].name):
+            _sources.copy_all(copies, is_draft=False)

@@ -721,7 +721,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     def _store(self, view: View, index: Any, value: Any, mode: _sources.Mode) -> None:
         """Store a value that is in this process's memory. `view` is what `index` selects."""
         value = self._in_memory(value, view.dtype, mode)
-        if mode != "assign" and mode != "exact":
+        if _sources.accumulates(mode):
             view, data = _accumulate.operands(mode, view, self._order, value)
             _accumulate.accumulate(self._handle, mode, view, data, self._name)
         elif _assignment.is_large(view, value) and not self._might_overlap(value):
@@ -757,7 +757,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         if not (needs_slabs and source.can_stream_to(view)):
             self._store(view, index, source.load(), mode)
             return
-        if mode != "assign" and mode != "exact":
+        if _sources.accumulates(mode):
             # A partial accumulation can't be repeated, so we first look for bad values.
             slabs = (source.data[box] for box in source.slabs())
             if source.is_in_memory:

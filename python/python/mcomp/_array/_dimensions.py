@@ -95,7 +95,7 @@ def _broadcast_axes(arrays: list[tuple[int, Any, Any]]) -> list[Axis]:
             # An array that varies along one axis only, as from `numpy.ix_`, preserves its axis.
             flat = part.ravel() if isinstance(part, np.ndarray) else part
             origins[at].append(Axis(axis, flat) if len(varying) == 1 else Axis(None))
-        if _is_xarray(entry) and not _are_defaults(entry.dims):
+        if _sources.is_xarray(entry) and not _are_defaults(entry.dims):
             for at, dim in zip(own, entry.dims, strict=True):
                 labels[at].add(dim)
     axes = []
@@ -140,7 +140,7 @@ def for_put(value: Any, source_dims: Sequence[Hashable] | None, dims: Sequence[s
     pairs = zip(own, dims, strict=False)
     if len(own) != len(dims) or all(old == new or new not in own for old, new in pairs):
         return value
-    if _is_xarray(value) and set(own) == set(dims):
+    if _sources.is_xarray(value) and set(own) == set(dims):
         return value.transpose(*dims)
     raise make(
         "usage",
@@ -166,10 +166,6 @@ def check_units(value: Any, attrs: Mapping[str, Any]) -> None:
             f"the value has the units {str(units)!r}, but the array has {wanted!r}: convert the "
             "value, or pass a plain array if both mean the same",
         )
-
-
-def _is_xarray(value: Any) -> bool:
-    return is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable")
 
 
 def _are_defaults(dims: Iterable[Hashable]) -> bool:

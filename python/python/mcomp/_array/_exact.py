@@ -25,7 +25,8 @@ from numpy.typing import DTypeLike, NDArray
 _PIECE_BYTES = 1 << 19
 """How much of an array we cast and compare at a time, which bounds the temporary memory."""
 
-_MAX_DIMENSIONS = 64
+MAX_DIMENSIONS = 64
+"""NumPy's limit, which also ends our descent into a list that contains itself."""
 
 _TARGETS = {
     **dict.fromkeys("biufc", "biufc"),
@@ -233,7 +234,7 @@ def _cast_nested(value: Any, dtype: np.dtype[Any]) -> NDArray[Any]:
     shape: list[int] = []
     first = value
     while _is_axis(type(first), dtype):
-        if len(shape) == _MAX_DIMENSIONS:
+        if len(shape) == MAX_DIMENSIONS:
             raise ValueError("the values are nested too deeply: does a list contain itself?")
         shape.append(len(first))
         first = first[0] if len(first) > 0 else None

@@ -27,8 +27,6 @@ SCALARS = frozenset(
 
 _PACKAGES = "numpy.ma", "astropy", "pandas", "pint", "unyt"
 
-_MAX_DIMENSIONS = 64
-
 _MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": "", "O": None}
 """What a masked element becomes, by `dtype.kind`.
 
@@ -45,7 +43,7 @@ def might_hide_in(items: Iterable[Any]) -> bool:
     """
     if sys.modules.keys().isdisjoint(_PACKAGES):
         return False
-    for _ in range(_MAX_DIMENSIONS):
+    for _ in range(_exact.MAX_DIMENSIONS):
         kinds = set(map(type, items)) - SCALARS
         if not kinds <= {list, tuple, np.ndarray}:
             return True

@@ -30,7 +30,6 @@ from dask.task_spec import Task, TaskRef
 from mcomp._array import _accumulate, _extras, _index, _sources
 from mcomp._array._view import View
 from mcomp._jobs import _once
-from mcomp._values import is_instance
 
 Lengths = tuple[Any, ...]
 """The lengths of the chunks along one axis. As in Dask, an unknown length is NaN."""
@@ -103,7 +102,7 @@ def _to_dask_array(value: Any) -> Any:
     """Convert a value that `is_lazy` accepts."""
     if _is_dask(value):
         return value
-    if is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable"):
+    if _sources.is_xarray(value):
         return value.data
     if hasattr(type(value), "to_dask_array"):
         if value.ndim == 0:

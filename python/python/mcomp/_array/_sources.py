@@ -17,7 +17,7 @@ import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, TypeGuard
 
 import numpy as np
 from numpy.lib.format import drop_metadata
@@ -382,6 +382,16 @@ def is_source(value: Any) -> bool:
     return isinstance(value, Source) or any(is_instance(value, *kind) for kind in _TYPES)
 
 
+def is_xarray(value: Any) -> bool:
+    """Return whether a value is a `DataArray` or a `Variable`."""
+    return is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable")
+
+
+def accumulates(mode: Mode) -> TypeGuard[Literal["add", "min", "max"]]:
+    """Return whether a mode combines the values with the elements, instead of replacing those."""
+    return mode not in ("assign", "exact")
+
+
 def is_lazy(value: Any) -> bool:
     """Return whether a value is a Dask collection, or an array of xarray that contains one."""
     # Every accumulation passes through here, so the usual values skip the search.
@@ -461,7 +471,7 @@ def _without_extras(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
     if is_instance(value, "numpy.ma", "MaskedArray"):
         if not _extras.has_masked_elements(value):
             return np.asarray(value)
-        if mode not in ("assign", "exact"):
+        if accumulates(mode):
             raise ValueError(
                 f"the values have masked elements, which {mode}_at cannot skip: leave them out, or "
                 "replace them with a neutral value, as with filled(0) for a sum"

@@ -15,7 +15,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._array import _exact
+from mcomp._array import _sources
 from mcomp._core import Allocation, Layout
 from mcomp._errors import make
 
@@ -71,7 +71,7 @@ def fill_element(dtype: np.dtype[Any], fill_value: Any) -> NDArray[Any]:
             element[name] = fill_element(dtype[name].base, fill_value)
         return element
     try:
-        element[()] = _exact.cast(fill_value, dtype)
+        element[()] = _sources.in_memory(fill_value, dtype, "exact")
     except (ValueError, OverflowError) as error:
         raise make("usage", f"invalid fill_value: {error}") from None
     return element

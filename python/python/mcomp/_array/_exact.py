@@ -301,6 +301,10 @@ def _cast_alike(items: list[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
     if isinstance(first, tuple) and dtype.names is not None:
         return _cast_tuples(items, dtype)
     if isinstance(first, (str, bytes)):
+        base: Any = str if isinstance(first, str) else bytes
+        if type(first) is not base:
+            # NumPy would call `str`, which gives the name of an enum's member instead of its value.
+            items = [base.__getitem__(item, slice(None)) for item in items]
         _check_strings(items, dtype)
         return _cast(np.array(items), dtype)
     is_numpy_number = isinstance(first, np.generic) and _kind(first.dtype) in "biufc"

@@ -56,7 +56,7 @@ REFUSED = [
     (0.5, "i8"), (np.nan, "i8"), (70000, "i2"), (-1, "u8"), (2**64, "u8"), (2.0**63, "i8"),
     (2**53 + 1, "f8"), ([2**53 + 1, 0.5], "f8"), (2**70 + 1, "f8"), (10**400, "f8"), (2, "?"),
     (1e39, "f4"), (1e39j, "c8"), (1j, "f8"), (257, ml_dtypes.bfloat16), (1e39, ml_dtypes.bfloat16),
-    (100.0, ml_dtypes.float4_e2m1fn), (Decimal("0.5"), "i4"), (None, "f8"),
+    (100.0, ml_dtypes.float4_e2m1fn), (Decimal("0.5"), "i4"), (None, "i8"),
     ("1", "i4"), ([1, "a"], "U9"), ("abc", "U2"), ("a\0", "U2"), ("é", "S9"), (b"a", "V2"),
     (1, "M8[s]"), (1, "m8[s]"), (np.timedelta64(1, "s"), "i8"), (np.timedelta64(1, "s"), "M8[s]"),
     ([np.array([1], "M8[ns]")], "i8"), (np.timedelta64(1, "Y"), "m8[s]"),

@@ -25,6 +25,9 @@ from numpy.typing import DTypeLike, NDArray
 _PIECE_BYTES = 1 << 19
 """How much of an array we cast and compare at a time, which bounds the temporary memory."""
 
+_SMALL_ROW_BYTES = 1 << 14
+"""Below this size, stacking a list's rows costs less than casting each of them separately."""
+
 MAX_DIMENSIONS = 64
 """NumPy's limit, which also ends our descent into a list that contains itself."""
 
@@ -253,6 +256,9 @@ def _cast_nested(value: Any, dtype: np.dtype[Any]) -> NDArray[Any]:
         items = list(itertools.chain.from_iterable(items))
     if not inner:
         return _cast_items(items, dtype).reshape(shape)
+    is_small = set(map(type, items)) == {np.ndarray} and items[0].nbytes < _SMALL_ROW_BYTES
+    if is_small and items[0].shape == inner and _have_one_layout(items):
+        return _cast(np.array(items, items[0].dtype), dtype).reshape((*shape, *inner))
     result = np.zeros((len(items), *inner), dtype)
     for at, item in enumerate(items):
         row = _cast(np.asarray(item) if _is_buffer(item) else item, dtype)
@@ -260,6 +266,13 @@ def _cast_nested(value: Any, dtype: np.dtype[Any]) -> NDArray[Any]:
             raise _ragged()
         result[at] = row
     return result.reshape((*shape, *inner))
+
+
+def _have_one_layout(items: list[Any]) -> bool:
+    """Return whether NumPy's arrays or scalars can be stacked without converting any of them."""
+    dtype = items[0].dtype
+    shape = items[0].shape
+    return all(item.dtype == dtype and item.shape == shape for item in items)
 
 
 def _is_axis(kind: type, dtype: np.dtype[Any]) -> bool:
@@ -307,9 +320,14 @@ def _cast_alike(items: list[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
             items = [base.__getitem__(item, slice(None)) for item in items]
         _check_strings(items, dtype)
         return _cast(np.array(items), dtype)
+    if isinstance(first, (datetime.date, datetime.timedelta)):
+        items = [_numpy_time(item, dtype) for item in items]
+        first = items[0]
     is_numpy_number = isinstance(first, np.generic) and _kind(first.dtype) in "biufc"
     if is_numpy_number or isinstance(first, (bool, float, complex)):
         return _cast(np.array(items), dtype)
+    if isinstance(first, np.generic) and _have_one_layout(items):
+        return _cast(np.array(items, first.dtype), dtype)
     if isinstance(first, int):
         try:
             integers = np.array(items, np.int64)
@@ -354,8 +372,8 @@ def _cast_tuples(items: list[Any], dtype: np.dtype[Any]) -> NDArray[Any]:
 
 def _cast_item(item: Any, dtype: np.dtype[Any]) -> NDArray[Any]:
     """Cast a scalar whose type doesn't tell which dtype can hold it."""
-    if isinstance(item, (datetime.date, datetime.timedelta)):
-        item = _numpy_time(item, dtype)
+    if item is None and _kind(dtype) in "fcMm":
+        item = np.array("NaT", dtype) if dtype.kind in "Mm" else np.float64("nan")
     if hasattr(item, "__array__") or isinstance(item, (list, tuple)):
         result = _cast(item, dtype)
         if result.shape:

@@ -27,6 +27,7 @@ variable of a dataset, both also apply that dataset's rules (`_variable`).
 
 from __future__ import annotations
 
+import math
 import operator
 import textwrap
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
@@ -753,7 +754,8 @@ class Array(Operators):  # numpydoc ignore=PR01
             needs_cast = mode != "assign" and source.dtype != view.dtype
             needs_slabs = is_large and needs_cast and not self._might_overlap(source.data)
         else:
-            needs_slabs = source.nbytes > _transfer.SLAB_BYTES
+            cast_bytes = math.prod(source.shape) * view.dtype.itemsize
+            needs_slabs = max(source.nbytes, cast_bytes) > _transfer.SLAB_BYTES
         if not (needs_slabs and source.can_stream_to(view)):
             self._store(view, index, source.load(), mode)
             return

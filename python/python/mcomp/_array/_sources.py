@@ -85,6 +85,9 @@ class Source:
     is_exact: bool = False
     """Whether an assignment of this source refuses a value that its cast would change."""
 
+    target_itemsize: int = 0
+    """The size of an element after its cast, which must also fit in a slab."""
+
     @property
     def nbytes(self) -> int:
         """The size of the elements in bytes."""
@@ -152,10 +155,11 @@ class Source:
 
     def in_order_for(self, view: View, order: str) -> Source:
         """Return this source with the best slabs for `view`, of an array with this order."""
+        source = replace(self, target_itemsize=view.dtype.itemsize)
         if len(view.index_axes()) > 1:
             # Only with these slabs does the last of several values for an element come last.
-            return replace(self, order="C", chunks=None)
-        return replace(self, order=order) if self.is_seekable else self
+            return replace(source, order="C", chunks=None)
+        return replace(source, order=order) if self.is_seekable else source
 
     def might_read(self, is_target: Callable[[Any], bool | None]) -> bool:
         """Return whether computing this source might read the array that we are assigning to.
@@ -235,16 +239,19 @@ class Source:
         if self.chunks is None:
             return self._repeat(element, self.shape, sys.maxsize)
         chunk = [*map(min, self.chunks, self.shape), *element[self.data.ndim :]]
-        if not self.is_compressed and math.prod(chunk) * self.dtype.itemsize > _transfer.SLAB_BYTES:
+        if not self.is_compressed and self._slab_bytes(chunk) > _transfer.SLAB_BYTES:
             return self._repeat(element, chunk, sys.maxsize)
         return self._repeat(chunk, self.shape, _MAX_CHUNKS)
+
+    def _slab_bytes(self, shape: Sequence[int]) -> int:
+        return math.prod(shape) * max(self.dtype.itemsize, self.target_itemsize)
 
     def _repeat(self, unit: list[int], bounds: Sequence[int], max_units: int) -> list[int]:
         """Return the shape of a slab that consists of whole units, and has at least one.
 
         We extend the slab along the fastest axis first, which keeps it as contiguous as possible.
         """
-        unit_bytes = max(math.prod(unit) * self.dtype.itemsize, 1)
+        unit_bytes = max(self._slab_bytes(unit), 1)
         units = min(_transfer.SLAB_BYTES // unit_bytes, max_units)
         slab = list(unit)
         axes = range(len(slab))
@@ -478,10 +485,8 @@ def _without_extras(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
             )
         return _extras.filled(value, dtype, is_exact=mode == "exact")
     is_array = isinstance(value, np.ndarray) or is_instance(value, "pandas", "Series")
-    if is_array and value.dtype == object and value.size > 0:
-        items = np.asarray(value).tolist()
-        if _extras.might_hide_in([items]):
-            return in_memory(items, dtype, mode)
+    if is_array and value.dtype == object and _extras.might_hide_in(np.asarray(value).ravel()):
+        return in_memory(np.asarray(value).tolist(), dtype, mode)
     return value
 
 

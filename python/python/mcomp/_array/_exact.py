@@ -107,6 +107,14 @@ def _wrong_kind(what: str, dtype: np.dtype[Any]) -> TypeError:
     return TypeError(f"{what} cannot be stored as {dtype}: convert the values yourself")
 
 
+def has_time_zone(what: object, dtype: np.dtype[Any]) -> ValueError:
+    """Return the error for a time, or a type of times, whose zone we would drop."""
+    return ValueError(
+        f"{what} has a time zone, which {dtype} cannot store: convert it to UTC, and remove "
+        "the zone"
+    )
+
+
 def _changed(value: Any, result: Any, dtype: np.dtype[Any], is_overflow: bool = False) -> Exception:
     shown = [repr(x.item()) if isinstance(x, np.character) else str(x) for x in (value, result)]
     error = OverflowError if is_overflow else ValueError
@@ -398,10 +406,7 @@ def _cast_item(item: Any, dtype: np.dtype[Any]) -> NDArray[Any]:
 def _numpy_time(item: Any, dtype: np.dtype[Any]) -> Any:
     """Convert a time of `datetime` or pandas to a NumPy scalar."""
     if getattr(item, "tzinfo", None) is not None:
-        raise ValueError(
-            f"{item} has a time zone, which {dtype} cannot store: convert it to UTC, and remove "
-            "the zone"
-        )
+        raise has_time_zone(item, dtype)
     if item != item and dtype.kind in "Mm":
         # pandas has one NaT for both dates and durations.
         return np.array("NaT", dtype)

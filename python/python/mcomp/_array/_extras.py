@@ -7,10 +7,11 @@ which in a netCDF file are typically 1e20, and stores 1 km and 1 m as the same n
 
 from __future__ import annotations
 
+import array
 import datetime
 import itertools
 import sys
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import Any
 
 import numpy as np
@@ -21,11 +22,12 @@ from mcomp._values import is_instance
 
 SCALARS = frozenset(
     {bool, int, float, complex, str, bytes, datetime.date, datetime.datetime, datetime.timedelta}
+    | {type(None)}
     | set(np.sctypeDict.values())
 )
 """The usual types of single elements, none of which has a mask or units."""
 
-_PACKAGES = "numpy.ma", "astropy", "pandas", "pint", "unyt"
+_PACKAGES = "numpy.ma", "astropy", "pandas", "pint", "pyarrow", "unyt"
 
 _MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": "", "O": None}
 """What a masked element becomes, by `dtype.kind`.
@@ -35,18 +37,31 @@ those with "" restores the padding.
 """
 
 
+def is_nested(value: Any) -> bool:
+    """Return whether a value is a sequence that can contain arbitrary objects, such as a deque."""
+    if isinstance(value, (list, tuple)):
+        return True
+    is_flat = isinstance(value, (str, bytes, bytearray, memoryview, range, array.array))
+    return not is_flat and isinstance(value, Sequence) and not hasattr(value, "__array__")
+
+
 def might_hide_in(items: Iterable[Any]) -> bool:
+    """Return whether a nested list might contain a value with a mask or a unit."""
+    return not sys.modules.keys().isdisjoint(_PACKAGES) and has_objects(items)
+
+
+def has_objects(items: Iterable[Any]) -> bool:
     """Return whether a nested list contains anything but plain scalars and ndarrays.
 
     We compare the types of a whole nesting level at once, because a list can hold millions of
     numbers.
     """
-    if sys.modules.keys().isdisjoint(_PACKAGES):
-        return False
     for _ in range(_exact.MAX_DIMENSIONS):
         kinds = set(map(type, items)) - SCALARS
-        if not kinds <= {list, tuple, np.ndarray}:
-            return True
+        for kind in kinds - {list, tuple, np.ndarray}:
+            # The times of pandas are subclasses of these.
+            if not issubclass(kind, (datetime.date, datetime.timedelta)):
+                return True
         if kinds.isdisjoint((list, tuple)):
             return False
         # Visit each distinct row once, in case a list contains itself several times.
@@ -56,7 +71,9 @@ def might_hide_in(items: Iterable[Any]) -> bool:
 
 
 def refuse_units(value: Any) -> None:
-    """Raise if a value is a quantity of pint, astropy or unyt, or a table's column with a unit."""
+    """Raise if a value is a quantity of pint, astropy or unyt, or a column or image with a unit."""
+    if is_instance(value, "numpy.ma", "MaskedArray") and not hasattr(value, "unit"):
+        value = value.data
     if is_instance(value, "pint.facets.plain", "PlainQuantity"):
         remedy = "value.m_as(unit)"
     elif is_instance(value, "astropy.units", "Quantity") or is_instance(
@@ -65,6 +82,8 @@ def refuse_units(value: Any) -> None:
         remedy = "value.to_value(unit)"
     elif is_instance(value, "astropy.table.column", "BaseColumn") and value.unit is not None:
         remedy = "column.data"
+    elif is_instance(value, "astropy.nddata", "NDData") and value.unit is not None:
+        remedy = "np.ma.array(value.data, mask=value.mask)"
     else:
         return
     unit = value.units if hasattr(value, "units") else value.unit
@@ -75,7 +94,7 @@ def refuse_units(value: Any) -> None:
 
 
 def to_numpy(value: Any) -> Any:
-    """Refuse a value with units, and convert the masks of astropy and pandas to NumPy's."""
+    """Refuse a value with units, and convert the masks of other packages to NumPy's."""
     refuse_units(value)
     if is_instance(value, "astropy.utils.masked", "Masked"):
         return np.ma.array(value.unmasked, mask=value.mask)
@@ -83,6 +102,12 @@ def to_numpy(value: Any) -> Any:
         for column in value.itercols():
             refuse_units(column)
         return value.as_array()
+    if is_instance(value, "astropy.table", "Row"):
+        return to_numpy(value.table[[value.index]]).reshape(())
+    if is_instance(value, "astropy.nddata", "NDData"):
+        return np.ma.array(value.data, mask=False if value.mask is None else value.mask)
+    if is_arrow_column(value) and value.null_count > 0:
+        return _with_gaps(np.asarray(value.drop_null()), np.asarray(value.is_null()))
     pandas = sys.modules.get("pandas")
     if pandas is None:
         return value
@@ -96,7 +121,16 @@ def to_numpy(value: Any) -> Any:
     mask = np.asarray(value.isna())
     if not mask.any():
         return value
-    present = np.asarray(value[~mask])
+    return _with_gaps(np.asarray(value[~mask]), mask)
+
+
+def is_arrow_column(value: Any) -> bool:
+    """Return whether a value is a 1-dimensional array of pyarrow."""
+    return is_instance(value, "pyarrow", "Array") or is_instance(value, "pyarrow", "ChunkedArray")
+
+
+def _with_gaps(present: NDArray[Any], mask: NDArray[np.bool_]) -> Any:
+    """Rebuild a nullable column. Converting it as a whole would round its integers to floats."""
     data = np.zeros(mask.shape, present.dtype)
     data[~mask] = present
     return np.ma.array(data, mask=mask)

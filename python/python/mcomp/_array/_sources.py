@@ -458,7 +458,7 @@ def in_memory(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
 
 
 def _without_extras(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
-    if isinstance(value, (list, tuple)):
+    if _extras.is_nested(value):
         if not _extras.might_hide_in(value):
             return value
         if isinstance(value, tuple) and dtype.names and len(value) == len(dtype.names):
@@ -474,6 +474,10 @@ def _without_extras(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
         is_mixed = mode == "exact" and len(kinds) > 1
         if is_mixed or not all(isinstance(kind, np.dtype) for kind in kinds):
             return np.stack([in_memory(column, dtype, mode) for _, column in value.items()], axis=1)
+    if is_instance(value, "pyarrow", "Table") or is_instance(value, "pyarrow", "RecordBatch"):
+        return np.stack([in_memory(column, dtype, mode) for column in value.columns], axis=1)
+    if mode == "exact" and _extras.is_arrow_column(value) and getattr(value.type, "tz", None):
+        raise _exact.has_time_zone(value.type, dtype)
     value = _extras.to_numpy(value)
     if is_instance(value, "numpy.ma", "MaskedArray"):
         if not _extras.has_masked_elements(value):

@@ -1854,6 +1854,7 @@ def create(
     layout = _label.new_layout(dtype, shape, order, maxshape=maxshape, align_rows=align_rows)
     fill = _annotations.fill_element(element, fill_value)
     labels = [(_values.ARRAY, layout.label), *_annotations.encode(layout, dims, attrs, fill)]
+    _dimensions.check_units(fill_value, attrs or {})
     if lifetime == "process":
         labels.append(_values.EPHEMERAL)
     parts = layout.parts(core, placement.servers, placement.is_split)

@@ -20,7 +20,6 @@ import numpy as np
 from mcomp._array import _index, _sources
 from mcomp._array._view import View
 from mcomp._errors import make
-from mcomp._values import is_instance
 
 
 class Axis(NamedTuple):
@@ -151,19 +150,14 @@ def for_put(value: Any, source_dims: Sequence[Hashable] | None, dims: Sequence[s
 
 def check_units(value: Any, attrs: Mapping[str, Any]) -> None:
     """Raise if a source and an array with these attributes both have units, but different ones."""
-    wanted = attrs.get("units")
+    wanted = _sources.units_in(attrs)
     if wanted is None:
         return
-    if is_instance(value, "netCDF4", "Variable"):
-        units = getattr(value, "units", None)
-    else:
-        units = (getattr(value, "attrs", None) or {}).get("units")
-    if isinstance(units, bytes):
-        units = units.decode(errors="surrogateescape")
-    if units is not None and str(units) != str(wanted):
+    units = _sources.units_of(value)
+    if units is not None and units != wanted:
         raise make(
             "usage",
-            f"the value has the units {str(units)!r}, but the array has {wanted!r}: convert the "
+            f"the value has the units {units!r}, but the array has {wanted!r}: convert the "
             "value, or pass a plain array if both mean the same",
         )
 

@@ -446,6 +446,34 @@ def source_of(value: Any) -> Source:
     return Source(checked, value.dtype, tuple(map(int, value.shape)))
 
 
+def units_of(value: Any) -> str | None:
+    """Return the "units" attribute of an `Array`, or of a value that `is_source` accepts."""
+    if is_instance(value, "netCDF4", "Variable"):
+        return units_in({"units": getattr(value, "units", None)})
+    if is_instance(value, "h5py._hl.dataset", "AbstractView"):
+        value = value._dset
+    return units_in(getattr(value, "attrs", None) or {})
+
+
+def units_in(attrs: Mapping[str, Any]) -> str | None:
+    """Return the attribute "units" as text. HDF5 files often have bytes, or an array of one."""
+    units = attrs.get("units")
+    if isinstance(units, (np.ndarray, list)) and np.size(units) == 1:
+        units = np.ravel(units)[0]
+    if isinstance(units, bytes):
+        return units.decode(errors="surrogateescape")
+    return None if units is None else str(units)
+
+
+def _file_attrs(variable: Any) -> dict[str, str]:
+    """Return the attributes for a copy of a file's variable.
+
+    We only keep the units. Others, such as "scale_factor", can describe the encoding in the file.
+    """
+    units = units_of(variable)
+    return {} if units is None else {"units": units}
+
+
 def in_memory(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
     """Prepare a value for an array of `dtype`: load a source, and deal with masks and units.
 
@@ -504,7 +532,9 @@ def _of_hdf5(dataset: Any, view: Any) -> Source:
     is_compressed = dataset.id.get_create_plist().get_nfilters() > 0
     shape = dataset.shape + element.shape
     dims = _complete_dims([dim.label for dim in dataset.dims], shape)
-    return Source(view, dtype, shape, dataset.chunks, is_compressed, dims=dims)
+    return Source(
+        view, dtype, shape, dataset.chunks, is_compressed, dims=dims, attrs=_file_attrs(dataset)
+    )
 
 
 def _of_netcdf(variable: Any) -> Source:
@@ -523,6 +553,7 @@ def _of_netcdf(variable: Any) -> Source:
         packing = [variable.getncattr(key) for key in keys if variable.scale]
         dtype = np.result_type(variable.dtype, *packing)
     source = Source(variable, dtype, shape, dims=variable.dimensions[: len(shape)])
+    source.attrs = _file_attrs(variable)
     chunks = variable.chunking()
     if chunks not in (None, "contiguous"):
         source.chunks = chunks[: len(shape)]

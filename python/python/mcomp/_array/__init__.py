@@ -664,7 +664,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         PyTorch's `DataLoader` calls this method to fetch a whole batch at once.
         """
-        positions = np.asarray(ids)
+        positions = np.asanyarray(ids)
         return _collate.rows_of(self[positions]) if positions.size > 0 else []
 
     @reports_change

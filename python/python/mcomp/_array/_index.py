@@ -20,7 +20,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp._array import _extras
 from mcomp._array._mask import PackedMask, is_worth_packing
+from mcomp._values import is_instance
 
 
 class Kind(enum.Enum):
@@ -282,18 +284,30 @@ def normalize(part: Any) -> Any:
     if type(part) is int or type(part) is slice or part is None or part is ...:
         return part
     if isinstance(part, (np.ndarray, bool, np.bool_)):
-        array = np.asarray(part)
+        array = unmasked(part)
     else:
         try:
             return operator.index(part)
         except (TypeError, BufferError):
             # `UnmappedView.__index__` raises BufferError for a vector of integers.
-            array = np.asarray(part)
+            array = unmasked(part)
         if array.size == 0:
             return array.astype(np.intp)
     if array.dtype.kind not in "biu":
         raise IndexError(f"cannot index with an array of {array.dtype}: use integers or booleans")
     return int(array) if array.ndim == 0 and array.dtype != bool else array
+
+
+def unmasked(part: Any) -> NDArray[Any]:
+    """Convert an index array to an ndarray, unless that would expose masked placeholders."""
+    if type(part) is np.ndarray or type(part) is list:
+        return np.asarray(part)
+    array = np.asanyarray(part.compute() if is_instance(part, "dask.array", "Array") else part)
+    if hasattr(array, "mask") and _extras.has_masked_elements(array):
+        raise IndexError(
+            "the index has masked elements: leave them out, or use filled(False) for booleans"
+        )
+    return np.asarray(array)
 
 
 def dimensions(part: Any) -> int:

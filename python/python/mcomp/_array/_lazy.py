@@ -131,6 +131,9 @@ def _index_parts(shape: tuple[int, ...], index: Any) -> list[Any]:
             raise IndexError(
                 f"cannot index with an array of {lazy.dtype}: use integers or booleans"
             )
+        if lazy.dtype == bool:
+            # The tasks only see the positions of a boolean array, so we must check it before.
+            lazy = lazy.map_blocks(_index.unmasked, meta=np.empty((0,) * lazy.ndim, bool))
         parts.append(lazy if lazy.ndim > 0 else _index.normalize(lazy.compute()))
 
     result = []
@@ -369,7 +372,7 @@ class _ChunkCall:
         *index_arrays, values = operands
         parts = list(self.template)
         for place, chunk in zip(self.places, index_arrays, strict=True):
-            parts[place] = np.asarray(chunk)
+            parts[place] = _index.unmasked(chunk)
             if parts[place].size == 0:
                 parts[place] = parts[place].astype(np.intp)
             elif parts[place].dtype == bool:

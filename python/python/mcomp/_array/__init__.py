@@ -45,6 +45,7 @@ from mcomp._array import (
     _assignment,
     _collate,
     _dimensions,
+    _extras,
     _growth,
     _label,
     _signals,
@@ -680,35 +681,59 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Match the dimension names and units of a value with the elements that `index` selects.
 
         For an array of another package or an `Array`, returns a `Source` that broadcasts correctly
-        by position. Any other value, including a `Source`, is returned as it is.
+        by position. Such arrays within a sequence are aligned and loaded. Any other value,
+        including a `Source`, keeps its meaning.
         """
+        is_labelled = type(index) is not int and _dimensions.has_labels(index)
+        if is_labelled:
+            # This checks the index, which we must also do for a value without names.
+            self._selected_axes(index)
         if isinstance(value, _NAMELESS):
             return value
-        is_list = isinstance(value, (list, tuple))
-        if not _is_source(value[0] if is_list and value else value):
+        if not _extras.is_nested(value):
+            return self._aligned_source(index, value, is_row=False) if _is_source(value) else value
+        if not (is_labelled or self.dims or "attrs" in dict(self._allocation.labels)):
             return value
+        if _extras.has_objects(value):
+            return self._aligned_items(index, value)
+        return _extras.PlainList(value) if type(value) is list else value
+
+    def _selected_axes(self, index: Any) -> list[_dimensions.Axis]:
+        """Return the axes that `index` selects. Raises if its own names contradict them."""
         # We read the layout without asking for the length, and leave bounds checks to the caller.
-        whole = self._capacity or self._whole
+        return _dimensions.selected_axes(self._capacity or self._whole, index, self.dims)
+
+    def _aligned_source(self, index: Any, original: Any, *, is_row: bool) -> _sources.Source:
+        """Like `_aligned` for one source. `is_row` means that it is an item of a sequence."""
+        _dimensions.check_units(original, self.attrs)
+        if self._membership is not None:
+            _variable.check_source(self, index, original)
+        source = _source_of(original)
         dims = self.dims
-        results = []
-        for item in value if is_list else [value]:
-            if _is_source(item):
-                _dimensions.check_units(item, self.attrs)
-                if self._membership is not None:
-                    _variable.check_source(self, index, item)
-                item = _source_of(item)
-                if dims and item.dims:
-                    axes = _dimensions.selected_axes(whole, index)
-                    # The items of a list are rows, so they can only lie along the last axes.
-                    item = _dimensions.align(
-                        item, axes[-len(item.dims) :] if is_list else axes, dims
-                    )
-                if is_list:
-                    item = item.load()
-            results.append(item)
-        if not is_list:
-            return results[0]
-        return tuple(results) if isinstance(value, tuple) else results
+        if not source.dims or not (dims or _dimensions.has_labels(index)):
+            return source
+        axes = self._selected_axes(index)
+        # A row can only lie along the last axes.
+        return _dimensions.align(source, axes[-len(source.dims) :] if is_row else axes, dims)
+
+    def _aligned_items(self, index: Any, value: Any, *, is_field: bool = False) -> Any:
+        """Align and load the sources at any depth of a sequence."""
+        if _is_source(value):
+            if not is_field:
+                return self._aligned_source(index, value, is_row=True).load()
+            # The axes within a record's field have no names.
+            _dimensions.check_units(value, self.attrs)
+            return _source_of(value).load()
+        if not (_extras.is_nested(value) and _extras.has_objects(value)):
+            return value
+        dtype = (
+            (self._capacity or self._whole).field(index).dtype
+            if isinstance(index, str)
+            else self.dtype
+        )
+        is_field |= isinstance(value, tuple) and dtype.names is not None
+        items = [self._aligned_items(index, item, is_field=is_field) for item in value]
+        return tuple(items) if isinstance(value, tuple) else items
 
     def _in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
         """Prepare a value, or one slab or chunk of it, for our elements or a field of `dtype`.

@@ -7,6 +7,9 @@ lacks. A source only goes by position in these cases:
 - It has no names, or only xarray's defaults, "dim_0", "dim_1" and so on.
 - It shares no name with the array, and only meets axes that come from index arrays. For example,
   the weights in ``histogram.add_at(bins, weights)`` lie along the samples, not along the bins.
+
+Index arrays of xarray *label* the axes that they produce, even if the array has no names. We never
+rearrange an index, so we refuse one whose labels contradict the positions of its axes.
 """
 
 from __future__ import annotations
@@ -21,6 +24,8 @@ from mcomp._array import _index, _sources
 from mcomp._array._view import View
 from mcomp._errors import make
 
+_PLAIN_ENTRIES = frozenset({int, slice, type(...), type(None), list, np.ndarray})
+
 
 class Axis(NamedTuple):
     """Where one axis of a selection comes from."""
@@ -34,9 +39,24 @@ class Axis(NamedTuple):
     label: Hashable | None = None
     """The name of this axis in the index arrays, if they are arrays of xarray."""
 
+    is_from_arrays: bool = False
+    """Whether index arrays or masks produce this axis."""
 
-def selected_axes(whole: View, index: Any) -> list[Axis]:
-    """Describe each axis of ``whole.select(index)``. The index must be valid, but can be lazy."""
+
+def has_labels(index: Any) -> bool:
+    """Return whether an index contains an array of xarray."""
+    # Every write passes through here, so the usual entries skip the search.
+    for entry in index if isinstance(index, tuple) else (index,):
+        if type(entry) not in _PLAIN_ENTRIES and _sources.is_xarray(entry):
+            return True
+    return False
+
+
+def selected_axes(whole: View, index: Any, dims: Sequence[str] | None = None) -> list[Axis]:
+    """Describe each axis of ``whole.select(index)``. The index must be valid, but can be lazy.
+
+    Raises if the labels of the index contradict each other, or the array's `dims`.
+    """
     ndim = len(whole.shape)
     is_list_of_fields = type(index) is list and index and isinstance(index[0], str)
     if isinstance(index, str) or is_list_of_fields:
@@ -64,6 +84,8 @@ def selected_axes(whole: View, index: Any) -> list[Axis]:
             advanced.append((place, len(axes)))
             if not isinstance(part, int):
                 arrays.append((axis, part, entries[place]))
+                if dims and part.dtype == bool and _sources.is_xarray(entries[place]):
+                    _check_mask(entries[place].dims, dims[axis : axis + count], dims)
         axis += count
     axes += [Axis(rest, slice(None)) for rest in range(axis, ndim)]
     if arrays:
@@ -73,6 +95,16 @@ def selected_axes(whole: View, index: Any) -> list[Axis]:
             at = 0
         axes[at:at] = _broadcast_axes(arrays)
     return axes
+
+
+def _check_mask(own: Sequence[Hashable], covered: Sequence[str], dims: Sequence[str]) -> None:
+    """Raise if a boolean index has one of the array's names, but on another axis."""
+    if any(dim != wanted and dim in dims for dim, wanted in zip(own, covered, strict=True)):
+        raise make(
+            "usage",
+            f"the mask has the dimensions {own}, but it selects along {tuple(covered)}: "
+            "transpose or move it, or pass a plain array to go by position",
+        )
 
 
 def _broadcast_axes(arrays: list[tuple[int, Any, Any]]) -> list[Axis]:
@@ -97,23 +129,45 @@ def _broadcast_axes(arrays: list[tuple[int, Any, Any]]) -> list[Axis]:
         if _sources.is_xarray(entry) and not _are_defaults(entry.dims):
             for at, dim in zip(own, entry.dims, strict=True):
                 labels[at].add(dim)
+    named = [entry.dims for _, _, entry in arrays if _sources.is_xarray(entry)]
+    if any(len(names) > 1 for names in labels):
+        raise make(
+            "usage",
+            f"the index arrays have the dimensions {named}, which differ where they are paired: "
+            "align them with xarray.broadcast(), or pass plain arrays to go by position",
+        )
     axes = []
     for found, names in zip(origins, labels, strict=True):
         only = found[0] if len(found) == 1 else Axis(None)
-        axes.append(only._replace(label=names.pop()) if len(names) == 1 else only)
+        axes.append(only._replace(label=next(iter(names), None), is_from_arrays=True))
     return axes
 
 
-def align(source: _sources.Source, axes: list[Axis], dims: Sequence[str]) -> _sources.Source:
+def align(source: _sources.Source, axes: list[Axis], dims: Sequence[str] | None) -> _sources.Source:
     """Arrange a source so that it broadcasts by name to these axes of an array with `dims`."""
     own = source.dims
     if not own:
         return source
-    names = [{axis.label, None if axis.origin is None else dims[axis.origin]} for axis in axes]
-    if set(own).isdisjoint(set(dims).union(*names)):
+    origins = [dims[axis.origin] if dims and axis.origin is not None else None for axis in axes]
+    names = [{axis.label, origin} for axis, origin in zip(axes, origins, strict=True)]
+    known = set(dims or ()).union(*names)
+    foreign = [dim for dim in own if dim not in known]
+    if len(foreign) == len(own):
         meets_slices = any(isinstance(axis.entry, slice) for axis in axes[-len(own) :])
-        if _are_defaults(own) or not meets_slices:
+        if _are_defaults(own) or not meets_slices or not dims:
             return source
+    else:
+        # Foreign names can take the axes that are left over, if there is no choice.
+        free = [
+            at for at, axis in enumerate(axes) if axis.label is None and names[at].isdisjoint(own)
+        ]
+        if dims:
+            free = [at for at in free if axes[at].is_from_arrays]
+        else:
+            free = [at for at in free if at >= len(axes) - len(own)]
+        if len(free) == len(foreign) and (len(free) == 1 or not dims):
+            for at, dim in zip(free, foreign, strict=True):
+                names[at].add(dim)
     # This also accepts a repeated name, as in a covariance matrix, which identifies no axis.
     if len(own) == len(names) and all(dim in names[at] for at, dim in enumerate(own)):
         return source
@@ -121,9 +175,7 @@ def align(source: _sources.Source, axes: list[Axis], dims: Sequence[str]) -> _so
     for own_axis, dim in enumerate(own):
         matches = [at for at, of_axis in enumerate(names) if dim in of_axis]
         if len(matches) != 1 or matches[0] in places:
-            shown = tuple(
-                axis.label or (None if axis.origin is None else dims[axis.origin]) for axis in axes
-            )
+            shown = tuple(axis.label or origin for axis, origin in zip(axes, origins, strict=True))
             raise make(
                 "usage",
                 f"the value has the dimensions {own}, but the selection has {shown}, so {dim!r} "

@@ -37,6 +37,10 @@ those with "" restores the padding.
 """
 
 
+class PlainList(list[Any]):
+    """A list that `has_objects` has already searched in vain, which saves a second search."""
+
+
 def is_nested(value: Any) -> bool:
     """Return whether a value is a sequence that can contain arbitrary objects, such as a deque."""
     if isinstance(value, (list, tuple)):
@@ -47,7 +51,9 @@ def is_nested(value: Any) -> bool:
 
 def might_hide_in(items: Iterable[Any]) -> bool:
     """Return whether a nested list might contain a value with a mask or a unit."""
-    return not sys.modules.keys().isdisjoint(_PACKAGES) and has_objects(items)
+    if type(items) is PlainList or sys.modules.keys().isdisjoint(_PACKAGES):
+        return False
+    return has_objects(items)
 
 
 def has_objects(items: Iterable[Any]) -> bool:

@@ -27,7 +27,7 @@ from dask.base import compute, persist
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import Task, TaskRef
 
-from mcomp._array import _accumulate, _extras, _index, _sources
+from mcomp._array import _accumulate, _dimensions, _extras, _index, _sources
 from mcomp._array._view import View
 from mcomp._jobs import _once
 
@@ -65,6 +65,8 @@ def accumulate(
     operands, view, index_axes = _index_operands(array._whole, parts)
     if not _is_dask(values):
         values = array._aligned(index, values)
+    elif _dimensions.has_labels(index):
+        array._selected_axes(index)  # raises if the labels conflict
     values = _values_for(array, operation, view, values)
     ndim = len(view.shape)
     if values.ndim > ndim:

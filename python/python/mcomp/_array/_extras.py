@@ -150,6 +150,8 @@ def has_masked_elements(value: Any) -> bool:
 
 def filled(value: Any, dtype: np.dtype[Any], *, is_exact: bool) -> NDArray[Any]:
     """Cast a masked array to `dtype`, with NaN, NaT or "" in place of its masked elements."""
+    if value.dtype.names is not None:
+        _exact.check_kinds(value.dtype, dtype)
     kind = "f" if dtype.name == "bfloat16" else dtype.kind
     if kind not in _MISSING:
         raise ValueError(

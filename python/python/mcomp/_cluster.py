@@ -437,8 +437,8 @@ class Cluster:
             own names in another order transpose an array of xarray, and are otherwise refused.
         attrs : dict, optional
             As in `create`, with the same restriction as `dims`. Defaults to the attributes of an
-            `Array` or an `xarray.DataArray`. Those of h5py, zarr and netCDF4 are not copied,
-            because some, such as "scale_factor", describe the file's packed values.
+            `Array` or an `xarray.DataArray`. From h5py and netCDF4, only "units" is copied, and
+            from zarr nothing, because attributes like "scale_factor" describe the packed values.
         replace : bool, default False
             Atomically replace an existing value with this name. The cluster briefly needs room for
             both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.

@@ -1,12 +1,15 @@
 """A value is kept or refused: it is never truncated, wrapped, or stripped of what it knows."""
 
+import collections
 import datetime as dt
+import enum
 import functools
 import itertools
 import math
 import tracemalloc
 from decimal import Decimal
 
+import astropy.nddata
 import astropy.table
 import astropy.units
 import dask.array
@@ -17,13 +20,14 @@ import netCDF4
 import numpy as np
 import pandas as pd
 import pint
+import pyarrow as pa
 import pytest
 import xarray as xr
 from astropy.utils.masked import Masked
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from mcomp._array import _dimensions, _exact, _transfer
+from mcomp._array import _dimensions, _exact, _sources, _transfer
 from numpy.testing import assert_array_equal
 
 pytestmark = pytest.mark.filterwarnings("error")
@@ -291,3 +295,127 @@ def test_masked_elements_are_assigned_as_nan_and_never_accumulated(name):
         with pytest.raises(ValueError, match="masked elements"):
             array.add_at(slice(2), lazy)
     assert not array[:2].any()
+
+
+def test_fill_values_keep_their_masks_and_units(name):
+    for km in 5 * astropy.units.km, xr.DataArray(5, attrs={"units": "km"}):
+        with pytest.raises(REFUSALS, match="'km'"):
+            mcomp.create(name, 1, fill_value=km, attrs={"units": "m"})
+    assert np.isnan(mcomp.create(name, 1, fill_value=np.ma.masked)[0])
+
+
+def test_enums_none_and_lists_of_rows_are_cast_exactly():
+    red = enum.Enum("Color", {"RED": "red"}, type=str).RED
+    assert _exact.cast([red, "x"], "U9").tolist() == ["red", "x"]
+    assert_array_equal(_exact.cast([1.0, None], "f4"), [1, np.nan])
+    day = dt.datetime(2024, 1, 1)
+    assert _exact.cast([day, None], "M8[s]").tolist() == [day, None]
+    assert _exact.cast([np.arange(2.0)] * 2, "u1").tolist() == [[0, 1], [0, 1]]
+    for other in np.array([0.5]), np.array([1]), np.arange(2):
+        with pytest.raises(ValueError, match=r"would become|ragged"):
+            _exact.cast([np.array([2**53 + 1]), other], "f8")
+
+
+def test_sources_are_checked_anywhere_in_a_sequence(name):
+    array = mcomp.create(
+        name, (2, 2, 2), dims=("t", "y", "x"), attrs={"units": "m"}, maxshape=(9, 2, 2)
+    )
+    tile = xr.DataArray([[1, 2], [3, 4]], dims=("x", "y"))
+    for rows in [np.zeros((2, 2)), tile], collections.deque([tile]):
+        array.append(rows)
+        assert_array_equal(array[-1], tile.T)
+    array[None, :1] = [[tile]]
+    assert_array_equal(array[0], tile.T)
+    with pytest.raises(ValueError, match="has the units 'km'"):
+        array[0] = [[0, 0], [0, xr.DataArray(1, attrs={"units": "km"})]]
+
+
+def test_a_field_of_a_record_goes_by_position(name):
+    array = mcomp.create(name, 0, POINT, dims="t", maxshape=1)
+    array.append((1, xr.DataArray([2, 3], dims="k")))
+    assert array[0]["at"].tolist() == [2, 3]
+
+
+def test_other_containers_keep_their_masks_and_units(name):
+    array = mcomp.create(name, 0, maxshape=20)
+    masked = np.ma.array([1.0, 2], mask=[False, True])
+    for value in (
+        collections.deque(masked),
+        astropy.nddata.NDData(masked),
+        pa.array([1, None]),
+        pa.chunked_array([[1], [None]]),
+    ):
+        assert_array_equal(array[array.append(value)], [1, np.nan])
+        with pytest.raises(ValueError, match="masked elements"):
+            array.add_at(slice(2), value)
+    km = np.ones(2) * astropy.units.km
+    for value in (
+        collections.deque(km),
+        astropy.nddata.CCDData(km),
+        np.ma.array(km),
+        astropy.table.Table({"a": km})[0],
+    ):
+        with pytest.raises(TypeError, match="have the unit 'km'"):
+            array.append(value)
+    for value, problem in (
+        (pa.array([2**53 + 1, None]), "would become"),
+        (pa.array([0], pa.timestamp("s", "UTC")), "time zone"),
+        (astropy.table.Table({"a": masked})[-1], "fields|dtype"),
+    ):
+        with pytest.raises(REFUSALS, match=problem):
+            array.append(value)
+
+
+def test_an_index_keeps_its_names_and_masks(name):
+    array = mcomp.create(name, (2, 2), dims=("y", "x"))
+    mask = xr.DataArray([[False, True], [False, False]], dims=("x", "y"))
+    rows = xr.DataArray([[0, 1], [0, 1]], dims=("p", "q"))
+    for call in array.write, array.add_at:
+        for index in mask, mask.chunk(), (rows, rows.T):
+            for value in 1, dask.array.ones(()):
+                with pytest.raises(ValueError, match="the dimensions"):
+                    call(index, value)
+        for data in [0, 1], [True, True]:
+            masked = np.ma.array(data, mask=[False, True])
+            for index in masked, dask.array.from_array(masked):
+                with pytest.raises(IndexError, match="masked elements"):
+                    call(index, 1)
+    array[mask.T] = 1
+    assert array[...].tolist() == [[0, 0], [1, 0]]
+
+
+@pytest.mark.parametrize("dims", [None, ("bin", "channel")])
+def test_weights_follow_their_bins(name, dims):
+    histogram = mcomp.create(name, (4, 2), dims=dims)
+    bins = xr.DataArray([[0, 1], [2, 3]], dims=("p", "q"))
+    histogram.add_at((bins, 0), bins.T)
+    assert histogram[:, 0].tolist() == [0, 1, 2, 3]
+    weights = xr.DataArray([[1, 2], [3, 4]], dims=("sample", "channel"))
+    histogram[...] = 0
+    histogram.add_at([0, 1], weights)
+    histogram.add_at(xr.DataArray([2, 3], dims="sample"), weights.T)
+    assert histogram[...].tolist() == [[1, 2], [3, 4]] * 2
+
+
+def test_the_units_of_files_are_compared_and_copied(name, tmp_path):
+    with h5py.File(tmp_path / "a.h5", "w") as file:
+        data = file.create_dataset("data", data=[1.0])
+        data.attrs["units"] = np.array([b"m"])
+        array = mcomp.put(name, data)
+        assert array.attrs == {"units": "m"}
+        array[:] = data
+        _dimensions.check_units(array, data.attrs)
+        data.attrs["units"] = "km"
+        with pytest.raises(ValueError, match="has the units 'km'"):
+            array[:] = data.astype("f4")
+    with netCDF4.Dataset(tmp_path / "a.nc", "w") as file:
+        variable = file.createVariable("data", "f8")
+        variable.units = "km"
+        assert mcomp.put(name, variable, replace=True).attrs == {"units": "km"}
+        assert mcomp.put(name, variable, replace=True, attrs={}).attrs == {}
+
+
+def test_slabs_are_sized_for_the_wider_dtype(name):
+    view = mcomp.create(name, 1)._whole
+    source = _sources.source_of(np.broadcast_to(np.uint8(1), _transfer.SLAB_BYTES))
+    assert len(list(source.in_order_for(view, "C").slabs())) == 8

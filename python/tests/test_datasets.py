@@ -267,7 +267,8 @@ def test_bare_arrays_share_the_length_and_cannot_grow_alone(name):
 
 def test_bare_writes_keep_strings_dates_and_coordinates(name):
     dates = xr.date_range("2024-01-01", periods=3, calendar="noleap").values
-    put(name, days(0, 1, 2).assign(issued=("time", dates)))
+    other_dates = xr.date_range("2024-01-01", periods=3, calendar="360_day").values
+    put(name, days(0, 1, 2).assign(issued=("time", dates), other=("time", other_dates)))
     site, issued, sst = (mcomp.attach(f"{name}/{key}") for key in ("site", "issued", "sst"))
     site[:] = ["", None, "Oslo"]
     site[:] = site[:]
@@ -285,7 +286,8 @@ def test_bare_writes_keep_strings_dates_and_coordinates(name):
             lambda: issued.write(0, np.datetime64("2024-01-01", "ns")),
             lambda: issued.write(0, cftime.Datetime360Day(2024, 1, 1)),
             lambda: sst.write(0, days(0).sst[0, ::-1]),
-            lambda: sst.write(0, days(9).sst[0]),
+            lambda: issued.write(..., mcomp.attach(f"{name}/other")),
+            lambda: sst.write(np.array(0), days(9).sst[0]),
             lambda: sst.write(0, days(0).sst[0].assign_attrs(scale_factor=2)),
             lambda: sst.add_at(slice(1), days(9).sst),
         ):
@@ -319,6 +321,25 @@ def test_a_changed_variable_is_no_longer_packed(name, way, tmp_path):
     saved = xr.load_dataset(tmp_path / "out.nc")
     assert saved.a[-1] == 999.1
     assert saved.b.encoding["dtype"] == "i1"
+
+
+def test_fill_values_hide_no_new_value_and_lose_no_missing_one(name, tmp_path):
+    def step(date, number, text):
+        variables = {"number": ("t", [number]), "text": ("t", np.array([text], object))}
+        return xr.Dataset({"date": ("t", np.array([date], "M8[ns]")), **variables})
+
+    steps = [
+        step("2000-01-02", 1.0, "abc"),
+        step("1999-12-23", -9.0, np.nan),
+        step("NaT", np.nan, ""),
+    ]
+    steps[0]["date"].encoding = {"units": "days since 2000-01-01", "dtype": "i4", "_FillValue": -9}
+    steps[0]["number"].encoding = {"_FillValue": -9.0}
+    steps[0]["text"].encoding = {"_FillValue": "NA"}
+    put(name, steps[0], maxshape={"t": 3})
+    append(name, xr.concat(steps[1:], "t"))
+    attach(name).to_netcdf(tmp_path / "out.nc")
+    assert_identical(xr.load_dataset(tmp_path / "out.nc"), xr.concat(steps, "t"))
 
 
 def test_a_restore_brings_back_the_length_and_the_keys_with_the_rows(name):

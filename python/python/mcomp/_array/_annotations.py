@@ -147,12 +147,18 @@ def _to_typed(value: Any, dtype: str) -> dict[str, Any]:
     values = flat.tolist()
     if dtype == "S":
         values = [item.decode("latin-1") for item in values]
-    if dtype in "SU":
-        width = max(map(len, values), default=0)
-        values = [item.ljust(width, "\0") for item in values]
+    if dtype in ("S", "U"):
+        _check_widths(values)
     if isinstance(value, np.generic):
         return {_TYPE_KEY: dtype, "values": values}
     return {_TYPE_KEY: dtype, "values": values, "shape": value.shape}
+
+
+def _check_widths(strings: list[str]) -> None:
+    """Refuse strings that need far more memory in an array, which pads them, than in JSON."""
+    lengths = list(map(str.__len__, strings))
+    if len(lengths) * max(lengths, default=0) > 1024 * (len(lengths) + sum(lengths)):
+        raise ValueError("an attribute has one long string among many short ones: make it a list")
 
 
 def _from_typed(fields: dict[str, Any]) -> Any:
@@ -160,9 +166,8 @@ def _from_typed(fields: dict[str, Any]) -> Any:
         return fields
     dtype = fields[_TYPE_KEY]
     values = fields["values"]
-    # Otherwise one long string among many short ones would need memory far beyond their size.
-    if dtype in ("S", "U") and len(set(map(str.__len__, values))) > 1:
-        raise ValueError("the strings of an array have different lengths")
+    if dtype in ("S", "U"):
+        _check_widths(values)
     if dtype in ("S", "bytes"):
         values = [item.encode("latin-1") for item in values]
     if dtype == "bytes":

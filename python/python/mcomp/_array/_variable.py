@@ -17,7 +17,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._array import _annotations, _dimensions, _exact, _sources, _transfer
+from mcomp._array import _annotations, _exact, _index, _sources, _transfer
 from mcomp._errors import Error, NotFoundError, make
 from mcomp._values import VARIABLE, is_instance
 
@@ -101,7 +101,7 @@ class Objects(Form):
         return elements
 
     def in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
-        if mode not in ("assign", "exact"):
+        if _sources.accumulates(mode):
             return super().in_memory(value, dtype, mode)
         value = _sources.in_memory(value, self.value_dtype, "assign")
         # The array returns stored elements, so it must also accept them.
@@ -247,7 +247,7 @@ def check_same(
 
 
 def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], given: Any) -> None:
-    """Raise if the attributes of an xarray variable give its numbers another meaning than ours.
+    """Raise if the attributes of a given array give its numbers another meaning than ours.
 
     The other arguments describe the stored variable. We know the attributes of the CF conventions.
     """
@@ -257,8 +257,10 @@ def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], giv
         is_unit = key in ("units", "calendar")
         if theirs is None:
             # xarray moves an attribute to the encoding when it applies it. Arithmetic drops that.
-            is_unpacked = not is_unit and given.dtype.kind == "f" and dtype.kind in "iu"
-            differs = ours is not None and (key in given.encoding or is_unpacked)
+            is_scaling = key in ("scale_factor", "add_offset")
+            is_unpacked = given.dtype.kind == "f" and (is_scaling or dtype.kind in "iu")
+            is_applied = key in getattr(given, "encoding", {}) or (is_unpacked and not is_unit)
+            differs = ours is not None and is_applied
         elif ours is None:
             differs = not is_unit
         else:
@@ -289,18 +291,22 @@ def is_neutral_fill(value: Any) -> bool:
 
 
 def check_source(array: Any, index: Any, value: Any) -> None:
-    """Refuse a value of xarray that contradicts ``array[index]``, which is part of a dataset."""
-    if is_instance(value, "xarray", "Variable") or is_instance(value, "xarray", "DataArray"):
-        check_meaning(array.name, array.dtype, array._own_attrs(), value)
+    """Refuse a value that contradicts ``array[index]``, which is part of a dataset."""
+    if _sources.is_xarray(value) or isinstance(value, type(array)):
+        # If we store dates, the attributes that describe our integers only apply to numbers.
+        attrs = array._own_attrs() if value.dtype == object else array.attrs
+        check_meaning(array.name, array.dtype, attrs, value)
     if not is_instance(value, "xarray", "DataArray"):
         return
     # An integer drops its axis, but the value can still have a scalar coordinate for it.
     entries = []
     for entry in index if isinstance(index, tuple) else (index,):
-        is_integer = isinstance(entry, (int, np.integer)) and not isinstance(entry, bool)
-        entries.append(slice(entry, entry + 1 or None) if is_integer else entry)
+        part = (
+            None if _sources.is_lazy(entry) or isinstance(entry, str) else _index.normalize(entry)
+        )
+        entries.append(slice(part, part + 1 or None) if type(part) is int else entry)
     index = tuple(entries) if len(entries) != 1 else entries[0]
-    for axis in _dimensions.selected_axes(array._capacity or array._whole, index):
+    for axis in array._selected_axes(index):
         dim = None if axis.origin is None else array.dims[axis.origin]
         if dim not in value.coords or value[dim].dims not in ((), (dim,)):
             continue
@@ -315,7 +321,7 @@ def check_source(array: Any, index: Any, value: Any) -> None:
             form = coordinate._form()
             check_meaning(coordinate.name, form.dtype, coordinate._own_attrs(), value[dim])
             given = form.encode(value[dim].values.ravel())
-            remedy = "sort or select the values so that it agrees, or pass a plain array"
+            remedy = f"sort the values, or store them by position with drop_vars({dim!r})"
             check_same(coordinate.name, form, stored, given, remedy)
 
 

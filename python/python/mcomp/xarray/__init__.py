@@ -199,7 +199,8 @@ def write(
         Some or all of the variables, in memory, in a file, or in Dask. Dimensions are matched by
         name, and a scalar coordinate counts as a dimension of length 1. Coordinates must equal
         the stored ones in the region, and only fill their missing values. A variable that has none
-        of the dimensions which the region divides must also be equal, and is not written.
+        of the dimensions which the region divides must also be equal, and is not written. A growing
+        dimension always counts as divided.
     region : dict or "auto", optional
         Maps a dimension to a slice of positions, or to "auto" in order to look up the labels of its
         coordinate. These must be adjacent and in the stored order. "auto" alone applies to all

@@ -60,31 +60,33 @@ def from_manifest(kept: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def is_packed(encoding: Mapping[str, Any], dtype: np.dtype[Any]) -> bool:
-    """Return whether a file with this encoding might not hold every value of `dtype`."""
+    """Return whether a file with this encoding might silently change a value of `dtype`."""
     if any(key in encoding for key in _PACKING_KEYS):
         return True
-    # A value that equals the fill value would be read back as missing.
-    if not all(is_neutral_fill(encoding.get(key)) for key in FILL_KEYS):
-        return True
-    # With "S1" or `str`, xarray makes room for the longest string.
-    in_file = encoding.get("dtype")
-    if in_file is None or in_file is str or in_file == "S1":
+    in_file = np.dtype(encoding.get("dtype") or dtype)
+    # netCDF refuses a value that an enumeration lacks.
+    if in_file.metadata and "enum" in in_file.metadata:
         return False
-    return not np.can_cast(dtype, in_file)
+    # With "S1" or `str`, xarray makes room for the longest string.
+    is_narrower = in_file not in ("S1", str) and not np.can_cast(dtype, in_file)
+    return is_narrower or any(_hides_a_number(encoding.get(key)) for key in FILL_KEYS)
+
+
+def _hides_a_number(fill_value: Any) -> bool:
+    """Return whether a number that equals this fill value would be read back as missing."""
+    return not (is_neutral_fill(fill_value) or isinstance(fill_value, (str, bytes)))
 
 
 def unpacked(encoding: Mapping[str, Any]) -> dict[str, Any]:
     """Return an encoding with which a file holds any value that a packed variable can have."""
     result = {key: value for key, value in encoding.items() if key not in _PACKING_KEYS}
+    for key in FILL_KEYS:
+        if _hides_a_number(result.get(key)):
+            del result[key]
     in_file = np.dtype(result.pop("dtype", "f8"))
-    if in_file == "S1":
-        result["dtype"] = in_file
     # xarray only moves "units" to the encoding when it decodes times. We keep them, because other
     # programs misread a time axis whose bounds have other units.
     if "units" in encoding:
         is_integer = in_file.kind in "iu" and "scale_factor" not in encoding
         result["dtype"] = np.dtype("i8" if is_integer else "f8")
-    else:
-        for key in FILL_KEYS:
-            result.pop(key, None)
     return result

@@ -88,13 +88,18 @@ class StoredDataset:
             self._marked |= unmarked
 
 
-def run_batch(client: _core.Cluster, items: list[_core._BatchItem]) -> None:
-    """Run native reads or writes with the fencing token of `client`, and raise the first error."""
+def run_batch(
+    client: _core.Cluster, items: list[_core._BatchItem], is_visible: bool = False
+) -> None:
+    """Run native operations with the fencing token of `client`, and raise the first error.
+
+    `is_visible` means that readers can see the effects, so an error must admit to a partial one.
+    """
     errors = [result for result in client.batch(items) if isinstance(result, Error)]
     if not errors:
         return
     has_no_effect = len(errors) == len(items) and all(each.outcome == "fail" for each in errors)
-    if has_no_effect or items[0][0] == "read_strided":
+    if has_no_effect or not is_visible:
         raise errors[0]
     text = f"{errors[0]}; some of the values might have been written"
     raise make("unknown", text, is_unknown=True) from errors[0]

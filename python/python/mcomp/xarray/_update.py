@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from dataclasses import replace
 from typing import Any
 
@@ -65,7 +65,7 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
         if _might_read(sources, [target.array for target in targets.values()]):
             sources = _stage(core, stored, sources, cleanup)
         stored.before_write(targets)
-        _store(core, sources, targets)
+        _store(core, sources, targets, name, is_visible=True)
 
 
 def append(core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any) -> slice:
@@ -115,7 +115,7 @@ def _store_rows(stored: StoredDataset, sources: Mapping[str, Source], rows: _cor
         if not _fits_batch(source):
             array._handle = rows.handle.open(array._allocation)
         targets[key] = Target.whole(array, stored.variables[key].form)
-    _store(rows.handle, sources, targets)
+    _store(rows.handle, sources, targets, stored.name, is_visible=False)
 
 
 def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, Source]:
@@ -369,7 +369,12 @@ def _fits_batch(source: Source) -> bool:
 
 
 def _store(
-    client: _core.Cluster, sources: Mapping[str, Source], targets: Mapping[str, Target]
+    client: _core.Cluster,
+    sources: Mapping[str, Source],
+    targets: Mapping[str, Target],
+    name: str,
+    *,
+    is_visible: bool,
 ) -> None:
     """Copy the result of `_prepare` or `_stage`. The batch has the fencing token of `client`."""
     items: list[_core._BatchItem] = []
@@ -386,7 +391,6 @@ def _store(
             # These already hold the elements to store.
             target = replace(target, form=_variable.Form(target.form.dtype))
         copies.append(_sources.Copy(source, target, target.array.name))
-    _stored.run_batch(client, items)
-    if copies:
-        with _sources.writing_chunks(copies[0].name):
-            _sources.copy_all(copies, is_draft=False)
+    _stored.run_batch(client, items, is_visible)
+    with _sources.writing_chunks(name) if is_visible else nullcontext():
+        _sources.copy_all(copies, is_draft=not is_visible)

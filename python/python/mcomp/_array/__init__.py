@@ -652,7 +652,9 @@ class Array(Operators):  # numpydoc ignore=PR01
             value = np.asarray(value)
         shape = np.shape(value)
         # NumPy compares with broadcasting. We can only cut a value that matches our last axes.
-        if shape and not (isinstance(value, np.ndarray) and shape == array.shape[-len(shape) :]):
+        matches = isinstance(value, np.ndarray) and shape == array.shape[-len(shape) :]
+        # NumPy rejects a value of the wrong type even if there is nothing to compare it with.
+        if (shape and not matches) or array.size == 0:
             return value in array.read()
         for box in _source_of(array).slabs():
             part = value[box[-len(shape) :]] if shape else value

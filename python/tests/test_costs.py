@@ -233,7 +233,7 @@ def test_any_exception_after_a_partial_write_says_so(name):
         array[:2] = dask.array.from_array(np.array(["1", "x"]), chunks=1)
     growing = mcomp.create(f"{name}/growing", 0, maxshape=20_000)
     with pytest.raises(ValueError, match="no rows were added"):
-        growing.append(mcomp.put(f"{name}/text", np.array(["1"] * 19_999 + ["x"])))
+        growing.append(mcomp.put(f"{name}/large", np.array([1] * 19_999 + [2**53 + 1])))
 
 
 @pytest.mark.usefixtures("small_slabs")

@@ -389,9 +389,9 @@ def append_days(name, numbers, module=None, function=None, fault=None):
     if fault is not None:
         original = getattr(module, function)
 
-        def fail_first(*arguments):
+        def fail_first(*arguments, **options):
             os.kill(os.getpid(), fault)
-            return original(*arguments)
+            return original(*arguments, **options)
 
         setattr(module, function, fail_first)
     try:

@@ -40,22 +40,16 @@ def test_an_array_has_no_labels_by_default(name):
     assert (array.dims, array.attrs, array.fill_value, array[0]) == (None, {}, "", "")
 
 
-def test_attributes_become_plain_values_and_are_read_only(name):
+def test_attributes_keep_numpy_types_and_are_read_only(name):
     attrs = {"scale": np.float32(0.1), "flags": np.arange(2), "pair": (1, "a"), "gap": np.nan}
     array = mcomp.put(name, np.ones(2), dims="x", attrs=attrs)
-    array.attrs["flags"].append(2)
+    array.attrs["flags"][0] = 2
     with pytest.raises(TypeError):
         array.attrs["scale"] = 1
     stored = dict(array.attrs)
     assert math.isnan(stored.pop("gap"))
-    assert stored == {"scale": float(np.float32(0.1)), "flags": [0, 1], "pair": [1, "a"]}
+    assert repr(stored) == repr({"scale": np.float32(0.1), "flags": np.arange(2), "pair": [1, "a"]})
     assert array.dims == ("x",)
-
-
-def test_bytes_in_attributes_become_strings(name):
-    attrs = {"title": np.bytes_("é".encode()), "units": np.array([b"m", b"\xb0C"])}
-    mcomp.create(name, 1, attrs=attrs)
-    assert mcomp.attach(name).attrs == {"title": "é", "units": ["m", "\udcb0C"]}
 
 
 @pytest.mark.parametrize(
@@ -102,8 +96,9 @@ def test_a_fill_value_must_fit_its_dtype(name, dtype, value):
         ({"dims": ("x", 1)}, TypeError, "tuple of strings"),
         ({"dims": {"x", "y"}}, TypeError, "tuple of strings"),
         ({"attrs": ["a"]}, TypeError, "pass a dict"),
-        ({"attrs": {1: 2}}, TypeError, "strings as keys"),
-        ({"attrs": {"a": [np.timedelta64(1, "ns")]}}, TypeError, r"attrs\['a'\]\[0\]"),
+        ({"attrs": {1: 2}}, TypeError, "has the key 1"),
+        ({"attrs": {"a": [np.complex64(1j)]}}, TypeError, r"attrs\['a'\]\[0\]"),
+        ({"attrs": {"a": np.array(["x" * 3000] + [""] * 3000)}}, ValueError, "make it a list"),
         ({"attrs": {"a": "é" * 2048}}, ValueError, "attrs needs 4104 bytes"),
         ({"attrs": {"a": "a" * 4080}, "dims": ("x" * 4080, "y")}, ValueError, "labels"),
         ({"fill_value": np.nan}, ValueError, "nan would become"),

@@ -258,9 +258,9 @@ class Cluster:
             One name for each dimension. See `Array.dims`.
         attrs : dict, optional
             Attributes such as units, which cannot be changed later. The keys are strings, and the
-            values are strings, numbers, None, or lists and dicts of these. NumPy values become
-            lists and numbers, and bytes are decoded as UTF-8, so you can pass the ``attrs`` of an
-            h5py dataset. See `Array.attrs`.
+            values are strings, bytes, real numbers, None, or lists and dicts of these. NumPy's
+            scalars and arrays keep their types, so you can pass the ``attrs`` of an h5py dataset.
+            See `Array.attrs`.
         fill_value : scalar, default 0
             The initial value of every element, which `dtype` must be able to hold; floats are
             rounded. The name only appears once the array is filled. With 0 or None, the elements

@@ -230,7 +230,8 @@ def write(
     Examples
     --------
     >>> import xarray as xr
-    >>> week = xr.Dataset({"rain": ("day", np.full(3, np.nan))}, {"day": [1, 2, 3]})
+    >>> unknown = np.full(3, np.nan)
+    >>> week = xr.Dataset({"rain": ("day", unknown)}, {"day": [1, 2, 3]})
     >>> mcomp.xarray.put("weather", week)
     >>> tuesday = xr.Dataset({"rain": ("day", [2.5])}, {"day": [2]})
     >>> mcomp.xarray.write("weather", tuesday, region="auto")

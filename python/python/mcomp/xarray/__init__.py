@@ -157,7 +157,7 @@ def append(
     Steps are stored in the order of the calls, and their labels can repeat. To store each step at
     its own place, `put` all steps first, and `write` them.
 
-    A call takes eight round trips, if no variable has more than 8 MiB. Variables in Dask or in a
+    A call takes seven round trips, if no variable has more than 8 MiB. Variables in Dask or in a
     file are loaded into this process if they have up to 64 MiB together. Otherwise they are first
     copied into temporary arrays, so the cluster needs room for that.
 

@@ -21,10 +21,10 @@ from mcomp._snapshots import Snapshot
 _OPEN_ATTEMPTS = 10
 _MAX_CACHED = 16
 
-_cache: weakref.WeakKeyDictionary[_core.Cluster, dict[str, tuple[list[int], StoredDataset]]] = (
-    weakref.WeakKeyDictionary()
-)
-"""The datasets that each client has recently written, with the generations of their arrays."""
+_Recent = dict[str, tuple[list[_core.Cluster], "StoredDataset"]]
+
+_cache: weakref.WeakKeyDictionary[_core.Cluster, _Recent] = weakref.WeakKeyDictionary()
+"""The datasets that each client has recently written, with the handles of their variables."""
 
 
 @dataclass
@@ -119,21 +119,34 @@ def open_saved(snapshot: Snapshot, name: str) -> StoredDataset:
     return _assemble(handle, allocation, manifest, arrays)
 
 
+def open_for_writing(core: _core.Cluster, name: str) -> StoredDataset:
+    """Like `open_live`, but in one round trip if no variable has been replaced since the last call.
+
+    We needn't look up the dataset itself, because every write also uses its handle.
+    """
+    recent = _cache.setdefault(core, {})
+    listed = [
+        each for each in core.with_prefix(f"{name}/") if _values.VARIABLE in dict(each.labels)
+    ]
+    # Unlike a generation, a handle also changes when the client reconnects.
+    handles = [handle_of(core, each) for each in listed]
+    known_handles, known = recent.get(name, ([], None))
+    if known is not None and handles and handles == known_handles:
+        return known
+    dataset = open_live(core, name, "r+")
+    if len(recent) >= _MAX_CACHED:
+        recent.clear()
+    recent[name] = handles, dataset
+    return dataset
+
+
 def open_live(core: _core.Cluster, name: str, mode: str) -> StoredDataset:
-    """Open one version of a dataset. With the mode "r+", the result can be shared between calls."""
-    recent = _cache.setdefault(core, {}) if mode == "r+" else {}
+    """Open one version of a dataset in the cluster."""
     allocation = find(core, name)
     for _ in range(_OPEN_ATTEMPTS):
-        handle = handle_of(core, allocation)
-        listed = core.with_prefix(f"{name}/")
-        generations = [each.generation for each in listed]
-        known_generations, known = recent.get(name, ([], None))
-        if known is not None and known.handle is handle and known_generations == generations:
-            return known
-
         failure = None
         try:
-            dataset = _open_listed(core, handle, allocation, listed, mode)
+            dataset = _open_version(core, allocation, mode)
         except (NotFoundError, UsageError) as error:
             failure = error
         # `put` and a restore replace a dataset together with its arrays. So if it is still the same
@@ -144,9 +157,6 @@ def open_live(core: _core.Cluster, name: str, mode: str) -> StoredDataset:
             continue
         if failure is not None:
             raise failure
-        if len(recent) >= _MAX_CACHED:
-            recent.clear()
-        recent[name] = generations, dataset
         return dataset
     raise make(
         "not_found",
@@ -164,15 +174,10 @@ def _manifest_of(handle: _core.Cluster, allocation: _core.Allocation) -> dict[st
     return _variable.read_manifest(handle, allocation)
 
 
-def _open_listed(
-    core: _core.Cluster,
-    handle: _core.Cluster,
-    allocation: _core.Allocation,
-    listed: list[_core.Allocation],
-    mode: str,
-) -> StoredDataset:
+def _open_version(core: _core.Cluster, allocation: _core.Allocation, mode: str) -> StoredDataset:
+    handle = handle_of(core, allocation)
     manifest = _manifest_of(handle, allocation)
-    by_name = {each.name: each for each in listed}
+    by_name = {each.name: each for each in core.with_prefix(f"{allocation.name}/")}
     arrays = {}
     for key in manifest["variables"]:
         name = f"{allocation.name}/{key}"

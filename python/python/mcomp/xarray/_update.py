@@ -35,7 +35,7 @@ Region = dict[str, slice]
 
 def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> None:
     """Implement `mcomp.xarray.write`."""
-    stored = _stored.open_live(core, name, "r+")
+    stored = _stored.open_for_writing(core, name)
     given = _match(stored, dataset)
     arrays, _ = stored.freeze()
     sizes = _sizes(stored, arrays)
@@ -70,7 +70,7 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
 
 def append(core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any) -> slice:
     """Implement `mcomp.xarray.append`. The protocol is in client/src/array/growth.rs."""
-    stored = _stored.open_live(core, name, "r+")
+    stored = _stored.open_for_writing(core, name)
     dim = stored.growing_dim
     if dim is None:
         raise make("usage", f"{name!r} has a fixed size: put() it with maxshape=")

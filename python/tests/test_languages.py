@@ -101,7 +101,7 @@ def test_valid_labels(name):
             forge(name, label, max(size, 1))
             array = mcomp.attach(name)
             assert list(array.maxshape) == label.get("shape", label.get("maxshape"))
-            assert list(array._whole.strides) == example["strides"]
+            assert list((array._capacity or array._whole).strides) == example["strides"]
             written = _label.new_layout(array.dtype, (), "C").label
             assert json.loads(written)["dtype"] == label["dtype"]
             if "shared_length" in label:

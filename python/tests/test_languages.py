@@ -105,10 +105,9 @@ def test_valid_labels(name):
             written = _label.new_layout(array.dtype, (), "C").label
             assert json.loads(written)["dtype"] == label["dtype"]
             if "shared_length" in label:
-                for call in c.describe, lambda name: len(mcomp.attach(name)):
-                    with pytest.raises((ValueError, FileNotFoundError), match="its dataset"):
-                        call(name)
-            elif example["number"]:
+                with pytest.raises(FileNotFoundError, match="its dataset"):
+                    len(array)
+            if example["number"]:
                 assert array.dtype.name == example["number"]
                 assert c.describe(name) == (example["number"], example["strides"])
             else:

@@ -21,10 +21,10 @@ from mcomp._snapshots import Snapshot
 _OPEN_ATTEMPTS = 10
 _MAX_CACHED = 16
 
-_Recent = dict[str, tuple[list[_core.Cluster], "StoredDataset"]]
+_Recent = dict[str, tuple[object, "StoredDataset"]]
 
 _cache: weakref.WeakKeyDictionary[_core.Cluster, _Recent] = weakref.WeakKeyDictionary()
-"""The datasets that each client has recently written, with the handles of their variables."""
+"""The datasets that each client has recently written, each with what identifies its version."""
 
 
 @dataclass
@@ -125,18 +125,16 @@ def open_for_writing(core: _core.Cluster, name: str) -> StoredDataset:
     We needn't look up the dataset itself, because every write also uses its handle.
     """
     recent = _cache.setdefault(core, {})
-    listed = [
-        each for each in core.with_prefix(f"{name}/") if _values.VARIABLE in dict(each.labels)
-    ]
-    # Unlike a generation, a handle also changes when the client reconnects.
-    handles = [handle_of(core, each) for each in listed]
-    known_handles, known = recent.get(name, ([], None))
-    if known is not None and handles and handles == known_handles:
+    listed = core.with_prefix(f"{name}/")
+    # Unlike the generations, a handle also changes when the client reconnects.
+    version = [each.generation for each in listed], listed and handle_of(core, listed[0])
+    known_version, known = recent.get(name, (None, None))
+    if known is not None and listed and version == known_version:
         return known
     dataset = open_live(core, name, "r+")
     if len(recent) >= _MAX_CACHED:
         recent.clear()
-    recent[name] = handles, dataset
+    recent[name] = version, dataset
     return dataset
 
 

@@ -152,6 +152,7 @@ def bin_points(shape, points, targets):
                     ours.seconds / theirs.seconds,
                     f"mcomp: {ours.seconds:.2f} s; {other}: {theirs.seconds:.2f} s",
                     at_most=at_most * slack,
+                    chart=f"{title} / Dask, {other}" if ours is plain else "",
                 )
                 rows.append(row)
     return rows

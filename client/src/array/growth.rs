@@ -22,8 +22,8 @@
 //!   holder then either comes first and is overwritten, or is rejected, or lands beyond the length.
 //!
 //! Neither rule needs the rows and the length to be in one allocation. So a
-//! [dataset](super::dataset_of) grows in the same way: we treat its own allocation as an array whose
-//! rows are empty, and write the rows of all its variables with that append's fencing token.
+//! [dataset](super::dataset_of) grows in the same way: we treat its own allocation as an array
+//! whose rows are empty, and write the rows of all its variables with that append's fencing token.
 
 use std::ops::Range;
 use std::time::Duration;

@@ -80,9 +80,10 @@ def preempt_and_resume():
         # The job loses the node of its script, of its Dask scheduler and of the snapshot master.
         preempt("m0")
         wait_for_state(job, "PENDING")
-        # Slurm would hold a requeued job for two minutes.
+        # Slurm would hold a requeued job for two minutes. It needs some delay, because a node
+        # rejects a launch in the same second in which it has revoked the job's old credential.
         subprocess.check_call(
-            lab.command_on(0, "scontrol", "update", f"job={job}", "StartTime=now")
+            lab.command_on(0, "scontrol", "update", f"job={job}", "StartTime=now+2")
         )
         wait_until((HOME / "finished").exists)
         wait_for_state(job, "COMPLETED")

@@ -69,7 +69,12 @@ def process(path, fault=None):
         if once and fault == "hang":
             Path(f"{path}.hangs").touch()
             threading.Event().wait()
-        log.append([int(path.stem), values.sum()], once=once)
+        row = [int(path.stem), values.sum()]
+        try:
+            log.append(row, once=once)
+        except mcomp.errors.LockLostError:
+            # The pause has hit us while it was our turn to append, so no row was added.
+            log.append(row, once=once)
     if signaller is not None:
         signaller.wait()
 

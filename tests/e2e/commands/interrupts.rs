@@ -463,7 +463,7 @@ fn every_subcommand_is_interrupted_or_never_waits() {
 #[test]
 fn only_one_module_listens_for_signals() {
     let cli = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let folders = [cli.join("src"), cli.join("../crates/launch/src")];
+    let folders = [cli.join("src"), cli.join("../launch/src")];
     for source in folders
         .iter()
         .flat_map(|folder| crate::repository::layers::sources(folder))
@@ -471,7 +471,7 @@ fn only_one_module_listens_for_signals() {
         let text = fs::read_to_string(&source).expect("a source");
         assert!(
             !text.contains("signal_hook::iterator") || source.ends_with("src/interrupt.rs"),
-            "{} must use crates/launch/src/interrupt.rs",
+            "{} must use launch/src/interrupt.rs",
             source.display()
         );
     }

@@ -57,7 +57,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     ("gateway", &["wire", "config", "net", "client", "monitor"]),
     (
-        "crates/launch",
+        "launch",
         &[
             "wire", "config", "shm", "net", "server", "client", "snapshot", "monitor",
         ],
@@ -255,7 +255,7 @@ const MODULES: &[(&str, &str)] = &[
          handler | connection",
     ),
     (
-        "crates/launch",
+        "launch",
         "arguments console error interrupt | scratch_folder up | forward | scratch",
     ),
     (

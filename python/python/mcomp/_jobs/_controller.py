@@ -1,6 +1,6 @@
 """The *controller*, the `mcomp scratch` process that creates and removes a scratch cluster for us.
 
-crates/launch/src/scratch/owner.rs describes the JSON lines that we exchange with it.
+launch/src/scratch/owner.rs describes the JSON lines that we exchange with it.
 """
 
 from __future__ import annotations

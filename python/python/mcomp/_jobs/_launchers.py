@@ -22,7 +22,7 @@ from mcomp._errors import UnavailableError, make
 TIMEOUT = 120
 """Seconds to wait for one step on another machine."""
 
-# Lines that a worker's node daemon prints; see crates/launch/src/scratch/client_node.rs.
+# Lines that a worker's node daemon prints; see launch/src/scratch/client_node.rs.
 _JOINED = b"mcomp node daemon has joined\n"
 _ENDED = b"the cluster has ended, or a firewall rejects all connections to it"
 

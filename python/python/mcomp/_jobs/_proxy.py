@@ -3,7 +3,7 @@
 A controller (`mcomp scratch --owner`) ends its cluster when its parent exits, but the cluster of a
 job must outlive any single rank. So rank 0 starts this script with the controller's command line,
 and the script becomes that parent. Each rank keeps a connection to it, and exchanges the same JSON
-lines as with a controller (crates/launch/src/scratch/owner.rs), plus these:
+lines as with a controller (launch/src/scratch/owner.rs), plus these:
 
 - Rank 0 is connected through our stdin. Once the cluster runs, it sends `{"listen": HOST, "token":
   …, "ranks": N}`, and we reply `{"port": …}`.

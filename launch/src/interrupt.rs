@@ -10,8 +10,10 @@
 //! - [`on_termination`] adds cleanup that runs first, for at most `CLEANUP_TIMEOUT`.
 //! - [`catch`] lets a command react in its own way. If it leaves that to its main thread, and the
 //!   main thread doesn't [`acknowledge`] the signal in time, we terminate the process anyway.
+//! - A daemon marks its guard with [`Guard::until_exit`], so that a signal between the end of its
+//!   shutdown and its exit doesn't turn a clean stop into a death by signal.
 //!
-//! A second signal during either timeout shortens the remaining time to `REPEAT_TIMEOUT`. We
+//! Repeating the signal during the first two timeouts shortens them to `REPEAT_TIMEOUT`. We
 //! terminate by re-raising the signal instead of exiting, because a shell aborts a script only if
 //! the command was really killed by the signal.
 
@@ -32,9 +34,12 @@ use signal_hook::low_level::{emulate_default_handler, exit, signal_name};
 
 /// How long all cleanup functions together can take.
 const CLEANUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// How long the process has left to clean up after a second stop signal. It isn't zero, because
+/// How long the process has left to clean up after a repeated signal. It isn't zero, because
 /// programs such as timeout(1) send each signal twice: to their child, and to its process group.
 const REPEAT_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a daemon that has already shut down has to exit after a signal. It can still get stuck,
+/// for example while it prints an error to a full pipe.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long we wait for stderr to accept our last message.
 const PRINT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The `si_code` of a signal sent by the kernel rather than by a process; see sigaction(2).
@@ -93,7 +98,10 @@ pub enum Response {
 /// Keeps a handler or a cleanup function registered until it is dropped.
 #[derive(Debug)]
 #[must_use]
-pub struct Guard(u64);
+pub struct Guard {
+    id: u64,
+    lasts_until_exit: bool,
+}
 
 /// Runs `cleanup` on another thread if a signal terminates the process while the guard exists.
 /// Cleanup functions get the signal's number, and run in reverse order of registration.
@@ -152,10 +160,23 @@ pub fn die_of(signal: i32) -> ! {
     exit(128 + signal)
 }
 
+impl Guard {
+    /// Declares that the process is about to exit when this guard from [`catch`] is dropped. Its
+    /// signals then stay caught, and terminate the process only if it fails to exit in time.
+    pub fn until_exit(mut self) -> Guard {
+        self.lasts_until_exit = true;
+        self
+    }
+}
+
 impl Drop for Guard {
     fn drop(&mut self) {
         let mut state = lock_unless_terminating();
-        state.listeners.retain(|(id, _)| *id != self.0);
+        if self.lasts_until_exit {
+            state.await_exit(self.id);
+        } else {
+            state.listeners.retain(|(id, _)| *id != self.id);
+        }
     }
 }
 
@@ -185,7 +206,10 @@ fn register(signals: &[i32], listener: Listener) -> io::Result<Guard> {
     state.last_id += 1;
     let id = state.last_id;
     state.listeners.push((id, listener));
-    Ok(Guard(id))
+    Ok(Guard {
+        id,
+        lasts_until_exit: false,
+    })
 }
 
 /// Starts the thread that receives signals. We subscribe it to signals only afterwards, so that a
@@ -254,6 +278,20 @@ impl State {
         }
     }
 
+    /// Replaces a guard's handler by one that gives the process `EXIT_TIMEOUT` to exit, however
+    /// many signals arrive. If a signal is already pending, that time starts now.
+    fn await_exit(&mut self, guard: u64) {
+        let mut next_response = Response::Deferred(EXIT_TIMEOUT);
+        if let Some((deadline, _)) = &mut self.deadline {
+            *deadline = Instant::now() + EXIT_TIMEOUT;
+            next_response = Response::Handled;
+        }
+        let entry = self.listeners.iter_mut().find(|(id, _)| *id == guard);
+        if let Some((_, Listener::Handler(_, handler))) = entry {
+            *handler = Box::new(move |_| std::mem::replace(&mut next_response, Response::Handled));
+        }
+    }
+
     fn respond(&mut self, caught: Caught) -> Response {
         for (_, listener) in self.listeners.iter_mut().rev() {
             match listener {
@@ -267,10 +305,11 @@ impl State {
         Response::Terminate
     }
 
-    /// Schedules the termination of the process after `timeout`. If one is already scheduled, this
-    /// is a repeated signal, so we use `REPEAT_TIMEOUT` instead, and never postpone the deadline.
+    /// Schedules the termination of the process after `timeout`, but never postpones it. If the
+    /// same signal has already scheduled it, the user insists, so we use `REPEAT_TIMEOUT` instead.
+    /// Different signals usually have different senders, such as a terminal and a supervisor.
     fn set_deadline(&mut self, signal: i32, mut timeout: Duration) {
-        if self.deadline.is_some() {
+        if self.deadline.is_some_and(|(_, first)| first == signal) {
             timeout = REPEAT_TIMEOUT;
         }
         let deadline = Instant::now() + timeout;

@@ -121,7 +121,8 @@ impl StopSignals {
             }
         };
         let _guard = interrupt::catch(&numbers, handler)
-            .map_err(|error| CliError::io("catch signals", &error))?;
+            .map_err(|error| CliError::io("catch signals", &error))?
+            .until_exit();
         if let Some(pid) = parent.die_with {
             exit_with_parent(pid, stop_signal)?;
         }

@@ -265,7 +265,8 @@ impl Controller {
                 Response::Handled
             }
         });
-        self.signals = Some(guard.map_err(|error| Error::system("listen for signals", error))?);
+        let guard = guard.map_err(|error| Error::system("listen for signals", error))?;
+        self.signals = Some(guard.until_exit());
         Ok(())
     }
 

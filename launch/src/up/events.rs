@@ -58,7 +58,7 @@ pub(crate) enum ProcessEvent {
 }
 
 /// The main thread's event channel. Signals are delivered as events for as long as this value
-/// exists.
+/// exists. The process must exit soon after it drops this value.
 #[derive(Debug)]
 pub(crate) struct Events {
     sender: Sender<ProcessEvent>,
@@ -82,7 +82,7 @@ impl Events {
         Ok(Events {
             sender,
             receiver,
-            _signals: interrupt::catch(signals, forward)?,
+            _signals: interrupt::catch(signals, forward)?.until_exit(),
         })
     }
 

@@ -17,7 +17,7 @@ use rustix::process::Signal;
 
 use crate::commands::contract::output::{help_of, subcommands};
 use crate::harness::{
-    Cluster, Process, Setup, freeze, mcomp, send_signal, wait_for_exit, wait_until,
+    Cluster, Process, Setup, TIMEOUT, freeze, mcomp, send_signal, wait_for_exit, wait_until,
 };
 use crate::mapped_memory::run::site::library;
 use End::{Clean, Code, Dies, Says};
@@ -392,6 +392,31 @@ fn check(waits: &[Wait]) {
     }
     for (mut waiting, line, signal, end) in interrupted {
         waiting.check_end(line, signal, end);
+    }
+}
+
+/// The gap between a daemon's shutdown and its exit is short, so we send signals without a pause.
+/// They are SIGHUPs, because repeated stop signals would cut the shutdown itself short.
+#[test]
+fn a_signal_just_before_its_exit_does_not_kill_a_daemon() {
+    for (wait, line) in [
+        (Wait::Stop, "server"),
+        (Wait::Stop, "snapshotter"),
+        (Wait::Stop, "gateway --listen 127.0.0.1:0"),
+        (Wait::Program, "pager"),
+    ] {
+        let scene = Rc::new(Scene::new(wait));
+        for _ in 0..5 {
+            let mut waiting = Waiting::start(&scene, line);
+            let daemon = &mut waiting.process.0;
+            send_signal(daemon.id(), Signal::INT);
+            let deadline = Instant::now() + TIMEOUT;
+            while daemon.try_wait().expect("a child").is_none() && Instant::now() < deadline {
+                send_signal(daemon.id(), Signal::HUP);
+                std::thread::yield_now();
+            }
+            waiting.check_end(line, Signal::INT, Clean);
+        }
     }
 }
 

@@ -1,5 +1,7 @@
 //! `mcomp run` with unmodified programs. The folder `run/programs` has their sources.
 
+/// The library without a keeper.
+mod alone;
 /// Exit codes, signals, the report of `-v`, and the end of a run.
 mod command;
 /// Large blocks of private memory in the cluster.
@@ -26,5 +28,9 @@ const SHARE_AND_HEAP: &[&str] = &["--share", "t-*", "--heap", "16MiB"];
 
 /// One server, with a lease and a timeout that a loaded machine does not reach.
 fn setup() -> Setup {
-    Setup::new(1, "64MiB").with("[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"30s\"")
+    setup_of_size("64MiB")
+}
+
+fn setup_of_size(k: &str) -> Setup {
+    Setup::new(1, k).with("[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"30s\"")
 }

@@ -14,6 +14,7 @@ fn root() -> PathBuf {
 
 /// The crates of this workspace that each crate may import.
 const MAY_IMPORT: &[(&str, &[&str])] = &[
+    ("crates/features", &[]),
     ("crates/wire", &[]),
     ("crates/config", &["wire"]),
     ("crates/mutant", &[]),
@@ -63,16 +64,19 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         ],
     ),
     ("run/keeper", &["wire", "pager", "net", "client"]),
-    ("run/preload", &["process", "shm", "pager", "keeper"]),
+    (
+        "run/preload",
+        &["process", "shm", "pager", "keeper", "features"],
+    ),
     (
         "cli",
         &[
             "wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor",
-            "gateway", "launch", "keeper",
+            "gateway", "launch", "keeper", "features",
         ],
     ),
     ("python", &["config", "client", "snapshot", "cli"]),
-    ("capi", &["config", "client", "snapshot"]),
+    ("capi", &["config", "client", "snapshot", "features"]),
     ("tests/support", &["wire", "config", "net"]),
     (
         "tests/sim",
@@ -88,6 +92,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "net",
             "client",
             "test-support",
+            "features",
         ],
     ),
     (
@@ -203,6 +208,7 @@ const MODULES: &[(&str, &str)] = &[
         "clock voters | persist | message wal | log | node",
     ),
     ("crates/coherence", "mutant | cache home overrun"),
+    ("crates/features", ""),
     ("crates/moves", ""),
     ("crates/mutant", ""),
     (

@@ -1,15 +1,14 @@
-//! The library without a keeper. This test also makes Cargo build the library for tests/e2e/mapped_memory/run.rs.
+//! The library without a keeper.
 
 use std::process::{Command, Output};
 
+use super::site::library;
+
 fn sort(variables: &[(&str, &str)]) -> Output {
-    let library = std::env::current_exe()
-        .unwrap()
-        .with_file_name("libmcomp_preload.so");
     let mut command = Command::new("sh");
     command
         .args(["-c", "seq 3 | sort -r -S 8M"])
-        .env("LD_PRELOAD", library)
+        .env("LD_PRELOAD", library())
         .envs(variables.iter().copied());
     let output = command.output().unwrap();
     assert_eq!(

@@ -1,4 +1,5 @@
-//! `mcomp demo`: shows off the main features on a temporary cluster, in a few seconds.
+//! `mcomp demo`: runs a small job on a temporary cluster, through a killed worker, a killed server
+//! and a resume from a snapshot.
 //!
 //! - Each step uses real processes and a real file, and checks its own result. The first wrong
 //!   result ends the demo with an error.
@@ -9,11 +10,12 @@
 //! - Other clusters are unaffected. The demo uses fresh names, ports and folders, and ignores
 //!   mcomp.cfg and the `MCOMP_*` environment variables.
 
-mod layout;
+mod child;
+mod input;
+mod job;
 mod programs;
 mod report;
 mod steps;
-mod writers;
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -32,12 +34,15 @@ use steps::DemoSteps;
 /// this expires, the process is terminated.
 const STEP_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Runs the demo or, with `--program`, one of the child programs that the demo starts.
+/// Runs the demo or, with `--worker` or `--program`, one of its child processes.
 pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
+    if let Some(parent) = args.parent.die_with {
+        exit_with_parent(parent, rustix::process::Signal::TERM)?;
+    }
+    if args.worker {
+        return job::run_worker(&globals.config()?, !args.no_keys);
+    }
     if let Some(program) = args.program {
-        if let Some(parent) = args.parent.die_with {
-            exit_with_parent(parent, rustix::process::Signal::TERM)?;
-        }
         return programs::run_one(&globals.config()?, program.into());
     }
     let stop_signal = Arc::new(OnceLock::new());
@@ -49,7 +54,7 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
     let guard = interrupt::catch(&[SIGINT, SIGTERM, SIGHUP], record)
         .map_err(|error| CliError::io("listen for signals", &error))?;
     let mut report = DemoReport::new(globals.json);
-    let result = DemoSteps::new(&stop_signal).and_then(|steps| steps.run(&mut report));
+    let result = DemoSteps::new(args, &stop_signal).and_then(|steps| steps.run(&mut report));
     drop(guard);
     let result = result.and_then(|()| report.finish());
     match (result, stop_signal.get().copied()) {

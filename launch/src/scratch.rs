@@ -47,12 +47,11 @@ mod stragglers;
 
 use std::ffi::OsString;
 use std::process::ExitStatus;
-use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 
 use crate::{Console, Error};
-use controller::{Controller, ControllerEvent};
+use controller::Controller;
 
 pub use client_node::NodeDaemonEnd;
 pub use node_daemon::run_node_daemon;
@@ -86,7 +85,7 @@ pub fn serve_owner(
 /// snapshot. Signals are left to the caller.
 pub struct ScratchCluster {
     config: Config,
-    controller: Controller,
+    _controller: Controller,
 }
 
 impl ScratchCluster {
@@ -94,22 +93,14 @@ impl ScratchCluster {
     pub fn start(options: &ScratchOptions) -> Result<ScratchCluster, Error> {
         let mut controller = Controller::new(options)?;
         let config = controller.start()?.config;
-        Ok(ScratchCluster { config, controller })
+        Ok(ScratchCluster {
+            config,
+            _controller: controller,
+        })
     }
 
     /// Returns the cluster's configuration.
     pub fn config(&self) -> &Config {
         &self.config
-    }
-
-    /// Sleeps for `duration`. Fails early if one of the cluster's processes has died.
-    pub fn watch(&mut self, duration: Duration) -> Result<(), Error> {
-        let deadline = Instant::now() + duration;
-        while let Some(event) = self.controller.next_before(deadline) {
-            if let ControllerEvent::Died(_, text) | ControllerEvent::Gone(_, text) = event {
-                return Err(Error::Unavailable(text));
-            }
-        }
-        Ok(())
     }
 }

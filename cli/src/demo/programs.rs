@@ -6,7 +6,6 @@
 //! Their pagers are threads in the demo process, so they can't outlive it.
 
 use std::ops::Range;
-use std::process::{Child, Command, Stdio};
 use std::thread;
 use std::time::Duration;
 
@@ -15,14 +14,15 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Cluster, Options, available_userfault};
 use mcomp_config::Config;
 
-use super::writers::check_failed;
+use super::child::DemoChild;
+use super::report::check_failed;
 use crate::exit::{CliError, Exit};
 use crate::output;
 
 /// The number of child programs that share the array.
 pub(super) const PROGRAMS: usize = 2;
 /// How many numbers each program stores in its half of the array.
-pub(super) const NUMBERS_EACH: usize = 32 << 10;
+const NUMBERS_EACH: usize = 32 << 10;
 /// The array index of the first number. The first 4 KiB block is reserved for the barrier.
 const FIRST: usize = 512;
 const NAME: &str = "squares";
@@ -56,12 +56,7 @@ pub(super) fn run_all(config: &Config, cluster: &Cluster) -> anyhow::Result<Vec<
                 .spawn_scoped(scope, || pager.run(None));
             started.map_err(|error| CliError::io("start a pager", &error))?;
         }
-        let children: Vec<_> = (0..PROGRAMS)
-            .map(|program| spawn(config, program))
-            .collect();
-        // Collect in two steps, so that we wait for every child even if an earlier one has failed.
-        let sums: Vec<_> = children.into_iter().map(|child| sum_of(child?)).collect();
-        sums.into_iter().collect::<Result<Vec<u64>, CliError>>()
+        collect_sums(config)
     })?;
     let expected: Vec<u64> = (0..PROGRAMS)
         .map(|program| half(program + 1).map(square).sum())
@@ -128,40 +123,19 @@ fn bind_pager(config: &Config, program: usize) -> anyhow::Result<MachinePager> {
         .map_err(|error| CliError::io("listen for programs", &error))?)
 }
 
-fn spawn(config: &Config, program: usize) -> Result<Child, CliError> {
-    let executable = mcomp_launch::arguments::executable()
-        .map_err(|error| CliError::io("find this executable", &error))?;
-    let mut command = Command::new(executable);
-    // The user set the `MCOMP_*` variables for some other cluster.
-    mcomp_launch::arguments::hide_variables(&mut command, "MCOMP_");
-    command.args(["demo", "--config"]).arg(config.path());
-    command.args(["--die-with", &std::process::id().to_string()]);
-    command.args(["--program", &program.to_string()]);
-    command
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped());
-    command
-        .spawn()
-        .map_err(|error| CliError::io("start a program", &error))
-}
-
-/// Waits for a child program to exit, and returns the sum that it printed.
-fn sum_of(child: Child) -> Result<u64, CliError> {
-    let ended = child
-        .wait_with_output()
-        .map_err(|error| CliError::io("wait for a program", &error))?;
-    if ended.status.success()
-        && let Ok(sum) = String::from_utf8_lossy(&ended.stdout).trim().parse()
-    {
-        return Ok(sum);
+/// Starts the child programs, and returns the sum that each has printed before it exited.
+fn collect_sums(config: &Config) -> Result<Vec<u64>, CliError> {
+    let mut children = Vec::new();
+    for program in 0..PROGRAMS {
+        let flags = ["--program", &program.to_string()];
+        children.push(DemoChild::spawn(config, &flags)?);
     }
-    let text = format!(
-        "a program has failed ({}): {}",
-        ended.status,
-        String::from_utf8_lossy(&ended.stderr).trim()
-    );
-    Err(CliError::new(Exit::UNAVAILABLE, "unavailable", text))
+    let mut sums = Vec::new();
+    for mut child in children {
+        sums.push(child.receive()?);
+        child.finish()?;
+    }
+    Ok(sums)
 }
 
 /// A guard that stops the pager threads when it is dropped.

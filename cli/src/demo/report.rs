@@ -3,9 +3,26 @@
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
+use indicatif::BinaryBytes;
 use serde_json::{Value, json};
 
+use crate::exit::{CliError, Exit};
 use crate::output;
+
+/// Whether this build's speed means anything. Rust can't ask for the optimization level, but only
+/// our unoptimized profile has debug assertions.
+const IS_OPTIMIZED: bool = !cfg!(debug_assertions);
+
+/// Builds the error for a demo step that got a wrong result, which means that mcomp has a bug.
+pub(super) fn check_failed(text: String) -> CliError {
+    CliError::new(Exit::BUG, "bug", text)
+}
+
+/// Formats the throughput of transferring `bytes` since `began`, if this build is optimized.
+pub(super) fn rate(bytes: u64, began: Instant) -> Option<String> {
+    let seconds = began.elapsed().as_secs_f64().max(1e-6);
+    IS_OPTIMIZED.then(|| format!("{}/s", BinaryBytes((bytes as f64 / seconds) as u64)))
+}
 
 /// What a successful demo step reports.
 #[derive(Debug)]
@@ -77,6 +94,10 @@ impl DemoReport {
                 "all steps succeeded, in {:.1} s",
                 took.as_secs_f64()
             ))?;
+            if !IS_OPTIMIZED {
+                output::line("this build is not optimized; to measure mcomp's speed, run")?;
+                output::line("    cargo run --release -- scratch -- target/release/mcomp bench")?;
+            }
         }
         Ok(())
     }
@@ -109,7 +130,7 @@ fn millis(duration: Duration) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::exit::{CliError, ErrorReport};
+    use crate::exit::ErrorReport;
 
     #[test]
     fn step_is_printed_with_details_and_duration() {

@@ -102,14 +102,24 @@ Examples:
 /// Arguments of `mcomp demo`.
 #[derive(Args, Debug)]
 #[command(after_help = "\
-Starts three servers on free local ports, stores a file, takes a snapshot during writes, and \
-restores it on two servers. Two programs then share an array through pointers. The demo needs no \
-configuration and cleans up after itself.
+Starts three servers on free local ports, and four workers that count the byte pairs of a file \
+into one shared array. A worker and a server are killed meanwhile. The job is saved halfway, \
+resumes on two servers, and must equal a serial count. Two programs then share an array through \
+pointers. The demo needs no configuration and cleans up after itself.
 
 Examples:
   mcomp demo
+  mcomp demo README.md
   mcomp demo --json")]
 pub(crate) struct DemoArgs {
+    /// The file to count [default: at most 8 MiB of this executable]
+    pub(crate) file: Option<PathBuf>,
+    /// Add without idempotency keys, which must make the demo fail
+    #[arg(long, hide = true)]
+    pub(crate) no_keys: bool,
+    /// Run as one of the demo's workers
+    #[arg(long, hide = true)]
+    pub(crate) worker: bool,
     /// Run as one of the demo programs that share an array
     #[arg(long, value_name = "NUMBER", hide = true)]
     pub(crate) program: Option<u8>,

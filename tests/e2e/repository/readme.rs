@@ -3,6 +3,7 @@
 //! `python/tests/test_docs.py` runs the other examples of the manual.
 
 use std::fs;
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
@@ -11,7 +12,7 @@ use mcomp_config::{Config, Overrides};
 use crate::harness::{Cluster, MCOMP, Setup, skip, wait_until};
 
 /// A file of the repository.
-fn read(path: &str) -> String {
+pub(crate) fn read(path: &str) -> String {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"))
         .parent()
         .expect("the workspace");
@@ -19,7 +20,7 @@ fn read(path: &str) -> String {
 }
 
 /// The contents of all blocks in this language.
-fn blocks<'a>(document: &'a str, language: &str) -> Vec<&'a str> {
+pub(crate) fn blocks<'a>(document: &'a str, language: &str) -> Vec<&'a str> {
     let begin = format!("```{language}\n");
     document
         .split(begin.as_str())
@@ -86,17 +87,11 @@ fn the_configurations_of_installations_are_valid() {
 #[test]
 fn the_readme_names_the_commands_that_ci_runs() {
     let readme = read("README.md");
-    assert!(blocks(&readme, "sh").contains(&"cargo run --release -- demo\nscripts/test\n"));
-    assert!(
-        read("scripts/check")
-            .lines()
-            .any(|line| line == "scripts/test")
-    );
-    assert!(
-        read(".ci/run")
-            .lines()
-            .any(|line| line.ends_with("scripts/check"))
-    );
+    assert!(blocks(&readme, "sh").contains(&"cargo run -- demo\nscripts/test\n"));
+    let ci = read(".ci/run");
+    for command in ["scripts/test", "scripts/test --second-tier"] {
+        assert!(ci.lines().any(|line| line.trim() == command), "{command}");
+    }
 }
 
 #[test]
@@ -126,6 +121,31 @@ fn the_program_of_the_rust_page_is_an_example() {
             "{line}"
         );
     }
+}
+
+/// Four C processes map an allocation and meet at a barrier. python/tests/test_capi.py has all
+/// other tests of the C library, but the first tier must not need Python.
+#[test]
+fn smoke_a_c_program_shares_memory_through_pointers() {
+    let cluster = Setup::new(2, "64KiB").start_servers();
+    let folder = cluster.dir.path();
+    let library = folder.join("libmcomp.so.1");
+    let test_binary = std::env::current_exe().expect("the test binary");
+    symlink(test_binary.with_file_name("libmcomp.so"), &library).expect("a link");
+    let compiled = Command::new("cc")
+        .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../capi"))
+        .args(["-Iinclude", "examples/squares.c", "-o"])
+        .args([folder.join("squares"), library])
+        .status();
+    assert!(compiled.expect("cc runs").success());
+
+    let mut program = Command::new(folder.join("squares"));
+    remove_variables(&mut program);
+    program.current_dir(folder).env("LD_LIBRARY_PATH", folder);
+    let output = program.output().expect("the program runs");
+    let sum: u64 = (0..4000).map(|number| number * number).sum();
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{sum}\n"));
 }
 
 /// The folder of the client's examples. A build of the end-to-end tests alone leaves them out.

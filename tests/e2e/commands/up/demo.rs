@@ -13,10 +13,11 @@ use tempfile::TempDir;
 
 use super::{NO_PROCESSES, segments, signal_pid};
 use crate::harness::{TIMEOUT, lines_of, mcomp, wait_until};
+use crate::repository::readme;
 
 /// The steps of the demo.
 const STEPS: [&str; 9] = [
-    "start", "store", "read", "snapshot", "stop", "restore", "compare", "share", "clean up",
+    "start", "store", "count", "snapshot", "stop", "resume", "finish", "share", "clean up",
 ];
 
 /// A demo with its own temporary folder. Dropping it kills the process.
@@ -116,6 +117,19 @@ impl Demo {
         status.expect("that was waited for")
     }
 
+    /// Waits for the demo to exit with `code`, and returns its remaining lines. Each step has its
+    /// own deadline, because all of them take long on a loaded machine.
+    fn exits(&mut self, code: i32) -> Vec<String> {
+        let mut lines = Vec::new();
+        while let Ok(line) = self.lines.recv_timeout(TIMEOUT) {
+            lines.push(line);
+            self.processes();
+        }
+        assert_eq!(self.wait().code(), Some(code), "{}", self.stderr());
+        self.check_removed();
+        lines
+    }
+
     /// The messages on stderr. The demo must have ended.
     fn stderr(&mut self) -> String {
         let stderr = self.child.stderr.take().expect("piped");
@@ -139,6 +153,70 @@ impl Drop for Demo {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
+    }
+}
+
+#[test]
+fn smoke_the_demo_prints_what_the_readme_shows() {
+    let printed = Demo::start(&[]).exits(0);
+    let fits_one_screen =
+        printed.len() < 24 && printed.iter().all(|line| line.chars().count() <= 80);
+    assert!(fits_one_screen, "{printed:#?}");
+
+    // Numbers vary from run to run, and one line depends on whether userfaultfd is available.
+    let comparable = |text: &str| -> Vec<String> {
+        text.lines()
+            .filter(|line| !line.contains("pager") && !line.contains("userfaultfd"))
+            .map(|line| line.replace(char::is_numeric, ""))
+            .collect()
+    };
+    let page = readme::read("README.md");
+    let shown = comparable(readme::blocks(&page, "text")[0]);
+    let printed = printed.concat();
+    if cfg!(debug_assertions) {
+        assert_eq!(comparable(&printed), shown);
+    } else {
+        assert!(printed.contains("B/s"), "{printed}");
+    }
+}
+
+#[test]
+fn the_demo_fails_without_its_keys() {
+    let mut demo = Demo::start(&["--no-keys"]);
+    demo.exits(70);
+    let stderr = demo.stderr();
+    assert!(stderr.contains("but a serial count gives"), "{stderr}");
+}
+
+#[test]
+fn the_demo_counts_the_whole_of_a_given_file() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let path = file.path().to_str().expect("a plain path");
+    for len in [2, (9 << 20) + 1] {
+        fs::write(path, vec![b'a'; len]).expect("the input");
+        let printed = Demo::start(&[path]).exits(0).concat();
+        assert!(
+            printed.contains(&format!(" {} pairs", len - 1)),
+            "{printed}"
+        );
+    }
+}
+
+#[test]
+fn the_demo_rejects_an_unusable_file_before_it_starts_anything() {
+    let [empty, huge] = [0, 8 << 40].map(|len| {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        file.as_file().set_len(len).expect("a sparse file");
+        file
+    });
+    for (path, code) in [
+        (Path::new("/no/such/file"), 74),
+        (Path::new("/dev/zero"), 64),
+        (empty.path(), 64),
+        (huge.path(), 73),
+    ] {
+        let printed = Demo::start(&[path.to_str().expect("a plain path")]).exits(code);
+        assert!(printed.is_empty(), "{printed:?}");
     }
 }
 
@@ -175,7 +253,7 @@ fn two_demos_at_once_succeed_and_leave_nothing() {
             "no messages"
         );
     }
-    let last = text_demo.lines.iter().last().expect("a last line");
+    let last = text_demo.line();
     assert!(last.starts_with("all steps succeeded"), "{last}");
     assert_eq!(
         json_demo.lines.iter().count(),
@@ -242,12 +320,6 @@ fn the_next_demo_cleans_up_after_a_killed_one() {
     // The snapshot folder is left, unless another test's scratch cluster has already removed it.
     let dir = demo.dir.take().expect("the first one had it");
     let mut next = Demo::start_in(dir, &[]);
-    // Each step has its own deadline, because all of them take long on a loaded machine.
-    while next.lines.recv_timeout(TIMEOUT).is_ok() {}
-    assert_eq!(
-        (next.wait().code(), next.stderr()),
-        (Some(0), String::new()),
-        "no messages"
-    );
-    next.check_removed();
+    next.exits(0);
+    assert_eq!(next.stderr(), "", "no messages");
 }

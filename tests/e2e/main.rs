@@ -1,5 +1,9 @@
 //! The end-to-end tests: real processes, sockets and kills, in one test binary. `harness.rs`
 //! explains how they work.
+//!
+//! The tests named `smoke_*` belong to the first tier of scripts/test, and together they touch each
+//! capability once. Such a test must be quick, and pass in a default container: without root,
+//! namespaces, userfaultfd or optional programs, and with 64 MiB of /dev/shm for all of them.
 
 /// Clusters of real processes, and how to wait for them.
 mod harness;

@@ -124,7 +124,7 @@ fn floats_are_added_in_one_order() {
 }
 
 #[test]
-fn rows_and_scattered_elements_take_one_request_for_each_server() {
+fn smoke_rows_and_scattered_elements_take_one_request_for_each_server() {
     let cluster = Setup::new(2, "1MiB").start_servers();
     let client = connect(patient(&cluster));
     let rows: Vec<u64> = (0..1024).map(|row| row * 2048).collect();

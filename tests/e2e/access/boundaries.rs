@@ -138,7 +138,7 @@ fn the_library_reads_and_writes_every_range_between_edges() {
 }
 
 #[test]
-fn the_command_reads_and_writes_across_boundaries() {
+fn smoke_the_command_reads_and_writes_across_boundaries() {
     let mut memory = Memory::new();
     for (addr, len) in command_ranges() {
         let bytes = memory.noise(len);
@@ -359,7 +359,7 @@ fn a_length_of_zero_is_valid_at_every_address() {
 }
 
 #[test]
-fn atomics_work_at_the_edges_and_only_when_aligned() {
+fn smoke_atomics_work_at_the_edges_and_only_when_aligned() {
     let mut memory = Memory::new();
     let word = |memory: &Memory, addr| {
         u64::from_le_bytes(memory.at(addr, 8).try_into().expect("eight bytes"))

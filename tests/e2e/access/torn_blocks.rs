@@ -82,7 +82,7 @@ fn check_uniform(bytes: &[u8]) {
 }
 
 #[test]
-fn concurrent_writes_never_tear_a_block() {
+fn smoke_concurrent_writes_never_tear_a_block() {
     let writes = scaled(300).max(50);
     let seed = seed();
     let cluster = Setup::new(2, "64KiB").start_servers();

@@ -102,7 +102,7 @@ const INCREMENTS: [Increment; 8] = [
 ];
 
 #[test]
-fn each_change_wakes_its_waiters() {
+fn smoke_each_change_wakes_its_waiters() {
     // Two clients take turns. Each lost wake costs a second.
     const TURNS: u64 = 24;
     const LIMIT: Duration = Duration::from_secs(10);

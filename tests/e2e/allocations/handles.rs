@@ -153,7 +153,7 @@ fn contains_only(handle: &Client, byte: u8) -> bool {
 }
 
 #[test]
-fn no_call_of_a_split_handle_reaches_the_next_owner() {
+fn smoke_no_call_of_a_split_handle_reaches_the_next_owner() {
     for replicas in [1, 3] {
         let cluster = servers(replicas);
         let session = cluster.client().session().expect("a session");
@@ -225,7 +225,7 @@ fn no_call_of_an_old_handle_reaches_the_next_owner() {
 }
 
 #[test]
-fn addresses_of_a_handle_are_offsets() {
+fn smoke_addresses_of_a_handle_are_offsets() {
     let cluster = servers(1);
     let (client, size) = (cluster.client(), K + 8);
     let session = client.session().expect("a session");
@@ -338,7 +338,7 @@ fn items_of_a_batch_and_both_sides_of_a_copy_are_checked() {
 }
 
 #[test]
-fn local_reads_need_one_request_after_each_free() {
+fn smoke_local_reads_need_one_request_after_each_free() {
     let cluster = Setup::new(1, "1MiB").start_servers();
     let client = cluster.client();
     let session = client.session().expect("a session");

@@ -74,7 +74,7 @@ fn segment(cluster: &Cluster, id: u32) -> PathBuf {
 }
 
 #[test]
-fn a_killed_server_restarts_with_all_its_data() {
+fn smoke_a_killed_server_restarts_with_all_its_data() {
     let (mut cluster, noise) = full_of_noise();
     for id in [0, 1, 2, 1] {
         let before = incarnation(&cluster, id);

@@ -50,7 +50,7 @@ fn message(output: &Output) -> String {
 }
 
 #[test]
-fn lost_memory_is_an_error_until_a_restore() {
+fn smoke_lost_memory_is_an_error_until_a_restore() {
     let mut cluster = Setup::new(2, "64KiB").start();
     cluster.ok(&["write", "0", "first"]);
     cluster.ok(&["write", &SECOND.to_string(), "second"]);

@@ -65,7 +65,7 @@ fn setup() -> Setup {
 }
 
 #[test]
-fn reads_and_writes_succeed_with_any_server_down() {
+fn smoke_reads_and_writes_succeed_with_any_server_down() {
     let mut cluster = setup().start_servers();
     // Until all servers have joined, the death of one leaves no majority.
     cluster.wait_until_serving();

@@ -17,7 +17,7 @@ fn etag(response: &HttpResponse) -> String {
 }
 
 #[test]
-fn bytes_are_written_and_read_at_addresses_and_names() {
+fn smoke_bytes_are_written_and_read_at_addresses_and_names() {
     let (cluster, gateway) = start();
     let addr =
         String::from_utf8(cluster.ok(&["alloc", "64KiB", "--name", "results"])).expect("text");

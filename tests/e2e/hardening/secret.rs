@@ -99,7 +99,7 @@ fn keys_are_exported_by_role_and_never_printed() {
 /// All commands work with the secret. With only the client key, a program can read and write, but
 /// do nothing else.
 #[test]
-fn all_commands_work_with_a_secret() {
+fn smoke_all_commands_work_with_a_secret() {
     let cluster = Setup::new(2, "64KiB")
         .secret(&Keyring::random().unwrap())
         .start();

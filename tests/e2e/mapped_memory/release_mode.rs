@@ -68,7 +68,7 @@ fn writers_of_neighbouring_bytes_meet_at_barriers() {
 
 /// Four counters share a page, and each has its own lock.
 #[test]
-fn counters_under_locks_are_exact() {
+fn smoke_counters_under_locks_are_exact() {
     for replicas in [1, 3] {
         let cluster = with_grid(replicas, 32);
         let client = cluster.client();

@@ -134,7 +134,7 @@ fn a_busy_cluster_has_no_problems() {
 }
 
 #[test]
-fn health_and_ok_to_stop_name_the_reasons() {
+fn smoke_health_and_ok_to_stop_name_the_reasons() {
     let mut cluster = Setup::new(3, "64KiB")
         .replicated(3)
         .with("[snapshot]\nevery = \"off\"")

@@ -178,7 +178,7 @@ fn a_file_survives_the_loss_of_every_server() {
 }
 
 #[test]
-fn an_incremental_chain_survives_the_loss_of_every_server() {
+fn smoke_an_incremental_chain_survives_the_loss_of_every_server() {
     let mut memory_file = FileInMemory::new();
     let mut chain = vec![(memory_file.snapshot(false), memory_file.memory.clone())];
     for _ in 0..3 {

@@ -43,7 +43,7 @@ fn is_not_free<T>(result: Result<T, Error>) -> bool {
 }
 
 #[test]
-fn a_counter_without_atomics_counts_under_a_lock() {
+fn smoke_a_counter_without_atomics_counts_under_a_lock() {
     const ROUNDS: u32 = 6;
     let cluster = cluster();
     cluster.ok(&["alloc", "4", "--name", "counter"]);

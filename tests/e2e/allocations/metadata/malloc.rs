@@ -480,7 +480,7 @@ fn invalid_requests_fail_with_a_reason() {
 }
 
 #[test]
-fn a_file_across_two_servers_is_read_back_unchanged() {
+fn smoke_a_file_across_two_servers_is_read_back_unchanged() {
     let cluster = Setup::new(2, "64KiB").without_disk().start_servers();
     let mut random = fastrand::Rng::with_seed(seed());
     let bytes: Vec<u8> = (0..100_001).map(|_| random.u8(..)).collect();

@@ -11,7 +11,7 @@ use rustix::process::Signal;
 use super::SHARE;
 use super::programs::{PYTHON, c_program, c_program_with, source};
 use super::site::{LIBRARY, Site, library};
-use crate::harness::{MCOMP, copy_program, has_or_skip, send_signal, with_prefix};
+use crate::harness::{MCOMP, copy_program, has_or_skip, send_signal, skip, with_prefix};
 
 /// A prefix for signals that the caller of the tests may ignore.
 const DEFAULT_SIGNALS: &[&str] = &["env", "--default-signal"];
@@ -119,8 +119,14 @@ fn ignored_signals_and_the_process_group_stay() {
 }
 
 #[test]
-fn the_stores_are_at_the_server_when_the_command_returns() {
-    let (site, program) = (Site::new(), c_program("objects"));
+fn smoke_the_stores_are_at_the_server_when_the_command_returns() {
+    if mcomp_client::available_userfault().is_err() {
+        return skip("`mcomp run` needs userfaultfd");
+    }
+    let (site, program) = (
+        Site::with(super::setup_of_size("9MiB")),
+        c_program("objects"),
+    );
     site.start(1, SHARE, &[&program, "leave_objects"])
         .succeeds();
     site.kill_processes();

@@ -6,8 +6,12 @@ work=$target/python
 # uv compiles nothing in advance, so each process would compile NumPy and Dask again.
 unset PYTHONDONTWRITEBYTECODE
 
-# add ENVIRONMENT ARGUMENTS...
-add() { uv pip install --quiet --python "$work/$1" --constraints "$requirements" "${@:2}"; }
+# add ENVIRONMENT ARGUMENTS...: with MCOMP_TEST_NEWEST=1, installs the newest versions instead of the pinned ones.
+add() {
+    local versions=(--constraints "$requirements")
+    [ "${MCOMP_TEST_NEWEST:-}" != 1 ] || versions=(--upgrade)
+    uv pip install --quiet --python "$work/$1" "${versions[@]}" "${@:2}"
+}
 
 # enter_group ENVIRONMENT GROUP: installs a group of pyproject.toml, and changes to the folder python.
 enter_group() {
@@ -32,20 +36,28 @@ add_torch() {
     export LD_PRELOAD=$work/torch/lib/libstdc++.so.6
 }
 
-# enter_environment ENVIRONMENT GROUP: like enter_group, and installs a new wheel of a debug build.
-enter_environment() {
+build_libraries() {
     # With a test among the targets, all crates have the features of scripts/test, so its build is reused.
     cargo build --workspace --lib --examples --test client --test lab --locked --quiet
+}
+
+# enter_environment ENVIRONMENT GROUP: like enter_group, and installs a new wheel of a debug build.
+# It sets $output to the environment's own folder for the wheel and for logs, so that scripts with
+# different environments can run concurrently.
+enter_environment() {
+    [ "${MCOMP_TEST_BUILT:-}" = 1 ] || build_libraries
     enter_group "$1" "$2"
 
-    # `maturin build` would compile everything again with other features. scripts/packaging/wheel tests that build.
-    rm -rf "$work/wheel" "$work"/*.whl
-    cp -r python "$work/wheel"
-    strip -o "$work/wheel/mcomp/_core.abi3.so" "$target/debug/lib_core.so"
-    strip -o "$work/wheel/mcomp/libmcomp_preload.so" "$target/debug/libmcomp_preload.so"
-    maturin pep517 write-dist-info --metadata-directory "$work/wheel" >/dev/null
-    wheel pack "$work/wheel" --dest-dir "$work" >/dev/null
-    add "$1" --no-cache --reinstall "$work"/*.whl
+    # `maturin build` would compile our crates again without the tests' features. scripts/packaging/wheel tests that build.
+    output=$work/$1/output
+    rm -rf "$output"
+    mkdir "$output"
+    cp -r python "$output/wheel"
+    strip -o "$output/wheel/mcomp/_core.abi3.so" "$target/debug/lib_core.so"
+    strip -o "$output/wheel/mcomp/libmcomp_preload.so" "$target/debug/libmcomp_preload.so"
+    maturin pep517 write-dist-info --metadata-directory "$output/wheel" >/dev/null
+    wheel pack "$output/wheel" --dest-dir "$output" >/dev/null
+    add "$1" --no-cache --reinstall "$output"/*.whl
 }
 
 # With MCOMP_TEST_ALL=1, as in CI, root runs tests behind this command, unless they are marked `root`.
@@ -61,12 +73,12 @@ run_pytest() {
         return
     fi
     local root_pass user_status=0 root_status=0
-    pytest --quiet -m root "$@" >"$work/root.log" 2>&1 &
+    pytest --quiet -m root "$@" >"$output/root.log" 2>&1 &
     root_pass=$!
     "${as_user[@]}" pytest --quiet -m "not root" "$@" || user_status=$?
     wait $root_pass || root_status=$?
     echo "As root:"
-    cat "$work/root.log"
+    cat "$output/root.log"
     # The status 5 means that the arguments select no test of that pass.
     case $user_status,$root_status in
     0,0 | 0,5 | 5,0) return 0 ;;

@@ -1,0 +1,73 @@
+# shellcheck shell=bash
+# Installs what the parts of .ci/run need and this machine lacks.
+
+. scripts/lib/programs.sh
+
+newer_python=$PWD/target/python/newer nextest=$PWD/target/nextest-program deny=$PWD/target/tools
+export PATH=$PATH:$nextest/bin:$deny/bin
+
+update_debian() {
+    apt-get -o Acquire::Retries=3 update -qq || echo "the lists of packages could not be updated"
+}
+
+install_debian() {
+    (($# > 0)) || return 0
+    [ "$(id -u)" -eq 0 ] || { echo "only root can install $*"; return; }
+    update_debian
+    apt-get -o Acquire::Retries=3 install -yqq --no-install-recommends "$@" >/dev/null
+}
+
+install_for_text() {
+    [ -x /usr/bin/python3 ] || install_debian python3-venv
+    # Dependencies that were checked before need no cargo-deny. A failed installation must not stop the tests.
+    if ! command -v cargo-deny >/dev/null && ! sha256sum --check --status .ci/dependencies.sha256; then
+        micromamba create -qy -p "$deny" -c conda-forge cargo-deny || echo "cargo-deny could not be installed"
+    fi
+}
+
+# The Fortran compiler may bring a newer C compiler, so it can't be installed during the build.
+install_for_build() {
+    local packages=()
+    [ -x /usr/bin/python3 ] || packages+=(python3-venv)
+    command -v c++ >/dev/null || packages+=(g++)
+    command -v gfortran >/dev/null || packages+=(gfortran)
+    command -v pkg-config >/dev/null || packages+=(pkg-config)
+    install_debian "${packages[@]}"
+}
+
+# Installs the programs of tests/support/programs.
+install_listed_programs() {
+    local packages package
+    read -ra packages <<<"$(missing_packages debian)"
+    install_debian "${packages[@]}"
+    for package in $(missing_packages unpacked); do
+        update_debian
+        bash -c "$(unpack_command "$package")"
+    done
+    if [ -n "$(missing_packages conda-forge)" ]; then
+        packages conda-forge | xargs micromamba create -qy -p "$conda_programs" -c conda-forge
+    fi
+}
+
+install_for_tests() {
+    if wants rust python; then
+        install_listed_programs
+    fi
+    if wants rust && ! command -v cargo-nextest >/dev/null; then
+        micromamba create -qy -p "$nextest" -c conda-forge cargo-nextest
+    fi
+    if wants docs python && ! command -v doxygen >/dev/null; then
+        install_debian doxygen
+    fi
+    if wants python ecosystem && ! hash mpifort mpirun 2>/dev/null; then
+        install_debian libopenmpi-dev openmpi-bin
+    fi
+    # The Python package is also tested with a newer interpreter.
+    if wants python && [ ! -x "$newer_python/bin/python" ]; then
+        micromamba create -qy -p "$newer_python" -c conda-forge python=3.14 >/dev/null ||
+            echo "Python 3.14 could not be installed"
+    fi
+    if wants ecosystem; then
+        scripts/test-ecosystem --install-only
+    fi
+}

@@ -3,7 +3,7 @@
 //!
 //! The tests named `smoke_*` belong to the first tier of scripts/test, and together they touch each
 //! capability once. Such a test must be quick, and pass in a default container: without root,
-//! namespaces, userfaultfd or optional programs, and with 64 MiB of /dev/shm for all of them.
+//! namespaces, userfaultfd or optional programs, and with 64 MiB of /dev/shm for three of them.
 
 /// Clusters of real processes, and how to wait for them.
 mod harness;

@@ -153,7 +153,7 @@ fn contains_only(handle: &Client, byte: u8) -> bool {
 }
 
 #[test]
-fn smoke_no_call_of_a_split_handle_reaches_the_next_owner() {
+fn no_call_of_a_split_handle_reaches_the_next_owner() {
     for replicas in [1, 3] {
         let cluster = servers(replicas);
         let session = cluster.client().session().expect("a session");

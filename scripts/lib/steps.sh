@@ -39,6 +39,7 @@ background_step() {
 # Prints the output of one background step after the other, and then fails if any of them has failed.
 await_background_steps() {
     local index status=0
+    end_step
     for index in "${!background_pids[@]}"; do
         printf '\n== %s\n' "${background_names[index]}"
         tail --follow --lines +1 --pid "${background_pids[index]}" "$step_files/$index.log"

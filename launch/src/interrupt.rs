@@ -13,9 +13,9 @@
 //! - A daemon marks its guard with [`Guard::until_exit`], so that a signal between the end of its
 //!   shutdown and its exit doesn't turn a clean stop into a death by signal.
 //!
-//! Repeating the signal during the first two timeouts shortens them to `REPEAT_TIMEOUT`. We
-//! terminate by re-raising the signal instead of exiting, because a shell aborts a script only if
-//! the command was really killed by the signal.
+//! Repeating a signal during the cleanup, or before it is acknowledged, shortens the remaining time
+//! to `REPEAT_TIMEOUT`. We terminate by re-raising the signal instead of exiting, because a shell
+//! aborts a script only if the command was really killed by the signal.
 
 use std::fs;
 use std::io::{self, Write};
@@ -50,6 +50,7 @@ static STATE: Mutex<State> = Mutex::new(State {
     listeners: Vec::new(),
     last_id: 0,
     deadline: None,
+    last_signal: 0,
     is_terminating: false,
 });
 
@@ -62,6 +63,8 @@ struct State {
     last_id: u64,
     /// When the process will be terminated, and by which signal.
     deadline: Option<(Instant, i32)>,
+    /// The latest signal that asked for a deadline.
+    last_signal: i32,
     /// Whether the cleanup has started, after which nothing can prevent the termination.
     is_terminating: bool,
 }
@@ -173,7 +176,7 @@ impl Drop for Guard {
     fn drop(&mut self) {
         let mut state = lock_unless_terminating();
         if self.lasts_until_exit {
-            state.await_exit(self.id);
+            state.prepare_for_exit(self.id);
         } else {
             state.listeners.retain(|(id, _)| *id != self.id);
         }
@@ -279,8 +282,8 @@ impl State {
     }
 
     /// Replaces a guard's handler by one that gives the process `EXIT_TIMEOUT` to exit, however
-    /// many signals arrive. If a signal is already pending, that time starts now.
-    fn await_exit(&mut self, guard: u64) {
+    /// many signals arrive. That time starts with the first signal, or now if a deadline is set.
+    fn prepare_for_exit(&mut self, guard: u64) {
         let mut next_response = Response::Deferred(EXIT_TIMEOUT);
         if let Some((deadline, _)) = &mut self.deadline {
             *deadline = Instant::now() + EXIT_TIMEOUT;
@@ -306,12 +309,13 @@ impl State {
     }
 
     /// Schedules the termination of the process after `timeout`, but never postpones it. If the
-    /// same signal has already scheduled it, the user insists, so we use `REPEAT_TIMEOUT` instead.
+    /// same signal arrives twice in a row, the user insists, so we use `REPEAT_TIMEOUT` instead.
     /// Different signals usually have different senders, such as a terminal and a supervisor.
     fn set_deadline(&mut self, signal: i32, mut timeout: Duration) {
-        if self.deadline.is_some_and(|(_, first)| first == signal) {
+        if self.deadline.is_some() && signal == self.last_signal {
             timeout = REPEAT_TIMEOUT;
         }
+        self.last_signal = signal;
         let deadline = Instant::now() + timeout;
         if self.deadline.is_none_or(|(earlier, _)| deadline < earlier) {
             self.deadline = Some((deadline, signal));

@@ -21,8 +21,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use mcomp_launch::interrupt::{self, Caught, Response};
-use mcomp_launch::up::{exit_with_parent, signal_name};
-use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use mcomp_launch::up::{exit_with_parent, signal_name, stop_signals};
 
 use crate::exit::{CliError, Exit};
 use crate::flags::DemoArgs;
@@ -51,7 +50,7 @@ pub(crate) fn run(globals: &Globals, args: &DemoArgs) -> anyhow::Result<Exit> {
         first_signal.get_or_init(|| signal);
         Response::Deferred(STEP_TIMEOUT)
     };
-    let guard = interrupt::catch(&[SIGINT, SIGTERM, SIGHUP], record)
+    let guard = interrupt::catch(&stop_signals(), record)
         .map_err(|error| CliError::io("listen for signals", &error))?;
     let mut report = DemoReport::new(globals.json);
     let result = DemoSteps::new(args, &stop_signal).and_then(|steps| steps.run(&mut report));

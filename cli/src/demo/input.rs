@@ -39,7 +39,7 @@ pub(super) fn read(file: Option<&Path>, servers: u32) -> Result<Vec<u8>, CliErro
 }
 
 /// Returns the memory that each server needs: its share of the input, and room for the counts,
-/// their keys and the mapped array.
+/// their idempotency keys and the mapped array.
 pub(super) fn server_bytes(input_bytes: u64, servers: u32) -> u64 {
     input_bytes.div_ceil(servers.into()).next_multiple_of(MIB) + MIB
 }

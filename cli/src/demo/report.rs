@@ -95,7 +95,7 @@ impl DemoReport {
                 took.as_secs_f64()
             ))?;
             if !IS_OPTIMIZED {
-                output::line("this build is not optimized; to measure mcomp's speed, run")?;
+                output::line("this is a debug build; to measure mcomp's speed, run")?;
                 output::line("    cargo run --release -- scratch -- target/release/mcomp bench")?;
             }
         }

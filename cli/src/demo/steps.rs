@@ -215,7 +215,7 @@ impl<'a> DemoSteps<'a> {
         let pairs = running.job.check(&self.file, TASKS)?;
 
         let skipped = TASKS - tasks;
-        let text = format!("skipped {skipped} finished tasks, and ran the other {tasks}");
+        let text = format!("skipped {skipped} tasks that the snapshot has, and ran {tasks}");
         let figures = json!({ "skipped": skipped, "tasks": tasks, "pairs": pairs });
         let mut result = StepResult::new(text, figures);
         result.details = vec![format!(

@@ -12,14 +12,19 @@ update_debian() {
 
 install_debian() {
     (($# > 0)) || return 0
-    [ "$(id -u)" -eq 0 ] || { echo "only root can install $*"; return; }
+    [ "$(id -u)" -eq 0 ] || { echo "only root can install $*: continuing without"; return; }
     update_debian
     apt-get -o Acquire::Retries=3 install -yqq --no-install-recommends "$@" >/dev/null
 }
 
+# Some tests use the system's interpreter. Debian packages its virtual environments separately.
+has_python() {
+    [ -x /usr/bin/python3 ] && python3 -c 'import ensurepip' 2>/dev/null
+}
+
 install_for_text() {
-    [ -x /usr/bin/python3 ] || install_debian python3-venv
-    # Dependencies that were checked before need no cargo-deny. A failed installation must not stop the tests.
+    has_python || install_debian python3-venv
+    # The checksums record what cargo-deny last accepted. A failed installation must not stop the tests.
     if ! command -v cargo-deny >/dev/null && ! sha256sum --check --status .ci/dependencies.sha256; then
         micromamba create -qy -p "$deny" -c conda-forge cargo-deny || echo "cargo-deny could not be installed"
     fi
@@ -28,7 +33,7 @@ install_for_text() {
 # The Fortran compiler may bring a newer C compiler, so it can't be installed during the build.
 install_for_build() {
     local packages=()
-    [ -x /usr/bin/python3 ] || packages+=(python3-venv)
+    has_python || packages+=(python3-venv)
     command -v c++ >/dev/null || packages+=(g++)
     command -v gfortran >/dev/null || packages+=(gfortran)
     command -v pkg-config >/dev/null || packages+=(pkg-config)

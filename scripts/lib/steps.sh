@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Named steps of a script, which includes this file. At its end the script prints the seconds of each step.
+# Named steps of a script, which sources this file. Our EXIT trap prints the seconds of each step.
 
 step_name='' step_start=0 step_files=$(mktemp -d)
 background_names=() background_pids=()

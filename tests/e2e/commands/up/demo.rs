@@ -12,7 +12,7 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{NO_PROCESSES, segments, signal_pid};
-use crate::harness::{TIMEOUT, lines_of, mcomp, wait_until};
+use crate::harness::{TIMEOUT, lines_of, mcomp, wait_until, with_prefix};
 use crate::repository::readme;
 
 /// The steps of the demo.
@@ -43,7 +43,9 @@ impl Demo {
     }
 
     fn start_in(dir: TempDir, flags: &[&str]) -> Demo {
-        let mut command = mcomp(&[&["demo"], flags].concat());
+        // SIGHUP must stop the demo even if the tests run under nohup.
+        let demo = mcomp(&[&["demo"], flags].concat());
+        let mut command = with_prefix(&["env", "--default-signal=HUP"], demo);
         // The demo ignores variables for real clusters.
         command
             .env("TMPDIR", dir.path())

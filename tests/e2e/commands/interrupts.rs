@@ -17,7 +17,8 @@ use rustix::process::Signal;
 
 use crate::commands::contract::output::{help_of, subcommands};
 use crate::harness::{
-    Cluster, Process, Setup, TIMEOUT, freeze, mcomp, send_signal, wait_for_exit, wait_until,
+    Cluster, Process, Setup, freeze, mcomp, preloadable, send_signal, wait_for_exit, wait_until,
+    with_prefix,
 };
 use crate::mapped_memory::run::site::library;
 use End::{Clean, Code, Dies, Says};
@@ -265,9 +266,13 @@ struct Waiting {
 
 impl Waiting {
     fn start(scene: &Rc<Scene>, line: &str) -> Waiting {
+        Waiting::start_with_prefix(&[], scene, line)
+    }
+
+    fn start_with_prefix(prefix: &[&str], scene: &Rc<Scene>, line: &str) -> Waiting {
         let folder = scene.cluster.dir.path();
         let line = line.replace("UUID", "00000000-0000-4000-8000-000000000001");
-        let mut command = mcomp(&Vec::from_iter(line.split(' ')));
+        let mut command = with_prefix(prefix, mcomp(&Vec::from_iter(line.split(' '))));
         let config = match scene.wait {
             Wait::ConfigFile => "fifo",
             _ => "mcomp.cfg",
@@ -395,28 +400,44 @@ fn check(waits: &[Wait]) {
     }
 }
 
-/// The gap between a daemon's shutdown and its exit is short, so we send signals without a pause.
-/// They are SIGHUPs, because repeated stop signals would cut the shutdown itself short.
+/// The gap between a daemon's shutdown and its exit is too short to hit from outside, so a
+/// preloaded destructor sends the second signal, and gives the signal thread time to react.
 #[test]
 fn a_signal_just_before_its_exit_does_not_kill_a_daemon() {
-    for (wait, line) in [
-        (Wait::Stop, "server"),
-        (Wait::Stop, "snapshotter"),
-        (Wait::Stop, "gateway --listen 127.0.0.1:0"),
-        (Wait::Program, "pager"),
+    const LATE_SIGNAL: &str = r#"
+        #include <signal.h>
+        #include <stdio.h>
+        #include <unistd.h>
+        __attribute__((destructor)) static void signal_late(void) {
+            raise(SIGTERM);
+            usleep(200000);
+            fprintf(stderr, "%d survived\n", getpid());
+        }"#;
+    let folder = tempfile::tempdir().expect("a folder");
+    let library = preloadable(folder.path(), LATE_SIGNAL);
+    let preload = format!("LD_PRELOAD={}", library.display());
+    for (wait, line, end) in [
+        (Wait::Stop, "server", Clean),
+        (Wait::Stop, "snapshotter", Clean),
+        (Wait::Stop, "gateway --listen 127.0.0.1:0", Clean),
+        (Wait::Stop, "up", Clean),
+        (Wait::Program, "pager", Clean),
+        (
+            Wait::Program,
+            "scratch --size 1MiB -- cat mcomp.cfg -",
+            Code,
+        ),
     ] {
         let scene = Rc::new(Scene::new(wait));
-        for _ in 0..5 {
-            let mut waiting = Waiting::start(&scene, line);
-            let daemon = &mut waiting.process.0;
-            send_signal(daemon.id(), Signal::INT);
-            let deadline = Instant::now() + TIMEOUT;
-            while daemon.try_wait().expect("a child").is_none() && Instant::now() < deadline {
-                send_signal(daemon.id(), Signal::HUP);
-                std::thread::yield_now();
-            }
-            waiting.check_end(line, Signal::INT, Clean);
-        }
+        let mut waiting = Waiting::start_with_prefix(&["env", &preload], &scene, line);
+        let pid = waiting.process.0.id();
+        send_signal(pid, Signal::INT);
+        waiting.check_end(line, Signal::INT, end);
+        let stderr = waiting.printed("err");
+        assert!(
+            stderr.contains(&format!("{pid} survived")),
+            "{line}: {stderr}"
+        );
     }
 }
 

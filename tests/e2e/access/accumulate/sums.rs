@@ -234,6 +234,7 @@ fn a_million_operands_count_once_beside_kills_and_breaks() {
         let mut clients = direct_clients(&cluster);
         clients.push(connect(Options {
             servers,
+            has_fixed_servers: true,
             unix: false,
             ..patient(&cluster)
         }));

@@ -23,6 +23,8 @@ fn every_add_is_executed_once_when_connections_break() {
     let proxy_address = proxy.local_addr().expect("its address");
     let options = Options {
         servers: vec![proxy_address.to_string()],
+        // Otherwise the client can learn the real address, and bypass the proxy.
+        has_fixed_servers: true,
         unix: false,
         timeout: TIMEOUT,
         ..Options::from_config(&cluster.config())
@@ -81,6 +83,8 @@ fn every_signal_is_given_once_when_connections_break() {
     let (direct, servers) = (cluster.client(), vec![proxy_address.to_string()]);
     let options = Options {
         servers,
+        // Otherwise the client can learn the real address, and bypass the proxy.
+        has_fixed_servers: true,
         unix: false,
         timeout: TIMEOUT,
         ..Options::from_config(&cluster.config())

@@ -238,11 +238,17 @@ mod tests {
 
     use super::*;
 
+    /// `cargo test` doesn't capture the output of our threads, so a message would look like a
+    /// failure.
+    fn panic_silently() {
+        std::panic::resume_unwind(Box::new(()));
+    }
+
     #[test]
     fn a_join_tells_of_a_panic() {
         let has_its_name = || assert_eq!(rustix::thread::name().unwrap().as_c_str(), c"mcomp-test");
         assert!(spawn(c"mcomp-test", has_its_name).unwrap().join());
-        assert!(!spawn(c"another", has_its_name).unwrap().join());
+        assert!(!spawn(c"another", panic_silently).unwrap().join());
     }
 
     #[test]
@@ -294,6 +300,6 @@ mod tests {
     #[test]
     #[should_panic(expected = "a thread of the library panicked")]
     fn a_scope_passes_a_panic_on() {
-        scope(|scope| scope.spawn(c"wrong", || panic!("in the thread")).unwrap());
+        scope(|scope| scope.spawn(c"wrong", panic_silently).unwrap());
     }
 }

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf, absolute};
 use std::time::Duration;
 
 pub use mcomp_config::Checksum;
-use mcomp_config::{Config, Search};
+use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_wire::{BLOCK_SIZE, Role, Space, limits};
 
@@ -194,23 +194,6 @@ impl Options {
             timeout: config.client().command_timeout,
             fail_fast: true,
             ..Options::from_config(config)
-        }
-    }
-
-    /// Rereads `config_file` and returns the server addresses in it. The result is empty if the
-    /// file can't be read, or if it now describes a cluster with a different name.
-    pub(crate) fn addresses_in_file(&self) -> Vec<String> {
-        // Reading a pipe such as /dev/stdin a second time could block, or steal the program's
-        // input.
-        let Some(path) = self.config_file.clone().filter(|path| path.is_file()) else {
-            return Vec::new();
-        };
-        match Config::load(&Search::of_process(Some(path))) {
-            Ok(config) if config.name() == self.cluster => {
-                let servers = config.servers().iter();
-                servers.map(|server| server.address.to_string()).collect()
-            }
-            _ => Vec::new(),
         }
     }
 

@@ -127,3 +127,32 @@ except mcomp.errors.MapError as error:
     print(error)
 """
     assert reason in output_of(code, name, MCOMP_PAGER="failing", MCOMP_PROGRAM=str(pager))
+
+
+def test_background_threads_do_not_read_the_environment(tmp_path):
+    """They would crash if the program changed `os.environ` at the same time."""
+    source = r"""
+#define _GNU_SOURCE
+#include <stdio.h>
+#include <stdlib.h>
+#include <string.h>
+#include <sys/prctl.h>
+char *getenv(const char *name) {
+    char thread[16];
+    prctl(PR_GET_NAME, thread);
+    if (strncmp(thread, "mcomp-", 6) == 0) dprintf(1, "%s read %s\n", thread, name);
+    return secure_getenv(name);
+}"""
+    library = tmp_path / "getenv.so"
+    run("cc", "-shared", "-fPIC", "-xc", "-", "-o", library, input=source)
+    code = """
+import subprocess, time
+del os.environ["LD_PRELOAD"]
+with mcomp.scratch(3, "1MiB"):
+    mcomp.create("a", (8, 1024), split=True)
+    for server in "012":
+        subprocess.run([sys.executable, "-m", "mcomp", "kill", server], stdout=2, check=True)
+    # The session's next renewal fails, and looks for new addresses in mcomp.cfg.
+    time.sleep(5)
+"""
+    assert output_of(code, LD_PRELOAD=str(library)) == ""

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use mcomp_config::{Config, Overrides, Search};
 use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::{Hello, features};
@@ -20,6 +21,9 @@ pub(crate) struct Connector {
     pub(crate) outages: Arc<OutagePolicy>,
     /// `None` if the cluster has no secret.
     credentials: Option<Arc<ClientCredentials>>,
+    /// The `MCOMP_*` variables from when the client was created. Our background threads must not
+    /// read the environment, because a concurrent setenv(3) in the program can free it.
+    overrides: Overrides,
 }
 
 impl Connector {
@@ -28,11 +32,43 @@ impl Connector {
             Some(path) => Some(Arc::new(ClientCredentials::load(path, options.encrypt)?)),
             None => None,
         };
+        let mut overrides = Overrides::of_process();
+        overrides
+            .environment
+            .retain(|(name, _)| name.as_encoded_bytes().starts_with(b"MCOMP_"));
         Ok(Connector {
             outages: Arc::new(OutagePolicy::new(&options)),
             options,
             credentials,
+            overrides,
         })
+    }
+
+    /// Rereads the options' `config_file` and returns the server addresses in it. The result is
+    /// empty if the file can't be read, or if it now describes a cluster with a different name.
+    pub(crate) fn addresses_in_file(&self) -> Vec<String> {
+        // Reading a pipe such as /dev/stdin a second time could block, or steal the program's
+        // input.
+        let Some(path) = self
+            .options
+            .config_file
+            .clone()
+            .filter(|path| path.is_file())
+        else {
+            return Vec::new();
+        };
+        let search = Search {
+            explicit: Some(path),
+            places: Vec::new(),
+            overrides: self.overrides.clone(),
+        };
+        match Config::load(&search) {
+            Ok(config) if config.name() == self.options.cluster => {
+                let servers = config.servers().iter();
+                servers.map(|server| server.address.to_string()).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 
     /// Builds the HELLO handshake message for a server of this cluster. `wanted` holds the feature

@@ -409,7 +409,7 @@ impl ServerList {
     /// out.
     fn new_seeds(&self) -> Vec<Seed> {
         let known = [self.listed_seeds(SeedOrder::Any), self.unlisted_seeds()].concat();
-        let in_file = self.options().addresses_in_file();
+        let in_file = self.connector.addresses_in_file();
         let suggested = self.suggested.load_full();
         let mut seeds: Vec<Seed> = Vec::new();
         for (server, address) in (0..).zip(&in_file).chain((0..).zip(&*suggested)) {

@@ -115,6 +115,9 @@ pub(super) struct Identity {
     /// The names of the `accepted` keys.
     accepted_names: Vec<DistinguishedName>,
     algorithms: WebPkiSupportedAlgorithms,
+    /// A test switch. We read it in advance, because handshakes also run on background threads,
+    /// where reading the environment would race with the program's setenv(3).
+    skips_signatures: bool,
 }
 
 impl Identity {
@@ -128,6 +131,7 @@ impl Identity {
             accepted_names: accepted.iter().copied().map(name_of).collect(),
             accepted,
             algorithms: provider.signature_verification_algorithms,
+            skips_signatures: test_switches::skips_signatures(),
         })
     }
 
@@ -155,7 +159,7 @@ impl Identity {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        if test_switches::skips_signatures() {
+        if cfg!(feature = "mutants") && self.skips_signatures {
             return Ok(HandshakeSignatureValid::assertion());
         }
         verify_tls13_signature(message, certificate, signature, &self.algorithms)

@@ -2,12 +2,13 @@
 //! Restoring a snapshot is the main user.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_net::CallError;
 use mcomp_process::process_identity;
 use mcomp_wire::control::{self, Welcome};
-use mcomp_wire::{AddressRange, Kind, Request, ServerRange, limits};
+use mcomp_wire::{AddressRange, Kind, Request, ServerRange, Status};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -15,15 +16,26 @@ use super::Admin;
 use crate::cluster::MAX_PART;
 use crate::error::ServerLabel;
 use crate::transport::connection::SessionConnection;
+use crate::transport::outage::OutagePolicy;
 use crate::transport::pipeline::{SMALL_WINDOW, SendWindow};
 use crate::transport::request::OutgoingRequest;
 use crate::{Error, Space};
 
+/// The size of the pieces in which we repeat a write. The replicas have a fixed time limit for each
+/// request, which a whole write might miss again and again on a slow network.
+const REPEATED_BYTES: u64 = 64 << 10;
+/// How many requests to replicated memory can be in flight. After one of them has missed that time
+/// limit, we wait for the others, which might all miss it too.
+const REPLICATED_DEPTH: usize = 8;
+
 /// A connection to one server that belongs to a single caller. Created by [`Admin::dedicated`].
 ///
 /// Writes are pipelined: they return without waiting for a reply. A control request is executed
-/// after all earlier writes. Nothing is retried, so after an error you must discard the connection
-/// and open a new one.
+/// after all earlier writes. After an error, you must discard the connection and open a new one.
+///
+/// If a write to replicated memory gets no majority in time, we repeat it until the client's
+/// timeout passes without progress. That can reorder writes, so those between two calls of
+/// [`DedicatedConnection::finish`] must not overlap.
 #[derive(Debug)]
 pub struct DedicatedConnection {
     label: ServerLabel,
@@ -37,6 +49,44 @@ pub struct DedicatedConnection {
     /// counts exactly these requests.
     in_flight: VecDeque<InFlight>,
     window: SendWindow,
+    is_replicated: bool,
+    max_fill_len: u64,
+    outages: Arc<OutagePolicy>,
+}
+
+/// A copy of a write to replicated memory, which we might have to repeat.
+#[derive(Debug)]
+struct KeptWrite {
+    addr: u64,
+    contents: Contents,
+}
+
+#[derive(Debug)]
+enum Contents {
+    Data(Vec<u8>),
+    Fill { len: u64, byte: u8 },
+}
+
+impl KeptWrite {
+    fn len(&self) -> u64 {
+        match &self.contents {
+            Contents::Data(data) => data.len() as u64,
+            Contents::Fill { len, .. } => *len,
+        }
+    }
+
+    /// Returns the request for up to [`REPEATED_BYTES`] of this write, starting at `offset`.
+    fn piece(&self, offset: u64) -> Request<'_> {
+        let addr = self.addr + offset;
+        let len = REPEATED_BYTES.min(self.len() - offset);
+        match self.contents {
+            Contents::Data(ref data) => Request::Write {
+                addr,
+                data: &data[offset as usize..][..len as usize],
+            },
+            Contents::Fill { byte, .. } => Request::Fill { addr, len, byte },
+        }
+    }
 }
 
 #[derive(Debug)]
@@ -44,6 +94,7 @@ struct InFlight {
     id: u64,
     kind: Kind,
     frame_lens: (usize, usize),
+    write: Option<KeptWrite>,
 }
 
 impl Admin<'_> {
@@ -69,6 +120,9 @@ impl Admin<'_> {
             connection: Some(pool.dedicated()?),
             in_flight: VecDeque::new(),
             window: SendWindow::default(),
+            is_replicated: pool.is_replicated(),
+            max_fill_len: self.cluster.max_change_len(),
+            outages: Arc::clone(&self.cluster.list().connector().outages),
         })
     }
 }
@@ -126,6 +180,7 @@ impl DedicatedConnection {
             let from = (at - addr) as usize;
             let data = &data[from..from + len as usize];
             self.send(&OutgoingRequest::new(0, Request::Write { addr: at, data }))?;
+            self.keep_last_write(at, || Contents::Data(data.to_vec()));
         }
         Ok(())
     }
@@ -133,8 +188,10 @@ impl DedicatedConnection {
     /// Sets the `len` bytes starting at `addr` to `byte`, without waiting for the reply. The whole
     /// range must be on this connection's server.
     pub fn fill(&mut self, addr: u64, len: u64, byte: u8) -> Result<(), Error> {
-        for ServerRange { addr, len, .. } in self.check_range(addr, len)?.pieces(limits::MAX_SPAN) {
+        for ServerRange { addr, len, .. } in self.check_range(addr, len)?.pieces(self.max_fill_len)
+        {
             self.send(&OutgoingRequest::new(0, Request::Fill { addr, len, byte }))?;
+            self.keep_last_write(addr, || Contents::Fill { len, byte });
         }
         Ok(())
     }
@@ -179,6 +236,7 @@ impl DedicatedConnection {
     fn send(&mut self, request: &OutgoingRequest<'_>) -> Result<(), Error> {
         let (request_len, reply_len) = request.frame_lens();
         while !self.window.admits(request_len, reply_len, SMALL_WINDOW)
+            || (self.is_replicated && self.in_flight.len() >= REPLICATED_DEPTH)
             || self.window.could_deadlock(request_len, reply_len)
         {
             self.flush()?;
@@ -191,6 +249,7 @@ impl DedicatedConnection {
             id,
             kind: request.kind,
             frame_lens: (request_len, reply_len),
+            write: None,
         });
         sent.map_err(|error| self.label.no_reply(error, true, self.timeout))
     }
@@ -200,19 +259,52 @@ impl DedicatedConnection {
         flushed.map_err(|error| self.label.no_reply(error, true, self.timeout))
     }
 
+    fn keep_last_write(&mut self, addr: u64, contents: impl FnOnce() -> Contents) {
+        if self.is_replicated
+            && let Some(last) = self.in_flight.back_mut()
+        {
+            let contents = contents();
+            last.write = Some(KeptWrite { addr, contents });
+        }
+    }
+
+    /// Waits until the oldest request in flight has been executed. If we have to repeat it, we
+    /// first receive all other replies, because they precede the reply to the repetition.
     fn receive(&mut self) -> Result<(), Error> {
-        let Some(InFlight {
-            id,
-            kind,
-            frame_lens,
-        }) = self.in_flight.pop_front()
-        else {
-            return Ok(());
-        };
-        self.window.remove(frame_lens.0, frame_lens.1);
-        let deadline = Instant::now() + self.timeout;
-        let received = self.connection()?.receive(id, kind, deadline).map(drop);
-        received.map_err(|error| self.error_after_change(error))
+        let mut failed = Vec::new();
+        while let Some(request) = self.in_flight.pop_front() {
+            let (request_len, reply_len) = request.frame_lens;
+            self.window.remove(request_len, reply_len);
+            let deadline = Instant::now() + self.timeout;
+            let received = self
+                .connection()?
+                .receive(request.id, request.kind, deadline);
+            match (received, request.write) {
+                (Ok(_), _) if failed.is_empty() => break,
+                (Ok(_), _) => {}
+                (Err(error), Some(write)) if lacked_majority(&error) => failed.push(write),
+                (Err(error), _) => return Err(self.error_after_change(error)),
+            }
+        }
+        for write in failed {
+            for offset in (0..write.len()).step_by(REPEATED_BYTES as usize) {
+                self.repeat(&OutgoingRequest::new(0, write.piece(offset)))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn repeat(&mut self, request: &OutgoingRequest<'_>) -> Result<(), Error> {
+        let began = Instant::now();
+        loop {
+            let deadline = Instant::now() + self.timeout;
+            let Err(error) = self.connection()?.call(request, deadline) else {
+                return Ok(());
+            };
+            if !lacked_majority(&error) || !self.outages.pause(began, &error)? {
+                return Err(self.error_after_change(error));
+            }
+        }
     }
 
     /// Converts the failure of a request that modifies memory. If the server rejected the request,
@@ -232,6 +324,17 @@ impl DedicatedConnection {
         }
         Ok(self.connection.as_mut().expect("present until drop"))
     }
+}
+
+/// Whether a replica has rejected a write because it or the other replicas were too slow.
+fn lacked_majority(error: &CallError) -> bool {
+    matches!(
+        error,
+        CallError::Rejected {
+            status: Status::Unknown | Status::Unavailable | Status::Busy,
+            ..
+        }
+    )
 }
 
 impl Drop for DedicatedConnection {

@@ -77,6 +77,11 @@ impl Admin<'_> {
         self.cluster.outages().stop_waiting();
     }
 
+    /// Fails if this is a scratch cluster that is known to have lost memory for good.
+    pub fn check_not_lost(&self) -> Result<(), Error> {
+        self.cluster.check_not_lost()
+    }
+
     /// Applies this client's [rule for outages](crate#outages) to an operation that reaches the
     /// cluster in another way, such as taking a snapshot. We repeat `operation` for as long as
     /// `is_outage` accepts its error, for up to [`Options::timeout`](crate::Options::timeout) after

@@ -484,6 +484,15 @@ impl Cluster {
         &self.list().connector().outages
     }
 
+    /// Fails if this is a scratch cluster that is known to have lost memory for good.
+    pub(crate) fn check_not_lost(&self) -> Result<(), Error> {
+        let lost = self.outages().lost_servers().ids().into_iter().min();
+        match lost {
+            Some(server) if server < self.space().n() => Err(self.pool(server).label().lost()),
+            _ => Ok(()),
+        }
+    }
+
     pub(crate) fn metadata_pool(&self) -> &MetadataPool {
         &self.servers().metadata_pool
     }

@@ -230,6 +230,9 @@ pub enum Cause {
     Moving,
     /// The server was removed from the cluster.
     Removed,
+    /// A scratch cluster has lost this server and its memory for good. Close the cluster, and
+    /// resume the job in a new one.
+    ClusterLost,
     /// The server's mcomp.cfg differs from this client's. Use the same file on both sides.
     Mismatch(Mismatch),
     /// Any other reason.
@@ -265,6 +268,9 @@ impl Error {
 
     /// Returns a stable name for the kind of error, for use in JSON output and logs.
     pub fn kind(&self) -> &'static str {
+        if self.server_cause() == Cause::ClusterLost {
+            return "cluster_lost";
+        }
         match self {
             Error::OutOfRange { .. } => "out_of_range",
             Error::Unaligned { .. } => "unaligned",
@@ -308,7 +314,9 @@ impl Error {
     /// example because the server is restarting.
     pub(crate) fn is_transient(&self) -> bool {
         match self {
-            Error::Unavailable(error) => error.cause != Cause::Removed,
+            Error::Unavailable(error) => {
+                !matches!(error.cause, Cause::Removed | Cause::ClusterLost)
+            }
             error => matches!(error, Error::Busy(_) | Error::Timeout(_)),
         }
     }
@@ -595,6 +603,15 @@ impl ServerLabel {
         ))
     }
 
+    /// Builds the error for a server that a scratch cluster has lost.
+    pub(crate) fn lost(&self) -> Error {
+        Error::Unavailable(self.error_with(
+            Cause::ClusterLost,
+            "the scratch cluster has lost it and its memory for good: run the job again in a new \
+             cluster, which can resume from the last snapshot",
+        ))
+    }
+
     /// Builds the error for finding that this server and `other` belong to different clusters.
     pub(crate) fn other_cluster_than(&self, other: &ServerLabel) -> Error {
         let server = other.server;
@@ -633,7 +650,13 @@ impl ServerLabel {
     pub(crate) fn partly_done(&self, error: Error) -> Error {
         match error {
             error @ (Error::Unknown(_) | Error::Cancelled(_)) => error.into_unknown(self),
-            error => self.unknown(format!("{error}; another part of the same call was done")),
+            error => {
+                let message = format!("{error}; another part of the same call was done");
+                match error.server_cause() {
+                    cause @ Cause::ClusterLost => Error::Unknown(self.error_with(cause, message)),
+                    _ => self.unknown(message),
+                }
+            }
         }
     }
 }

@@ -304,6 +304,15 @@ impl Cluster {
                 UNREACHABLE_TIMEOUT
             };
             let has_tried_all = untried == 1;
+            // After a loss, we still ask a surviving server, but only once. If it has no answer, it
+            // is probably waiting for a quorum, or for a program, that won't return.
+            let is_unanswered = matches!(failed, Some(MetadataCallError::NoReply(_)));
+            let has_asked_survivor = is_unanswered && !outages.lost_servers().contains(server);
+            if (has_asked_survivor || has_tried_all)
+                && let Err(lost) = self.check_not_lost()
+            {
+                return Err(after_failure(&failed, MetadataCallError::Unreachable(lost)));
+            }
             let is_cluster_down = has_tried_all && last_contact.elapsed() >= max_silence;
             let pause = Duration::from_millis(fastrand::u64(RETRY_DELAY_MS));
             if is_cluster_down || Instant::now() + pause >= deadline {
@@ -383,6 +392,9 @@ impl Cluster {
         let timeout = timeout.max(MIN_TIMEOUT);
         let deadline = Instant::now() + timeout;
         let pool = self.pool(server);
+        if self.outages().lost_servers().contains(server) {
+            return Err(MetadataCallError::Unreachable(pool.label().lost()));
+        }
         let (mut connection, was_idle) = match self.metadata_pool().take(server) {
             Some(connection) => (connection, true),
             None => match pool.dedicated_within(timeout) {

@@ -113,7 +113,18 @@ impl Cluster {
             *denials += 1;
             return *denials <= self.replicas() / 2;
         }
-        error.is_transient() || error.server_cause() == Cause::Removed
+        error.is_transient() || matches!(error.server_cause(), Cause::Removed | Cause::ClusterLost)
+    }
+
+    /// Fails if a scratch cluster has lost most replicas of the memory of the server `home`.
+    fn check_replicas_not_lost(&self, home: u32) -> Result<(), Error> {
+        let replicas: Vec<u32> = self.replicas_of(home)?.collect();
+        let mut lost = self.outages().lost_servers().ids();
+        lost.retain(|server| replicas.contains(server));
+        if lost.len() > replicas.len() / 2 {
+            return Err(self.pool(lost[0]).label().lost());
+        }
+        Ok(())
     }
 
     /// Sends a request for the address range of the server `home` to one replica after another,
@@ -234,6 +245,7 @@ impl Cluster {
                         break;
                     }
                 }
+                self.check_replicas_not_lost(home)?;
                 if Instant::now() >= deadline {
                     break;
                 }

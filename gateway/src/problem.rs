@@ -163,8 +163,8 @@ fn status_of(kind: &str) -> u16 {
         "not_found" => 404,
         "fenced" | "stale_epoch" | "no_lease" | "locked" | "exists" => 409,
         "too_large" => 413,
-        "unavailable" | "busy" | "restoring" | "memory_lost" | "full" | "stopping"
-        | "no_session" => 503,
+        "unavailable" | "busy" | "restoring" | "memory_lost" | "cluster_lost" | "full"
+        | "stopping" | "no_session" => 503,
         "timeout" => 504,
         // The HTTP client can't do anything about the remaining errors, such as damaged memory or
         // the servers rejecting the gateway's key.

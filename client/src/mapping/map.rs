@@ -481,6 +481,7 @@ impl Cluster {
             is_read_only,
             start,
             wait_max,
+            lost_servers: self.outages().lost_servers().clone(),
             session,
             cancellation,
         };
@@ -625,6 +626,7 @@ fn may_be_outage(error: &MapError) -> bool {
 fn is_outage(error: &Error) -> bool {
     match error {
         Error::Map(error) => matches!(**error, MapError::NoPager(_) | MapError::Unconfirmed),
+        error if error.server_cause() == Cause::ClusterLost => false,
         error => matches!(error, Error::Unavailable(_) | Error::Timeout(_)),
     }
 }

@@ -102,6 +102,7 @@ impl Session {
                 continue;
             }
             if is_full && let Some(&last) = spec.avoid.last() {
+                self.cluster().check_not_lost()?;
                 let message = "it does not reply, and no other server has space for the allocation";
                 return Err(self.cluster().pool(last).label().unavailable(message));
             }

@@ -105,6 +105,8 @@ impl Cluster {
                 }
             }
             cluster.cancellation().check()?;
+            // After a loss, the program that we are waiting for has probably failed.
+            cluster.check_not_lost()?;
         }
     }
 

@@ -3,7 +3,7 @@
 //!
 //! A call that hasn't sent anything yet fails at once instead if the client has never reached any
 //! server, because the configuration is then probably wrong, or as [`Options::fail_fast`]
-//! describes.
+//! describes. No call waits for a server that a scratch cluster has [lost](LostServers).
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -11,7 +11,8 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-use mcomp_net::{Cancellation, Cancelled};
+use mcomp_config::is_scratch_name;
+use mcomp_net::{Cancellation, Cancelled, LostServers};
 
 use crate::health::now_ms;
 use crate::{Error, Options};
@@ -60,6 +61,7 @@ pub(crate) struct OutagePolicy {
     timeout: Duration,
     cancellation: Cancellation,
     fails_fast: bool,
+    lost_servers: LostServers,
     /// Whether the program has told us that the servers won't return.
     has_cluster_ended: AtomicBool,
     /// Whether any server has completed a handshake with this client.
@@ -70,7 +72,12 @@ pub(crate) struct OutagePolicy {
 
 impl OutagePolicy {
     pub(crate) fn new(options: &Options) -> OutagePolicy {
+        let lost_servers = match &options.config_file {
+            Some(path) if is_scratch_name(&options.cluster) => LostServers::beside(path),
+            _ => LostServers::default(),
+        };
         OutagePolicy {
+            lost_servers,
             timeout: options.timeout,
             cancellation: options.cancellation.clone(),
             fails_fast: options.fail_fast,
@@ -78,6 +85,15 @@ impl OutagePolicy {
             has_reached_server: AtomicBool::new(false),
             reported_at_ms: AtomicU64::new(0),
         }
+    }
+
+    pub(crate) fn lost_servers(&self) -> &LostServers {
+        &self.lost_servers
+    }
+
+    /// Whether it is pointless to go on waiting for a reply from `server`.
+    pub(crate) fn has_given_up_on(&self, server: u32) -> bool {
+        self.has_cluster_ended.load(Relaxed) || self.lost_servers.contains(server)
     }
 
     pub(crate) fn record_handshake(&self) {

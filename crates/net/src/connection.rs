@@ -218,10 +218,10 @@ impl Connection {
     }
 
     /// Calls `report` several times a second while a send or a receive is blocked. Its argument is
-    /// the approximate time since that wait began.
+    /// the approximate time since that wait began. If it fails, the connection counts as lost.
     pub fn on_long_wait(
         &mut self,
-        report: impl Fn(Duration) + Send + Sync + 'static,
+        report: impl Fn(Duration) -> io::Result<()> + Send + Sync + 'static,
     ) -> io::Result<()> {
         self.waits.set_report(Box::new(report));
         self.set_request_timeout(self.timeouts.request)

@@ -10,6 +10,8 @@
 //!
 //! Retrying and validating the server's WELCOME reply are left to the callers, whose needs differ.
 
+pub(crate) mod lost_servers;
+
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::sync::OnceLock;

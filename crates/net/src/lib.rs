@@ -88,6 +88,7 @@ pub use clock::boot_time;
 pub use connection::probe::{Acceptance, probe};
 pub use connection::{ConnectError, Connection, HandshakeInfo, Timeouts};
 pub use credentials::Credentials;
+pub use dialer::lost_servers::LostServers;
 pub use dialer::{Dialer, PeerAddress, Sockets};
 pub use frame::{
     FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame,

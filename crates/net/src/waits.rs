@@ -11,7 +11,7 @@ use crate::cancel::is_timeout;
 /// The length of a step if we report long waits, but the call can't be cancelled.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
 
-type Report = Box<dyn Fn(Duration) + Send + Sync>;
+type Report = Box<dyn Fn(Duration) -> io::Result<()> + Send + Sync>;
 
 /// What a connection does while its socket is blocked.
 pub(crate) struct Waits {
@@ -67,7 +67,7 @@ impl Waits {
         };
         self.latest = Some((began, deadline));
         if let Some(report) = &self.report {
-            report(now - began);
+            report(now - began).map_err(CallError::Lost)?;
         }
         Ok(())
     }

@@ -24,7 +24,7 @@ use serde::{Deserialize, Serialize};
 
 /// The protocol version. It is part of the socket names, so incompatible programs and pagers never
 /// connect to each other.
-const VERSION: u32 = 9;
+const VERSION: u32 = 10;
 
 /// Identifies the server memory that a program wants to map, whether directly or through a pager's
 /// cache.
@@ -54,6 +54,7 @@ pub(crate) struct Registration {
     /// [`mcomp_shm::DataFile`]). It is 0 for mappings of a cache.
     pub(crate) mapping_id: u32,
     pub(crate) spec: MappingSpec,
+    pub(crate) is_read_only: bool,
     /// A metadata session that the pager should close when the process exits.
     pub(crate) session: Option<u128>,
     /// Whether writes to the mapping are currently blocked (see [`ProgramMessage::PauseStores`]).

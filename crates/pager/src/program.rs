@@ -327,6 +327,13 @@ impl Mappings {
 }
 
 impl PageTable {
+    /// Marks the blocks as modified that a program without userfaultfd might have written.
+    pub(crate) fn mark_unseen_stores(&self, segment: &mcomp_shm::Segment) {
+        if !self.registration.is_read_only {
+            segment.mark_changed(self.blocks.clone());
+        }
+    }
+
     pub(crate) fn base(&self) -> u64 {
         self.registration.base
     }

@@ -1,6 +1,7 @@
 //! Opens a pool's connections. We normally connect to the server's current address, and follow the
 //! server if it has moved. To resume a session, we can also connect to its previous address.
 
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -68,7 +69,11 @@ impl Pool {
         let server = self.label.server;
         for _ in 0..MAX_ADDRESSES {
             let address = self.list.address(server).map_err(OpenError::Permanent)?;
+            self.check_not_lost()?;
             let opened = self.dial(&address, session, progress, timeout);
+            if opened.is_err() {
+                self.check_not_lost()?;
+            }
             let checked = match &opened {
                 Ok(socket) => self
                     .list
@@ -96,9 +101,17 @@ impl Pool {
         session: Uuid,
         progress: u32,
     ) -> Result<Connection, OpenError> {
+        self.check_not_lost()?;
         let timeout = self.connect_timeout();
         self.dial(address, session, progress, timeout)
             .map_err(|error| self.not_opened(error, timeout))
+    }
+
+    fn check_not_lost(&self) -> Result<(), OpenError> {
+        if self.outages.lost_servers().contains(self.label.server) {
+            return Err(OpenError::Permanent(self.label.lost()));
+        }
+        Ok(())
     }
 
     fn dial(
@@ -136,17 +149,22 @@ impl Pool {
         Ok(connection)
     }
 
-    /// Makes a call say what it is waiting for if the server is frozen or the network is down.
+    /// Makes a call say what it is waiting for if the server is frozen or the network is down. If
+    /// the server won't return, we break the connection, and the attempt to reconnect says why.
     fn report_long_waits(&self, connection: &mut Connection) -> Result<(), ConnectError> {
         let outages = Arc::clone(&self.outages);
         let label = self.label.clone();
         let report = move |waited| {
             let server = label.server;
+            if outages.has_given_up_on(server) {
+                return Err(io::ErrorKind::HostUnreachable.into());
+            }
             let address = label.address();
             outages.report(
                 waited,
                 &format_args!("server {server} at {address} does not reply"),
             );
+            Ok(())
         };
         connection
             .on_long_wait(report)

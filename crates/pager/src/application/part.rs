@@ -7,7 +7,7 @@ use std::ops::Range;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use mcomp_net::{Cancellation, Cancelled};
+use mcomp_net::{Cancellation, Cancelled, LostServers};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::UserfaultLevel;
 
@@ -29,6 +29,8 @@ pub struct MapOptions {
     /// If a page fault blocks for longer than this, the mapping is revoked and the access raises
     /// SIGBUS. By default, faults wait indefinitely.
     pub wait_max: Option<Duration>,
+    /// The memory of these servers is revoked, because a page fault on it would wait forever.
+    pub lost_servers: LostServers,
     /// The ID of a metadata session that the pager should close when this process exits.
     pub session: Option<u128>,
     /// Lets the program cancel the creation of the mapping, and blocking calls such as `sync`,
@@ -43,6 +45,7 @@ pub(crate) struct Part {
     pub(crate) pages: PartPages,
     pub(crate) is_read_only: bool,
     pub(crate) wait_max: Option<Duration>,
+    pub(crate) lost_servers: LostServers,
     pub(crate) session: Option<u128>,
     /// A leaf lock, which the agent thread holds while it remaps the part's pages. We avoid
     /// `parking_lot` here, because its global table of parked threads could remain locked in a
@@ -94,6 +97,7 @@ impl Part {
             pages,
             is_read_only,
             wait_max,
+            lost_servers: options.lost_servers.clone(),
             session,
             state: Mutex::default(),
             changed: Condvar::new(),

@@ -407,7 +407,7 @@ impl Pager {
         is_cutting.store(false, SeqCst);
         directory.end_cut();
         for mapping in programs.plain(&(0..u64::MAX)) {
-            segment.mark_changed(mapping.blocks.clone());
+            mapping.mark_unseen_stores(segment);
         }
     }
 

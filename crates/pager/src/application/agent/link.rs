@@ -328,6 +328,7 @@ impl Link {
             }
         }
         if now >= self.waits.due() {
+            self.revoke_if_lost();
             self.check_waiting_faults();
         }
     }
@@ -680,6 +681,19 @@ impl Link {
         }
     }
 
+    /// Revokes our mappings if a scratch cluster has lost their server for good.
+    fn revoke_if_lost(&mut self) {
+        let Some(server) = self.backing.cache().map(|id| id.server) else {
+            return;
+        };
+        // All parts of a link belong to the same cluster.
+        let first = self.parts.values().next();
+        if first.is_some_and(|linked| linked.part.lost_servers.contains(server)) {
+            let reason = format!("the scratch cluster has lost server {server}");
+            self.revoke(&self.bases(|_| true), &reason);
+        }
+    }
+
     /// Warns the user about a page fault that has been blocked for a long time, and revokes the
     /// mapping once the wait exceeds `mapping.wait_max`.
     fn check_waiting_faults(&mut self) {
@@ -758,6 +772,7 @@ impl LinkedPart {
         let base = pages.base();
         let spec = source.spec.clone();
         ProgramMessage::Register(Registration {
+            is_read_only: self.part.is_read_only,
             base,
             mapping_id: self.mapping_id,
             spec,

@@ -277,7 +277,7 @@ impl Context {
                 addr: self.addr_of(lost),
             });
         }
-        self.segment.mark_changed(blocks.clone());
+        mapping.mark_unseen_stores(&self.segment);
         self.programs.note_plain(blocks);
         for block in blocks.clone() {
             if self.segment.block_use(block) == BlockUse::Freed {
@@ -335,7 +335,7 @@ impl Context {
     /// modified instead.
     fn take_back(&self, mapping: &PageTable) {
         if mapping.program.is_plain() {
-            return self.segment.mark_changed(mapping.blocks.clone());
+            return mapping.mark_unseen_stores(&self.segment);
         }
         if let Err(error) = self.segment.take_back_range(mapping.blocks.clone()) {
             tracing::warn!(%error, "blocks of a program that has ended are still exported");

@@ -1,5 +1,5 @@
-//! Restores the named allocations with a given prefix while the cluster keeps running. This needs
-//! no special support from the servers; we act as an ordinary client.
+//! Restores one name, and the names below it, while the cluster keeps running. This needs no
+//! special support from the servers; we act as an ordinary client.
 //!
 //! 1. Check that the snapshot has the contents of every name, and that all names fit into one
 //!    metadata command.
@@ -56,12 +56,13 @@ struct Item<'a> {
 }
 
 impl<'a> PrefixRestore<'a> {
-    /// Selects the allocations whose names start with `prefix`. In the restored names, `to`
-    /// replaces that prefix.
+    /// Selects the allocation named `prefix`, and those below `prefix/`. So "run1" selects "run1"
+    /// and "run1/grid", but not "run10". An empty prefix selects every name. In the restored names,
+    /// `to` takes the place of the prefix.
     ///
     /// # Errors
     ///
-    /// - [`SnapshotError::NotSaved`] if no name has the prefix.
+    /// - [`SnapshotError::NotSaved`] if that selects no name.
     /// - [`SnapshotError::File`] if an allocation contains a poisoned block.
     /// - [`Error::Usage`] if a new name is invalid, the names don't fit into one metadata
     ///   command, or they include an array but not [its dataset](array::required_dataset).
@@ -72,13 +73,16 @@ impl<'a> PrefixRestore<'a> {
     ) -> Result<PrefixRestore<'a>, SnapshotError> {
         let mut items = Vec::new();
         for source in dataset.names(prefix) {
+            let Some(target) = restored_name(source, prefix, to) else {
+                continue;
+            };
             let saved = dataset.find(source)?;
             dataset.check_unpoisoned(saved)?;
             for child in dataset.children(saved) {
                 dataset.check_unpoisoned(child)?;
             }
             if let Some(owner) = array::required_dataset(saved)
-                && !owner.starts_with(prefix)
+                && restored_name(owner, prefix, to).is_none()
                 && dataset.find(owner).is_ok()
             {
                 return Err(SnapshotError::from(Error::Usage(format!(
@@ -86,12 +90,11 @@ impl<'a> PrefixRestore<'a> {
                      together, with the prefix {owner:?}"
                 ))));
             }
-            let target = format!("{to}{}", &source[prefix.len()..]);
             check_target(source, &target)?;
             items.push(Item { target, saved });
         }
         if items.is_empty() {
-            let wanted = format!("name that begins with {prefix:?}");
+            let wanted = format!("name {prefix:?}, and none below it");
             return Err(SnapshotError::NotSaved {
                 path: dataset.path().to_owned(),
                 wanted,
@@ -363,6 +366,22 @@ fn without_effect(error: SnapshotError) -> SnapshotError {
         SnapshotError::Cluster(Error::Cancelled(_)) => Error::Cancelled(Outcome::Fail).into(),
         error => error,
     }
+}
+
+/// Returns the name that `source` gets if `prefix` is restored as `to`, or `None` if the prefix
+/// doesn't select it.
+fn restored_name(source: &str, prefix: &str, to: &str) -> Option<String> {
+    if source == prefix && !source.ends_with('/') {
+        return Some(to.trim_end_matches('/').to_owned());
+    }
+    let folder = |name: &str| {
+        if name.is_empty() || name.ends_with('/') {
+            name.to_owned()
+        } else {
+            format!("{name}/")
+        }
+    };
+    Some(folder(to) + source.strip_prefix(&folder(prefix))?)
 }
 
 fn check_target(source: &str, target: &str) -> Result<(), Error> {

@@ -13,7 +13,7 @@ use crate::flags::RestoreArgs;
 use crate::globals::Globals;
 use crate::output::{self, progress};
 
-/// Restores the allocations whose names start with `prefix`, and prints the names under which they
+/// Restores the name `prefix` and the names below it, and prints the names under which they
 /// were restored. With `--dry-run`, only verifies their contents in the snapshot.
 pub(super) fn run(
     globals: &Globals,

@@ -21,6 +21,7 @@ extern "C" fn mcomp_snapshot(cluster: Option<&Client>, path: Out<'_, *const c_ch
         let (_, created) = create_for_program(
             &client.cluster,
             &client.config,
+            None,
             &cancellation(),
             &mut |_| {},
         )?;

@@ -20,6 +20,9 @@ pub enum Error {
     /// A process or a machine is dead or unreachable.
     #[error("{0}")]
     Unavailable(String),
+    /// A scratch cluster has lost a machine or its memory for good. A new cluster can succeed.
+    #[error("{0}")]
+    Lost(String),
     /// A process or a folder is busy. A later attempt may succeed.
     #[error("{0}")]
     Busy(String),
@@ -69,12 +72,23 @@ impl Error {
         Error::System { action, source }
     }
 
+    /// Returns an error with the same exit code and kind, but another message.
+    pub(crate) fn with_text(&self, text: String) -> Error {
+        let (exit_code, kind) = self.exit_code_and_kind();
+        Error::Caused {
+            exit_code,
+            kind,
+            text,
+        }
+    }
+
     /// Returns the exit code of the `mcomp` command for this error, and the keyword that scripts
     /// match on. Most codes follow sysexits(3); 126 and 127 follow env(1).
     pub fn exit_code_and_kind(&self) -> (u8, &'static str) {
         match self {
             Error::Usage(_) => (64, "usage"),
             Error::Unavailable(_) => (69, "unavailable"),
+            Error::Lost(_) => (69, "cluster_lost"),
             Error::Busy(_) => (75, "busy"),
             Error::Denied(_) => (77, "denied"),
             Error::Version(_) => (76, "version"),

@@ -82,8 +82,6 @@ pub struct Caught {
     /// Whether the terminal generated the signal, as for Ctrl-C. In that case, our whole process
     /// group has received it.
     pub is_from_terminal: bool,
-    /// When the signal arrived. A busy main thread might only react much later.
-    pub arrived: Instant,
 }
 
 /// What a handler has done about a signal.
@@ -234,7 +232,6 @@ fn receive(mut delivery: SignalDelivery<UnixStream, WithRawSiginfo>) {
             let signal = info.si_signo;
             state.dispatch(Caught {
                 signal,
-                arrived: Instant::now(),
                 is_from_terminal: info.si_code == SI_KERNEL && [SIGINT, SIGQUIT].contains(&signal),
             });
         }

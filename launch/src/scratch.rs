@@ -10,8 +10,9 @@
 //! 3. The node daemon creates a private folder for the cluster, and reserves ports.
 //! 4. The controller sends mcomp.cfg, and the node daemon starts its servers.
 //!
-//! With `--resume`, the controller then loads a snapshot. If the cluster has a snapshot folder, the
-//! controller saves an *exit snapshot* there after the job has ended.
+//! With `--resume`, the controller then loads a snapshot. From there on, a state machine
+//! (`lifecycle.rs`) decides when to save the memory: periodically, when a machine gives notice, and
+//! in an *exit snapshot* after the job has ended.
 //!
 //! The controller's own machine always gets a node daemon, even if it runs no server, because
 //! programs there need the configuration and secret in the folder.
@@ -25,7 +26,8 @@
 //! cluster's processes ignore that signal, so that the job can still save its work (`batch.rs`).
 //!
 //! A node daemon restarts its servers and snapshot processes when they die (`up/respawn.rs`). If
-//! one keeps dying, the controller ends the job.
+//! one keeps dying, the controller ends the job. If memory is lost for good, it tells all machines,
+//! so that their programs stop waiting for it.
 //!
 //! A scratch cluster gets no new servers, and node daemons are not restarted. Workers that arrive
 //! later join as clients (`client_node.rs`). See also docs/reference/scratch-clusters.md.
@@ -35,13 +37,16 @@ mod batch;
 mod channel;
 mod client_node;
 mod controller;
+mod driver;
 mod job;
 mod launch_spec;
 mod launcher;
+mod lifecycle;
 mod node_daemon;
 mod options;
 mod owner;
 mod plan;
+mod probe;
 mod snapshots;
 mod stragglers;
 
@@ -56,6 +61,7 @@ use controller::Controller;
 pub use client_node::NodeDaemonEnd;
 pub use node_daemon::run_node_daemon;
 pub use options::{Machines, ScratchOptions};
+pub use snapshots::prune_folder;
 
 /// Starts a cluster, runs the *job* (a program and its arguments) to completion, and removes the
 /// cluster. Returns the job's exit status.

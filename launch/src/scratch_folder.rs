@@ -23,7 +23,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::{SCRATCH_DIGITS, SCRATCH_PREFIX, is_scratch_name};
 use mcomp_net::auth::{Key, Keyring};
-use mcomp_net::{AtomicFile, own_user};
+use mcomp_net::{AtomicFile, LostServers, own_user};
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
 use rustix::process::{FlockType, Signal, fcntl_getlk, kill_process};
 
@@ -113,6 +113,11 @@ impl ScratchFolder {
     /// The path of the cluster's mcomp.cfg.
     pub(crate) fn config(&self) -> PathBuf {
         self.path.join(CONFIG)
+    }
+
+    /// The list in which the programs on this machine look for lost servers.
+    pub(crate) fn lost_servers(&self) -> LostServers {
+        LostServers::beside(&self.config())
     }
 
     /// The path of the cluster's secret file.
@@ -283,6 +288,14 @@ impl Presence {
         self.servers = ids.to_vec();
     }
 
+    /// Removes the names of our servers' segments. The servers and their snapshots go on working,
+    /// but the kernel frees the memory as soon as they are killed.
+    pub(crate) fn unlink_segments(&self) {
+        for id in &self.servers {
+            let _ = fs::remove_file(mcomp_shm::segment_path(&self.folder.cluster, *id));
+        }
+    }
+
     /// Lets the machine's pagers live on when we leave, because the cluster is still running. They
     /// might have dirty pages to write back, and they exit by themselves once they are idle.
     pub(crate) fn spare_pagers(&mut self) {
@@ -391,10 +404,7 @@ impl TemporaryFolder {
 impl Drop for Presence {
     fn drop(&mut self) {
         // We ignore errors, because the next node daemon on this machine retries the cleanup.
-        for id in &self.servers {
-            let segment = format!("mcomp.{}.{id}", self.folder.cluster);
-            let _ = fs::remove_file(Path::new(SHM).join(segment));
-        }
+        self.unlink_segments();
         // Release our lock first, or the cluster would still look alive. If the folder was deleted
         // since the last repair, we create it again so that the cleanup below runs.
         drop(self.folder.create());

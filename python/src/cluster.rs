@@ -723,6 +723,11 @@ impl Cluster {
         py.detach(|| self.client.reconnect());
     }
 
+    /// Whether this is a scratch cluster that is known to have lost memory for good.
+    fn has_lost_memory(&self) -> bool {
+        self.client.admin().check_not_lost().is_err()
+    }
+
     /// Makes later calls fail at once if a server is down, because the cluster has been stopped.
     fn stop_waiting(&self) {
         self.client.admin().stop_waiting();

@@ -2,9 +2,10 @@
 //! through a [`Dataset`].
 
 use std::io::ErrorKind;
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
-use mcomp_client::Outcome;
+use mcomp_client::{Outcome, Status};
 use mcomp_config::{Config, ConfigError, Search};
 use mcomp_snapshot::file::{Chain, FileError, FileKeys, Unsigned};
 use mcomp_snapshot::{PrefixRestore, SnapshotError, create_for_program, flaw_of, keys_for_file};
@@ -39,12 +40,14 @@ pub(crate) struct Created {
 pub(crate) fn create_snapshot(
     py: Python<'_>,
     cluster: &Cluster,
+    keep: Option<NonZeroU32>,
     progress: Py<PyAny>,
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
         create_for_program(
             &cluster.client,
             &cluster.settings,
+            keep,
             &cancellation(),
             &mut |at| report(&progress, at.done, at.total),
         )
@@ -106,13 +109,8 @@ impl Dataset {
     }
 
     #[getter]
-    fn mid_step(&self) -> bool {
-        self.0.chain().meta().is_mid_step()
-    }
-
-    #[getter]
-    fn finished(&self) -> bool {
-        self.0.chain().meta().is_finished()
+    fn kind(&self) -> &'static str {
+        self.0.chain().meta().kind.word()
     }
 
     /// A hash that identifies the snapshot's files, so that another process can check that it has
@@ -175,7 +173,7 @@ impl Dataset {
         })
     }
 
-    /// Restores the allocations whose names start with `prefix` into `cluster`, replacing that
+    /// Restores the name `prefix` and the names below it into `cluster`, replacing that
     /// prefix with `to`. Returns their new names. `progress` is called with the number of bytes
     /// restored so far and the total.
     fn restore(
@@ -257,6 +255,10 @@ fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
         {
             "denied"
         }
+        SnapshotError::Rejected {
+            status: Status::Full,
+            ..
+        } => "snapshot_full",
         SnapshotError::Cluster(error) => kind_of(error),
         error => error.kind(),
     };

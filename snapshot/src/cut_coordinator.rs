@@ -206,8 +206,13 @@ impl CutCoordinator {
             cut: id,
             epoch: self.epoch,
         };
-        self.call_all::<_, ()>(Kind::CutSwitch, &switch, timeout)?;
-        let synced = self.sync_all(timeout)?;
+        // A replica is allowed to use half of the hold for each of these two steps.
+        let mut hold_timeout = timeout;
+        if config.replicas() > 1 {
+            hold_timeout = timeout.max(config.snapshot().hold_max);
+        }
+        self.call_all::<_, ()>(Kind::CutSwitch, &switch, hold_timeout)?;
+        let synced = self.sync_all(hold_timeout)?;
         // A server that takes no part in the cut might have applied later entries than the others,
         // and only a linearizable query covers those.
         let is_partial = self.servers.len() < config.n() as usize;

@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use mcomp_client::Cause;
 use mcomp_net::auth::SecretError;
 use mcomp_net::{CallError, ConnectError};
 use mcomp_wire::{Mismatch, Status};
@@ -170,6 +171,12 @@ pub enum SnapshotError {
         /// What is wrong, and what to do about it.
         reason: String,
     },
+    /// A job's folder holds only mid-step snapshots, of which this is the newest.
+    #[error(
+        "cannot resume, because the job's checkpoints are gone, and {0} might show the middle of a \
+         step: put a checkpoint back, name that file to resume from it anyway, or empty the folder"
+    )]
+    OnlyMidStep(PathBuf),
     /// A prefix restore got no reply to its final, atomic command, so it replaced either all of its
     /// named allocations or none.
     #[error("the restore has replaced either all of its names or none, so run it again: {0}")]
@@ -299,7 +306,9 @@ impl SnapshotError {
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
             SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => "unavailable",
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
-            SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => "bad_data",
+            SnapshotError::NoTable { .. }
+            | SnapshotError::CannotResume { .. }
+            | SnapshotError::OnlyMidStep(_) => "bad_data",
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => "unknown",
         }
     }
@@ -313,6 +322,7 @@ impl SnapshotError {
                 status,
                 Status::Unavailable | Status::Busy | Status::Stopping | Status::CutAborted
             ),
+            SnapshotError::Cluster(error) if error.server_cause() == Cause::ClusterLost => false,
             SnapshotError::Cluster(error) => {
                 matches!(
                     error,
@@ -354,7 +364,9 @@ impl SnapshotError {
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
             SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => 69,
             SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
-            SnapshotError::NoTable { .. } | SnapshotError::CannotResume { .. } => 65,
+            SnapshotError::NoTable { .. }
+            | SnapshotError::CannotResume { .. }
+            | SnapshotError::OnlyMidStep(_) => 65,
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => 2,
         }
     }

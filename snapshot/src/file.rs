@@ -68,6 +68,7 @@ mod model_tests;
 mod poison_tests;
 
 pub use allocation_table::SavedAllocation;
+pub(crate) use allocation_table::write as write_allocation_table;
 pub(crate) use chain::authenticate;
 pub use chain::{Chain, MAX_CHAIN_FILES};
 pub(crate) use copy::CopyObserver;
@@ -83,12 +84,14 @@ pub use format::chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
 pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_ranges};
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
-pub use format::meta::{ExitKind, Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord};
+pub use format::meta::{
+    Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind,
+};
 pub(crate) use format::name::SUFFIX;
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;
-pub(crate) use job_folder::choose_for_resume;
+pub(crate) use job_folder::{ancestors_after_resume, choose_for_resume};
 pub use key::SNAPSHOT_KEY_NAME;
 pub(crate) use key::SnapshotKey;
 pub use merge::{ChunkSlice, MemoryCursor, MemoryRange, RangeContents};

@@ -105,6 +105,18 @@ impl CopyStream {
         self.connection.stream().handle()
     }
 
+    /// Returns the last frame of a copy, or `None` if a chunk precedes it.
+    fn await_end_without_chunks(&mut self) -> Result<Option<SnapshotCollected>, CallError> {
+        loop {
+            let (header, body) = self.connection.next_reply()?;
+            match Kind::from_wire(header.kind) {
+                Some(Kind::SnapshotPoison | Kind::SnapshotProgress) => {}
+                Some(Kind::SnapshotCollect) => return Ok(Some(control::decode(body)?)),
+                _ => return Ok(None),
+            }
+        }
+    }
+
     /// Requests the copy and forwards everything we receive to the writer. Returns early if the
     /// writer has stopped.
     fn receive(mut self, k: u64, request: &SnapshotCollect, events: &SyncSender<GatherEvent>) {
@@ -193,6 +205,31 @@ pub(crate) fn write_snapshot(
         }
         written
     })
+}
+
+/// Sends each snapshot process its request for changed blocks. Returns `None` as soon as one
+/// arrives, and otherwise the number of poisoned blocks.
+pub(crate) fn poison_if_unchanged(
+    mut copiers: Vec<CopyStream>,
+    requests: &[SnapshotCollect],
+) -> Result<Option<u64>, SnapshotError> {
+    for (copier, request) in copiers.iter_mut().zip(requests) {
+        let started = copier
+            .connection
+            .start(Kind::SnapshotCollect, &control::encode(request));
+        started.map_err(|error| SnapshotError::call(&copier.name, error))?;
+    }
+    let mut poisoned_blocks = 0_u64;
+    for copier in &mut copiers {
+        match copier.await_end_without_chunks() {
+            Ok(Some(sent)) if sent.chunks == 0 => {
+                poisoned_blocks = poisoned_blocks.saturating_add(sent.poisoned_blocks);
+            }
+            Ok(_) => return Ok(None),
+            Err(error) => return Err(SnapshotError::call(&copier.name, error)),
+        }
+    }
+    Ok(Some(poisoned_blocks))
 }
 
 fn write_all(
@@ -303,7 +340,7 @@ mod tests {
     use uuid::Uuid;
 
     use super::*;
-    use crate::file::{Folder, Meta, ServerRecord};
+    use crate::file::{Folder, Meta, ServerRecord, SnapshotKind};
     use crate::fixture::TestPeer;
 
     /// Receives a copy from a process that sends one chunk, but reports `sent`.
@@ -370,8 +407,8 @@ mod tests {
             restore_epoch: 1,
             created_us: 0,
             number: 1,
-            is_scheduled: false,
-            exit: None,
+            kind: SnapshotKind::Checkpoint,
+            work: Default::default(),
             lineage: Default::default(),
             cluster_id: 0,
         };

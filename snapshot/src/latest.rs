@@ -6,6 +6,7 @@
 //! A job that resumes from an earlier job's folder follows simpler rules. The `resume` submodule
 //! chooses and loads that snapshot, and `placement` fits it into a cluster of another size.
 
+pub(crate) mod baseline;
 mod placement;
 mod resume;
 

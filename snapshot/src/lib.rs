@@ -50,7 +50,7 @@
 //! - Snapshots are ordered by their index in the metadata's Raft log, not by wall-clock time. We
 //!   choose the newest snapshot only after every folder and the backup have been listed.
 //! - Pruning removes a snapshot only if a newer, verified snapshot descends from it, or if both are
-//!   exit snapshots.
+//!   mid-step snapshots of the same branch of a job's work.
 //!
 //! # Design
 //!
@@ -62,9 +62,9 @@
 //! # Terms
 //!
 //! - A *chain* is a full snapshot together with the incremental snapshots that build on it.
-//! - An *exit snapshot* is taken after a job's processes have exited, possibly in the middle of a
-//!   step. No other snapshot builds on it. It only replaces, and is only replaced by, other exit
-//!   snapshots (`file/job_folder.rs`).
+//! - A *checkpoint* is a snapshot that a program has asked for. An *exit snapshot* is taken when a
+//!   job ends. It is *mid-step* if a job that takes checkpoints was interrupted, and the next run
+//!   then passes over it (`file/job_folder.rs`).
 //! - A *receipt* is the persistent record that a backup copy was verified.
 //! - A *timeline* is the sequence of snapshots between two restores. It branches off from the
 //!   restored snapshot, which is its first *ancestor*.
@@ -128,7 +128,7 @@ pub use file::SNAPSHOT_KEY_NAME;
 pub use latest::{Latest, Resume};
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
-    create, create_exit_snapshot, create_for_program, find_lost_majority, flaw_of, list,
+    create, create_as, create_for_job, create_for_program, find_lost_majority, flaw_of, list,
     snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};

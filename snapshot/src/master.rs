@@ -5,6 +5,7 @@
 //! other error aborts the snapshot: we remove its file and tell the servers, and the next snapshot
 //! starts from scratch.
 
+use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -14,9 +15,9 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::Cancellation;
 use mcomp_wire::control::{
-    ExitSnapshot, ListedSnapshot, SnapshotCollect, SnapshotCreated, SnapshotProgress,
+    Baseline, ListedSnapshot, Occasion, SnapshotCollect, SnapshotCreated, SnapshotProgress,
 };
-use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords};
+use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords, Work};
 use mcomp_wire::{Role, Status};
 
 use crate::SnapshotError;
@@ -24,11 +25,12 @@ use crate::connect::{ensure_snapshot_key, file_keys};
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
 use crate::deadline::Deadline;
 use crate::file::{
-    Chain, ExitKind, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES,
-    MAX_NUMBER, Mac, Meta, Parent, SavedAllocation, ServerRecord, SnapshotEntry, SnapshotFile,
+    Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES, MAX_NUMBER,
+    Mac, Meta, Parent, SavedAllocation, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotKind,
     SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
 };
 use crate::gather::{CopyStream, write_snapshot};
+use crate::latest::baseline::find_unchanged;
 use crate::members::Members;
 use crate::peer_folder::local_folder;
 use crate::stats::{SnapshotQueue, SnapshotStats};
@@ -59,17 +61,19 @@ pub(crate) enum SnapshotRequest {
     /// A periodic snapshot. It is incremental, except for an occasional full one that keeps chains
     /// short, and is subject to automatic pruning.
     Scheduled,
-    /// A full snapshot after a job has exited, possibly in the middle of a step. The next job loads
-    /// it unattended, so it fails if the metadata is unavailable.
-    Exit(ExitSnapshot),
+    /// Save all blocks, in a file that this many later ones of its kind replace.
+    Rotating(NonZeroU32),
+    /// Save all blocks for a scratch cluster's controller, unless they still match the baseline.
+    Job(Occasion, Option<Baseline>),
 }
 
 impl SnapshotRequest {
-    fn exit_kind(self) -> Option<ExitKind> {
+    fn kind(self, work: Work) -> SnapshotKind {
         match self {
-            SnapshotRequest::Exit(exit) if exit.is_finished => Some(ExitKind::Finished),
-            SnapshotRequest::Exit(_) => Some(ExitKind::MidStep),
-            _ => None,
+            SnapshotRequest::Full | SnapshotRequest::Incremental => SnapshotKind::Checkpoint,
+            SnapshotRequest::Rotating(keep) => SnapshotKind::Rotating(keep),
+            SnapshotRequest::Scheduled => SnapshotKind::Scheduled,
+            SnapshotRequest::Job(occasion, _) => SnapshotKind::of_job(occasion, work),
         }
     }
 }
@@ -230,7 +234,8 @@ impl SnapshotAttempt<'_> {
             folder.sweep()?;
             // A job's folder might have been deleted along with its key, or exist only on another
             // machine. A new key is better than losing the memory, which is about to be deleted.
-            if let SnapshotRequest::Exit(_) = self.request
+            if let SnapshotRequest::Job(occasion, _) = self.request
+                && occasion != Occasion::Periodic
                 && let Some(path) = &self.config.snapshot().key_file
             {
                 ensure_snapshot_key(path)?;
@@ -252,6 +257,10 @@ impl SnapshotAttempt<'_> {
             .and_then(|_| metadata.admin().snapshot_records().ok());
         let cut_id = cut.id();
         let hold_us = cut.hold().as_micros() as u64;
+        if let Some(chain) = self.unchanged(&cut, table.as_deref(), &folder) {
+            cut.end(None);
+            return Ok(describe_existing(&chain, hold_us, &limit));
+        }
         match self.save(
             (&cut, table.as_deref(), records.as_ref()),
             copiers,
@@ -260,10 +269,10 @@ impl SnapshotAttempt<'_> {
             progress,
         ) {
             Ok((finished, meta)) => {
-                if records.is_some() {
-                    record(&metadata, &meta);
+                if let Some(records) = &records {
+                    record(&metadata, records, &meta);
                 }
-                self.end_and_prune(cut, &folder);
+                self.end_and_prune(cut, &folder, &meta);
                 Ok(SnapshotCreated {
                     cut: cut_id,
                     name: finished.name.to_string(),
@@ -284,6 +293,50 @@ impl SnapshotAttempt<'_> {
         }
     }
 
+    /// Whether the snapshot belongs to a job, whose successor will load it unattended.
+    fn is_for_job(&self) -> bool {
+        matches!(self.request, SnapshotRequest::Job(..)) || is_scratch_name(self.config.name())
+    }
+
+    /// Returns the snapshot that the job has resumed from, if it certainly makes a new one
+    /// unnecessary. A finished job must leave a file that can be copied on its own.
+    fn unchanged(
+        &self,
+        cut: &CutCoordinator,
+        table: Option<&[SavedAllocation]>,
+        folder: &Folder,
+    ) -> Option<Chain> {
+        let SnapshotRequest::Job(occasion, Some(baseline)) = self.request else {
+            return None;
+        };
+        let chain = find_unchanged(&self.config, &baseline, cut, table?, folder).ok()??;
+        (chain.meta().is_full() || occasion != Occasion::Finished).then_some(chain)
+    }
+
+    /// Returns the work that the new snapshot belongs to. `previous` is this cluster's newest
+    /// snapshot in the folder, which the metadata might have failed to record.
+    fn work(
+        &self,
+        cut: &CutCoordinator,
+        records: Option<&SnapshotRecords>,
+        previous: Option<&Meta>,
+    ) -> Result<Work, SnapshotError> {
+        if !self.is_for_job() {
+            return Ok(Work::default());
+        }
+        let unknown = || {
+            let reason = "no server returned it: check that a majority of them run";
+            SnapshotError::unavailable("the job's history", reason)
+        };
+        let mut work = records.ok_or_else(unknown)?.work;
+        if work.branch == 0 {
+            work.branch = cut.cluster_ids().next().ok_or_else(unknown)?;
+        }
+        work.has_checkpoint |= previous.is_some_and(|meta| meta.work.has_checkpoint);
+        work.has_checkpoint |= self.request.kind(work).is_checkpoint();
+        Ok(work)
+    }
+
     /// Performs the cut on all servers and reconstructs the allocation table at that instant.
     ///
     /// If we can't get the exact table, we cut again, and fail once the client timeout has passed.
@@ -299,7 +352,6 @@ impl SnapshotAttempt<'_> {
         let unavailable =
             |reason: String| SnapshotError::unavailable("the allocation table", reason);
         let deadline = Instant::now() + self.config.client().command_timeout;
-        let is_for_job = self.request.exit_kind().is_some() || is_scratch_name(self.config.name());
         let mut attempts = 1;
         loop {
             let cut = self.cut(limit, copiers, metadata)?;
@@ -308,7 +360,7 @@ impl SnapshotAttempt<'_> {
                     Ok(table) => return Ok((cut, Some(table))),
                     Err(error) => error.to_string(),
                 },
-                None if attempts == 1 && !is_for_job => {
+                None if attempts == 1 && !self.is_for_job() => {
                     tracing::warn!("saving a snapshot without the allocations");
                     return Ok((cut, None));
                 }
@@ -384,7 +436,8 @@ impl SnapshotAttempt<'_> {
         // Scheduled snapshots build only on other scheduled snapshots, because an operator may
         // remove manual ones at any time. Nothing builds on an exit snapshot.
         let is_parent = |(_, meta): &(PathBuf, Meta)| {
-            meta.exit.is_none() && (self.request != SnapshotRequest::Scheduled || meta.is_scheduled)
+            meta.is_scheduled()
+                || (meta.kind.is_checkpoint() && self.request != SnapshotRequest::Scheduled)
         };
         // If the cluster's newest snapshot isn't in our folder, another process has been standing
         // in for us. The backup may be about to prune our old chain, so a scheduled snapshot must
@@ -405,9 +458,11 @@ impl SnapshotAttempt<'_> {
             keys.as_ref(),
         )?;
         let number = next_number(&entries, keys.as_ref());
-        let lineage = lineage(cut, records, newest.as_ref().map(|(_, meta)| meta));
-        let meta = self.meta(cut, number, parent.as_ref(), lineage);
-        if let Some((_, previous)) = &newest {
+        let previous = newest.as_ref().map(|(_, meta)| meta);
+        let lineage = lineage(cut, records, previous);
+        let work = self.work(cut, records, previous)?;
+        let meta = self.meta(cut, number, parent.as_ref(), lineage, work);
+        if let Some(previous) = previous {
             self.warn_if_memory_lost(&entries, previous, &meta);
         }
         let level = self.config.snapshot().level;
@@ -475,6 +530,7 @@ impl SnapshotAttempt<'_> {
         number: u64,
         parent: Option<&Meta>,
         lineage: Lineage,
+        work: Work,
     ) -> Meta {
         let record = |source: &CopySource| ServerRecord {
             segment: source.prepared.segment,
@@ -500,8 +556,8 @@ impl SnapshotAttempt<'_> {
                 .unwrap_or(0),
             created_us: Timestamp::now().as_microsecond(),
             number,
-            is_scheduled: self.request == SnapshotRequest::Scheduled,
-            exit: self.request.exit_kind(),
+            kind: self.request.kind(work),
+            work,
             lineage,
         }
     }
@@ -519,7 +575,9 @@ impl SnapshotAttempt<'_> {
         keys: Option<&FileKeys>,
     ) -> Result<Option<Meta>, SnapshotError> {
         let max_files = match self.request {
-            SnapshotRequest::Full | SnapshotRequest::Exit(_) => return Ok(None),
+            SnapshotRequest::Full | SnapshotRequest::Rotating(_) | SnapshotRequest::Job(..) => {
+                return Ok(None);
+            }
             SnapshotRequest::Incremental => MAX_CHAIN_FILES - 1,
             SnapshotRequest::Scheduled => {
                 (self.config.snapshot().full_every as usize - 1).min(MAX_CHAIN_FILES - 1)
@@ -553,9 +611,14 @@ impl SnapshotAttempt<'_> {
 
     /// Ends the cut and prunes old snapshots. Each takes about 0.1 s per GiB, so we do both
     /// concurrently.
-    fn end_and_prune(&self, cut: CutCoordinator, folder: &Folder) {
+    fn end_and_prune(&self, cut: CutCoordinator, folder: &Folder, new: &Meta) {
         std::thread::scope(|scope| {
-            let prune = || self.prune(folder);
+            // The new snapshot is already saved, so a pruning error is only logged.
+            let prune = || {
+                if let Err(error) = self.prune(folder, new) {
+                    tracing::warn!(%error, "old snapshots could not be removed");
+                }
+            };
             let pruning = std::thread::Builder::new()
                 .name("prune".to_owned())
                 .spawn_scoped(scope, prune);
@@ -566,34 +629,38 @@ impl SnapshotAttempt<'_> {
         });
     }
 
-    fn prune(&self, folder: &Folder) {
-        // The new snapshot is already saved, so a pruning error is only logged.
-        match folder.prune(self.config.name(), self.config.snapshot().keep as usize) {
-            Ok(pruned) => {
-                for SnapshotEntry { name, state, .. } in pruned.broken {
-                    tracing::warn!(
-                        name,
-                        ?state,
-                        "a snapshot is broken: see `mcomp snapshot ls`"
-                    );
-                }
-            }
-            Err(error) => tracing::warn!(%error, "old snapshots could not be removed"),
+    fn prune(&self, folder: &Folder, new: &Meta) -> Result<(), SnapshotError> {
+        let keep = self.config.snapshot().keep as usize;
+        let pruned = if new.is_of_job() {
+            folder.prune_job(new.cluster_id, keep, file_keys(&self.config)?.as_ref())?
+        } else {
+            folder.prune(self.config.name(), keep)?
+        };
+        for SnapshotEntry { name, state, .. } in pruned.broken {
+            tracing::warn!(
+                name,
+                ?state,
+                "a snapshot is broken: see `mcomp snapshot ls`"
+            );
         }
-        if let SnapshotRequest::Exit(exit) = self.request
-            && let Err(error) = self.prune_exit_snapshots(folder, exit)
-        {
-            tracing::warn!(%error, "old exit snapshots could not be removed");
-        }
+        Ok(())
     }
+}
 
-    fn prune_exit_snapshots(
-        &self,
-        folder: &Folder,
-        exit: ExitSnapshot,
-    ) -> Result<(), SnapshotError> {
-        let keys = file_keys(&self.config)?;
-        Ok(folder.prune_exit_snapshots(exit.keep as usize, exit.spared, keys.as_ref())?)
+/// Builds the reply to a request that an existing snapshot has made unnecessary.
+fn describe_existing(chain: &Chain, hold_us: u64, limit: &Deadline<'_>) -> SnapshotCreated {
+    let file = chain.newest();
+    SnapshotCreated {
+        cut: file.meta().cut,
+        name: file.meta().name().to_string(),
+        path: file.path().display().to_string(),
+        full: file.meta().is_full(),
+        memory_bytes: file.memory_bytes(),
+        file_bytes: file.file_bytes(),
+        hold_us,
+        took_us: limit.elapsed().as_micros() as u64,
+        allocations: file.allocation_count(),
+        poisoned_blocks: chain.poisoned_blocks().count(),
     }
 }
 
@@ -664,14 +731,21 @@ fn lineage(
 }
 
 /// Records a new snapshot in the cluster's metadata, so that a later restore can notice if the
-/// snapshot is missing from every listing.
-fn record(metadata: &Cluster, meta: &Meta) {
+/// snapshot is missing from every listing. A job's first checkpoint must also be remembered if its
+/// file is moved away.
+fn record(metadata: &Cluster, records: &SnapshotRecords, meta: &Meta) {
     let made = CompletedSnapshot {
         name: meta.name().to_string(),
         position: meta.position(),
     };
-    if let Err(error) = metadata.admin().record(SnapshotEvent::Made(made)) {
-        tracing::warn!(%error, "the snapshot is saved, but the metadata has no record of it");
+    let mut events = vec![SnapshotEvent::Made(made)];
+    if meta.work.has_checkpoint && !records.work.has_checkpoint {
+        events.push(SnapshotEvent::Continues(meta.work));
+    }
+    for event in events {
+        if let Err(error) = metadata.admin().record(event) {
+            tracing::warn!(%error, "the snapshot is saved, but the metadata has no record of it");
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! Client requests to snapshot processes: create a snapshot, list snapshots, and get a process's
 //! status.
 
-use std::path::{Path, PathBuf};
+use std::num::NonZeroU32;
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, Options};
@@ -9,7 +10,7 @@ use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
 use mcomp_net::{CallError, Cancellation, Connection};
 use mcomp_wire::control::{
-    self, ExitSnapshot, ListedSnapshot, SnapshotCreate, SnapshotCreated, SnapshotProgress,
+    self, Baseline, ListedSnapshot, Occasion, SnapshotCreate, SnapshotCreated, SnapshotProgress,
     SnapshotterStatus,
 };
 use mcomp_wire::{Kind, Problem, ProblemKind, Role, Status};
@@ -41,13 +42,26 @@ pub fn create(
     } else {
         SnapshotCreate::Full
     };
+    create_as(config, request, progress)
+}
+
+/// Like [`create`], for any kind of snapshot.
+///
+/// # Errors
+///
+/// The same as for [`create`].
+pub fn create_as(
+    config: &Config,
+    request: SnapshotCreate,
+    progress: &mut dyn FnMut(SnapshotProgress),
+) -> Result<SnapshotCreated, SnapshotError> {
     let (_, created) = request_snapshot(config, &request, &Cancellation::default(), progress)?;
     Ok(created)
 }
 
 /// Creates a full snapshot for a program that uses `cluster`, and waits out an outage as that
 /// client's other calls do. Also returns the name of the snapshot process whose folder holds the
-/// new file.
+/// new file. With `keep`, the file is deleted once that many later such snapshots descend from it.
 ///
 /// # Errors
 ///
@@ -55,13 +69,26 @@ pub fn create(
 pub fn create_for_program(
     cluster: &Cluster,
     config: &Config,
+    keep: Option<NonZeroU32>,
     cancellation: &Cancellation,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<(String, SnapshotCreated), SnapshotError> {
+    let request = keep.map_or(SnapshotCreate::Full, SnapshotCreate::Rotating);
+    // The master itself might be on the machine that a scratch cluster loses.
+    let cancellation = Cancellation::when({
+        let cancellation = cancellation.clone();
+        let cluster = cluster.clone();
+        move || cancellation.check().is_err() || cluster.admin().check_not_lost().is_err()
+    });
     let admin = cluster.admin();
     admin.retry_during_outage(SnapshotError::is_outage, || {
+        admin.check_not_lost()?;
         let config = admin.current_config(config);
-        request_snapshot(&config, &SnapshotCreate::Full, cancellation, progress)
+        let created = request_snapshot(&config, &request, &cancellation, progress);
+        if created.is_err() {
+            admin.check_not_lost()?;
+        }
+        created
     })
 }
 
@@ -83,8 +110,8 @@ pub fn flaw_of(created: &SnapshotCreated) -> Option<String> {
     })
 }
 
-/// Takes an exit snapshot: a full snapshot after a job's processes have exited, which replaces the
-/// folder's oldest exit snapshots. Returns the file's path on the machine that wrote it.
+/// Takes a full snapshot for a scratch cluster's controller. If the memory still matches
+/// `baseline`, this writes nothing, and returns the snapshot that the job has resumed from.
 ///
 /// Poisoned blocks don't make it fail. The file lists them, so they stay unreadable in the next job
 /// while the rest of the memory is saved.
@@ -92,12 +119,16 @@ pub fn flaw_of(created: &SnapshotCreated) -> Option<String> {
 /// # Errors
 ///
 /// As for [`create`]. It also fails, and leaves no file, unless it can save every allocation.
-pub fn create_exit_snapshot(config: &Config, exit: ExitSnapshot) -> Result<PathBuf, SnapshotError> {
+pub fn create_for_job(
+    config: &Config,
+    occasion: Occasion,
+    baseline: Option<Baseline>,
+    cancellation: &Cancellation,
+) -> Result<SnapshotCreated, SnapshotError> {
     check_servers_run(config)?;
-    let cancellation = Cancellation::default();
-    let request = SnapshotCreate::Exit(exit);
-    match request_snapshot(config, &request, &cancellation, &mut |_| {}) {
-        Ok((_, created)) => Ok(created.path.into()),
+    let request = SnapshotCreate::Job(occasion, baseline);
+    match request_snapshot(config, &request, cancellation, &mut |_| {}) {
+        Ok((_, created)) => Ok(created),
         // The master reports lost replicas as an outage, which our caller would wait out forever.
         Err(error) if error.is_outage() && are_replicas_lost(config) => {
             Err(SnapshotError::rejected(

@@ -340,10 +340,11 @@ impl PeerConnection {
     /// configured) is verified.
     fn create(&mut self, header: Header, request: &SnapshotCreate) -> Result<(), RequestFailure> {
         let service = Arc::clone(&self.service);
-        let wanted = match request {
+        let wanted = match *request {
             SnapshotCreate::Full => SnapshotRequest::Full,
             SnapshotCreate::Incremental => SnapshotRequest::Incremental,
-            SnapshotCreate::Exit(exit) => SnapshotRequest::Exit(*exit),
+            SnapshotCreate::Rotating(keep) => SnapshotRequest::Rotating(keep),
+            SnapshotCreate::Job(occasion, baseline) => SnapshotRequest::Job(occasion, baseline),
         };
         let mut reported = None::<Instant>;
         let created = service

@@ -14,11 +14,11 @@ use mcomp_snapshot::file::{
 };
 use mcomp_snapshot::{
     Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotError, Snapshotter,
-    create_exit_snapshot, ensure_snapshot_key,
+    create_for_job, ensure_snapshot_key,
 };
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
-use mcomp_wire::control::ExitSnapshot;
+use mcomp_wire::control::Occasion;
 use mcomp_wire::control::{RestoreBegin, RestoreEnd};
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Owner};
 use mcomp_wire::{Kind, Role};
@@ -466,11 +466,6 @@ fn one_wrong_clock_dates_no_later_snapshot() {
     );
 }
 
-const MID_STEP: ExitSnapshot = ExitSnapshot {
-    is_finished: false,
-    keep: 3,
-    spared: None,
-};
 const BLOCK: u64 = 4096;
 
 /// Starts a cluster that signs its snapshots with the key in their folder, like a scratch cluster.
@@ -535,10 +530,10 @@ fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
         };
         running.allocate(leased).unwrap();
         running.allocate(ephemeral).unwrap();
-        create_exit_snapshot(&first.config, MID_STEP).unwrap();
+        create_for_job(&first.config, Occasion::Finished, None, &Default::default()).unwrap();
     }
     let resume = Resume::find(&snapshots).unwrap().unwrap();
-    assert!(resume.meta().is_mid_step());
+    assert!(resume.meta().is_finished());
     let tight = |n| (n, resume.min_server_bytes(n));
     for (n, k) in [tight(1), tight(2), tight(4), (3, resume.total_bytes() / 3)] {
         let next = start_job(&dir.path().join(n.to_string()), &snapshots, n, k);
@@ -598,7 +593,7 @@ fn children_resume_with_their_parent() {
                 after = Some(child.generation);
             }
         }
-        create_exit_snapshot(&first.config, MID_STEP).unwrap();
+        create_for_job(&first.config, Occasion::Finished, None, &Default::default()).unwrap();
     }
     let resume = Resume::find(&snapshots).unwrap().unwrap();
     let tight = |n| (n, resume.min_server_bytes(n));
@@ -644,7 +639,7 @@ fn a_forged_number_does_not_exhaust_the_numbers() {
 fn a_running_restore_is_an_outage_for_the_exit_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let job = start_job(dir.path(), &dir.path().join("saved"), 1, 1 << 20);
-    let exit = || create_exit_snapshot(&job.config, MID_STEP);
+    let exit = || create_for_job(&job.config, Occasion::Finished, None, &Default::default());
     let admin = Options {
         role: Role::Admin,
         ..Options::from_config(&job.config)
@@ -684,7 +679,8 @@ fn an_exit_snapshot_is_no_parent_and_takes_no_part_in_pruning() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = dir.path().join("saved");
     let job = start_job(dir.path(), &snapshots, 1, 1 << 20);
-    let exit = || create_exit_snapshot(&job.config, MID_STEP).unwrap();
+    let exit =
+        || create_for_job(&job.config, Occasion::Finished, None, &Default::default()).unwrap();
     let full = job.create(false);
     exit();
     let incremental = Chain::open(job.create(true).path).unwrap();

@@ -26,6 +26,7 @@ pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> 
         replicas: Some(args.replicas),
         snapshots: args.snapshots,
         resume: args.resume,
+        every: args.every,
         keep: args.keep,
         no_compress: args.no_compress,
         no_encrypt: args.encryption.no_encrypt,

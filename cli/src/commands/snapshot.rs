@@ -20,10 +20,9 @@ use mcomp_snapshot::file::{
     Chain, FileError, FileKeys, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState,
 };
 use mcomp_snapshot::{
-    SnapshotPath, create as create_snapshot, is_in_object_store, snapshotter_status,
-    wait_for_object_store,
+    SnapshotPath, create_as, is_in_object_store, snapshotter_status, wait_for_object_store,
 };
-use mcomp_wire::control::{SnapshotCreated, SnapshotProgress};
+use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
 use mcomp_wire::printable;
 use serde_json::json;
 
@@ -55,7 +54,10 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotArgs) -> anyhow::Result<Exit
         },
         SnapshotCommand::Show(args) => show(globals, which, args),
         SnapshotCommand::Verify(args) => verify(globals, which, args),
-        SnapshotCommand::Prune(args) => prune(globals, which, args),
+        SnapshotCommand::Prune(args) => match &args.job_folder {
+            Some(path) => prune_job_folder(globals, path),
+            None => prune(globals, which, args),
+        },
         SnapshotCommand::Export(args) => export(globals, which, args),
     }
 }
@@ -161,16 +163,17 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     let mut bar = progress::bar("Saving", globals);
     let began = Instant::now();
     let mut has_noted = false;
-    let created = create_snapshot(
-        &config,
-        args.incremental,
-        &mut |SnapshotProgress { done, total }| {
-            bar(done, total);
-            if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
-                has_noted = note_backup_error(globals, &config);
-            }
-        },
-    );
+    let request = match args.keep {
+        Some(keep) => SnapshotCreate::Rotating(keep),
+        None if args.incremental => SnapshotCreate::Incremental,
+        None => SnapshotCreate::Full,
+    };
+    let created = create_as(&config, request, &mut |SnapshotProgress { done, total }| {
+        bar(done, total);
+        if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
+            has_noted = note_backup_error(globals, &config);
+        }
+    });
     drop(bar);
     let mut created = created?;
     if which.backup {
@@ -441,6 +444,18 @@ fn prune(globals: &Globals, which: FolderFlag, args: &PruneArgs) -> anyhow::Resu
         globals.note(format_args!(
             "deleted {name}, an unfinished file left by a killed process"
         ));
+    }
+    Ok(Exit::DONE)
+}
+
+fn prune_job_folder(globals: &Globals, path: &Path) -> anyhow::Result<Exit> {
+    let removed = mcomp_launch::scratch::prune_folder(path)?;
+    if globals.json {
+        output::json(&json!({"outcome": "ok", "removed": removed}))?;
+        return Ok(Exit::DONE);
+    }
+    for name in &removed {
+        output::line(printable::line(name))?;
     }
     Ok(Exit::DONE)
 }

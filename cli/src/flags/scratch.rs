@@ -3,6 +3,7 @@
 
 use std::ffi::OsString;
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::Args;
 use mcomp_launch::scratch::Machines;
@@ -65,7 +66,11 @@ pub(crate) struct ScratchArgs {
     /// $MCOMP_RESUMED, and implies --snapshots for that folder
     #[arg(long, value_name = "PATH")]
     pub(crate) resume: Option<PathBuf>,
-    /// Number of exit snapshots that the folder keeps; those that a program took always stay
+    /// Also save at this interval, such as 10min, and resume from the newest snapshot even after an
+    /// interruption; needs --snapshots or --resume
+    #[arg(long, value_name = "TIME", value_parser = value::snapshot_interval)]
+    pub(crate) every: Option<Duration>,
+    /// Number of periodic and exit snapshots of this work that the folder keeps
     #[arg(long, value_name = "NUMBER", default_value_t = 3)]
     #[arg(value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) keep: u32,

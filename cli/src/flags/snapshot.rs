@@ -1,5 +1,6 @@
 //! Arguments of `mcomp snapshot` and `mcomp restore`.
 
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
@@ -43,7 +44,8 @@ pub(crate) struct FolderFlag {
 pub(crate) enum SnapshotCommand {
     /// Take a snapshot now and print its path
     #[command(after_help = "\
-The file is kept until you delete it or run `mcomp snapshot prune --all`. If mcomp.cfg sets \
+Without --keep, the file stays until you delete it or run `mcomp snapshot prune --all`. If \
+mcomp.cfg sets \
 snapshot.backup, the command also waits for a verified backup copy, retrying for 3 minutes during \
 an outage. If that fails, it exits with 69, and the copy is made later. Torn or lost blocks are \
 saved as poisoned.
@@ -85,8 +87,13 @@ These are also kept: files that a kept snapshot builds on, the last snapshot of 
 since been lost (for a week, or until a restore), the last snapshot without poisoned blocks, \
 snapshots that a rollback skipped, and snapshots of other clusters.
 
+In a job's FOLDER, verifies the snapshot that a resume would choose, and deletes the older files \
+that would otherwise stay forever: checkpoints without a limit, and the results of all other \
+work, such as the other tasks of a job array.
+
 Examples:
   mcomp snapshot prune
+  mcomp snapshot prune --all --unreplaced ./saved
   mcomp snapshot prune --all --keep 3")]
     Prune(PruneArgs),
     /// Write the saved memory to one flat image
@@ -106,6 +113,9 @@ pub(crate) struct CreateArgs {
     /// Save only the changes since the newest snapshot, or everything if there is none
     #[arg(long)]
     pub(crate) incremental: bool,
+    /// Delete this snapshot once N later ones have been taken with --keep
+    #[arg(long, value_name = "N", conflicts_with = "incremental")]
+    pub(crate) keep: Option<NonZeroU32>,
 }
 
 /// The argument that names the snapshot file to read.
@@ -156,6 +166,9 @@ pub(crate) struct PruneArgs {
     /// name
     #[arg(long, requires = "all")]
     pub(crate) unreplaced: bool,
+    /// Prune this folder of a job instead. Needs no configuration
+    #[arg(value_name = "FOLDER", requires = "unreplaced", conflicts_with_all = ["keep", "backup"])]
+    pub(crate) job_folder: Option<PathBuf>,
 }
 
 /// Arguments of `mcomp snapshot export`.
@@ -181,9 +194,9 @@ restore is complete. All servers must be running, even in a replicated cluster. 
 restored, but leases and locks are not; `mcomp gc` frees the allocations that were leased. Blocks \
 that are poisoned in the snapshot are restored as lost blocks.
 
-With --prefix, restores and prints only the names that start with the prefix. They are replaced \
+With --prefix, restores and prints only that name and the names below it. They are replaced \
 atomically while the cluster keeps running, so it needs room for both versions. Names that are \
-not in the snapshot are left alone. Exits with 1 if no name has the prefix, and with 65 if a \
+not in the snapshot are left alone. Exits with 1 if there is no such name, and with 65 if a \
 matching name has poisoned blocks.
 
 `latest` is the newest complete snapshot in any snapshot process's folder or in the backup. Exits \
@@ -199,7 +212,7 @@ pub(crate) struct RestoreArgs {
     /// Path, name in the snapshot folder, or `latest`
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
-    /// Restore only the names that start with PREFIX, while the cluster keeps running
+    /// Restore only the name PREFIX and those below PREFIX/, while the cluster keeps running
     #[arg(long, value_name = "PREFIX")]
     pub(crate) prefix: Option<String>,
     /// Replace the prefix with this text in the restored names

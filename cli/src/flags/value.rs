@@ -143,6 +143,16 @@ pub(crate) fn timeout(text: &str) -> Result<Duration, String> {
     duration_within(TIMEOUT, text)
 }
 
+/// Parses the time between two snapshots of a job.
+// A `String` error is enough here, because it is only ever shown as a usage message.
+// ast-grep-ignore: string-error
+pub(crate) fn snapshot_interval(text: &str) -> Result<Duration, String> {
+    duration_within(
+        Duration::from_millis(100)..=Duration::from_secs(365 * 86_400),
+        text,
+    )
+}
+
 /// Parses a lease duration within the limits that the servers accept.
 // A `String` error is enough here, because it is only ever shown as a usage message.
 // ast-grep-ignore: string-error

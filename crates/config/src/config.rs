@@ -235,6 +235,15 @@ pub enum Checksum {
 }
 
 impl Config {
+    /// Returns a copy in which mcomp's own commands wait for a reply as long as programs do. This
+    /// is for unattended work, which nobody would run again after a timeout.
+    #[must_use]
+    pub fn with_program_timeout(&self) -> Config {
+        let mut config = self.clone();
+        config.client.command_timeout = config.client.timeout;
+        config
+    }
+
     /// The path from which the file was loaded, which can be relative.
     pub fn path(&self) -> &Path {
         &self.path

@@ -149,7 +149,8 @@ pub enum ShmError {
     /// blocks that were being overwritten.
     #[error(
         "the snapshot ran out of memory: copies of the blocks that changed meanwhile took \
-         {saved_bytes} bytes, and {what} has {free_bytes} free of {total_bytes}: {remedy}"
+         {saved_bytes} bytes, and {what} has {free_bytes} free of {total_bytes}: pause the \
+         writers during the snapshot, or {remedy}"
     )]
     CutFull {
         /// Bytes that the preserved copies (shadow pages) already occupied.

@@ -28,6 +28,7 @@ pub(crate) mod mismatch;
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::num::NonZeroU32;
 use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
@@ -598,27 +599,45 @@ pub struct RestoreAbort {
 
 /// The body of SNAPSHOT_CREATE, which asks the snapshot master to take a snapshot. The master
 /// streams [`SnapshotProgress`] frames, and finishes with a [`SnapshotCreated`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum SnapshotCreate {
     /// Save all blocks.
     Full,
     /// Save only the blocks that have changed since the last snapshot. The master takes a full
     /// snapshot if that isn't possible.
     Incremental,
-    /// Save all blocks after a job has exited, and delete the folder's old exit snapshots. The
-    /// snapshot fails unless it captures every allocation exactly.
-    Exit(ExitSnapshot),
+    /// Save all blocks on behalf of a scratch cluster's controller. If there is a baseline and the
+    /// memory still matches it, no file is written, and the reply describes the baseline's file.
+    Job(Occasion, Option<Baseline>),
+    /// Save all blocks in a file that is deleted once this many later ones of its kind descend from
+    /// it.
+    Rotating(NonZeroU32),
 }
 
-/// The parameters of [`SnapshotCreate::Exit`].
+/// Why a scratch cluster takes a snapshot by itself.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub enum Occasion {
+    /// The job's interval has passed.
+    Periodic,
+    /// The job has finished its work.
+    Finished,
+    /// The job was interrupted, or is about to be.
+    Interrupted {
+        /// Whether the job has declared that its memory is a valid state at any instant.
+        is_always_valid: bool,
+    },
+}
+
+/// Describes a scratch cluster right after its resume, so that we can later prove that it still
+/// holds exactly the snapshot that it has loaded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ExitSnapshot {
-    /// Whether the job has finished its work. If not, it might be in the middle of a step.
-    pub is_finished: bool,
-    /// How many exit snapshots the folder keeps, including this one. 0 counts as 1.
-    pub keep: u32,
-    /// The cut of a snapshot that must stay in any case, because the job names it to resume from.
-    pub spared: Option<Uuid>,
+pub struct Baseline {
+    /// The cut ID of that snapshot.
+    pub cut: Uuid,
+    /// A snapshot epoch that began after the last write of the resume.
+    pub epoch: u64,
+    /// A hash of the allocation table, the segment IDs and the restore epochs.
+    pub digest: [u8; 32],
 }
 
 /// A progress report within the streamed reply to SNAPSHOT_CREATE or SNAPSHOT_COLLECT.

@@ -67,6 +67,19 @@ pub struct Rollback {
     pub age_seconds: u64,
 }
 
+/// What a job's snapshots inherit from one scratch cluster to the next. The default is for a
+/// permanent cluster.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Work {
+    /// Identifies a *branch* of the work: a series of runs, each of which has continued with the
+    /// snapshot that their folder had chosen. Any other start begins a new branch, which takes the
+    /// ID of its first cluster.
+    pub branch: u64,
+    /// Whether the program has taken a checkpoint since the work began with an empty cluster. If
+    /// so, it is probably only consistent between its steps.
+    pub has_checkpoint: bool,
+}
+
 /// What the metadata remembers about the cluster's snapshots and restores.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotRecords {
@@ -82,6 +95,8 @@ pub struct SnapshotRecords {
     pub rollback: Option<Rollback>,
     /// Whether an automatic restore has started and not yet finished.
     pub is_recovering: bool,
+    /// The work that a scratch cluster continues. Its branch is 0 if this cluster begins a new one.
+    pub work: Work,
 }
 
 /// An update to the [`SnapshotRecords`], submitted through the metadata log. Applying an event is
@@ -102,6 +117,8 @@ pub enum SnapshotEvent {
     },
     /// An automatic restore has started (`true`) or finished (`false`).
     Recovering(bool),
+    /// A job has resumed this work, or has taken its first checkpoint.
+    Continues(Work),
 }
 
 impl SnapshotEvent {
@@ -112,7 +129,7 @@ impl SnapshotEvent {
                 name.len() <= MAX_NAME_BYTES && name.bytes().all(|byte| byte.is_ascii_graphic())
             }
             SnapshotEvent::Restored { ancestors, .. } => ancestors.len() <= MAX_ANCESTORS,
-            SnapshotEvent::Recovering(_) => true,
+            SnapshotEvent::Recovering(_) | SnapshotEvent::Continues(_) => true,
         }
     }
 }
@@ -143,6 +160,10 @@ impl SnapshotRecords {
                 }
             }
             SnapshotEvent::Recovering(is_recovering) => self.is_recovering = is_recovering,
+            SnapshotEvent::Continues(work) => {
+                self.work.branch = work.branch;
+                self.work.has_checkpoint |= work.has_checkpoint;
+            }
         }
     }
 }

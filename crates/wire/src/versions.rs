@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 pub const FORMATS: &[Formats] = &[Formats {
     version: 1,
     protocol: 1,
-    log: 11,
+    log: 12,
     segment: 8,
     snapshot: 4,
 }];

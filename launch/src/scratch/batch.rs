@@ -11,6 +11,27 @@ use std::time::Duration;
 /// The environment variables in which Slurm, PBS, LSF and Grid Engine pass a job its ID.
 const JOB_ID_VARIABLES: [&str; 4] = ["SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID"];
 
+/// The variables in which Slurm, PBS, Torque, LSF and Grid Engine pass a task its index in a job
+/// array, each with the value that it has in other jobs.
+const ARRAY_VARIABLES: [(&str, &str); 5] = [
+    ("SLURM_ARRAY_TASK_ID", ""),
+    ("PBS_ARRAY_INDEX", ""),
+    ("PBS_ARRAYID", ""),
+    ("LSB_JOBINDEX", "0"),
+    ("SGE_TASK_ID", "undefined"),
+];
+/// How long before the batch system's SIGKILL we start to remove the cluster.
+const CLEANUP_TIME: Duration = Duration::from_secs(3);
+
+/// If we are a task of a job array, returns the message that says that our cluster is private.
+pub(super) fn array_note() -> Option<&'static str> {
+    let is_set = |(name, unset): &(&str, &str)| env::var(name).is_ok_and(|value| value != *unset);
+    ARRAY_VARIABLES.iter().any(is_set).then_some(
+        "this is a task of a job array, and its scratch cluster is private: the other tasks don't \
+         see its arrays, so give each task its own snapshot folder",
+    )
+}
+
 /// Returns the ID of our batch job, or `None` outside of a batch system.
 pub(super) fn job_id() -> Option<String> {
     JOB_ID_VARIABLES.iter().find_map(|name| env::var(name).ok())
@@ -38,8 +59,8 @@ pub(super) enum Sigterm {
     /// An advance warning, such as the one requested with `sbatch --signal` or the one that
     /// announces a preemption. Slurm sends another SIGTERM when it really ends the job.
     Warning,
-    /// SIGKILL follows after this delay.
-    KillAfter(Duration),
+    /// SIGKILL follows, so we must start to remove the cluster after this delay.
+    CleanUpAfter(Duration),
 }
 
 /// Asks Slurm about the SIGTERM that we have just received. Returns `None` outside of Slurm, or if
@@ -55,7 +76,8 @@ pub(super) fn explain_sigterm() -> Option<Sigterm> {
     if state != "COMPLETING" {
         return Some(Sigterm::Warning);
     }
-    parse_kill_wait(&output_of("scontrol", &["show", "config"])?).map(Sigterm::KillAfter)
+    let delay = parse_kill_wait(&output_of("scontrol", &["show", "config"])?)?;
+    Some(Sigterm::CleanUpAfter(delay - CLEANUP_TIME.min(delay / 2)))
 }
 
 /// Extracts `KillWait`, Slurm's delay between SIGTERM and SIGKILL, from the output of

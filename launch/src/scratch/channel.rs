@@ -67,6 +67,8 @@ pub(super) enum ControllerMessage {
     /// Start every process that is dead, for whatever reason, and then reply with
     /// [`RespawnReport::Revived`].
     Revive,
+    /// Tell the programs on this machine that memory is lost, and that these servers won't return.
+    Lost { servers: Vec<u32> },
 }
 
 /// A message from a node daemon to the controller.
@@ -74,18 +76,30 @@ pub(super) enum ControllerMessage {
 pub(super) enum DaemonMessage {
     Prepared {
         ports: Vec<u16>,
-        /// A port that accepts connections for as long as the node daemon runs, if it has servers.
-        probe_port: Option<u16>,
+        /// A port that accepts connections for as long as the node daemon runs.
+        probe_port: u16,
         /// The tightest limit on the machine's shared memory, if there is any.
         free_memory: Option<FreeMemory>,
     },
     Started,
-    /// The node daemon has received SIGTERM and ignored it. This is not a reply to a request.
-    Terminated,
+    /// The node daemon has received SIGTERM, and keeps running. This is not a reply to a request.
+    Terminated(SigtermScope),
     Respawn(RespawnReport),
     Failed {
         reason: String,
     },
+}
+
+/// What is ending when a node daemon receives SIGTERM.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum SigtermScope {
+    /// The controller's job, which still needs its memory.
+    Job,
+    /// The daemon's own batch job, such as that of a dask-jobqueue worker. The daemon waits to be
+    /// dismissed, while the controller's job goes on.
+    Machine,
+    /// Either the job or the machine, so the controller saves the memory, but keeps the daemon.
+    Unknown,
 }
 
 /// How much memory is left for segments under one limit.
@@ -119,10 +133,13 @@ pub(super) fn connect(
 }
 
 fn token(keyring: &Keyring) -> Token {
+    derive(keyring, "mcomp scratch token", &[])
+}
+
+/// Returns a keyed hash of `purpose` and `context` that only the cluster's owner can compute.
+pub(super) fn derive(keyring: &Keyring, purpose: &str, context: &[u8]) -> Token {
     let key = keyring.of(Role::Admin).next();
-    key.map_or(Token::default(), |key| {
-        key.derive("mcomp scratch token", &[])
-    })
+    key.map_or(Token::default(), |key| key.derive(purpose, context))
 }
 
 /// A node daemon's listening sockets, and the connections that have yet to send the token.

@@ -4,14 +4,14 @@
 //! that might be unable to reach the controller. So this daemon has no connection to the
 //! controller. The worker passes it the cluster's configuration and secret, and it writes them to
 //! the cluster's folder in /dev/shm, where clients look for them. It maintains that folder until
-//! the worker closes our stdin or the cluster has shut down.
+//! the worker closes our stdin or the cluster has shut down. It also asks the other node daemons
+//! which servers are lost (`probe.rs`), and passes that on to the worker.
 //!
 //! Every worker has its own daemon, because workers on one machine can belong to different batch
 //! jobs, and each job's processes are killed together. The daemons on a machine share the cluster's
 //! folder, and the last one to exit removes it.
 
 use std::io::{self, Read};
-use std::net::{SocketAddr, TcpStream};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,8 @@ use mcomp_net::auth::Keyring;
 use signal_hook::consts::SIGHUP;
 
 use super::launch_spec::RunningCluster;
-use crate::scratch_folder::{REPAIR_INTERVAL, ScratchFolder};
+use super::probe::{self, ClusterState};
+use crate::scratch_folder::ScratchFolder;
 use crate::up::{Events, ProcessEvent};
 use crate::{Console, Error};
 
@@ -29,7 +30,7 @@ const READY: &str = "mcomp node daemon has joined";
 /// The line that we print before exiting if the cluster is gone. The worker treats any output
 /// other than this line or [`READY`] as an error message.
 const ENDED: &str = "the cluster has ended, or a firewall rejects all connections to it";
-const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// How a node daemon has ended.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +53,8 @@ pub(super) fn run(
     // workers.
     let mut addresses = cluster.probe_addresses.clone();
     fastrand::shuffle(&mut addresses);
-    if has_ended(&addresses) {
+    let mut ask = || probe::ask(&mut addresses, &cluster.controller_probe, keyring);
+    if ask() == ClusterState::Ended {
         console.line(ENDED)?;
         return Ok(NodeDaemonEnd::TooLate);
     }
@@ -69,27 +71,18 @@ pub(super) fn run(
     console.line(READY)?;
     loop {
         let must_leave = events
-            .next_before(Instant::now() + REPAIR_INTERVAL)
+            .next_before(Instant::now() + PROBE_INTERVAL)
             .is_some();
-        if has_ended(&addresses) {
+        let ClusterState::Running { lost_servers } = ask() else {
             console.line(ENDED)?;
             return Ok(NodeDaemonEnd::Done);
-        }
+        };
         if must_leave {
             presence.spare_pagers();
             return Ok(NodeDaemonEnd::Done);
         }
         presence.repair(console, keyring, &cluster.config);
+        // If this fails, the worker's calls wait for their timeout.
+        let _ = folder.lost_servers().add(&lost_servers);
     }
-}
-
-/// Whether the cluster has shut down, which we conclude only if the node daemons at all `addresses`
-/// refuse a connection. We don't ask the servers, because all of them might be restarting. A
-/// timeout doesn't count, because the network might recover. A suspended process isn't mistaken for
-/// a dead one either, because the kernel still accepts its connections.
-fn has_ended(addresses: &[SocketAddr]) -> bool {
-    addresses.iter().all(|address| {
-        TcpStream::connect_timeout(address, PROBE_TIMEOUT)
-            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
-    })
 }

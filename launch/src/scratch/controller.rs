@@ -1,12 +1,12 @@
 //! The controller of a scratch cluster, which starts a node daemon on every machine and shuts them
-//! all down again.
+//! all down again. `driver.rs` uses it while the job runs.
 //!
 //! Each machine gets a thread that connects to its node daemon and receives its replies. These
 //! threads, and the signal handler, send a [`ControllerEvent`] to the main thread through one
 //! channel, so a signal can interrupt any wait. Dropping the [`Controller`] blocks until every
 //! responsive machine has cleaned up.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
@@ -18,17 +18,16 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
-use mcomp_net::{Backoff, is_local};
-use mcomp_snapshot::{SnapshotError, create_exit_snapshot, find_lost_majority};
-use mcomp_wire::Status;
-use mcomp_wire::control::ExitSnapshot;
+use mcomp_net::is_local;
+use mcomp_snapshot::SnapshotError;
+use mcomp_wire::control::{Baseline, SnapshotCreated};
 use rustix::process::{Pid, Signal, kill_process};
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::SIGINT;
 
-use super::batch::{self, Sigterm};
-use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing};
+use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing, SigtermScope};
 use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
 use super::launcher::{self, Machine, NoAnnouncement, Output};
+use super::lifecycle::{JobEnd, Kill};
 use super::options::ScratchOptions;
 use super::plan::{Endpoints, ScratchPlan};
 use super::snapshots::Snapshots;
@@ -48,24 +47,6 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// while other users flood its port. The node daemon itself waits only 20 s for us to connect.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY: Duration = Duration::from_millis(20);
-/// How long before the batch system's SIGKILL we start to remove the cluster.
-const CLEANUP_TIME: Duration = Duration::from_secs(3);
-/// How long after the job's exit we still attribute a signal to the end of the job. Ctrl-C sends
-/// SIGINT to both the job and us, and we might see the job exit before we see our own signal. That
-/// late signal must not be mistaken for a second Ctrl-C, which would cancel the exit snapshot.
-const SIGNAL_DELAY: Duration = Duration::from_secs(1);
-/// How long after a process's restart we blame a failed exit snapshot on that restart, and try
-/// again. The servers might have to elect a leader first.
-const RECOVERY_TIME: Duration = Duration::from_secs(10);
-const SAVE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// The delays between attempts while we wait for the user to fix a problem such as a full disk.
-const SAVE_BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
-/// How many attempts in a row we blame on restarts before we report the failure. The exit snapshot
-/// itself might be killing a process, by using too much memory.
-const SAVE_ATTEMPTS_MAX: u32 = 40;
-/// How long we wait for the node daemons to restart their processes, before we report that the exit
-/// snapshot has failed or try it again.
-const REVIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long we wait for the node daemons to clean up at shutdown. The processes that launched them,
 /// such as ssh, then get another `EXIT_TIMEOUT` to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -88,36 +69,20 @@ pub(super) enum ControllerEvent {
     Gone(usize, String),
     /// A node daemon, or the launcher (such as ssh) that runs it, printed a line.
     Printed(usize, String),
-    /// A server or snapshot process has died, as the text describes.
-    Died(usize, String),
-    /// A process keeps dying, so the job must end with [`Controller::failure`].
-    Failed,
-    /// A node daemon has replied to [`ControllerMessage::Revive`], with the IDs of the servers
-    /// whose memory has been deleted.
-    Revived(usize, Vec<u32>),
     /// The work that [`Controller::in_background`] started has finished.
     WorkDone,
+    /// A snapshot that the driver has requested is complete, or has failed.
+    Saved(Box<Result<SnapshotCreated, SnapshotError>>),
     Signal(Caught),
-    /// The program that owns the cluster has received SIGTERM.
-    OwnerTerminated,
-    /// The program that owns the cluster has done its work, without a signal or an error.
-    OwnerSucceeded,
-    /// The batch system is about to kill our job. We must start to remove the cluster at the given
-    /// instant, shortly before the SIGKILL.
-    CleanupScheduled(Instant),
-    /// Whether the batch system could tell us if SIGKILL will follow the latest SIGTERM.
-    SigtermExplained(bool),
-    /// We have removed the cluster, because the batch system is about to kill us.
-    OutOfTime,
-    /// The cluster is no longer needed, because the user's job or the owning program has finished.
-    Finished,
-}
-
-/// A SIGTERM that one of the job's processes has received.
-struct ReceivedSigterm {
-    arrived: Instant,
-    /// Whether this is probably our own SIGTERM, which the job has passed back to us.
-    is_echo: bool,
+    /// What the batch system has said about a SIGTERM, and when we must start to remove the cluster
+    /// if SIGKILL is coming.
+    KillForecast(Kill, Option<Instant>),
+    /// The program that owns the cluster says that a machine might be about to leave.
+    Notice(u64),
+    /// The job's main process has received SIGTERM.
+    JobTerminated,
+    /// The job's main process has exited, or has closed the cluster.
+    JobEnded(JobEnd),
 }
 
 /// Why the controller has no connection to a node daemon.
@@ -161,6 +126,8 @@ pub(super) struct Started {
     pub(super) config: Config,
     /// The snapshot file that the cluster has loaded, if any.
     pub(super) resumed: Option<PathBuf>,
+    /// Lets us prove later that the memory still equals that file.
+    pub(super) baseline: Option<Baseline>,
     /// Messages about the cluster's snapshots, to be shown to the user.
     pub(super) notes: Vec<String>,
     /// The line that a Dask or Ray worker writes to the stdin of a new node daemon, to make that
@@ -176,30 +143,9 @@ pub(super) struct Controller {
     node_daemons: Vec<NodeDaemon>,
     sender: Sender<ControllerEvent>,
     events: Receiver<ControllerEvent>,
-    /// Events that arrived while we were stopping the node daemons. [`Controller::next`] returns
-    /// them before any new events.
+    /// Events that arrived while we were starting or stopping the node daemons.
+    /// [`Controller::next_before`] returns them before any new events.
     deferred: VecDeque<ControllerEvent>,
-    /// Sends each SIGTERM to a background thread, which asks the batch system whether the signal is
-    /// only a warning or will be followed by SIGKILL.
-    sigterms: Sender<ReceivedSigterm>,
-    /// When we must start to remove the cluster, in order to finish before the batch system's
-    /// SIGKILL. `None` unless we know that a SIGKILL is coming.
-    cleanup_at: Option<Instant>,
-    is_out_of_time: bool,
-    /// Whether SIGKILL might come at any time. It would leave the memory behind, so we must not
-    /// wait for the user to make room for the exit snapshot.
-    is_kill_unpredictable: bool,
-    /// Whether any of the job's processes has received SIGTERM, as far as we know.
-    is_terminating: bool,
-    /// When we first sent SIGTERM to the job, because the cluster had failed.
-    terminated_job_at: Option<Instant>,
-    /// Whether we have received any signal, which might have cut the job's work short.
-    was_signaled: bool,
-    finished_at: Option<Instant>,
-    /// When a node daemon last restarted one of its processes.
-    restarted_at: Option<Instant>,
-    /// Why a node daemon has most recently given up on one of its processes.
-    failure: Option<String>,
     /// Whether we are about to exit, and are only waiting for the temporary cluster to be removed.
     is_exiting: bool,
     signals: Option<Guard>,
@@ -223,23 +169,8 @@ impl Controller {
             .chain([Machine::of_controller()])
             .map(node_daemon)
             .collect();
-        let (sigterms, received) = mpsc::channel();
-        let scheduled = sender.clone();
-        thread::Builder::new()
-            .name("batch".into())
-            .spawn(move || schedule_cleanup(&received, &scheduled))?;
         Ok(Controller {
-            sigterms,
             deferred: VecDeque::new(),
-            cleanup_at: None,
-            is_out_of_time: false,
-            is_kill_unpredictable: false,
-            is_terminating: false,
-            terminated_job_at: None,
-            was_signaled: false,
-            finished_at: None,
-            restarted_at: None,
-            failure: None,
             is_exiting: false,
             signals: None,
             plan,
@@ -297,7 +228,9 @@ impl Controller {
     /// Starts the cluster, waits until it is ready, and loads the snapshot to resume from.
     pub(super) fn start(&mut self) -> Result<Started, Error> {
         self.launch()?;
-        let (endpoints, probe_addresses) = self.prepare()?;
+        let (endpoints, mut probe_addresses) = self.prepare()?;
+        let controller_probe = probe_addresses[self.node_daemons.len() - 1];
+        probe_addresses.truncate(self.plan.machines_with_servers());
         self.fit_size()?;
         // One server, the snapshot master, stores the snapshot files on its machine, and programs
         // can only read them there. So we prefer a server on this machine for that role.
@@ -320,10 +253,12 @@ impl Controller {
             name: config.name().to_owned(),
             config: text,
             probe_addresses,
+            controller_probe,
         });
         let mut started = Started {
             config,
             resumed: None,
+            baseline: None,
             notes: self.plan.snapshots.notes.clone(),
             join_spec: join_spec.encode(),
         };
@@ -332,176 +267,50 @@ impl Controller {
             started.resumed = Some(resume.path().to_owned());
             let config = started.config.clone();
             let load = move || resume.run(&config);
-            self.in_background(load, Controller::check_start)??;
+            started.baseline = self.in_background(load)??;
         }
-        match self.failure() {
-            Some(error) => Err(error),
-            None => Ok(started),
-        }
+        Ok(started)
     }
 
-    /// Whether we take an exit snapshot when the job ends. We do if the user gave a snapshot
-    /// folder.
-    pub(super) fn saves_at_exit(&self) -> bool {
-        self.plan.snapshots.folder.is_some()
+    pub(super) fn plan(&self) -> &ScratchPlan {
+        &self.plan
     }
 
-    /// Whether the snapshot folder has another key than when the cluster started.
-    pub(super) fn has_new_key(&self) -> bool {
-        self.plan.snapshots.has_new_key()
+    /// Returns the machine of the snapshot master, or of its stand-in if that machine is gone.
+    pub(super) fn machine_of_master(&self, config: &Config) -> usize {
+        let master = config.snapshot().master;
+        let in_failover_order = (master..config.n()).chain(0..master);
+        let mut machines = in_failover_order.map(|id| self.plan.machine_of(id));
+        let first = machines.find(|at| self.node_daemons[*at].gone_reason.is_none());
+        first.unwrap_or_default()
     }
 
-    /// Takes the cluster's exit snapshot and returns its path, or returns `None` if the user gave
-    /// no snapshot folder. Ctrl-C cancels the snapshot. SIGTERM doesn't, because SIGTERM is usually
-    /// the very reason why we are saving.
-    ///
-    /// `is_clean` says that the job has reported success and left no process running. The snapshot
-    /// is then marked as finished, unless we have seen a signal or the cluster has failed.
-    ///
-    /// If an attempt fails although the memory is intact, `should_wait` gets the kind of the
-    /// error and its message, and decides whether we try again later.
-    pub(super) fn save(
-        &mut self,
-        config: &Config,
-        is_clean: bool,
-        should_wait: impl FnMut(&'static str, &str) -> bool,
-    ) -> Result<Option<PathBuf>, Error> {
-        if !self.saves_at_exit() {
-            return Ok(None);
-        }
-        // A job that handles a signal can exit before we have looked at our own copy of it.
-        while self.next_before(Instant::now()).is_some() {}
-        let is_disturbed = self.was_signaled || self.is_terminating || self.failure.is_some();
-        let exit = self.plan.snapshots.exit_snapshot(is_clean && !is_disturbed);
-        let earlier_failure = self.failure.clone();
-        let error = match self.save_with_retries(config, exit, should_wait) {
-            Ok(path) => return Ok(Some(path)),
-            Err(error) => error,
-        };
-        let mut text = format!(
-            "no snapshot was saved at the end of the job, so a resume would miss its latest \
-             changes: {error}"
-        );
-        if self.failure != earlier_failure
-            && let Some(failure) = &self.failure
-        {
-            text += &format!("; {failure}");
-        }
-        let (exit_code, kind) = error.exit_code_and_kind();
-        Err(Error::Caused {
-            exit_code,
-            kind,
-            text,
-        })
-    }
-
-    /// Takes the exit snapshot. If that fails, we have the node daemons start every dead process.
-    /// We then try again if a restart explains the failure, or if waiting can still save the
-    /// memory.
-    fn save_with_retries(
-        &mut self,
-        config: &Config,
-        exit: ExitSnapshot,
-        mut should_wait: impl FnMut(&'static str, &str) -> bool,
-    ) -> Result<PathBuf, Error> {
-        let mut attempts = 1;
-        let mut backoff = SAVE_BACKOFF;
-        loop {
-            self.check_time()?;
-            let began = Instant::now();
-            let is_last = self.is_kill_unpredictable;
-            let own_config = config.clone();
-            let folder = self.plan.folder.clone();
-            let create = move || {
-                folder.await_repair();
-                create_exit_snapshot(&own_config, exit)
-            };
-            let error = match self.in_background(create, Controller::check_save)? {
-                Ok(path) => return Ok(path),
-                Err(error) => error,
-            };
-            let lost_servers = self.revive()?;
-            let is_intact = find_lost_majority(config, |id| lost_servers.contains(&id)).is_none();
-            let is_recovering = self
-                .restarted_at
-                .is_some_and(|at| began < at + RECOVERY_TIME);
-            if is_recovering && attempts < SAVE_ATTEMPTS_MAX {
-                attempts += 1;
-                backoff = SAVE_BACKOFF;
-                self.pause_saving(SAVE_RETRY_DELAY)?;
-            } else {
-                let mut reason = error.to_string();
-                if let Some(failure) = &self.failure {
-                    reason += &format!("; {failure}");
-                }
-                if is_last
-                    || !is_worth_waiting(&error, is_intact)
-                    || !should_wait(error.kind(), &reason)
-                {
-                    return Err(error.into());
-                }
-                attempts = 1;
-                self.pause_saving(backoff.next_delay())?;
-            }
-        }
-    }
-
-    /// Waits for `delay` before the next attempt at an exit snapshot. If the job is about to be
-    /// killed, we wait only briefly.
-    fn pause_saving(&mut self, delay: Duration) -> Result<(), Error> {
-        let retry_at = Instant::now() + delay;
-        loop {
-            let step_end = Instant::now() + SAVE_RETRY_DELAY;
-            while let Some(event) = self.next_before(step_end) {
-                self.check_save(&event)?;
-            }
-            let is_urgent = self.is_kill_unpredictable || self.cleanup_at.is_some();
-            if is_urgent || Instant::now() >= retry_at {
-                return Ok(());
-            }
-        }
-    }
-
-    /// Asks the node daemons to start their dead processes, and waits until they have tried.
-    /// Returns the IDs of the servers that have lost their memory, or their machine.
-    fn revive(&mut self) -> Result<Vec<u32>, Error> {
-        let mut awaited = Vec::new();
+    /// Sends a message to all node daemons that aren't known to be gone, and returns their indexes.
+    pub(super) fn broadcast(&mut self, message: &ControllerMessage) -> BTreeSet<usize> {
+        let mut machines = BTreeSet::new();
         for (at, node_daemon) in self.node_daemons.iter_mut().enumerate() {
             if node_daemon.gone_reason.is_none()
                 && let Some(connection) = &mut node_daemon.connection
-                && connection.send(&ControllerMessage::Revive).is_ok()
             {
-                awaited.push(at);
+                // If sending fails, the node daemon is gone, which a separate event will report.
+                let _ = connection.send(message);
+                machines.insert(at);
             }
         }
-        // A machine that is still connected but doesn't reply might have all of its memory.
-        let mut lost_servers = Vec::new();
-        let deadline = Instant::now() + REVIVE_TIMEOUT;
-        while !awaited.is_empty()
-            && let Some(event) = self.next_before(deadline)
-        {
-            self.check_save(&event)?;
-            if let ControllerEvent::Revived(at, ids) = &event {
-                let own_ids = self.plan.ids_of(*at).into_iter();
-                lost_servers.extend(own_ids.filter(|id| ids.contains(id)));
-            }
-            if let ControllerEvent::Revived(at, _) | ControllerEvent::Gone(at, _) = event {
-                awaited.retain(|other| *other != at);
-            }
-        }
-        for (at, node_daemon) in self.node_daemons.iter().enumerate() {
-            if node_daemon.gone_reason.is_some() {
-                lost_servers.extend(self.plan.ids_of(at));
-            }
-        }
-        Ok(lost_servers)
+        machines
     }
 
-    /// Returns an error if the exit snapshot must be abandoned after `event`.
-    fn check_save(&self, event: &ControllerEvent) -> Result<(), Error> {
-        match event {
-            ControllerEvent::Signal(Caught { signal: SIGINT, .. }) => check_interruption(event),
-            _ => self.check_time(),
+    /// Makes the calls that need these servers fail at once, on all machines.
+    pub(super) fn announce_loss(&mut self, servers: Vec<u32>) {
+        // This machine's own node daemon might be the one that is gone.
+        let _ = self.plan.folder.lost_servers().add(&servers);
+        self.broadcast(&ControllerMessage::Lost { servers });
+    }
+
+    /// Tells a node daemon to remove the cluster from its machine and exit.
+    pub(super) fn dismiss(&self, machine: usize) {
+        if let Some(connection) = &self.node_daemons[machine].connection {
+            connection.stream().finish_writing();
         }
     }
 
@@ -520,71 +329,24 @@ impl Controller {
         }
     }
 
-    /// Returns when we will start to remove the cluster, which is shortly before the batch system's
-    /// SIGKILL. Returns `None` unless we know that a SIGKILL is coming.
-    pub(super) fn cleanup_at(&self) -> Option<Instant> {
-        self.cleanup_at
-    }
-
-    /// Whether the user's job or the owning program has finished.
-    pub(super) fn is_job_over(&self) -> bool {
-        self.finished_at.is_some()
-    }
-
-    /// Returns the error with which the job must end, if one of the cluster's processes keeps
-    /// dying.
-    pub(super) fn failure(&self) -> Option<Error> {
-        let text = format!("the scratch cluster has failed: {}", self.failure.as_ref()?);
-        Some(Error::Unavailable(text))
-    }
-
-    pub(super) fn is_terminating(&self) -> bool {
-        self.is_terminating
-    }
-
-    /// Waits for the next event that the caller needs to see. Events that only update our own state
-    /// are handled along the way.
-    pub(super) fn next(&mut self) -> ControllerEvent {
-        loop {
-            if let Some(event) = self.next_before(Instant::now() + START_TIMEOUT) {
-                return event;
-            }
-        }
-    }
-
-    /// Like [`Controller::next`], but returns `None` when `deadline` passes.
+    /// Waits for the next event that the driver needs to see, or returns `None` when `deadline`
+    /// passes.
     pub(super) fn next_before(&mut self, deadline: Instant) -> Option<ControllerEvent> {
+        if let Some(event) = self.deferred.pop_front() {
+            return Some(event);
+        }
         loop {
-            if let Some(event) = self.deferred.pop_front() {
+            if let Some(event) = self.apply(self.receive(deadline)?) {
                 return Some(event);
             }
-            let cleanup_at = self.cleanup_at.filter(|_| !self.is_out_of_time);
-            if cleanup_at.is_some_and(|at| at <= Instant::now()) {
-                self.is_out_of_time = true;
-                // The local node daemon would normally kill the job when we disconnect. We cancel
-                // that, because the job might need the seconds until SIGKILL to write its files.
-                self.watch(None);
-                self.stop_node_daemons();
-                return Some(ControllerEvent::OutOfTime);
-            }
-            match self.receive(cleanup_at.map_or(deadline, |at| at.min(deadline))) {
-                Some(event) => {
-                    if let Some(event) = self.apply(event) {
-                        return Some(event);
-                    }
-                }
-                None if Instant::now() >= deadline => return None,
-                None => {}
-            }
         }
     }
 
-    /// Runs `work` on another thread and returns its result, while this thread handles events. If
-    /// `check` rejects an event, we return that error and abandon the work.
+    /// Runs a step of the startup on another thread and returns its result, while this thread
+    /// handles events. If one of them aborts the startup, we abandon the work.
     fn in_background<T: Send + 'static>(
         &mut self,
         work: impl FnOnce() -> T + Send + 'static,
-        check: impl Fn(&Controller, &ControllerEvent) -> Result<(), Error>,
     ) -> Result<T, Error> {
         let sender = self.sender();
         let worker = thread::Builder::new().name("work".into()).spawn(move || {
@@ -592,11 +354,11 @@ impl Controller {
             let _ = sender.send(ControllerEvent::WorkDone);
             result
         })?;
-        loop {
-            match self.next() {
-                ControllerEvent::WorkDone => break,
-                event => check(self, &event)?,
-            }
+        while let Ok(event) = self.events.recv()
+            && !matches!(event, ControllerEvent::WorkDone)
+        {
+            self.apply_during_startup(event)?;
+            self.check_none_gone()?;
         }
         Ok(worker
             .join()
@@ -675,13 +437,13 @@ impl Controller {
         }
         let mut probe_addresses = Vec::new();
         for (node_daemon, ip) in self.node_daemons.iter().zip(ips) {
-            if let Some(DaemonMessage::Prepared {
-                probe_port: Some(port),
-                ..
-            }) = node_daemon.report
-            {
-                probe_addresses.push(SocketAddr::new(ip, port));
-            }
+            let Some(DaemonMessage::Prepared { probe_port, .. }) = node_daemon.report else {
+                return Err(failure(
+                    &node_daemon.machine.name,
+                    "its node daemon sent no ports",
+                ));
+            };
+            probe_addresses.push(SocketAddr::new(ip, probe_port));
         }
         Ok((endpoints, probe_addresses))
     }
@@ -764,9 +526,7 @@ impl Controller {
             let Some(event) = self.receive(deadline) else {
                 break;
             };
-            if let Some(event) = self.apply(event) {
-                check_interruption(&event)?;
-            }
+            self.apply_during_startup(event)?;
         }
         self.check_none_gone()?;
         match self
@@ -787,7 +547,7 @@ impl Controller {
     fn await_servers(&mut self, config: &Config) -> Result<(), Error> {
         let config = config.clone();
         let wait = move || wait_for_servers(&config);
-        let Err(problem) = self.in_background(wait, Controller::check_start)? else {
+        let Err(problem) = self.in_background(wait)? else {
             return Ok(());
         };
         let place = |id| format!("{id} on {}", self.name(self.plan.machine_of(id)));
@@ -799,22 +559,29 @@ impl Controller {
         Err(Error::Unavailable(text))
     }
 
-    /// Returns an error if the startup must be aborted after `event`.
-    fn check_start(&self, event: &ControllerEvent) -> Result<(), Error> {
-        check_interruption(event)?;
-        self.check_time()?;
-        self.check_none_gone()
-    }
-
-    fn check_time(&self) -> Result<(), Error> {
-        if !self.is_out_of_time {
-            return Ok(());
+    /// Like [`Controller::apply`], but fails if `event` aborts the startup.
+    fn apply_during_startup(&mut self, event: ControllerEvent) -> Result<(), Error> {
+        match self.apply(event) {
+            Some(ControllerEvent::Signal(caught)) => Err(signal_error(caught.signal)),
+            Some(ControllerEvent::JobEnded(_)) => {
+                Err(Error::Interrupted("the program cancelled the start".into()))
+            }
+            Some(ControllerEvent::Reported(at, report)) => match report {
+                DaemonMessage::Respawn(RespawnReport::GaveUp(reason)) => {
+                    Err(failure(self.name(at), reason))
+                }
+                DaemonMessage::Terminated(SigtermScope::Machine) => {
+                    let error = failure(self.name(at), "its batch job is ending");
+                    Err(Error::Lost(error.to_string()))
+                }
+                report => {
+                    self.deferred
+                        .push_back(ControllerEvent::Reported(at, report));
+                    Ok(())
+                }
+            },
+            _ => Ok(()),
         }
-        Err(Error::Interrupted(
-            "Slurm was about to kill the job: ask for an earlier warning, such as \
-             `sbatch --signal=B:TERM@300`"
-                .into(),
-        ))
     }
 
     /// Fails if any node daemon is gone. The error quotes several machines, because a wrong setting
@@ -831,7 +598,16 @@ impl Controller {
         for (other_machine, other_reason) in different.take(2) {
             text += &format!("; nor on {other_machine}: {other_reason}");
         }
-        Err(failure(machine, text))
+        let error = failure(machine, text);
+        // A machine that has left after a successful start says nothing against another attempt.
+        let has_left = |node_daemon: &NodeDaemon| {
+            node_daemon.gone_reason.is_some()
+                && matches!(node_daemon.report, Some(DaemonMessage::Started))
+        };
+        if self.node_daemons.iter().any(has_left) {
+            return Err(Error::Lost(error.to_string()));
+        }
+        Err(error)
     }
 
     fn receive(&self, deadline: Instant) -> Option<ControllerEvent> {
@@ -843,9 +619,6 @@ impl Controller {
     /// Updates the node daemons' state from `event`. Returns the event if the caller may also need
     /// to act on it.
     fn apply(&mut self, event: ControllerEvent) -> Option<ControllerEvent> {
-        if matches!(event, ControllerEvent::Signal(_)) {
-            self.was_signaled = true;
-        }
         // Acknowledging a signal cancels the timeout that would terminate this process. During
         // shutdown we skip that, so that Ctrl-C still works if a daemon on another machine hangs.
         if matches!(event, ControllerEvent::Signal(_)) && !self.is_exiting {
@@ -859,42 +632,10 @@ impl Controller {
             ControllerEvent::Connected(at, connection) => {
                 self.node_daemons[at].connection = Some(connection)
             }
-            ControllerEvent::Reported(_, DaemonMessage::Terminated)
-            | ControllerEvent::OwnerTerminated => self.note_sigterm(),
-            ControllerEvent::Signal(caught) if caught.signal == SIGTERM => {
-                // Only a signal to this process can be an echo, because the node daemons are not in
-                // the job's process group.
-                self.ask_about(ReceivedSigterm {
-                    arrived: caught.arrived,
-                    is_echo: is_echo(caught.arrived, self.terminated_job_at, self.finished_at),
-                });
-                return Some(event);
-            }
-            ControllerEvent::Signal(caught)
-                if caught.signal == SIGINT
-                    && self
-                        .finished_at
-                        .is_some_and(|at| caught.arrived < at + SIGNAL_DELAY) => {}
-            ControllerEvent::Finished => {
-                self.finished_at = Some(Instant::now());
-                return Some(event);
-            }
-            ControllerEvent::CleanupScheduled(at) => self.cleanup_at = Some(at),
-            ControllerEvent::SigtermExplained(is_explained) => {
-                self.is_kill_unpredictable = !is_explained
-            }
-            ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => match report {
-                RespawnReport::Died(text) => return Some(ControllerEvent::Died(at, text)),
-                RespawnReport::Restarted => self.restarted_at = Some(Instant::now()),
-                RespawnReport::GaveUp(reason) => {
-                    self.failure = Some(format!("on {}, {reason}", self.name(at)));
-                    return Some(ControllerEvent::Failed);
-                }
-                RespawnReport::Revived { lost_servers } => {
-                    return Some(ControllerEvent::Revived(at, lost_servers));
-                }
-            },
-            ControllerEvent::Reported(at, report) => self.node_daemons[at].report = Some(report),
+            ControllerEvent::Reported(
+                at,
+                report @ (DaemonMessage::Prepared { .. } | DaemonMessage::Started),
+            ) => self.node_daemons[at].report = Some(report),
             ControllerEvent::Gone(at, ref reason) => {
                 self.node_daemons[at].gone_reason = Some(reason.clone());
                 return Some(event);
@@ -904,31 +645,9 @@ impl Controller {
         None
     }
 
-    /// Sends SIGTERM to the job.
-    pub(super) fn terminate_job(&mut self, job: Pid) {
-        self.terminated_job_at.get_or_insert_with(Instant::now);
-        // This can only fail if the job has switched to another user.
-        let _ = kill_process(job, Signal::TERM);
-    }
-
-    /// Records that another one of the job's processes has received SIGTERM.
-    pub(super) fn note_sigterm(&mut self) {
-        self.ask_about(ReceivedSigterm {
-            arrived: Instant::now(),
-            is_echo: false,
-        });
-    }
-
-    /// Passes a SIGTERM to the background thread, which asks the batch system about it.
-    fn ask_about(&mut self, sigterm: ReceivedSigterm) {
-        self.is_terminating = true;
-        // Sending only fails once the thread has scheduled the cleanup and exited.
-        let _ = self.sigterms.send(sigterm);
-    }
-
     /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for
     /// them to close their side, which they do once they have cleaned up.
-    fn stop_node_daemons(&mut self) {
+    pub(super) fn stop_node_daemons(&mut self) {
         let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
             // Repeat the shutdown on every pass, because a node daemon may have connected in the
@@ -996,51 +715,6 @@ impl Drop for Controller {
     }
 }
 
-/// Whether to keep the memory after an exit snapshot has failed with `error`, because a later
-/// attempt can succeed once the user has freed space on the disk, for example. `is_intact` says
-/// whether enough servers still have their memory, even if they are not running.
-fn is_worth_waiting(error: &SnapshotError, is_intact: bool) -> bool {
-    match error {
-        SnapshotError::Rejected { status, .. } => match status {
-            Status::LocalIo => true,
-            Status::MemoryLost | Status::Restoring => false,
-            _ => is_intact,
-        },
-        // The memory is saved, and the error says where.
-        SnapshotError::NotShared { .. } => false,
-        _ => is_intact,
-    }
-}
-
-/// Whether a SIGTERM is probably the one that we sent to the job at `sent`. Shell scripts often
-/// pass it on to their process group with `kill 0`, which is no request to discard the memory.
-/// `finished` is when the job exited, if it has.
-fn is_echo(arrived: Instant, sent: Option<Instant>, finished: Option<Instant>) -> bool {
-    let is_after_ours = sent.is_some_and(|sent| sent <= arrived);
-    is_after_ours && finished.is_none_or(|finished| arrived < finished + SIGNAL_DELAY)
-}
-
-/// Receives each SIGTERM, and asks the batch system whether a SIGKILL will follow. Once the answer
-/// is yes, tells the main thread when to remove the cluster, and returns.
-fn schedule_cleanup(sigterms: &Receiver<ReceivedSigterm>, events: &Sender<ControllerEvent>) {
-    while let Ok(first) = sigterms.recv() {
-        // A query can be slow, so it answers for all the signals that have arrived before it.
-        let mut are_all_echoes = first.is_echo;
-        for sigterm in sigterms.try_iter() {
-            are_all_echoes &= sigterm.is_echo;
-        }
-        let meaning = batch::explain_sigterm();
-        if meaning.is_some() || !are_all_echoes {
-            let _ = events.send(ControllerEvent::SigtermExplained(meaning.is_some()));
-        }
-        if let Some(Sigterm::KillAfter(delay)) = meaning {
-            let cleanup_at = first.arrived + delay - CLEANUP_TIME.min(delay / 2);
-            let _ = events.send(ControllerEvent::CleanupScheduled(cleanup_at));
-            return;
-        }
-    }
-}
-
 /// Reads the addresses that a node daemon announces in `output`, and connects to the first one at
 /// which it authenticates. Any further output is forwarded as events.
 fn connect(
@@ -1096,46 +770,16 @@ fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<Controller
     }
 }
 
-/// Returns an error if `event` should abort the cluster's startup.
-fn check_interruption(event: &ControllerEvent) -> Result<(), Error> {
-    match *event {
-        ControllerEvent::Signal(Caught { signal, .. }) => {
-            let text = Error::from(LaunchError::Signal { signal }).to_string();
-            // The exit code is the one that a shell would report if the signal had killed us.
-            let exit_code = u8::try_from(128 + signal).unwrap_or(u8::MAX);
-            Err(Error::Caused {
-                exit_code,
-                kind: "interrupted",
-                text,
-            })
-        }
-        ControllerEvent::Finished => {
-            Err(Error::Interrupted("the program cancelled the start".into()))
-        }
-        _ => Ok(()),
+/// Returns the error for work that `signal` has cancelled.
+pub(super) fn signal_error(signal: i32) -> Error {
+    Error::Caused {
+        // The exit code is the one that a shell would report if the signal had killed us.
+        exit_code: u8::try_from(128 + signal).unwrap_or(u8::MAX),
+        kind: "interrupted",
+        text: Error::from(LaunchError::Signal { signal }).to_string(),
     }
 }
 
 fn failure(machine: &str, reason: impl std::fmt::Display) -> Error {
     Error::Unavailable(format!("the cluster did not start on {machine}: {reason}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_a_sigterm_between_ours_and_the_exit_of_the_job_is_an_echo() {
-        let start = Instant::now();
-        let at = |steps: u32| start + SIGNAL_DELAY * steps;
-        let sent = Some(at(1));
-        let finished = Some(at(5));
-
-        assert!(!is_echo(at(2), None, None));
-        assert!(!is_echo(at(0), sent, finished));
-        assert!(is_echo(at(2), sent, None));
-        assert!(is_echo(at(2), sent, finished));
-        assert!(is_echo(at(5) + SIGNAL_DELAY / 2, sent, finished));
-        assert!(!is_echo(at(6), sent, finished));
-    }
 }

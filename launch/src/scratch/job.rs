@@ -2,26 +2,47 @@
 //! and process group, and we forward our signals to it.
 
 use std::ffi::OsString;
-use std::os::unix::process::ExitStatusExt;
-use std::process::{Command, ExitStatus};
+use std::process::{Child, Command, ExitStatus};
+use std::sync::mpsc::Sender;
 use std::thread;
-use std::time::{Duration, Instant};
 
 use mcomp_config::SEEDS_VARIABLE;
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::io::retry_on_intr;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use signal_hook::consts::SIGTERM;
 
 use super::batch;
 use super::controller::{Controller, ControllerEvent};
-use super::stragglers::{self, JobEnd};
-use crate::forward;
-use crate::up::wait_for_exit;
+use super::driver::{self, Job, JobProcess};
+use super::lifecycle::JobEnd;
 use crate::{Console, Error};
 
 /// Tells the job which snapshot file the cluster was resumed from. It is unset after a fresh start.
 const RESUMED_VARIABLE: &str = "MCOMP_RESUMED";
-/// How long the job has between our SIGTERM and SIGKILL if the cluster fails.
-const KILL_DELAY: Duration = Duration::from_secs(10);
+
+struct CommandJob<'a> {
+    console: &'a dyn Console,
+    child: Child,
+}
+
+impl Job for CommandJob<'_> {
+    fn process(&self) -> JobProcess {
+        JobProcess::Command(Pid::from_child(&self.child))
+    }
+
+    fn tell(&mut self, text: &str) {
+        self.console.note(&format!("mcomp scratch: {text}"));
+    }
+
+    fn warn(&mut self, text: &str) {
+        self.console.warn(&format!("mcomp scratch: {text}"));
+    }
+
+    fn on_end(&mut self) {
+        // `Child` remembers the status for our later call.
+        let _ = self.child.wait();
+    }
+}
 
 /// Starts the cluster, runs the user's command (`words`) to completion, and returns its status.
 pub(super) fn run(
@@ -30,9 +51,13 @@ pub(super) fn run(
     words: &[OsString],
 ) -> Result<ExitStatus, Error> {
     let started = controller.start()?;
-    let tell = |text: &str| console.note(&format!("mcomp scratch: {text}"));
-    for note in &started.notes {
-        tell(note);
+    for note in started
+        .notes
+        .iter()
+        .map(String::as_str)
+        .chain(batch::array_note())
+    {
+        console.note(&format!("mcomp scratch: {note}"));
     }
     let (program, arguments) = words.split_first().expect("a command is required");
     let mut command = Command::new(program);
@@ -50,82 +75,45 @@ pub(super) fn run(
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
     }
-    let mut job = command.spawn().map_err(|source| Error::CannotRun {
+    let child = command.spawn().map_err(|source| Error::CannotRun {
         program: program.clone(),
         source,
     })?;
-    let pid = Pid::from_child(&job);
+    let pid = Pid::from_child(&child);
     controller.watch(Some(pid));
     let events = controller.sender();
-    // Wait for the job to exit without reaping it. We reap it only after we have stopped forwarding
-    // signals, so that a signal can never hit another process that reuses its PID.
-    let wait = move || {
-        let _ = wait_for_exit(pid);
-        let _ = events.send(ControllerEvent::Finished);
-    };
-    thread::Builder::new().name("job".into()).spawn(wait)?;
-    supervise(console, controller, pid);
-    let failure = controller.failure();
+    thread::Builder::new()
+        .name("job".into())
+        .spawn(move || report_exit(pid, &events))?;
+
+    let mut job = CommandJob { console, child };
+    let failures = driver::run(controller, &started, &mut job)?;
     let status = job
+        .child
         .wait()
         .map_err(|error| Error::system("wait for the command", error))?;
-    if status.signal() == Some(SIGTERM) && failure.is_none() {
-        controller.note_sigterm();
+    if let Some(error) = failures.memory {
+        if status.success() && failures.crash_loop.is_none() {
+            return Err(error);
+        }
+        job.warn(&error.to_string());
     }
-    let end = JobEnd {
-        config: &started.config,
-        owner: None,
-        tell: &tell,
-        warn: &|text| console.warn(&format!("mcomp scratch: {text}")),
-    };
-    let mut has_stragglers = false;
-    if controller.is_terminating() && batch::job_id().is_some() {
-        has_stragglers = end.await_stragglers(controller, stragglers::BATCH_TIMEOUT);
-    } else if controller.is_terminating() || controller.saves_at_exit() {
-        has_stragglers = end.await_stragglers(controller, stragglers::TIMEOUT);
-    }
-    match end.save(controller, status.success() && !has_stragglers) {
-        Ok(()) => {}
-        Err(error) if status.success() && failure.is_none() => return Err(error),
-        Err(error) => (end.warn)(&error.to_string()),
-    }
-    match failure {
-        Some(error) => Err(error),
-        None => Ok(status),
-    }
+    failures.crash_loop.map_or(Ok(status), Err)
 }
 
-/// Forwards signals to the job and prints problems reported by the machines, until the job exits.
-/// If the cluster fails, we terminate the job.
-fn supervise(console: &dyn Console, controller: &mut Controller, job: Pid) {
-    let mut kill_at = None;
-    loop {
-        let event = match kill_at {
-            Some(at) => controller.next_before(at),
-            None => Some(controller.next()),
-        };
-        // Sending a signal can only fail if the job has switched to another user.
-        let Some(event) = event else {
-            let _ = kill_process(job, Signal::KILL);
-            kill_at = None;
-            continue;
-        };
-        match event {
-            ControllerEvent::Finished => return,
-            ControllerEvent::Signal(caught) => forward::pass(caught, job),
-            ControllerEvent::Failed if kill_at.is_none() => {
-                console.warn("mcomp scratch: ending the job, because the cluster has failed");
-                controller.terminate_job(job);
-                kill_at = Some(Instant::now() + KILL_DELAY);
-            }
-            ControllerEvent::Gone(at, text)
-            | ControllerEvent::Printed(at, text)
-            | ControllerEvent::Died(at, text) => {
-                console.note(&format!("mcomp scratch: {}: {text}", controller.name(at)));
-            }
-            ControllerEvent::OutOfTime => console
-                .warn("mcomp scratch: removed the cluster, because Slurm is about to kill the job"),
-            _ => {}
-        }
+/// Waits for the job to exit without reaping it. The main thread reaps it when it stops forwarding
+/// signals, so that a signal can never hit another process that reuses its PID.
+fn report_exit(job: Pid, events: &Sender<ControllerEvent>) {
+    let options = WaitIdOptions::EXITED | WaitIdOptions::NOWAIT;
+    let status = retry_on_intr(|| waitid(WaitId::Pid(job), options))
+        .ok()
+        .flatten();
+    if status.and_then(|status| status.terminating_signal()) == Some(SIGTERM) {
+        let _ = events.send(ControllerEvent::JobTerminated);
     }
+    let end = match status.and_then(|status| status.exit_status()) {
+        Some(0) => JobEnd::Succeeded,
+        _ => JobEnd::Failed,
+    };
+    let _ = events.send(ControllerEvent::JobEnded(end));
 }

@@ -10,6 +10,7 @@ use mcomp_net::auth::Keyring;
 use serde::{Deserialize, Serialize};
 
 use super::batch;
+use super::channel::SigtermScope;
 use crate::Error;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -68,6 +69,8 @@ pub(super) struct RunningCluster {
     pub(super) config: String,
     /// The addresses at which the node daemons with servers accept connections while they run.
     pub(super) probe_addresses: Vec<SocketAddr>,
+    /// The same for the node daemon on the controller's machine.
+    pub(super) controller_probe: SocketAddr,
 }
 
 /// The one field of a launch spec that every version of mcomp can parse.
@@ -114,10 +117,15 @@ impl LaunchSpec {
         Ok((spec, keyring))
     }
 
-    /// Whether the calling node daemon belongs to the same batch job as the controller. A worker of
-    /// dask-jobqueue, for example, has a job of its own, which can end at any time.
-    pub(super) fn is_in_job_of_controller(&self) -> bool {
-        self.launcher != Launcher::Owner || self.batch_job == batch::job_id()
+    /// Returns what it means if the calling node daemon receives SIGTERM.
+    pub(super) fn sigterm_scope(&self) -> SigtermScope {
+        let own_job = batch::job_id();
+        match self.launcher {
+            Launcher::Controller | Launcher::Slurm => SigtermScope::Job,
+            _ if own_job.is_some() && own_job == self.batch_job => SigtermScope::Job,
+            Launcher::Owner if own_job != self.batch_job => SigtermScope::Machine,
+            _ => SigtermScope::Unknown,
+        }
     }
 }
 

@@ -8,7 +8,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, Read};
-use std::net::{IpAddr, TcpListener};
+use std::net::TcpListener;
 use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
 use std::thread;
@@ -23,10 +23,13 @@ use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 
 use super::addresses::{self, ReservedPort};
-use super::channel::{Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, Outgoing};
+use super::batch::{self, Sigterm};
+use super::channel::{
+    Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, Outgoing, SigtermScope,
+};
 use super::client_node::{self, NodeDaemonEnd};
 use super::launch_spec::{self, LaunchSpec, Launcher};
-use super::snapshots;
+use super::{probe, snapshots};
 use crate::interrupt::{self, Response};
 use crate::scratch_folder::{Presence, REPAIR_INTERVAL, ScratchFolder};
 use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
@@ -38,6 +41,15 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// waiting for its requests.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LAUNCH_SPEC_BYTES_MAX: u64 = 1 << 20;
+
+/// A task for the thread that maintains the cluster's files while the servers run.
+enum Upkeep {
+    /// Tell this machine's programs that these servers are lost.
+    Lost(Vec<u32>),
+    /// Our batch job is ending, so SIGKILL can come at any time.
+    Leave,
+    Stop,
+}
 
 /// Runs the node daemon that the launch spec on stdin describes. Must be called from the main
 /// thread. `host` is this machine's name as the launcher knows it, and the servers and snapshot
@@ -61,8 +73,13 @@ pub fn run_node_daemon(
         let _ = rustix::process::setsid();
     }
     ScratchFolder::remove_all_dead();
+    let scope = spec.sigterm_scope();
     if let Some(cluster) = &spec.running {
-        let events = listen_for_signals(&spec, || {})?;
+        // Without servers, we have nothing to save when our own batch job ends.
+        let events = match scope {
+            SigtermScope::Machine => Events::listen(&stop_signals())?,
+            _ => listen_for_signals(|| {})?,
+        };
         return client_node::run(console, cluster, &keyring, &events);
     }
     let listeners = addresses::listen(launcher, &spec.network, host)
@@ -70,9 +87,16 @@ pub fn run_node_daemon(
     announce(console, &listeners, launcher)?;
     let (controller, incoming) = await_controller(listeners, &keyring, launcher)?;
     let controller = Arc::new(Mutex::new(controller));
-    let events = listen_for_signals(&spec, {
+    let (upkeep, tasks) = channel();
+    let events = listen_for_signals({
         let controller = Arc::clone(&controller);
-        move || drop(controller.lock().send(&DaemonMessage::Terminated))
+        let upkeep = upkeep.clone();
+        move || {
+            if scope == SigtermScope::Machine {
+                let _ = upkeep.send(Upkeep::Leave);
+            }
+            let _ = controller.lock().send(&DaemonMessage::Terminated(scope));
+        }
     })?;
     if let Err(error) = serve(
         console,
@@ -81,6 +105,7 @@ pub fn run_node_daemon(
         &events,
         &controller,
         incoming,
+        (upkeep, tasks),
     ) {
         // If sending fails, the controller is gone, and nobody else needs the error.
         let _ = controller.lock().send(&DaemonMessage::Failed {
@@ -93,27 +118,17 @@ pub fn run_node_daemon(
     Ok(NodeDaemonEnd::Done)
 }
 
-/// Catches signals, and reports those that should stop this node daemon as events.
-///
-/// If we belong to the controller's batch job, SIGTERM and SIGINT are a warning to that job, which
-/// still needs its memory. We then only call `on_sigterm`. In any other job, they mean that this
-/// machine is leaving while the cluster goes on, so we clean up before SIGKILL arrives.
-fn listen_for_signals(
-    spec: &LaunchSpec,
-    on_sigterm: impl Fn() + Send + 'static,
-) -> io::Result<Events> {
-    let mut stopping = stop_signals();
-    if spec.is_in_job_of_controller() {
-        stopping.retain(|signal| *signal == SIGHUP);
-        let warnings = interrupt::catch(&[SIGINT, SIGTERM], move |caught| {
-            if caught.signal == SIGTERM {
-                on_sigterm();
-            }
-            Response::Handled
-        })?;
-        std::mem::forget(warnings);
-    }
-    Events::listen(&stopping)
+/// Catches signals. Only SIGHUP stops this node daemon. SIGTERM and SIGINT are warnings, after
+/// which the job still needs its memory, so we only call `on_sigterm`.
+fn listen_for_signals(on_sigterm: impl Fn() + Send + 'static) -> io::Result<Events> {
+    let warnings = interrupt::catch(&[SIGINT, SIGTERM], move |caught| {
+        if caught.signal == SIGTERM {
+            on_sigterm();
+        }
+        Response::Handled
+    })?;
+    std::mem::forget(warnings);
+    Events::listen(&interrupt::unless_ignored(&[SIGHUP]))
 }
 
 fn announce(
@@ -176,12 +191,14 @@ fn serve(
     events: &Events,
     controller: &Mutex<Outgoing>,
     incoming: Incoming,
+    (upkeep, tasks): (Sender<Upkeep>, Receiver<Upkeep>),
 ) -> Result<(), Error> {
     let (sender, requests) = channel();
     let supervisor = events.sender();
+    let losses = upkeep.clone();
     thread::Builder::new()
         .name("controller".into())
-        .spawn(move || receive_requests(incoming, &sender, &supervisor))?;
+        .spawn(move || receive_requests(incoming, &sender, &supervisor, &losses))?;
 
     let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(&requests, events)
     else {
@@ -196,12 +213,8 @@ fn serve(
         .collect::<io::Result<Vec<_>>>();
     let reserved =
         reserved.map_err(|error| Error::system(format_args!("find free ports at {ip}"), error))?;
-    let mut probe_port = None;
-    if ports > 0 {
-        let port = answer_probes(ip)
-            .map_err(|error| Error::system(format_args!("listen at {ip}"), error))?;
-        probe_port = Some(port);
-    }
+    let probe_port = probe::answer(ip, keyring.clone(), folder.lost_servers())
+        .map_err(|error| Error::system(format_args!("listen at {ip}"), error))?;
     controller.lock().send(&DaemonMessage::Prepared {
         probe_port,
         ports: reserved.iter().map(|reserved| reserved.port).collect(),
@@ -226,23 +239,29 @@ fn serve(
         prepare_snapshots(&mut presence, &config, shared_key)?;
     }
     thread::scope(|scope| {
-        // The repair thread stops when we drop the sender.
-        let (_running, stopped) = channel::<()>();
         let presence = &mut presence;
         let text = &text;
-        let repair = move || {
-            while stopped.recv_timeout(REPAIR_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                presence.repair(console, keyring, text);
+        let supervisor = events.sender();
+        let maintain = move || loop {
+            match tasks.recv_timeout(REPAIR_INTERVAL) {
+                Err(RecvTimeoutError::Timeout) => presence.repair(console, keyring, text),
+                // If this fails, the programs here wait for their timeout.
+                Ok(Upkeep::Lost(servers)) => drop(folder.lost_servers().add(&servers)),
+                Ok(Upkeep::Leave) => {
+                    presence.unlink_segments();
+                    stop_before_sigkill(supervisor.clone());
+                }
+                Ok(Upkeep::Stop) | Err(RecvTimeoutError::Disconnected) => return,
             }
         };
         thread::Builder::new()
-            .name("repair".into())
-            .spawn_scoped(scope, repair)?;
+            .name("upkeep".into())
+            .spawn_scoped(scope, maintain)?;
         // We can ignore a failure to send the reply, because a broken connection also makes
         // `receive_requests` stop the servers.
         let on_start = || drop(controller.lock().send(&DaemonMessage::Started));
         let report = |report| drop(controller.lock().send(&DaemonMessage::Respawn(report)));
-        run_servers(
+        let result = run_servers(
             console,
             &config,
             child_flags,
@@ -250,26 +269,22 @@ fn serve(
             events,
             on_start,
             &report,
-        )
+        );
+        let _ = upkeep.send(Upkeep::Stop);
+        result
     })
 }
 
-/// Accepts and closes connections on a new port until this process exits, and returns that port.
-/// This is how late workers tell a cluster that has ended from one whose processes are restarting.
-fn answer_probes(ip: IpAddr) -> io::Result<u16> {
-    let listener = TcpListener::bind((ip, 0))?;
-    let port = listener.local_addr()?.port();
-    thread::Builder::new()
-        .name("probes".into())
-        .spawn(move || {
-            for connection in listener.incoming() {
-                if connection.is_err() {
-                    // Don't spin if we are out of file descriptors.
-                    thread::sleep(POLL_INTERVAL);
-                }
-            }
-        })?;
-    Ok(port)
+/// If the batch system says when it will kill us, arranges to stop shortly before that, even if the
+/// controller is still saving. SIGKILL would leave the cluster's folder and its caches behind.
+fn stop_before_sigkill(supervisor: Sender<ProcessEvent>) {
+    let arrived = Instant::now();
+    let _ = thread::Builder::new().name("batch".into()).spawn(move || {
+        if let Some(Sigterm::CleanUpAfter(delay)) = batch::explain_sigterm() {
+            thread::sleep(delay.saturating_sub(arrived.elapsed()));
+            let _ = supervisor.send(ProcessEvent::Signal { signal: SIGHUP });
+        }
+    });
 }
 
 /// Returns the tightest limit on new segments on this machine.
@@ -288,6 +303,7 @@ fn receive_requests(
     mut incoming: Incoming,
     requests: &Sender<ControllerMessage>,
     supervisor: &Sender<ProcessEvent>,
+    upkeep: &Sender<Upkeep>,
 ) {
     let mut job = None;
     while let Ok(request) = incoming.receive() {
@@ -297,6 +313,7 @@ fn receive_requests(
                 job = pid.and_then(|pid| Some((pid, File::open(format!("/proc/{pid}")).ok()?)));
             }
             ControllerMessage::Revive => drop(supervisor.send(ProcessEvent::Revive)),
+            ControllerMessage::Lost { servers } => drop(upkeep.send(Upkeep::Lost(servers))),
             request => drop(requests.send(request)),
         }
     }

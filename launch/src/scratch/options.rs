@@ -1,6 +1,7 @@
 //! What the user can choose about a scratch cluster.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The settings of a scratch cluster. `mcomp scratch --help` explains them in more detail.
 #[derive(Clone, Debug, Default)]
@@ -28,7 +29,9 @@ pub struct ScratchOptions {
     pub snapshots: Option<PathBuf>,
     /// The snapshot file to start from, or a folder in which to look for one.
     pub resume: Option<PathBuf>,
-    /// How many exit snapshots the folder keeps. A cluster that takes one needs at least 1.
+    /// The interval of periodic snapshots, which also declares that any instant is a valid state.
+    pub every: Option<Duration>,
+    /// How many automatic snapshots of this work the folder keeps. 0 counts as 1.
     pub keep: u32,
     /// Whether to leave snapshots uncompressed.
     pub no_compress: bool,

@@ -8,11 +8,15 @@
 //! 2. For each machine, the owner sends `{"machine": 0, "output": …}`, containing everything that
 //!    the node daemon printed, or the reason why it could not be started.
 //! 3. When startup has finished, we print an error, or `{"config": …}` with the path of mcomp.cfg.
-//!    That line also has the fields `resumed`, `notes` and `join_spec`; see [`Started`].
-//! 4. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM, and
-//!    `{"succeeded": true}` if it closes the cluster without any signal or error.
-//! 5. We print `{"note": …}` for each message to the user. Our last line is `{"ended": true}`, or
-//!    an error if the cluster or its exit snapshot has failed.
+//!    That line also has the fields `resumed`, `notes` and `join_spec`, and
+//!    `array_note`, which the owner shows only for its first cluster.
+//! 4. The owner can send `{"notice": N}` if a machine might be about to leave. We reply
+//!    `{"acknowledged": N}` after trying to save.
+//! 5. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM. `{"end": …}`
+//!    says which [`JobEnd`] it is if the owner goes away now. Without that, it has failed.
+//! 6. We print `{"note": …}` for each message to the user, or `{"warning": …}` if it can't wait
+//!    until the owner closes the cluster. Our last line is `{"ended": true}`, or an error if the
+//!    cluster or its exit snapshot has failed.
 //!
 //! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
 //! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
@@ -27,22 +31,25 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::Duration;
 
+use rustix::net::{Shutdown, shutdown};
 use rustix::process::{Pid, getppid};
 use serde::Deserialize;
 use serde_json::json;
-use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::consts::SIGTERM;
 
-use super::controller::{Controller, ControllerEvent, Started};
+use super::batch;
+use super::controller::{Controller, ControllerEvent};
+use super::driver::{self, Job, JobProcess};
 use super::launcher::Output;
-use super::stragglers::{self, JobEnd};
+use super::lifecycle::JobEnd;
 use crate::{Console, Error};
 
 /// How often we check whether our parent process, which owns the cluster, has exited. We poll
 /// because a pidfd needs Linux 5.3.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How many deaths of the cluster's processes we report. The owner reads our output only when it
-/// closes the cluster, so an unlimited number could fill the socket and block us.
-const DEATH_NOTES_MAX: usize = 20;
+/// How many notes we send while the owner is running. It might read our output only when it closes
+/// the cluster, so an unlimited number could fill the socket and block us.
+const EARLY_NOTES_MAX: usize = 20;
 
 /// A JSON message on our stdin from the program that owns the cluster, which is our parent process.
 #[derive(Deserialize)]
@@ -52,8 +59,45 @@ enum OwnerMessage {
     Launched { machine: usize, output: String },
     /// The owner has received this signal.
     Signaled { signal: i32 },
-    /// Whether the owner has done its work, without a signal or an error.
-    Ended { succeeded: bool },
+    /// A machine might be about to leave. The number identifies our reply.
+    Notice { notice: u64 },
+    /// How the owner has ended, unless it sends another such message.
+    End { end: JobEnd },
+}
+
+/// We ignore errors when printing. Printing fails if the owning program has been killed, and we
+/// must still take the exit snapshot in that case.
+struct OwnerJob<'a> {
+    console: &'a dyn Console,
+    pid: i32,
+    notes: usize,
+    has_ended: bool,
+}
+
+impl Job for OwnerJob<'_> {
+    fn process(&self) -> JobProcess {
+        JobProcess::Owner(self.pid)
+    }
+
+    fn tell(&mut self, text: &str) {
+        self.notes += 1;
+        if self.has_ended || self.notes <= EARLY_NOTES_MAX {
+            let _ = self.console.json(&json!({"note": text}));
+        }
+    }
+
+    fn warn(&mut self, text: &str) {
+        let key = if self.has_ended { "note" } else { "warning" };
+        let _ = self.console.json(&json!({key: text}));
+    }
+
+    fn on_end(&mut self) {
+        self.has_ended = true;
+    }
+
+    fn acknowledge(&mut self, notice: u64) {
+        let _ = self.console.json(&json!({"acknowledged": notice}));
+    }
 }
 
 /// Starts the cluster, and serves our parent process `pid` as described above.
@@ -78,75 +122,26 @@ pub(super) fn serve(
     if let Some(launch_spec) = controller.launch_spec() {
         console.json(&json!({"launch_spec": launch_spec}))?;
     }
-    let Started {
-        config,
-        resumed,
-        notes,
-        join_spec,
-    } = controller.start()?;
+    let started = controller.start()?;
     console.json(&json!({
-        "config": config.path(),
-        "resumed": resumed.as_deref().map(Path::to_string_lossy),
-        "notes": notes,
-        "join_spec": join_spec,
+        "config": started.config.path(),
+        "resumed": started.resumed.as_deref().map(Path::to_string_lossy),
+        "notes": started.notes,
+        "array_note": batch::array_note(),
+        "join_spec": started.join_spec,
     }))?;
-    // We ignore errors when printing notes. Printing fails if the owning program has been killed,
-    // and we must still take the exit snapshot in that case.
-    let tell = |text: &str| drop(console.json(&json!({"note": text})));
-    let end = JobEnd {
-        config: &config,
-        owner: Some(pid),
-        tell: &tell,
-        warn: &tell,
+    let mut job = OwnerJob {
+        console,
+        pid,
+        notes: 0,
+        has_ended: false,
     };
-    let mut deaths = 0;
-    let mut failure = None;
-    let mut has_succeeded = false;
-    while !controller.is_job_over() {
-        match controller.next() {
-            ControllerEvent::Signal(caught) if ![SIGINT, SIGTERM].contains(&caught.signal) => break,
-            ControllerEvent::Died(at, text) if deaths < DEATH_NOTES_MAX => {
-                deaths += 1;
-                (end.tell)(&format!("{}: {text}", controller.name(at)));
-            }
-            ControllerEvent::OwnerSucceeded => has_succeeded = true,
-            ControllerEvent::Failed if failure.is_none() => {
-                failure = controller.failure();
-                // If we can't save the memory now, we keep it until the owner is done. The owner
-                // itself might be using up the memory that the dying process needs.
-                if end.try_save(controller).is_ok()
-                    && let Some(error) = failure
-                {
-                    return Err(error);
-                }
-            }
-            _ => {}
-        }
+    let failures = driver::run(controller, &started, &mut job)?;
+    match (failures.crash_loop, failures.memory) {
+        (Some(first), Some(second)) => Err(second.with_text(format!("{first}; {second}"))),
+        (Some(error), None) | (None, Some(error)) => Err(error),
+        (None, None) => Ok(console.json(&json!({"ended": true}))?),
     }
-    // After a SIGTERM, the owning program's children might still be saving their work to the
-    // cluster, so we wait for them before the exit snapshot.
-    if controller.is_terminating() {
-        end.await_stragglers(controller, stragglers::TIMEOUT);
-    }
-    let mut is_clean = has_succeeded;
-    if is_clean && let Some(pid) = end.find_straggler() {
-        is_clean = false;
-        (end.tell)(&format!(
-            "process {pid} of the job is still running, so the exit snapshot is not marked as \
-             finished"
-        ));
-    }
-    let saved = end.save(controller, is_clean);
-    if let Some(failure) = failure {
-        let text = match saved {
-            Ok(()) => failure.to_string(),
-            Err(error) => format!("{failure}; {error}"),
-        };
-        return Err(Error::Unavailable(text));
-    }
-    saved?;
-    console.json(&json!({"ended": true}))?;
-    Ok(())
 }
 
 fn is_parent(pid: i32) -> bool {
@@ -157,10 +152,14 @@ fn await_exit(owner: i32, events: &Sender<ControllerEvent>) {
     while is_parent(owner) {
         thread::sleep(POLL_INTERVAL);
     }
-    let _ = events.send(ControllerEvent::Finished);
+    // `read_lines` still gets what the owner has sent, and then reports the end.
+    if shutdown(io::stdin(), Shutdown::Read).is_err() {
+        let _ = events.send(ControllerEvent::JobEnded(JobEnd::Failed));
+    }
 }
 
 fn read_lines(events: &Sender<ControllerEvent>) {
+    let mut last_end = JobEnd::Failed;
     let lines = io::stdin()
         .lines()
         .map_while(|line| serde_json::from_str(&line.ok()?).ok());
@@ -169,11 +168,15 @@ fn read_lines(events: &Sender<ControllerEvent>) {
             OwnerMessage::Launched { machine, output } => {
                 ControllerEvent::Launched(machine, Output::new(Cursor::new(output)))
             }
-            OwnerMessage::Signaled { signal: SIGTERM } => ControllerEvent::OwnerTerminated,
-            OwnerMessage::Ended { succeeded: true } => ControllerEvent::OwnerSucceeded,
-            OwnerMessage::Signaled { .. } | OwnerMessage::Ended { .. } => continue,
+            OwnerMessage::Signaled { signal: SIGTERM } => ControllerEvent::JobTerminated,
+            OwnerMessage::Signaled { .. } => continue,
+            OwnerMessage::Notice { notice } => ControllerEvent::Notice(notice),
+            OwnerMessage::End { end } => {
+                last_end = end;
+                continue;
+            }
         };
         let _ = events.send(event);
     }
-    let _ = events.send(ControllerEvent::Finished);
+    let _ = events.send(ControllerEvent::JobEnded(last_end));
 }

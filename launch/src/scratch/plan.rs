@@ -45,7 +45,7 @@ pub(super) struct ScratchPlan {
     encrypt: bool,
     network: Network,
     pub(super) snapshots: Snapshots,
-    /// The lines of mcomp.cfg that set the snapshots' folder, signing key and compression.
+    /// The lines of mcomp.cfg that say where and how snapshots are saved.
     snapshot_settings: String,
     sections: String,
 }
@@ -72,6 +72,9 @@ impl ScratchPlan {
             ),
             None => format!("dir = {}", quoted(&folder.snapshots())?),
         };
+        // A job would rather pause than go without its snapshot, so it gets the longest hold.
+        let keep = options.keep.max(1);
+        let _ = write!(snapshot_settings, "\nkeep = {keep}\nhold_max = \"10s\"");
         if options.no_compress {
             snapshot_settings += "\nlevel = 0";
         }
@@ -149,6 +152,11 @@ impl ScratchPlan {
         } else {
             Network::OfLauncher
         }
+    }
+
+    /// The number of machines that run servers. They have the lowest indexes.
+    pub(super) fn machines_with_servers(&self) -> usize {
+        self.hosts.min(self.servers as usize)
     }
 
     /// The index of the machine that runs server `id`.
@@ -254,6 +262,7 @@ fn argument_of(key: &str) -> &str {
         "cluster.n" => "servers",
         "cluster.replicas" => "replicas",
         "snapshot.dir" => "snapshots",
+        "snapshot.keep" => "keep",
         key => key,
     }
 }

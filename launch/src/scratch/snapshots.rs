@@ -8,13 +8,12 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use mcomp_config::{Config, Search, is_scratch_name};
+use mcomp_config::{Config, Search, format_size, is_scratch_name};
+use mcomp_monitor::phrases::shell_quoted;
 use mcomp_net::own_user;
-use mcomp_snapshot::file::ExitKind;
-use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, ensure_snapshot_key};
-use mcomp_wire::control::ExitSnapshot;
+use mcomp_snapshot::file::{Chain, Folder, SnapshotKind};
+use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, SnapshotError, ensure_snapshot_key};
 use rustix::fs::{Access, Mode, OFlags};
-use uuid::Uuid;
 
 use super::options::ScratchOptions;
 use crate::Error;
@@ -43,11 +42,8 @@ pub(super) struct Snapshots {
     pub(super) shared_key: Option<String>,
     /// Messages about the snapshots, which we show to the user once the cluster has started.
     pub(super) notes: Vec<String>,
-    /// How many exit snapshots the folder keeps.
-    keep: u32,
-    /// The cut of the file that `--resume` names, if it names one. The same command would choose
-    /// that file again, so we must not delete it.
-    named_cut: Option<Uuid>,
+    /// The interval of periodic snapshots.
+    pub(super) every: Option<Duration>,
     /// The contents of the folder's key file when the cluster started, if this machine sees it.
     key: Option<Vec<u8>>,
     _lock: Option<File>,
@@ -64,9 +60,17 @@ impl Snapshots {
         let mut snapshots = match (source, folder) {
             (Some(source), folder) => Snapshots::resuming(&source, folder)?,
             (None, Some(folder)) => Snapshots::starting_empty(folder)?,
+            (None, None) if options.every.is_some() => {
+                return Err(Error::Usage(
+                    "periodic snapshots need a folder that outlives the cluster: pass resume= \
+                     (--resume) along with every= (--every)"
+                        .into(),
+                ));
+            }
             (None, None) => Snapshots::default(),
         };
-        snapshots.keep = options.keep;
+        snapshots.every = options.every;
+        snapshots.notes.extend(snapshots.describe_unreplaced());
         if let Some(outer_folder) = outer_folder(options) {
             snapshots.notes.push(format!(
                 "this new cluster hides the job's scratch cluster, so its values will not be \
@@ -77,13 +81,21 @@ impl Snapshots {
         Ok(snapshots)
     }
 
-    /// Returns the request for this job's exit snapshot.
-    pub(super) fn exit_snapshot(&self, is_finished: bool) -> ExitSnapshot {
-        ExitSnapshot {
-            is_finished,
-            keep: self.keep,
-            spared: self.named_cut,
-        }
+    /// Tells the user about the files in the folder that will stay forever, if we see any.
+    fn describe_unreplaced(&self) -> Option<String> {
+        let path = self.folder.as_ref()?;
+        let resumed = self.resume.as_ref().map(Resume::meta);
+        let files = Folder::open(path).ok()?.unreplaced(resumed).ok()?;
+        let bytes: u64 = files.iter().map(|file| file.size_bytes).sum();
+        let unit = if bytes < 10 << 20 { 1 << 10 } else { 1 << 20 };
+        (bytes > 0).then(|| {
+            format!(
+                "nothing will replace {} of older checkpoints and other work: to keep only the \
+                 newest work, run `mcomp snapshot prune --all --unreplaced {}` after this job",
+                format_size(bytes.next_multiple_of(unit)),
+                shell_quoted(path)
+            )
+        })
     }
 
     pub(super) fn remember_key(&mut self) {
@@ -107,9 +119,8 @@ impl Snapshots {
         let mut notes = Vec::new();
         if matches!(Resume::find(&folder), Ok(Some(_))) {
             notes.push(format!(
-                "the cluster is empty, and its snapshots will supersede the older ones in {}, \
-                 where old exit snapshots are deleted: to continue from those, use resume instead \
-                 of snapshots",
+                "the cluster is empty, and a later resume will prefer its snapshots to the older \
+                 ones in {}: to continue from those, use resume instead of snapshots",
                 folder.display()
             ));
         }
@@ -124,18 +135,27 @@ impl Snapshots {
     fn resuming(source: &Path, folder: Option<PathBuf>) -> Result<Snapshots, Error> {
         // If `source` looks like a snapshot file but doesn't exist, `Resume::find` fails here,
         // before we would create a folder with the mistyped name.
-        let is_file = !source.is_dir() && Resume::find(source)?.is_some();
+        // A job with a folder of its own might be requeued, and no longer need that file.
+        let is_beside = |own: &Path| {
+            source
+                .parent()
+                .is_some_and(|parent| is_same_folder(own, parent))
+        };
+        if !source.exists() && folder.as_deref().is_none_or(is_beside) {
+            Resume::find(source)?;
+        }
         let source_folder = folder_of(source);
         let folder = folder.unwrap_or_else(|| source_folder.to_owned());
         create_folder(&folder)?;
         let lock = lock(&folder, File::try_lock, LOCK_TIMEOUT)?;
+        let mut notes = Vec::new();
         let resume = if is_same_folder(&folder, source_folder) {
             Resume::find(source)?
-        } else if let Some(own) = Resume::find(&folder)? {
+        } else if let Some(own) = find_in_own_folder(&folder, &mut notes)? {
             // The output folder already contains a snapshot, so this job has run before and was
             // requeued. It continues from its own snapshot rather than from `source` again.
             Some(own)
-        } else if is_file {
+        } else if source.is_file() {
             Resume::find(source)?
         } else {
             find_in_other_folder(source)?
@@ -147,19 +167,37 @@ impl Snapshots {
                 source.display()
             ),
         };
-        let named = resume.as_ref().filter(|_| is_file);
+        notes.insert(0, note);
         Ok(Snapshots {
-            named_cut: named.map(|resume| resume.meta().cut),
             // `prepare_folder` creates a signing key if there is none. We call it only after
             // choosing the snapshot, so that a lost key is reported instead of being replaced.
             shared_key: Some(prepare_folder(&folder)?),
             folder: Some(folder),
             resume,
-            notes: vec![note],
+            notes,
             _lock: lock,
             ..Snapshots::default()
         })
     }
+}
+
+/// Deletes the files in a job's folder that its next run neither needs nor replaces, and returns
+/// their names. Fails if a job is using the folder.
+pub fn prune_folder(path: &Path) -> Result<Vec<String>, Error> {
+    let folder = Folder::open(path).map_err(SnapshotError::from)?;
+    let _lock = lock(path, File::try_lock, Duration::ZERO).map_err(|error| {
+        error.with_text(format!(
+            "a job is using {}, so nothing was deleted: wait until it has ended",
+            path.display()
+        ))
+    })?;
+    let Some(resume) = Resume::find(path)? else {
+        return Ok(Vec::new());
+    };
+    let removed = Chain::open(resume.path())
+        .and_then(|chain| folder.remove_unreplaced(&chain))
+        .map_err(SnapshotError::from)?;
+    Ok(removed.into_iter().map(|entry| entry.name).collect())
 }
 
 /// Returns the snapshot folder of the scratch cluster that our parent process uses, if there is
@@ -207,6 +245,18 @@ fn is_same_folder(first: &Path, second: &Path) -> bool {
     match (first.canonicalize(), second.canonicalize()) {
         (Ok(first), Ok(second)) => first == second,
         _ => first == second,
+    }
+}
+
+/// Chooses a snapshot from the folder of a job that began with another job's snapshot. If it was
+/// interrupted before its own first checkpoint, it has to begin there again.
+fn find_in_own_folder(folder: &Path, notes: &mut Vec<String>) -> Result<Option<Resume>, Error> {
+    match Resume::find(folder) {
+        Err(SnapshotError::OnlyMidStep(newer)) => {
+            notes.push(mention_mid_step(&newer));
+            Ok(None)
+        }
+        found => Ok(found?),
     }
 }
 
@@ -305,22 +355,24 @@ fn create_folder(folder: &Path) -> Result<(), Error> {
 /// snapshot might have caught the program mid-computation, or if a newer snapshot was passed over.
 fn describe(resume: &Resume) -> String {
     let mut text = format!("resumed from {}", resume.path().display());
-    let newer = resume.newer_exit_snapshot();
-    text += match resume.meta().exit {
-        Some(ExitKind::MidStep) => {
-            ", which was saved when a job ended, possibly in the middle of a step"
-        }
-        Some(ExitKind::Finished) => ", which was saved when a job had finished",
-        None if newer.is_some() => ", the last snapshot that the program took",
-        None => "",
+    text += match resume.meta().kind {
+        SnapshotKind::Checkpoint | SnapshotKind::Rotating(_) => ", a checkpoint of the program",
+        SnapshotKind::Scheduled => ", a periodic snapshot",
+        SnapshotKind::Finished => ", which was saved when a job had finished",
+        SnapshotKind::Interrupted => ", which was saved when a job was interrupted",
+        SnapshotKind::MidStep => ", which might show the middle of a step",
     };
-    if let Some(newer) = newer {
-        text += &format!(
-            "; to use the newer state from the end of an interrupted job instead, resume from {}",
-            newer.display()
-        );
+    if let Some(newer) = resume.newer_mid_step() {
+        text += &format!("; {}", mention_mid_step(newer));
     }
     text
+}
+
+fn mention_mid_step(path: &Path) -> String {
+    format!(
+        "to use the newer state from the end of an interrupted job instead, resume from {}",
+        path.display()
+    )
 }
 
 #[cfg(test)]

@@ -10,123 +10,78 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use mcomp_config::Config;
-use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT};
-
 use super::batch;
-use super::controller::{Controller, ControllerEvent};
-use crate::Error;
 
 /// How long we normally wait for a job's remaining processes to exit after its main process has.
-pub(super) const TIMEOUT: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 /// How long we wait for a batch job's remaining processes to exit after SIGTERM. Batch systems can
 /// allow several minutes between SIGTERM and SIGKILL, which the processes might use to save work.
-pub(super) const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a job's remaining processes can keep running before we tell the user that we are
 /// waiting for them. If the job has received SIGTERM, we also take a snapshot at that point.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(2);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The last steps of a job after its main process has finished: waiting for its remaining processes
-/// to exit, and taking the cluster's exit snapshot.
-pub(super) struct JobEnd<'a> {
-    pub(super) config: &'a Config,
+/// One wait for a job's remaining processes.
+pub(super) struct Stragglers {
+    config_file: PathBuf,
     /// The PID of the Python program that started the cluster with `mcomp.scratch()`, if any.
-    pub(super) owner: Option<i32>,
-    /// Shows a message to the user.
-    pub(super) tell: &'a dyn Fn(&str),
-    /// Shows a message even to a user who has passed `--quiet`.
-    pub(super) warn: &'a dyn Fn(&str),
+    owner: Option<i32>,
+    announce_at: Option<Instant>,
+    deadline: Instant,
+    /// Replaces `deadline` once we know when the batch system will kill the job.
+    halfway: Option<Instant>,
 }
 
-impl JobEnd<'_> {
-    /// Waits until the job's remaining processes have exited, `timeout` has passed, or the user
-    /// interrupts us. If we learn when the batch system will kill the job, we ignore `timeout` and
-    /// wait for at most half of the remaining time, leaving the other half for the exit snapshot.
-    ///
-    /// Returns whether the job had left a process running. One that exits within [`ANNOUNCE_AFTER`]
-    /// doesn't count, because many helper processes only exit once they see that their parent has.
-    pub(super) fn await_stragglers(&self, controller: &mut Controller, timeout: Duration) -> bool {
-        let start = Instant::now();
-        let mut halfway = None;
-        let mut is_announced = false;
-        while let Some(pid) = self.find_straggler() {
-            let now = Instant::now();
-            if let Some(cleanup_at) = controller.cleanup_at() {
-                halfway.get_or_insert(now + cleanup_at.saturating_duration_since(now) / 2);
-            }
-            if now >= halfway.unwrap_or(start + timeout) || is_interrupted(controller) {
-                (self.tell)(&format!(
-                    "process {pid} of the job is still running, but we no longer wait for it"
-                ));
-                return true;
-            }
-            if !is_announced && now >= start + ANNOUNCE_AFTER {
-                is_announced = true;
-                (self.tell)(&format!("waiting for process {pid} of the job"));
-                // If the job has received SIGTERM, take a snapshot right away. The job might be
-                // killed before we can finish waiting and take the exit snapshot.
-                if controller.is_terminating()
-                    && let Err(error) = self.try_save(controller)
-                {
-                    (self.warn)(&error.to_string());
-                }
-            }
+/// The result of [`Stragglers::poll`]. Each number is the PID of one of the processes.
+pub(super) enum StragglersStatus {
+    Running,
+    /// They have been running for [`ANNOUNCE_AFTER`]. We report this only once.
+    Lingering(u32),
+    /// The wait has timed out.
+    Outlasting(u32),
+    Gone,
+}
+
+impl Stragglers {
+    pub(super) fn new(config_file: &Path, owner: Option<i32>, is_terminating: bool) -> Stragglers {
+        let is_in_grace_time = is_terminating && owner.is_none() && batch::job_id().is_some();
+        let timeout = if is_in_grace_time {
+            BATCH_TIMEOUT
+        } else {
+            TIMEOUT
+        };
+        Stragglers {
+            config_file: config_file.to_owned(),
+            owner,
+            announce_at: Some(Instant::now() + ANNOUNCE_AFTER),
+            deadline: Instant::now() + timeout,
+            halfway: None,
         }
-        is_announced
     }
 
-    /// Takes the exit snapshot after which the memory is deleted, and tells the user its path. Does
-    /// nothing if the user gave no snapshot folder. See [`Controller::save`] for `is_clean`.
-    ///
-    /// If the memory is intact but can't be saved, as on a full disk or while a server is in a
-    /// crash loop, we keep it and go on trying until we are told to stop. Redis refuses to shut
-    /// down in the same situation.
-    pub(super) fn save(&self, controller: &mut Controller, is_clean: bool) -> Result<(), Error> {
-        let discard = match batch::slurm_job_id() {
-            Some(job) => format!("scancel {job}"),
-            None => format!("kill {}", std::process::id()),
+    /// Looks for the processes. If the cluster must be removed at `cleanup_at`, we wait for half of
+    /// the remaining time, and leave the other half for the exit snapshot.
+    pub(super) fn poll(&mut self, cleanup_at: Option<Instant>) -> StragglersStatus {
+        let Some(pid) = self.find_straggler() else {
+            return StragglersStatus::Gone;
         };
-        let mut told = None;
-        let should_wait = |kind, reason: &str| {
-            // The message names a new temporary file on each attempt, so we compare the kind.
-            if told.replace(kind) != Some(kind) {
-                (self.warn)(&format!(
-                    "cannot save the exit snapshot, so the cluster keeps its memory and goes on \
-                     trying: {reason}. Fix that, or discard the memory with `{discard}`"
-                ));
-            }
-            true
-        };
-        let path = controller.save(self.config, is_clean, should_wait)?;
-        self.announce(controller, path);
-        Ok(())
-    }
-
-    /// Like [`JobEnd::save`], but for a job that is still running, so it doesn't wait for the user.
-    pub(super) fn try_save(&self, controller: &mut Controller) -> Result<(), Error> {
-        let path = controller.save(self.config, false, |_, _| false)?;
-        self.announce(controller, path);
-        Ok(())
-    }
-
-    fn announce(&self, controller: &Controller, path: Option<PathBuf>) {
-        let Some(path) = path else {
-            return;
-        };
-        (self.tell)(&format!("saved an exit snapshot to {}", path.display()));
-        if controller.has_new_key() {
-            (self.warn)(&format!(
-                "the snapshot folder or its key has disappeared during the job, so {} has a new \
-                 key: if a file system was unmounted, move that folder away before you mount it, \
-                 and resume from there",
-                path.display()
-            ));
+        let now = Instant::now();
+        if let Some(cleanup_at) = cleanup_at {
+            self.halfway
+                .get_or_insert(now + cleanup_at.saturating_duration_since(now) / 2);
+        }
+        if now >= self.halfway.unwrap_or(self.deadline) {
+            return StragglersStatus::Outlasting(pid);
+        }
+        match self.announce_at.take_if(|at| now >= *at) {
+            Some(_) => StragglersStatus::Lingering(pid),
+            None => StragglersStatus::Running,
         }
     }
 
     /// Returns one of the job's remaining processes on this machine.
-    pub(super) fn find_straggler(&self) -> Option<u32> {
+    fn find_straggler(&self) -> Option<u32> {
         let processes = fs::read_dir("/proc").ok()?.flatten();
         let mut pids = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         pids.find(|pid| self.is_straggler(*pid))
@@ -160,22 +115,12 @@ impl JobEnd<'_> {
                 return false;
             }
         }
-        let setting = [b"MCOMP_CONFIG=", self.config.path().as_os_str().as_bytes()].concat();
+        let setting = [b"MCOMP_CONFIG=", self.config_file.as_os_str().as_bytes()].concat();
         let environment = proc_file(pid, "environ");
         let variables = || environment.split(|byte| *byte == 0);
         // A batch job that our job has submitted inherits `$MCOMP_CONFIG` too. We must not wait for
         // it, because it might be waiting for our exit snapshot.
         variables().any(|variable| variable == setting) && !variables().any(batch::names_other_job)
-    }
-}
-
-/// Waits up to [`POLL_INTERVAL`] for a signal, and returns whether the user wants us to stop
-/// waiting for the job's processes. SIGTERM doesn't count, because batch systems send it
-/// repeatedly.
-fn is_interrupted(controller: &mut Controller) -> bool {
-    match controller.next_before(Instant::now() + POLL_INTERVAL) {
-        Some(ControllerEvent::Signal(caught)) => [SIGHUP, SIGINT, SIGQUIT].contains(&caught.signal),
-        _ => false,
     }
 }
 

@@ -31,6 +31,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 pub(crate) enum RespawnReport {
     /// A process has died. The text is for the user.
     Died(String),
+    /// A server has died, and its memory is gone too. The reason is for the user.
+    Lost { server: u32, reason: String },
     /// A process is running again.
     Restarted,
     /// We have stopped restarting a process, for this reason. The job must end.
@@ -158,10 +160,14 @@ impl<'a> Respawner<'a> {
         self.process(role).start_at = None;
         if role.is_server() && !can_restart(self.config, role.id()) {
             let path = segment_path(self.config.name(), role.id());
-            (self.report)(RespawnReport::Died(format!(
+            let reason = format!(
                 "{role} cannot be restarted, because its memory {} was deleted",
                 path.display()
-            )));
+            );
+            (self.report)(RespawnReport::Lost {
+                server: role.id(),
+                reason,
+            });
             return;
         }
         match supervisor.start_role(role, self.timeout) {

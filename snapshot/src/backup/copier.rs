@@ -402,7 +402,7 @@ impl Copier {
         let rank = |(age, original): &(usize, &Original)| {
             (
                 self.failures.get(&original.name).copied(),
-                original.meta.is_scheduled,
+                original.meta.is_scheduled(),
                 Reverse(*age),
             )
         };
@@ -436,7 +436,7 @@ impl Copier {
         };
         // For a new manual snapshot, we read back the copies of its whole chain. That would
         // be too expensive to do for every small scheduled snapshot.
-        if is_new && !original.meta.is_scheduled && !self.failures.contains_key(&original.name) {
+        if is_new && !original.meta.is_scheduled() && !self.failures.contains_key(&original.name) {
             for file in chain.files() {
                 self.compared
                     .borrow_mut()

@@ -175,7 +175,7 @@ pub(super) fn check(allocations: &[SavedAllocation], space_bytes: u64) -> Result
 
 /// Encodes an allocation table and passes the bytes to `put`, piece by piece. The table must
 /// already have passed [`check`].
-pub(super) fn write(
+pub(crate) fn write(
     allocations: &[SavedAllocation],
     mut put: impl FnMut(&[u8]) -> Result<(), FileError>,
 ) -> Result<(), FileError> {

@@ -30,8 +30,8 @@ pub(crate) fn full(number: u8, k_blocks: u64) -> Meta {
         // 2026-01-02T03:04:05.678901Z, plus one second for each number.
         created_us: 1_767_323_045_678_901 + i64::from(number) * 1_000_000,
         number: number.into(),
-        is_scheduled: true,
-        exit: None,
+        kind: SnapshotKind::Scheduled,
+        work: Default::default(),
         cluster_id: 0,
         lineage: Lineage::default(),
     }

@@ -261,9 +261,17 @@ impl Folder {
                 .as_ref()
                 .is_none_or(|meta| meta.cluster == cluster)
         });
-        // An exit snapshot might show half a step, so it can't replace any other snapshot. It is
-        // also the only copy of a job's last writes, so only a later job deletes it (`job_folder`).
-        entries.retain(|entry| entry.complete_meta().is_none_or(|meta| meta.exit.is_none()));
+        self.remove_obsolete(entries, rules, keys, progress)
+    }
+
+    /// Deletes those of `entries` that are obsolete by `rules`.
+    pub(super) fn remove_obsolete(
+        &self,
+        mut entries: Vec<SnapshotEntry>,
+        rules: Retention,
+        keys: Option<&FileKeys>,
+        progress: ProgressFn<'_>,
+    ) -> Result<Pruned, FileError> {
         let verify = |name: &str| {
             let snapshot = SnapshotFile::open_in(&self.dir, name)?;
             authenticate(&snapshot, keys, Unsigned::Accept)?;

@@ -556,7 +556,7 @@ fn a_snapshot_of_a_person_stays_until_a_person_removes_it() {
     put(
         &folder,
         Meta {
-            is_scheduled: false,
+            kind: SnapshotKind::Checkpoint,
             ..incremental(2, &first)
         },
     );

@@ -1,15 +1,23 @@
-//! The rules for the folder in which successive scratch clusters save a job: which snapshot the
-//! next job resumes from, and which exit snapshots can be deleted.
+//! The folder in which successive scratch clusters save a job: which snapshot the next run resumes
+//! from, and what it inherits. The `retention` module decides what to delete, as it does for a
+//! permanent cluster.
+
+#[cfg(test)]
+mod histories;
 
 use std::collections::HashSet;
+use std::mem::discriminant;
 use std::path::Path;
 
-use uuid::Uuid;
+use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 
 use super::chain::authenticate;
 use super::folder::remove_children_first;
-use super::retention::has_standard_name;
-use super::{Chain, FileError, FileKeys, Folder, Meta, SnapshotEntry, SnapshotFile, Unsigned};
+use super::retention::{History, unreplaced};
+use super::{
+    Chain, FileError, FileKeys, Folder, Meta, PruneScope, Pruned, Retention, SNAPSHOT_KEY_NAME,
+    SnapshotEntry, SnapshotFile, SnapshotKey, Unsigned,
+};
 
 /// Why we cannot tell which snapshot a job should resume from.
 #[derive(Debug, thiserror::Error)]
@@ -26,10 +34,7 @@ pub(crate) enum UncertainChoice {
     Tied(String, String),
 }
 
-/// Chooses the snapshot to resume from, by the headers of a folder's files.
-///
-/// That is the newest one. But a program that takes its own snapshots is probably only consistent
-/// between its steps, so if there is such a snapshot, we pass over the mid-step ones.
+/// Chooses the snapshot to resume from, which is the newest one that isn't mid-step.
 pub(crate) fn choose_for_resume(
     oldest_first: &[SnapshotEntry],
 ) -> Result<Option<(&Path, &Meta)>, UncertainChoice> {
@@ -45,9 +50,7 @@ pub(crate) fn choose_for_resume(
         };
         candidates.push((entry.path.as_path(), meta));
     }
-    if candidates.iter().any(|(_, meta)| meta.exit.is_none()) {
-        candidates.retain(|(_, meta)| !meta.is_mid_step());
-    }
+    candidates.retain(|(_, meta)| !meta.is_mid_step());
     let Some(&(path, chosen)) = candidates.last() else {
         return Ok(None);
     };
@@ -62,187 +65,99 @@ pub(crate) fn choose_for_resume(
     Ok(Some((path, chosen)))
 }
 
+/// Returns the ancestors for the snapshots of a job that resumes from `resumed`.
+///
+/// A header has room for only a few, while a file can outlive any number of runs: the newest
+/// finished snapshot stays until the job finishes again, for example. So we prefer the newest
+/// ancestor of each kind, which in turn knows its own predecessor.
+pub(crate) fn ancestors_after_resume(resumed: &Meta, folder: &[SnapshotEntry]) -> Vec<Position> {
+    let mut candidates = vec![resumed.position()];
+    let mut kinds = HashSet::new();
+    for entry in History::of(folder, resumed, PruneScope::Scheduled).line {
+        if let Some(meta) = &entry.meta
+            && kinds.insert((discriminant(&meta.kind), entry.is_unpoisoned()))
+        {
+            candidates.push(meta.position());
+        }
+    }
+    candidates.extend(&resumed.lineage.ancestors);
+
+    let mut ancestors = Vec::<Position>::new();
+    for candidate in candidates {
+        if !ancestors.iter().any(|known| known.includes(&candidate)) {
+            ancestors.push(candidate);
+        }
+    }
+    ancestors.truncate(MAX_ANCESTORS);
+    ancestors
+}
+
 impl Folder {
-    /// Deletes all but the newest `keep` exit snapshots, of whichever cluster. These also stay:
-    ///
-    /// - the one that a resume from this folder would choose, and the one whose cut is `spared`;
-    /// - one that another snapshot builds on;
-    /// - the newest one without poisoned blocks;
-    /// - files that are broken, renamed, or not signed with `keys`. These don't count toward
-    ///   `keep`.
+    /// Like [`Folder::prune`], for the scratch cluster with this ID. It also replaces the snapshots
+    /// of the jobs that it has resumed, if they are signed with `keys`.
+    pub(crate) fn prune_job(
+        &self,
+        cluster_id: u64,
+        keep: usize,
+        keys: Option<&FileKeys>,
+    ) -> Result<Pruned, FileError> {
+        let rules = Retention {
+            keep,
+            scope: PruneScope::Scheduled,
+            owner: Some(cluster_id),
+            head: None,
+            verifies_all: false,
+        };
+        self.remove_obsolete(self.job_snapshots(keys)?, rules, keys, &mut |_, _| {})
+    }
+
+    /// Lists the snapshots in a job's folder that will stay forever if the job resumes from
+    /// `resumed`, or starts empty: older checkpoints, and the files of other work.
     ///
     /// # Errors
     ///
-    /// Fails, and deletes nothing, if a file cannot be read or the newest exit snapshot is damaged.
-    /// Also fails if a file cannot be deleted.
-    pub(crate) fn prune_exit_snapshots(
+    /// Fails if the folder, its key or one of its files can't be read.
+    pub fn unreplaced(&self, resumed: Option<&Meta>) -> Result<Vec<SnapshotEntry>, FileError> {
+        let key = SnapshotKey::load(&self.dir().path_of(SNAPSHOT_KEY_NAME))?;
+        let entries = self.job_snapshots(Some(&key.file_keys()))?;
+        Ok(unreplaced(&entries, resumed))
+    }
+
+    /// Verifies the snapshot `resumed`, and then deletes and returns [`Folder::unreplaced`].
+    ///
+    /// # Errors
+    ///
+    /// Fails, and deletes nothing, if `resumed` is damaged or a file can't be read. Also fails if a
+    /// file can't be deleted.
+    pub fn remove_unreplaced(&self, resumed: &Chain) -> Result<Vec<SnapshotEntry>, FileError> {
+        let mut obsolete = self.unreplaced(Some(resumed.meta()))?;
+        // A newer file is the state of an interrupted job, which the next resume will mention.
+        let is_older = |meta: &Meta| meta.number < resumed.meta().number;
+        obsolete.retain(|entry| entry.meta.as_ref().is_some_and(is_older));
+        resumed.verify(&mut |_, _| {})?;
+        let removed = remove_children_first(obsolete, |name| self.dir().remove(name))?;
+        self.dir().sync()?;
+        Ok(removed)
+    }
+
+    /// Lists the complete snapshots of jobs that are signed with `keys`, oldest first. All other
+    /// files are neither deleted nor believed.
+    pub(crate) fn job_snapshots(
         &self,
-        keep: usize,
-        spared: Option<Uuid>,
         keys: Option<&FileKeys>,
-    ) -> Result<(), FileError> {
-        let (entries, read_error) = self.scan()?;
+    ) -> Result<Vec<SnapshotEntry>, FileError> {
+        let (mut entries, read_error) = self.scan()?;
         if let Some(error) = read_error {
             return Err(error);
         }
-        // The user has to pick a file by hand in this case, so all of them should still be there.
-        let Ok(choice) = choose_for_resume(&entries) else {
-            return Ok(());
-        };
-        let mut needed = HashSet::<Uuid>::from_iter(spared);
-        needed.extend(choice.map(|(_, meta)| meta.cut));
-        for meta in entries.iter().flat_map(|entry| &entry.meta) {
-            needed.extend(meta.parent.map(|parent| parent.cut));
-        }
-
-        let mut newest_first = Vec::new();
-        for entry in entries.iter().rev() {
-            if let Some(meta) = entry.complete_meta()
-                && meta.exit.is_some()
-                && has_standard_name(entry)
-            {
-                let file = SnapshotFile::open_in(self.dir(), &entry.name)?;
-                if authenticate(&file, keys, Unsigned::Reject).is_ok() {
-                    newest_first.push((entry, meta.cut));
-                }
+        entries.retain(|entry| entry.complete_meta().is_some_and(Meta::is_of_job));
+        let mut authentic = Vec::new();
+        for entry in entries {
+            let file = SnapshotFile::open_in(self.dir(), &entry.name)?;
+            if authenticate(&file, keys, Unsigned::Reject).is_ok() {
+                authentic.push(entry);
             }
         }
-        let unpoisoned = newest_first.iter().find(|(entry, _)| entry.is_unpoisoned());
-        needed.extend(unpoisoned.map(|(_, cut)| *cut));
-
-        let mut obsolete = Vec::new();
-        for (entry, cut) in newest_first.iter().skip(keep.max(1)) {
-            if !needed.contains(cut) {
-                obsolete.push((*entry).clone());
-            }
-        }
-        if obsolete.is_empty() {
-            return Ok(());
-        }
-        let (newest, _) = newest_first[0];
-        SnapshotFile::open_in(self.dir(), &newest.name)?.verify(&mut |_, _| {})?;
-        remove_children_first(obsolete, |name| self.dir().remove(name))?;
-        self.dir().sync()
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::fs;
-    use std::path::PathBuf;
-
-    use super::*;
-    use crate::file::fixture::full;
-    use crate::file::{
-        BLOCK_BYTES, ExitKind, Parent, SNAPSHOT_KEY_NAME, SnapshotKey, SnapshotWriter,
-    };
-
-    /// A folder with one snapshot for each letter of `kinds`, oldest first: `p` for a program's,
-    /// `m` for mid-step, `f` for finished, `t` for mid-step with a torn block, `u` for an unsigned
-    /// mid-step one, and `i` for a program's that builds on the snapshot before it.
-    struct JobFolder {
-        folder: Folder,
-        keys: FileKeys,
-        paths: Vec<PathBuf>,
-        _dir: tempfile::TempDir,
-    }
-
-    impl JobFolder {
-        fn new(kinds: &str) -> JobFolder {
-            let dir = tempfile::tempdir().unwrap();
-            let key = SnapshotKey::load_or_create(&dir.path().join(SNAPSHOT_KEY_NAME)).unwrap();
-            let keys = key.file_keys();
-            let folder = Folder::open(dir.path()).unwrap();
-            let mut paths = Vec::new();
-            for (number, kind) in (1..).zip(kinds.chars()) {
-                let mut meta = full(number, 8);
-                meta.number = number.into();
-                meta.is_scheduled = false;
-                meta.exit = match kind {
-                    'p' | 'i' => None,
-                    'f' => Some(ExitKind::Finished),
-                    _ => Some(ExitKind::MidStep),
-                };
-                if kind == 'i' {
-                    let parent = full(number - 1, 8);
-                    meta.parent = Some(Parent {
-                        cut: parent.cut,
-                        epoch: parent.cut_epoch,
-                    });
-                }
-                let signing = (kind != 'u').then_some(&keys);
-                let mut writer = SnapshotWriter::begin(folder.dir(), meta, signing, None).unwrap();
-                if kind == 't' {
-                    let block = 0..BLOCK_BYTES;
-                    writer.poison(&[block]);
-                }
-                paths.push(writer.finish().unwrap().path);
-            }
-            JobFolder {
-                folder,
-                keys,
-                paths,
-                _dir: dir,
-            }
-        }
-
-        /// Prunes the folder, and returns the indexes of the files that are left.
-        fn prune(&self, keep: usize, spared: Option<Uuid>) -> Vec<usize> {
-            let keys = Some(&self.keys);
-            self.folder
-                .prune_exit_snapshots(keep, spared, keys)
-                .unwrap();
-            let indexes = 0..self.paths.len();
-            indexes.filter(|at| self.paths[*at].exists()).collect()
-        }
-    }
-
-    #[test]
-    fn a_resume_passes_over_mid_step_snapshots_only_beside_a_programs() {
-        let cases = [
-            ("fm", 1),
-            ("mf", 1),
-            ("pm", 0),
-            ("pf", 1),
-            ("pfm", 1),
-            ("fpm", 1),
-            ("mp", 1),
-        ];
-        for (kinds, expected) in cases {
-            let job = JobFolder::new(kinds);
-            let entries = job.folder.list().unwrap();
-            let (path, _) = choose_for_resume(&entries).unwrap().unwrap();
-            assert_eq!(path, job.paths[expected], "{kinds}");
-        }
-    }
-
-    #[test]
-    fn only_old_exit_snapshots_that_nothing_needs_are_deleted() {
-        let cases: [(&str, &[usize]); 6] = [
-            ("mfmf", &[2, 3]),
-            ("pmpmmm", &[0, 2, 4, 5]),
-            ("pffmmm", &[0, 2, 4, 5]),
-            ("mimmm", &[0, 1, 3, 4]),
-            ("mmttt", &[1, 3, 4]),
-            ("ummmuu", &[0, 2, 3, 4, 5]),
-        ];
-        for (kinds, left) in cases {
-            assert_eq!(JobFolder::new(kinds).prune(2, None), left, "{kinds}");
-        }
-        let spared = full(1, 8).cut;
-        assert_eq!(JobFolder::new("mmm").prune(1, Some(spared)), [0, 2]);
-    }
-
-    #[test]
-    fn a_renamed_file_stays_and_an_unreadable_one_stops_the_pruning() {
-        let mut job = JobFolder::new("mmm");
-        let renamed = job.paths[0].with_file_name("best.mcs");
-        fs::rename(&job.paths[0], &renamed).unwrap();
-        job.paths[0] = renamed;
-        let garbage = job.paths[0].with_file_name("garbage.mcs");
-        fs::write(&garbage, "not a snapshot").unwrap();
-        assert_eq!(job.prune(1, None), [0, 1, 2]);
-        fs::remove_file(garbage).unwrap();
-        assert_eq!(job.prune(1, None), [0, 2]);
+        Ok(authentic)
     }
 }

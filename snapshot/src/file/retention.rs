@@ -4,18 +4,20 @@
 //! the head and all files that it builds on are fully verified. A file can be deleted only if all
 //! of the following hold:
 //!
-//! - The head descends from it. In other words, it comes from the same cluster, and no restore has
-//!   rolled the memory back to a point before it. [`PruneScope::Unreplaced`] waives this rule.
+//! - The head descends from it: it comes from the same cluster, or from a job that this one has
+//!   resumed, and no restore has rolled the memory back to a point before it.
+//!   [`PruneScope::Unreplaced`] waives this rule. A mid-step snapshot usually has no descendants,
+//!   so it must belong to the head's branch of the work instead.
 //! - It is complete, and hasn't been renamed.
-//! - It was created on a schedule, or the [`PruneScope`] includes manual snapshots.
-//! - None of the rules in [`kept_by_rules`] keeps it, and no file that is kept builds on it.
+//! - Enough later snapshots of its [`Series`] meet these conditions too.
+//! - None of the rules in [`Retention::kept_by_rules`] keeps it, and no kept file builds on it.
 
 use std::collections::{HashMap, HashSet};
 
 use uuid::Uuid;
 
 use super::entry::{by_cut, mark_broken_chains};
-use super::{FileError, Meta, SnapshotEntry, SnapshotState};
+use super::{FileError, Meta, SnapshotEntry, SnapshotKind, SnapshotState};
 
 /// How long we protect the last snapshot from before a loss of memory: one week, in microseconds.
 /// The protection ends once the newest snapshots were taken at least this long after it, or when
@@ -25,7 +27,7 @@ const LOST_MEMORY_US: i64 = 7 * 24 * 3600 * 1_000_000;
 /// Which snapshots pruning is allowed to delete.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PruneScope {
-    /// Delete only snapshots that were created on a schedule.
+    /// Delete only snapshots that were taken automatically, or with a limit of their own.
     Scheduled,
     /// Delete both scheduled and manually created snapshots, but only those that the newest
     /// snapshot descends from.
@@ -34,6 +36,15 @@ pub enum PruneScope {
     /// from: those that a restore rolled back past, and those from another cluster with the same
     /// name.
     Unreplaced,
+}
+
+/// A group of snapshots that replace one another. A checkpoint doesn't replace an automatic
+/// snapshot, because people move and delete checkpoints by hand.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+enum Series {
+    Automatic,
+    Rotating,
+    MidStep,
 }
 
 /// The retention policy for one round of pruning.
@@ -56,7 +67,7 @@ pub(crate) struct Retention {
 
 impl Retention {
     /// Chooses which snapshots to delete, and returns them with children before their parents.
-    /// `entries` must all have the same cluster name, and be sorted oldest first.
+    /// `entries` must be sorted oldest first, and either have one cluster name or come from jobs.
     ///
     /// If there is anything to delete, we first call `verify` on the files that we rely on instead.
     /// When one turns out to be damaged, we mark it and everything that builds on it as broken, and
@@ -84,7 +95,7 @@ impl Retention {
             let needed = if self.verifies_all {
                 kept
             } else {
-                with_chains(vec![head.cut], &metas)
+                with_chains(self.replacements(entries, head, &obsolete), &metas)
             };
             let Some(next) = newest_unverified(entries, &needed, &verified) else {
                 return Ok(obsolete);
@@ -115,71 +126,205 @@ impl Retention {
     /// Returns the IDs of the snapshots to keep, given `head`, the newest one. The caller still has
     /// to add the files that they build on.
     fn cuts_to_keep(&self, entries: &[SnapshotEntry], head: &Meta) -> Vec<Uuid> {
-        let mut line = Vec::<&SnapshotEntry>::new();
-        let mut others = Vec::new();
-        for entry in entries.iter().rev() {
-            let Some(meta) = entry.complete_meta() else {
+        let History {
+            line,
+            mid_step,
+            others,
+            ..
+        } = History::of(entries, head, self.scope);
+        let mut cuts = vec![head.cut];
+        cuts.extend(self.kept_by_rules(&line));
+        cuts.extend(self.kept_by_rules(&mid_step));
+        cuts.extend(cuts_of(&others));
+        // Each run of a job has new segments, without having lost any memory.
+        if !head.is_of_job() {
+            cuts.extend(last_of_lost_memory(&line, self.keep.max(1)));
+        }
+        cuts
+    }
+
+    /// Returns the IDs of the snapshots to keep among those that replace one another:
+    ///
+    /// - those with too few successors in their series, counting copies of a snapshot once;
+    /// - those that belong to no series;
+    /// - the newest snapshot of a finished job;
+    /// - the newest snapshot with an allocation table;
+    /// - the newest snapshot without poisoned blocks, and the newest one that also has an
+    ///   allocation table.
+    fn kept_by_rules(&self, newest_first: &[&SnapshotEntry]) -> Vec<Uuid> {
+        let mut kept = Vec::new();
+        let mut successors = HashMap::<Series, HashSet<Uuid>>::new();
+        for entry in newest_first {
+            let Some(meta) = &entry.meta else { continue };
+            let Some((series, keep)) = self.series_of(entry) else {
+                kept.push(meta.cut);
                 continue;
             };
-            // A snapshot only remembers the last few restores, so the newest snapshot might not
-            // know that it descends from this one. We therefore also follow descent through the
-            // snapshots in between.
-            let mut later = line
-                .iter()
-                .filter_map(|later| later.meta.as_ref())
-                .chain(Some(head));
-            let has_descendant =
-                meta.belongs_to(head.cluster_id) && later.any(|later| later.descends_from(meta));
-            if has_descendant || self.scope == PruneScope::Unreplaced {
-                line.push(entry);
-            } else {
-                others.push(entry);
+            let later = successors.entry(series).or_default();
+            if later.len() < keep {
+                kept.push(meta.cut);
+            }
+            later.insert(meta.cut);
+        }
+        kept.extend(first_cut(newest_first, is_finished));
+        kept.extend(first_cut(newest_first, |entry| entry.allocations.is_some()));
+        kept.extend(first_cut(newest_first, SnapshotEntry::is_unpoisoned));
+        kept.extend(first_cut(newest_first, |entry| {
+            entry.is_unpoisoned() && entry.allocations.is_some()
+        }));
+        kept
+    }
+
+    /// Returns a snapshot's series, and how many later members of that series replace it. Returns
+    /// `None` if nothing replaces it.
+    fn series_of(&self, entry: &SnapshotEntry) -> Option<(Series, usize)> {
+        if !has_standard_name(entry) {
+            return None;
+        }
+        let keep = self.keep.max(1);
+        let spares_checkpoints = self.scope == PruneScope::Scheduled;
+        match entry.meta.as_ref()?.kind {
+            SnapshotKind::MidStep => Some((Series::MidStep, keep)),
+            SnapshotKind::Checkpoint if spares_checkpoints => None,
+            SnapshotKind::Rotating(own) if spares_checkpoints => {
+                Some((Series::Rotating, own.get() as usize))
+            }
+            _ => Some((Series::Automatic, keep)),
+        }
+    }
+
+    /// Returns the IDs of the snapshots on which we rely when we delete `obsolete`. That is usually
+    /// only the head. But a mid-step head, for example, is no substitute for a job's results.
+    fn replacements(
+        &self,
+        entries: &[SnapshotEntry],
+        head: &Meta,
+        obsolete: &[SnapshotEntry],
+    ) -> Vec<Uuid> {
+        let History { line, mid_step, .. } = History::of(entries, head, self.scope);
+        let series_of = |entry: &SnapshotEntry| self.series_of(entry).map(|(series, _)| series);
+        let mut cuts = vec![head.cut];
+        for old in obsolete {
+            let related = match series_of(old) {
+                Some(Series::MidStep) => &mid_step,
+                _ => &line,
+            };
+            cuts.extend(first_cut(related, |new| series_of(new) == series_of(old)));
+            if old.is_unpoisoned() {
+                cuts.extend(first_cut(related, SnapshotEntry::is_unpoisoned));
+            }
+            if is_finished(old) {
+                cuts.extend(first_cut(related, is_finished));
             }
         }
-        let mut cuts = kept_by_rules(&line, self.keep.max(1), self.scope);
-        cuts.extend(cuts_of(&others));
-        cuts.push(head.cut);
         cuts
     }
 }
 
-/// Applies the retention rules to one line of descent, and returns the IDs of the snapshots to
-/// keep:
-///
-/// - the newest `keep` snapshots, counting copies of the same snapshot once;
-/// - the newest snapshot with an allocation table;
-/// - the newest snapshot without poisoned blocks, and the newest one that also has an allocation
-///   table;
-/// - the last snapshot before each loss of memory, up to `keep` of them;
-/// - snapshots that a user renamed, or created manually if `scope` protects those. These don't
-///   count toward `keep`.
-fn kept_by_rules(newest_first: &[&SnapshotEntry], keep: usize, scope: PruneScope) -> Vec<Uuid> {
-    let is_managed = |entry: &&SnapshotEntry| {
-        let is_scheduled = entry.meta.as_ref().is_some_and(|meta| meta.is_scheduled);
-        let is_in_scope = is_scheduled || scope != PruneScope::Scheduled;
-        is_in_scope && has_standard_name(entry)
-    };
-    let (managed, manual): (Vec<_>, Vec<_>) = newest_first.iter().copied().partition(is_managed);
-    let mut kept: Vec<Uuid> = Vec::new();
-    for cut in cuts_of(&managed) {
-        if !kept.contains(&cut) && kept.len() < keep {
-            kept.push(cut);
+/// A folder's complete snapshots, by their relation to one of them, the head. Each list starts with
+/// its newest snapshot.
+#[derive(Default)]
+pub(super) struct History<'a> {
+    /// The head and its ancestors, as far as a resume can choose them.
+    pub(super) line: Vec<&'a SnapshotEntry>,
+    /// The mid-step snapshots of the head's branch.
+    pub(super) mid_step: Vec<&'a SnapshotEntry>,
+    /// The snapshots that neither the head nor its descendants replace.
+    others: Vec<&'a SnapshotEntry>,
+    /// The ID of the one among `others` from which the head's branch has begun.
+    origin: Option<Uuid>,
+}
+
+impl<'a> History<'a> {
+    pub(super) fn of(oldest_first: &'a [SnapshotEntry], head: &Meta, scope: PruneScope) -> Self {
+        let mut history = History::default();
+        let mut descendants = vec![head];
+        let mut branches = HashSet::from([head.work.branch]);
+        for entry in oldest_first.iter().rev() {
+            let Some(meta) = entry.complete_meta() else {
+                continue;
+            };
+            // A snapshot only remembers a few restores, so the head might not know that it descends
+            // from this one. We therefore also follow descent through the snapshots in between.
+            let is_related =
+                meta.belongs_to(head.cluster_id) || (meta.is_of_job() && head.is_of_job());
+            let is_ancestor = is_related && descendants.iter().any(|new| new.descends_from(meta));
+            if is_ancestor {
+                descendants.push(meta);
+            }
+            // A resume has named the file at which a branch begins, and might be run again. Once
+            // that run's own files are gone, it is still our newest ancestor on the older branch.
+            let begins_our_branch = is_ancestor && branches.insert(meta.work.branch);
+            if begins_our_branch {
+                history.origin.get_or_insert(meta.cut);
+            }
+            let was_named = begins_our_branch || is_branch_point(meta, oldest_first);
+            if meta.is_mid_step() && meta.work.branch == head.work.branch && !was_named {
+                history.mid_step.push(entry);
+            } else if meta.is_mid_step() || was_named {
+                history.others.push(entry);
+            } else if is_ancestor || scope == PruneScope::Unreplaced {
+                history.line.push(entry);
+            } else {
+                history.others.push(entry);
+            }
         }
+        history
     }
-    let newest = |is_wanted: fn(&SnapshotEntry) -> bool| {
-        newest_first
-            .iter()
-            .find(|entry| is_wanted(entry))
-            .and_then(|entry| Some(entry.meta.as_ref()?.cut))
-    };
-    kept.extend(newest(|entry| entry.allocations.is_some()));
-    kept.extend(newest(SnapshotEntry::is_unpoisoned));
-    kept.extend(newest(|entry| {
-        entry.is_unpoisoned() && entry.allocations.is_some()
-    }));
-    kept.extend(last_of_lost_memory(newest_first, keep));
-    kept.extend(cuts_of(&manual));
-    kept
+}
+
+/// Whether one of `entries` comes from a job that has loaded `meta` into another branch.
+fn is_branch_point(meta: &Meta, entries: &[SnapshotEntry]) -> bool {
+    let mut others = entries.iter().filter_map(SnapshotEntry::complete_meta);
+    meta.is_of_job()
+        && others.any(|other| {
+            other.work.branch != meta.work.branch
+                && other.lineage.ancestors.first() == Some(&meta.position())
+        })
+}
+
+/// Returns the snapshots that the descendants of `head` will never replace, newest first. Broken
+/// and renamed files are left out, and so are the head and the files that others need.
+pub(super) fn unreplaced(entries: &[SnapshotEntry], head: Option<&Meta>) -> Vec<SnapshotEntry> {
+    let mut needed = Vec::new();
+    if let Some(head) = head {
+        let History {
+            line,
+            mid_step,
+            origin,
+            ..
+        } = History::of(entries, head, PruneScope::Scheduled);
+        needed.extend(origin);
+        let mut newest_keep = None;
+        for meta in line.iter().chain(&mid_step).flat_map(|entry| &entry.meta) {
+            let will_be_replaced = match meta.kind {
+                SnapshotKind::Checkpoint => false,
+                // If the program has lowered its limit, too few successors ever exist at once.
+                SnapshotKind::Rotating(keep) => keep <= *newest_keep.get_or_insert(keep),
+                _ => true,
+            };
+            if will_be_replaced {
+                needed.push(meta.cut);
+            }
+        }
+        needed.extend(first_cut(&line, SnapshotEntry::is_unpoisoned));
+        needed.push(head.cut);
+    }
+    let renamed = entries.iter().filter(|entry| !has_standard_name(entry));
+    needed.extend(cuts_of(&renamed.collect::<Vec<_>>()));
+    deletable_except(entries, &with_chains(needed, &by_cut(entries)))
+}
+
+fn is_finished(entry: &SnapshotEntry) -> bool {
+    entry.meta.as_ref().is_some_and(Meta::is_finished)
+}
+
+fn first_cut(
+    entries: &[&SnapshotEntry],
+    is_wanted: impl Fn(&SnapshotEntry) -> bool,
+) -> Option<Uuid> {
+    let first = entries.iter().find(|entry| is_wanted(entry))?;
+    Some(first.meta.as_ref()?.cut)
 }
 
 /// Returns the snapshot IDs in `snapshots`, plus the IDs of all files that those build on.
@@ -301,7 +446,7 @@ fn newest_unverified<'a>(
 }
 
 /// Whether the file still has the name that it was created with.
-pub(super) fn has_standard_name(entry: &SnapshotEntry) -> bool {
+fn has_standard_name(entry: &SnapshotEntry) -> bool {
     entry
         .meta
         .as_ref()

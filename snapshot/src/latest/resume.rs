@@ -18,15 +18,17 @@ use std::path::{Path, PathBuf};
 
 use mcomp_client::{Cancellation, Cluster, Options, RenewedSession};
 use mcomp_config::Config;
+use mcomp_wire::control::Baseline;
+use mcomp_wire::lineage::{Position, SnapshotEvent, Work};
 use mcomp_wire::meta::{Allocation, is_ephemeral};
 use mcomp_wire::{BLOCK_SIZE, Role, limits};
 
-use super::placement;
+use super::{baseline, placement};
 use crate::SnapshotError;
 use crate::dataset::Dataset;
 use crate::file::{
     Chain, FileError, Folder, Meta, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation, SnapshotKey,
-    Unsigned, choose_for_resume,
+    Unsigned, ancestors_after_resume, choose_for_resume,
 };
 use crate::prefix_restore::PrefixRestore;
 use crate::restore::{Restore, RestoreOptions};
@@ -40,7 +42,11 @@ pub struct Resume {
     meta: Meta,
     /// Identifies the files that we authenticated, so that [`Resume::run`] notices a replacement.
     fingerprint: String,
-    newer_exit_snapshot: Option<PathBuf>,
+    newer_mid_step: Option<PathBuf>,
+    /// Whether the user has named the file, rather than its folder.
+    is_named: bool,
+    /// The ancestors of the new cluster's snapshots.
+    ancestors: Vec<Position>,
     /// The allocations that outlive their program, and their children, in address order.
     kept: Vec<Allocation>,
     /// Whether only a restore by address can reproduce the memory.
@@ -50,17 +56,17 @@ pub struct Resume {
 }
 
 impl Resume {
-    /// Opens the snapshot file at `path`, or chooses one from the folder at `path`: the newest,
-    /// except that we pass over mid-step ones if the folder has one that a program took. Returns
-    /// `None` if the folder has no snapshot or doesn't exist. A missing path that is named like a
-    /// snapshot is an error.
+    /// Opens the snapshot file at `path`, or chooses the newest one that isn't mid-step from the
+    /// folder at `path`. Returns `None` if the folder has no snapshot or doesn't exist. A missing
+    /// path that is named like a snapshot is an error.
     ///
     /// The file must be signed with the key [`SNAPSHOT_KEY_NAME`] in its folder.
     ///
     /// # Errors
     ///
     /// Fails if the chosen file is damaged, isn't signed with that key, or lacks an allocation, and
-    /// if we can't tell which file is the newest. We never fall back to an older snapshot.
+    /// if we can't tell which file is the newest. We never fall back to an older snapshot. A
+    /// folder with nothing but mid-step snapshots fails with [`SnapshotError::OnlyMidStep`].
     pub fn find(path: &Path) -> Result<Option<Resume>, SnapshotError> {
         let unreadable = |source| FileError::Io {
             doing: "open",
@@ -75,21 +81,26 @@ impl Resume {
         if is_absent && !path.to_string_lossy().ends_with(SUFFIX) {
             return Ok(None);
         }
-        let choice = if path.metadata().map_err(unreadable)?.is_dir() {
-            choose(&path)?
-        } else {
+        let is_named = !path.metadata().map_err(unreadable)?.is_dir();
+        let choice = if is_named {
             Some((path, None))
+        } else {
+            choose(&path)?
         };
-        let Some((chosen, newer_exit_snapshot)) = choice else {
+        let Some((chosen, newer_mid_step)) = choice else {
             return Ok(None);
         };
-        match Resume::open(chosen.clone(), newer_exit_snapshot) {
+        match Resume::open(chosen.clone(), is_named, newer_mid_step) {
             Ok(resume) => Ok(Some(resume)),
             Err(error) => Err(with_remedy(&chosen, error)),
         }
     }
 
-    fn open(path: PathBuf, newer_exit_snapshot: Option<PathBuf>) -> Result<Resume, SnapshotError> {
+    fn open(
+        path: PathBuf,
+        is_named: bool,
+        newer_mid_step: Option<PathBuf>,
+    ) -> Result<Resume, SnapshotError> {
         let chain = Chain::open(&path)?;
         let key_path = path.with_file_name(SNAPSHOT_KEY_NAME);
         let keys = SnapshotKey::load(&key_path)?.file_keys();
@@ -126,12 +137,18 @@ impl Resume {
             .any(|allocation| allocation.name.is_none() && allocation.parent().is_none());
         // Only a restore by address can poison blocks.
         let needs_addresses = uses_raw_addresses || has_unnamed || has_poison(&chain, &kept);
+        // Without the listing, we might forget an old ancestor, which then merely stays forever.
+        let neighbors = Folder::open(path.with_file_name("."))
+            .and_then(|folder| folder.job_snapshots(Some(&keys)))
+            .unwrap_or_default();
         Ok(Resume {
+            is_named,
+            ancestors: ancestors_after_resume(chain.meta(), &neighbors),
             meta: chain.meta().clone(),
             fingerprint: chain.fingerprint(),
             address_end: data_end.max(newest.allocations_end()),
             path,
-            newer_exit_snapshot,
+            newer_mid_step,
             kept,
             needs_addresses,
         })
@@ -149,8 +166,8 @@ impl Resume {
 
     /// Returns the newest snapshot, if we passed it over because it might show the middle of a
     /// step. It has not been authenticated.
-    pub fn newer_exit_snapshot(&self) -> Option<&Path> {
-        self.newer_exit_snapshot.as_deref()
+    pub fn newer_mid_step(&self) -> Option<&Path> {
+        self.newer_mid_step.as_deref()
     }
 
     /// Returns the total memory of the cluster that the snapshot was taken from.
@@ -173,11 +190,14 @@ impl Resume {
     /// Loads the snapshot into the cluster that `config` describes, which must be new and idle.
     /// Clients that were already connected have to reconnect afterwards.
     ///
+    /// The result lets the cluster skip its automatic snapshots for as long as nothing changes.
+    ///
     /// # Errors
     ///
     /// Fails if the servers are smaller than [`Resume::min_server_bytes`]. After an error, the
     /// cluster might hold a part of the snapshot and must be discarded.
-    pub fn run(&self, config: &Config) -> Result<(), SnapshotError> {
+    pub fn run(&self, config: &Config) -> Result<Option<Baseline>, SnapshotError> {
+        let config = &config.with_program_timeout();
         let chain = Chain::open(&self.path)?;
         if chain.fingerprint() != self.fingerprint {
             return Err(SnapshotError::CannotResume {
@@ -187,7 +207,7 @@ impl Resume {
         }
         let cluster = Cluster::with_options(Options {
             role: Role::Admin,
-            ..Options::for_command(config)
+            ..Options::from_config(config)
         })?;
         let is_same_size = config.n() as usize == self.meta.n() && config.k() == self.meta.k_bytes;
         let loaded = if !is_same_size
@@ -199,7 +219,36 @@ impl Resume {
         } else {
             self.load_by_address(chain, config, &cluster)
         };
-        loaded.map_err(|error| with_remedy(&self.path, error))
+        loaded.map_err(|error| with_remedy(&self.path, error))?;
+        self.record_descent(config, &cluster)?;
+        // Only a new file can record that a named snapshot must stay.
+        if self.is_named {
+            return Ok(None);
+        }
+        Ok(baseline::take(config, &cluster, self.meta.cut))
+    }
+
+    /// Records in the metadata what the cluster's snapshots inherit from ours.
+    fn record_descent(&self, config: &Config, cluster: &Cluster) -> Result<(), SnapshotError> {
+        let admin = cluster.admin();
+        let real_path = |path: &Path| path.canonicalize().ok();
+        let is_own_folder =
+            self.path.parent().and_then(real_path) == real_path(&config.snapshot().dir);
+        let continues_branch = is_own_folder && !self.is_named;
+        admin.record(SnapshotEvent::Continues(Work {
+            branch: if continues_branch {
+                self.meta.work.branch
+            } else {
+                0
+            },
+            has_checkpoint: self.meta.work.has_checkpoint,
+        }))?;
+        admin.record(SnapshotEvent::Restored {
+            timeline: admin.log_index()?,
+            ancestors: self.ancestors.clone(),
+            rollback: None,
+        })?;
+        Ok(())
     }
 
     fn load_by_address(
@@ -247,7 +296,7 @@ impl Resume {
     }
 }
 
-/// Chooses a snapshot from a folder by the headers of its files. Also returns the newest exit
+/// Chooses a snapshot from a folder by the headers of its files. Also returns the newest mid-step
 /// snapshot if that is newer.
 fn choose(folder: &Path) -> Result<Option<(PathBuf, Option<PathBuf>)>, SnapshotError> {
     let oldest_first = Folder::open(folder)?.list()?;
@@ -255,10 +304,13 @@ fn choose(folder: &Path) -> Result<Option<(PathBuf, Option<PathBuf>)>, SnapshotE
         path: folder.to_owned(),
         reason: error.to_string(),
     })?;
-    let Some((path, chosen)) = choice else {
-        return Ok(None);
-    };
     let newest = oldest_first.last();
+    let Some((path, chosen)) = choice else {
+        return match newest {
+            Some(entry) => Err(SnapshotError::OnlyMidStep(entry.path.clone())),
+            None => Ok(None),
+        };
+    };
     let passed_over = newest
         .filter(|entry| {
             entry

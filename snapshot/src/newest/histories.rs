@@ -16,7 +16,8 @@ use mcomp_wire::lineage::{SnapshotEvent, SnapshotRecords};
 
 use super::*;
 use crate::file::{
-    FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotState, sort_and_inherit,
+    FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotKind, SnapshotState,
+    sort_and_inherit,
 };
 
 const HISTORIES: u64 = 1000;
@@ -248,8 +249,8 @@ impl World<'_> {
             restore_epoch: self.restore_epoch,
             created_us,
             number: serial as u64,
-            is_scheduled: true,
-            exit: None,
+            kind: SnapshotKind::Scheduled,
+            work: Default::default(),
             lineage,
         };
         let entry = SnapshotEntry {

@@ -342,6 +342,34 @@ fn a_replica_that_restarts_empty_during_a_stalled_restore_serves_after_its_abort
     assert_eq!(client.read_vec(0, 4).expect("two of three"), b"kept");
 }
 
+#[test]
+fn the_writes_of_a_restore_are_repeated_if_the_replicas_are_too_slow() {
+    let cluster = Setup::new(3, "1MiB")
+        .replicas(3)
+        .with("[client]\ntimeout = '60s'")
+        .start();
+    cluster.wait_until_serving();
+    let client = cluster.client();
+    let data: Vec<u8> = (0..200_000_u32).map(|index| (index % 251) as u8).collect();
+    let mut restorer = client.admin().dedicated(0).expect("it runs");
+    cluster.freeze_server(1);
+    cluster.freeze_server(2);
+    std::thread::scope(|scope| {
+        let writes = scope.spawn(|| {
+            restorer.write(0, &data)?;
+            restorer.fill(1 << 19, 100_000, 7)?;
+            restorer.finish()
+        });
+        // The fault is this delay, in which both requests run out of time.
+        std::thread::sleep(3 * mcomp_wire::timeouts::OP_TIMEOUT);
+        cluster.signal_server(1, Signal::CONT);
+        cluster.signal_server(2, Signal::CONT);
+        writes.join().expect("no panic").expect("they are repeated");
+    });
+    assert!(client.read_vec(0, 200_000).expect("a read") == data);
+    assert!(client.read_vec(1 << 19, 100_000).expect("a read") == [7; 100_000]);
+}
+
 /// The error matters to a scratch cluster, which retries after an outage but otherwise deletes its
 /// memory.
 #[test]
@@ -364,12 +392,9 @@ fn an_exit_snapshot_gives_up_only_if_most_replicas_report_an_interrupted_restore
         });
     };
     let exit = || {
-        let exit = control::ExitSnapshot {
-            is_finished: false,
-            keep: 3,
-            spared: None,
-        };
-        mcomp_snapshot::create_exit_snapshot(&cluster.config(), exit).expect_err("it is closed")
+        let occasion = control::Occasion::Finished;
+        mcomp_snapshot::create_for_job(&cluster.config(), occasion, None, &Default::default())
+            .expect_err("it is closed")
     };
 
     interrupt_restore(0);

@@ -367,7 +367,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
          copy key merge writer | chain | entry export random_access | retention | folder | \
          job_folder",
     ),
-    ("snapshot", "latest", "placement | resume"),
+    ("snapshot", "latest", "baseline placement | resume"),
     (
         "snapshot",
         "file/format",

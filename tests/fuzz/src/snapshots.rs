@@ -6,7 +6,8 @@ use std::path::Path;
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
     BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac,
-    Meta, Parent, RangeContents, SavedAllocation, ServerRecord, SnapshotFile, SnapshotWriter,
+    Meta, Parent, RangeContents, SavedAllocation, ServerRecord, SnapshotFile, SnapshotKind,
+    SnapshotWriter,
 };
 use tempfile::TempDir;
 use uuid::Uuid;
@@ -318,8 +319,8 @@ fn facts() -> (Meta, Meta) {
         restore_epoch: 9,
         created_us: 1_767_323_045_678_901,
         number: 1,
-        is_scheduled: false,
-        exit: None,
+        kind: SnapshotKind::Checkpoint,
+        work: Default::default(),
         lineage: Default::default(),
         cluster_id: 0,
     };

@@ -36,5 +36,8 @@ mod moves;
 /// A call with an idempotency key counts once under all orders of events.
 mod keys;
 
+/// A scratch cluster saves its job's memory under all orders of events.
+mod controller;
+
 /// No message of a peer makes the rules of replicated or mapped blocks panic.
 mod forged;

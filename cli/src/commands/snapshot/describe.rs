@@ -7,7 +7,7 @@ use indicatif::BinaryBytes;
 use mcomp_config::format_size;
 use mcomp_snapshot::SnapshotPath;
 use mcomp_snapshot::file::{
-    Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotState,
+    Chain, FileError, FileKeys, Mac, Meta, SnapshotEntry, SnapshotFile, SnapshotKind, SnapshotState,
 };
 use mcomp_wire::printable;
 use serde_json::{Value, json};
@@ -263,7 +263,8 @@ fn signed(mac: Mac) -> &'static str {
 fn meta_json(meta: &Meta) -> Value {
     json!({
         "full": meta.is_full(),
-        "scheduled": meta.is_scheduled,
+        "scheduled": meta.is_scheduled(),
+        "kind": meta.kind.word(),
         "mid_step": meta.is_mid_step(),
         "finished": meta.is_finished(),
         "created": meta.created().to_string(),
@@ -383,16 +384,15 @@ fn kind(meta: &Meta) -> &'static str {
 }
 
 /// Says whether a snapshot was taken by the schedule, at a job's exit, or by a user's command. This
-/// matters because the schedule automatically prunes only its own snapshots.
+/// decides which later snapshots replace it.
 fn maker(meta: &Meta) -> &'static str {
-    if meta.is_scheduled {
-        "schedule"
-    } else if meta.is_mid_step() {
-        "job exit (maybe mid-step)"
-    } else if meta.is_finished() {
-        "job exit (finished)"
-    } else {
-        "command"
+    match meta.kind {
+        SnapshotKind::Checkpoint => "command",
+        SnapshotKind::Rotating(_) => "command (rotating)",
+        SnapshotKind::Scheduled => "schedule",
+        SnapshotKind::Finished => "job exit (finished)",
+        SnapshotKind::Interrupted => "job exit (interrupted)",
+        SnapshotKind::MidStep => "job exit (mid-step)",
     }
 }
 

@@ -28,10 +28,17 @@ pub(crate) const FLAG_ALLOCATIONS: u32 = 2;
 /// Header flag: the snapshot was created on a schedule rather than by a user, so it can be pruned
 /// automatically.
 pub(crate) const FLAG_SCHEDULED: u32 = 4;
-/// Header flag: the snapshot was taken at a job's exit, possibly in the middle of a step.
+/// Header flag: the snapshot was taken when a job that takes checkpoints was interrupted.
 pub(crate) const FLAG_MID_STEP: u32 = 8;
 /// Header flag: the snapshot was taken at the exit of a job that had finished its work.
 pub(crate) const FLAG_FINISHED: u32 = 16;
+/// Header flag: the snapshot was taken when a job was interrupted that can continue from it.
+pub(crate) const FLAG_INTERRUPTED: u32 = 32;
+/// The header flags that describe a snapshot's kind. At most one of them is set.
+pub(crate) const KIND_FLAGS: u32 =
+    FLAG_SCHEDULED | FLAG_MID_STEP | FLAG_FINISHED | FLAG_INTERRUPTED;
+/// Header flag: the job's program has taken a checkpoint, in this cluster or in an ancestor.
+pub(crate) const FLAG_HAS_CHECKPOINT: u32 = 64;
 /// Size of the header field that identifies the signing key.
 pub(crate) const KEY_ID_BYTES: usize = 16;
 
@@ -74,7 +81,9 @@ pub(crate) struct HeaderBytes {
     pub(crate) timeline: U64,
     pub(crate) ancestor_count: u8,
     pub(crate) ancestors: [PositionBytes; MAX_ANCESTORS],
-    pub(crate) reserved: [u8; 42],
+    pub(crate) branch: U64,
+    pub(crate) keep: U32,
+    pub(crate) reserved: [u8; 30],
     pub(crate) crc: U32,
 }
 
@@ -183,6 +192,7 @@ const _: () = {
     assert!(offset_of!(HeaderBytes, cluster_id) == 185);
     assert!(offset_of!(HeaderBytes, log_index) == 193);
     assert!(offset_of!(HeaderBytes, ancestors) == 210);
+    assert!(offset_of!(HeaderBytes, branch) == 466);
     assert!(offset_of!(HeaderBytes, crc) == 508);
     assert!(SERVER_BYTES == 32);
     assert!(ALLOCATION_BYTES == 40);

@@ -8,17 +8,20 @@
 //! precise error message instead of a checksum mismatch. After that we validate every field,
 //! including the reserved and unused bytes.
 
-use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
+use std::num::NonZeroU32;
+
+use mcomp_wire::lineage::{MAX_ANCESTORS, Position, Work};
 use uuid::Uuid;
 use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::bytes::{
-    FLAG_ALLOCATIONS, FLAG_FINISHED, FLAG_MID_STEP, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES,
-    HeaderBytes, KEY_ID_BYTES, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
+    FLAG_ALLOCATIONS, FLAG_FINISHED, FLAG_HAS_CHECKPOINT, FLAG_INTERRUPTED, FLAG_MID_STEP,
+    FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, KIND_FLAGS, MAGIC,
+    PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
 };
 use super::mac::KeyId;
-use super::meta::{ExitKind, MAX_SERVERS, Meta, Parent, ServerRecord};
+use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind};
 use super::name::MAX_CLUSTER_BYTES;
 use crate::file::error::{FilePart, FormatError, ensure};
 use crate::file::{BLOCK_BYTES, Lineage};
@@ -100,8 +103,11 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         restore_epoch: header.restore_epoch.get(),
         created_us: header.created_us.get(),
         number: header.number.get(),
-        is_scheduled: flags & FLAG_SCHEDULED != 0,
-        exit: parse_exit(flags)?,
+        kind: parse_kind(flags, header.keep.get())?,
+        work: Work {
+            branch: header.branch.get(),
+            has_checkpoint: flags & FLAG_HAS_CHECKPOINT != 0,
+        },
         lineage: parse_lineage(header)?,
     };
     meta.validate()?;
@@ -123,16 +129,19 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
     })
 }
 
-fn parse_exit(flags: u32) -> Result<Option<ExitKind>, FormatError> {
-    let is_mid_step = flags & FLAG_MID_STEP != 0;
-    let is_finished = flags & FLAG_FINISHED != 0;
-    ensure(!(is_mid_step && is_finished), FilePart::Header, || {
-        "it is flagged as both mid-step and finished".into()
-    })?;
-    if is_mid_step {
-        return Ok(Some(ExitKind::MidStep));
+fn parse_kind(flags: u32, keep: u32) -> Result<SnapshotKind, FormatError> {
+    match (flags & KIND_FLAGS, NonZeroU32::new(keep)) {
+        (0, None) => Ok(SnapshotKind::Checkpoint),
+        (0, Some(keep)) => Ok(SnapshotKind::Rotating(keep)),
+        (FLAG_SCHEDULED, None) => Ok(SnapshotKind::Scheduled),
+        (FLAG_FINISHED, None) => Ok(SnapshotKind::Finished),
+        (FLAG_INTERRUPTED, None) => Ok(SnapshotKind::Interrupted),
+        (FLAG_MID_STEP, None) => Ok(SnapshotKind::MidStep),
+        _ => Err(FormatError::new(
+            FilePart::Header,
+            format!("its flags {flags:#x} and its keep of {keep} describe more than one kind"),
+        )),
     }
-    Ok(is_finished.then_some(ExitKind::Finished))
 }
 
 /// Decodes the per-server records in `section` into `meta.servers`, and validates the completed
@@ -174,14 +183,18 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     if allocations_bytes.is_some() {
         flags |= FLAG_ALLOCATIONS;
     }
-    if meta.is_scheduled {
-        flags |= FLAG_SCHEDULED;
+    match meta.kind {
+        SnapshotKind::Checkpoint => {}
+        SnapshotKind::Rotating(keep) => header.keep = U32::new(keep.get()),
+        SnapshotKind::Scheduled => flags |= FLAG_SCHEDULED,
+        SnapshotKind::Finished => flags |= FLAG_FINISHED,
+        SnapshotKind::Interrupted => flags |= FLAG_INTERRUPTED,
+        SnapshotKind::MidStep => flags |= FLAG_MID_STEP,
     }
-    match meta.exit {
-        Some(ExitKind::MidStep) => flags |= FLAG_MID_STEP,
-        Some(ExitKind::Finished) => flags |= FLAG_FINISHED,
-        None => {}
+    if meta.work.has_checkpoint {
+        flags |= FLAG_HAS_CHECKPOINT;
     }
+    header.branch = U64::new(meta.work.branch);
     header.flags = U32::new(flags);
     header.key = key.unwrap_or_default();
     header.allocations_bytes = U64::new(allocations_bytes.unwrap_or(0));
@@ -248,7 +261,7 @@ fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
         )
     })?;
     let flags = header.flags.get();
-    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | FLAG_SCHEDULED | FLAG_MID_STEP | FLAG_FINISHED;
+    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | KIND_FLAGS | FLAG_HAS_CHECKPOINT;
     ensure(flags & !known == 0, FilePart::Header, || {
         format!("its flags are {flags:#x}, but only those in {known:#x} are known")
     })?;

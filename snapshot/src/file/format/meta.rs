@@ -5,8 +5,10 @@
 //! them on their own, and [`Meta::check_parent`] checks that an incremental snapshot matches its
 //! parent.
 
-use mcomp_wire::control::CLUSTER_ID_RANDOM_BITS;
-use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
+use std::num::NonZeroU32;
+
+use mcomp_wire::control::{CLUSTER_ID_RANDOM_BITS, Occasion};
+use mcomp_wire::lineage::{MAX_ANCESTORS, Position, Work};
 use uuid::Uuid;
 
 use super::name::{MAX_CLUSTER_BYTES, SnapshotName, is_cluster};
@@ -65,23 +67,61 @@ pub struct Meta {
     /// A sequence number that is higher than that of every earlier snapshot in the same folder. We
     /// don't order snapshots by their timestamps, because clocks can be wrong.
     pub number: u64,
-    /// Whether the snapshot was created on a schedule, so that it can be pruned automatically.
-    /// Other snapshots are kept until a user deletes them.
-    pub is_scheduled: bool,
-    /// How the job ended, if this is an *exit snapshot*, which a scratch cluster takes after its
-    /// job's processes have exited.
-    pub exit: Option<ExitKind>,
+    /// Why the snapshot was taken.
+    pub kind: SnapshotKind,
+    /// The work that a job's snapshot belongs to.
+    pub work: Work,
     /// Where the snapshot belongs in the cluster's history of snapshots and restores.
     pub lineage: Lineage,
 }
 
-/// The state in which an exit snapshot has found its job.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExitKind {
-    /// The job may have been stopped in the middle of a step, with only a part of its writes done.
-    MidStep,
-    /// The job ended with no signal, no error, and no process left running.
+/// Why a snapshot was taken. That decides whether a resume can choose it, and which later snapshots
+/// replace it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum SnapshotKind {
+    /// A program or an operator has asked for it. Nothing replaces it.
+    Checkpoint,
+    /// Like `Checkpoint`, but this many later rotating checkpoints replace it.
+    Rotating(NonZeroU32),
+    /// It was taken at a fixed interval.
+    Scheduled,
+    /// A job has finished its work.
     Finished,
+    /// A job was interrupted, and can continue from any instant.
+    Interrupted,
+    /// A job that takes checkpoints was interrupted, so only a part of a step's writes might be
+    /// done. A resume loads this snapshot only if the user names it.
+    MidStep,
+}
+
+impl SnapshotKind {
+    /// Returns the kind of the snapshot that a scratch cluster takes of `work` on this occasion.
+    pub(crate) fn of_job(occasion: Occasion, work: Work) -> SnapshotKind {
+        match occasion {
+            Occasion::Periodic => SnapshotKind::Scheduled,
+            Occasion::Finished => SnapshotKind::Finished,
+            Occasion::Interrupted {
+                is_always_valid: false,
+            } if work.has_checkpoint => SnapshotKind::MidStep,
+            Occasion::Interrupted { .. } => SnapshotKind::Interrupted,
+        }
+    }
+
+    /// Whether a program or an operator has asked for the snapshot.
+    pub fn is_checkpoint(self) -> bool {
+        matches!(self, SnapshotKind::Checkpoint | SnapshotKind::Rotating(_))
+    }
+
+    /// Returns the stable name of this kind, for programs.
+    pub fn word(self) -> &'static str {
+        match self {
+            SnapshotKind::Checkpoint | SnapshotKind::Rotating(_) => "checkpoint",
+            SnapshotKind::Scheduled => "periodic",
+            SnapshotKind::Finished => "finished",
+            SnapshotKind::Interrupted => "interrupted",
+            SnapshotKind::MidStep => "mid-step",
+        }
+    }
 }
 
 /// Where a snapshot belongs in its cluster's history. That history branches, because each restore
@@ -94,7 +134,8 @@ pub struct Lineage {
     /// restore starts a new branch of the cluster's history, which this number identifies.
     pub timeline: u64,
     /// The snapshot that the cluster was last restored from, then the one that it had been restored
-    /// from before that snapshot was taken, and so on, up to [`MAX_ANCESTORS`] entries. This is
+    /// from before that snapshot was taken, and so on, up to [`MAX_ANCESTORS`] entries. A job
+    /// skips some of them in favor of older ones that are still in its folder. This is
     /// unrelated to the parent of an incremental snapshot.
     pub ancestors: Vec<Position>,
 }
@@ -160,14 +201,24 @@ pub(crate) enum ParentMismatch {
 const FIRST_RESTORE_EPOCH: u64 = 1;
 
 impl Meta {
-    /// Whether this is an exit snapshot that might show the middle of a step.
+    /// Whether this is a [`SnapshotKind::MidStep`] snapshot.
     pub fn is_mid_step(&self) -> bool {
-        self.exit == Some(ExitKind::MidStep)
+        self.kind == SnapshotKind::MidStep
     }
 
-    /// Whether this is the exit snapshot of a job that had finished its work.
+    /// Whether this is a [`SnapshotKind::Finished`] snapshot.
     pub fn is_finished(&self) -> bool {
-        self.exit == Some(ExitKind::Finished)
+        self.kind == SnapshotKind::Finished
+    }
+
+    /// Whether this is a [`SnapshotKind::Scheduled`] snapshot.
+    pub fn is_scheduled(&self) -> bool {
+        self.kind == SnapshotKind::Scheduled
+    }
+
+    /// Whether the snapshot comes from a scratch cluster.
+    pub fn is_of_job(&self) -> bool {
+        self.work.branch != 0
     }
 
     /// Whether this snapshot supersedes `older` for the purpose of disaster recovery. That is the

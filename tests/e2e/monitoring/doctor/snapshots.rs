@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use mcomp_snapshot::create;
-use mcomp_snapshot::file::{Folder, Meta, ServerRecord, SnapshotWriter};
+use mcomp_snapshot::file::{Folder, Meta, ServerRecord, SnapshotKind, SnapshotWriter};
 use mcomp_wire::control::{self, RestoreBegin};
 use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
@@ -133,8 +133,8 @@ fn a_clock_before_the_newest_snapshot_is_a_warning() {
         // In the year 2999.
         created_us: 32_500_000_000_000_000,
         number: 1,
-        is_scheduled: false,
-        exit: None,
+        kind: SnapshotKind::Checkpoint,
+        work: Default::default(),
         lineage: Default::default(),
         cluster_id: 0,
     };

@@ -11,8 +11,8 @@ use std::process::Output;
 use mcomp_client::Cluster as Client;
 use mcomp_config::Config;
 use mcomp_snapshot::file::{
-    Chain, Decoded, EncodedChunk, Folder, Meta, SnapshotFile, SnapshotState as FileState,
-    SnapshotWriter,
+    Chain, Decoded, EncodedChunk, Folder, Meta, SnapshotFile, SnapshotKind,
+    SnapshotState as FileState, SnapshotWriter,
 };
 use mcomp_snapshot::{Restore, create};
 
@@ -338,8 +338,8 @@ fn make_scheduled(path: &Path) {
     let file = SnapshotFile::open(path).expect("a snapshot");
     let folder = Folder::open(path.parent().expect("it is in a folder")).expect("the folder");
     let meta = Meta {
-        is_scheduled: true,
-        exit: None,
+        kind: SnapshotKind::Scheduled,
+        work: Default::default(),
         ..file.meta().clone()
     };
     fs::remove_file(path).expect("our own");

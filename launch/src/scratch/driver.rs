@@ -1,0 +1,650 @@
+//! Runs a scratch cluster from the start of its job to the end: turns events and timers into the
+//! inputs of the [`Lifecycle`], which makes the decisions, and carries out its actions.
+//!
+//! Slow work, such as a snapshot or a question to the batch system, runs on other threads, so the
+//! main thread is always ready for a signal.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::mpsc::{self, Receiver, Sender};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use mcomp_config::Config;
+use mcomp_net::{Backoff, Cancellation};
+use mcomp_snapshot::{SnapshotError, create_for_job, find_lost_majority};
+use mcomp_wire::Status;
+use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated};
+use rustix::process::{self, Pid, kill_process};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
+
+use super::batch::{self, Sigterm};
+use super::channel::{ControllerMessage, DaemonMessage, SigtermScope};
+use super::controller::{Controller, ControllerEvent, Started, signal_error};
+use super::lifecycle::{Action, Diagnosis, Input, Kill, Lifecycle, Outcome, Policy, Signal, Timer};
+use super::stragglers::{self, Stragglers, StragglersStatus};
+use crate::interrupt::Caught;
+use crate::up::RespawnReport;
+use crate::{Error, forward};
+
+const GATHER_TIME: Duration = Duration::from_millis(250);
+const SETTLE_TIME: Duration = Duration::from_secs(1);
+/// A late worker's node daemon asks for losses twice a second, and a call that is connecting to a
+/// vanished machine looks for them after two seconds.
+const SPREAD_TIME: Duration = Duration::from_millis(2500);
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+/// The delays between attempts while we wait for the user to fix a problem such as a full disk.
+const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
+const RETRIES_MAX: u32 = 40;
+/// The longest delay after a periodic snapshot has failed.
+const PERIOD_AFTER_FAILURE: Duration = Duration::from_secs(60);
+/// How long after a process's restart we blame a failed snapshot on that restart. The servers might
+/// have to elect a leader first.
+const RECOVERY_TIME: Duration = Duration::from_secs(10);
+/// How long we wait for the node daemons to restart their processes. The connection to a machine
+/// that has vanished breaks within this time.
+const REVIVE_TIMEOUT: Duration = Duration::from_secs(60);
+/// How long a command has between our SIGTERM and SIGKILL.
+const KILL_DELAY: Duration = Duration::from_secs(10);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(3600);
+
+/// The user of a cluster: either a command that we have started, or the program that owns us.
+pub(super) trait Job {
+    /// Returns the job's main process.
+    fn process(&self) -> JobProcess;
+    /// Shows a message to the user.
+    fn tell(&mut self, text: &str);
+    /// Shows a message at once, even to a user who has passed `--quiet`.
+    fn warn(&mut self, text: &str);
+    /// Called when the main process is done. We send it no signal after this.
+    fn on_end(&mut self);
+    /// Answers a [`ControllerEvent::Notice`].
+    fn acknowledge(&mut self, _notice: u64) {}
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum JobProcess {
+    Command(Pid),
+    Owner(i32),
+}
+
+/// What went wrong in a job's cluster, if anything.
+pub(super) struct Failures {
+    /// One of the cluster's processes kept dying while the job was running.
+    pub(super) crash_loop: Option<Error>,
+    /// The memory was lost, or could not be saved.
+    pub(super) memory: Option<Error>,
+}
+
+/// A deadline of the driver. Those that aren't the lifecycle's are steps within one action.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Alarm {
+    Lifecycle(Timer),
+    KillJob,
+    PollStragglers,
+    StopReviving,
+}
+
+/// A snapshot that we have requested.
+struct Save {
+    occasion: Occasion,
+    began: Instant,
+    /// The machine that probably writes the file. If it vanishes, no reply will ever come.
+    master_machine: usize,
+    is_cancelled: Arc<AtomicBool>,
+}
+
+/// A request to the node daemons to start their dead processes.
+struct Revival {
+    /// The machines that have yet to reply.
+    awaited: BTreeSet<usize>,
+    /// The dead servers that have no memory. Their replicas might still rebuild it.
+    empty_servers: BTreeSet<u32>,
+}
+
+struct Driver<'a> {
+    controller: &'a mut Controller,
+    job: &'a mut dyn Job,
+    config: Config,
+    lifecycle: Lifecycle,
+    inputs: VecDeque<Input>,
+    alarms: HashMap<Alarm, Instant>,
+    /// Sends the time of each SIGTERM, and whether it is an echo, to [`forecast_kills`].
+    sigterms: Sender<(Instant, bool)>,
+    stragglers: Option<Stragglers>,
+    revival: Option<Revival>,
+    /// The notices that the owning program wants acknowledged.
+    notices: Vec<u64>,
+    /// The machines that wait to be dismissed.
+    leaving: BTreeSet<usize>,
+    /// The servers that won't return, and why the latest of them is gone.
+    lost_servers: BTreeSet<u32>,
+    loss: Option<String>,
+    /// Present for as long as the memory might still equal the snapshot that we have resumed from.
+    baseline: Option<Baseline>,
+    last_save: Option<Save>,
+    /// Why the last snapshot has failed, if it has.
+    save_error: Option<SnapshotError>,
+    /// The warning and the kind of error that we have reported since the last successful snapshot.
+    warned: Option<(Action, &'static str)>,
+    backoff: Backoff,
+    /// When a process last was restarted, or a machine was lost.
+    disrupted_at: Option<Instant>,
+    /// Why a node daemon has given up on a process: while the job was running, and most recently.
+    first_crash_loop: Option<String>,
+    last_crash_loop: Option<String>,
+}
+
+/// Serves `job` until its cluster can be removed.
+pub(super) fn run(
+    controller: &mut Controller,
+    started: &Started,
+    job: &mut dyn Job,
+) -> Result<Failures, Error> {
+    let (sigterms, received) = mpsc::channel();
+    let events = controller.sender();
+    thread::Builder::new()
+        .name("batch".into())
+        .spawn(move || forecast_kills(&received, &events))?;
+    let snapshots = &controller.plan().snapshots;
+    let (lifecycle, mut actions) = Lifecycle::new(Policy {
+        is_command: matches!(job.process(), JobProcess::Command(_)),
+        saves: snapshots.folder.is_some(),
+        is_periodic: snapshots.every.is_some(),
+        retries_max: RETRIES_MAX,
+    });
+    let mut driver = Driver {
+        controller,
+        job,
+        config: started.config.clone(),
+        lifecycle,
+        inputs: VecDeque::new(),
+        alarms: HashMap::new(),
+        sigterms,
+        stragglers: None,
+        revival: None,
+        notices: Vec::new(),
+        leaving: BTreeSet::new(),
+        lost_servers: BTreeSet::new(),
+        loss: None,
+        baseline: started.baseline,
+        last_save: None,
+        save_error: None,
+        warned: None,
+        backoff: BACKOFF,
+        disrupted_at: None,
+        first_crash_loop: None,
+        last_crash_loop: None,
+    };
+    loop {
+        for action in actions {
+            if let Some(outcome) = driver.perform(action) {
+                return Ok(driver.into_failures(outcome));
+            }
+        }
+        let input = driver.next_input();
+        actions = driver.lifecycle.handle(input);
+    }
+}
+
+impl Driver<'_> {
+    /// Waits for the next input. Events that have already arrived precede an expired alarm, so a
+    /// signal is attributed correctly even if we were slow to see it.
+    fn next_input(&mut self) -> Input {
+        loop {
+            if let Some(input) = self.inputs.pop_front() {
+                return input;
+            }
+            let first = self.alarms.iter().min_by_key(|(_, at)| **at);
+            let first = first.map(|(alarm, at)| (*alarm, *at));
+            let deadline = first.map_or(Instant::now() + IDLE_TIMEOUT, |(_, at)| at);
+            if let Some(event) = self.controller.next_before(deadline) {
+                self.on_event(event);
+            } else if let Some((alarm, _)) = first {
+                self.alarms.remove(&alarm);
+                self.on_alarm(alarm);
+            }
+        }
+    }
+
+    fn on_event(&mut self, event: ControllerEvent) {
+        match event {
+            ControllerEvent::JobEnded(end) => {
+                self.job.on_end();
+                self.inputs.push_back(Input::JobEnded(end));
+            }
+            ControllerEvent::JobTerminated => {
+                self.inputs.push_back(Input::Signal(Signal::Terminate))
+            }
+            ControllerEvent::Signal(caught) => self.on_signal(caught),
+            ControllerEvent::KillForecast(kill, cleanup_at) => {
+                if let Some(at) = cleanup_at {
+                    self.alarms.insert(Alarm::Lifecycle(Timer::Cleanup), at);
+                }
+                self.inputs.push_back(Input::KillForecast(kill));
+            }
+            ControllerEvent::Notice(notice) => {
+                self.notices.push(notice);
+                self.inputs.push_back(Input::Notice);
+            }
+            ControllerEvent::Saved(result) => self.on_saved(*result),
+            ControllerEvent::Reported(at, DaemonMessage::Terminated(scope)) => {
+                self.on_daemon_sigterm(at, scope);
+            }
+            ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => {
+                self.on_respawn(at, report);
+            }
+            ControllerEvent::Gone(at, reason) => self.on_machine_gone(at, &reason),
+            ControllerEvent::Printed(at, text) => self.tell_about(at, &text),
+            _ => {}
+        }
+    }
+
+    fn on_alarm(&mut self, alarm: Alarm) {
+        match alarm {
+            Alarm::Lifecycle(timer) => self.inputs.push_back(Input::Expired(timer)),
+            Alarm::KillJob => self.signal_command(process::Signal::KILL),
+            Alarm::PollStragglers => self.poll_stragglers(),
+            // A machine that is still connected but doesn't reply might have all of its memory.
+            Alarm::StopReviving => self.finish_revival(),
+        }
+    }
+
+    fn on_signal(&mut self, caught: Caught) {
+        if let Some(pid) = self.running_command() {
+            forward::pass(caught, pid);
+        }
+        self.inputs.push_back(Input::Signal(match caught.signal {
+            SIGINT => Signal::Interrupt,
+            SIGHUP | SIGQUIT => Signal::Hangup,
+            SIGTERM => Signal::Terminate,
+            _ => Signal::Other,
+        }));
+    }
+
+    fn on_daemon_sigterm(&mut self, machine: usize, scope: SigtermScope) {
+        if scope == SigtermScope::Machine {
+            self.leaving.insert(machine);
+        }
+        self.inputs.push_back(match scope {
+            SigtermScope::Job => Input::Signal(Signal::TerminateDaemon),
+            SigtermScope::Machine | SigtermScope::Unknown => Input::Notice,
+        });
+    }
+
+    fn on_respawn(&mut self, machine: usize, report: RespawnReport) {
+        let mut own_servers = self.controller.plan().ids_of(machine);
+        match report {
+            RespawnReport::Died(text) => self.tell_about(machine, &text),
+            RespawnReport::Restarted => self.disrupted_at = Some(Instant::now()),
+            RespawnReport::Lost { server, reason } => {
+                own_servers.retain(|id| *id == server);
+                self.lose_on(machine, &own_servers, &reason);
+            }
+            RespawnReport::GaveUp(reason) => {
+                let text = format!("on {}, {reason}", self.controller.name(machine));
+                if self.lifecycle.is_job_running() && self.first_crash_loop.is_none() {
+                    self.first_crash_loop = Some(text.clone());
+                }
+                self.last_crash_loop = Some(text);
+                self.inputs.push_back(Input::CrashLoop);
+            }
+            RespawnReport::Revived { lost_servers } => {
+                own_servers.retain(|id| lost_servers.contains(id));
+                if let Some(revival) = &mut self.revival {
+                    revival.empty_servers.extend(own_servers);
+                }
+                self.stop_awaiting(machine);
+            }
+        }
+    }
+
+    fn on_machine_gone(&mut self, machine: usize, reason: &str) {
+        self.lose_on(machine, &self.controller.plan().ids_of(machine), reason);
+        self.disrupted_at = Some(Instant::now());
+        if let Some(save) = &self.last_save
+            && save.master_machine == machine
+        {
+            save.is_cancelled.store(true, Ordering::Relaxed);
+        }
+        self.stop_awaiting(machine);
+    }
+
+    /// Records that these servers of a machine won't return, unless we knew that.
+    fn lose_on(&mut self, machine: usize, servers: &[u32], reason: &str) {
+        if servers.is_empty() || servers.iter().any(|id| !self.lost_servers.contains(id)) {
+            self.tell_about(machine, reason);
+            self.lost_servers.extend(servers);
+            self.announce_if_lost(format!("{}: {reason}", self.controller.name(machine)));
+        }
+    }
+
+    /// Tells all machines which servers are gone, unless their replicas can do without them.
+    fn announce_if_lost(&mut self, reason: String) {
+        if self.are_indispensable(&self.lost_servers) {
+            self.loss.get_or_insert(reason);
+            self.controller
+                .announce_loss(self.lost_servers.iter().copied().collect());
+            self.inputs.push_back(Input::MemoryLost);
+        }
+    }
+
+    fn are_indispensable(&self, servers: &BTreeSet<u32>) -> bool {
+        find_lost_majority(&self.config, |id| servers.contains(&id)).is_some()
+    }
+
+    /// Carries out an action. Returns the outcome if it was the last one.
+    fn perform(&mut self, action: Action) -> Option<Outcome> {
+        match action {
+            Action::Start(timer) => self.set(Alarm::Lifecycle(timer), self.duration_of(timer)),
+            Action::BackOff => {
+                let delay = self.backoff.next_delay();
+                self.set(Alarm::Lifecycle(Timer::Retry), delay);
+            }
+            Action::Save(occasion) => self.save(occasion),
+            Action::Revive => self.revive(),
+            // Sending only fails once the thread has scheduled the cleanup and exited.
+            Action::AskAboutKill { is_echo } => drop(self.sigterms.send((Instant::now(), is_echo))),
+            Action::StopJob => {
+                self.job
+                    .warn("ending the job, because the cluster has failed");
+                self.signal_command(process::Signal::TERM);
+                self.set(Alarm::KillJob, KILL_DELAY);
+            }
+            Action::AwaitStragglers { is_terminating } => {
+                let owner = match self.job.process() {
+                    JobProcess::Owner(pid) => Some(pid),
+                    JobProcess::Command(_) => None,
+                };
+                self.stragglers = Some(Stragglers::new(self.config.path(), owner, is_terminating));
+                self.set(Alarm::PollStragglers, Duration::ZERO);
+            }
+            Action::AcknowledgeNotices => {
+                for notice in self.notices.drain(..) {
+                    self.job.acknowledge(notice);
+                }
+            }
+            Action::DismissMachines => {
+                for machine in std::mem::take(&mut self.leaving) {
+                    self.on_machine_gone(machine, "its batch job has ended");
+                    self.controller.dismiss(machine);
+                }
+            }
+            Action::WarnNotSaved | Action::WarnKeepingMemory => self.warn_not_saved(action),
+            Action::RemoveCluster => {
+                // The local node daemon would normally kill the job when we disconnect. We cancel
+                // that, because the job might need the seconds until SIGKILL to write its files.
+                self.controller.watch(None);
+                self.controller.stop_node_daemons();
+                self.job
+                    .warn("removed the cluster, because Slurm is about to kill the job");
+            }
+            Action::Exit(outcome) => return Some(outcome),
+        }
+        None
+    }
+
+    fn set(&mut self, alarm: Alarm, delay: Duration) {
+        self.alarms.insert(alarm, Instant::now() + delay);
+    }
+
+    fn duration_of(&self, timer: Timer) -> Duration {
+        let every = self.controller.plan().snapshots.every.unwrap_or_default();
+        match timer {
+            Timer::Period if self.save_error.is_some() => every.min(PERIOD_AFTER_FAILURE),
+            Timer::Period => every,
+            Timer::Gather => GATHER_TIME,
+            Timer::Retry => RETRY_DELAY,
+            Timer::Settle => SETTLE_TIME,
+            Timer::Spread => SPREAD_TIME,
+            Timer::Cleanup => unreachable!("the batch system determines this time"),
+        }
+    }
+
+    /// Returns the command's PID, as long as it can't have been reused.
+    fn running_command(&self) -> Option<Pid> {
+        match self.job.process() {
+            JobProcess::Command(pid) if self.lifecycle.is_job_running() => Some(pid),
+            _ => None,
+        }
+    }
+
+    fn signal_command(&self, signal: process::Signal) {
+        if let Some(pid) = self.running_command() {
+            // This can only fail if the job has switched to another user.
+            let _ = kill_process(pid, signal);
+        }
+    }
+
+    fn poll_stragglers(&mut self) {
+        let Some(stragglers) = &mut self.stragglers else {
+            return;
+        };
+        let cleanup_at = self.alarms.get(&Alarm::Lifecycle(Timer::Cleanup)).copied();
+        match stragglers.poll(cleanup_at) {
+            StragglersStatus::Gone => return self.inputs.push_back(Input::StragglersGone),
+            StragglersStatus::Outlasting(pid) => {
+                self.job.warn(&format!(
+                    "process {pid} of the job is still running, but we no longer wait for it, so \
+                     its later writes are lost: wait for it in the job"
+                ));
+                return self.inputs.push_back(Input::StragglersGone);
+            }
+            StragglersStatus::Lingering(pid) => {
+                self.job
+                    .tell(&format!("waiting for process {pid} of the job"));
+                self.inputs.push_back(Input::StragglersLinger);
+            }
+            StragglersStatus::Running => {}
+        }
+        self.set(Alarm::PollStragglers, stragglers::POLL_INTERVAL);
+    }
+
+    fn save(&mut self, occasion: Occasion) {
+        let is_cancelled = Arc::new(AtomicBool::new(false));
+        self.last_save = Some(Save {
+            occasion,
+            began: Instant::now(),
+            master_machine: self.controller.machine_of_master(&self.config),
+            is_cancelled: Arc::clone(&is_cancelled),
+        });
+        let cancellation = Cancellation::when(move || is_cancelled.load(Ordering::Relaxed));
+        let config = self.config.clone();
+        let baseline = self.baseline;
+        let folder = self.controller.plan().folder.clone();
+        let events = self.controller.sender();
+        let save = move || {
+            folder.await_repair();
+            let result = create_for_job(&config, occasion, baseline, &cancellation);
+            let _ = events.send(ControllerEvent::Saved(Box::new(result)));
+        };
+        if let Err(error) = thread::Builder::new().name("save".into()).spawn(save) {
+            self.on_saved(Err(SnapshotError::Thread(error)));
+        }
+    }
+
+    fn on_saved(&mut self, result: Result<SnapshotCreated, SnapshotError>) {
+        let created = match result {
+            Ok(created) => created,
+            Err(error) => {
+                // The search for changes occupies the snapshot processes for a moment.
+                if error.kind() == Status::Busy.word() {
+                    self.baseline = None;
+                }
+                self.save_error = Some(error);
+                return self.inputs.push_back(Input::SaveFailed);
+            }
+        };
+        self.save_error = None;
+        self.warned = None;
+        self.baseline = self.baseline.filter(|baseline| baseline.cut == created.cut);
+        self.inputs.push_back(Input::Saved);
+
+        let path = created.path;
+        let occasion = self.last_save.as_ref().map(|save| save.occasion);
+        if occasion == Some(Occasion::Periodic) {
+            return;
+        }
+        self.job.tell(&match self.baseline {
+            Some(_) => format!("nothing has changed since {path}, so no snapshot was added"),
+            None if self.lifecycle.is_job_running() => format!("saved a snapshot to {path}"),
+            None => format!("saved an exit snapshot to {path}"),
+        });
+        if self.controller.plan().snapshots.has_new_key() {
+            self.job.warn(&format!(
+                "the snapshot folder or its key has disappeared during the job, so {path} has a \
+                 new key: if a file system was unmounted, move that folder away before you mount \
+                 it, and resume from there"
+            ));
+        }
+    }
+
+    fn revive(&mut self) {
+        let awaited = self.controller.broadcast(&ControllerMessage::Revive);
+        let timeout = if awaited.is_empty() {
+            Duration::ZERO
+        } else {
+            REVIVE_TIMEOUT
+        };
+        self.set(Alarm::StopReviving, timeout);
+        self.revival = Some(Revival {
+            awaited,
+            empty_servers: BTreeSet::new(),
+        });
+    }
+
+    fn stop_awaiting(&mut self, machine: usize) {
+        if let Some(revival) = &mut self.revival {
+            revival.awaited.remove(&machine);
+            if revival.awaited.is_empty() {
+                self.finish_revival();
+            }
+        }
+    }
+
+    fn finish_revival(&mut self) {
+        let Some(revival) = self.revival.take() else {
+            return;
+        };
+        let without_memory = &revival.empty_servers | &self.lost_servers;
+        if self.are_indispensable(&without_memory) {
+            self.lost_servers = without_memory;
+            self.announce_if_lost("it was deleted from /dev/shm".to_owned());
+        }
+        self.inputs.push_back(Input::Revived(self.diagnose()));
+    }
+
+    fn diagnose(&self) -> Diagnosis {
+        let began = self.last_save.as_ref().map(|save| save.began);
+        match self.save_error {
+            Some(SnapshotError::Rejected {
+                status: Status::MemoryLost | Status::Restoring,
+                ..
+            }) => Diagnosis::Hopeless,
+            _ if began < self.disrupted_at.map(|at| at + RECOVERY_TIME) => Diagnosis::Restart,
+            // The memory is saved, and the error says where.
+            Some(SnapshotError::NotShared { .. }) => Diagnosis::Hopeless,
+            _ => Diagnosis::Fixable,
+        }
+    }
+
+    fn warn_not_saved(&mut self, warning: Action) {
+        let Some(error) = &self.save_error else {
+            return;
+        };
+        // The message names a new temporary file on each attempt, so we compare the kind.
+        if self.warned == Some((warning, error.kind())) {
+            return;
+        }
+        self.warned = Some((warning, error.kind()));
+        let mut reason = error.to_string();
+        if let Some(crash_loop) = &self.last_crash_loop {
+            reason += &format!("; {crash_loop}");
+        }
+        if warning == Action::WarnNotSaved {
+            return self.job.warn(&format!(
+                "cannot save a snapshot, so the job's latest changes are only in memory: {reason}"
+            ));
+        }
+        let discard = match batch::slurm_job_id() {
+            Some(job) => format!("scancel {job}"),
+            None => format!("kill {}", std::process::id()),
+        };
+        self.job.warn(&format!(
+            "cannot save the exit snapshot, so the cluster keeps its memory and goes on trying: \
+             {reason}. Fix that, or discard the memory with `{discard}`"
+        ));
+    }
+
+    fn tell_about(&mut self, machine: usize, text: &str) {
+        self.job
+            .tell(&format!("{}: {text}", self.controller.name(machine)));
+    }
+
+    fn into_failures(mut self, outcome: Outcome) -> Failures {
+        let memory = match outcome {
+            Outcome::Done => None,
+            Outcome::Lost => Some(Error::Lost(format!(
+                "the scratch cluster has lost memory ({}): run the job again in a new cluster",
+                self.loss.take().unwrap_or_default()
+            ))),
+            Outcome::NotSaved => self.save_error.take().map(|error| match error {
+                SnapshotError::Rejected {
+                    status: Status::MemoryLost,
+                    ..
+                } => Error::Lost(error.to_string()),
+                error => error.into(),
+            }),
+            Outcome::Cancelled => Some(signal_error(SIGINT)),
+            Outcome::OutOfTime => Some(Error::Interrupted(
+                "Slurm was about to kill the job: ask for an earlier warning, such as \
+                 `sbatch --signal=B:TERM@300`"
+                    .into(),
+            )),
+        };
+        let has_failed =
+            |text| Error::Unavailable(format!("the scratch cluster has failed: {text}"));
+        Failures {
+            memory: memory.map(|error| self.with_consequence(error)),
+            crash_loop: self.first_crash_loop.map(has_failed),
+        }
+    }
+
+    fn with_consequence(&self, error: Error) -> Error {
+        if self.controller.plan().snapshots.folder.is_none() {
+            return error;
+        }
+        let mut text = format!(
+            "no snapshot was saved at the end of the job, so a resume would miss its latest \
+             changes: {error}"
+        );
+        if self.first_crash_loop.is_none()
+            && let Some(crash_loop) = &self.last_crash_loop
+        {
+            text += &format!("; {crash_loop}");
+        }
+        error.with_text(text)
+    }
+}
+
+/// Receives each SIGTERM, and asks the batch system whether a SIGKILL will follow. Returns once the
+/// answer is yes.
+fn forecast_kills(sigterms: &Receiver<(Instant, bool)>, events: &Sender<ControllerEvent>) {
+    while let Ok((arrived, mut are_all_echoes)) = sigterms.recv() {
+        // A query can be slow, so it answers for all the signals that have arrived before it.
+        for (_, is_echo) in sigterms.try_iter() {
+            are_all_echoes &= is_echo;
+        }
+        let (kill, cleanup_at) = match batch::explain_sigterm() {
+            Some(Sigterm::CleanUpAfter(delay)) => (Kill::Scheduled, Some(arrived + delay)),
+            Some(Sigterm::Warning) => (Kill::Announced, None),
+            None if are_all_echoes => continue,
+            None => (Kill::Unpredictable, None),
+        };
+        let _ = events.send(ControllerEvent::KillForecast(kill, cleanup_at));
+        if kill == Kill::Scheduled {
+            return;
+        }
+    }
+}

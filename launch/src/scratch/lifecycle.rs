@@ -1,0 +1,548 @@
+//! Decides when a running scratch cluster saves its memory, and when it is removed.
+//!
+//! This is a state machine without IO or clocks. `driver.rs` feeds it [`Input`]s and carries out
+//! its [`Action`]s, and `tests/sim/tests/controller.rs` explores every order of inputs. It
+//! guarantees the following:
+//!
+//! - Intact memory is only discarded after a snapshot that began when the job was over. The
+//!   exceptions are a user who asks us to stop, an imminent SIGKILL, a machine that must leave, and
+//!   a process that keeps dying. Each of them is reported as an error.
+//! - A snapshot is marked as finished exactly if the job has succeeded and no signal has reached
+//!   it. No other snapshot follows that one.
+//! - A machine that gives notice is only dismissed after a snapshot, or after repeated attempts.
+//!   Notices that arrive in the meantime share that snapshot.
+//! - We take one snapshot at a time, and none once memory is lost.
+//! - After a loss, the cluster stays long enough for all waiting programs to learn of it.
+
+use mcomp_wire::control::Occasion;
+
+/// How often we repeat a snapshot before a machine leaves, if no restart explains its failure.
+const NOTICE_RETRIES: u32 = 2;
+
+/// What the user has asked for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Policy {
+    /// Whether the job is a command that we have started, rather than the program that owns us.
+    pub(super) is_command: bool,
+    /// Whether the user gave a snapshot folder.
+    pub(super) saves: bool,
+    pub(super) is_periodic: bool,
+    /// How often we repeat a failed snapshot at once, after a restart or before a machine leaves.
+    /// The snapshot itself might be killing a process, by using too much memory.
+    pub(super) retries_max: u32,
+}
+
+/// Something that has happened, or the result of an [`Action`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Input {
+    /// The job's main process has exited, or has closed the cluster.
+    JobEnded(JobEnd),
+    /// The job's other processes have not followed it promptly.
+    StragglersLinger,
+    /// They have exited, or we have waited long enough.
+    StragglersGone,
+    Signal(Signal),
+    /// The batch system's answer about a SIGTERM.
+    KillForecast(Kill),
+    /// A machine with servers might be about to leave.
+    Notice,
+    MemoryLost,
+    /// One of the cluster's processes keeps dying.
+    CrashLoop,
+    Saved,
+    SaveFailed,
+    Revived(Diagnosis),
+    Expired(Timer),
+}
+
+/// What a job says about its own end.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, serde::Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(super) enum JobEnd {
+    Succeeded,
+    /// A notebook was between two cells, so no signal can have cut its work short.
+    Idle,
+    Failed,
+    /// One of its calls to the cluster has failed, and it wants to know whether memory is lost.
+    CallFailed,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Signal {
+    /// SIGINT, as from Ctrl-C.
+    Interrupt,
+    /// SIGHUP or SIGQUIT.
+    Hangup,
+    /// SIGTERM, to this process or to the job.
+    Terminate,
+    /// SIGTERM to a node daemon that belongs to the same batch job.
+    TerminateDaemon,
+    Other,
+}
+
+/// What we know about the SIGKILL with which a batch system ends a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Kill {
+    /// Nobody has received SIGTERM.
+    Unannounced,
+    /// So far, SIGTERM was only a warning.
+    Announced,
+    /// It can come at any time, and would leave the memory behind.
+    Unpredictable,
+    /// [`Timer::Cleanup`] expires shortly before it.
+    Scheduled,
+}
+
+/// Why a snapshot has failed, as far as we can tell after reviving the dead processes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Diagnosis {
+    /// A process had just been restarted.
+    Restart,
+    /// The memory is intact, but the user must fix something, such as a full disk.
+    Fixable,
+    Hopeless,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Timer {
+    /// The next periodic snapshot is due.
+    Period,
+    /// Any notices that belong to the first one have arrived.
+    Gather,
+    /// We can try a failed snapshot again.
+    Retry,
+    /// Our own copy of the signal that ended the job has arrived by now.
+    Settle,
+    /// All waiting programs have learned of the loss.
+    Spread,
+    /// The batch system is about to kill us.
+    Cleanup,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Start or restart a timer.
+    Start(Timer),
+    /// Like `Start(Timer::Retry)`, with a delay that grows each time.
+    BackOff,
+    /// Take a snapshot. Leads to [`Input::Saved`] or [`Input::SaveFailed`].
+    Save(Occasion),
+    /// Have all dead processes started, and find out which machines are still there. Leads to
+    /// [`Input::Revived`], after [`Input::MemoryLost`] if that is what we find.
+    Revive,
+    /// Ask the batch system about a SIGTERM. If it has no answer, the signal makes the kill
+    /// unpredictable, unless it is the echo of our own [`Action::StopJob`].
+    AskAboutKill { is_echo: bool },
+    /// Send SIGTERM to the command, and SIGKILL later.
+    StopJob,
+    /// Leads to [`Input::StragglersGone`].
+    AwaitStragglers { is_terminating: bool },
+    /// Tell the programs that have given notice that we have done what we can.
+    AcknowledgeNotices,
+    /// Stop the node daemons whose own batch job is ending.
+    DismissMachines,
+    /// Warn that a snapshot has failed, and that the job goes on.
+    WarnNotSaved,
+    /// Warn that we keep the memory until we can save it.
+    WarnKeepingMemory,
+    /// Remove the cluster, although the job might still be running.
+    RemoveCluster,
+    /// Remove the cluster and exit. This is the last action.
+    Exit(Outcome),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Outcome {
+    /// The memory is saved, or nobody wanted that.
+    Done,
+    Lost,
+    /// The last attempt to save has failed.
+    NotSaved,
+    /// The user has pressed Ctrl-C.
+    Cancelled,
+    OutOfTime,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Job {
+    Running,
+    /// The main process is done, and we are waiting for the others.
+    Draining(JobEnd),
+    Over(JobEnd),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Memory {
+    Intact,
+    /// Lost, and some programs might not know that yet.
+    JustLost,
+    Lost,
+    Removed,
+}
+
+/// The state of one reason to take a snapshot.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Need {
+    None,
+    Gathering,
+    Due,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Reason {
+    Period,
+    Notice,
+    CrashLoop,
+    Exit,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct Attempt {
+    reason: Reason,
+    /// Whether it began after an unexplained SIGTERM, so that we must not wait for another one.
+    is_last: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Activity {
+    Idle,
+    Saving(Attempt),
+    /// The attempt has failed, and we are finding out why.
+    Diagnosing(Attempt),
+    Pausing,
+    /// We are finding out for a job without a snapshot folder whether memory is lost.
+    Checking,
+    Exited,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(super) struct Lifecycle {
+    policy: Policy,
+    job: Job,
+    memory: Memory,
+    activity: Activity,
+    kill: Kill,
+    period: Need,
+    notice: Need,
+    crash_loop: Need,
+    /// Whether a signal has reached the job. That counts even if the job has handled it.
+    was_signaled: bool,
+    has_stopped_job: bool,
+    /// Whether the job has only just ended. A signal to our process group reaches both the job and
+    /// us, and we might see the job's exit first.
+    is_settling: bool,
+    retries: u32,
+}
+
+impl Lifecycle {
+    /// Returns the state in which the job starts, and the first actions.
+    pub(super) fn new(policy: Policy) -> (Lifecycle, Vec<Action>) {
+        let lifecycle = Lifecycle {
+            policy,
+            job: Job::Running,
+            memory: Memory::Intact,
+            activity: Activity::Idle,
+            kill: Kill::Unannounced,
+            period: Need::None,
+            notice: Need::None,
+            crash_loop: Need::None,
+            was_signaled: false,
+            has_stopped_job: false,
+            is_settling: false,
+            retries: 0,
+        };
+        let first = policy.is_periodic.then_some(Action::Start(Timer::Period));
+        (lifecycle, Vec::from_iter(first))
+    }
+
+    /// Whether the job's main process is still running.
+    pub(super) fn is_job_running(&self) -> bool {
+        self.job == Job::Running
+    }
+
+    /// Applies an input, and returns what must be done, in order.
+    pub(super) fn handle(&mut self, input: Input) -> Vec<Action> {
+        let mut out = Vec::new();
+        match input {
+            Input::JobEnded(end) => self.on_job_ended(end, &mut out),
+            Input::StragglersLinger => {
+                // The job might be killed before we are done waiting.
+                if self.kill != Kill::Unannounced {
+                    self.notice = Need::Due;
+                }
+            }
+            Input::StragglersGone => self.stop_draining(),
+            Input::Signal(signal) => self.on_signal(signal, &mut out),
+            Input::KillForecast(kill) => {
+                self.kill = kill;
+                self.end_pause();
+            }
+            Input::Notice if self.notice == Need::None => {
+                self.notice = Need::Gathering;
+                out.push(Action::Start(Timer::Gather));
+            }
+            Input::MemoryLost if self.memory == Memory::Intact => {
+                self.memory = Memory::JustLost;
+                self.end_pause();
+                out.push(Action::Start(Timer::Spread));
+            }
+            Input::Notice | Input::MemoryLost => {}
+            Input::CrashLoop => self.on_crash_loop(&mut out),
+            Input::Saved => self.on_saved(&mut out),
+            Input::SaveFailed => self.on_save_failed(&mut out),
+            Input::Revived(diagnosis) => self.on_revived(diagnosis, &mut out),
+            Input::Expired(timer) => self.on_expired(timer, &mut out),
+        }
+        if self.activity == Activity::Idle {
+            self.begin_next(&mut out);
+        }
+        out
+    }
+
+    fn on_job_ended(&mut self, end: JobEnd, out: &mut Vec<Action>) {
+        if self.job != Job::Running {
+            return;
+        }
+        self.job = Job::Draining(end);
+        self.is_settling = true;
+        out.push(Action::Start(Timer::Settle));
+        // After SIGTERM, the other processes might still be saving their work. A shell script can
+        // also leave work in the background, whereas a program's remaining workers are idle.
+        let is_terminating = self.kill != Kill::Unannounced;
+        let has_background = self.policy.is_command && self.policy.saves;
+        if (is_terminating || has_background) && end != JobEnd::Idle {
+            out.push(Action::AwaitStragglers { is_terminating });
+        } else {
+            self.stop_draining();
+        }
+    }
+
+    /// Settles how the job has ended. Later signals don't change that.
+    fn stop_draining(&mut self) {
+        match self.job {
+            Job::Draining(JobEnd::Succeeded) if self.was_signaled => {
+                self.job = Job::Over(JobEnd::Failed);
+            }
+            Job::Draining(end) => self.job = Job::Over(end),
+            Job::Running | Job::Over(_) => {}
+        }
+    }
+
+    fn on_signal(&mut self, signal: Signal, out: &mut Vec<Action>) {
+        // A program handles Ctrl-C by itself, and tells us whether that has ended its work.
+        if signal != Signal::Interrupt || self.policy.is_command {
+            self.was_signaled = true;
+        }
+        match (signal, self.job) {
+            (Signal::Terminate | Signal::TerminateDaemon, _) => {
+                if self.kill == Kill::Unannounced {
+                    self.kill = Kill::Announced;
+                }
+                // Shell scripts often pass our SIGTERM on to their process group with `kill 0`,
+                // which is no request to discard the memory.
+                let is_echo = signal == Signal::Terminate
+                    && self.policy.is_command
+                    && self.has_stopped_job
+                    && (self.job == Job::Running || self.is_settling);
+                out.push(Action::AskAboutKill { is_echo });
+            }
+            (Signal::Interrupt, _) if self.is_settling => {}
+            (Signal::Interrupt, Job::Over(_)) if self.policy.saves => {
+                self.exit(Outcome::Cancelled, out);
+            }
+            (Signal::Interrupt | Signal::Hangup, Job::Draining(_)) => self.stop_draining(),
+            (Signal::Hangup, Job::Running) if !self.policy.is_command => {
+                self.on_job_ended(JobEnd::Failed, out);
+            }
+            _ => {}
+        }
+    }
+
+    fn on_crash_loop(&mut self, out: &mut Vec<Action>) {
+        if self.job != Job::Running || self.has_stopped_job {
+            return;
+        }
+        self.has_stopped_job = true;
+        if self.policy.is_command {
+            self.was_signaled = true;
+            out.push(Action::StopJob);
+        } else {
+            // We can only stop a program by taking its cluster away.
+            self.crash_loop = Need::Due;
+        }
+    }
+
+    fn on_expired(&mut self, timer: Timer, out: &mut Vec<Action>) {
+        match timer {
+            Timer::Period => self.period = Need::Due,
+            Timer::Gather if self.notice == Need::Gathering => self.notice = Need::Due,
+            Timer::Spread if self.memory == Memory::JustLost => self.memory = Memory::Lost,
+            Timer::Gather | Timer::Spread => {}
+            Timer::Retry => self.end_pause(),
+            Timer::Settle => self.is_settling = false,
+            Timer::Cleanup => {
+                self.memory = Memory::Removed;
+                self.activity = Activity::Idle;
+                out.push(Action::RemoveCluster);
+            }
+        }
+    }
+
+    fn end_pause(&mut self) {
+        if self.activity == Activity::Pausing {
+            self.activity = Activity::Idle;
+        }
+    }
+
+    /// Returns the most urgent reason to save.
+    fn next_reason(&self) -> Option<Reason> {
+        match self.job {
+            Job::Over(_) => Some(Reason::Exit),
+            Job::Running if self.crash_loop == Need::Due => Some(Reason::CrashLoop),
+            _ if self.notice == Need::Due => Some(Reason::Notice),
+            Job::Running if self.period == Need::Due && self.notice == Need::None => {
+                Some(Reason::Period)
+            }
+            _ => None,
+        }
+    }
+
+    fn begin_next(&mut self, out: &mut Vec<Action>) {
+        while self.activity == Activity::Idle
+            && let Some(reason) = self.next_reason()
+        {
+            if self.policy.saves && self.memory == Memory::Intact {
+                let is_last = self.kill == Kill::Unpredictable;
+                self.activity = Activity::Saving(Attempt { reason, is_last });
+                out.push(Action::Save(self.occasion(reason)));
+            } else if reason == Reason::Exit {
+                return self.exit_without_saving(out);
+            } else if reason == Reason::CrashLoop && self.memory == Memory::Intact {
+                self.exit(Outcome::Done, out);
+            } else {
+                self.conclude(reason, out);
+            }
+        }
+    }
+
+    fn occasion(&self, reason: Reason) -> Occasion {
+        match (reason, self.job) {
+            (Reason::Period, _) => Occasion::Periodic,
+            (_, Job::Over(JobEnd::Succeeded | JobEnd::Idle)) => Occasion::Finished,
+            _ => Occasion::Interrupted {
+                is_always_valid: self.policy.is_periodic,
+            },
+        }
+    }
+
+    fn exit_without_saving(&mut self, out: &mut Vec<Action>) {
+        let wants_check = self.job == Job::Over(JobEnd::CallFailed);
+        match self.memory {
+            Memory::Intact if wants_check => {
+                self.activity = Activity::Checking;
+                out.push(Action::Revive);
+            }
+            Memory::JustLost => {}
+            Memory::Lost if self.policy.saves || wants_check => self.exit(Outcome::Lost, out),
+            Memory::Removed if self.policy.saves => self.exit(Outcome::OutOfTime, out),
+            _ => self.exit(Outcome::Done, out),
+        }
+    }
+
+    fn on_saved(&mut self, out: &mut Vec<Action>) {
+        let Activity::Saving(Attempt { reason, .. }) = self.activity else {
+            return;
+        };
+        match (reason, self.job) {
+            (Reason::Exit, _) | (Reason::CrashLoop, Job::Running) => self.exit(Outcome::Done, out),
+            _ => self.conclude(reason, out),
+        }
+    }
+
+    fn on_save_failed(&mut self, out: &mut Vec<Action>) {
+        let Activity::Saving(attempt) = self.activity else {
+            return;
+        };
+        if self.memory != Memory::Intact {
+            self.activity = Activity::Idle;
+        } else if attempt.reason == Reason::Period {
+            // We revive nothing for a periodic snapshot, so `mcomp kill` still has its effect.
+            out.push(Action::WarnNotSaved);
+            self.conclude(Reason::Period, out);
+        } else {
+            self.activity = Activity::Diagnosing(attempt);
+            out.push(Action::Revive);
+        }
+    }
+
+    fn on_revived(&mut self, diagnosis: Diagnosis, out: &mut Vec<Action>) {
+        match self.activity {
+            Activity::Checking | Activity::Diagnosing(_) if self.memory != Memory::Intact => {
+                self.activity = Activity::Idle;
+            }
+            Activity::Checking => self.exit(Outcome::Done, out),
+            Activity::Diagnosing(attempt) => self.retry_or_give_up(attempt, diagnosis, out),
+            _ => {}
+        }
+    }
+
+    fn retry_or_give_up(&mut self, attempt: Attempt, diagnosis: Diagnosis, out: &mut Vec<Action>) {
+        let deserves_retry = match diagnosis {
+            Diagnosis::Restart => true,
+            Diagnosis::Fixable => attempt.reason == Reason::Notice && self.retries < NOTICE_RETRIES,
+            Diagnosis::Hopeless => false,
+        };
+        if deserves_retry && self.retries < self.policy.retries_max {
+            if diagnosis == Diagnosis::Fixable {
+                // The machine might be gone before we give up.
+                out.push(Action::WarnNotSaved);
+            }
+            self.retries += 1;
+            self.activity = Activity::Pausing;
+            out.push(Action::Start(Timer::Retry));
+        } else if attempt.reason != Reason::Exit {
+            // After a crash loop, the program itself might be using up the memory that the dying
+            // process needs, so the exit snapshot has a better chance.
+            out.push(Action::WarnNotSaved);
+            self.conclude(attempt.reason, out);
+        } else if attempt.is_last || diagnosis == Diagnosis::Hopeless {
+            self.exit(Outcome::NotSaved, out);
+        } else {
+            // Redis refuses to shut down in the same situation.
+            self.retries = 0;
+            self.activity = Activity::Pausing;
+            out.push(Action::WarnKeepingMemory);
+            out.push(match self.kill {
+                Kill::Unannounced | Kill::Announced => Action::BackOff,
+                Kill::Unpredictable | Kill::Scheduled => Action::Start(Timer::Retry),
+            });
+        }
+    }
+
+    /// Records that we have done what we can about a reason to save, while the job goes on.
+    fn conclude(&mut self, reason: Reason, out: &mut Vec<Action>) {
+        self.activity = Activity::Idle;
+        self.retries = 0;
+        match reason {
+            Reason::Period => {
+                self.period = Need::None;
+                out.push(Action::Start(Timer::Period));
+            }
+            Reason::Notice => {
+                self.notice = Need::None;
+                out.push(Action::AcknowledgeNotices);
+                // A job that is ending needs all machines for its exit snapshot.
+                if self.job == Job::Running && self.kill == Kill::Unannounced {
+                    out.push(Action::DismissMachines);
+                }
+            }
+            Reason::CrashLoop => self.crash_loop = Need::None,
+            Reason::Exit => {}
+        }
+    }
+
+    fn exit(&mut self, outcome: Outcome, out: &mut Vec<Action>) {
+        self.activity = Activity::Exited;
+        out.push(Action::Exit(outcome));
+    }
+}

@@ -1,0 +1,87 @@
+//! Proves that a job has changed nothing since its resume, so that it needs no new snapshot.
+//!
+//! Right after the resume, we make a cut without copying anything. Every later write then stamps
+//! its block with that cut's epoch or a later one, which is also how incremental snapshots find
+//! their blocks. Names and labels are covered by a hash of the allocation table.
+
+use std::sync::atomic::AtomicBool;
+
+use mcomp_client::Cluster;
+use mcomp_config::Config;
+use mcomp_wire::control::{Baseline, SnapshotCollect};
+use uuid::Uuid;
+
+use crate::SnapshotError;
+use crate::connect::file_keys;
+use crate::cut_coordinator::CutCoordinator;
+use crate::deadline::Deadline;
+use crate::file::{
+    Chain, Folder, SavedAllocation, Unsigned, choose_for_resume, write_allocation_table,
+};
+use crate::gather::{CopyStream, poison_if_unchanged};
+
+/// Describes an idle cluster that has just loaded the snapshot with the cut ID `loaded`. Returns
+/// `None` after any failure, so that the job's snapshots are then written unconditionally.
+pub(super) fn take(config: &Config, cluster: &Cluster, loaded: Uuid) -> Option<Baseline> {
+    let stopping = AtomicBool::new(false);
+    let limit = Deadline::new(&stopping, config.snapshot().time_limit);
+    let cut = CutCoordinator::make(config, cluster, &limit, |_| true).ok()?;
+    let table = cut.position()?.read_table(cluster).ok()?;
+    let baseline = Baseline {
+        cut: loaded,
+        epoch: cut.epoch(),
+        digest: digest(&cut, &table).ok()?,
+    };
+    cut.end(None);
+    Some(baseline)
+}
+
+/// Returns the baseline's snapshot, if the next job would resume from it, and it equals the memory
+/// and the allocation `table` at `cut`.
+pub(crate) fn find_unchanged(
+    config: &Config,
+    baseline: &Baseline,
+    cut: &CutCoordinator,
+    table: &[SavedAllocation],
+    folder: &Folder,
+) -> Result<Option<Chain>, SnapshotError> {
+    if digest(cut, table)? != baseline.digest {
+        return Ok(None);
+    }
+    let entries = folder.list()?;
+    let chain = match choose_for_resume(&entries) {
+        Ok(Some((path, chosen))) if chosen.cut == baseline.cut => Chain::open(path)?,
+        _ => return Ok(None),
+    };
+    chain.authenticate(file_keys(config)?.as_ref(), Unsigned::Reject)?;
+
+    let mut requests = Vec::new();
+    for (home, source) in (0..).zip(cut.sources()) {
+        requests.push(SnapshotCollect {
+            home,
+            cut: cut.id(),
+            epoch: cut.epoch(),
+            segment: source.prepared.segment,
+            since: baseline.epoch,
+            level: 0,
+        });
+    }
+    let copiers = CopyStream::for_sources(config, Vec::new(), cut.sources())?;
+    // Only a write removes poison, so equal counts mean that the same blocks are poisoned.
+    let poisoned = poison_if_unchanged(copiers, &requests)?;
+    Ok((poisoned == Some(chain.poisoned_blocks().count())).then_some(chain))
+}
+
+fn digest(cut: &CutCoordinator, table: &[SavedAllocation]) -> Result<[u8; 32], SnapshotError> {
+    let mut hasher = blake3::Hasher::new();
+    // Epochs are only comparable within one segment.
+    for source in cut.sources() {
+        hasher.update(source.prepared.segment.as_bytes());
+        hasher.update(&source.prepared.restore_epoch.to_le_bytes());
+    }
+    write_allocation_table(table, |bytes| {
+        hasher.update(bytes);
+        Ok(())
+    })?;
+    Ok(hasher.finalize().into())
+}

@@ -1,0 +1,463 @@
+//! Explores every order of exits, signals, notices, losses, timers and failed snapshots.
+//!
+//! The [`World`] plays the driver and everything behind it. It knows what has really happened, and
+//! checks each action against that. From every state, the cluster must also end by itself once the
+//! job does and nothing fails any more.
+
+// The module is private to its crate, which debug builds don't optimize.
+#[path = "../../../launch/src/scratch/lifecycle.rs"]
+mod lifecycle;
+
+use std::collections::HashSet;
+
+use mcomp_wire::control::Occasion;
+
+use lifecycle::{
+    Action, Diagnosis, Input, JobEnd, Kill, Lifecycle, Outcome, Policy, Signal, Timer,
+};
+
+const ENDS: [JobEnd; 4] = [
+    JobEnd::Succeeded,
+    JobEnd::Failed,
+    JobEnd::Idle,
+    JobEnd::CallFailed,
+];
+const TIMERS: [Timer; 6] = [
+    Timer::Gather,
+    Timer::Retry,
+    Timer::Settle,
+    Timer::Spread,
+    Timer::Period,
+    Timer::Cleanup,
+];
+/// The inputs that can arrive at any time, and any number of times.
+const DISTURBANCES: [Input; 8] = [
+    Input::Signal(Signal::Interrupt),
+    Input::Signal(Signal::Hangup),
+    Input::Signal(Signal::Terminate),
+    Input::Signal(Signal::TerminateDaemon),
+    Input::Signal(Signal::Other),
+    Input::Notice,
+    Input::MemoryLost,
+    Input::CrashLoop,
+];
+
+/// A wrong version of the lifecycle. Each one falsifies its inputs or its actions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Mutant {
+    HandledSignalIsForgotten,
+    StragglerMeansUnfinished,
+    RunningSnapshotServesAsExit,
+    PeriodicSnapshotServesNotice,
+    NoticeDuringSnapshotIsDropped,
+    FullDiskIsHopeless,
+    SigtermAllowsNoLastAttempt,
+    FirstCtrlCCancels,
+    EchoDiscardsMemory,
+    LossIsIgnored,
+    LossNeedsNoTimeToSpread,
+    EndingJobDismissesMachines,
+}
+
+impl Mutant {
+    fn handle(self, lifecycle: &mut Lifecycle, facts: &Facts, input: Input) -> Vec<Action> {
+        let mut actions = lifecycle.handle(self.falsify(facts, input));
+        let starts_save = |action: &mut Action| matches!(action, Action::Save(_));
+        let skips_save = match self {
+            Mutant::RunningSnapshotServesAsExit => facts.is_job_over(),
+            Mutant::PeriodicSnapshotServesNotice => facts.notice.is_some() && facts.end.is_none(),
+            _ => false,
+        };
+        if skips_save && input == Input::Saved && actions.pop_if(starts_save).is_some() {
+            actions.extend(lifecycle.handle(Input::Saved));
+        }
+        match (self, input) {
+            (Mutant::FirstCtrlCCancels, Input::JobEnded(_)) => {
+                actions.extend(lifecycle.handle(Input::Expired(Timer::Settle)));
+            }
+            (Mutant::LossNeedsNoTimeToSpread, Input::MemoryLost) => {
+                actions.extend(lifecycle.handle(Input::Expired(Timer::Spread)));
+            }
+            (Mutant::EndingJobDismissesMachines, _) if actions == [Action::AcknowledgeNotices] => {
+                actions.push(Action::DismissMachines);
+            }
+            _ => {}
+        }
+        actions
+    }
+
+    fn falsify(self, facts: &Facts, input: Input) -> Input {
+        let nothing = Input::Expired(Timer::Retry);
+        let hopeless = Input::Revived(Diagnosis::Hopeless);
+        match (self, input) {
+            (Mutant::HandledSignalIsForgotten, Input::Signal(Signal::Other)) => nothing,
+            (Mutant::StragglerMeansUnfinished, Input::StragglersLinger) => {
+                Input::Signal(Signal::Other)
+            }
+            (Mutant::NoticeDuringSnapshotIsDropped, Input::Notice) if facts.is_saving => nothing,
+            (Mutant::LossIsIgnored, Input::MemoryLost) if facts.is_set(Timer::Period) => nothing,
+            (Mutant::FullDiskIsHopeless, Input::Revived(_)) => hopeless,
+            (Mutant::SigtermAllowsNoLastAttempt, Input::Revived(_)) if facts.has_sigterm => {
+                hopeless
+            }
+            (Mutant::EchoDiscardsMemory, Input::Signal(Signal::Terminate)) => {
+                Input::Signal(Signal::TerminateDaemon)
+            }
+            _ => input,
+        }
+    }
+}
+
+/// A broken guarantee.
+type Verdict = Result<(), &'static str>;
+
+fn ensure(condition: bool, violation: &'static str) -> Verdict {
+    if condition { Ok(()) } else { Err(violation) }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+struct RunningSave {
+    occasion: Occasion,
+    began_after_job: bool,
+    began_after_sigterm: bool,
+}
+
+/// What has really happened, and which results the lifecycle is waiting for.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
+struct Facts {
+    timers: [bool; TIMERS.len()],
+    end: Option<JobEnd>,
+    has_stragglers: bool,
+    job_got_signal: bool,
+    has_sigterm: bool,
+    /// If the batch system has yet to answer, whether it was only asked about echoes.
+    question: Option<bool>,
+    forecast: Option<Kill>,
+    has_crash_loop: bool,
+    is_lost: bool,
+    is_removed: bool,
+    is_saving: bool,
+    is_reviving: bool,
+    last_save: Option<RunningSave>,
+    /// If a notice is unanswered, whether an attempt to save has served it.
+    notice: Option<bool>,
+    has_exited: bool,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+struct World {
+    policy: Policy,
+    lifecycle: Lifecycle,
+    facts: Facts,
+}
+
+impl Facts {
+    fn is_job_over(&self) -> bool {
+        self.end.is_some() && !self.has_stragglers
+    }
+
+    fn is_set(&self, timer: Timer) -> bool {
+        self.timers[timer as usize]
+    }
+
+    fn possible_inputs(&self, policy: Policy) -> Vec<Input> {
+        let mut inputs = Vec::new();
+        if self.is_saving {
+            inputs.extend([Input::Saved, Input::SaveFailed]);
+        }
+        if self.is_reviving {
+            let diagnoses = [Diagnosis::Restart, Diagnosis::Fixable, Diagnosis::Hopeless];
+            inputs.extend(diagnoses.map(Input::Revived));
+        }
+        if self.has_stragglers {
+            inputs.extend([Input::StragglersGone, Input::StragglersLinger]);
+        }
+        let timers = TIMERS.into_iter().filter(|timer| self.is_set(*timer));
+        inputs.extend(timers.map(Input::Expired));
+        if self.end.is_none() {
+            let ends = if policy.is_command { &ENDS[..2] } else { &ENDS };
+            inputs.extend(ends.iter().copied().map(Input::JobEnded));
+        }
+        if let Some(are_echoes) = self.question {
+            inputs.extend([Kill::Announced, Kill::Scheduled].map(Input::KillForecast));
+            inputs.extend((!are_echoes).then_some(Input::KillForecast(Kill::Unpredictable)));
+        }
+        inputs.extend(DISTURBANCES);
+        inputs
+    }
+
+    fn observe(&mut self, policy: Policy, input: Input) {
+        match input {
+            Input::JobEnded(end) => self.end = Some(end),
+            Input::StragglersLinger => {}
+            Input::StragglersGone => self.has_stragglers = false,
+            Input::Signal(signal) => self.observe_signal(policy, signal),
+            Input::KillForecast(kill) => {
+                self.question = None;
+                self.forecast = Some(kill);
+                self.timers[Timer::Cleanup as usize] = kill == Kill::Scheduled;
+            }
+            Input::Notice => self.notice = self.notice.or(Some(self.is_reviving)),
+            Input::MemoryLost => self.is_lost = true,
+            Input::CrashLoop => self.has_crash_loop |= self.end.is_none(),
+            Input::Saved | Input::SaveFailed => {
+                self.is_saving = false;
+                if self
+                    .last_save
+                    .is_some_and(|save| save.occasion != Occasion::Periodic)
+                {
+                    self.notice = self.notice.and(Some(true));
+                }
+            }
+            Input::Revived(_) => self.is_reviving = false,
+            Input::Expired(timer) => self.timers[timer as usize] = false,
+        }
+    }
+
+    fn observe_signal(&mut self, policy: Policy, signal: Signal) {
+        if !self.is_job_over() && (policy.is_command || signal != Signal::Interrupt) {
+            self.job_got_signal = true;
+        }
+        match signal {
+            Signal::Terminate | Signal::TerminateDaemon => self.has_sigterm = true,
+            Signal::Hangup if self.end.is_none() && !policy.is_command => {
+                self.end = Some(JobEnd::Failed);
+            }
+            Signal::Interrupt if self.is_set(Timer::Settle) => {}
+            Signal::Interrupt | Signal::Hangup => self.has_stragglers = false,
+            Signal::Other => {}
+        }
+    }
+
+    /// Checks and performs an action that `input` has caused.
+    fn perform(&mut self, policy: Policy, input: Input, action: Action) -> Verdict {
+        ensure(!self.has_exited, "acts after its exit")?;
+        let can_save = policy.saves && !self.is_lost && !self.is_removed;
+        match action {
+            Action::Start(timer) => self.timers[timer as usize] = true,
+            Action::BackOff => self.timers[Timer::Retry as usize] = true,
+            Action::Save(occasion) => {
+                ensure(can_save, "saves without memory or a folder")?;
+                self.save(policy, occasion)?;
+            }
+            Action::Revive => self.is_reviving = true,
+            Action::AskAboutKill { is_echo } => {
+                let can_be_echo = input == Input::Signal(Signal::Terminate)
+                    && policy.is_command
+                    && self.has_crash_loop
+                    && (self.end.is_none() || self.is_set(Timer::Settle));
+                ensure(is_echo == can_be_echo, "misjudges an echo")?;
+                if self.forecast != Some(Kill::Scheduled) {
+                    self.question = Some(is_echo && self.question != Some(false));
+                }
+            }
+            Action::StopJob => self.job_got_signal = true,
+            Action::AwaitStragglers { .. } => {
+                ensure(
+                    policy.is_command || self.has_sigterm,
+                    "waits for an idle pool",
+                )?;
+                self.has_stragglers = true;
+            }
+            Action::AcknowledgeNotices => {
+                ensure(self.notice != Some(false) || !can_save, "wastes a notice")?;
+                self.notice = None;
+            }
+            Action::DismissMachines => {
+                ensure(self.notice.is_none(), "wastes a notice")?;
+                ensure(
+                    self.end.is_none() && !self.has_sigterm,
+                    "dismisses a needed machine",
+                )?;
+            }
+            Action::WarnNotSaved | Action::WarnKeepingMemory => {}
+            Action::RemoveCluster => {
+                ensure(input == Input::Expired(Timer::Cleanup), "discards memory")?;
+                self.is_removed = true;
+            }
+            Action::Exit(outcome) => {
+                self.check_exit(policy, input, outcome)?;
+                self.has_exited = true;
+            }
+        }
+        Ok(())
+    }
+
+    fn save(&mut self, policy: Policy, occasion: Occasion) -> Verdict {
+        ensure(
+            !self.is_saving && !self.is_reviving,
+            "takes two snapshots at once",
+        )?;
+        let has_succeeded = self.end == Some(JobEnd::Succeeded) && !self.job_got_signal;
+        let has_finished = self.is_job_over() && (has_succeeded || self.end == Some(JobEnd::Idle));
+        let is_right = match occasion {
+            Occasion::Finished => has_finished,
+            Occasion::Periodic => policy.is_periodic && self.end.is_none(),
+            Occasion::Interrupted { is_always_valid } => {
+                !has_finished && is_always_valid == policy.is_periodic
+            }
+        };
+        ensure(is_right, "mislabels a snapshot")?;
+        self.is_saving = true;
+        self.last_save = Some(RunningSave {
+            occasion,
+            began_after_job: self.is_job_over(),
+            began_after_sigterm: self.forecast == Some(Kill::Unpredictable),
+        });
+        Ok(())
+    }
+
+    fn check_exit(&self, policy: Policy, input: Input, outcome: Outcome) -> Verdict {
+        let is_taken_away = self.has_crash_loop && !policy.is_command && self.end.is_none();
+        ensure(self.is_job_over() || is_taken_away, "discards memory")?;
+        let last_save = self
+            .last_save
+            .filter(|save| save.began_after_job || is_taken_away);
+        let is_justified = match outcome {
+            Outcome::Done if policy.saves => input == Input::Saved && last_save.is_some(),
+            Outcome::Done if self.end == Some(JobEnd::CallFailed) => {
+                self.is_removed || (matches!(input, Input::Revived(_)) && !self.is_lost)
+            }
+            Outcome::Done => true,
+            Outcome::Lost => {
+                ensure(!self.is_set(Timer::Spread), "leaves programs waiting")?;
+                self.is_lost
+            }
+            Outcome::NotSaved => last_save.is_some_and(|save| {
+                save.began_after_sigterm || input == Input::Revived(Diagnosis::Hopeless)
+            }),
+            Outcome::Cancelled => {
+                input == Input::Signal(Signal::Interrupt) && !self.is_set(Timer::Settle)
+            }
+            Outcome::OutOfTime => self.is_removed,
+        };
+        ensure(is_justified, "discards memory")
+    }
+}
+
+impl World {
+    fn new(policy: Policy) -> World {
+        let (lifecycle, actions) = Lifecycle::new(policy);
+        let mut facts = Facts::default();
+        facts.timers[Timer::Period as usize] = actions == [Action::Start(Timer::Period)];
+        World {
+            policy,
+            lifecycle,
+            facts,
+        }
+    }
+
+    fn step(&mut self, input: Input, mutant: Option<Mutant>) -> Verdict {
+        let policy = self.policy;
+        self.facts.observe(policy, input);
+        let actions = match mutant {
+            Some(mutant) => mutant.handle(&mut self.lifecycle, &self.facts, input),
+            None => self.lifecycle.handle(input),
+        };
+        for action in actions {
+            self.facts.perform(policy, input, action)?;
+        }
+        let is_running = self.facts.end.is_none();
+        ensure(
+            self.lifecycle.is_job_running() == is_running,
+            "would signal a reaped job",
+        )
+    }
+
+    /// Lets everything that is under way succeed. The cluster must then have ended if its job has,
+    /// and otherwise have answered all notices and be waiting for its next period.
+    fn check_progress(mut self, mutant: Option<Mutant>) -> Verdict {
+        let policy = self.policy;
+        let is_benign = |input: &Input| match input {
+            Input::Expired(timer) => ![Timer::Period, Timer::Cleanup].contains(timer),
+            input => matches!(
+                input,
+                Input::Saved | Input::Revived(_) | Input::StragglersGone
+            ),
+        };
+        for _ in 0..20 {
+            if self.facts.has_exited {
+                return Ok(());
+            }
+            let Some(input) = self
+                .facts
+                .possible_inputs(policy)
+                .into_iter()
+                .find(is_benign)
+            else {
+                ensure(
+                    self.facts.end.is_none() && self.facts.notice.is_none(),
+                    "hangs",
+                )?;
+                return ensure(
+                    self.facts.is_set(Timer::Period) == policy.is_periodic,
+                    "hangs",
+                );
+            };
+            self.step(input, mutant)?;
+        }
+        Err("never rests")
+    }
+}
+
+/// Visits all states breadth first. Returns their number, or a violation and the state before it.
+fn explore(mutant: Option<Mutant>) -> Result<usize, (&'static str, String)> {
+    let mut frontier = Vec::new();
+    for is_command in [false, true] {
+        for (saves, is_periodic) in [(false, false), (true, false), (true, true)] {
+            frontier.push(World::new(Policy {
+                is_command,
+                saves,
+                is_periodic,
+                retries_max: 1,
+            }));
+        }
+    }
+    let mut seen = HashSet::new();
+    while !frontier.is_empty() {
+        for world in std::mem::take(&mut frontier) {
+            for input in world.facts.possible_inputs(world.policy) {
+                let describe = |violation| (violation, format!("{input:?} in {world:#?}"));
+                let mut next = world.clone();
+                next.step(input, mutant).map_err(describe)?;
+                if !next.facts.has_exited && seen.insert(next.clone()) {
+                    next.clone().check_progress(mutant).map_err(describe)?;
+                    frontier.push(next);
+                }
+            }
+        }
+    }
+    Ok(seen.len())
+}
+
+#[test]
+fn no_order_of_events_loses_memory_or_hangs() {
+    match explore(None) {
+        Ok(states) => println!("{states} states"),
+        Err((violation, state)) => panic!("the controller {violation} after {state}"),
+    }
+}
+
+#[test]
+fn each_mutant_breaks_its_guarantee() {
+    for (mutant, expected) in [
+        (Mutant::HandledSignalIsForgotten, "mislabels a snapshot"),
+        (Mutant::StragglerMeansUnfinished, "mislabels a snapshot"),
+        (Mutant::RunningSnapshotServesAsExit, "discards memory"),
+        (Mutant::PeriodicSnapshotServesNotice, "wastes a notice"),
+        (Mutant::NoticeDuringSnapshotIsDropped, "hangs"),
+        (Mutant::FullDiskIsHopeless, "discards memory"),
+        (Mutant::SigtermAllowsNoLastAttempt, "discards memory"),
+        (Mutant::FirstCtrlCCancels, "discards memory"),
+        (Mutant::EchoDiscardsMemory, "misjudges an echo"),
+        (Mutant::LossIsIgnored, "saves without memory or a folder"),
+        (Mutant::LossNeedsNoTimeToSpread, "leaves programs waiting"),
+        (
+            Mutant::EndingJobDismissesMachines,
+            "dismisses a needed machine",
+        ),
+    ] {
+        let found = explore(Some(mutant)).map_err(|(violation, _)| violation);
+        assert_eq!(found, Err(expected), "{mutant:?}");
+    }
+}

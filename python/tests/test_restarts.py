@@ -152,7 +152,7 @@ def test_a_crash_loop_ends_the_command_after_the_memory_is_saved(tmp_path, kind)
         assert controller.wait(TIMEOUT) == 69
         assert f"{kind} 0 keeps dying" in controller.stderr.read()
     assert only_snapshot(tmp_path).get("state") == b"kept"
-    assert only_snapshot(tmp_path).mid_step
+    assert only_snapshot(tmp_path).kind == "interrupted"
 
 
 def test_a_crash_loop_ends_a_programs_cluster_after_the_memory_is_saved(tmp_path):
@@ -163,7 +163,7 @@ def test_a_crash_loop_ends_a_programs_cluster_after_the_memory_is_saved(tmp_path
         with pytest.raises(ConnectionError, match=r"server 0 keeps dying.*SIGKILL"):
             cluster.close()
     assert only_snapshot(tmp_path).get("state") == b"kept"
-    assert only_snapshot(tmp_path).mid_step
+    assert only_snapshot(tmp_path).kind == "interrupted"
 
 
 def test_a_process_that_cannot_start_says_why_and_keeps_its_memory(tmp_path, caplog):

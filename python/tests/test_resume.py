@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import shlex
 import shutil
 import socket
 import ssl
@@ -15,7 +16,8 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
-from support import TIMEOUT, command, run
+from jupyter_client.manager import start_new_kernel
+from support import TIMEOUT, command, run, wait_until
 
 KEY = "mcomp.snapshot-key"
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1"]
@@ -31,7 +33,7 @@ def rows_of(array):
 
 
 def not_saved():
-    return pytest.raises(mcomp.Error, match="no snapshot was saved")
+    return pytest.raises(mcomp.errors.ClusterLostError, match="no snapshot was saved")
 
 
 @pytest.fixture(scope="module")
@@ -86,22 +88,157 @@ def test_a_programs_snapshot_is_preferred_to_a_later_mid_step_one_but_not_to_a_f
         assert mcomp.get("state") == {"step": 8.5}
 
 
-def test_the_folder_keeps_its_newest_exit_snapshots_and_what_a_resume_would_choose(folder):
-    (first,) = files_in(folder)
-    for _ in range(2):
-        with mcomp.scratch(1, "4MiB", resume=first, keep=1):
-            pass
-    assert len(files_in(folder)) == 2
-    with mcomp.scratch(1, "4MiB", resume=folder, keep=1):
-        checkpoint = Path(mcomp.snapshot().path)
-    (finished,) = set(files_in(folder)) - {checkpoint}
-    for _ in range(3):
-        line = [*SCRATCH, f"--resume={folder}", "--keep=2", "--", "false"]
-        assert subprocess.run(line, check=False).returncode == 1
-    assert len(files_in(folder)) == 4
-    assert {checkpoint, finished} < set(files_in(folder))
+def contents(folder):
+    """Returns the step and the kind of each file."""
+    files = [mcomp.open_snapshot(path, unsigned=True) for path in files_in(folder)]
+    return sorted((file.get("state")["step"], file.kind) for file in files)
+
+
+def job(*steps, fails=False, servers=1, **options):
+    """Runs a job. A number is a step to record, and a dict has the arguments of a checkpoint."""
+    with contextlib.suppress(KeyError), mcomp.scratch(servers, "4MiB", **options):
+        for step in steps:
+            if isinstance(step, dict):
+                mcomp.snapshot(**step)
+            else:
+                mcomp.put("state", {"step": step}, replace=True)
+        if fails:
+            raise KeyError
+
+
+def test_each_kind_of_snapshot_only_replaces_its_like(folder):
+    options = {"resume": folder, "keep": 1}
+    job(8, fails=True, **options)
+    job(9, fails=True, servers=2, **options)
+    assert contents(folder) == [(7, "finished"), (9, "interrupted")]
+    job(10, {}, 11, {"keep": 2}, 12, {"keep": 2}, 13, fails=True, **options)
+    job(14, {"keep": 2}, 15, servers=3, **options)
+    checkpoints = [(10, "checkpoint"), (12, "checkpoint"), (14, "checkpoint")]
+    assert contents(folder) == sorted([*checkpoints, (13, "mid-step"), (15, "finished")])
+    job(16, fails=True, **options)
+    job(17, fails=True, every="1h", **options)
+    others = [(15, "finished"), (16, "mid-step"), (17, "interrupted")]
+    assert contents(folder) == [*checkpoints, *others]
     with pytest.raises(ValueError, match="keep=0"):
         mcomp.scratch(resume=folder, keep=0)
+    with pytest.raises(ValueError, match="keep=0"):
+        mcomp.snapshot(keep=0)
+
+
+def test_other_work_stays_until_the_advised_command_deletes_it(folder, caplog):
+    (named,) = files_in(folder)
+    job(8, resume=named, keep=1)
+    job(9, resume=folder, keep=1)
+    job(1, snapshots=folder, keep=1)
+    job(2, resume=folder, keep=1)
+    assert [step for step, _ in contents(folder)] == [2, 7, 9]
+    named.rename(folder / "best.mcs")
+    advice = re.search(r"nothing will replace \d+ KiB.*`mcomp (.*)`", caplog.text)
+    with mcomp.scratch(1, "4MiB", resume=folder), pytest.raises(AssertionError, match="is using"):
+        command(*shlex.split(advice[1]))
+    command(*shlex.split(advice[1]))
+    assert [step for step, _ in contents(folder)] == [2, 7]
+
+
+def test_a_file_with_another_signature_is_never_deleted(folder):
+    with mcomp.scratch(1, "4MiB", resume=folder, keep=1):
+        (folder / KEY).unlink()
+    assert contents(folder) == [(7, "finished")] * 2
+
+
+def test_half_a_step_is_not_chosen_when_the_checkpoints_are_gone(tmp_path, caplog):
+    base = tmp_path / "base"
+    own = tmp_path / "own"
+    job(1, {}, resume=base)
+    job(1.5, fails=True, resume=base, snapshots=own)
+    (mid_step,) = files_in(own)
+    with pytest.raises(ValueError, match=mid_step.name):
+        mcomp.scratch(resume=own)
+    with mcomp.scratch(1, resume=base, snapshots=own):
+        assert mcomp.get("state") == {"step": 1}
+        assert f"instead, resume from {mid_step}" in caplog.text
+
+
+def test_a_checkpoint_counts_after_its_file_was_moved_away(tmp_path):
+    with contextlib.suppress(KeyError), mcomp.scratch(1, "1MiB", resume=tmp_path):
+        mcomp.put("state", {"step": 1})
+        os.remove(mcomp.snapshot().path)
+        raise KeyError
+    assert contents(tmp_path) == [(1, "mid-step")]
+
+
+@pytest.mark.parametrize(("servers", "replicas"), [(3, 1), (2, 1), (3, 3)])
+def test_a_run_that_only_reads_adds_no_snapshot(folder, servers, replicas):
+    before = files_in(folder)
+    with mcomp.scratch(servers, f"{6 // servers}MiB", replicas=replicas, resume=folder, every=0.1):
+        grid = mcomp.create("grid", GRID.shape, split=True, exist_ok=True)
+        assert grid.pending([1]) == [1]
+        assert np.array_equal(mcomp.get("grid"), GRID)
+        assert mcomp.get("state") == {"step": 7}
+    job(fails=True, resume=folder)
+    assert files_in(folder) == before
+
+
+@pytest.mark.parametrize(("mode", "added"), [("r", 0), ("r+", 1)])
+def test_without_userfaultfd_only_a_writable_mapping_counts_as_a_change(folder, mode, added):
+    code = f"import mcomp\nwith mcomp.attach('grid', mode={mode!r}).map() as memory: memory.sum()"
+    old_kernel = [sys.executable, Path(__file__).with_name("old_kernel.py")]
+    run(*SCRATCH, f"--resume={folder}", "--", *old_kernel, sys.executable, "-c", code)
+    assert len(files_in(folder)) == 1 + added
+
+
+def store_through_a_mapping():
+    with mcomp.attach("grid").map() as memory:
+        memory[-1, -1] = 0
+
+
+CHANGES = {
+    "block": lambda _: mcomp.attach("grid").add_at((-1, -1), 1),
+    "mapping": lambda _: store_through_a_mapping(),
+    "address": lambda _: mcomp.raw.write(5 << 20, b"x"),
+    "new name": lambda _: mcomp.create("zeros", 1),
+    "removed name": lambda _: mcomp.remove("noise"),
+    "deleted file": os.remove,
+}
+
+
+@pytest.mark.parametrize("change", CHANGES)
+def test_any_change_is_saved(folder, change):
+    before = set(files_in(folder))
+    with mcomp.scratch(3, "2MiB", resume=folder) as cluster:
+        CHANGES[change](cluster.resumed)
+    assert set(files_in(folder)) - before
+
+
+def test_a_finished_job_leaves_a_complete_file_even_if_it_has_changed_nothing(tmp_path):
+    with contextlib.suppress(KeyError), mcomp.scratch(1, "1MiB", resume=tmp_path):
+        mcomp.put("state", {"step": 1})
+        command("snapshot", "create", "--keep=1")
+        assert "-incr-" in command("snapshot", "create", "--incremental")
+        raise KeyError
+    job(resume=tmp_path)
+    assert (1, "finished") in contents(tmp_path)
+
+
+def test_a_task_of_a_job_array_is_told_once_that_its_cluster_is_private():
+    code = "import mcomp\nfor _ in range(2): mcomp.scratch(1, '1MiB').close()"
+    for line in [sys.executable, "-c", code], [*SCRATCH, "--", "true"]:
+        task = subprocess.run(
+            ["env", "SLURM_ARRAY_TASK_ID=0", *line], capture_output=True, check=True
+        )
+        assert task.stderr.count(b"job array") == 1
+
+
+def test_restoring_a_name_spares_its_neighbors():
+    with mcomp.scratch(1, "1MiB"):
+        for name in "run1", "run1/grid", "run10", "run1_sum":
+            mcomp.create(name, 1)
+        saved = mcomp.snapshot()
+        assert saved.restore("run1") == ["run1", "run1/grid"]
+        assert saved.restore("run1/", to="old") == ["old/grid"]
+        assert command("restore", saved.path, "--prefix=run1", "--to=b").split() == ["b", "b/grid"]
+        with pytest.raises(FileNotFoundError, match="none below it"):
+            saved.restore("run")
 
 
 START = "cluster = mcomp.scratch(1, '1MiB', snapshots=sys.argv[1])\n"
@@ -131,7 +268,12 @@ ENDINGS = {
         f" {SIGTERM}asyncio.run(main())",
         False,
     ),
-    "error at the prompt": (START + "import code\ncode.InteractiveConsole().push('1 / 0')", False),
+    "error at the prompt": (START + "import code\ncode.InteractiveConsole().push('1 / 0')", True),
+    "exception after a prompt": ("sys.ps1 = '>'\n" + START + "1 / 0", False),
+    "inside another cluster": (
+        "mcomp.scratch(1, snapshots=sys.argv[1] + '/outer')\n" + HANDLER.format(None) + START,
+        True,
+    ),
     "worker that is joined at exit": (
         START + "import time\nmultiprocessing.Process(target=time.sleep, args=[1]).start()",
         True,
@@ -140,19 +282,19 @@ ENDINGS = {
         START + "started = multiprocessing.Semaphore(0)\n"
         "work = lambda: (started.release(), signal.pause())\n"
         "multiprocessing.Process(target=work, daemon=True).start()\nstarted.acquire()",
-        False,
+        True,
     ),
-    "process left": (START + "left = subprocess.Popen('cat', stdin=subprocess.PIPE)", False),
+    "process left": (START + "left = subprocess.Popen('cat', stdin=subprocess.PIPE)", True),
 }
 
 
 @pytest.mark.parametrize("ending", ENDINGS)
-def test_a_program_has_finished_only_without_a_signal_an_error_or_a_process(tmp_path, ending):
+def test_a_program_has_finished_unless_a_signal_or_an_error_has_ended_it(tmp_path, ending):
     code, is_finished = ENDINGS[ending]
     code = "import mcomp, multiprocessing, signal, subprocess, sys\n" + code
     subprocess.run([sys.executable, "-c", code, tmp_path], timeout=TIMEOUT, check=False)
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert (saved.finished, saved.mid_step) == (is_finished, not is_finished)
+    assert saved.finished == is_finished
 
 
 @pytest.mark.parametrize(
@@ -161,10 +303,10 @@ def test_a_program_has_finished_only_without_a_signal_an_error_or_a_process(tmp_
         ("true", True),
         ("false", False),
         ("trap 'kill $!; exit 0' USR1; sleep 60 & kill -USR1 $PPID; wait", False),
-        ('until grep -q "waiting for process" "$0"; do sleep 0.1; done &', False),
+        ('until grep -q "waiting for process" "$0"; do sleep 0.1; done &', True),
     ],
 )
-def test_a_command_has_finished_only_without_a_signal_an_error_or_a_process(
+def test_a_command_has_finished_unless_a_signal_or_an_error_has_ended_it(
     tmp_path, script, is_finished
 ):
     log = tmp_path / "log"
@@ -172,7 +314,59 @@ def test_a_command_has_finished_only_without_a_signal_an_error_or_a_process(
     with log.open("w") as said:
         subprocess.run(line, stderr=said, timeout=TIMEOUT, check=False)
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert (saved.finished, saved.mid_step) == (is_finished, not is_finished)
+    assert saved.finished == is_finished
+
+
+CTRL_C = "signal.raise_signal(signal.SIGINT)"
+
+
+@pytest.mark.parametrize(
+    ("lines", "is_finished"),
+    [
+        (["pritn()", CTRL_C, "cluster.close()"], True),
+        ([CTRL_C, "result = 1"], True),
+        (["pritn()", "exit()"], True),
+        ([CTRL_C, "", "exit()"], False),
+        ([HANDLER.format(None), f"with cluster: {SIGTERM}"], False),
+    ],
+)
+def test_at_a_prompt_only_the_last_statement_counts(tmp_path, lines, is_finished):
+    typed = "\n".join(["import mcomp, signal, sys", START, *lines, ""])
+    line = [sys.executable, "-i", "-", tmp_path]
+    subprocess.run(line, input=typed, text=True, timeout=TIMEOUT, check=False)
+    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
+    assert saved.finished == is_finished
+
+
+@pytest.mark.parametrize(
+    ("last_cell", "is_killed", "result"),
+    [
+        ("pritn()", False, 42),
+        ("pass", True, 42),
+        (CTRL_C, False, 0),
+        ("open('busy', 'x'); signal.pause()", True, 0),
+    ],
+)
+def test_a_kernel_has_finished_unless_its_last_cell_was_cut_short(
+    tmp_path, monkeypatch, last_cell, is_killed, result
+):
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    kernel, client = start_new_kernel(cwd=tmp_path)
+    try:
+        start = "import mcomp, signal; mcomp.scratch(1, '1MiB', resume='saved')"
+        checkpoint = "result = mcomp.create('result', 1); mcomp.snapshot()"
+        for cell in start, checkpoint, "pritn()", CTRL_C, "result[0] = 42":
+            client.execute(cell, stop_on_error=False, reply=True, timeout=TIMEOUT)
+        if "busy" in last_cell:
+            client.execute(last_cell)
+            wait_until((tmp_path / "busy").exists)
+        else:
+            client.execute(last_cell, reply=True, timeout=TIMEOUT)
+    finally:
+        client.stop_channels()
+        kernel.shutdown_kernel(now=is_killed)
+    with mcomp.scratch(1, "1MiB", resume=tmp_path / "saved"):
+        assert mcomp.get("result") == result
 
 
 @pytest.mark.parametrize("has_allocations", [False, True])

@@ -115,6 +115,7 @@ def scratch(
     interface: str | None = None,
     snapshots: str | os.PathLike[str] | None = None,
     resume: str | os.PathLike[str] | None = None,
+    every: str | float | None = None,
     keep: int = 3,
     compress: bool = True,
     encrypt: bool = True,
@@ -127,7 +128,8 @@ def scratch(
     this process exits or is killed. It gets its own secret, so other users cannot connect.
 
     A server that dies is restarted with its memory. If one keeps dying, the cluster ends: calls
-    then fail, and closing it raises the reason.
+    then fail, and closing it raises the reason. If a machine leaves with its memory, the calls that
+    need it raise `mcomp.errors.ClusterLostError`.
 
     Under torchrun or mpiexec, every rank calls this function with the same arguments, including
     ``on="torch"`` or a communicator. They all get one cluster, which lasts until the last of them
@@ -165,13 +167,17 @@ def scratch(
         the cluster.
     resume : str or path-like, optional
         A folder of snapshots to start from, or one file in it. This implies `snapshots`. The
-        cluster loads the newest snapshot. If the folder has one that a program took, it passes over
-        those that might show the middle of a step. If the folder is empty or missing, it starts
-        empty. If `snapshots` names another folder that already has snapshots, it resumes from that
-        folder instead.
+        cluster loads the newest snapshot. If the job takes checkpoints and was interrupted, it
+        loads the last of those instead, unless the job passed `every`. If the folder is empty or
+        missing, it starts empty. If `snapshots` names another folder that already has snapshots, it
+        resumes from that folder instead.
+    every : str or float, optional
+        Also save a snapshot at this interval, such as "10min", or a number of seconds. This
+        declares that the arrays are a valid state at any instant, as they are with ``once=`` keys.
+        It needs `snapshots` or `resume`.
     keep : int, default 3
-        Number of exit snapshots that the folder keeps, at least 1. Snapshots that a program took,
-        and the one that a resume would choose, are never deleted.
+        Number of periodic and exit snapshots of this work that the folder keeps, at least 1. For a
+        program's own checkpoints, see `mcomp.snapshot`.
     compress : bool, default True
         Whether to compress snapshots. Random rows are several times faster to read from an
         uncompressed one.
@@ -198,7 +204,7 @@ def scratch(
     -----
     RuntimeWarning
         If the cluster would be private to one of several ranks, or hides the cluster of the command
-        ``mcomp scratch``.
+        ``mcomp scratch``. Later, if a periodic snapshot fails.
 
     Notes
     -----
@@ -225,6 +231,7 @@ def scratch(
         interface=interface,
         snapshots=snapshots,
         resume=resume,
+        every=every,
         keep=keep,
         compress=compress,
         encrypt=encrypt,

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from mcomp import _pickles
 from mcomp._client import reports_change
-from mcomp._errors import Error, make
+from mcomp._errors import Error, make, partly_done
 from mcomp._jobs import _once
 from mcomp._places import Place, find, handle_of, locate
 
@@ -102,7 +102,7 @@ class Batch:  # numpydoc ignore=PR01
             f"{len(errors)} of {len(items)} operations failed (first error: {errors[0]}): "
             "see `results` for the outcome of each"
         )
-        raise make("unknown", text, is_unknown=True) from errors[0]
+        raise partly_done(errors[0], text) from errors[0]
 
     @property
     def raw(self) -> RawBatch:

@@ -717,7 +717,7 @@ class Cluster:
 
     # Snapshots
 
-    def snapshot(self) -> Snapshot:
+    def snapshot(self, *, keep: int | None = None) -> Snapshot:
         """Save all of the cluster's memory to a file, while writers keep running.
 
         The file shows the memory as of a single instant. That instant can fall in the middle of a
@@ -726,6 +726,12 @@ class Cluster:
         The file is written to the snapshot folder on the machine that ``snapshot.master`` names in
         mcomp.cfg, and stays there until it is deleted. A `mcomp.scratch` cluster deletes its
         snapshots when it stops, unless you gave it a folder for them.
+
+        Parameters
+        ----------
+        keep : int, optional
+            Delete this checkpoint once that many later ones have been taken with `keep`, by this
+            cluster or by one that has resumed its work. By default, mcomp never deletes it.
 
         Returns
         -------
@@ -754,7 +760,7 @@ class Cluster:
         """
         from mcomp import _snapshots
 
-        return _snapshots.create(self._client)
+        return _snapshots.create(self._client, keep)
 
     def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
         """Open a snapshot file.

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from typing import Any
 
 from mcomp._core import printable
-from mcomp._errors import Error, make
+from mcomp._errors import Error, partly_done
 
 PART = 64 << 20
 """The bytes that we transfer between two updates of a progress bar."""
@@ -120,7 +120,7 @@ def progress(name: str, total: int, *, writes: bool = False) -> Iterator[Callabl
 
 def partly_written(error: Error, done: int, name: str) -> Error:
     """Build the exception for a write that failed after `done` bytes had been written."""
-    return make("unknown", f"{error}; {_written(done, name)}", True)
+    return partly_done(error, f"{error}; {_written(done, name)}")
 
 
 def _written(done: int, name: str) -> str:

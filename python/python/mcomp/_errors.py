@@ -75,6 +75,15 @@ class UnavailableError(Error, ConnectionError):
     """A server cannot be reached, or a scratch cluster failed to start."""
 
 
+class ClusterLostError(UnavailableError):
+    """A scratch cluster has lost memory for good, usually because a machine has left.
+
+    Retrying the call cannot help. Close the cluster, and resume the job in a new one, as in
+    :doc:`/docs/how-to/dask-and-ray`. If `outcome` is "unknown", the call might have changed memory
+    on the remaining servers.
+    """
+
+
 class WaitError(Error, TimeoutError):
     """A wait timed out, whether for a server, a lock, a barrier or a change of a value."""
 
@@ -149,6 +158,7 @@ _CLASSES = {
     "config": UsageError,
     "key_reused": KeyReusedError,
     "unavailable": UnavailableError,
+    "cluster_lost": ClusterLostError,
     "timeout": WaitError,
     "locked": WaitError,
     "busy": BusyError,
@@ -173,6 +183,7 @@ _REMEDIES = {
         "With scratch(), pass a larger size= or more servers. "
         "In mcomp.cfg, k is each server's memory, which is fixed at the first start"
     ),
+    "snapshot_full": "With scratch(), k is size=, and snapshots use the memory that it leaves free",
     "unavailable": (
         "Check the servers with status(). `mcomp start ID` restarts one that has died, and "
         "`mcomp up` starts a stopped cluster. "
@@ -190,15 +201,25 @@ def make(kind: str, message: str, is_unknown: bool = False) -> Error:
     """Build the exception for an error kind, escaping any control characters in the message."""
     # A configuration error lists one problem per line, so we keep its line breaks.
     lines = message.split("\n") if kind == "config" else [message]
-    error_class = UnknownOutcomeError if is_unknown else _CLASSES.get(kind, Error)
+    error_class = _CLASSES.get(kind, Error)
+    if is_unknown and error_class is not ClusterLostError:
+        error_class = UnknownOutcomeError
     error = error_class("\n".join(map(printable, lines)))
     error.kind = kind
     error.outcome = "unknown" if is_unknown else "fail"
     return error
 
 
+def partly_done(cause: BaseException, message: str) -> Error:
+    """Build the exception for a call that `cause` has ended after some of its writes."""
+    kind = "cluster_lost" if isinstance(cause, ClusterLostError) else "unknown"
+    return make(kind, message, is_unknown=True)
+
+
 def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     """Build the exception for an error from the Rust client. Called by python/src/error.rs."""
     if kind in _REMEDIES:
         message = f"{message}. {_REMEDIES[kind]}"
-    return make("full" if kind == "exceeds_cluster" else kind, message, is_unknown)
+    if kind in ("exceeds_cluster", "snapshot_full"):
+        kind = "full"
+    return make(kind, message, is_unknown)

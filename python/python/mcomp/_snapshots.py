@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import contextlib
 import mmap
+import operator
 import os
 import warnings
 from collections.abc import Callable, Iterator
@@ -109,22 +110,23 @@ class Snapshot:  # numpydoc ignore=PR01
         return str(self._files.path)
 
     @property
-    def mid_step(self) -> bool:
-        """Whether a scratch cluster took this snapshot at the exit of a job that had not finished.
+    def kind(self) -> str:
+        """Why the snapshot was taken, which decides whether a resume takes it.
 
-        The job might have been killed in the middle of a step, with only some of that step's writes
-        done. A snapshot that a program took with `mcomp.snapshot` has False.
+        This is "checkpoint" if a program or an operator asked for it, and otherwise "periodic",
+        "finished", "interrupted" or "mid-step". See :doc:`/docs/reference/scratch-clusters`.
         """
-        return self._dataset.mid_step
+        return self._dataset.kind
+
+    @property
+    def mid_step(self) -> bool:
+        """Whether a job that takes checkpoints was interrupted here, maybe in half a step."""
+        return self.kind == "mid-step"
 
     @property
     def finished(self) -> bool:
-        """Whether a scratch cluster took this snapshot at the exit of a job that had finished.
-
-        That job ended with no signal, no error, and no process left running. A snapshot that a
-        program took with `mcomp.snapshot` has False.
-        """
-        return self._dataset.finished
+        """Whether a job has ended here without an error or a signal."""
+        return self.kind == "finished"
 
     @property
     def _dataset(self) -> _core.Dataset:
@@ -236,17 +238,18 @@ class Snapshot:  # numpydoc ignore=PR01
 
     @reports_change
     def restore(self, prefix: str, *, to: str | None = None) -> list[str]:
-        """Copy the values whose names start with `prefix` back into the running cluster.
+        """Copy a name, and the names below it, back into the running cluster.
 
         All names are replaced in one atomic step, or none is, so the cluster needs room for both
         versions. Handles to the old values then raise `FileNotFoundError`, and existing mappings
-        keep the old memory. Other names are untouched, including those that match the prefix but
+        keep the old memory. Other names are untouched, including those below the prefix that
         are not in the snapshot. Arrays return to their original servers if those have room.
 
         Parameters
         ----------
         prefix : str
-            Selects the names to restore.
+            Selects this name and those below it, so "run1" means "run1" and "run1/grid", but not
+            "run10". An empty string selects all names.
         to : str, optional
             Replaces the prefix in the restored names, to restore a copy next to the live values.
 
@@ -258,7 +261,7 @@ class Snapshot:  # numpydoc ignore=PR01
         Raises
         ------
         FileNotFoundError
-            If no name in the snapshot starts with `prefix`.
+            If `prefix` selects no name in the snapshot.
         MemoryError
             If the cluster has no room for both versions.
         ValueError
@@ -289,11 +292,13 @@ class Snapshot:  # numpydoc ignore=PR01
             return dataset.restore(core, prefix, prefix if to is None else to, report)
 
 
-def create(client: Client) -> Snapshot:
+def create(client: Client, keep: int | None) -> Snapshot:
     """Implement `Cluster.snapshot`."""
+    if keep is not None and not 1 <= operator.index(keep) < 2**32:
+        raise make("usage", f"invalid keep={keep}: pass a number from 1 to {2**32 - 1}, or None")
     core = client.core
     with _progress("snapshot") as report:
-        created = _core.create_snapshot(core, report)
+        created = _core.create_snapshot(core, keep, report)
     if created.flaw is not None:
         warnings.warn(_core.printable(created.flaw), RuntimeWarning, stacklevel=3)
     files = _Unopened(created, core)

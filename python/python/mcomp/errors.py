@@ -16,6 +16,7 @@ True
 from mcomp._errors import (
     BusyError,
     CacheWarning,
+    ClusterLostError,
     CopyWarning,
     DeniedError,
     ExistsError,
@@ -40,6 +41,7 @@ from mcomp._errors import (
 __all__ = [
     "BusyError",
     "CacheWarning",
+    "ClusterLostError",
     "CopyWarning",
     "DeniedError",
     "ExistsError",

@@ -67,9 +67,9 @@ def on_dask():
         wait_for_the_test("leave")
         # The error belongs to the task, and the worker goes on to the next ones.
         failing = client.submit(np.sum, counts, workers="192.0.2.5", pure=False)
-        with pytest.raises(ConnectionError, match="192.0.2.4"):
+        with pytest.raises(mcomp.errors.ClusterLostError, match="192.0.2.4"):
             counts[lost.rows]
-        with pytest.raises(ConnectionError, match="192.0.2.4"):
+        with pytest.raises(mcomp.errors.ClusterLostError, match="192.0.2.4"):
             failing.result()
         for shard in kept:
             assert (counts[shard.rows] == 11).all()

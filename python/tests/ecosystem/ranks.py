@@ -149,6 +149,20 @@ def block_in_mpi():
     comm.barrier()
 
 
+def fail_under_srun():
+    """The rank in the second argument fails, while the other one waits."""
+    import torch.distributed as dist
+
+    rank = int(os.environ["SLURM_PROCID"])
+    dist.init_process_group("gloo", "tcp://m0:29500", rank=rank, world_size=2)
+    with mcomp.scratch(on="torch", size="1MiB", resume="saved") as cluster:
+        create_table(cluster, rank, dist.barrier).add_at(..., 1)
+        dist.barrier()
+        if rank == int(sys.argv[2]):
+            raise RuntimeError("this rank fails")
+        wait_for("never")
+
+
 def start_in_a_worker(rows):
     """A DataLoader worker is no rank, so it gets no warning."""
     mcomp.scratch(1, "1MiB").close()

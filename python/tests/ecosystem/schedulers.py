@@ -26,12 +26,12 @@ KILL_WAIT_S = 12
 """The time between Slurm's SIGTERM and SIGKILL at the end of a job."""
 
 
-def run_in_lab(function, *arguments, machines=3):
-    """Calls a function in a new lab, and returns its result."""
+def run_in_lab(function, *arguments, **options):
+    """Calls a function in a new lab, and returns its result. The options are `lab.start`'s."""
     built = os.environ.get("MCOMP_TEST_LIBRARIES", ROOT / "target/debug")
     with pytest.MonkeyPatch.context() as patch:
         patch.setenv("PATH", str(built), prepend=os.pathsep)
-        return lab.run(function, *arguments, machines=machines)
+        return lab.run(function, *arguments, **options)
 
 
 def all_machines():

@@ -289,6 +289,43 @@ def test_the_default_size_fits_a_container_and_an_explicit_one_says_what_to_do()
     assert "--shm-size" in error
 
 
+OUTWRITES_ITS_SNAPSHOT = """
+import mcomp, numpy as np, threading
+def update():
+    while True:
+        table.add_at(np.s_[::4096], 1)
+mcomp.scratch(1, "50MiB")
+table = mcomp.put("table", np.random.default_rng(0).integers(256, size=48 << 20, dtype="u1"))
+threading.Thread(target=update, daemon=True).start()
+try:
+    while True:
+        mcomp.snapshot(keep=1)
+except MemoryError as error:
+    print(error)
+"""
+
+
+def snapshot_in_a_full_container():
+    schedulers.create_user()
+    subprocess.check_call(lab.command_on(0, "mount", "-o", "remount,size=64m", "/dev/shm"))
+    return output(0, sys.executable, "-c", OUTWRITES_ITS_SNAPSHOT)
+
+
+def test_a_snapshot_that_lacks_memory_does_not_advise_a_larger_cluster():
+    error = run_in_lab(snapshot_in_a_full_container, machines=1)
+    assert "pause the writers" in error
+    assert "larger" not in error
+
+
+def save_over_a_long_distance():
+    prepare("ssh")
+    output(0, "timeout", str(TIMEOUT), *SCRATCH, "--on=m0,m1", "--resume=saved", "--", "true")
+
+
+def test_a_cut_that_takes_longer_than_usual_does_not_prevent_the_exit_snapshot():
+    run_in_lab(save_over_a_long_distance, round_trip_us=80_000)
+
+
 def start_beside_a_stranger():
     prepare("ssh")
     # The stranger runs as root, so it is another user. It ends with the lab.

@@ -156,6 +156,24 @@ def test_an_mpi_job_that_dies_is_saved_and_leaves_nothing(mishap):
     run_in_lab(end_mpi_job, mishap)
 
 
+def fail_a_rank_under_srun():
+    schedulers.create_user()
+    schedulers.start_slurm_daemons(nodes=2)
+    # With cgroups, Slurm kills all that a node's last rank has left. A lab's Slurm misses the
+    # detached processes, so the ranks' wrapper does that for it.
+    wrapper = ["sh", "-c", '"$@"; kill -s KILL -- -1; exit 1', "sh"]
+    srun = ["srun", "--nodes=2", "--kill-on-bad-exit", *wrapper, sys.executable, RANKS]
+    with schedulers.logs_on_failure():
+        for failing, total in (1, 2), (0, 4):
+            line = as_user(2, *srun, "fail_under_srun", str(failing))
+            subprocess.run(line, stdin=subprocess.DEVNULL, timeout=JOB_TIMEOUT_S, check=False)
+            assert last_snapshot() == ([total], False)
+
+
+def test_a_rank_that_fails_under_srun_has_the_cluster_saved_first():
+    run_in_lab(fail_a_rank_under_srun)
+
+
 def train_with_torchrun():
     schedulers.create_user()
     with launched(torchrun("forever")) as (_, launcher):

@@ -26,7 +26,7 @@ from numpy.typing import NDArray
 from mcomp import _display
 from mcomp._array import _exact, _extras, _transfer
 from mcomp._array._view import View
-from mcomp._errors import Error, KeyReusedError, make
+from mcomp._errors import Error, KeyReusedError, make, partly_done
 from mcomp._values import is_instance
 
 _MAX_CHUNKS = 1024
@@ -329,7 +329,7 @@ def writing_chunks(name: str) -> Iterator[None]:
         text = f"other chunks might have been written to {name!r}"
         # An unknown outcome invites a retry, which can't help if a key was reused.
         if isinstance(error, Error) and not isinstance(error, KeyReusedError):
-            raise make("unknown", f"{error}; {text}", is_unknown=True) from error
+            raise partly_done(error, f"{error}; {text}") from error
         error.add_note(text)
         raise
 

@@ -6,20 +6,24 @@ launch/src/scratch/owner.rs describes the JSON lines that we exchange with it.
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import logging
 import os
+import queue
+import secrets
 import signal
 import socket
 import threading
-from collections.abc import Iterator, Sequence
+import warnings
+from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mcomp import _command
 from mcomp._errors import Error, make
 from mcomp._jobs._launchers import Launcher, has_hung_up
 
-_ERROR_KINDS = ("usage", "bad_data")
+_ERROR_KINDS = ("usage", "bad_data", "cluster_lost")
 """The error kinds that we pass on unchanged when `mcomp scratch` fails to start a cluster.
 
 We report every other kind as "unavailable".
@@ -57,6 +61,7 @@ class Controller:
         # Our SIGTERM handler sends too, and can interrupt a `send` of the same thread.
         self._sending = threading.RLock()
         self._received = b""
+        self._listener: _Listener | None = None
         self.is_running = False
 
     def start(self, launcher: Launcher) -> dict[str, Any]:
@@ -72,6 +77,8 @@ class Controller:
         started = self.receive("config")
         for note in started["notes"]:
             log(note)
+        if started["array_note"] is not None:
+            _log_once(started["array_note"])
         return started
 
     def receive(self, key: str) -> dict[str, Any]:
@@ -105,7 +112,7 @@ class Controller:
                 while b"\n" in self._received:
                     line, _, self._received = self._received.partition(b"\n")
                     yield line.decode(errors="replace")
-                part = self._socket.recv(65536)
+                part = self._listener.read() if self._listener else self._socket.recv(65536)
                 if not part:
                     return
                 self._received += part
@@ -119,9 +126,22 @@ class Controller:
         with self._sending, contextlib.suppress(OSError):
             self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
 
-    def report_end(self, has_succeeded: bool) -> None:
-        """Tell the controller whether this program has done its work without a signal or error."""
-        self.send({"succeeded": has_succeeded})
+    def report_end(self, end: str) -> None:
+        """Tell the controller which `_ending.End` it is if this program goes away now."""
+        self.send({"end": end})
+
+    def listen(self) -> None:
+        """Receive warnings and acknowledgements in the background, for a cluster that saves."""
+        self._listener = _Listener(self._socket, self._received)
+        self._received = b""
+
+    def give_notice(self) -> None:
+        """Say that a machine might be about to leave, and wait until the cluster has saved."""
+        if self._listener is not None:
+            # The ranks of a job all receive each other's acknowledgements.
+            notice = secrets.randbits(63)
+            self.send({"notice": notice})
+            self._listener.await_acknowledgement(notice)
 
     def save_on_sigterm(self) -> None:
         """On SIGTERM, keep this process alive until the controller has saved a snapshot.
@@ -174,26 +194,111 @@ class Controller:
                 _saving.remove(self)
                 _release_sigterm()
         if failure is not None:
-            raise make("unavailable", failure)
+            raise failure
 
-    def _await_end(self, is_saving: bool) -> str | None:
+    def _await_end(self, is_saving: bool) -> Error | None:
         """Disconnect, log the controller's notes until it exits, and return its error, if any."""
-        failure: str | None = None
+        failure: Error | None = None
         if is_saving:
-            failure = "no snapshot was saved at the end of the job: `mcomp scratch` was killed"
+            text = "no snapshot was saved at the end of the job: `mcomp scratch` was killed"
+            failure = make("unavailable", text)
         with self._socket:
             self._disconnect()
             for line in self._lines():
                 message = parse(line)
                 if "note" in message:
                     log(message["note"])
+                elif "warning" in message:
+                    log(message["warning"])
                 elif "ended" in message:
                     failure = None
                 elif "error" in message and self.is_running:
-                    failure = message["error"]
+                    kind = "cluster_lost" if message["kind"] == "cluster_lost" else "unavailable"
+                    failure = make(kind, message["error"])
         if self._pid is not None:
             _command.wait(self._pid)
         return failure
+
+
+class _Listener:
+    """A thread that takes the urgent messages out of the controller's output, and queues the rest.
+
+    Our SIGTERM handler waits for that queue, so the thread must never need a lock that the
+    interrupted main thread might hold.
+    """
+
+    def __init__(self, connection: socket.socket, received: bytes) -> None:
+        self._other_lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
+        self._acknowledged: set[int] = set()
+        self._has_ended = False
+        self._waiters: list[queue.SimpleQueue[None]] = []
+        _start_thread(self._run, connection, received)
+
+    def read(self) -> bytes:
+        """Wait for the next line, or return no bytes if the controller has exited."""
+        line = self._other_lines.get()
+        if not line:
+            self._other_lines.put(line)
+        return line
+
+    def await_acknowledgement(self, notice: int) -> None:
+        wakeups: queue.SimpleQueue[None] = queue.SimpleQueue()
+        self._waiters.append(wakeups)
+        while notice not in self._acknowledged and not self._has_ended:
+            wakeups.get()
+        self._waiters.remove(wakeups)
+
+    def _run(self, connection: socket.socket, received: bytes) -> None:
+        try:
+            with contextlib.suppress(OSError):
+                while True:
+                    *lines, received = received.split(b"\n")
+                    for line in lines:
+                        self._handle(line)
+                    part = connection.recv(65536)
+                    if not part:
+                        return
+                    received += part
+        finally:
+            self._has_ended = True
+            self._other_lines.put(b"")
+            self._wake()
+
+    def _handle(self, line: bytes) -> None:
+        message = parse(line.decode(errors="replace"))
+        if "acknowledged" in message:
+            self._acknowledged.add(message["acknowledged"])
+            self._wake()
+            return
+        if "warning" in message:
+            # Printing takes locks. If Python can't start a thread, `close` logs the warning.
+            with contextlib.suppress(RuntimeError):
+                _start_thread(_warn, message["warning"])
+                return
+        self._other_lines.put(line + b"\n")
+
+    def _wake(self) -> None:
+        for wakeups in list(self._waiters):
+            wakeups.put(None)
+
+
+def _start_thread(function: Callable[..., None], *arguments: object) -> None:
+    """Start a thread that receives no signals, because the program might `sigwait` for them."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    try:
+        threading.Thread(target=function, args=arguments, name="mcomp-scratch", daemon=True).start()
+    finally:
+        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+def _warn(text: str) -> None:
+    # Without a registry, the same warning is shown again when the problem comes back.
+    warnings.warn_explicit(text, RuntimeWarning, "mcomp", 0)
+
+
+@functools.cache
+def _log_once(note: str) -> None:
+    log(note)
 
 
 def log(note: str) -> None:

@@ -89,6 +89,8 @@ class JobCluster:
             if name not in names or joined.has_left():
                 del self._joined[name]
                 joined.leave()
+            if name not in names:
+                joined.core.stop_waiting()
         for name in names:
             if name in self._joined:
                 continue

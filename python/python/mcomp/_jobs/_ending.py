@@ -1,18 +1,27 @@
-"""Finds out whether the program that owns a scratch cluster ends without a signal or an error.
+"""Finds out whether the program that owns a scratch cluster has finished, or was interrupted.
 
-Only then is the exit snapshot marked as finished, and preferred to the program's checkpoints. When
-in doubt we say no, which at worst makes the next job repeat the steps since its last checkpoint.
+Only what the program says and does counts: the exception with which it closes the cluster, the way
+its script ends, and the signals that it has received. At a prompt, only the last cell counts.
 """
 
 from __future__ import annotations
 
 import contextlib
+import fcntl
+import functools
 import opcode
 import os
 import signal
 import sys
 import threading
-from types import FrameType
+from collections.abc import Callable
+from types import CodeType, FrameType
+from typing import Any, Literal
+
+from mcomp._jobs._controller import log
+
+End = Literal["succeeded", "idle", "failed", "call_failed"]
+"""How a job has ended; see `JobEnd` in launch/src/scratch/lifecycle.rs."""
 
 _STOP_SIGNALS = frozenset(
     {
@@ -27,8 +36,11 @@ _STOP_SIGNALS = frozenset(
 )
 """The signals with which users and batch systems stop a job, or warn it to stop."""
 
-_PIPE_BYTES_MIN = 4096
-"""The smallest capacity that Linux gives a pipe."""
+_PROMPT_FILES = ("<stdin", "<python-input", "<console>", "__marimo__cell")
+"""Parts of the file names that prompts give to the statements that the user has typed."""
+
+_PIPE_BYTES = 1 << 20
+"""The number of signals that we try to have room for. A DataLoader handles each SIGCHLD."""
 
 
 class Script:
@@ -49,8 +61,8 @@ class Script:
         return not opcode.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN_")
 
 
-class Ending:
-    """Watches this program from the start of a cluster until that cluster is closed.
+class _Signals:
+    """Counts the `_STOP_SIGNALS` that this process handles while it has a cluster to save.
 
     A program's own signal handler can end the work early, and then leave as if nothing had
     happened. We must neither replace that handler nor miss one that is installed later, so we use
@@ -58,58 +70,59 @@ class Ending:
     """
 
     def __init__(self) -> None:
-        self._script = Script()
-        self._earlier_error = _last_error()
-        self._has_left_workers = False
-        self._reader, self._writer = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        self._is_watching = _swap_wakeup_fd(-1, self._writer)
-        _open.add(self)
+        self._users = 0
+        self._pipe: tuple[int, int] | None = None
+        self._count = 0
 
-    def watch_workers(self) -> None:
-        """Notice daemonic workers that `multiprocessing` terminates when the program exits.
+    def watch(self) -> None:
+        self._users += 1
+        if self._pipe is None:
+            self.rearm()
 
-        Call this after registering the cluster's exit handler. The import can register another one,
-        which then runs first, and waits for the other workers while the cluster still exists.
-        """
-        import multiprocessing.util
-
-        def look() -> None:
-            workers = multiprocessing.active_children()
-            self._has_left_workers = any(worker.daemon for worker in workers)
-
-        # Higher priorities run first, and we must look before a pool terminates its workers.
-        multiprocessing.util.Finalize(self, look, exitpriority=100)
-
-    def is_clean(self, error: BaseException | None) -> bool:
-        """Return whether the program has finished its work. `error` is what it is raising."""
-        if isinstance(error, SystemExit) and error.code in (None, 0):
-            error = None
-        if self._has_left_workers or _last_error() is not self._earlier_error:
-            return False
-        return error is None and not self._script.has_failed() and not self._was_signaled()
-
-    def close(self) -> None:
-        """Stop watching for signals."""
-        _open.discard(self)
-        # Only the main thread can unregister the pipe, and a registered pipe must stay open.
-        if self._is_watching and threading.current_thread() is not threading.main_thread():
+    def rearm(self) -> None:
+        """Register our pipe if no other is. IPython's terminal unregisters it at each prompt."""
+        if self._pipe is not None:
+            _swap_wakeup_fd(-1, self._pipe[1])
             return
-        if self._is_watching:
-            _swap_wakeup_fd(self._writer, -1)
-        os.close(self._reader)
-        os.close(self._writer)
+        self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
+        with contextlib.suppress(OSError):
+            fcntl.fcntl(self._pipe[0], fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
+        if not _swap_wakeup_fd(-1, self._pipe[1]):
+            self._close_pipe()
 
-    def _was_signaled(self) -> bool:
-        """Return whether the program might have handled one of `_STOP_SIGNALS`."""
-        caught = b""
-        with contextlib.suppress(BlockingIOError):
-            caught = os.read(self._reader, 1 << 20)
-        if not _STOP_SIGNALS.isdisjoint(caught):
-            return True
-        if self._is_watching and threading.current_thread() is threading.main_thread():
-            # The pipe might have missed a signal if it was full, or if asyncio has taken its place.
-            return len(caught) >= _PIPE_BYTES_MIN or not _swap_wakeup_fd(self._writer, self._writer)
-        # We can't rely on the pipe, so any handler might have run.
+    def unwatch(self) -> None:
+        self._users -= 1
+        # Only the main thread can unregister the pipe, and a registered pipe must stay open.
+        if self._users == 0 and _is_main_thread():
+            self._close_pipe()
+
+    def forget_after_fork(self) -> None:
+        """Keep a child's signals out of its parent's pipe. `Pool.terminate` sends SIGTERM."""
+        self._users = 0
+        self._close_pipe()
+
+    def _close_pipe(self) -> None:
+        if self._pipe is not None:
+            reader, writer = self._pipe
+            self._pipe = None
+            _swap_wakeup_fd(writer, -1)
+            os.close(reader)
+            os.close(writer)
+
+    def count(self) -> int:
+        """Return the number of signals so far. A full pipe might have dropped one."""
+        if self._pipe is not None:
+            with contextlib.suppress(BlockingIOError):
+                caught = os.read(self._pipe[0], _PIPE_BYTES)
+                self._count += sum(caught.count(number) for number in _STOP_SIGNALS)
+                if len(caught) == fcntl.fcntl(self._pipe[0], fcntl.F_GETPIPE_SZ):
+                    self._count += 1
+        return self._count
+
+    def might_have_missed_one(self) -> bool:
+        """Return whether the program handles signals where we can't see them, as asyncio does."""
+        if self._pipe is not None:
+            return _is_main_thread() and not _swap_wakeup_fd(self._pipe[1], self._pipe[1])
         harmless = (signal.SIG_DFL, signal.SIG_IGN, signal.default_int_handler)
         for number in _STOP_SIGNALS:
             handler = signal.getsignal(number)
@@ -119,12 +132,187 @@ class Ending:
         return False
 
 
-_open: set[Ending] = set()
+_signals = _Signals()
+os.register_at_fork(after_in_child=_signals.forget_after_fork)
+
+
+class Ending:
+    """Watches a script from the start of a cluster until that cluster is closed."""
+
+    def __init__(self) -> None:
+        self._script = Script()
+        _signals.watch()
+        self._earlier_signals = _signals.count()
+
+    def at_close(self) -> End:
+        """Return how the job has ended if it closes its cluster now, without an exception."""
+        return self.at_exit()
+
+    def at_exit(self) -> End:
+        """Return how the job has ended if the interpreter exits with the cluster still open."""
+        if self._script.has_failed() or self._was_signaled():
+            return "failed"
+        if _signals.might_have_missed_one():
+            log(
+                "this job counts as interrupted, because mcomp cannot see whether its signal "
+                "handlers have run: if it takes checkpoints, end it with mcomp.snapshot()"
+            )
+            return "failed"
+        return "succeeded"
+
+    def close(self) -> None:
+        """Stop watching."""
+        _signals.unwatch()
+
+    def _was_signaled(self) -> bool:
+        return _signals.count() != self._earlier_signals
+
+
+class _NotebookEnding(Ending):
+    """Watches IPython. A kernel is often killed, so we report each cell to the controller."""
+
+    def __init__(self, shell: Any, report: Callable[[End], None]) -> None:
+        super().__init__()
+        self._shell = shell
+        self._report = report
+        self._earlier_error = _last_error()
+        self._is_in_cell = True
+        # This stays None under `ipython script.py`, which has no cells.
+        self._after_last_cell: End | None = None
+        shell.events.register("pre_run_cell", self._before_cell)
+        shell.events.register("post_run_cell", self._after_cell)
+
+    def _before_cell(self, _: object) -> None:
+        self._is_in_cell = True
+        _signals.rearm()
+        self._earlier_signals = _signals.count()
+        self._report("failed")
+
+    def _after_cell(self, result: Any) -> None:
+        # IPython announces only the end of an empty cell.
+        if not self._is_in_cell:
+            return
+        self._is_in_cell = False
+        # Ctrl-C cancels a cell that awaits, which then has no result or a `CancelledError`.
+        error = KeyboardInterrupt() if result is None else result.error_in_exec
+        is_ordinary = error is None or isinstance(error, (Exception, SystemExit))
+        if self._was_signaled() or not is_ordinary:
+            self._after_last_cell = "failed"
+        elif not self._shell.exit_now or self._after_last_cell is None:
+            self._after_last_cell = "idle"
+        self._report(self._after_last_cell)
+
+    def at_close(self) -> End:
+        return "failed" if self._is_in_cell and self._was_signaled() else "idle"
+
+    def at_exit(self) -> End:
+        if self._after_last_cell is None:
+            return super().at_exit() if _last_error() is self._earlier_error else "failed"
+        return "failed" if self._is_in_cell else self._after_last_cell
+
+    def close(self) -> None:
+        self._shell.events.unregister("pre_run_cell", self._before_cell)
+        self._shell.events.unregister("post_run_cell", self._after_cell)
+        super().close()
+
+
+class _Prompt(str):
+    """A `sys.ps1` that notices when the REPL shows it, which is after each statement."""
+
+    def __str__(self) -> str:
+        for ending in _repl_endings:
+            ending.after_statement()
+        return super().__str__()
+
+
+class _ReplEnding(Ending):
+    """Watches any other prompt, such as Python's own, and the script of `python -i` before it."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._is_in_script = True
+        # A Ctrl-C that only clears the input line must not change this.
+        self._after_statement: End | None = None
+        if _is_at_prompt():
+            self.before_statement()
+        _watch_statements()
+        _repl_endings.append(self)
+
+    def before_statement(self) -> None:
+        self._is_in_script = False
+        self._after_statement = None
+        self._earlier_signals = _signals.count()
+        if type(getattr(sys, "ps1", None)) is str:
+            sys.ps1 = _Prompt(sys.ps1)
+
+    def after_statement(self) -> None:
+        self._after_statement = self.at_exit()
+
+    def at_exit(self) -> End:
+        if self._is_in_script:
+            return super().at_exit()
+        return self._after_statement or ("failed" if self._was_signaled() else "idle")
+
+    def close(self) -> None:
+        _repl_endings.remove(self)
+        super().close()
+
+
+_repl_endings: list[_ReplEnding] = []
+
+
+@functools.cache
+def _watch_statements() -> None:
+    """Notice each statement that is typed at a prompt. The REPL has no other hook for that."""
+
+    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
+        if event != "exec" or not isinstance(code := arguments[0], CodeType):
+            return
+        is_typed = any(name in code.co_filename for name in _PROMPT_FILES)
+        # Neither an empty line nor `exit()` makes up for an interrupted statement.
+        if is_typed and not {"exit", "quit", "sys"}.issuperset(code.co_names):
+            for ending in _repl_endings:
+                ending.before_statement()
+
+    sys.addaudithook(on_event)
+
+
+def watch(report: Callable[[End], None]) -> Ending:
+    """Start to watch this program. `report` learns how it would have ended if it were killed."""
+    shell = _ipython_shell()
+    if shell is not None:
+        return _NotebookEnding(shell, report)
+    return _ReplEnding() if sys.flags.interactive or _is_at_prompt() else Ending()
+
+
+def is_interactive() -> bool:
+    """Return whether we run in a REPL, in IPython or in a notebook."""
+    return _ipython_shell() is not None or hasattr(sys, "ps1") or _is_in_marimo()
+
+
+def _is_at_prompt() -> bool:
+    # `code.interact` leaves `sys.ps1` behind in a script.
+    is_repl = hasattr(sys, "ps1") and (sys.flags.interactive > 0 or sys.argv[:1] in ([""], ["-"]))
+    return is_repl or _is_in_marimo()
+
+
+def _is_in_marimo() -> bool:
+    marimo = sys.modules.get("marimo")
+    return marimo is not None and marimo.running_in_notebook()
+
+
+def _ipython_shell() -> Any:
+    ipython = sys.modules.get("IPython")
+    return None if ipython is None else ipython.get_ipython()
 
 
 def _last_error() -> object:
     """Return the last exception that an interactive session has printed and survived, if any."""
     return getattr(sys, "last_value", None)
+
+
+def _is_main_thread() -> bool:
+    return threading.current_thread() is threading.main_thread()
 
 
 def _outermost_frame() -> FrameType | None:
@@ -137,18 +325,9 @@ def _outermost_frame() -> FrameType | None:
 
 def _swap_wakeup_fd(expected: int, new: int) -> bool:
     """Replace the wakeup descriptor if it is `expected`, and return whether it was."""
-    if threading.current_thread() is not threading.main_thread():
+    if not _is_main_thread():
         return False
     found = signal.set_wakeup_fd(new, warn_on_full_buffer=False)
     if found != expected:
         signal.set_wakeup_fd(found)
     return found == expected
-
-
-def _forget_after_fork() -> None:
-    """Keep a forked child's signals out of its parent's pipe. `Pool.terminate` sends SIGTERM."""
-    for ending in list(_open):
-        ending.close()
-
-
-os.register_at_fork(after_in_child=_forget_after_fork)

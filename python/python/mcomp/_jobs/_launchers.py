@@ -14,7 +14,7 @@ import contextlib
 import select
 import socket
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 from mcomp import _command
 from mcomp._errors import UnavailableError, make
@@ -153,3 +153,23 @@ class Launcher:
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
         """Run `LaunchSpec.start_node_daemon` on the machine with this index."""
         raise NotImplementedError
+
+    def has_lost_machine(self) -> bool:
+        """Return whether one of the machines that we have chosen is known to have left."""
+        return False
+
+    @contextlib.contextmanager
+    def noticing_departures(self) -> Iterator[None]:
+        """Report a failed start as a loss if a machine has left, so that the job tries again."""
+        try:
+            yield
+        except UnavailableError as error:
+            if self.has_lost_machine():
+                raise make("cluster_lost", str(error)) from error
+            raise
+
+    def protected(
+        self, name: str, servers: int | None, give_notice: Callable[[], None]
+    ) -> contextlib.AbstractContextManager[None]:
+        """In a `with` block, keep the machines with servers, or give notice before they leave."""
+        return contextlib.nullcontext()

@@ -6,15 +6,17 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from distributed import WorkerPlugin
 from distributed.comm.addressing import get_address_host
+from distributed.core import Status
 
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import Error, make
+from mcomp._jobs import _dask_scaling
 from mcomp._jobs._launchers import EndedError, Launcher, LaunchSpec, Membership
 
 _END_TIMEOUT = 10
@@ -26,12 +28,16 @@ _CHECK_INTERVAL = 0.5
 _RETRY_INTERVAL = 3
 """Seconds until we try again to start a node daemon."""
 
+_JOB_ID_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
+"""The same as in launch/src/scratch/batch.rs."""
+
 
 class DaskLauncher(Launcher):
     """Starts each machine's node daemon from one of the Dask workers there."""
 
     def __init__(self, client: Any) -> None:
         self._client = client
+        self._has_own_job: dict[str, bool] = {}
         # We list the workers with `nthreads`, because `scheduler_info` truncates its list.
         worker_by_host = {get_address_host(worker): worker for worker in client.nthreads()}
         self._workers = sorted(worker_by_host.items())
@@ -45,13 +51,26 @@ class DaskLauncher(Launcher):
 
     def start_node_daemon(self, machine: int, launch_spec: LaunchSpec) -> str:
         host, worker = self._workers[machine]
-        return self._client.run(_start_node_daemon, launch_spec, host, workers=[worker])[worker]
+        replies = self._client.run(_start_node_daemon, launch_spec, host, workers=[worker])
+        output, batch_job = replies[worker]
+        self._has_own_job[worker] = batch_job != _batch_job()
+        return output
+
+    def has_lost_machine(self) -> bool:
+        present = self._client.nthreads()
+        return any(worker not in present for _, worker in self._workers)
+
+    def protected(
+        self, name: str, servers: int | None, give_notice: Callable[[], None]
+    ) -> contextlib.AbstractContextManager[None]:
+        starters = {worker: self._has_own_job[worker] for _, worker in self._workers[:servers]}
+        return _dask_scaling.protected(self._client, name, starters, give_notice)
 
 
 @contextlib.contextmanager
-def shared(client: Any, config: str, join_spec: LaunchSpec) -> Iterator[None]:
+def shared(client: Any, config: str, join_spec: LaunchSpec, has_servers: bool) -> Iterator[None]:
     """Make a cluster the default in the client's present and future workers, in a `with` block."""
-    plugin = _Plugin(config, join_spec)
+    plugin = _Plugin(config, join_spec, has_servers)
     pid = os.getpid()
     try:
         client.register_plugin(plugin)
@@ -65,9 +84,13 @@ def shared(client: Any, config: str, join_spec: LaunchSpec) -> Iterator[None]:
                 client.sync(remove, name=plugin.name, callback_timeout=_END_TIMEOUT)
 
 
-async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
+async def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> tuple[str, list[str | None]]:
     """Start the daemon from a thread, to avoid blocking the worker's event loop."""
-    return await asyncio.to_thread(launch_spec.start_node_daemon, host)
+    return await asyncio.to_thread(launch_spec.start_node_daemon, host), _batch_job()
+
+
+def _batch_job() -> list[str | None]:
+    return [os.getenv(name) for name in _JOB_ID_VARIABLES]
 
 
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
@@ -77,8 +100,9 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
     also deactivates itself when the worker's node daemon has noticed the end of the cluster.
     """
 
-    def __init__(self, config: str, join_spec: LaunchSpec) -> None:
+    def __init__(self, config: str, join_spec: LaunchSpec, has_servers: bool) -> None:
         self.name = config
+        self._has_servers = has_servers
         self._join_spec = join_spec
 
     async def setup(self, worker: Any) -> None:
@@ -124,12 +148,23 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
                 self._has_ended = True
             else:
                 await self._join()
+        self._stop_waiting()
         self._end.close()
+
+    def _stop_waiting(self) -> None:
+        """Keep the ended cluster's tasks from occupying the worker until they time out."""
+        if self._cluster is not None:
+            self._cluster._core.stop_waiting()
 
     def _leave(self) -> None:
         if self._membership is not None:
             self._membership.close()
             self._membership = None
 
-    def teardown(self, worker: Any) -> None:
-        self._end.close()
+    async def teardown(self, worker: Any) -> None:
+        """Run when the cluster has ended, or when the worker leaves it."""
+        with self._end:
+            if worker.status in (Status.running, Status.paused):
+                self._stop_waiting()
+            elif self._has_servers and not self._has_ended:
+                await _dask_scaling.await_snapshot(worker, worker.address, self.name)

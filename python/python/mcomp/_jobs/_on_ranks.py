@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import multiprocessing
 import os
 import secrets
 import select
@@ -207,11 +206,6 @@ class RankController(Controller):
                 return
             time.sleep(_LAUNCHER_CHECK_INTERVAL)
 
-    def report_end(self, has_succeeded: bool) -> None:
-        # The controller looks for unfinished workers itself, but only on its own machine, and it
-        # cannot recognize the forks of a process other than its parent.
-        super().report_end(has_succeeded and not multiprocessing.active_children())
-
     def begin_to_end(self) -> None:
         self._is_dying = True
         self.send({"signal": signal.SIGTERM})
@@ -268,13 +262,17 @@ class RankController(Controller):
         """Keep this process alive until the cluster has ended, as `MPI_Finalize` would.
 
         Slurm kills a node's servers when the node's last rank has exited. But a rank that has
-        failed must exit, because only then does the launcher stop the other ranks.
+        failed must exit, because only then does the launcher stop the other ranks. So it has the
+        cluster saved first.
         """
         if not self._has_left:
             return
         has_succeeded = self.is_running and not self._script.has_failed()
-        if has_succeeded or self._await_hangup(_FAILED_EXIT_TIMEOUT) or self._leave() == 0:
-            self._wait_and_log()
+        if not has_succeeded and not self._await_hangup(_FAILED_EXIT_TIMEOUT):
+            self.give_notice()
+            if self._leave() > 0:
+                return
+        self._wait_and_log()
 
     def _wait_and_log(self) -> None:
         try:

@@ -37,6 +37,10 @@ class RayLauncher(Launcher):
         task = ray.remote(num_cpus=0, max_retries=0, scheduling_strategy=_on_node(node, soft=False))
         return ray.get(task(_start_node_daemon).remote(launch_spec, host), timeout=TIMEOUT)
 
+    def has_lost_machine(self) -> bool:
+        alive = {node["NodeID"] for node in import_ray().nodes() if node["Alive"]}
+        return not self.node_ids <= alive
+
 
 def _start_node_daemon(launch_spec: LaunchSpec, host: str) -> str:
     if os.environ.get(_SUBREAPER, "").lower() in ("1", "true"):

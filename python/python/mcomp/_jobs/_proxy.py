@@ -41,6 +41,9 @@ dying rank, where Python runs no signal handler, and the exit snapshot must prec
 _STRANGERS_MAX = 256
 """How many connections without a token we keep, in addition to one for each rank."""
 
+_ENDS = ("call_failed", "failed", "succeeded", "idle")
+"""How ranks can end. The first of these that any rank reports is the end of the job."""
+
 _LINE_BYTES_MAX = 1 << 22
 
 
@@ -62,10 +65,9 @@ class _Proxy:
         self._process = process
         self._controller = controller
         self._ranks: list[asyncio.StreamWriter] = []
-        # The ranks that are connected and have not closed the cluster, and those that have closed
-        # it after finishing their work.
+        # The ranks that are connected and have not closed the cluster.
         self._holders: set[asyncio.StreamWriter] = set()
-        self._succeeded: set[asyncio.StreamWriter] = set()
+        self._ends: dict[asyncio.StreamWriter, str] = {}
         # The rank that shows the controller's notes, because it has made us end the cluster.
         self._last: asyncio.StreamWriter | None = None
         self._notes: list[bytes] = []
@@ -86,9 +88,9 @@ class _Proxy:
                     self._release(rank)
                 elif "signal" in message:
                     self._terminate(rank)
-                elif message.get("succeeded"):
-                    self._succeeded.add(rank)
-                elif "machine" in message and self._last is None:
+                elif "end" in message:
+                    self._ends[rank] = message["end"]
+                elif ("machine" in message or "notice" in message) and self._last is None:
                     self._controller.write(line)
         rank.close()
         self._release(rank)
@@ -150,7 +152,8 @@ class _Proxy:
             return
         self._last = last
         self._flush_notes(last)
-        _send(self._controller, {"succeeded": len(self._succeeded) == len(self._ranks)})
+        ends = {self._ends.get(rank, "failed") for rank in self._ranks}
+        _send(self._controller, {"end": next(end for end in _ENDS if end in ends)})
         with contextlib.suppress(OSError):
             self._controller.write_eof()
 
@@ -165,6 +168,10 @@ class _Proxy:
             while line := await lines.readline():
                 if line.startswith(b'{"note"'):
                     self._notes.append(line)
+                elif line.startswith(b'{"warning"'):
+                    connected = [rank for rank in self._ranks if not rank.is_closing()]
+                    if connected:
+                        connected[0].write(line)
                 else:
                     # A cluster that fails reports its error before any rank has closed it.
                     self._flush_notes(self._last or self._ranks[0])

@@ -15,14 +15,16 @@ from typing import Any
 
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
-from mcomp._errors import Error, make
+from mcomp._errors import ClusterLostError, Error, make
+from mcomp._jobs import _ending
 from mcomp._jobs._collectives import Group, count_ranks, group_of
-from mcomp._jobs._controller import Controller, spawn_controller
+from mcomp._jobs._controller import Controller, log, spawn_controller
 from mcomp._jobs._discovery import import_ray
-from mcomp._jobs._ending import Ending
 from mcomp._jobs._launchers import Launcher, LaunchSpec
 
 _BLOCK_BYTES = 4096
+
+_KEEP_MAX = 1_000_000
 
 _FOLDER_PREFIX = "/dev/shm/mcomp-scratch-"
 """How the path to the folder of a scratch cluster begins."""
@@ -50,6 +52,7 @@ class Settings:
     interface: str | None
     snapshots: str | os.PathLike[str] | None
     resume: str | os.PathLike[str] | None
+    every: str | float | None
     keep: int
     compress: bool
     encrypt: bool
@@ -70,8 +73,13 @@ class Settings:
             value = getattr(self, name)
             if not (value is None or isinstance(value, (str, bytes, os.PathLike))):
                 raise TypeError(f"{name} has type {type(value).__name__}: pass a string")
-        if not 1 <= operator.index(self.keep) < 2**32:
-            raise make("usage", f"invalid keep={self.keep}: pass a number from 1 to {2**32 - 1}")
+        if isinstance(self.every, bool) or not isinstance(self.every, str | numbers.Real | None):
+            raise TypeError(
+                f'every has type {type(self.every).__name__}: pass a string such as "10min", or a '
+                "number of seconds"
+            )
+        if not 1 <= operator.index(self.keep) <= _KEEP_MAX:
+            raise make("usage", f"invalid keep={self.keep}: pass a number from 1 to {_KEEP_MAX}")
         # A stray None must not turn encryption off.
         if not isinstance(self.encrypt, bool):
             raise TypeError(f"encrypt has type {type(self.encrypt).__name__}: pass True or False")
@@ -100,6 +108,9 @@ class Settings:
             flags.append(f"--servers={operator.index(self.servers)}")
         if self.size is not None:
             flags.append(f"--size={self.size}")
+        if self.every is not None:
+            every = self.every if isinstance(self.every, str) else f"{float(self.every):.3f}"
+            flags.append(f"--every={every}")
         for name in ("launcher", "interface", "snapshots", "resume"):
             value = getattr(self, name)
             if value is not None:
@@ -146,11 +157,18 @@ def scratch(settings: Settings) -> Scratch:
         settings.check()
         _warn_if_private(settings)
     # All ranks must take part in a start, so none can decide by itself to reuse a cluster.
-    is_interactive = group is None and _is_interactive()
+    is_interactive = group is None and _ending.is_interactive()
     previous = _running[-1] if _running else None
     if previous is None or previous._owner != os.getpid() or previous._is_in_with_block:
         return Scratch(settings, group)
-    if previous._controller.has_exited():
+    is_lost = is_interactive and previous._core.has_lost_memory()
+    if is_lost and (settings.resume is None or not previous._settings.is_like(settings)):
+        raise make(
+            "cluster_lost",
+            "the running scratch cluster has lost memory: copy what you need from its remaining "
+            "servers, and close() it before you start another one",
+        )
+    if is_lost or previous._controller.has_exited():
         # Nobody else would tell a notebook's user why the cluster is gone.
         try:
             previous.close()
@@ -218,7 +236,7 @@ class Scratch(Cluster):
         self._owner = os.getpid()
         self._is_in_with_block = False
         self._is_reused = False
-        self._ending: Ending | None = None
+        self._ending: _ending.Ending | None = None
         with contextlib.ExitStack() as stack:
             # The workers must stay until the controller has exited, because its last snapshot needs
             # the dirty pages of their mappings.
@@ -227,7 +245,8 @@ class Scratch(Cluster):
                 launcher = _choose_launcher(settings.on)
                 controller = Controller(*spawn_controller([*settings.flags(), *launcher.flags]))
                 stack.callback(controller.close)
-                started = controller.start(launcher)
+                with launcher.noticing_departures():
+                    started = controller.start(launcher)
             else:
                 from mcomp._jobs import _on_ranks
 
@@ -237,16 +256,15 @@ class Scratch(Cluster):
             self.resumed = started["resumed"]
             if settings.snapshots is not None or settings.resume is not None:
                 controller.save_on_sigterm()
-                self._ending = Ending()
+                controller.listen()
+                self._ending = _ending.watch(controller.report_end)
                 stack.callback(self._ending.close)
             sharing.enter_context(default_client.replaced_by(self._core))
             if group is None:
                 self._share(sharing, launcher, LaunchSpec(started["join_spec"]))
             self._end = stack.pop_all()
         _running.append(self)
-        atexit.register(self.close)
-        if self._ending is not None:
-            self._ending.watch_workers()
+        atexit.register(self._close_at_exit)
 
     def _share(self, stack: contextlib.ExitStack, launcher: Launcher, spec: LaunchSpec) -> None:
         """Make this cluster the default in the Dask and Ray workers, until `stack` is closed."""
@@ -259,7 +277,9 @@ class Scratch(Cluster):
         for client in {system for system in (on, workers) if _is_dask(system)}:
             from mcomp._jobs import _on_dask
 
-            stack.enter_context(_on_dask.shared(client, self.config, spec))
+            stack.enter_context(_on_dask.shared(client, self.config, spec, client is on))
+        servers = self._settings.servers
+        stack.enter_context(launcher.protected(self.config, servers, self._controller.give_notice))
 
     def __enter__(self) -> Scratch:
         self._is_in_with_block = True
@@ -281,35 +301,53 @@ class Scratch(Cluster):
 
         Raises
         ------
+        mcomp.errors.ClusterLostError
+            If memory is lost, and that has either prevented the snapshot, or might have caused the
+            `mcomp.Error` that is being handled.
         ConnectionError
-            If there is no snapshot because memory was lost or SIGTERM has ended that wait, or if
-            one of the cluster's processes kept dying. The cluster is removed anyway.
+            If SIGTERM has ended that wait, or if one of the cluster's processes kept dying. The
+            cluster is removed anyway.
         """
         # In a `finally` block, this is the exception that is ending the job.
         self._close(sys.exception())
 
-    def _close(self, error: BaseException | None) -> None:
-        try:
+    def _close_at_exit(self) -> None:
+        self._close(None, is_exiting=True)
+
+    def _close(self, error: BaseException | None, is_exiting: bool = False) -> None:
+        if os.getpid() != self._owner or self not in _running:
             super().close()
-            if self._ending is not None and self in _running and os.getpid() == self._owner:
-                self._controller.report_end(self._ending.is_clean(error))
-        finally:
-            if os.getpid() == self._owner:
-                atexit.unregister(self.close)
-                if self in _running:
-                    _running.remove(self)
+            return
+        if isinstance(error, SystemExit) and error.code in (None, 0):
+            error = None
+        try:
+            with self._end:
+                atexit.unregister(self._close_at_exit)
+                _running.remove(self)
                 # Arrays that outlive the cluster must not wait for it to return.
-                self._core.stop_waiting()
-                self._end.close()
+                self._end.callback(self._core.stop_waiting)
+                self._controller.report_end(self._end_of_job(error, is_exiting))
+                # Our session ends with the cluster anyway.
+                with contextlib.suppress(Error):
+                    super().close()
+        except ClusterLostError as lost:
+            if error is None or isinstance(error, Exception):
+                raise
+            # A loop that retries after a loss must not swallow Ctrl-C.
+            log(str(lost))
+
+    def _end_of_job(self, error: BaseException | None, is_exiting: bool) -> _ending.End:
+        if error is not None:
+            return "call_failed" if _involves_mcomp(error) else "failed"
+        if self._ending is None:
+            return "succeeded"
+        return self._ending.at_exit() if is_exiting else self._ending.at_close()
 
 
-def _is_interactive() -> bool:
-    """Return whether we run in a REPL, in IPython or in a notebook."""
-    ipython = sys.modules.get("IPython")
-    if ipython is not None and ipython.get_ipython() is not None:
-        return True
-    marimo = sys.modules.get("marimo")
-    return hasattr(sys, "ps1") or (marimo is not None and marimo.running_in_notebook())
+def _involves_mcomp(error: BaseException) -> bool:
+    """Return whether an exception is one of ours, or wraps one as Ray's errors of tasks do."""
+    candidates = (error, error.__cause__, getattr(error, "cause", None))
+    return any(isinstance(candidate, Error) for candidate in candidates)
 
 
 def _is_ray(system: Any) -> bool:

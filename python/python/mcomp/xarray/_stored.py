@@ -13,7 +13,7 @@ from typing import Any, cast
 
 from mcomp import _core, _values
 from mcomp._array import Array, _annotations, _variable
-from mcomp._errors import Error, NotFoundError, UsageError, make
+from mcomp._errors import Error, NotFoundError, UsageError, make, partly_done
 from mcomp._places import find, handle_of, no_such_name
 from mcomp._saved_array import FileHandle
 from mcomp._snapshots import Snapshot
@@ -102,7 +102,7 @@ def run_batch(
     if has_no_effect or not is_visible:
         raise errors[0]
     text = f"{errors[0]}; some of the values might have been written"
-    raise make("unknown", text, is_unknown=True) from errors[0]
+    raise partly_done(errors[0], text) from errors[0]
 
 
 def length_layout(max_length: int) -> _core.Layout:

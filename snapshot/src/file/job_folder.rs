@@ -131,7 +131,7 @@ impl Folder {
     /// file can't be deleted.
     pub fn remove_unreplaced(&self, resumed: &Chain) -> Result<Vec<SnapshotEntry>, FileError> {
         let mut obsolete = self.unreplaced(Some(resumed.meta()))?;
-        // A newer file is the state of an interrupted job, which the next resume will mention.
+        // On a file system without locks, a job might have saved since `resumed` was chosen.
         let is_older = |meta: &Meta| meta.number < resumed.meta().number;
         obsolete.retain(|entry| entry.meta.as_ref().is_some_and(is_older));
         resumed.verify(&mut |_, _| {})?;

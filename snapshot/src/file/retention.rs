@@ -309,6 +309,16 @@ pub(super) fn unreplaced(entries: &[SnapshotEntry], head: Option<&Meta>) -> Vec<
         }
         needed.extend(first_cut(&line, SnapshotEntry::is_unpoisoned));
         needed.push(head.cut);
+        // A later job was interrupted, and might be run again with the file that it has named.
+        let metas = || entries.iter().filter_map(SnapshotEntry::complete_meta);
+        for later in metas().filter(|meta| meta.is_mid_step() && meta.number > head.number) {
+            let loaded = later.lineage.ancestors.first().copied();
+            let is_named = |meta: &&Meta| {
+                Some(meta.position()) == loaded && meta.work.branch != later.work.branch
+            };
+            needed.push(later.cut);
+            needed.extend(metas().find(is_named).map(|meta| meta.cut));
+        }
     }
     let renamed = entries.iter().filter(|entry| !has_standard_name(entry));
     needed.extend(cuts_of(&renamed.collect::<Vec<_>>()));

@@ -80,7 +80,9 @@ def test_a_failed_periodic_snapshot_is_a_warning_and_the_job_goes_on(tmp_path):
         with pytest.warns(RuntimeWarning, match="cannot save a snapshot.*chmod") as warned:  # noqa: PT031
             key.chmod(0o644)
             wait_until(lambda: any(warning.category is RuntimeWarning for warning in warned))
-        key.chmod(0o600)
+        with pytest.warns(RuntimeWarning, match="has a new key") as warned:  # noqa: PT031
+            key.unlink()
+            wait_until(lambda: any("new key" in str(warning.message) for warning in warned))
         await_new_snapshots(tmp_path, 2)
 
 

@@ -233,9 +233,8 @@ impl SnapshotAttempt<'_> {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
             folder.sweep()?;
             // A job's folder might have been deleted along with its key, or exist only on another
-            // machine. A new key is better than losing the memory, which is about to be deleted.
-            if let SnapshotRequest::Job(occasion, _) = self.request
-                && occasion != Occasion::Periodic
+            // machine. A new key is better than leaving the memory unsaved.
+            if let SnapshotRequest::Job(..) = self.request
                 && let Some(path) = &self.config.snapshot().key_file
             {
                 ensure_snapshot_key(path)?;

@@ -45,10 +45,9 @@ pub(crate) enum SnapshotCommand {
     /// Take a snapshot now and print its path
     #[command(after_help = "\
 Without --keep, the file stays until you delete it or run `mcomp snapshot prune --all`. If \
-mcomp.cfg sets \
-snapshot.backup, the command also waits for a verified backup copy, retrying for 3 minutes during \
-an outage. If that fails, it exits with 69, and the copy is made later. Torn or lost blocks are \
-saved as poisoned.
+mcomp.cfg sets snapshot.backup, the command also waits for a verified backup copy, retrying for 3 \
+minutes during an outage. If that fails, it exits with 69, and the copy is made later. Torn or \
+lost blocks are saved as poisoned.
 
 Examples:
   mcomp snapshot create
@@ -77,7 +76,7 @@ if a file is not signed with one of its keys.
 Examples:
   mcomp snapshot verify FILE")]
     Verify(VerifyArgs),
-    /// Delete old scheduled snapshots; the last restorable one is always kept
+    /// Delete old snapshots; the last restorable one is always kept
     #[command(after_help = "\
 Prints the names of the deleted files. It first verifies every byte of the files to keep. Damaged \
 files are reported and left in place, but do not count towards --keep. Unfinished files left by \

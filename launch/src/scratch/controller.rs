@@ -140,6 +140,8 @@ pub(super) struct Started {
 pub(super) struct Controller {
     plan: ScratchPlan,
     keyring: Keyring,
+    /// The contents of the snapshot folder's key file, if this machine sees it.
+    snapshot_key: Option<Vec<u8>>,
     node_daemons: Vec<NodeDaemon>,
     sender: Sender<ControllerEvent>,
     events: Receiver<ControllerEvent>,
@@ -173,6 +175,7 @@ impl Controller {
             deferred: VecDeque::new(),
             is_exiting: false,
             signals: None,
+            snapshot_key: None,
             plan,
             keyring: Keyring::random()?,
             node_daemons,
@@ -262,7 +265,7 @@ impl Controller {
             notes: self.plan.snapshots.notes.clone(),
             join_spec: join_spec.encode(),
         };
-        self.plan.snapshots.remember_key();
+        self.check_for_new_key();
         if let Some(resume) = self.plan.snapshots.resume.take() {
             started.resumed = Some(resume.path().to_owned());
             let config = started.config.clone();
@@ -270,6 +273,15 @@ impl Controller {
             started.baseline = self.in_background(load)??;
         }
         Ok(started)
+    }
+
+    /// Whether the snapshot folder's key has changed since the previous call. Our snapshots create
+    /// a new one if the folder has disappeared.
+    pub(super) fn check_for_new_key(&mut self) -> bool {
+        let key = self.plan.snapshots.read_key();
+        let is_new = self.snapshot_key.is_some() && self.snapshot_key != key;
+        self.snapshot_key = key;
+        is_new
     }
 
     pub(super) fn plan(&self) -> &ScratchPlan {

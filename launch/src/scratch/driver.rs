@@ -124,6 +124,8 @@ struct Driver<'a> {
     /// Present for as long as the memory might still equal the snapshot that we have resumed from.
     baseline: Option<Baseline>,
     last_save: Option<Save>,
+    /// The file of our last successful snapshot.
+    last_path: Option<String>,
     /// Why the last snapshot has failed, if it has.
     save_error: Option<SnapshotError>,
     /// The warning and the kind of error that we have reported since the last successful snapshot.
@@ -170,6 +172,7 @@ pub(super) fn run(
         loss: None,
         baseline: started.baseline,
         last_save: None,
+        last_path: None,
         save_error: None,
         warned: None,
         backoff: BACKOFF,
@@ -483,21 +486,21 @@ impl Driver<'_> {
 
         let path = created.path;
         let occasion = self.last_save.as_ref().map(|save| save.occasion);
-        if occasion == Some(Occasion::Periodic) {
-            return;
+        if occasion != Some(Occasion::Periodic) {
+            self.job.tell(&match self.baseline {
+                Some(_) => format!("nothing has changed since {path}, so no snapshot was added"),
+                None if self.lifecycle.is_job_running() => format!("saved a snapshot to {path}"),
+                None => format!("saved an exit snapshot to {path}"),
+            });
         }
-        self.job.tell(&match self.baseline {
-            Some(_) => format!("nothing has changed since {path}, so no snapshot was added"),
-            None if self.lifecycle.is_job_running() => format!("saved a snapshot to {path}"),
-            None => format!("saved an exit snapshot to {path}"),
-        });
-        if self.controller.plan().snapshots.has_new_key() {
+        if self.controller.check_for_new_key() {
             self.job.warn(&format!(
                 "the snapshot folder or its key has disappeared during the job, so {path} has a \
                  new key: if a file system was unmounted, move that folder away before you mount \
                  it, and resume from there"
             ));
         }
+        self.last_path = Some(path);
     }
 
     fn revive(&mut self) {
@@ -623,6 +626,9 @@ impl Driver<'_> {
             && let Some(crash_loop) = &self.last_crash_loop
         {
             text += &format!("; {crash_loop}");
+        }
+        if let Some(path) = &self.last_path {
+            text += &format!("; the last automatic snapshot is {path}");
         }
         error.with_text(text)
     }

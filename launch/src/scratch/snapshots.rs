@@ -44,8 +44,6 @@ pub(super) struct Snapshots {
     pub(super) notes: Vec<String>,
     /// The interval of periodic snapshots.
     pub(super) every: Option<Duration>,
-    /// The contents of the folder's key file when the cluster started, if this machine sees it.
-    key: Option<Vec<u8>>,
     _lock: Option<File>,
 }
 
@@ -90,25 +88,16 @@ impl Snapshots {
         let unit = if bytes < 10 << 20 { 1 << 10 } else { 1 << 20 };
         (bytes > 0).then(|| {
             format!(
-                "nothing will replace {} of older checkpoints and other work: to keep only the \
-                 newest work, run `mcomp snapshot prune --all --unreplaced {}` after this job",
+                "nothing will replace {} of older checkpoints and other runs' results: if you no \
+                 longer need them, delete them after this job with \
+                 `mcomp snapshot prune --all --unreplaced {}`",
                 format_size(bytes.next_multiple_of(unit)),
                 shell_quoted(path)
             )
         })
     }
 
-    pub(super) fn remember_key(&mut self) {
-        self.key = self.read_key();
-    }
-
-    /// Whether the key file has changed since [`Snapshots::remember_key`]. An exit snapshot creates
-    /// a new one if the folder has disappeared.
-    pub(super) fn has_new_key(&self) -> bool {
-        self.key.is_some() && self.key != self.read_key()
-    }
-
-    fn read_key(&self) -> Option<Vec<u8>> {
+    pub(super) fn read_key(&self) -> Option<Vec<u8>> {
         fs::read(self.folder.as_ref()?.join(SNAPSHOT_KEY_NAME)).ok()
     }
 
@@ -370,7 +359,8 @@ fn describe(resume: &Resume) -> String {
 
 fn mention_mid_step(path: &Path) -> String {
     format!(
-        "to use the newer state from the end of an interrupted job instead, resume from {}",
+        "an interrupted job has left a newer state, which might show half a step: to use that \
+         instead, resume from {}",
         path.display()
     )
 }

@@ -140,6 +140,15 @@ def test_other_work_stays_until_the_advised_command_deletes_it(folder, caplog):
     assert [step for step, _ in contents(folder)] == [2, 7]
 
 
+def test_a_named_file_survives_an_interruption_and_the_advised_command(tmp_path):
+    job(1, {"keep": 1}, 2, resume=tmp_path)
+    (named,) = [path for path in files_in(tmp_path) if not mcomp.open_snapshot(path).finished]
+    job(1.5, fails=True, resume=named)
+    command("snapshot", "prune", "--all", "--unreplaced", str(tmp_path))
+    job(3, {"keep": 1}, resume=tmp_path)
+    assert named.exists()
+
+
 def test_a_file_with_another_signature_is_never_deleted(folder):
     with mcomp.scratch(1, "4MiB", resume=folder, keep=1):
         (folder / KEY).unlink()
@@ -326,6 +335,8 @@ CTRL_C = "signal.raise_signal(signal.SIGINT)"
         (["pritn()", CTRL_C, "cluster.close()"], True),
         ([CTRL_C, "result = 1"], True),
         (["pritn()", "exit()"], True),
+        ([f"str(sys.ps1); {CTRL_C}"], False),
+        (["signal.raise_signal(signal.SIGKILL)"], False),
         ([CTRL_C, "", "exit()"], False),
         ([HANDLER.format(None), f"with cluster: {SIGTERM}"], False),
     ],
@@ -334,8 +345,17 @@ def test_at_a_prompt_only_the_last_statement_counts(tmp_path, lines, is_finished
     typed = "\n".join(["import mcomp, signal, sys", START, *lines, ""])
     line = [sys.executable, "-i", "-", tmp_path]
     subprocess.run(line, input=typed, text=True, timeout=TIMEOUT, check=False)
+    wait_until(lambda: files_in(tmp_path))
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
     assert saved.finished == is_finished
+
+
+def test_typing_exit_in_ipython_does_not_finish_an_interrupted_cell(tmp_path, monkeypatch):
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    typed = f"import mcomp, signal; mcomp.scratch(1, '1MiB', resume='.')\n{CTRL_C}\nexit()\n"
+    run(sys.executable, "-m", "IPython", "--simple-prompt", input=typed, cwd=tmp_path)
+    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
+    assert saved.kind == "interrupted"
 
 
 @pytest.mark.parametrize(

@@ -14,6 +14,7 @@ import os
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, Literal
@@ -196,9 +197,11 @@ class _NotebookEnding(Ending):
         # Ctrl-C cancels a cell that awaits, which then has no result or a `CancelledError`.
         error = KeyboardInterrupt() if result is None else result.error_in_exec
         is_ordinary = error is None or isinstance(error, (Exception, SystemExit))
+        # Typing `exit` does not make up for an interrupted cell.
+        is_exit = self._shell.exit_now or not getattr(self._shell, "keep_running", True)
         if self._was_signaled() or not is_ordinary:
             self._after_last_cell = "failed"
-        elif not self._shell.exit_now or self._after_last_cell is None:
+        elif not is_exit or self._after_last_cell is None:
             self._after_last_cell = "idle"
         self._report(self._after_last_cell)
 
@@ -220,16 +223,19 @@ class _Prompt(str):
     """A `sys.ps1` that notices when the REPL shows it, which is after each statement."""
 
     def __str__(self) -> str:
-        for ending in _repl_endings:
-            ending.after_statement()
+        # A statement that calls `code.interact` shows prompts while it is still running.
+        if not any(_is_typed(frame.f_code) for frame, _ in traceback.walk_stack(sys._getframe())):
+            for ending in _repl_endings:
+                ending.after_statement()
         return super().__str__()
 
 
 class _ReplEnding(Ending):
     """Watches any other prompt, such as Python's own, and the script of `python -i` before it."""
 
-    def __init__(self) -> None:
+    def __init__(self, report: Callable[[End], None]) -> None:
         super().__init__()
+        self._report = report
         self._is_in_script = True
         # A Ctrl-C that only clears the input line must not change this.
         self._after_statement: End | None = None
@@ -242,11 +248,14 @@ class _ReplEnding(Ending):
         self._is_in_script = False
         self._after_statement = None
         self._earlier_signals = _signals.count()
+        self._report("failed")
         if type(getattr(sys, "ps1", None)) is str:
             sys.ps1 = _Prompt(sys.ps1)
 
     def after_statement(self) -> None:
-        self._after_statement = self.at_exit()
+        if self._after_statement is None:
+            self._after_statement = self.at_exit()
+            self._report(self._after_statement)
 
     def at_exit(self) -> End:
         if self._is_in_script:
@@ -268,13 +277,16 @@ def _watch_statements() -> None:
     def on_event(event: str, arguments: tuple[Any, ...]) -> None:
         if event != "exec" or not isinstance(code := arguments[0], CodeType):
             return
-        is_typed = any(name in code.co_filename for name in _PROMPT_FILES)
         # Neither an empty line nor `exit()` makes up for an interrupted statement.
-        if is_typed and not {"exit", "quit", "sys"}.issuperset(code.co_names):
+        if _is_typed(code) and not {"exit", "quit", "sys"}.issuperset(code.co_names):
             for ending in _repl_endings:
                 ending.before_statement()
 
     sys.addaudithook(on_event)
+
+
+def _is_typed(code: CodeType) -> bool:
+    return any(name in code.co_filename for name in _PROMPT_FILES)
 
 
 def watch(report: Callable[[End], None]) -> Ending:
@@ -282,7 +294,7 @@ def watch(report: Callable[[End], None]) -> Ending:
     shell = _ipython_shell()
     if shell is not None:
         return _NotebookEnding(shell, report)
-    return _ReplEnding() if sys.flags.interactive or _is_at_prompt() else Ending()
+    return _ReplEnding(report) if sys.flags.interactive or _is_at_prompt() else Ending()
 
 
 def is_interactive() -> bool:

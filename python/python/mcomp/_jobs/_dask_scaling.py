@@ -15,6 +15,7 @@ import contextlib
 import os
 import pickle
 from collections.abc import Callable, Iterator
+from types import MethodType
 from typing import Any
 
 from distributed import NannyPlugin, SchedulerPlugin
@@ -85,7 +86,13 @@ async def await_snapshot(node: Any, worker: str, name: str) -> None:
     connect: Any = rpc
     with contextlib.suppress(OSError):
         async with connect(node.scheduler.address, **options) as scheduler:
-            await getattr(scheduler, name)(worker=worker)
+            await scheduler.mcomp_before_leaving(name=name, worker=worker)
+
+
+async def _before_leaving(scheduler: Any, name: str, worker: str) -> None:
+    """Answer `await_snapshot` in the scheduler. The cluster might have ended in the meantime."""
+    if name in scheduler.plugins:
+        await scheduler.plugins[name].before_leaving(worker)
 
 
 class _PatientNanny(NannyPlugin):  # type: ignore[misc, unused-ignore]
@@ -110,7 +117,7 @@ class _ServerProtection(SchedulerPlugin):  # type: ignore[misc, unused-ignore]
 
     async def start(self, scheduler: Any) -> None:
         self._scheduler = scheduler
-        scheduler.handlers[self.name] = self._before_leaving
+        scheduler.handlers["mcomp_before_leaving"] = MethodType(_before_leaving, scheduler)
         # Nobody waits for the nannies, because one might be stuck in its start, or have vanished.
         plugin = pickle.dumps(_PatientNanny(self.name))
         scheduler.loop.add_callback(scheduler.register_nanny_plugin, None, plugin, self.name, False)
@@ -148,7 +155,7 @@ class _ServerProtection(SchedulerPlugin):  # type: ignore[misc, unused-ignore]
         else:
             self._leaving[worker].set()
 
-    async def _before_leaving(self, worker: str) -> None:
+    async def before_leaving(self, worker: str) -> None:
         self._give_notice(worker)
         await self._await_snapshot(worker)
 
@@ -175,7 +182,6 @@ class _ServerProtection(SchedulerPlugin):  # type: ignore[misc, unused-ignore]
 
     def _end(self) -> None:
         self._scheduler.remove_plugin(self.name)
-        del self._scheduler.handlers[self.name]
         self._scheduler.loop.add_callback(self._remove_from_nannies)
         for saved in self._leaving.values():
             saved.set()

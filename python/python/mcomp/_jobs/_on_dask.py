@@ -45,7 +45,7 @@ class DaskLauncher(Launcher):
             raise make(
                 "unavailable",
                 "the Dask Client has no workers to run the servers: call its wait_for_workers() "
-                "first, or pass it as workers= instead of on=",
+                "first (with adapt(), set minimum=1), or pass it as workers= instead of on=",
             )
         super().__init__(*(f"--machine={host}" for host, _ in self._workers))
 
@@ -164,7 +164,7 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
     async def teardown(self, worker: Any) -> None:
         """Run when the cluster has ended, or when the worker leaves it."""
         with self._end:
-            if worker.status in (Status.running, Status.paused):
+            if worker.status != Status.closing:
                 self._stop_waiting()
             elif self._has_servers and not self._has_ended:
                 await _dask_scaling.await_snapshot(worker, worker.address, self.name)

@@ -111,7 +111,7 @@ class Snapshot:  # numpydoc ignore=PR01
 
     @property
     def kind(self) -> str:
-        """Why the snapshot was taken, which decides whether a resume takes it.
+        """The reason for the snapshot, which decides whether a resume takes it.
 
         This is "checkpoint" if a program or an operator asked for it, and otherwise "periodic",
         "finished", "interrupted" or "mid-step". See :doc:`/docs/reference/scratch-clusters`.

@@ -73,6 +73,8 @@ def test_the_errors_page_shows_the_exit_codes_of_the_client():
     for variant, code in match_arms("exit_code"):
         kind = "map" if variant.startswith("MapError") else kinds[variant]
         codes[kind].add(int(code))
+    # This kind is a cause of `Error::Unavailable`, and has no variant of its own.
+    codes["cluster_lost"] = codes["unavailable"]
     assert set(_CLASSES) <= set(codes)
     for kind, expected in codes.items():
         _, listed = KINDS[kind]

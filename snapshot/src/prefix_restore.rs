@@ -484,16 +484,17 @@ mod tests {
         let table = [two_blocks(0, "poisoned"), two_blocks(0x4000, "whole")];
         let dataset = dataset(Some(&table)).unwrap();
         assert_eq!(Vec::from_iter(dataset.names("")), ["poisoned", "whole"]);
-        let prepare =
-            |prefix| PrefixRestore::prepare(&dataset, prefix, "").map(|restore| restore.bytes());
+        let prepare = |prefix| {
+            PrefixRestore::prepare(&dataset, prefix, prefix).map(|restore| restore.bytes())
+        };
         assert!(matches!(
-            prepare("p"),
+            prepare("poisoned"),
             Err(SnapshotError::File(FileError::Poisoned {
                 first: 0x1000,
                 ..
             }))
         ));
-        assert_eq!(prepare("w").unwrap(), 0x2000);
+        assert_eq!(prepare("whole").unwrap(), 0x2000);
         assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 1]).is_ok());
         assert!(dataset.read_at("poisoned", 0xfff, &mut [0; 2]).is_err());
         assert!(dataset.read_at("whole", 0x1fff, &mut [0; 2]).is_err());

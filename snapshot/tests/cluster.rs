@@ -10,7 +10,7 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
 use mcomp_snapshot::file::{
-    Chain, EncodedChunk, Folder, Lineage, MAX_NUMBER, Meta, PruneScope, SnapshotWriter, Unsigned,
+    Chain, EncodedChunk, Folder, Lineage, MAX_NUMBER, Meta, SnapshotWriter, Unsigned,
 };
 use mcomp_snapshot::{
     Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotError, Snapshotter,
@@ -675,18 +675,19 @@ fn a_running_restore_is_an_outage_for_the_exit_snapshot() {
 }
 
 #[test]
-fn an_exit_snapshot_is_no_parent_and_takes_no_part_in_pruning() {
+fn an_exit_snapshot_is_no_parent_and_replaces_no_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = dir.path().join("saved");
     let job = start_job(dir.path(), &snapshots, 1, 1 << 20);
     let exit =
         || create_for_job(&job.config, Occasion::Finished, None, &Default::default()).unwrap();
     let full = job.create(false);
-    exit();
+    let first_exit = exit();
     let incremental = Chain::open(job.create(true).path).unwrap();
     assert_eq!(incremental.meta().parent.unwrap().cut, full.cut);
     exit();
     let folder = Folder::open(&snapshots).unwrap();
-    let pruned = folder.prune_verified(job.config.name(), 1, PruneScope::All, None, &mut |_, _| {});
-    assert_eq!(pruned.unwrap().removed, []);
+    let removed = folder.prune(job.config.name(), 1).unwrap().removed;
+    let names = Vec::from_iter(removed.into_iter().map(|entry| entry.name));
+    assert_eq!(names, [first_exit.name]);
 }

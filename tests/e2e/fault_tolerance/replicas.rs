@@ -345,7 +345,7 @@ fn a_replica_that_restarts_empty_during_a_stalled_restore_serves_after_its_abort
 #[test]
 fn the_writes_of_a_restore_are_repeated_if_the_replicas_are_too_slow() {
     let cluster = Setup::new(3, "1MiB")
-        .replicas(3)
+        .replicated(3)
         .with("[client]\ntimeout = '60s'")
         .start();
     cluster.wait_until_serving();

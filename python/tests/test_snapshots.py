@@ -363,9 +363,8 @@ def test_the_command(saved, tmp_path):
     )
     assert allocations() == []
     other = mcomp.put("other", np.ones(3))
-    assert json.loads(command("restore", saved.path, "--prefix", "sim/g", "--to", "G", "--json"))[
-        "names"
-    ] == ["Grid"]
+    reply = command("restore", saved.path, "--prefix", "sim/grid", "--to", "Grid", "--json")
+    assert json.loads(reply)["names"] == ["Grid"]
     assert np.array_equal(mcomp.get("Grid"), GRID)
     mcomp.snapshot()
     assert command("restore", "latest", "--prefix", "other", "--to", "copy") == "copy"

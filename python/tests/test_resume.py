@@ -337,6 +337,9 @@ CTRL_C = "signal.raise_signal(signal.SIGINT)"
         (["pritn()", "exit()"], True),
         ([f"str(sys.ps1); {CTRL_C}"], False),
         (["signal.raise_signal(signal.SIGKILL)"], False),
+        ([f"[{CTRL_C} for _ in (1, 2)]"], False),
+        # With a prompt that is no string, Ctrl-C arrives between two statements that count.
+        (["sys.ps1 = 7", "result = 1", f"exit = lambda: {CTRL_C}", "exit()"], True),
         ([CTRL_C, "", "exit()"], False),
         ([HANDLER.format(None), f"with cluster: {SIGTERM}"], False),
     ],
@@ -348,6 +351,15 @@ def test_at_a_prompt_only_the_last_statement_counts(tmp_path, lines, is_finished
     wait_until(lambda: files_in(tmp_path))
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
     assert saved.finished == is_finished
+
+
+def test_a_prompt_inside_a_script_does_not_finish_it(tmp_path):
+    lines = ["import code, mcomp, signal, sys", START, "code.interact()", "signal.raise_signal(9)"]
+    line = [sys.executable, "-i", "-c", "\n".join(lines), tmp_path]
+    subprocess.run(line, input="print()\n", text=True, timeout=TIMEOUT, check=False)
+    wait_until(lambda: files_in(tmp_path))
+    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
+    assert not saved.finished
 
 
 def test_typing_exit_in_ipython_does_not_finish_an_interrupted_cell(tmp_path, monkeypatch):

@@ -50,6 +50,9 @@ class Script:
     def __init__(self) -> None:
         self._frame = _outermost_frame()
 
+    def is_running(self) -> bool:
+        return self._frame is not None and self._frame is _outermost_frame()
+
     def has_failed(self) -> bool:
         """Return whether the script has ended with an exception or with `sys.exit`.
 
@@ -57,7 +60,7 @@ class Script:
         its last instruction was a return.
         """
         frame = self._frame
-        if frame is None or frame is _outermost_frame():
+        if frame is None or self.is_running():
             return False
         return not opcode.opname[frame.f_code.co_code[frame.f_lasti]].startswith("RETURN_")
 
@@ -222,12 +225,15 @@ class _NotebookEnding(Ending):
 class _Prompt(str):
     """A `sys.ps1` that notices when the REPL shows it, which is after each statement."""
 
+    def __init__(self, original: object) -> None:
+        self._original = original
+
     def __str__(self) -> str:
         # A statement that calls `code.interact` shows prompts while it is still running.
         if not any(_is_typed(frame.f_code) for frame, _ in traceback.walk_stack(sys._getframe())):
             for ending in _repl_endings:
                 ending.after_statement()
-        return super().__str__()
+        return str(self._original)
 
 
 class _ReplEnding(Ending):
@@ -236,26 +242,32 @@ class _ReplEnding(Ending):
     def __init__(self, report: Callable[[End], None]) -> None:
         super().__init__()
         self._report = report
-        self._is_in_script = True
+        self._is_in_script = not _is_at_prompt()
         # A Ctrl-C that only clears the input line must not change this.
         self._after_statement: End | None = None
-        if _is_at_prompt():
+        if not self._is_in_script:
             self.before_statement()
         _watch_statements()
         _repl_endings.append(self)
 
     def before_statement(self) -> None:
+        if self._is_prompt_of_script():
+            return
         self._is_in_script = False
         self._after_statement = None
         self._earlier_signals = _signals.count()
         self._report("failed")
-        if type(getattr(sys, "ps1", None)) is str:
+        if hasattr(sys, "ps1") and not isinstance(sys.ps1, _Prompt):
             sys.ps1 = _Prompt(sys.ps1)
 
     def after_statement(self) -> None:
-        if self._after_statement is None:
+        if self._after_statement is None and not self._is_prompt_of_script():
             self._after_statement = self.at_exit()
             self._report(self._after_statement)
+
+    def _is_prompt_of_script(self) -> bool:
+        """Return whether the script itself shows the prompt, as with `code.interact`."""
+        return self._is_in_script and self._script.is_running()
 
     def at_exit(self) -> End:
         if self._is_in_script:
@@ -278,11 +290,17 @@ def _watch_statements() -> None:
         if event != "exec" or not isinstance(code := arguments[0], CodeType):
             return
         # Neither an empty line nor `exit()` makes up for an interrupted statement.
-        if _is_typed(code) and not {"exit", "quit", "sys"}.issuperset(code.co_names):
+        if _is_typed(code) and not _is_empty_or_exit(code):
             for ending in _repl_endings:
                 ending.before_statement()
 
     sys.addaudithook(on_event)
+
+
+def _is_empty_or_exit(code: CodeType) -> bool:
+    # The names that a comprehension or lambda uses are in a nested code object.
+    has_nested_code = any(isinstance(constant, CodeType) for constant in code.co_consts)
+    return not has_nested_code and {"exit", "quit", "sys"}.issuperset(code.co_names)
 
 
 def _is_typed(code: CodeType) -> bool:

@@ -340,6 +340,7 @@ CTRL_C = "signal.raise_signal(signal.SIGINT)"
         ([f"[{CTRL_C} for _ in (1, 2)]"], False),
         # With a prompt that is no string, Ctrl-C arrives between two statements that count.
         (["sys.ps1 = 7", "result = 1", f"exit = lambda: {CTRL_C}", "exit()"], True),
+        (["sys.ps1 = type('P', (), {'__str__': lambda _: 1 / 0})()", CTRL_C], False),
         ([CTRL_C, "", "exit()"], False),
         ([HANDLER.format(None), f"with cluster: {SIGTERM}"], False),
     ],

@@ -225,8 +225,16 @@ class _NotebookEnding(Ending):
 class _Prompt(str):
     """A `sys.ps1` that notices when the REPL shows it, which is after each statement."""
 
-    def __init__(self, original: object) -> None:
-        self._original = original
+    _original: object
+
+    def __new__(cls, original: object) -> _Prompt:
+        # Only the REPL may call the `__str__` of a prompt object, which can fail or have effects.
+        prompt = super().__new__(cls, original if type(original) is str else "")
+        prompt._original = original
+        return prompt
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._original, name)
 
     def __str__(self) -> str:
         # A statement that calls `code.interact` shows prompts while it is still running.

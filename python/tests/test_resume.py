@@ -11,6 +11,7 @@ import ssl
 import subprocess
 import sys
 import threading
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import mcomp
@@ -147,6 +148,23 @@ def test_a_named_file_survives_an_interruption_and_the_advised_command(tmp_path)
     command("snapshot", "prune", "--all", "--unreplaced", str(tmp_path))
     job(3, {"keep": 1}, resume=tmp_path)
     assert named.exists()
+
+
+# A periodic snapshot can find the master's queue full.
+@pytest.mark.filterwarnings("ignore:.*snapshots are waiting already")
+def test_threads_rotate_checkpoints_beside_periodic_snapshots(tmp_path):
+    with mcomp.scratch(2, "4MiB", resume=tmp_path, every=0.1):
+        done = mcomp.create("done", 32, bool)
+
+        def step(index):
+            done[index] = True
+            mcomp.snapshot(keep=1)
+
+        with ThreadPoolExecutor(8) as pool:
+            list(pool.map(step, range(len(done))))
+    saved = map(mcomp.open_snapshot, files_in(tmp_path))
+    (checkpoint,) = [snapshot for snapshot in saved if snapshot.kind == "checkpoint"]
+    assert checkpoint["done"][:].all()
 
 
 def test_a_file_with_another_signature_is_never_deleted(folder):

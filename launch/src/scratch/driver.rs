@@ -118,8 +118,9 @@ struct Driver<'a> {
     notices: Vec<u64>,
     /// The machines that wait to be dismissed.
     leaving: BTreeSet<usize>,
-    /// The servers that won't return, and why the latest of them is gone.
+    /// The servers that won't return.
     lost_servers: BTreeSet<u32>,
+    /// The cause of the most recent loss of a server.
     loss: Option<String>,
     /// Present for as long as the memory might still equal the snapshot that we have resumed from.
     baseline: Option<Baseline>,
@@ -133,8 +134,9 @@ struct Driver<'a> {
     backoff: Backoff,
     /// When a process last was restarted, or a machine was lost.
     disrupted_at: Option<Instant>,
-    /// Why a node daemon has given up on a process: while the job was running, and most recently.
+    /// The first crash loop that a node daemon reported while the job was running.
     first_crash_loop: Option<String>,
+    /// The most recent crash loop, even if it began after the job's end.
     last_crash_loop: Option<String>,
 }
 

@@ -231,16 +231,6 @@ def test_an_array_can_end_with_its_client(name):
     assert mcomp.ls(name) == []
 
 
-@pytest.mark.parametrize("is_terminal", [False, True])
-def test_long_transfers_have_a_progress_bar(name, is_terminal, monkeypatch, capsys):
-    monkeypatch.setattr(mcomp._display, "QUIET_SECONDS", 0)
-    monkeypatch.setattr(mcomp._display, "PART", 8192)
-    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
-    monkeypatch.delitem(sys.modules, "ipykernel", raising=False)
-    assert mcomp.put(name, np.arange(5000))[1:].tolist() == list(range(1, 5000))
-    assert (f"{name}:   0%" in capsys.readouterr().err) == is_terminal
-
-
 def test_replicated_memory_has_arrays():
     with mcomp.scratch(size="1MiB", replicas=3):
         array = mcomp.put("counts", np.arange(5000))

@@ -127,9 +127,18 @@ def _written(done: int, name: str) -> str:
     return f"{size(done)} had already been written to {name!r}"
 
 
+def ipython_shell() -> Any:
+    """Return the IPython shell that runs this program, or None. Doesn't import IPython."""
+    # The function is also missing while another thread is still importing IPython.
+    get_ipython = getattr(sys.modules.get("IPython"), "get_ipython", None)
+    return None if get_ipython is None else get_ipython()
+
+
 def _bar(name: str, done: int, total: int) -> Any:
     """Create a progress bar. Returns None without tqdm, or outside a terminal or notebook."""
-    if "ipykernel" not in sys.modules and not (sys.stderr and sys.stderr.isatty()):
+    is_terminal = sys.stderr is not None and sys.stderr.isatty()
+    is_notebook = hasattr(ipython_shell(), "kernel")
+    if not is_terminal and not is_notebook:
         return None
     try:
         from tqdm import tqdm

@@ -19,6 +19,7 @@ from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, Literal
 
+from mcomp._display import ipython_shell
 from mcomp._jobs._controller import log
 
 End = Literal["succeeded", "idle", "failed", "call_failed"]
@@ -317,7 +318,7 @@ def _is_typed(code: CodeType) -> bool:
 
 def watch(report: Callable[[End], None]) -> Ending:
     """Start to watch this program. `report` learns how it would have ended if it were killed."""
-    shell = _ipython_shell()
+    shell = ipython_shell()
     if shell is not None:
         return _NotebookEnding(shell, report)
     return _ReplEnding(report) if sys.flags.interactive or _is_at_prompt() else Ending()
@@ -325,7 +326,7 @@ def watch(report: Callable[[End], None]) -> Ending:
 
 def is_interactive() -> bool:
     """Return whether we run in a REPL, in IPython or in a notebook."""
-    return _ipython_shell() is not None or hasattr(sys, "ps1") or _is_in_marimo()
+    return ipython_shell() is not None or hasattr(sys, "ps1") or _is_in_marimo()
 
 
 def _is_at_prompt() -> bool:
@@ -337,11 +338,6 @@ def _is_at_prompt() -> bool:
 def _is_in_marimo() -> bool:
     marimo = sys.modules.get("marimo")
     return marimo is not None and marimo.running_in_notebook()
-
-
-def _ipython_shell() -> Any:
-    ipython = sys.modules.get("IPython")
-    return None if ipython is None else ipython.get_ipython()
 
 
 def _last_error() -> object:

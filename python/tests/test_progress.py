@@ -1,0 +1,31 @@
+"""Long transfers show a progress bar in terminals and notebooks, and nowhere else."""
+
+import importlib
+import sys
+
+import mcomp
+import numpy as np
+import pytest
+from jupyter_client.manager import run_kernel
+from support import TIMEOUT
+
+
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_long_transfers_have_a_progress_bar(name, is_terminal, monkeypatch, capsys):
+    monkeypatch.setattr(mcomp._display, "QUIET_SECONDS", 0)
+    monkeypatch.setattr(mcomp._display, "PART", 8192)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    # Libraries import it in batch jobs too, whose logs should have no bars.
+    importlib.import_module("ipykernel.zmqshell")
+    assert mcomp.put(name, np.arange(5000))[1:].tolist() == list(range(1, 5000))
+    assert (f"{name}:   0%" in capsys.readouterr().err) == is_terminal
+
+
+def test_a_notebook_shows_progress_bars(name, tmp_path, monkeypatch):
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    cell = f"import mcomp; mcomp._display.QUIET_SECONDS = 0; mcomp.put('{name}', bytes(1 << 20))"
+    messages = []
+    with run_kernel() as client:
+        client.execute_interactive(cell, output_hook=messages.append, timeout=TIMEOUT)
+    output = "".join(message["content"].get("text", "") for message in messages)
+    assert f"{name}:   0%" in output

@@ -1,12 +1,14 @@
-"""Processes and waits for the tests."""
+"""Processes, waits and memory limits for the tests."""
 
 import contextlib
+import math
 import os
 import signal
 import subprocess
 import sys
 import threading
 import time
+import tracemalloc
 from pathlib import Path
 from unittest import mock
 
@@ -132,3 +134,17 @@ def check_exit_waits_for_the_pager(*line):
             assert process.wait(TIMEOUT) == 0
         own_pager.kill()
         assert mcomp.raw.read("word") == b"\7"
+
+
+@contextlib.contextmanager
+def memory_below(limit):
+    """Checks the peak of what Python and NumPy allocate. A mapped file's pages don't count."""
+    # In a terminal, a slow call shows a progress bar, and importing tqdm can take 3 MB.
+    with mock.patch("mcomp._display.QUIET_SECONDS", math.inf):
+        tracemalloc.start()
+        try:
+            yield
+            _, peak = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+    assert peak < limit, f"the peak was {peak} bytes, and the limit is {limit}"

@@ -1,8 +1,6 @@
 """An obvious call moves about its own bytes and needs bounded memory, with NumPy's result."""
 
-import contextlib
 import itertools
-import tracemalloc
 import warnings
 from collections import deque
 from concurrent.futures import ThreadPoolExecutor
@@ -16,7 +14,7 @@ import pytest
 import xarray as xr
 from mcomp import _mappings
 from mcomp._array import _mask, _transfer
-from support import TIMEOUT, program
+from support import TIMEOUT, memory_below, program
 
 SLAB = 64 << 10
 TABLE = np.arange(40_000 * 25, dtype="f4").reshape(-1, 25)
@@ -48,18 +46,6 @@ class Recorder:
     def write(self, offset, data):
         self.writes.append(range(offset, offset + data.nbytes))
         self._handle.write(offset, data)
-
-
-@contextlib.contextmanager
-def memory_below(limit):
-    """Checks the peak of what Python and NumPy allocate. A mapped file's pages don't count."""
-    tracemalloc.start()
-    try:
-        yield
-        _, peak = tracemalloc.get_traced_memory()
-    finally:
-        tracemalloc.stop()
-    assert peak < limit
 
 
 @pytest.fixture(scope="module", autouse=True)

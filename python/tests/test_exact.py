@@ -6,7 +6,6 @@ import enum
 import functools
 import itertools
 import math
-import tracemalloc
 from decimal import Decimal
 
 import astropy.nddata
@@ -29,6 +28,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from mcomp._array import _dimensions, _exact, _sources, _transfer
 from numpy.testing import assert_array_equal
+from support import memory_below
 
 pytestmark = pytest.mark.filterwarnings("error")
 
@@ -108,12 +108,11 @@ def test_a_number_is_refused_only_if_numpy_would_change_it(values, dtype, as_lis
 def test_a_large_cast_needs_little_memory_and_names_the_first_bad_value():
     values = np.zeros((2, 1 << 20))
     values[1, -2:] = 0.25, 0.5
-    tracemalloc.start()
-    with pytest.raises(ValueError, match="0.25 would become 0 in dtype int8"):
+    with (
+        memory_below(values.size * 1.5),
+        pytest.raises(ValueError, match="0.25 would become 0 in dtype int8"),
+    ):
         _exact.cast(values, "i1")
-    _, peak = tracemalloc.get_traced_memory()
-    tracemalloc.stop()
-    assert peak < values.size * 1.5
 
 
 def test_an_append_from_any_source_is_exact_or_adds_nothing(name, tmp_path, monkeypatch):

@@ -14,7 +14,6 @@ import struct
 import subprocess
 import sys
 import threading
-import tracemalloc
 import types
 
 import mcomp
@@ -26,7 +25,7 @@ import pytest
 from mcomp import _values
 from mcomp._objects import _codec
 from mcomp.shared_memory import SharedMemory
-from support import program, run
+from support import memory_below, program, run
 
 ODD_NAN = struct.unpack(">d", bytes.fromhex("fff8000000000123"))[0]
 SCALARS = [
@@ -186,12 +185,8 @@ def test_put_makes_no_copy_of_a_large_value(name):
         np.ones(16 << 20, "u1"),
         pa.table({"a": np.ones(2 << 20)}),
     ]
-    tracemalloc.start()
-    try:
+    with memory_below(12 << 20):
         mcomp.put(name, value)
-        assert tracemalloc.get_traced_memory()[1] < 12 << 20
-    finally:
-        tracemalloc.stop()
     assert_same(mcomp.get(name), value)
 
 

@@ -1,7 +1,10 @@
 """Long transfers show a progress bar in terminals and notebooks, and nowhere else."""
 
 import importlib
+import io
 import sys
+from contextlib import redirect_stderr
+from types import SimpleNamespace
 
 import mcomp
 import numpy as np
@@ -19,6 +22,17 @@ def test_long_transfers_have_a_progress_bar(name, is_terminal, monkeypatch, caps
     importlib.import_module("ipykernel.zmqshell")
     assert mcomp.put(name, np.arange(5000))[1:].tolist() == list(range(1, 5000))
     assert (f"{name}:   0%" in capsys.readouterr().err) == is_terminal
+
+
+def test_long_transfers_succeed_with_any_stderr(name, monkeypatch):
+    monkeypatch.setattr(mcomp._display, "QUIET_SECONDS", 0)
+    closed = io.StringIO()
+    closed.close()
+    value = bytes(1 << 20)
+    for stderr in None, closed, SimpleNamespace(write=len):
+        with redirect_stderr(stderr):
+            mcomp.put(name, value, replace=True)
+        assert mcomp.get(name) == value
 
 
 def test_a_notebook_shows_progress_bars(name, tmp_path, monkeypatch):

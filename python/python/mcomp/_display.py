@@ -134,11 +134,18 @@ def ipython_shell() -> Any:
     return None if get_ipython is None else get_ipython()
 
 
+def _is_terminal() -> bool:
+    try:
+        return sys.stderr.isatty()
+    except (AttributeError, ValueError):
+        # Programs close stderr, or replace it with None or with an object that can only write.
+        return False
+
+
 def _bar(name: str, done: int, total: int) -> Any:
     """Create a progress bar. Returns None without tqdm, or outside a terminal or notebook."""
-    is_terminal = sys.stderr is not None and sys.stderr.isatty()
     is_notebook = hasattr(ipython_shell(), "kernel")
-    if not is_terminal and not is_notebook:
+    if not is_notebook and not _is_terminal():
         return None
     try:
         from tqdm import tqdm

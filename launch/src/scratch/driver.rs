@@ -120,7 +120,7 @@ struct Driver<'a> {
     leaving: BTreeSet<usize>,
     /// The servers that won't return.
     lost_servers: BTreeSet<u32>,
-    /// The cause of the most recent loss of a server.
+    /// The cause of the first loss of servers that no replica could cover.
     loss: Option<String>,
     /// Present for as long as the memory might still equal the snapshot that we have resumed from.
     baseline: Option<Baseline>,

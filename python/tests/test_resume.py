@@ -150,8 +150,6 @@ def test_a_named_file_survives_an_interruption_and_the_advised_command(tmp_path)
     assert named.exists()
 
 
-# A periodic snapshot can find the master's queue full.
-@pytest.mark.filterwarnings("ignore:.*snapshots are waiting already")
 def test_threads_rotate_checkpoints_beside_periodic_snapshots(tmp_path):
     with mcomp.scratch(2, "4MiB", resume=tmp_path, every=0.1):
         done = mcomp.create("done", 32, bool)

@@ -3,7 +3,7 @@
 import importlib
 import io
 import sys
-from contextlib import redirect_stderr
+from contextlib import redirect_stderr, redirect_stdout
 from types import SimpleNamespace
 
 import mcomp
@@ -24,13 +24,15 @@ def test_long_transfers_have_a_progress_bar(name, is_terminal, monkeypatch, caps
     assert (f"{name}:   0%" in capsys.readouterr().err) == is_terminal
 
 
-def test_long_transfers_succeed_with_any_stderr(name, monkeypatch):
+@pytest.mark.parametrize("redirect", [redirect_stdout, redirect_stderr])
+def test_long_transfers_succeed_with_any_output_stream(name, redirect, monkeypatch):
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
     monkeypatch.setattr(mcomp._display, "QUIET_SECONDS", 0)
-    closed = io.StringIO()
+    closed = io.TextIOWrapper(io.BytesIO())
     closed.close()
     value = bytes(1 << 20)
-    for stderr in None, closed, SimpleNamespace(write=len):
-        with redirect_stderr(stderr):
+    for stream in None, closed, SimpleNamespace(write=len):
+        with redirect(stream):
             mcomp.put(name, value, replace=True)
         assert mcomp.get(name) == value
 

@@ -134,18 +134,18 @@ def ipython_shell() -> Any:
     return None if get_ipython is None else get_ipython()
 
 
-def _is_terminal() -> bool:
-    try:
-        return sys.stderr.isatty()
-    except (AttributeError, ValueError):
-        # Programs close stderr, or replace it with None or with an object that can only write.
-        return False
-
-
 def _bar(name: str, done: int, total: int) -> Any:
     """Create a progress bar. Returns None without tqdm, or outside a terminal or notebook."""
+    try:
+        # tqdm flushes both streams. A program may have closed them, or replaced them by anything.
+        if sys.stdout is not None:
+            sys.stdout.flush()
+        sys.stderr.flush()
+        is_terminal = sys.stderr.isatty()
+    except (AttributeError, OSError, ValueError):
+        return None
     is_notebook = hasattr(ipython_shell(), "kernel")
-    if not is_notebook and not _is_terminal():
+    if not is_terminal and not is_notebook:
         return None
     try:
         from tqdm import tqdm

@@ -18,7 +18,7 @@ def test_long_transfers_have_a_progress_bar(name, is_terminal, monkeypatch, caps
     monkeypatch.setattr(mcomp._display, "QUIET_SECONDS", 0)
     monkeypatch.setattr(mcomp._display, "PART", 8192)
     monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
-    # Libraries import it in batch jobs too, whose logs should have no bars.
+    # A library may import ipykernel in a batch job. That must not put bars into the job's log.
     importlib.import_module("ipykernel.zmqshell")
     assert mcomp.put(name, np.arange(5000))[1:].tolist() == list(range(1, 5000))
     assert (f"{name}:   0%" in capsys.readouterr().err) == is_terminal

@@ -354,7 +354,8 @@ CTRL_C = "signal.raise_signal(signal.SIGINT)"
         ([f"str(sys.ps1); {CTRL_C}"], False),
         (["signal.raise_signal(signal.SIGKILL)"], False),
         ([f"[{CTRL_C} for _ in (1, 2)]"], False),
-        # With a prompt that is no string, Ctrl-C arrives between two statements that count.
+        # Ctrl-C at an idle prompt is harmless, even if `sys.ps1` is not a string. We send it from
+        # a fake `exit()`, which mcomp doesn't count as a statement.
         (["sys.ps1 = 7", "result = 1", f"exit = lambda: {CTRL_C}", "exit()"], True),
         (["sys.ps1 = type('P', (), {'__str__': lambda _: 1 / 0})()", CTRL_C], False),
         ([CTRL_C, "", "exit()"], False),

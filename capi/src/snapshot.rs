@@ -3,7 +3,7 @@
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
 
-use mcomp_snapshot::{create_for_program, flaw_of};
+use mcomp_snapshot::{SnapshotCreate, create_for_program, flaw_of};
 
 use crate::arguments::{Out, required};
 use crate::client::Client;
@@ -21,7 +21,7 @@ extern "C" fn mcomp_snapshot(cluster: Option<&Client>, path: Out<'_, *const c_ch
         let (_, created) = create_for_program(
             &client.cluster,
             &client.config,
-            None,
+            SnapshotCreate::Full,
             &cancellation(),
             &mut |_| {},
         )?;

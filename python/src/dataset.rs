@@ -8,7 +8,9 @@ use std::path::{Path, PathBuf};
 use mcomp_client::{Outcome, Status};
 use mcomp_config::{Config, ConfigError, Search};
 use mcomp_snapshot::file::{Chain, FileError, FileKeys, Unsigned};
-use mcomp_snapshot::{PrefixRestore, SnapshotError, create_for_program, flaw_of, keys_for_file};
+use mcomp_snapshot::{
+    PrefixRestore, SnapshotCreate, SnapshotError, create_for_program, flaw_of, keys_for_file,
+};
 use pyo3::prelude::*;
 
 use crate::buffer::Buffer;
@@ -30,30 +32,30 @@ pub(crate) struct Created {
     master: String,
     /// The ID of the snapshot's cut, the instant that it captures.
     cut: String,
-    /// What is missing from the snapshot, if anything.
+    /// What is missing from the snapshot or has slowed it down, if anything.
     flaw: Option<String>,
 }
 
-/// Creates a full (not incremental) snapshot. `progress` is called with the number of bytes saved
-/// so far and the total.
+/// Creates a snapshot. `progress` is called with the number of bytes saved so far and the total.
 #[pyfunction]
 pub(crate) fn create_snapshot(
     py: Python<'_>,
     cluster: &Cluster,
     keep: Option<NonZeroU32>,
+    incremental: bool,
     progress: Py<PyAny>,
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
         create_for_program(
             &cluster.client,
             &cluster.settings,
-            keep,
+            SnapshotCreate::checkpoint(incremental, keep),
             &cancellation(),
             &mut |at| report(&progress, at.done, at.total),
         )
     })?;
     Ok(Created {
-        flaw: flaw_of(&created),
+        flaw: flaw_of(&created).or(created.warning),
         path: created.path.into(),
         master,
         cut: created.cut.to_string(),

@@ -140,14 +140,14 @@ def test_the_test_vector(tmp_path):
     assert keys(export(secret, tmp_path / "client"), "server") == [vector["server.public"]]
 
 
-@pytest.mark.parametrize("compress", [True, False])
-def test_the_parser_of_snapshot_files(compress):
+@pytest.mark.parametrize("compress, k", [(True, 1 << 20), (False, 1 << 20), (False, 65 << 20)])
+def test_the_parser_of_snapshot_files(compress, k):
     specification = (ROOT / "docs/internals/snapshot-format.md").read_text()
     parser = {}
     exec(pages.blocks(specification)[-1].code, parser)
 
-    with mcomp.scratch(2, "1MiB", compress=compress) as cluster:
-        mcomp.put("numbers", np.arange(200_000), split=True)
+    with mcomp.scratch(2, k, compress=compress) as cluster:
+        mcomp.put("numbers", np.arange(k // 4 - 60_000), split=True)
         path = mcomp.snapshot().path
         [node_key] = keys(Path(cluster.config).with_name("mcomp.secret"), "node")
-        assert parser["read_full"](path, bytes.fromhex(node_key)) == mcomp.raw.read(0, 2 << 20)
+        assert parser["read_full"](path, bytes.fromhex(node_key)) == mcomp.raw.read(0, 2 * k)

@@ -19,7 +19,7 @@
 //! The sync then also brings the replicas up to date, and the new epoch starts at the release.
 //!
 //! Clients never wait indefinitely for a dead master. A pause ends by itself, a hold times out
-//! after `hold_max`, and a cut is aborted if its connection closes or it exceeds its time limit.
+//! after `hold_max`, and a cut is aborted if its connection closes or the master stops renewing it.
 //! The master learns of an aborted cut from the reply to its next message.
 
 use std::sync::Arc;
@@ -117,7 +117,7 @@ struct Hold {
     /// Whether we had to release the withheld replies because `hold_max` passed. The timer thread
     /// then aborts the cut.
     timed_out: bool,
-    /// The ID of the cut in progress, and the time by which it must have finished.
+    /// The ID of the cut in progress, and the time by which it must end or be renewed.
     cut_deadline: Option<(Uuid, Instant)>,
     /// When we abort a cut that hasn't switched yet, if it is blocking programs that map the
     /// memory. This is set for as long as any pager might be paused.
@@ -194,6 +194,18 @@ impl CutParticipant {
         Ok(())
     }
 
+    /// Keeps the cut alive, because its snapshot is making progress.
+    pub(crate) fn renew(&self, connection: u64, request: &CutPrepare) -> Result<(), RequestError> {
+        let mut control = self.control.lock();
+        control.current_mut(connection, request.cut)?;
+        self.restart_time_limit(request.cut);
+        Ok(())
+    }
+
+    fn restart_time_limit(&self, cut: Uuid) {
+        self.hold.lock().cut_deadline = Some((cut, Instant::now() + self.time_limit));
+    }
+
     /// Joins a snapshot cut, and collects all stores that programs have made through mappings, so
     /// that the segment is up to date for the switch to the new epoch.
     pub(crate) fn prepare(
@@ -259,7 +271,7 @@ impl CutParticipant {
             ..Cut::default()
         });
         self.master.store(connection, Ordering::Relaxed);
-        self.hold.lock().cut_deadline = Some((id, Instant::now() + self.time_limit));
+        self.restart_time_limit(id);
         Ok(())
     }
 
@@ -641,7 +653,7 @@ impl CutParticipant {
     }
 
     fn time_limit_message(&self) -> String {
-        format!("the snapshot was not complete after {:?}", self.time_limit)
+        format!("the snapshot made no progress for {:?}", self.time_limit)
     }
 }
 

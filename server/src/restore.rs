@@ -1,8 +1,9 @@
 //! This server's part in restoring a snapshot. Other clients never see a half-restored memory.
 //!
 //! From the beginning of a restore to its end, the memory is closed to all connections except the
-//! restoring one. That state, the *gate*, is stored in the segment. After an interrupted restore,
-//! the memory therefore stays closed, even across server restarts, until another restore completes.
+//! restoring one and those that have joined it. That state, the *gate*, is stored in the segment.
+//! After an interrupted restore, the memory therefore stays closed, even across server restarts,
+//! until another restore completes.
 //! A completed restore raises the *restore epoch*, and requests that carry an older epoch are
 //! rejected.
 //!
@@ -10,6 +11,7 @@
 //! its old epoch. This happens on request, when the restoring connection closes, or when the server
 //! restarts.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -42,11 +44,15 @@ pub(crate) struct Restores {
     current: Mutex<Option<RunningRestore>>,
 }
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct RunningRestore {
     restore: Uuid,
     /// The ID of the connection that is performing the restore.
     owner: u64,
+    /// The other open connections that are allowed to write.
+    loaders: HashSet<u64>,
+    /// Whether the restore is about to end, so that no loader can join anymore.
+    is_ending: bool,
 }
 
 impl Restores {
@@ -88,7 +94,10 @@ impl Restores {
         }
         {
             let mut current = self.current.lock();
-            if current.is_some_and(|other| other.owner != connection) {
+            if current
+                .as_ref()
+                .is_some_and(|other| other.owner != connection)
+            {
                 return Err(RequestError::new(
                     Status::Busy,
                     "another restore is running",
@@ -98,6 +107,8 @@ impl Restores {
             *current = Some(RunningRestore {
                 restore: request.restore,
                 owner: connection,
+                loaders: HashSet::new(),
+                is_ending: false,
             });
             if !self.segment.is_restoring() {
                 self.segment.close_unchanged();
@@ -116,7 +127,21 @@ impl Restores {
 
     /// Fails unless this restore is in progress on this connection.
     pub(crate) fn check(&self, connection: u64, restore: Uuid) -> Result<(), RequestError> {
-        find(&self.current.lock(), connection, restore).map(drop)
+        find(&mut self.current.lock(), connection, restore).map(drop)
+    }
+
+    /// Lets `connection` write on behalf of a restore that has already begun to write.
+    pub(crate) fn join(&self, connection: u64, request: &RestoreBegin) -> Result<(), RequestError> {
+        if let Some(current) = &mut *self.current.lock()
+            && current.restore == request.restore
+            && !current.is_ending
+            && !self.segment.is_closed_unchanged()
+        {
+            current.loaders.insert(connection);
+            return Ok(());
+        }
+        let message = format!("restore {} is not writing to this server", request.restore);
+        Err(RequestError::new(Status::Malformed, message))
     }
 
     /// Returns the longest time that revoking all mappings might have to wait for remote pagers.
@@ -177,16 +202,28 @@ impl Restores {
                 limits::MAX_SPAN
             ));
         }
+        self.dismiss_loaders(connection);
         for block in start / BLOCK_SIZE..end / BLOCK_SIZE {
             self.segment.lose(block);
         }
         Ok(())
     }
 
+    /// Leaves the memory to the restoring `connection` alone. A loader on which it has given up
+    /// might otherwise wake up, and overwrite a poisoned block or a client's write.
+    fn dismiss_loaders(&self, connection: u64) {
+        if let Some(running) = &mut *self.current.lock() {
+            running.loaders.clear();
+            running.is_ending = true;
+        }
+        self.connections.wait_for_requests(connection);
+    }
+
     /// Completes the restore, and reopens the memory with a new restore epoch.
     pub(crate) fn end(&self, connection: u64, request: &RestoreEnd) -> Result<(), RequestError> {
+        self.check(connection, request.restore)?;
+        self.dismiss_loaders(connection);
         let mut current = self.current.lock();
-        find(&current, connection, request.restore)?;
         if !self.segment.raise_restore_epoch(request.restore_epoch) {
             let message = format!(
                 "restore epoch {} cannot follow {}",
@@ -213,7 +250,7 @@ impl Restores {
         request: &RestoreAbort,
     ) -> Result<(), RequestError> {
         let mut current = self.current.lock();
-        find(&current, connection, request.restore)?;
+        find(&mut current, connection, request.restore)?;
         if !self.segment.is_closed_unchanged() {
             let message = "the memory is incomplete: this restore has written, or an earlier one \
                            was interrupted";
@@ -229,6 +266,7 @@ impl Restores {
     pub(crate) fn has_written(&self, connection: u64) -> bool {
         self.current
             .lock()
+            .as_ref()
             .is_some_and(|current| current.owner == connection)
             && !self.segment.is_closed_unchanged()
     }
@@ -259,7 +297,7 @@ impl Restores {
     }
 
     /// Decides whether a request can proceed although it found the memory closed. Only the
-    /// restoring connection is let through. `modifies` says whether the request writes; the first
+    /// restore's connections are let through. `modifies` says whether the request writes; the first
     /// write revokes all mappings and makes the restore impossible to abort.
     #[cold]
     pub(crate) fn admit(&self, connection: u64, modifies: bool) -> Result<(), RequestError> {
@@ -267,6 +305,7 @@ impl Restores {
             Some(current) if current.owner == connection => {
                 modifies && self.segment.is_closed_unchanged()
             }
+            Some(current) if current.loaders.contains(&connection) => false,
             // The memory has reopened in the meantime. If it closes again, the closing thread will
             // wait for this request to finish.
             None if !self.segment.is_closed() => false,
@@ -316,7 +355,10 @@ impl Restores {
                      complete"
                 );
             }
-            _ => {}
+            Some(ref mut running) => {
+                running.loaders.remove(&connection);
+            }
+            None => {}
         }
     }
 
@@ -366,11 +408,13 @@ fn revoke_mappings(pager: &Pager) -> Result<(), RequestError> {
 
 /// Returns the restore in progress if it has this ID and was started on `connection`.
 fn find(
-    current: &Option<RunningRestore>,
+    current: &mut Option<RunningRestore>,
     connection: u64,
     restore: Uuid,
-) -> Result<RunningRestore, RequestError> {
-    let own = current.filter(|current| (current.restore, current.owner) == (restore, connection));
+) -> Result<&mut RunningRestore, RequestError> {
+    let own = current
+        .as_mut()
+        .filter(|current| (current.restore, current.owner) == (restore, connection));
     let message = || format!("restore {restore} is not in progress on this connection");
     own.ok_or_else(|| RequestError::new(Status::Malformed, message()))
 }

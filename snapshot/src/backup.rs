@@ -236,7 +236,7 @@ impl Backups {
             let is_stalled = state.idle_since(began) >= timeout;
             let error = state.error.clone();
             drop(state);
-            if is_stalled || began.elapsed() >= self.config.snapshot().time_limit || !is_wanted() {
+            if is_stalled || !is_wanted() {
                 return Err(match self.ongoing_failure().or(error) {
                     Some(message) => CopyError::Failed { message },
                     None => CopyError::TooSlow,
@@ -253,10 +253,7 @@ impl Backups {
         let is_unusable = state.is_unusable;
         let predecessor = state.predecessor;
         let mut verified_us = newest(&state.receipts);
-        let error = state
-            .error
-            .clone()
-            .or_else(|| state.slowness(self.config.snapshot().time_limit));
+        let error = state.error.clone().or_else(|| state.slowness());
         drop(state);
         if !missing.is_empty() {
             // Our list may be out of date: another process that shares the folder may have made the
@@ -300,18 +297,15 @@ impl Backups {
 }
 
 impl BackupState {
-    /// Returns an error message if the current copy has stalled or is taking longer than
-    /// `time_limit`.
-    fn slowness(&self, time_limit: Duration) -> Option<String> {
-        let since = self.busy_since?;
-        if self.idle_since(since) > STALL_TIMEOUT {
-            return Some(format!(
+    /// Returns an error message if the current copy has stalled.
+    fn slowness(&self) -> Option<String> {
+        let has_stalled = self.idle_since(self.busy_since?) > STALL_TIMEOUT;
+        has_stalled.then(|| {
+            format!(
                 "the backup has not replied for over {}",
                 format_duration(STALL_TIMEOUT)
-            ));
-        }
-        (since.elapsed() > time_limit)
-            .then(|| format!("a copy takes longer than {}", format_duration(time_limit)))
+            )
+        })
     }
 
     /// Returns the time since a copy last made progress, or since `began` if that is more recent.

@@ -1,9 +1,9 @@
 //! Copies one server's segment, as it was at a snapshot's cut, into compressed chunks.
 //!
-//! A few worker threads divide the blocks among themselves in stripes. Each worker skips the blocks
-//! that the file doesn't need and compresses the rest. A full snapshot skips all-zero blocks. An
-//! incremental snapshot finds the changed blocks in the segment's block table, and reads only those
-//! and the short gaps between them. Both kinds report every poisoned (torn or lost) block.
+//! Worker threads divide the memory among themselves in *windows* of 1 MiB, and encode each window
+//! as a batch of chunks. A full snapshot skips all-zero blocks. An incremental snapshot finds the
+//! changed blocks in the segment's block table, and reads only those. Both kinds report every
+//! poisoned (torn or lost) block.
 //!
 //! The copy reads through a read-only mapping, so it never blocks the server. If the server aborts
 //! the cut before we are done, the copy fails.
@@ -15,28 +15,31 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
-use mcomp_shm::{BlockMeta, CutError, SegmentReader, ShmError, in_background};
+use mcomp_shm::{BlockMeta, CutError, SegmentReader, ShmError};
 use mcomp_wire::control::{ServerStatus, SnapshotCollect};
-use mcomp_wire::{Kind, Space};
+use mcomp_wire::{Kind, Space, limits};
+use parking_lot::Mutex;
 use uuid::Uuid;
 
 use crate::connect::connect_any_size;
 use crate::file::{
-    BLOCK_BYTES, BlockRange, Chunker, EncodedChunk, FileError, MAX_CHUNK_BLOCKS, chunk_ranges,
+    BLOCK_BYTES, ChunkBatch, ChunkEncoder, FileError, MAX_CHUNK_BYTES, chunk_ranges, is_zero,
 };
+use crate::parallel::Effort;
 
 const BLOCK: usize = BLOCK_BYTES as usize;
 
-/// Maximum number of compressed chunks queued for sending.
-const QUEUE: usize = 8;
+/// Maximum number of queued batches. The workers fill the queue while a stripe is being written.
+const QUEUE: usize = 32;
 
-/// Maximum number of threads that copy and compress.
-const MAX_WORKERS: usize = 4;
+/// How much memory a worker claims at a time. Windows are short because a low-priority worker can
+/// check whether it is being starved only between them.
+const WINDOW_BYTES: usize = MAX_CHUNK_BYTES as usize;
+const WINDOW_BLOCKS: u64 = (WINDOW_BYTES / BLOCK) as u64;
 
-/// Number of blocks that a worker claims at a time, which equals the maximum chunk length. Stripes
-/// are short because a low-priority worker can check whether it is being starved only between
-/// stripes.
-const STRIPE_BLOCKS: u64 = MAX_CHUNK_BLOCKS;
+/// A chunk of a full snapshot includes gaps of up to this many zero blocks. They compress to almost
+/// nothing, and the chunk table then stays below 1/1000 of the memory.
+const MAX_ZERO_GAP: u64 = 15;
 
 /// If a block stays half written for this long, we assume that its server is frozen or dead.
 const BLOCK_TIMEOUT: Duration = Duration::from_secs(2);
@@ -80,12 +83,16 @@ pub(crate) enum CollectError {
 pub(crate) struct Collection {
     parts: Receiver<CollectedItem>,
     progress: Arc<CollectProgress>,
+    spare: SpareBatches,
 }
+
+/// Empty batches with room for a whole window. New ones would cost a page fault for each block.
+type SpareBatches = Arc<Mutex<Vec<ChunkBatch>>>;
 
 /// How many of the blocks to copy have been processed.
 #[derive(Debug, Default)]
 pub(crate) struct CollectProgress {
-    /// Number of blocks in fully processed stripes. Relaxed ordering suffices: during the copy the
+    /// Number of blocks in fully processed windows. Relaxed ordering suffices: during the copy the
     /// value is only displayed, and the final read happens after the channel has disconnected,
     /// which synchronizes with all workers.
     done: AtomicU64,
@@ -104,6 +111,7 @@ struct CollectWork {
     /// `fetch_add` returns each value only once.
     next: AtomicU64,
     progress: Arc<CollectProgress>,
+    spare: SpareBatches,
 }
 
 impl Collection {
@@ -113,6 +121,7 @@ impl Collection {
         server: u32,
         space: Space,
         request: SnapshotCollect,
+        effort: Effort,
     ) -> Result<Collection, CollectError> {
         let reader = open_segment(config, server, request.segment)?;
         let blocks = space.k() / BLOCK_BYTES;
@@ -141,24 +150,32 @@ impl Collection {
             first,
             next,
             progress: Arc::clone(&progress),
+            spare: SpareBatches::default(),
         });
         let (sender, parts) = sync_channel(QUEUE);
-        for index in 0..workers() {
+        for index in 0..blocks.div_ceil(WINDOW_BLOCKS).min(effort.threads() as u64) {
             let work = Arc::clone(&work);
             let sender = sender.clone();
             let name = format!("copy-{index}");
             let copy = move || {
-                let mut copied = CopiedBlocks::new();
-                in_background(work.progress.blocks * BLOCK_BYTES, || {
-                    work.copy_next(&mut copied, &sender)
-                });
+                let mut window = vec![0; WINDOW_BYTES];
+                effort.repeat(|| work.copy_next(&mut window, &sender));
             };
             std::thread::Builder::new()
                 .name(name)
                 .stack_size(512 << 10)
                 .spawn(copy)?;
         }
-        Ok(Collection { parts, progress })
+        Ok(Collection {
+            parts,
+            progress,
+            spare: Arc::clone(&work.spare),
+        })
+    }
+
+    /// Takes back a batch that has been delivered.
+    pub(crate) fn recycle(&self, batch: ChunkBatch) {
+        recycle(&self.spare, batch);
     }
 
     /// Waits up to `timeout` for the next chunk.
@@ -188,8 +205,8 @@ impl Collection {
 
 /// Result of [`Collection::next`].
 pub(crate) enum CollectedItem {
-    /// A compressed chunk of memory.
-    Chunk(EncodedChunk),
+    /// The chunks of one window.
+    Chunks(ChunkBatch),
     /// Address ranges of blocks that were torn or lost when the snapshot was cut.
     PoisonedBlocks(Vec<Range<u64>>),
     /// Nothing arrived within the timeout.
@@ -220,69 +237,102 @@ fn open_segment(config: &Config, server: u32, wanted: Uuid) -> Result<SegmentRea
     through_server().ok_or(error)
 }
 
-fn workers() -> usize {
-    std::thread::available_parallelism()
-        .map_or(1, usize::from)
-        .min(MAX_WORKERS)
+fn recycle(spare: &SpareBatches, mut batch: ChunkBatch) {
+    if batch.bytes.capacity() >= WINDOW_BYTES {
+        batch.entries.clear();
+        batch.bytes.clear();
+        spare.lock().push(batch);
+    }
 }
 
 impl CollectWork {
-    /// Claims and copies the next stripe of blocks. Breaks when no stripes are left, the copy
-    /// fails, or the receiver has been dropped.
-    fn copy_next(
-        &self,
-        copied: &mut CopiedBlocks,
-        parts: &SyncSender<CollectedItem>,
-    ) -> ControlFlow<()> {
-        let Some(stripe) = self.next_stripe() else {
+    /// Claims and copies the next window. Breaks when none is left, or when the receiver has been
+    /// dropped, as it is after a failure.
+    fn copy_next(&self, window: &mut [u8], parts: &SyncSender<CollectedItem>) -> ControlFlow<()> {
+        let first = self.next.fetch_add(WINDOW_BLOCKS, Ordering::Relaxed);
+        let end = self.progress.blocks.min(first + WINDOW_BLOCKS);
+        if first >= end {
             return ControlFlow::Break(());
-        };
-        match self.copy_stripe(stripe, copied, parts) {
-            Ok(true) => ControlFlow::Continue(()),
-            Ok(false) => ControlFlow::Break(()),
-            Err(error) => {
-                let _ = parts.send(CollectedItem::Failed(error));
-                ControlFlow::Break(())
+        }
+        let copied = self.copy_window(first..end, window);
+        for item in copied.unwrap_or_else(|error| vec![CollectedItem::Failed(error)]) {
+            if parts.send(item).is_err() {
+                return ControlFlow::Break(());
             }
         }
+        self.progress.done.fetch_add(end - first, Ordering::Relaxed);
+        ControlFlow::Continue(())
     }
 
-    fn next_stripe(&self) -> Option<Range<u64>> {
-        let first = self.next.fetch_add(STRIPE_BLOCKS, Ordering::Relaxed);
-        let end = self
-            .progress
-            .blocks
-            .min(first.saturating_add(STRIPE_BLOCKS));
-        (first < end).then_some(first..end)
-    }
-
-    /// Sends a stripe's poisoned ranges and then its chunks. Returns false if the receiver has been
-    /// dropped.
-    fn copy_stripe(
+    /// Returns a window's poisoned ranges and its chunks, if it has any.
+    fn copy_window(
         &self,
-        stripe: Range<u64>,
-        copied: &mut CopiedBlocks,
-        parts: &SyncSender<CollectedItem>,
-    ) -> Result<bool, CollectError> {
-        let blocks: Vec<_> = stripe
-            .map(|block| self.meta(block).map(|meta| (block, meta)))
-            .collect::<Result<_, _>>()?;
+        range: Range<u64>,
+        window: &mut [u8],
+    ) -> Result<Vec<CollectedItem>, CollectError> {
+        let is_full = self.request.since == 0;
+        let mut blocks = Vec::with_capacity(WINDOW_BLOCKS as usize);
+        let mut wanted = Vec::new();
+        for (block, bytes) in range.clone().zip(window.as_chunks_mut::<BLOCK>().0) {
+            let in_segment = self.first + block;
+            let deadline = Instant::now() + BLOCK_TIMEOUT;
+            let meta = self
+                .reader
+                .cut_meta(in_segment, self.request.epoch, deadline)?;
+            blocks.push((block, meta));
+            // A block that was never written has the epoch 0, and is zero.
+            if meta.change_epoch >= self.request.since.max(1) {
+                self.reader
+                    .cut_block(in_segment, self.request.epoch, bytes, deadline)?;
+                if !is_full || !is_zero(bytes) {
+                    wanted.push(block - range.start);
+                }
+            } else if is_full && !wanted.is_empty() {
+                // It might become a gap inside a chunk.
+                bytes.fill(0);
+            }
+        }
+
+        let mut items = Vec::new();
         let poison = self.poisoned_ranges(&blocks);
-        if !poison.is_empty() && parts.send(CollectedItem::PoisonedBlocks(poison)).is_err() {
-            return Ok(false);
+        if !poison.is_empty() {
+            items.push(CollectedItem::PoisonedBlocks(poison));
         }
-        let is_receiver_alive = if self.request.since == 0 {
-            self.copy_non_zero(&blocks, copied, parts)?
-        } else {
-            self.copy_changed(&blocks, copied, parts)?
+        if !wanted.is_empty() {
+            let chunks = chunk_ranges(wanted.into_iter(), if is_full { MAX_ZERO_GAP } else { 0 });
+            let address = self.base + range.start * BLOCK_BYTES;
+            items.push(CollectedItem::Chunks(
+                self.encode(address, window, &chunks)?,
+            ));
+        }
+        Ok(items)
+    }
+
+    /// Encodes ranges of the blocks in `window`, which holds the memory at `address`.
+    fn encode(
+        &self,
+        address: u64,
+        window: &[u8],
+        chunks: &[Range<u64>],
+    ) -> Result<ChunkBatch, FileError> {
+        let encoder = ChunkEncoder {
+            cut: self.request.cut,
+            level: self.request.level,
+            is_signed: self.request.is_signed,
         };
-        if !is_receiver_alive {
-            return Ok(false);
+        let mut batch = self.spare.lock().pop().unwrap_or_default();
+        batch.bytes.reserve_exact(limits::MAX_BODY);
+        for blocks in chunks {
+            let memory = &window[blocks.start as usize * BLOCK..blocks.end as usize * BLOCK];
+            encoder.encode(address + blocks.start * BLOCK_BYTES, memory, &mut batch)?;
         }
-        self.progress
-            .done
-            .fetch_add(blocks.len() as u64, Ordering::Relaxed);
-        Ok(true)
+        if batch.bytes.len() >= WINDOW_BYTES {
+            return Ok(batch);
+        }
+        // A stripe can collect thousands of small batches, so they must not keep large buffers.
+        let compact = batch.clone();
+        recycle(&self.spare, batch);
+        Ok(compact)
     }
 
     /// Returns the address ranges of the poisoned blocks among `blocks`, merging adjacent ones.
@@ -297,173 +347,6 @@ impl CollectWork {
         }
         ranges
     }
-
-    /// Copies the blocks that have changed since the parent snapshot. Returns false if the receiver
-    /// has been dropped.
-    fn copy_changed(
-        &self,
-        blocks: &[(u64, BlockMeta)],
-        copied: &mut CopiedBlocks,
-        parts: &SyncSender<CollectedItem>,
-    ) -> Result<bool, CollectError> {
-        let changed = blocks
-            .iter()
-            .filter(|(_, meta)| meta.change_epoch >= self.request.since);
-        for range in chunk_ranges(changed.map(|(block, _)| *block)) {
-            copied.keep_from(None);
-            for block in range.first..range.first + range.blocks {
-                self.copy_block(block, copied)?;
-            }
-            if parts.send(self.encode(range, copied)?).is_err() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    }
-
-    /// Copies the non-zero blocks, for a full snapshot. Returns false if the receiver has been
-    /// dropped.
-    fn copy_non_zero(
-        &self,
-        blocks: &[(u64, BlockMeta)],
-        copied: &mut CopiedBlocks,
-        parts: &SyncSender<CollectedItem>,
-    ) -> Result<bool, CollectError> {
-        copied.keep_from(None);
-        let mut chunker = Chunker::new();
-        for &(block, meta) in blocks {
-            let wanted = self.buffer_block(block, meta, chunker.open_at().is_some(), copied)?;
-            if let Some(range) = chunker.push(block, wanted)
-                && parts.send(self.encode(range, copied)?).is_err()
-            {
-                return Ok(false);
-            }
-            copied.keep_from(chunker.open_at());
-        }
-        match chunker.finish() {
-            Some(range) => Ok(parts.send(self.encode(range, copied)?).is_ok()),
-            None => Ok(true),
-        }
-    }
-
-    /// Returns whether a block is non-zero, and so belongs in a full snapshot. Non-zero blocks are
-    /// appended to `copied`. So are zero blocks while a chunk is being built, because a chunk can
-    /// span short gaps.
-    fn buffer_block(
-        &self,
-        block: u64,
-        meta: BlockMeta,
-        has_open_chunk: bool,
-        copied: &mut CopiedBlocks,
-    ) -> Result<bool, CollectError> {
-        // A block that was never written is zero.
-        if meta.change_epoch == 0 && !has_open_chunk {
-            return Ok(false);
-        }
-        let wanted = *self.copy_block(block, copied)? != [0; BLOCK];
-        if !wanted && !has_open_chunk {
-            copied.forget_last();
-        }
-        Ok(wanted)
-    }
-
-    fn meta(&self, block: u64) -> Result<BlockMeta, CutError> {
-        self.reader.cut_meta(
-            self.first + block,
-            self.request.epoch,
-            Instant::now() + BLOCK_TIMEOUT,
-        )
-    }
-
-    fn copy_block<'a>(
-        &self,
-        block: u64,
-        copied: &'a mut CopiedBlocks,
-    ) -> Result<&'a [u8; BLOCK], CutError> {
-        let bytes = copied.space_for(block);
-        self.reader.cut_block(
-            self.first + block,
-            self.request.epoch,
-            bytes,
-            Instant::now() + BLOCK_TIMEOUT,
-        )?;
-        Ok(bytes)
-    }
-
-    fn encode(
-        &self,
-        range: BlockRange,
-        copied: &CopiedBlocks,
-    ) -> Result<CollectedItem, CollectError> {
-        let addr = self.base + range.first * BLOCK_BYTES;
-        let chunk = EncodedChunk::encode(
-            self.request.cut,
-            addr,
-            copied.bytes(range),
-            self.request.level,
-        )?;
-        Ok(CollectedItem::Chunk(chunk))
-    }
-}
-
-/// A buffer of consecutive blocks, starting at block index `first`. It has room for the largest
-/// chunk plus one block, which is the most we ever need.
-struct CopiedBlocks {
-    first: u64,
-    blocks: usize,
-    bytes: Vec<u8>,
-}
-
-impl CopiedBlocks {
-    fn new() -> CopiedBlocks {
-        CopiedBlocks {
-            first: 0,
-            blocks: 0,
-            bytes: vec![0; (MAX_CHUNK_BLOCKS as usize + 1) * BLOCK],
-        }
-    }
-
-    /// Appends a slot for `block` and returns it. Unless the buffer is empty, `block` must directly
-    /// follow the last buffered block.
-    fn space_for(&mut self, block: u64) -> &mut [u8; BLOCK] {
-        if self.blocks == 0 {
-            self.first = block;
-        }
-        debug_assert_eq!(
-            self.first + self.blocks as u64,
-            block,
-            "blocks are copied in order"
-        );
-        let at = self.blocks * BLOCK;
-        self.blocks += 1;
-        self.bytes[at..]
-            .first_chunk_mut()
-            .expect("space for a chunk and a block")
-    }
-
-    fn forget_last(&mut self) {
-        self.blocks -= 1;
-    }
-
-    fn bytes(&self, range: BlockRange) -> &[u8] {
-        let at = (range.first - self.first) as usize * BLOCK;
-        &self.bytes[at..at + range.blocks as usize * BLOCK]
-    }
-
-    /// Discards the buffered blocks before `block`, or all of them if it is `None`.
-    fn keep_from(&mut self, block: Option<u64>) {
-        match block {
-            None => self.blocks = 0,
-            Some(block) if block > self.first => {
-                let removed = (block - self.first) as usize;
-                self.bytes
-                    .copy_within(removed * BLOCK..self.blocks * BLOCK, 0);
-                self.first = block;
-                self.blocks -= removed;
-            }
-            Some(_) => {}
-        }
-    }
 }
 
 #[cfg(test)]
@@ -474,6 +357,7 @@ mod tests {
         let (_, parts) = sync_channel(1);
         Collection {
             parts,
+            spare: SpareBatches::default(),
             progress: Arc::new(CollectProgress {
                 done: AtomicU64::new(done),
                 blocks: 8,

@@ -8,12 +8,13 @@ use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
-    Backoff, Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets,
-    Timeouts, in_effect,
+    Backoff, CallError, Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress,
+    Sockets, Timeouts, in_effect,
 };
 use mcomp_shm::segment_owner;
-use mcomp_wire::control::{Hello, features};
-use mcomp_wire::{Role, Status};
+use mcomp_wire::control::{self, Hello, SnapshotProgress, features};
+use mcomp_wire::{Kind, Role, Status};
+use serde::Serialize;
 
 use crate::SnapshotError;
 use crate::file::{FileKeys, SNAPSHOT_KEY_NAME, SnapshotKey};
@@ -250,4 +251,37 @@ pub(crate) fn connect_cancellable(
             connected => return Ok((name, connected?)),
         }
     }
+}
+
+/// Sends a request to the snapshot process `name`, and waits for as long as it makes progress.
+/// `advance` is told the number of newly processed bytes at each report, and can end the wait.
+pub(crate) fn call_with_progress(
+    config: &Config,
+    name: &str,
+    connection: &mut Connection,
+    kind: Kind,
+    request: &impl Serialize,
+    advance: impl Fn(u64) -> Result<(), SnapshotError>,
+) -> Result<(), SnapshotError> {
+    let failed = |error| SnapshotError::call(name, error);
+    let time_limit = config.snapshot().time_limit;
+    connection
+        .start(kind, &control::encode(request))
+        .map_err(failed)?;
+    let mut done = 0;
+    let mut advanced_at = Instant::now();
+    while advanced_at.elapsed() < time_limit {
+        let (header, body) = connection.next_reply().map_err(failed)?;
+        if header.kind == kind as u8 {
+            return Ok(());
+        }
+        let progress: SnapshotProgress =
+            control::decode(body).map_err(|error| failed(error.into()))?;
+        advance(progress.done.saturating_sub(done))?;
+        if progress.done > done {
+            done = progress.done;
+            advanced_at = Instant::now();
+        }
+    }
+    Err(failed(CallError::TimedOut(time_limit)))
 }

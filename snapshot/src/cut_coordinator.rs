@@ -30,9 +30,9 @@
 //! - We send each step to all servers before waiting for the first reply. Clients are blocked
 //!   between switch and release, so in that interval the master does nothing but exchange messages.
 //! - A server aborts the cut on its own if the release doesn't arrive within `hold_max` of the
-//!   switch, or the copy doesn't finish within `time_limit`. It also aborts if the master's
-//!   connection closes, another cut begins, or the server shuts down. It rejects later messages for
-//!   that cut with CUT_ABORTED.
+//!   switch, or the master doesn't renew the cut within `time_limit`. It also aborts if the
+//!   master's connection closes, another cut begins, or the server shuts down. It rejects later
+//!   messages for that cut with CUT_ABORTED.
 //! - If the metadata is unavailable, the cut has no [`LogPosition`].
 //! - The switch fails if a restore has begun since step 1.
 //! - Dropping a coordinator without calling [`CutCoordinator::end`] aborts the cut on every
@@ -60,6 +60,7 @@ use crate::SnapshotError;
 use crate::allocation_table::LogPosition;
 use crate::connect::{connect, connect_within};
 use crate::deadline::Deadline;
+use crate::parallel::with_reports;
 
 /// Timeout for reporting a failed snapshot to a server. It is short because that server may well be
 /// the cause of the failure.
@@ -374,6 +375,24 @@ impl CutCoordinator {
     /// Where to copy each server's share of the memory from, indexed by server ID.
     pub(crate) fn sources(&self) -> &[CopySource] {
         &self.sources
+    }
+
+    /// Runs `work`, and keeps the cut alive on the servers for as long as it makes progress.
+    pub(crate) fn renew_during<T: Send>(
+        &mut self,
+        limit: &Deadline<'_>,
+        work: impl FnOnce() -> T + Send,
+    ) -> T {
+        let mut renewed_at = Duration::ZERO;
+        with_reports(work, || {
+            if limit.elapsed() - renewed_at >= limit.time_limit() / 4 && !limit.has_expired() {
+                renewed_at = limit.elapsed();
+                // If a server has lost the cut and we still need it, its copy fails.
+                let request = CutPrepare { cut: self.id };
+                let timeout = self.timeout.min(limit.time_limit() / 4);
+                let _ = self.call_all::<_, ()>(Kind::CutRenew, &request, timeout);
+            }
+        })
     }
 
     /// Ends the cut, so that the servers can free the old block contents they saved for it. If the

@@ -1,32 +1,67 @@
-//! The master's time limit for one snapshot.
+//! Decides when the master aborts a snapshot.
 //!
-//! The master aborts a snapshot when its process shuts down or the time limit expires. The limit
-//! guards against servers and snapshot processes that are alive but never finish. The servers
-//! enforce their own limit in case the master dies.
+//! A snapshot can take any time, as long as it makes progress. The time limit guards against
+//! servers and snapshot processes that are alive but stuck. The servers enforce the same limit in
+//! case the master itself is stuck.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
+
 use crate::SnapshotError;
 
-/// Decides when to abort a snapshot: on shutdown, or when its time limit expires.
+/// Lets other threads observe and abort the master's running snapshot. Relaxed ordering suffices
+/// for the flags, because we poll them and they guard no other data.
+#[derive(Debug, Default)]
+pub(crate) struct SnapshotControl {
+    is_stopping: AtomicBool,
+    is_cancelled: AtomicBool,
+    /// When a snapshot last made progress.
+    advanced_at: Mutex<Option<Instant>>,
+}
+
+impl SnapshotControl {
+    /// Aborts the running snapshot and any later ones, because the process is shutting down.
+    pub(crate) fn stop(&self) {
+        self.is_stopping.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.is_stopping.load(Ordering::Relaxed)
+    }
+
+    /// Aborts the running snapshot as soon as it [allows that](Deadline::allow_cancelling).
+    pub(crate) fn cancel(&self) {
+        self.is_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn advanced_at(&self) -> Option<Instant> {
+        *self.advanced_at.lock()
+    }
+}
+
+/// The time limit of one snapshot.
 #[derive(Debug)]
 pub(crate) struct Deadline<'a> {
-    /// Set when the process shuts down. Relaxed ordering suffices, because we poll the flag and it
-    /// guards no other data.
-    stopping: &'a AtomicBool,
+    control: &'a SnapshotControl,
     began: Instant,
     time_limit: Duration,
+    can_be_cancelled: AtomicBool,
 }
 
 impl Deadline<'_> {
     /// Starts the clock for a snapshot.
-    pub(crate) fn new(stopping: &AtomicBool, time_limit: Duration) -> Deadline<'_> {
-        Deadline {
-            stopping,
+    pub(crate) fn new(control: &SnapshotControl, time_limit: Duration) -> Deadline<'_> {
+        control.is_cancelled.store(false, Ordering::Relaxed);
+        let deadline = Deadline {
+            control,
             began: Instant::now(),
             time_limit,
-        }
+            can_be_cancelled: AtomicBool::new(false),
+        };
+        deadline.advance();
+        deadline
     }
 
     /// Time since the snapshot started.
@@ -34,12 +69,38 @@ impl Deadline<'_> {
         self.began.elapsed()
     }
 
-    /// Fails if the process is shutting down or the time limit has expired.
+    pub(crate) fn time_limit(&self) -> Duration {
+        self.time_limit
+    }
+
+    /// Records progress, which restarts the time limit.
+    pub(crate) fn advance(&self) {
+        *self.control.advanced_at.lock() = Some(Instant::now());
+    }
+
+    pub(crate) fn allow_cancelling(&self) {
+        self.can_be_cancelled.store(true, Ordering::Relaxed);
+    }
+
+    /// Whether a more urgent snapshot is waiting.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.control.is_cancelled.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn has_expired(&self) -> bool {
+        let advanced_at = self.control.advanced_at();
+        advanced_at.is_none_or(|at| at.elapsed() >= self.time_limit)
+    }
+
+    /// Fails if the snapshot must be aborted.
     pub(crate) fn check(&self) -> Result<(), SnapshotError> {
-        if self.stopping.load(Ordering::Relaxed) {
+        if self.control.is_stopping() {
             return Err(SnapshotError::stopped());
         }
-        if self.elapsed() >= self.time_limit {
+        if self.can_be_cancelled.load(Ordering::Relaxed) && self.is_cancelled() {
+            return Err(SnapshotError::cancelled());
+        }
+        if self.has_expired() {
             return Err(SnapshotError::time_limit_reached(self.time_limit));
         }
         Ok(())
@@ -50,21 +111,33 @@ impl Deadline<'_> {
 mod tests {
     use super::*;
 
+    const LIMIT: Duration = Duration::from_secs(600);
+
     #[test]
-    fn a_snapshot_ends_at_its_time_limit_and_at_a_stop() {
-        let going = AtomicBool::new(false);
-        let stopping = AtomicBool::new(true);
-        let long = Duration::from_secs(600);
-        Deadline::new(&going, long).check().unwrap();
-        let late = Deadline::new(&going, Duration::ZERO).check().unwrap_err();
-        assert_eq!(
-            (late.kind(), late.exit_code()),
-            ("cut_aborted", 75),
-            "{late}"
-        );
-        assert_eq!(
-            Deadline::new(&stopping, long).check().unwrap_err().kind(),
-            "unavailable"
-        );
+    fn a_snapshot_ends_without_progress_and_at_a_stop() {
+        let control = SnapshotControl::default();
+        let limit = Deadline::new(&control, LIMIT);
+        *control.advanced_at.lock() = Some(Instant::now() - LIMIT);
+        let late = limit.check().unwrap_err();
+        assert_eq!((late.kind(), late.exit_code()), ("cut_aborted", 75));
+        limit.advance();
+        limit.check().unwrap();
+        control.stop();
+        assert_eq!(limit.check().unwrap_err().kind(), "unavailable");
+    }
+
+    #[test]
+    fn a_cancellation_needs_consent_and_spares_the_next_snapshot() {
+        let control = SnapshotControl::default();
+        for _ in 0..2 {
+            let limit = Deadline::new(&control, LIMIT);
+            control.cancel();
+            limit.check().unwrap();
+            limit.allow_cancelling();
+            assert_eq!(limit.check().unwrap_err().kind(), "cut_aborted");
+        }
+        let next = Deadline::new(&control, LIMIT);
+        next.allow_cancelling();
+        next.check().unwrap();
     }
 }

@@ -255,9 +255,15 @@ impl SnapshotError {
     /// server that times out, so callers see no difference.
     pub(crate) fn time_limit_reached(time_limit: Duration) -> SnapshotError {
         let message = format!(
-            "the snapshot took longer than {time_limit:?}: increase snapshot.time_limit in \
-             mcomp.cfg"
+            "the snapshot made no progress for {time_limit:?} (snapshot.time_limit): check the \
+             disk of the snapshot folder"
         );
+        SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)
+    }
+
+    /// The error for a periodic snapshot or a pruning that has made way for an urgent snapshot.
+    pub(crate) fn cancelled() -> SnapshotError {
+        let message = "it was cancelled in favor of a more urgent snapshot";
         SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)
     }
 

@@ -19,9 +19,7 @@
 //! - We validate every length, count and name in a file before we use it or allocate memory for it.
 //! - Nobody can tamper with a signed file undetected, unless they have the key.
 //! - A reader keeps in memory only the chunk table, the poisoned ranges, the allocation names, and
-//!   about one chunk for each file of a chain. The chunk table takes 64 bytes per chunk. It stays
-//!   small because writers bridge gaps of fewer than [`GAP_BLOCKS`] blocks instead of starting a
-//!   new chunk.
+//!   about one chunk for each file of a chain. The chunk table takes 64 bytes per chunk.
 //!
 //! Someone with write access to the folder can still create a valid unsigned file, or replace a
 //! file with an older one.
@@ -49,7 +47,9 @@ mod reader;
 mod receipts;
 mod retention;
 mod source;
+mod summary;
 mod temp;
+mod verify;
 mod writer;
 
 #[cfg(test)]
@@ -66,6 +66,8 @@ mod mac_tests;
 mod model_tests;
 #[cfg(test)]
 mod poison_tests;
+#[cfg(test)]
+mod stripe_tests;
 
 pub use allocation_table::SavedAllocation;
 pub(crate) use allocation_table::write as write_allocation_table;
@@ -79,9 +81,10 @@ pub(crate) use entry::sort_and_inherit;
 pub use entry::{SnapshotEntry, SnapshotState};
 pub use error::{FileError, FilePart};
 pub use folder::{Folder, Pruned};
+pub(crate) use format::batch::chunk_ranges;
+pub use format::batch::{ChunkBatch, ChunkEncoder};
 pub(crate) use format::chunk::is_zero;
-pub use format::chunk::{Codec, Decoded, EncodedChunk, MAX_CHUNK_BYTES};
-pub use format::chunker::{BlockRange, Chunker, GAP_BLOCKS, MAX_CHUNK_BLOCKS, chunk_ranges};
+pub use format::chunk::{Codec, Decoded, MAX_CHUNK_BYTES};
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
 pub use format::meta::{
@@ -94,17 +97,24 @@ pub use format::poison::PoisonedBlocks;
 pub(crate) use job_folder::{ancestors_after_resume, choose_for_resume};
 pub use key::SNAPSHOT_KEY_NAME;
 pub(crate) use key::SnapshotKey;
-pub use merge::{ChunkSlice, MemoryCursor, MemoryRange, RangeContents};
+pub use merge::{MemoryCursor, MemoryRange, RangeContents};
+pub(crate) use out::SnapshotOutput;
 pub(crate) use random_access::ChunkCache;
 pub use reader::SnapshotFile;
 pub(crate) use receipts::{RECEIPTS_FILE, Receipts};
 pub(crate) use retention::Retention;
 pub use retention::{PruneScope, newest_lost};
-
+pub(crate) use summary::FileSummary;
+pub(crate) use verify::{SpanBuffers, SpanReader};
+pub(crate) use writer::SealedSnapshot;
 pub use writer::{FinishedSnapshot, SnapshotWriter};
 
 /// Size of a block in bytes. Snapshots store memory in whole blocks.
 pub const BLOCK_BYTES: u64 = 4096;
+
+/// Size and alignment of a *stripe*, a part of a file that only one machine writes. Network file
+/// systems lock a file in large units: on MooseFS, writers that share 64 MiB are 30 times slower.
+pub const STRIPE_BYTES: u64 = 64 << 20;
 
 /// A callback that reports the progress of a long operation, as (bytes done, total bytes).
 pub type ProgressFn<'a> = &'a mut dyn FnMut(u64, u64);

@@ -1,10 +1,11 @@
-//! The master's side of copying memory: receives chunks from all snapshot processes and writes them
-//! into one file.
+//! The master's side of copying memory. It assigns stripes of the file to the snapshot processes
+//! that can write to it, and writes the chunks that they send instead.
 //!
 //! There is one receiving thread per connection, and a single writer. The short queue between them
 //! bounds the master's memory use and provides backpressure, so a slow disk slows down the snapshot
-//! processes but never the servers. All these threads run at low priority.
+//! processes but never the servers.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::{ControlFlow, Range};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::Builder;
@@ -12,36 +13,53 @@ use std::time::Duration;
 
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Stream};
-use mcomp_shm::{STEP_BYTES, in_background};
+use mcomp_shm::STEP_BYTES;
 use mcomp_wire::control::{
     self, SnapshotCollect, SnapshotCollected, SnapshotPoison, SnapshotProgress,
 };
-use mcomp_wire::{Chunk, Kind, Role};
+use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
 use crate::connect::connect_snapshot_process;
 use crate::cut_coordinator::CopySource;
 use crate::deadline::Deadline;
-use crate::file::{BLOCK_BYTES, Codec, EncodedChunk, SnapshotWriter};
+use crate::file::{BLOCK_BYTES, ChunkBatch, STRIPE_BYTES, SnapshotWriter};
+use crate::parallel::Effort;
 
-/// Maximum number of chunks, from all servers together, that are queued for the writer.
+/// Maximum number of batches, from all servers together, that are queued for the writer.
 const QUEUE: usize = 16;
 
 /// How often an idle writer checks for shutdown and for the snapshot's time limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
+/// The snapshot process that has written each stripe, by the stripe's offset.
+pub(crate) type StripeWriters = BTreeMap<u64, u32>;
+
+/// Which snapshot processes had direct access to a new file.
+#[derive(Debug, Default)]
+pub(crate) struct Sharing {
+    pub(crate) processes: BTreeSet<u32>,
+    pub(crate) writers: StripeWriters,
+}
+
 /// A connection over which a snapshot process sends us one server's share of the memory.
 #[derive(Debug)]
 pub(crate) struct CopyStream {
     name: String,
-    /// The ID of the server whose share of the memory is being copied.
-    server: usize,
+    /// The ID of the snapshot process.
+    process: u32,
     connection: Connection,
 }
 
 /// A message from a receiving thread to the writer.
 enum GatherEvent {
-    Chunk(EncodedChunk),
+    Chunks(ChunkBatch),
+    /// A process asks for the offset of a new stripe.
+    StripeWanted(u32, SyncSender<u64>),
+    /// A process has written these chunks at this offset.
+    Written(u64, ChunkBatch),
+    /// This process could open our file.
+    SharesFolder(u32),
     PoisonedBlocks(Vec<Range<u64>>),
     Progress {
         server: usize,
@@ -76,27 +94,23 @@ impl CopyStream {
         mut connected: Vec<Option<CopyStream>>,
         sources: &[CopySource],
     ) -> Result<Vec<CopyStream>, SnapshotError> {
-        let for_source = |(home, source): (usize, &CopySource)| {
+        let for_source = |source: &CopySource| {
             let idle = connected
                 .get_mut(source.server as usize)
                 .and_then(Option::take);
-            let copier = match idle {
-                Some(copier) => copier,
-                None => CopyStream::connect(config, source.server)?,
-            };
-            Ok(CopyStream {
-                server: home,
-                ..copier
-            })
+            match idle {
+                Some(copier) => Ok(copier),
+                None => CopyStream::connect(config, source.server),
+            }
         };
-        sources.iter().enumerate().map(for_source).collect()
+        sources.iter().map(for_source).collect()
     }
 
     fn connect(config: &Config, id: u32) -> Result<CopyStream, SnapshotError> {
         let (name, connection) = connect_snapshot_process(config, id, Role::Node)?;
         Ok(CopyStream {
             name,
-            server: id as usize,
+            process: id,
             connection,
         })
     }
@@ -135,19 +149,40 @@ impl CopyStream {
         self.connection.set_max_read_size(STEP_BYTES);
         self.connection
             .start(Kind::SnapshotCollect, &control::encode(request))?;
-        let mut received = SnapshotCollected {
-            chunks: 0,
-            poisoned_blocks: 0,
-        };
+        let mut received = SnapshotCollected::default();
+        let mut memory_bytes = 0;
+        // The part of the process's current stripe for which it has yet to report chunks.
+        let mut stripe = 0..0;
         let first = u64::from(request.home) * k;
         // Receives and forwards one frame. Returns whether to keep going.
         let mut receive_next = || -> Result<bool, CallError> {
-            let server = self.server;
+            let server = request.home as usize;
             let (header, body) = self.connection.next_reply()?;
             let event = match Kind::from_wire(header.kind) {
-                Some(Kind::SnapshotChunk) => {
-                    received.chunks += 1;
-                    GatherEvent::Chunk(read_chunk(body)?)
+                Some(Kind::SnapshotChunks) => {
+                    let batch = ChunkBatch::parse(body, request.is_signed)
+                        .map_err(|error| CallError::BadReply(error.to_string()))?;
+                    count_memory(&batch, first..first + k, &mut memory_bytes)?;
+                    received.chunks += batch.entries.len() as u64;
+                    if batch.bytes.is_empty() {
+                        GatherEvent::Written(take_from(&mut stripe, batch.file_bytes())?, batch)
+                    } else {
+                        GatherEvent::Chunks(batch)
+                    }
+                }
+                // A process must use one stripe before it gets the next.
+                Some(Kind::SnapshotStripe)
+                    if request.file.is_some() && stripe.end - stripe.start < STRIPE_BYTES =>
+                {
+                    let (reply, offsets) = sync_channel(1);
+                    let _ = events.send(GatherEvent::StripeWanted(self.process, reply));
+                    let Ok(offset) = offsets.recv() else {
+                        return Ok(false);
+                    };
+                    stripe = offset..offset + STRIPE_BYTES;
+                    self.connection
+                        .start(Kind::SnapshotStripe, &control::encode(&offset))?;
+                    return Ok(true);
                 }
                 Some(Kind::SnapshotPoison) => {
                     let SnapshotPoison { ranges: runs } = control::decode(body)?;
@@ -159,13 +194,18 @@ impl CopyStream {
                     progress: control::decode(body)?,
                 },
                 Some(Kind::SnapshotCollect) => {
-                    return check_counts(&received, &control::decode(body)?).map(|()| false);
+                    let sent = control::decode(body)?;
+                    check_counts(&received, &sent)?;
+                    if sent.shares_folder {
+                        let _ = events.send(GatherEvent::SharesFolder(self.process));
+                    }
+                    return Ok(false);
                 }
                 _ => return Err(CallError::BadReply(format!("unexpected frame: {header}"))),
             };
             Ok(events.send(event).is_ok())
         };
-        in_background(k, || match receive_next() {
+        Effort::for_snapshot(request.is_urgent, k).repeat(|| match receive_next() {
             Ok(true) => ControlFlow::Continue(()),
             ended => ControlFlow::Break(ended.map(drop)),
         })
@@ -180,13 +220,13 @@ pub(crate) fn write_snapshot(
     writer: &mut SnapshotWriter,
     limit: &Deadline<'_>,
     progress: &mut (dyn FnMut(SnapshotProgress) + Send),
-) -> Result<(), SnapshotError> {
+) -> Result<Sharing, SnapshotError> {
     let handles: Vec<Stream> = copiers.iter().map(CopyStream::handle).collect();
     let (sender, events) = sync_channel(QUEUE);
     std::thread::scope(|scope| {
         let start = || {
             for (copier, request) in copiers.into_iter().zip(requests) {
-                let name = format!("receive-{}", copier.server);
+                let name = format!("receive-{}", request.home);
                 let sender = sender.clone();
                 let receive = move || copier.receive(k, request, &sender);
                 let thread = Builder::new().name(name).stack_size(256 << 10);
@@ -195,7 +235,8 @@ pub(crate) fn write_snapshot(
                     .map_err(SnapshotError::Thread)?;
             }
             drop(sender);
-            write_all(events, k, requests.len(), writer, limit, progress)
+            let effort = Effort::for_snapshot(requests[0].is_urgent, k);
+            write_all(events, effort, requests.len(), writer, limit, progress)
         };
         let written = start();
         // Unblock any receiving threads that are still waiting for their peers after an error, so
@@ -234,36 +275,52 @@ pub(crate) fn poison_if_unchanged(
 
 fn write_all(
     events: Receiver<GatherEvent>,
-    k: u64,
+    effort: Effort,
     servers: usize,
     writer: &mut SnapshotWriter,
     limit: &Deadline<'_>,
     progress: &mut (dyn FnMut(SnapshotProgress) + Send),
-) -> Result<(), SnapshotError> {
+) -> Result<Sharing, SnapshotError> {
     let mut by_server = vec![SnapshotProgress { done: 0, total: 0 }; servers];
+    let mut sharing = Sharing::default();
+    let shared = &mut sharing;
     // Handles one message from the receiving threads. Returns false once they have all finished.
     let mut write_next = move || -> Result<bool, SnapshotError> {
+        limit.check()?;
         match events.recv_timeout(POLL_INTERVAL) {
-            Ok(GatherEvent::Chunk(chunk)) => writer.append(&chunk)?,
+            Ok(GatherEvent::Chunks(batch)) => writer.append(&batch)?,
+            Ok(GatherEvent::StripeWanted(process, reply)) => {
+                let offset = writer.reserve_stripe()?;
+                shared.writers.insert(offset, process);
+                let _ = reply.send(offset);
+            }
+            Ok(GatherEvent::Written(offset, batch)) => writer.record(offset, &batch),
+            Ok(GatherEvent::SharesFolder(process)) => {
+                shared.processes.insert(process);
+            }
             Ok(GatherEvent::PoisonedBlocks(runs)) => writer.poison(&runs),
             Ok(GatherEvent::Progress {
                 server,
                 progress: latest,
             }) => {
+                if by_server[server] == latest {
+                    return Ok(true);
+                }
                 by_server[server] = latest;
                 progress(sum(&by_server));
             }
             Ok(GatherEvent::Failed(error)) => return Err(error),
             Err(RecvTimeoutError::Disconnected) => return Ok(false),
-            Err(RecvTimeoutError::Timeout) => {}
+            Err(RecvTimeoutError::Timeout) => return Ok(true),
         }
-        limit.check()?;
+        limit.advance();
         Ok(true)
     };
-    in_background(k, || match write_next() {
+    effort.repeat(move || match write_next() {
         Ok(true) => ControlFlow::Continue(()),
         ended => ControlFlow::Break(ended.map(drop)),
-    })
+    })?;
+    Ok(sharing)
 }
 
 /// Sums the progress of all servers. The addition saturates because the numbers come from peers.
@@ -318,64 +375,73 @@ fn count_poisoned(
     Ok(())
 }
 
-fn read_chunk(body: &[u8]) -> Result<EncodedChunk, CallError> {
-    let chunk = Chunk::parse(body)?;
-    let unknown = || CallError::BadReply(format!("chunk codec {}", chunk.codec));
-    let codec = Codec::from_number(chunk.codec).ok_or_else(unknown)?;
-    EncodedChunk::from_parts(
-        chunk.addr,
-        chunk.length,
-        codec,
-        chunk.crc,
-        chunk.stored.to_vec(),
-    )
-    .map_err(|error| CallError::BadReply(error.to_string()))
+/// Like [`count_poisoned`], but for the bytes of memory in a batch of chunks.
+fn count_memory(batch: &ChunkBatch, memory: Range<u64>, count: &mut u64) -> Result<(), CallError> {
+    for entry in &batch.entries {
+        *count += u64::from(entry.length);
+        let is_inside = memory.contains(&entry.address) && entry.end() <= memory.end;
+        if !is_inside || *count > memory.end - memory.start {
+            return Err(CallError::BadReply(format!(
+                "the chunk at {} does not fit into the memory {memory:?}",
+                entry.address
+            )));
+        }
+    }
+    Ok(())
+}
+
+/// Removes `bytes` from the unused part of a stripe, and returns their offset.
+fn take_from(stripe: &mut Range<u64>, bytes: u64) -> Result<u64, CallError> {
+    if bytes == 0 || bytes > stripe.end - stripe.start {
+        return Err(CallError::BadReply(format!(
+            "it has written {bytes} bytes, but its stripe has only the offsets {stripe:?} left"
+        )));
+    }
+    stripe.start += bytes;
+    Ok(stripe.start - bytes)
 }
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::AtomicBool;
-
     use mcomp_wire::Header;
     use uuid::Uuid;
 
     use super::*;
-    use crate::file::{Folder, Meta, ServerRecord, SnapshotKind};
+    use crate::deadline::SnapshotControl;
+    use crate::file::{ChunkEncoder, Folder, Meta, ServerRecord, SnapshotKind};
     use crate::fixture::TestPeer;
 
     /// Receives a copy from a process that sends one chunk, but reports `sent`.
     fn receive(sent: u64) -> Option<SnapshotError> {
         let mut peer = TestPeer::start(move |peer, request| {
-            let chunk = EncodedChunk::encode(Uuid::nil(), 0, &[7; 4096], 0).unwrap();
-            let body = Chunk::from(&chunk);
+            let encoder = ChunkEncoder {
+                cut: Uuid::nil(),
+                level: 0,
+                is_signed: false,
+            };
+            let mut batch = ChunkBatch::default();
+            encoder.encode(0, &[7; 4096], &mut batch).unwrap();
             let header = Header {
-                kind: Kind::SnapshotChunk as u8,
+                kind: Kind::SnapshotChunks as u8,
                 flags: mcomp_wire::flags::MORE,
                 ..request
             };
-            peer.reply(header, &[&body.emit_head(), body.stored].concat());
+            peer.reply(header, &[batch.emit_entries(), batch.bytes].concat());
             peer.reply(
                 request,
                 &control::encode(&SnapshotCollected {
                     chunks: sent,
-                    poisoned_blocks: 0,
+                    ..Default::default()
                 }),
             );
         });
         let copier = CopyStream {
             name: "a copier".into(),
-            server: 0,
+            process: 0,
             connection: peer.connect(),
         };
         let (sender, events) = sync_channel(QUEUE);
-        let request = SnapshotCollect {
-            cut: Uuid::nil(),
-            epoch: 1,
-            segment: Uuid::nil(),
-            since: 0,
-            level: 0,
-            home: 0,
-        };
+        let request = SnapshotCollect::default();
         copier.receive(4096, &request, &sender);
         drop(sender);
         events.iter().find_map(|event| {
@@ -416,18 +482,11 @@ mod tests {
         let mut peer = TestPeer::start(|_, _| {});
         let copiers = vec![CopyStream {
             name: "a copier".into(),
-            server: 0,
+            process: 0,
             connection: peer.connect(),
         }];
-        let request = SnapshotCollect {
-            cut: Uuid::nil(),
-            epoch: 2,
-            segment: Uuid::nil(),
-            since: 0,
-            level: 0,
-            home: 0,
-        };
-        let going = AtomicBool::new(false);
+        let request = SnapshotCollect::default();
+        let going = SnapshotControl::default();
         let limit = Deadline::new(&going, Duration::from_millis(1));
         let aborted = write_snapshot(copiers, 4096, &[request], &mut writer, &limit, &mut |_| {})
             .unwrap_err();
@@ -468,8 +527,8 @@ mod tests {
             "more poisoned blocks than blocks"
         );
         let collected = |poisoned_blocks| SnapshotCollected {
-            chunks: 0,
             poisoned_blocks,
+            ..Default::default()
         };
         assert!(check_counts(&collected(1), &collected(2)).is_err());
     }

@@ -16,13 +16,16 @@
 //!    old contents in a *shadow page*. The master then works out which allocations existed at the
 //!    cut (`allocation_table.rs`).
 //! 3. **Copy** (`collect.rs`). Each snapshot process reads its server's segment as it was at the
-//!    cut, and compresses it into chunks.
-//! 4. **Send** (`service.rs`, `gather.rs`). The snapshot processes stream the chunks to the master.
-//! 5. **Write** (`file/writer.rs`). The master writes the file, renames it into place, and prunes
+//!    cut, and encodes it into chunks.
+//! 4. **Write** (`service/bulk.rs`, `gather.rs`). A process that shares the master's folder writes
+//!    whole *stripes* of the file itself, and another machine reads them back (`master/check.rs`).
+//!    All other chunks are sent to the master.
+//! 5. **Publish** (`file/writer.rs`). The master signs the file, renames it into place, and prunes
 //!    old snapshots (`file/retention.rs`). A background thread copies the file to the *backup*,
 //!    which is a second folder or an object store (`backup.rs`, `s3.rs`).
-//! 6. **Restore** (`restore.rs`). An operator writes a snapshot back into a cluster over the
-//!    network. The master can also do this automatically when memory is lost (`recovery.rs`). It
+//! 6. **Restore** (`restore.rs`). An operator writes a snapshot back into a cluster. Each snapshot
+//!    process that sees the file loads its own server, and the other servers are sent their part.
+//!    The master can also restore automatically when memory is lost (`recovery.rs`). It
 //!    then searches every folder and the backup (`latest.rs`, `peer_folder.rs`) for the newest
 //!    snapshot (`newest.rs`).
 //!
@@ -78,6 +81,10 @@
 //! |---|---|---|
 //! | `SnapshotQueue::tickets` | the order of waiting snapshots | a counter update |
 //! | `SnapshotStats::counts` | counters and the last result | a string copy |
+//! | `SnapshotControl::advanced_at` | when the master last made progress | a copy |
+//! | `Master::faults` | what has gone wrong in the folder | a copy |
+//! | `SUMMARIES` | what we know about large files | a copy |
+//! | `SpareBatches` | buffers for chunks | a push or a pop |
 //! | `Schedule::state` | the cached folder listing and timestamps | a copy |
 //! | `Backups::state` | missing and verified copies, and the requests waiting for them | a copy of file names |
 //! | `Store::retries` | an object store client's stop flag and ongoing failure | a string copy |
@@ -109,6 +116,7 @@ mod master;
 mod members;
 mod metrics;
 mod newest;
+mod parallel;
 mod peer_folder;
 mod prefix_restore;
 mod recovery;
@@ -126,10 +134,11 @@ pub use dataset::Dataset;
 pub use error::SnapshotError;
 pub use file::SNAPSHOT_KEY_NAME;
 pub use latest::{Latest, Resume};
+pub use mcomp_wire::control::SnapshotCreate;
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
-    create, create_as, create_for_job, create_for_program, find_lost_majority, flaw_of, list,
-    snapshotter_status,
+    cancel_periodic, create, create_as, create_for_job, create_for_program, find_lost_majority,
+    flaw_of, list, snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{

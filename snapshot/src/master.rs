@@ -4,9 +4,16 @@
 //! few times. It also retries a snapshot that was interrupted by a server restarting or moving. Any
 //! other error aborts the snapshot: we remove its file and tell the servers, and the next snapshot
 //! starts from scratch.
+//!
+//! The snapshot processes that share our folder write most of a large file themselves. If that
+//! fails, or what they wrote doesn't read back, we start again and have them send us everything.
 
+mod check;
+mod parent;
+
+use std::collections::HashSet;
 use std::num::NonZeroU32;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -19,17 +26,21 @@ use mcomp_wire::control::{
 };
 use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords, Work};
 use mcomp_wire::{Role, Status};
+use parking_lot::Mutex;
+use uuid::Uuid;
 
+use self::check::{Checkers, Coverage};
+use self::parent::Parents;
 use crate::SnapshotError;
 use crate::connect::{ensure_snapshot_key, file_keys};
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
-use crate::deadline::Deadline;
+use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
-    Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_CHAIN_FILES, MAX_NUMBER,
-    Mac, Meta, Parent, SavedAllocation, ServerRecord, SnapshotEntry, SnapshotFile, SnapshotKind,
-    SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
+    Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_NUMBER, Meta, Parent,
+    STRIPE_BYTES, SavedAllocation, SealedSnapshot, ServerRecord, SnapshotEntry, SnapshotFile,
+    SnapshotKind, SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
 };
-use crate::gather::{CopyStream, write_snapshot};
+use crate::gather::{CopyStream, Sharing, StripeWriters, write_snapshot};
 use crate::latest::baseline::find_unchanged;
 use crate::members::Members;
 use crate::peer_folder::local_folder;
@@ -43,9 +54,8 @@ const MAX_CUTS: u32 = 4;
 /// allocation table we couldn't get.
 const RESTART_DELAY: Duration = Duration::from_millis(100);
 
-/// As long as a chain's incremental files total less than this, their size never forces a new full
-/// snapshot.
-const MIN_CHAIN_BYTES: u64 = 16 << 20;
+/// For how long we write every byte ourselves, after the other processes have failed to.
+const WRITE_ALONE_TIME: Duration = Duration::from_secs(3600);
 
 /// Maximum number of snapshots in a listing that we send to a peer.
 const MAX_LISTED: usize = 100;
@@ -63,7 +73,9 @@ pub(crate) enum SnapshotRequest {
     Scheduled,
     /// Save all blocks, in a file that this many later ones of its kind replace.
     Rotating(NonZeroU32),
-    /// Save all blocks for a scratch cluster's controller, unless they still match the baseline.
+    /// Like `Rotating`, but incremental in the same way as `Scheduled`.
+    RotatingIncremental(NonZeroU32),
+    /// Save the memory for a scratch cluster's controller, unless it still matches the baseline.
     Job(Occasion, Option<Baseline>),
 }
 
@@ -71,11 +83,37 @@ impl SnapshotRequest {
     fn kind(self, work: Work) -> SnapshotKind {
         match self {
             SnapshotRequest::Full | SnapshotRequest::Incremental => SnapshotKind::Checkpoint,
-            SnapshotRequest::Rotating(keep) => SnapshotKind::Rotating(keep),
+            SnapshotRequest::Rotating(keep) | SnapshotRequest::RotatingIncremental(keep) => {
+                SnapshotKind::Rotating(keep)
+            }
             SnapshotRequest::Scheduled => SnapshotKind::Scheduled,
             SnapshotRequest::Job(occasion, _) => SnapshotKind::of_job(occasion, work),
         }
     }
+
+    /// Whether a job is ending or has to hurry, so that the snapshot should use all cores.
+    fn is_urgent(self) -> bool {
+        matches!(self, SnapshotRequest::Job(occasion, _) if occasion != Occasion::Periodic)
+    }
+}
+
+/// What a running snapshot reports.
+pub(crate) enum SnapshotUpdate {
+    Progress(SnapshotProgress),
+    /// A job's file is durable under its final name, although we still have to check and prune.
+    /// `None` takes that back, because the check has failed.
+    Published(Option<SnapshotCreated>),
+}
+
+type Observer<'a> = &'a mut (dyn FnMut(SnapshotUpdate) + Send);
+
+/// What earlier snapshots have found out about the folder.
+#[derive(Clone, Debug, Default)]
+struct FolderFaults {
+    /// When we last had to write a file alone, after the other processes had failed to.
+    wrote_alone_at: Option<Instant>,
+    /// The snapshots that have failed a check, on which no new one must build.
+    damaged: HashSet<Uuid>,
 }
 
 /// Creates a cluster's snapshots, one at a time.
@@ -83,7 +121,9 @@ impl SnapshotRequest {
 pub(crate) struct Master {
     members: Members,
     queue: SnapshotQueue,
-    stopping: AtomicBool,
+    time_limit: Duration,
+    control: SnapshotControl,
+    faults: Mutex<FolderFaults>,
 }
 
 impl Master {
@@ -92,7 +132,9 @@ impl Master {
         Master {
             members,
             queue: SnapshotQueue::default(),
-            stopping: AtomicBool::new(false),
+            time_limit: config.snapshot().time_limit,
+            control: SnapshotControl::default(),
+            faults: Mutex::default(),
         }
     }
 
@@ -107,9 +149,14 @@ impl Master {
         self.members.is_replaced(id)
     }
 
-    /// Aborts the snapshot in progress and any later ones, because the process is shutting down.
-    pub(crate) fn stop(&self) {
-        self.stopping.store(true, Ordering::Relaxed);
+    /// Whether we are busy with snapshots, and have made progress within the time limit.
+    pub(crate) fn is_advancing(&self) -> bool {
+        let advanced_at = self.control.advanced_at();
+        self.queue.len() > 0 && advanced_at.is_some_and(|at| at.elapsed() < self.time_limit)
+    }
+
+    pub(crate) fn control(&self) -> &SnapshotControl {
+        &self.control
     }
 
     /// Waits for earlier requests to finish, creates a snapshot, and records the result in `stats`.
@@ -119,14 +166,17 @@ impl Master {
         &self,
         request: SnapshotRequest,
         stats: &SnapshotStats,
-        progress: &mut (dyn FnMut(SnapshotProgress) + Send),
+        observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
+        if request.is_urgent() {
+            self.control.cancel();
+        }
         let _guard = self
             .queue
             .wait_for_turn()
             .ok_or_else(SnapshotError::queue_full)?;
         stats.record_start();
-        let created = self.create_with_retries(request, progress);
+        let created = self.create_with_retries(request, observer);
         match &created {
             Ok(created) => {
                 stats.record_success(created);
@@ -160,19 +210,38 @@ impl Master {
     fn create_with_retries(
         &self,
         request: SnapshotRequest,
-        progress: &mut (dyn FnMut(SnapshotProgress) + Send),
+        observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
         let mut restart_began = None;
+        let mut shared_failure = None;
+        let wrote_alone_at = self.faults.lock().wrote_alone_at;
+        let can_share = wrote_alone_at.is_none_or(|at| at.elapsed() >= WRITE_ALONE_TIME);
+        let limit = Deadline::new(&self.control, self.time_limit);
         loop {
+            limit.advance();
+            let config = self.current_config();
             let attempt = SnapshotAttempt {
-                config: self.current_config(),
+                shares_file: can_share && shared_failure.is_none() && config.k() >= STRIPE_BYTES,
+                config,
                 request,
-                stopping: &self.stopping,
+                limit: &limit,
+                faults: &self.faults,
+                has_stripes: AtomicBool::new(false),
             };
-            let error = match attempt.run(progress) {
-                Err(error) if !self.stopping.load(Ordering::Relaxed) => error,
-                ended => return ended,
+            let error = match attempt.run(observer) {
+                Ok(mut created) => {
+                    if let Some(error) = &shared_failure {
+                        created.warning = self.keep_writing_alone(error);
+                    }
+                    return Ok(created);
+                }
+                Err(error) if self.control.is_stopping() => return Err(error),
+                Err(error) => error,
             };
+            if attempt.might_succeed_alone(&error) {
+                shared_failure = Some(error);
+                continue;
+            }
             let is_leaving = matches!(error.status(), Status::Stopping | Status::Moved);
             let has_changed = || self.current_config().servers() != attempt.config.servers();
             let is_still_restarting = restart_began.is_some()
@@ -187,6 +256,26 @@ impl Master {
             }
             std::thread::sleep(RESTART_DELAY);
         }
+    }
+
+    /// Remembers that we could save alone after a shared file had failed with `error`. Returns a
+    /// warning for the user, but only the first time.
+    fn keep_writing_alone(&self, error: &SnapshotError) -> Option<String> {
+        if self
+            .faults
+            .lock()
+            .wrote_alone_at
+            .replace(Instant::now())
+            .is_some()
+        {
+            return None;
+        }
+        let warning = format!(
+            "saving through the master, which is slower, because the machines could not write the \
+             file together: {error}; check how they mount the snapshot folder"
+        );
+        tracing::warn!("{warning}");
+        Some(warning)
     }
 }
 
@@ -219,15 +308,27 @@ struct SnapshotAttempt<'a> {
     /// The configuration, with the server list as of the start of the attempt.
     config: Config,
     request: SnapshotRequest,
-    stopping: &'a AtomicBool,
+    limit: &'a Deadline<'a>,
+    faults: &'a Mutex<FolderFaults>,
+    /// Whether we let the snapshot processes write to the file.
+    shares_file: bool,
+    /// Whether one of them has been given a stripe. Relaxed, because we read it after joining the
+    /// thread that sets it.
+    has_stripes: AtomicBool,
+}
+
+/// A snapshot whose cut has been made.
+struct PlannedSnapshot<'a> {
+    meta: Meta,
+    table: Option<&'a [SavedAllocation]>,
+    keys: Option<FileKeys>,
+    folder: &'a Folder,
+    hold_us: u64,
 }
 
 impl SnapshotAttempt<'_> {
-    fn run(
-        &self,
-        progress: &mut (dyn FnMut(SnapshotProgress) + Send),
-    ) -> Result<SnapshotCreated, SnapshotError> {
-        let limit = Deadline::new(self.stopping, self.config.snapshot().time_limit);
+    fn run(&self, observer: Observer<'_>) -> Result<SnapshotCreated, SnapshotError> {
+        let limit = self.limit;
         limit.check()?;
         let begin = || {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
@@ -246,50 +347,68 @@ impl SnapshotAttempt<'_> {
                 ..Options::for_command(&self.config)
             };
             let metadata = Cluster::with_options(options)?;
-            let (cut, table) = self.cut_with_allocations(&limit, &copiers, &metadata)?;
+            let (cut, table) = self.cut_with_allocations(limit, &copiers, &metadata)?;
             Ok((cut, table, copiers, folder, metadata))
         };
-        let (cut, table, copiers, folder, metadata) =
+        let (mut cut, table, mut copiers, folder, metadata) =
             begin().inspect_err(|error| report_failure(&self.config, error))?;
         let records = cut
             .position()
             .and_then(|_| metadata.admin().snapshot_records().ok());
-        let cut_id = cut.id();
-        let hold_us = cut.hold().as_micros() as u64;
         if let Some(chain) = self.unchanged(&cut, table.as_deref(), &folder) {
+            let created = describe_existing(&chain, cut.hold().as_micros() as u64, limit);
             cut.end(None);
-            return Ok(describe_existing(&chain, hold_us, &limit));
+            return Ok(created);
         }
-        match self.save(
-            (&cut, table.as_deref(), records.as_ref()),
-            copiers,
-            &folder,
-            &limit,
-            progress,
-        ) {
-            Ok((finished, meta)) => {
-                if let Some(records) = &records {
-                    record(&metadata, records, &meta);
-                }
-                self.end_and_prune(cut, &folder, &meta);
-                Ok(SnapshotCreated {
-                    cut: cut_id,
-                    name: finished.name.to_string(),
-                    path: finished.path.display().to_string(),
-                    full: meta.is_full(),
-                    memory_bytes: finished.memory_bytes,
-                    file_bytes: finished.file_bytes,
-                    hold_us,
-                    took_us: limit.elapsed().as_micros() as u64,
-                    allocations: table.as_ref().map(|table| {
-                        let listed = table.iter().filter(|saved| saved.parent.is_none());
-                        listed.count() as u64
-                    }),
-                    poisoned_blocks: finished.poisoned_blocks,
-                })
+        let save = || {
+            let plan = self.plan(&cut, table.as_deref(), records.as_ref(), &folder)?;
+            // After a slow cut, the snapshot processes are about to close our idle connections.
+            if limit.elapsed() >= limit.time_limit() / 2 {
+                copiers.clear();
             }
-            Err(error) => Err(cut.end(Some(&error.to_string())).unwrap_or(error)),
+            limit.advance();
+            let copiers = CopyStream::for_sources(&self.config, copiers, cut.sources())?;
+            let (sealed, sharing) =
+                cut.renew_during(limit, || self.write(&plan, copiers, observer))?;
+            Ok((plan, sealed, sharing))
+        };
+        let (plan, sealed, mut sharing) = match save() {
+            Ok(saved) => saved,
+            Err(error) => return Err(abort(cut, error)),
+        };
+        let conclude = |mut created: SnapshotCreated, sharing: &Sharing| {
+            if let Some(records) = &records {
+                record(&metadata, records, &plan.meta);
+            }
+            // The snapshot is saved, so pruning can make way, and its errors are only logged.
+            if !self.request.is_urgent() {
+                limit.allow_cancelling();
+            }
+            if let Err(error) = self.prune(&folder, &plan.meta, sharing) {
+                tracing::warn!(%error, "old snapshots could not be removed");
+            }
+            created.took_us = limit.elapsed().as_micros() as u64;
+            created
+        };
+        if sharing.writers.is_empty() {
+            return match self.publish(&plan, sealed, observer) {
+                Ok(created) => Ok(end_during(cut, || conclude(created, &sharing))),
+                Err(error) => Err(abort(cut, error)),
+            };
         }
+        // The check takes long, and the servers needn't keep old blocks for it.
+        let checked = end_during(cut, || {
+            let created = self.check_and_publish(&plan, sealed, &mut sharing, observer)?;
+            Ok(conclude(created, &sharing))
+        });
+        checked.inspect_err(|error| report_failure(&self.config, error))
+    }
+
+    /// Whether `error` might be due to the way in which the other machines mount our folder.
+    fn might_succeed_alone(&self, error: &SnapshotError) -> bool {
+        let is_bad_file = matches!(error.status(), Status::LocalIo | Status::BadData);
+        (self.shares_file && self.limit.has_expired())
+            || (self.has_stripes.load(Ordering::Relaxed) && is_bad_file)
     }
 
     /// Whether the snapshot belongs to a job, whose successor will load it unattended.
@@ -308,7 +427,15 @@ impl SnapshotAttempt<'_> {
         let SnapshotRequest::Job(occasion, Some(baseline)) = self.request else {
             return None;
         };
-        let chain = find_unchanged(&self.config, &baseline, cut, table?, folder).ok()??;
+        let chain = find_unchanged(
+            &self.config,
+            &baseline,
+            cut,
+            table?,
+            folder,
+            self.request.is_urgent(),
+        )
+        .ok()??;
         (chain.meta().is_full() || occasion != Occasion::Finished).then_some(chain)
     }
 
@@ -380,8 +507,7 @@ impl SnapshotAttempt<'_> {
     }
 
     /// Performs the cut on all servers. We retry if they time out, because that only costs clients
-    /// another brief pause. By contrast, a failed copy is never retried, since it would probably
-    /// fail again.
+    /// another brief pause.
     ///
     /// While a replica is down, the pause includes a query of the metadata, which can be slow for a
     /// while. So with replicas we go on until the client timeout, with a delay between attempts.
@@ -410,33 +536,28 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    /// Copies the memory from the snapshot processes into a new file. On success, the file is
-    /// durable under its final name.
-    fn save(
+    /// Determines the new file's header from the cut and from the files in the folder.
+    fn plan<'a>(
         &self,
-        (cut, table, records): (
-            &CutCoordinator,
-            Option<&[SavedAllocation]>,
-            Option<&SnapshotRecords>,
-        ),
-        copiers: Vec<Option<CopyStream>>,
-        folder: &Folder,
-        limit: &Deadline<'_>,
-        progress: &mut (dyn FnMut(SnapshotProgress) + Send),
-    ) -> Result<(FinishedSnapshot, Meta), SnapshotError> {
+        cut: &CutCoordinator,
+        table: Option<&'a [SavedAllocation]>,
+        records: Option<&SnapshotRecords>,
+        folder: &'a Folder,
+    ) -> Result<PlannedSnapshot<'a>, SnapshotError> {
         let entries = folder.list()?;
-        let complete = |entry: &SnapshotEntry| {
-            let meta = entry.complete_meta()?;
-            (meta.cluster == self.config.name()).then(|| (entry.path.clone(), meta.clone()))
-        };
-        let mut newest_first = entries.iter().rev().filter_map(complete).peekable();
-        let newest = newest_first.peek().cloned();
+        let is_ours = |meta: &Meta| meta.cluster == self.config.name();
+        let ours = entries
+            .iter()
+            .filter(|entry| entry.complete_meta().is_some_and(is_ours));
         let keys = file_keys(&self.config)?;
-        // Scheduled snapshots build only on other scheduled snapshots, because an operator may
-        // remove manual ones at any time. Nothing builds on an exit snapshot.
-        let is_parent = |(_, meta): &(PathBuf, Meta)| {
-            meta.is_scheduled()
-                || (meta.kind.is_checkpoint() && self.request != SnapshotRequest::Scheduled)
+        let damaged = self.faults.lock().damaged.clone();
+        let parents = Parents {
+            config: &self.config,
+            cut,
+            dir: folder.dir(),
+            oldest_first: &entries,
+            keys: keys.as_ref(),
+            damaged: &damaged,
         };
         // If the cluster's newest snapshot isn't in our folder, another process has been standing
         // in for us. The backup may be about to prune our old chain, so a scheduled snapshot must
@@ -449,53 +570,155 @@ impl SnapshotAttempt<'_> {
         let parent = if had_stand_in && self.request == SnapshotRequest::Scheduled {
             None
         } else {
-            newest_first.find(is_parent)
+            parents.choose(self.request)
         };
-        let parent = self.parent(
-            cut,
-            parent.as_ref().map(|(path, _)| path.as_path()),
-            keys.as_ref(),
-        )?;
+        // An interruption that has nothing else to build on is better off waiting for us.
+        if matches!(self.request, SnapshotRequest::Job(Occasion::Periodic, _)) && parents.exist() {
+            self.limit.allow_cancelling();
+        }
         let number = next_number(&entries, keys.as_ref());
-        let previous = newest.as_ref().map(|(_, meta)| meta);
+        let previous = ours
+            .clone()
+            .next_back()
+            .and_then(SnapshotEntry::complete_meta);
         let lineage = lineage(cut, records, previous);
         let work = self.work(cut, records, previous)?;
         let meta = self.meta(cut, number, parent.as_ref(), lineage, work);
         if let Some(previous) = previous {
             self.warn_if_memory_lost(&entries, previous, &meta);
         }
-        let level = self.config.snapshot().level;
+        // We leave the newest files in the page cache to speed up a restore. A full snapshot makes
+        // the earlier ones obsolete.
+        if parent.is_none() {
+            for entry in ours {
+                folder.evict_from_page_cache(&entry.name);
+            }
+        }
+        Ok(PlannedSnapshot {
+            meta,
+            table,
+            keys,
+            folder,
+            hold_us: cut.hold().as_micros() as u64,
+        })
+    }
+
+    /// Copies the memory into a new temporary file.
+    fn write(
+        &self,
+        plan: &PlannedSnapshot<'_>,
+        copiers: Vec<CopyStream>,
+        observer: Observer<'_>,
+    ) -> Result<(SealedSnapshot, Sharing), SnapshotError> {
+        self.limit.check()?;
+        let mut writer = SnapshotWriter::begin(
+            plan.folder.dir(),
+            plan.meta.clone(),
+            plan.keys.as_ref(),
+            plan.table,
+        )?;
+        let file = if self.shares_file {
+            Some(writer.share()?)
+        } else {
+            None
+        };
         let collect = |(home, server): (u32, &ServerRecord)| SnapshotCollect {
             home,
-            cut: cut.id(),
+            cut: plan.meta.cut,
             epoch: server.cut_epoch,
             segment: server.segment,
             since: server.change_from_epoch,
-            level,
+            level: self.config.snapshot().level,
+            is_signed: writer.is_signed(),
+            is_urgent: self.request.is_urgent(),
+            file: file.clone(),
         };
-        let requests: Vec<SnapshotCollect> = (0..).zip(&meta.servers).map(collect).collect();
-        let copiers = CopyStream::for_sources(&self.config, copiers, cut.sources())?;
-        limit.check()?;
-        let mut writer = SnapshotWriter::begin(folder.dir(), meta.clone(), keys.as_ref(), table)?;
-        write_snapshot(
+        let requests: Vec<SnapshotCollect> = (0..).zip(&plan.meta.servers).map(collect).collect();
+        let progress = &mut |progress| observer(SnapshotUpdate::Progress(progress));
+        let sharing = write_snapshot(
             copiers,
             self.config.k(),
             &requests,
             &mut writer,
-            limit,
+            self.limit,
             progress,
-        )?;
-        let finished = writer.finish()?;
-        if parent.is_none() {
-            // We leave the newest files in the page cache to speed up a restore. A full snapshot
-            // doesn't depend on the previous chain, so that chain can now be evicted.
-            if let Some((path, _)) = newest
-                && let Ok(previous) = Chain::open(path)
-            {
-                previous.evict_from_page_cache();
+        );
+        self.has_stripes
+            .store(writer.has_stripes(), Ordering::Relaxed);
+        let sharing = sharing?;
+        Ok((writer.seal()?, sharing))
+    }
+
+    /// Gives the file its final name.
+    fn publish(
+        &self,
+        plan: &PlannedSnapshot<'_>,
+        sealed: SealedSnapshot,
+        observer: Observer<'_>,
+    ) -> Result<SnapshotCreated, SnapshotError> {
+        let created = plan.describe(&sealed.publish()?);
+        if self.request.is_urgent() {
+            observer(SnapshotUpdate::Published(Some(created.clone())));
+        }
+        Ok(created)
+    }
+
+    /// Checks what the snapshot processes have written, and publishes the file. Afterwards,
+    /// `sharing` lists only stripes that have passed the check.
+    ///
+    /// An interrupted job might be killed at any moment. So we publish its file after checking only
+    /// the ends of each stripe, and check the rest afterwards.
+    fn check_and_publish(
+        &self,
+        plan: &PlannedSnapshot<'_>,
+        sealed: SealedSnapshot,
+        sharing: &mut Sharing,
+        observer: Observer<'_>,
+    ) -> Result<SnapshotCreated, SnapshotError> {
+        let dir = plan.folder.dir();
+        let checkers = self.checkers(plan.folder, sharing);
+        let check = |file: Result<SnapshotFile, FileError>, coverage| {
+            checkers.check(&file?, &sharing.writers, coverage)
+        };
+        let is_interrupted = matches!(
+            self.request,
+            SnapshotRequest::Job(Occasion::Interrupted { .. }, _)
+        );
+        if !is_interrupted && !self.limit.is_cancelled() {
+            check(sealed.open(), Coverage::Stripes)?;
+            return self.publish(plan, sealed, observer);
+        }
+
+        check(sealed.open(), Coverage::StripeEnds)?;
+        let mut created = self.publish(plan, sealed, observer)?;
+        match check(SnapshotFile::open_in(dir, &created.name), Coverage::Stripes) {
+            Ok(()) => {}
+            Err(error) if error.status() == Status::BadData => {
+                self.faults.lock().damaged.insert(created.cut);
+                observer(SnapshotUpdate::Published(None));
+                dir.remove(&created.name)?;
+                return Err(error);
+            }
+            Err(error) => {
+                sharing.writers.clear();
+                created.warning = Some(format!(
+                    "{} is saved, but was not read back in full: {error}; check it with `mcomp \
+                     snapshot verify`",
+                    created.path
+                ));
             }
         }
-        Ok((finished, meta))
+        Ok(created)
+    }
+
+    fn checkers<'a>(&'a self, folder: &'a Folder, sharing: &'a Sharing) -> Checkers<'a> {
+        Checkers {
+            config: &self.config,
+            dir: folder.dir(),
+            limit: self.limit,
+            processes: &sharing.processes,
+            is_urgent: self.request.is_urgent() || self.limit.is_cancelled(),
+        }
     }
 
     /// Warns if memory was lost between the snapshot `previous` and the new snapshot `meta`. This
@@ -561,79 +784,24 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    /// Decides whether the new snapshot can be an increment on top of `newest`, and if so returns
-    /// the parent's metadata.
-    ///
-    /// The parent must come from the same segments, its chain must have room for another file, and
-    /// if the cluster has a secret, the chain must be signed with the current key. Scheduled
-    /// snapshots also limit the chain's size; see [`has_small_increments`].
-    fn parent(
-        &self,
-        cut: &CutCoordinator,
-        newest: Option<&Path>,
-        keys: Option<&FileKeys>,
-    ) -> Result<Option<Meta>, SnapshotError> {
-        let max_files = match self.request {
-            SnapshotRequest::Full | SnapshotRequest::Rotating(_) | SnapshotRequest::Job(..) => {
-                return Ok(None);
-            }
-            SnapshotRequest::Incremental => MAX_CHAIN_FILES - 1,
-            SnapshotRequest::Scheduled => {
-                (self.config.snapshot().full_every as usize - 1).min(MAX_CHAIN_FILES - 1)
-            }
-        };
-        let Some(newest) = newest else {
-            return Ok(None);
-        };
-        if max_files == 0 {
-            return Ok(None);
-        }
-        let chain = Chain::open(newest)?;
-        let has_too_many_files = chain.files().len() > max_files;
-        let is_too_large =
-            self.request == SnapshotRequest::Scheduled && !has_small_increments(&chain);
-        if has_too_many_files || is_too_large || !self.is_parent(chain.meta(), cut) {
-            return Ok(None);
-        }
-        Ok(is_signed_with_current_key(&chain, keys).then(|| chain.meta().clone()))
-    }
-
-    /// Whether the blocks' change epochs can tell us what was modified since the snapshot `meta`.
-    /// That requires the same segments, because epochs of different segments aren't comparable.
-    fn is_parent(&self, meta: &Meta, cut: &CutCoordinator) -> bool {
-        let segments = cut.sources().iter().map(|source| source.prepared.segment);
-        let parent_segments = meta.servers.iter().map(|server| server.segment);
-        meta.k_bytes == self.config.k()
-            && meta.cut_epoch < cut.epoch()
-            && segments.eq(parent_segments)
-    }
-
-    /// Ends the cut and prunes old snapshots. Each takes about 0.1 s per GiB, so we do both
-    /// concurrently.
-    fn end_and_prune(&self, cut: CutCoordinator, folder: &Folder, new: &Meta) {
-        std::thread::scope(|scope| {
-            // The new snapshot is already saved, so a pruning error is only logged.
-            let prune = || {
-                if let Err(error) = self.prune(folder, new) {
-                    tracing::warn!(%error, "old snapshots could not be removed");
-                }
-            };
-            let pruning = std::thread::Builder::new()
-                .name("prune".to_owned())
-                .spawn_scoped(scope, prune);
-            cut.end(None);
-            if pruning.is_err() {
-                prune();
-            }
-        });
-    }
-
-    fn prune(&self, folder: &Folder, new: &Meta) -> Result<(), SnapshotError> {
+    fn prune(&self, folder: &Folder, new: &Meta, sharing: &Sharing) -> Result<(), SnapshotError> {
         let keep = self.config.snapshot().keep as usize;
+        let verify = &mut |file: &SnapshotFile| {
+            let verified = self.verify(file, folder, new, sharing);
+            if matches!(verified, Err(FileError::Bad { .. })) {
+                self.faults.lock().damaged.insert(file.meta().cut);
+            }
+            verified
+        };
         let pruned = if new.is_of_job() {
-            folder.prune_job(new.cluster_id, keep, file_keys(&self.config)?.as_ref())?
+            folder.prune_job(
+                new.cluster_id,
+                keep,
+                file_keys(&self.config)?.as_ref(),
+                verify,
+            )?
         } else {
-            folder.prune(self.config.name(), keep)?
+            folder.prune_with(self.config.name(), keep, verify)?
         };
         for SnapshotEntry { name, state, .. } in pruned.broken {
             tracing::warn!(
@@ -644,6 +812,84 @@ impl SnapshotAttempt<'_> {
         }
         Ok(())
     }
+
+    /// Reads a file back before it replaces others. We skip the stripes of the `new` snapshot,
+    /// which have only just been checked.
+    fn verify(
+        &self,
+        file: &SnapshotFile,
+        folder: &Folder,
+        new: &Meta,
+        sharing: &Sharing,
+    ) -> Result<(), FileError> {
+        if file.file_bytes() < STRIPE_BYTES {
+            return file.verify(&mut |_, _| self.limit.advance());
+        }
+        let is_new = file.path().ends_with(new.name().as_str());
+        let checked = if is_new {
+            &sharing.writers
+        } else {
+            &StripeWriters::new()
+        };
+        match self
+            .checkers(folder, sharing)
+            .check(file, checked, Coverage::Rest)
+        {
+            Ok(()) => Ok(()),
+            Err(SnapshotError::File(error)) => Err(error),
+            Err(error) => Err(FileError::Io {
+                doing: "verify",
+                path: file.path().to_owned(),
+                source: std::io::Error::other(error),
+            }),
+        }
+    }
+}
+
+impl PlannedSnapshot<'_> {
+    fn describe(&self, finished: &FinishedSnapshot) -> SnapshotCreated {
+        SnapshotCreated {
+            cut: self.meta.cut,
+            name: finished.name.to_string(),
+            path: finished.path.display().to_string(),
+            full: self.meta.is_full(),
+            memory_bytes: finished.memory_bytes,
+            file_bytes: finished.file_bytes,
+            hold_us: self.hold_us,
+            took_us: 0,
+            allocations: self.table.map(|table| {
+                let listed = table.iter().filter(|saved| saved.parent.is_none());
+                listed.count() as u64
+            }),
+            poisoned_blocks: finished.poisoned_blocks,
+            warning: None,
+        }
+    }
+}
+
+/// Ends the cut of a snapshot that has failed with `error`, and returns the error to report.
+fn abort(cut: CutCoordinator, error: SnapshotError) -> SnapshotError {
+    cut.end(Some(&error.to_string())).unwrap_or(error)
+}
+
+/// Ends a cut whose memory has been copied. The servers need about 0.1 s per GiB of old blocks to
+/// free them, so we run `work` meanwhile.
+fn end_during<T>(cut: CutCoordinator, work: impl FnOnce() -> T) -> T {
+    let mut cut = Some(cut);
+    let mut end = || {
+        if let Some(cut) = cut.take() {
+            cut.end(None);
+        }
+    };
+    let result = std::thread::scope(|scope| {
+        let _ = std::thread::Builder::new()
+            .name("end-cut".into())
+            .spawn_scoped(scope, &mut end);
+        work()
+    });
+    // The thread might not have started.
+    end();
+    result
 }
 
 /// Builds the reply to a request that an existing snapshot has made unnecessary.
@@ -660,6 +906,7 @@ fn describe_existing(chain: &Chain, hold_us: u64, limit: &Deadline<'_>) -> Snaps
         took_us: limit.elapsed().as_micros() as u64,
         allocations: file.allocation_count(),
         poisoned_blocks: chain.poisoned_blocks().count(),
+        warning: None,
     }
 }
 
@@ -748,35 +995,6 @@ fn record(metadata: &Cluster, records: &SnapshotRecords, meta: &Meta) {
     }
 }
 
-/// Whether every file in the chain is signed with the current key, or the cluster has no secret.
-/// Otherwise we log a warning, because an incremental snapshot on this chain would need
-/// `--unsigned` to be restored, at the latest once the old key is retired.
-fn is_signed_with_current_key(chain: &Chain, keys: Option<&FileKeys>) -> bool {
-    let current = keys.map(FileKeys::current);
-    let keys = current.as_ref();
-    let unauthenticated = chain
-        .files()
-        .iter()
-        .find(|file| keys.is_some() && file.mac(keys) != Mac::Valid);
-    if let Some(file) = unauthenticated {
-        let path = file.path().display();
-        tracing::warn!(
-            %path,
-            "making a full snapshot instead of an incremental one: the parent is not signed with \
-             the current key"
-        );
-    }
-    unauthenticated.is_none()
-}
-
-/// Whether a chain's incremental files together are smaller than its full file. This keeps a
-/// restore from reading more than about twice the size of a full snapshot. Increments totalling
-/// less than [`MIN_CHAIN_BYTES`] always pass.
-fn has_small_increments(chain: &Chain) -> bool {
-    let full_bytes = chain.files().last().map_or(0, SnapshotFile::file_bytes);
-    chain.file_bytes() - full_bytes < full_bytes.max(MIN_CHAIN_BYTES)
-}
-
 #[cfg(test)]
 mod tests {
     use mcomp_config::Overrides;
@@ -797,7 +1015,7 @@ mod tests {
     fn a_stopped_master_starts_no_snapshot() {
         let dir = tempfile::tempdir().unwrap();
         let master = master(dir.path());
-        master.stop();
+        master.control.stop();
         let rejected = master
             .create(
                 SnapshotRequest::Full,
@@ -827,7 +1045,7 @@ mod tests {
         let first = master.queue.wait_for_turn().expect("the queue is empty");
         std::thread::scope(|scope| {
             let waiters: Vec<_> = (0..MAX_WAITING).map(|_| scope.spawn(create)).collect();
-            while master.queue.waiting() < MAX_WAITING
+            while master.queue.len() <= MAX_WAITING
                 && !waiters.iter().any(|waiter| waiter.is_finished())
             {
                 std::thread::yield_now();

@@ -96,7 +96,10 @@ fn page(service: &Service) -> MetricsPage {
     page.gauge("snapshotter_failing", "Whether the last attempt failed")
         .by("cause", causes);
     let freshness = service.schedule.freshness();
-    let is_overdue = service.schedule.is_overdue(&freshness, &counts);
+    let is_overdue =
+        service
+            .schedule
+            .is_overdue(&freshness, &counts, service.master.is_advancing());
     page.gauge("snapshotter_age_seconds", "Age of the newest snapshot")
         .value(freshness.unsaved.as_secs_f64());
     page.gauge(

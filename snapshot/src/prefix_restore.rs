@@ -15,11 +15,11 @@
 //! Names that the snapshot doesn't contain are left alone. Leases and lifetimes aren't restored, so
 //! a restored allocation lives until it is explicitly freed.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use mcomp_client::{Cancellation, Cluster, Error, Outcome, RenewedSession, Session, array};
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Publication, Replaces, is_name};
-use mcomp_wire::{Status, control, limits};
+use mcomp_wire::{Status, limits};
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -29,11 +29,6 @@ use crate::file::{ProgressFn, is_zero};
 /// Number of bytes copied at a time.
 const PART_BYTES: u64 = 4 << 20;
 
-/// The encoded size of the names and labels at which a batch is full. It leaves room in a metadata
-/// command for one more name, and for addresses and generations that encode longer than the saved
-/// ones.
-const BATCH_BYTES: usize = limits::MAX_CONTROL / 8;
-
 /// A set of named allocations from a snapshot, ready to be restored atomically.
 #[derive(Debug)]
 pub struct PrefixRestore<'a> {
@@ -42,9 +37,6 @@ pub struct PrefixRestore<'a> {
     /// because in another order a small allocation could fragment the free space that a large one
     /// needs. This also makes our reads sequential.
     items: Vec<Item<'a>>,
-    /// The server ID and size of each part of each allocation, by its address in the snapshot, if
-    /// the caller has planned the placement.
-    plan: Option<&'a BTreeMap<u64, Vec<(u32, u64)>>>,
 }
 
 /// One named allocation to restore, along with its children.
@@ -106,48 +98,7 @@ impl<'a> PrefixRestore<'a> {
             .map(|item| item.publication(item.saved))
             .collect();
         Session::check_publications(&publications)?;
-        Ok(PrefixRestore {
-            dataset,
-            items,
-            plan: None,
-        })
-    }
-
-    /// Divides any number of named allocations into restores that each fit into one metadata
-    /// command. They keep their names. `plan` has the server ID and size of the parts of these
-    /// allocations and their children, by address.
-    pub(crate) fn batches(
-        dataset: &'a Dataset,
-        named: impl Iterator<Item = &'a Allocation>,
-        plan: &'a BTreeMap<u64, Vec<(u32, u64)>>,
-    ) -> Vec<PrefixRestore<'a>> {
-        let plan = Some(plan);
-        let mut batches = Vec::new();
-        let mut items = Vec::new();
-        let mut bytes = 0;
-        for saved in named {
-            let target = saved.name.clone().expect("the allocations have names");
-            let item = Item { target, saved };
-            bytes += control::encode(&item.publication(saved)).len();
-            items.push(item);
-            if bytes >= BATCH_BYTES {
-                let items = std::mem::take(&mut items);
-                batches.push(PrefixRestore {
-                    dataset,
-                    items,
-                    plan,
-                });
-                bytes = 0;
-            }
-        }
-        if !items.is_empty() {
-            batches.push(PrefixRestore {
-                dataset,
-                items,
-                plan,
-            });
-        }
-        batches
+        Ok(PrefixRestore { dataset, items })
     }
 
     /// Returns the names that the restored allocations will have, in ascending order.
@@ -267,13 +218,10 @@ impl<'a> PrefixRestore<'a> {
         Ok(drafts)
     }
 
-    /// Returns the (server ID, size) of each part of a saved allocation's copy. Without a plan, it
-    /// is restored onto the servers it came from. If the cluster now has fewer servers (`n`), the
+    /// Returns the (server ID, size) of each part of a saved allocation's copy. It is restored
+    /// onto the servers it came from. If the cluster now has fewer servers (`n`), the
     /// IDs wrap around.
     fn placement(&self, saved: &Allocation, n: u32) -> Vec<(u32, u64)> {
-        if let Some(plan) = self.plan {
-            return plan[&saved.addr].clone();
-        }
         let k = self.dataset.chain().meta().k_bytes;
         saved
             .ranges()

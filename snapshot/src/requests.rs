@@ -1,14 +1,13 @@
 //! Client requests to snapshot processes: create a snapshot, list snapshots, and get a process's
 //! status.
 
-use std::num::NonZeroU32;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::auth::Keyring;
-use mcomp_net::{CallError, Cancellation, Connection};
+use mcomp_net::{Backoff, CallError, Cancellation, Connection};
 use mcomp_wire::control::{
     self, Baseline, ListedSnapshot, Occasion, SnapshotCreate, SnapshotCreated, SnapshotProgress,
     SnapshotterStatus,
@@ -23,6 +22,7 @@ use crate::s3::is_in_object_store;
 /// How long we wait for a scratch cluster to restart its master before we ask a stand-in.
 const MASTER_RESTART_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const QUEUE_BACKOFF: Backoff = Backoff::new(POLL_INTERVAL, Duration::from_secs(1));
 
 /// Asks the master to create a snapshot, and waits until it is done. If the master doesn't respond,
 /// we ask the next snapshot process instead.
@@ -37,12 +37,11 @@ pub fn create(
     incremental: bool,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<SnapshotCreated, SnapshotError> {
-    let request = if incremental {
-        SnapshotCreate::Incremental
-    } else {
-        SnapshotCreate::Full
-    };
-    create_as(config, request, progress)
+    create_as(
+        config,
+        SnapshotCreate::checkpoint(incremental, None),
+        progress,
+    )
 }
 
 /// Like [`create`], for any kind of snapshot.
@@ -55,13 +54,19 @@ pub fn create_as(
     request: SnapshotCreate,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<SnapshotCreated, SnapshotError> {
-    let (_, created) = request_snapshot(config, &request, &Cancellation::default(), progress)?;
+    let (_, created) = request_snapshot(
+        config,
+        &request,
+        &Cancellation::default(),
+        progress,
+        &mut drop,
+    )?;
     Ok(created)
 }
 
-/// Creates a full snapshot for a program that uses `cluster`, and waits out an outage as that
+/// Creates a snapshot for a program that uses `cluster`, and waits out an outage as that
 /// client's other calls do. Also returns the name of the snapshot process whose folder holds the
-/// new file. With `keep`, the file is deleted once that many later such snapshots descend from it.
+/// new file.
 ///
 /// # Errors
 ///
@@ -69,11 +74,10 @@ pub fn create_as(
 pub fn create_for_program(
     cluster: &Cluster,
     config: &Config,
-    keep: Option<NonZeroU32>,
+    request: SnapshotCreate,
     cancellation: &Cancellation,
     progress: &mut dyn FnMut(SnapshotProgress),
 ) -> Result<(String, SnapshotCreated), SnapshotError> {
-    let request = keep.map_or(SnapshotCreate::Full, SnapshotCreate::Rotating);
     // The master itself might be on the machine that a scratch cluster loses.
     let cancellation = Cancellation::when({
         let cancellation = cancellation.clone();
@@ -84,7 +88,9 @@ pub fn create_for_program(
     admin.retry_during_outage(SnapshotError::is_outage, || {
         admin.check_not_lost()?;
         let config = admin.current_config(config);
-        let created = request_snapshot(&config, &request, &cancellation, progress);
+        let created = wait_for_queue(&config, || {
+            request_snapshot(&config, &request, &cancellation, progress, &mut drop)
+        });
         if created.is_err() {
             admin.check_not_lost()?;
         }
@@ -110,11 +116,14 @@ pub fn flaw_of(created: &SnapshotCreated) -> Option<String> {
     })
 }
 
-/// Takes a full snapshot for a scratch cluster's controller. If the memory still matches
+/// Takes a snapshot for a scratch cluster's controller. If the memory still matches
 /// `baseline`, this writes nothing, and returns the snapshot that the job has resumed from.
 ///
 /// Poisoned blocks don't make it fail. The file lists them, so they stay unreadable in the next job
 /// while the rest of the memory is saved.
+///
+/// Checking a large file and pruning can outlast a job's grace time. So `published` is told when
+/// the file is in place, and gets `None` if it is removed again.
 ///
 /// # Errors
 ///
@@ -124,10 +133,13 @@ pub fn create_for_job(
     occasion: Occasion,
     baseline: Option<Baseline>,
     cancellation: &Cancellation,
+    published: &mut dyn FnMut(Option<SnapshotCreated>),
 ) -> Result<SnapshotCreated, SnapshotError> {
     check_servers_run(config)?;
     let request = SnapshotCreate::Job(occasion, baseline);
-    match request_snapshot(config, &request, cancellation, &mut |_| {}) {
+    match wait_for_queue(config, || {
+        request_snapshot(config, &request, cancellation, &mut |_| {}, published)
+    }) {
         Ok((_, created)) => Ok(created),
         // The master reports lost replicas as an outage, which our caller would wait out forever.
         Err(error) if error.is_outage() && are_replicas_lost(config) => {
@@ -145,6 +157,39 @@ pub fn create_for_job(
             ))
         }
         Err(error) => Err(error),
+    }
+}
+
+/// Asks the master to abort a job's periodic snapshot, if the next one has another file to build
+/// on.
+///
+/// # Errors
+///
+/// Fails if no snapshot process responds.
+pub fn cancel_periodic(config: &Config) -> Result<(), SnapshotError> {
+    let (_, name, mut connection) = connect_master(config, &Cancellation::default())?;
+    connection
+        .call(Kind::SnapshotCancel, &())
+        .map_err(|error| SnapshotError::call(name, error))
+}
+
+/// Repeats `request` for as long as the master is busy with other snapshots that make progress.
+fn wait_for_queue<T>(
+    config: &Config,
+    mut request: impl FnMut() -> Result<T, SnapshotError>,
+) -> Result<T, SnapshotError> {
+    let is_advancing = || {
+        let status = snapshotter_status(config, config.snapshot().master);
+        status.is_ok_and(|status| status.is_advancing)
+    };
+    let mut backoff = QUEUE_BACKOFF;
+    loop {
+        match request() {
+            Err(error) if error.status() == Status::Busy && is_advancing() => {
+                std::thread::sleep(backoff.next_delay())
+            }
+            result => return result,
+        }
     }
 }
 
@@ -223,6 +268,7 @@ fn request_snapshot(
     request: &SnapshotCreate,
     cancellation: &Cancellation,
     progress: &mut dyn FnMut(SnapshotProgress),
+    published: &mut dyn FnMut(Option<SnapshotCreated>),
 ) -> Result<(String, SnapshotCreated), SnapshotError> {
     let current = Members::new(config, Role::Admin, cancellation).current_config();
     let (id, name, mut connection) = connect_master(&current, cancellation)?;
@@ -235,7 +281,7 @@ fn request_snapshot(
             connection.call(Kind::SnapshotStatus, &()).map_err(failed)?;
         mismatch = backup_mismatch(config, &status);
     }
-    // Allow twice the time limit, because our snapshot may be queued behind another one.
+    // The master sends frames for as long as it advances, and should notice a stall before we do.
     let timeout = config.snapshot().time_limit * 2;
     connection
         .set_request_timeout(timeout)
@@ -253,6 +299,12 @@ fn request_snapshot(
         match Kind::from_wire(header.kind) {
             Some(Kind::SnapshotProgress) => {
                 progress(control::decode(body).map_err(|error| failed(error.into()))?)
+            }
+            Some(Kind::SnapshotCreate) if header.has_more() => {
+                // A stand-in's file might be in a folder where the next job won't look.
+                if id == current.snapshot().master {
+                    published(control::decode(body).map_err(|error| failed(error.into()))?);
+                }
             }
             Some(Kind::SnapshotCreate) => {
                 let created = control::decode(body).map_err(|error| failed(error.into()))?;

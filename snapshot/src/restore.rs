@@ -2,15 +2,15 @@
 //! of servers, as long as the data fits.
 //!
 //! 1. Verify every file in the snapshot's chain, and check that the data fits. Nothing has changed
-//!    yet.
+//!    yet. A job that resumes has nothing to lose, and verifies each chunk only as it loads it.
 //! 2. Connect to all servers, and then have each of them close its memory to other clients. If some
 //!    memory has lost a majority of its replicas, tell the servers to stop waiting for those
 //!    replicas.
 //! 3. Stage the allocation table in the metadata, without activating it.
 //! 4. Revoke all mappings. The servers wait for the leases of dead pagers to expire, all in
 //!    parallel.
-//! 5. Write the whole memory, zeroing whatever the snapshot doesn't contain. Blocks that are
-//!    poisoned in the snapshot become poisoned on the servers.
+//! 5. Write the whole memory (`load.rs`), zeroing whatever the snapshot doesn't contain. Blocks
+//!    that are poisoned in the snapshot become poisoned on the servers.
 //! 6. Record in the metadata which snapshot the memory now descends from, and activate the
 //!    allocation table. This ends all sessions, leases and locks.
 //! 7. Reopen the memory with a new restore epoch, so that the servers reject clients that were
@@ -20,30 +20,29 @@
 //! write, the memory stays closed until a restore succeeds. Clients therefore never see a mixture
 //! of old and new memory.
 
+pub(crate) mod load;
+
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::sync_channel;
 use std::time::{Duration, Instant};
 
 use mcomp_client::admin::DedicatedConnection;
-use mcomp_client::{Cluster, Error, Options};
+use mcomp_client::{Cluster, Error};
 use mcomp_config::Config;
-use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus};
+use mcomp_wire::control::{
+    LoadRange, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus,
+};
 use mcomp_wire::lineage::{Rollback, SnapshotEvent};
 use mcomp_wire::meta::Allocation;
 use mcomp_wire::{Kind, ProblemKind, Role, Space, limits};
 use uuid::Uuid;
 
+use self::load::{Loader, connect_for_restore};
 use crate::SnapshotError;
 use crate::connect::keys_for_file;
 use crate::cut_coordinator::next_epoch;
-use crate::file::{
-    Chain, FileError, Mac, MemoryRange, PoisonedBlocks, RangeContents, SavedAllocation, Unsigned,
-};
+use crate::file::{Chain, Mac, PoisonedBlocks, SavedAllocation, Unsigned};
 use crate::members::current_config;
 use crate::s3::SnapshotPath;
-
-/// How many ranges of memory, of up to 1 MiB each, we read ahead of the one being sent.
-const AHEAD: usize = 2;
 
 /// How often we poll a server while waiting for it to join its replicas or finish rebuilding.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -54,8 +53,16 @@ pub struct Restore {
     chain: Chain,
     plan: RestorePlan,
     config: Config,
-    /// The allocation table to install, if it isn't the snapshot's own.
-    table: Option<Vec<SavedAllocation>>,
+}
+
+/// Everything that a restore puts into a cluster.
+pub(crate) struct Installation<'a> {
+    pub(crate) config: &'a Config,
+    pub(crate) chain: &'a Chain,
+    pub(crate) allocations: Vec<Allocation>,
+    pub(crate) ranges: Vec<LoadRange>,
+    /// Whether the cluster is new. Its memory is zero then, and a failure spoils nothing.
+    pub(crate) is_new: bool,
 }
 
 /// Opt-ins for restoring snapshots that would otherwise be rejected, or be only partly readable
@@ -221,7 +228,6 @@ impl Restore {
             chain,
             plan,
             config: config.clone(),
-            table: None,
         })
     }
 
@@ -251,13 +257,24 @@ impl Restore {
         self.run_if(|_| Ok(()), None, progress)
     }
 
-    /// Like [`Restore::run`], but installs `table` as the allocation table.
-    pub(crate) fn run_with(
-        mut self,
-        table: Vec<SavedAllocation>,
-    ) -> Result<Restored, SnapshotError> {
-        self.table = Some(table);
-        self.run(&mut |_, _| {})
+    /// Returns the installation that keeps all addresses, with the allocations in `table`.
+    pub(crate) fn installation(&self, table: Vec<SavedAllocation>) -> Installation<'_> {
+        let k = self.config.k();
+        // [`Restore::prepare`] has checked that any bytes beyond the last server are zero.
+        let starts = (0..self.config.n()).map(|server| u64::from(server) * k);
+        Installation {
+            config: &self.config,
+            chain: &self.chain,
+            allocations: table.into_iter().map(Allocation::from).collect(),
+            ranges: starts
+                .map(|at| LoadRange {
+                    from: at,
+                    to: at,
+                    len: k,
+                })
+                .collect(),
+            is_new: false,
+        }
     }
 
     /// Like [`Restore::run`], but first passes all servers' statuses to `check`, and aborts if that
@@ -272,20 +289,21 @@ impl Restore {
         rollback: Option<Rollback>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, SnapshotError> {
+        let table = self.chain.newest().allocation_table()?.unwrap_or_default();
+        self.installation(table).run_if(check, rollback, progress)
+    }
+}
+
+impl Installation<'_> {
+    /// See [`Restore::run_if`].
+    pub(crate) fn run_if(
+        self,
+        check: impl FnOnce(&[ServerStatus]) -> Result<(), SnapshotError>,
+        rollback: Option<Rollback>,
+        progress: &mut dyn FnMut(u64, u64),
+    ) -> Result<Restored, SnapshotError> {
         let began = Instant::now();
-        // We checked that the snapshot fits this server list, so don't let the client update it. If
-        // the cluster has been resized since, the servers will reject us.
-        let options = Options {
-            role: Role::Admin,
-            has_fixed_servers: true,
-            ..Options::for_command(&self.config)
-        };
-        let cluster = Cluster::with_options(options)?;
-        let table = match self.table {
-            Some(table) => table,
-            None => self.chain.newest().allocation_table()?.unwrap_or_default(),
-        };
-        let allocations = table.into_iter().map(Allocation::from).collect();
+        let cluster = connect_for_restore(self.config, Role::Admin)?;
         let restore = RestoreBegin {
             restore: Uuid::new_v4(),
         };
@@ -302,7 +320,6 @@ impl Restore {
         let mut target = RestoreTarget {
             space: cluster.space(),
             links,
-            done: 0,
             is_unchanged: true,
             was_open: true,
         };
@@ -325,7 +342,7 @@ impl Restore {
             .iter()
             .map(|server| server.segment);
         let is_same_memory = segments.eq(saved_segments);
-        let reset = match cluster.admin().restore_allocations(allocations) {
+        let reset = match cluster.admin().restore_allocations(self.allocations) {
             Ok(mut reset) => {
                 // The snapshot was taken from different segments, so the metadata from that time
                 // may be lost too. Clients may still hold fencing tokens from back then, so new
@@ -342,16 +359,26 @@ impl Restore {
         if let Err(error) = target.revoke(&cluster, &restore) {
             return Err(target.abort_and_reopen(target.links.len(), &restore, error.into()));
         }
-        match target.write_all(&self.chain, progress) {
+        match target.announce().map_err(SnapshotError::from) {
             Err(error) if target.is_unchanged => {
                 return Err(target.abort_and_reopen(target.links.len(), &restore, error));
             }
-            written => written.map_err(left_closed)?,
+            announced => announced.map_err(left_closed)?,
+        }
+        let loader = Loader {
+            chain: self.chain,
+            cluster: &cluster,
+            restore: restore.restore,
+            is_zeroed: self.is_new,
+        };
+        match loader.load_everywhere(self.config, &self.ranges, progress) {
+            Err(error @ SnapshotError::File(_)) if self.is_new => return Err(error),
+            loaded => loaded.map_err(left_closed)?,
         }
         target
             .poison(&restore, self.chain.poisoned_blocks())
             .map_err(left_closed)?;
-        begin_timeline(&cluster, &self.chain, rollback).map_err(left_closed)?;
+        begin_timeline(&cluster, self.chain, rollback).map_err(left_closed)?;
         let index = reset.commit().map_err(left_closed)?;
         // The servers may have lost their restore epoch along with their memory, while clients
         // still remember it. In that case we pick an epoch above the log index. That is higher than
@@ -363,7 +390,7 @@ impl Restore {
             .map_err(left_closed)?;
         let took_us = began.elapsed().as_micros() as u64;
         Ok(Restored {
-            memory_bytes: target.done,
+            memory_bytes: self.ranges.iter().map(|range| range.len).sum(),
             restore_epoch,
             took_us,
         })
@@ -463,9 +490,6 @@ pub(crate) fn no_majority(error: Error) -> SnapshotError {
 struct RestoreTarget {
     space: Space,
     links: Vec<DedicatedConnection>,
-    /// The number of bytes written so far. We write the memory in address order, so this is also
-    /// the next address.
-    done: u64,
     /// True until we first modify the memory. Up to then, the restore can still be aborted cleanly.
     is_unchanged: bool,
     /// Whether the memory was open to clients when we started, rather than left closed by an
@@ -485,8 +509,9 @@ impl RestoreTarget {
     /// in quorums again. Their contents don't matter, since we will overwrite them. The restore
     /// can't be undone after this.
     fn accept_lost_replicas(&mut self, time_limit: Duration) -> Result<(), SnapshotError> {
-        let deadline = Instant::now() + time_limit;
-        self.zero_until(0)?;
+        let mut deadline = Instant::now() + time_limit;
+        let mut rebuilt = 0;
+        self.announce()?;
         for link in &mut self.links {
             link.call::<_, ()>(Kind::AcceptLoss, &())?;
         }
@@ -503,9 +528,17 @@ impl RestoreTarget {
             {
                 return Ok(());
             }
+            let percents = statuses
+                .iter()
+                .filter_map(|status| status.state.rebuilt_percent());
+            let percents = percents.fold(0, u64::saturating_add);
+            if percents != rebuilt {
+                rebuilt = percents;
+                deadline = Instant::now() + time_limit;
+            }
             std::thread::sleep(POLL_INTERVAL);
         }
-        let reason = format!("its rebuild took longer than {time_limit:?} (snapshot.time_limit)");
+        let reason = format!("its rebuild has stalled for {time_limit:?} (snapshot.time_limit)");
         Err(SnapshotError::unavailable("a replica", reason))
     }
 
@@ -585,66 +618,15 @@ impl RestoreTarget {
         }
     }
 
-    /// Writes the snapshot's memory to the servers, while a second thread reads and decompresses
-    /// ahead. If that thread can't be started, we read inline.
-    fn write_all(
-        &mut self,
-        chain: &Chain,
-        progress: &mut dyn FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
-        let ranges = || {
-            let mut cursor = chain.cursor();
-            std::iter::from_fn(move || cursor.next_range().transpose())
-        };
-        std::thread::scope(|scope| {
-            let (ready, read) = sync_channel(AHEAD);
-            let ahead = move || {
-                for range in ranges() {
-                    if ready.send(range).is_err() {
-                        break;
-                    }
-                }
-            };
-            match std::thread::Builder::new()
-                .name("restore-read".into())
-                .spawn_scoped(scope, ahead)
-            {
-                Ok(_) => self.write_ranges(read, progress),
-                Err(_) => self.write_ranges(ranges(), progress),
-            }
-        })
-    }
-
-    fn write_ranges(
-        &mut self,
-        ranges: impl IntoIterator<Item = Result<MemoryRange, FileError>>,
-        progress: &mut dyn FnMut(u64, u64),
-    ) -> Result<(), SnapshotError> {
-        let total = self.space.size();
-        for range in ranges {
-            let range = range?;
-            self.zero_until(range.address.min(total))?;
-            match range.contents {
-                RangeContents::Zero(_) => {}
-                RangeContents::Data(bytes) => {
-                    // [`Restore::prepare`] has checked that any bytes beyond the cluster's address
-                    // space are zero, so we can drop them.
-                    let fitting = bytes.len().min((total - self.done) as usize);
-                    self.write(&bytes[..fitting])?;
-                }
-            }
-            progress(self.done, total);
-        }
-        self.zero_until(total)?;
-        self.finish_all()?;
-        progress(total, total);
-        Ok(())
-    }
-
     /// Sends every server a zero-length FILL, so that each knows its memory is inconsistent from
     /// now on. With replication, a server might otherwise receive our writes only through other
-    /// replicas, and would wrongly reopen its memory if we crashed.
+    /// replicas, and would wrongly reopen its memory if we crashed. This is where the restore
+    /// becomes irreversible.
     fn announce(&mut self) -> Result<(), Error> {
+        // Check once more that all servers are alive, while we can still abort cleanly. One may
+        // have died while we waited for pagers.
+        self.statuses()?;
+        self.is_unchanged = false;
         for link in &mut self.links {
             link.change_nothing()?;
         }
@@ -656,36 +638,6 @@ impl RestoreTarget {
         for link in &mut self.links {
             link.finish()?;
         }
-        Ok(())
-    }
-
-    fn write(&mut self, bytes: &[u8]) -> Result<(), Error> {
-        let start = self.done;
-        let range = self.space.check(start, bytes.len() as u64)?;
-        for piece in range.pieces(self.space.k()) {
-            let from = (piece.addr - start) as usize;
-            self.links[piece.server as usize]
-                .write(piece.addr, &bytes[from..from + piece.len as usize])?;
-        }
-        self.done += bytes.len() as u64;
-        Ok(())
-    }
-
-    /// Zeroes the memory from the current position up to address `end`. This is called before every
-    /// data write, so its first call is where the restore becomes irreversible.
-    fn zero_until(&mut self, end: u64) -> Result<(), Error> {
-        if self.is_unchanged {
-            // Check once more that all servers are alive, while we can still abort cleanly. One may
-            // have died while we waited for pagers or for the file.
-            self.statuses()?;
-            self.is_unchanged = false;
-            self.announce()?;
-        }
-        let len = end.saturating_sub(self.done);
-        for piece in self.space.check(self.done, len)?.pieces(self.space.k()) {
-            self.links[piece.server as usize].fill(piece.addr, piece.len, 0)?;
-        }
-        self.done += len;
         Ok(())
     }
 

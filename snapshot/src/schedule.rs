@@ -172,15 +172,19 @@ impl Schedule {
 
     /// Whether the next scheduled snapshot is later than a slow snapshot or a process restart could
     /// explain.
-    pub(crate) fn is_overdue(&self, freshness: &Freshness, counts: &SnapshotCounts) -> bool {
+    pub(crate) fn is_overdue(
+        &self,
+        freshness: &Freshness,
+        counts: &SnapshotCounts,
+        is_advancing: bool,
+    ) -> bool {
         let settings = self.config.snapshot();
         let Some(every) = settings.every else {
             return false;
         };
-        let running = if counts.is_running {
-            settings.time_limit
-        } else {
-            Duration::ZERO
+        let running = match counts.running_since {
+            Some(began) if is_advancing => began.elapsed() + settings.time_limit,
+            _ => Duration::ZERO,
         };
         let slowness = 2 * Duration::from_micros(counts.last_took_us) + running;
         freshness.unsaved > every + every.clamp(MIN_GRACE, MAX_GRACE) + slowness
@@ -243,12 +247,12 @@ mod tests {
         schedule.set_cluster_id(began_ms.cast_unsigned() << CLUSTER_ID_RANDOM_BITS);
         let freshness = schedule.freshness();
         let counts = SnapshotCounts {
-            is_running,
+            running_since: is_running.then(Instant::now),
             ..SnapshotCounts::default()
         };
         (
             freshness.due_in(HOUR).as_secs().div_ceil(600) * 10,
-            schedule.is_overdue(&freshness, &counts),
+            schedule.is_overdue(&freshness, &counts, is_running),
         )
     }
 

@@ -7,9 +7,7 @@
 
 use std::convert::Infallible;
 use std::io::{self, Write};
-use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::tls::Tls;
@@ -17,20 +15,18 @@ use mcomp_net::{
     AcceptError, HandshakeLimiter, PeerOrigin, Phase, ReceiveBuffer, ReceivedFrame, Rejection,
     RejectionCause, RejectionCounters, Stream, Watch, begin_frame, finish_frame,
 };
-use mcomp_shm::{STEP_BYTES, in_background};
-use mcomp_wire::control::{
-    self, SnapshotCollect, SnapshotCollected, SnapshotCreate, SnapshotPoison, SnapshotProgress,
-    SnapshotterStatus,
-};
-use mcomp_wire::{Chunk, FrameError, Header, Kind, Role, Space, Status, flags, limits};
+use mcomp_shm::STEP_BYTES;
+use mcomp_wire::control::{self, SnapshotCreate, SnapshotProgress, SnapshotterStatus};
+use mcomp_wire::{FrameError, Header, Kind, Role, Status, flags, limits};
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use crate::SnapshotError;
 use crate::backup::{Backups, OUTAGE_TIMEOUT};
-use crate::collect::{CollectedItem, Collection};
-use crate::file::{BLOCK_BYTES, EncodedChunk};
-use crate::master::{Master, SnapshotRequest};
+use crate::file::Chain;
+use crate::master::{Master, SnapshotRequest, SnapshotUpdate};
+use crate::parallel::with_reports;
 use crate::peer_folder::{names_reply, read_reply};
 use crate::recovery::RecoveryReport;
 use crate::schedule::Schedule;
@@ -42,9 +38,6 @@ use crate::stats::{CopyLimiter, SnapshotStats};
 pub(crate) fn max_copies(replicas: u32) -> usize {
     replicas as usize + 1
 }
-
-/// How often we send progress reports.
-const REPORT_EVERY: Duration = Duration::from_millis(100);
 
 /// State that all connections of a snapshot process share.
 #[derive(Debug)]
@@ -90,6 +83,8 @@ pub(crate) struct PeerConnection {
     has_handshake: bool,
     /// Whether the peer has agreed to checksum its requests. Our replies always have a checksum.
     requires_checksums: bool,
+    /// The files of the last SNAPSHOT_LOAD. A snapshot with many allocations takes many requests.
+    loaded_chain: Option<Chain>,
     service: Arc<Service>,
 }
 
@@ -130,6 +125,7 @@ impl PeerConnection {
             n,
             has_handshake: false,
             requires_checksums: false,
+            loaded_chain: None,
             service,
         }
     }
@@ -251,6 +247,19 @@ impl PeerConnection {
                 let request = self.decode_for(frame, Role::Admin)?;
                 self.create(frame.header, &request)
             }
+            Some(Kind::SnapshotCheck) => {
+                let request = self.decode_for(frame, Role::Node)?;
+                self.check_file(frame.header, &request)
+            }
+            Some(Kind::SnapshotLoad) => {
+                let request = self.decode_for(frame, Role::Admin)?;
+                self.load(frame.header, &request)
+            }
+            Some(kind @ Kind::SnapshotCancel) => {
+                let () = self.decode_for(frame, Role::Admin)?;
+                self.service.master.control().cancel();
+                Ok(self.reply(frame.header, kind, 0, &())?)
+            }
             Some(Kind::Bye) => Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
             known => {
                 let message = format!(
@@ -268,74 +277,6 @@ impl PeerConnection {
         }
     }
 
-    /// Handles SNAPSHOT_COLLECT by streaming the segment's contents at the snapshot's cut to the
-    /// master.
-    fn collect(&mut self, header: Header, request: SnapshotCollect) -> Result<(), RequestFailure> {
-        let service = Arc::clone(&self.service);
-        let too_many = || {
-            let max = max_copies(service.config.replicas());
-            Rejection::new(
-                Status::Busy,
-                format!("{max} copies of this segment are in progress: try again later"),
-            )
-        };
-        let _permit = service.copies.try_acquire().ok_or_else(too_many)?;
-        let aborted = |error: crate::collect::CollectError| {
-            Rejection::new(Status::CutAborted, error.to_string())
-        };
-        let space = Space::new(service.config.k(), self.n).ok_or_else(|| {
-            Rejection::new(
-                Status::Malformed,
-                format!("a cluster cannot have {} servers", self.n),
-            )
-        })?;
-        let collection =
-            Collection::start(&service.config, service.id, space, request).map_err(aborted)?;
-        let mut sent = SnapshotCollected {
-            chunks: 0,
-            poisoned_blocks: 0,
-        };
-        let mut reported = Instant::now();
-        // Sends the next item from the copy, plus a progress report if one is due. Returns true
-        // when the copy is complete.
-        let mut send_next = move || -> Result<bool, RequestFailure> {
-            match collection.next(REPORT_EVERY) {
-                CollectedItem::Chunk(chunk) => {
-                    sent.chunks += 1;
-                    self.send_chunk(header, &chunk)?;
-                }
-                CollectedItem::PoisonedBlocks(runs) => {
-                    sent.poisoned_blocks += runs
-                        .iter()
-                        .map(|run| (run.end - run.start) / BLOCK_BYTES)
-                        .sum::<u64>();
-                    self.reply(
-                        header,
-                        Kind::SnapshotPoison,
-                        flags::MORE,
-                        &SnapshotPoison { ranges: runs },
-                    )?;
-                }
-                CollectedItem::Nothing => {}
-                CollectedItem::Failed(error) => return Err(aborted(error).into()),
-                CollectedItem::Done => {
-                    self.send_progress(header, collection.progress())?;
-                    self.reply(header, Kind::SnapshotCollect, 0, &sent)?;
-                    return Ok(true);
-                }
-            }
-            if reported.elapsed() >= REPORT_EVERY {
-                self.send_progress(header, collection.progress())?;
-                reported = Instant::now();
-            }
-            Ok(false)
-        };
-        in_background(service.config.k(), || match send_next() {
-            Ok(false) => ControlFlow::Continue(()),
-            ended => ControlFlow::Break(ended.map(drop)),
-        })
-    }
-
     /// Handles SNAPSHOT_CREATE by creating a snapshot, and replies once its backup copy (if
     /// configured) is verified.
     fn create(&mut self, header: Header, request: &SnapshotCreate) -> Result<(), RequestFailure> {
@@ -344,24 +285,37 @@ impl PeerConnection {
             SnapshotCreate::Full => SnapshotRequest::Full,
             SnapshotCreate::Incremental => SnapshotRequest::Incremental,
             SnapshotCreate::Rotating(keep) => SnapshotRequest::Rotating(keep),
+            SnapshotCreate::RotatingIncremental(keep) => SnapshotRequest::RotatingIncremental(keep),
             SnapshotCreate::Job(occasion, baseline) => SnapshotRequest::Job(occasion, baseline),
         };
-        let mut reported = None::<Instant>;
-        let created = service
-            .master
-            .create(wanted, &service.stats, &mut |progress| {
-                if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
-                    // Ignore errors, so that the snapshot continues even if the peer has
-                    // disconnected.
-                    let _ = self.send_progress(header, (progress.done, progress.total));
-                    reported = Some(Instant::now());
-                }
-            });
-        let created = created.map_err(|error| error_for_peer(&error))?;
-        let mut is_peer_waiting = || {
-            self.send_progress(header, (service.config.space(), service.config.space()))
-                .is_ok()
+        let total = service.config.k().saturating_mul(self.n.into());
+        let progress = Mutex::new((0, total));
+        let published = Mutex::new(None);
+        let mut observe = |update| match update {
+            SnapshotUpdate::Progress(now) => *progress.lock() = (now.done, now.total),
+            SnapshotUpdate::Published(file) => *published.lock() = Some(file),
         };
+        let mut reported = None;
+        // We ignore errors, so that the snapshot continues even if the peer has disconnected.
+        let report = || {
+            // The peer times out unless the master advances, with this snapshot or an earlier one.
+            let advanced_at = service.master.control().advanced_at();
+            if advanced_at != reported {
+                reported = advanced_at;
+                let progress = *progress.lock();
+                let _ = self.send_progress(header, progress);
+            }
+            let published = published.lock().take();
+            if let Some(file) = published {
+                let _ = self.reply(header, Kind::SnapshotCreate, flags::MORE, &file);
+            }
+        };
+        let create = || service.master.create(wanted, &service.stats, &mut observe);
+        let created = with_reports(create, report);
+        let created = created.map_err(|error| error_for_peer(&error))?;
+        let progress = progress.into_inner();
+        let _ = self.send_progress(header, progress);
+        let mut is_peer_waiting = || self.send_progress(header, progress).is_ok();
         service
             .backups
             .copy(&created, OUTAGE_TIMEOUT, &mut is_peer_waiting)
@@ -376,14 +330,6 @@ impl PeerConnection {
             flags::MORE,
             &SnapshotProgress { done, total },
         )
-    }
-
-    fn send_chunk(&mut self, request: Header, chunk: &EncodedChunk) -> io::Result<()> {
-        let chunk = Chunk::from(chunk);
-        self.send(request, Kind::SnapshotChunk, flags::MORE, |out| {
-            out.extend_from_slice(&chunk.emit_head());
-            out.extend_from_slice(chunk.stored);
-        })
     }
 
     fn reply<T: Serialize>(
@@ -460,7 +406,8 @@ impl Service {
     fn status(&self) -> SnapshotterStatus {
         let counts = self.stats.counts();
         let freshness = self.schedule.freshness();
-        let is_overdue = self.schedule.is_overdue(&freshness, &counts);
+        let is_advancing = self.master.is_advancing();
+        let is_overdue = self.schedule.is_overdue(&freshness, &counts, is_advancing);
         let unreadable = self.unreadable().unwrap_or_default();
         SnapshotterStatus {
             id: self.id,
@@ -475,6 +422,7 @@ impl Service {
             age_ms: freshness.age.map(|age| age.as_millis() as u64),
             unsaved_ms: freshness.unsaved.as_millis() as u64,
             is_overdue,
+            is_advancing,
             backup: self.backups.status(),
             recovery: self.recovery.status(),
             unreadable: mcomp_wire::limits::truncate_message(&unreadable).to_owned(),
@@ -507,6 +455,7 @@ fn error_for_peer(error: &SnapshotError) -> Rejection {
     }
 }
 
+mod bulk;
 mod handshake;
 
 #[cfg(test)]

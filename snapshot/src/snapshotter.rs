@@ -134,7 +134,7 @@ impl Snapshotter {
             handshake: limits.handshake_timeout,
             frame: limits.frame_timeout,
             // The master accepts chunks only as fast as its disk can write them, so a write may
-            // block for as long as the whole snapshot may take.
+            // block for as long as a snapshot may go without progress.
             write: config.snapshot().time_limit,
             // The master connects before the servers make the snapshot's cut, but sends its request
             // only afterwards.
@@ -241,7 +241,7 @@ impl Snapshotter {
         if self.shared.stopping.swap(true, Ordering::Relaxed) {
             return true;
         }
-        self.shared.service.master.stop();
+        self.shared.service.master.control().stop();
         self.shared.service.backups.stop();
         for listener in &self.listeners {
             listener.close();

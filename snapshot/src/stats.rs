@@ -2,6 +2,7 @@
 //! limit on concurrent segment copies.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Instant;
 
 use mcomp_wire::control::SnapshotCreated;
 use mcomp_wire::limits;
@@ -31,13 +32,13 @@ pub(crate) struct SnapshotCounts {
     pub(crate) last: String,
     /// How long the last successful snapshot took, in microseconds.
     pub(crate) last_took_us: u64,
-    /// Whether a snapshot is in progress.
-    pub(crate) is_running: bool,
+    /// When the snapshot in progress has begun, if there is one.
+    pub(crate) running_since: Option<Instant>,
 }
 
 impl SnapshotStats {
     pub(crate) fn record_start(&self) {
-        self.counts.lock().is_running = true;
+        self.counts.lock().running_since = Some(Instant::now());
     }
 
     pub(crate) fn record_success(&self, created: &SnapshotCreated) {
@@ -45,14 +46,14 @@ impl SnapshotStats {
         counts.ok += 1;
         created.name.clone_into(&mut counts.last);
         counts.last_took_us = created.took_us;
-        counts.is_running = false;
+        counts.running_since = None;
         counts.last_error.clear();
     }
 
     pub(crate) fn record_failure(&self, reason: &str, is_disk_error: bool) {
         let mut counts = self.counts.lock();
         counts.aborted += 1;
-        counts.is_running = false;
+        counts.running_since = None;
         counts.is_disk_error = is_disk_error;
         limits::truncate_message(reason).clone_into(&mut counts.last_error);
     }
@@ -105,10 +106,10 @@ impl SnapshotQueue {
         Some(QueueGuard(self))
     }
 
-    #[cfg(test)]
-    pub(crate) fn waiting(&self) -> usize {
+    /// Returns the number of running and waiting requests.
+    pub(crate) fn len(&self) -> usize {
         let tickets = self.tickets.lock();
-        (tickets.issued - tickets.done).saturating_sub(1)
+        tickets.issued - tickets.done
     }
 }
 
@@ -169,7 +170,7 @@ mod tests {
                 let _taken = queue.wait_for_turn();
                 order.lock().push("other");
             });
-            while queue.waiting() == 0 && !other.is_finished() {
+            while queue.len() < 2 && !other.is_finished() {
                 std::thread::yield_now();
             }
             drop(first.take());
@@ -189,9 +190,7 @@ mod tests {
             let waiters: Vec<_> = (0..MAX_WAITING)
                 .map(|_| scope.spawn(|| queue.wait_for_turn().is_some()))
                 .collect();
-            while queue.waiting() < MAX_WAITING
-                && !waiters.iter().any(|waiter| waiter.is_finished())
-            {
+            while queue.len() <= MAX_WAITING && !waiters.iter().any(|waiter| waiter.is_finished()) {
                 std::thread::yield_now();
             }
             assert!(queue.wait_for_turn().is_none());

@@ -10,11 +10,11 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, Overrides};
 use mcomp_server::Server;
 use mcomp_snapshot::file::{
-    Chain, EncodedChunk, Folder, Lineage, MAX_NUMBER, Meta, SnapshotWriter, Unsigned,
+    Chain, Folder, Lineage, MAX_NUMBER, Meta, STRIPE_BYTES, SnapshotWriter, Unsigned,
 };
 use mcomp_snapshot::{
-    Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotError, Snapshotter,
-    create_for_job, ensure_snapshot_key,
+    Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotCreate, SnapshotError,
+    Snapshotter, cancel_periodic, create_as, create_for_job, ensure_snapshot_key,
 };
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
@@ -418,9 +418,7 @@ fn the_latest_of_unrelated_predecessors_is_not_guessed() {
             ..own.clone()
         };
         let mut writer = SnapshotWriter::create(folder.dir(), meta.clone()).unwrap();
-        writer
-            .append(&EncodedChunk::encode(meta.cut, 0, &[1; 4096], 1).unwrap())
-            .unwrap();
+        writer.append_memory(0, &[1; 4096]).unwrap();
         writer.finish().unwrap();
         meta
     };
@@ -530,7 +528,14 @@ fn a_resume_fits_exactly_its_minimum_size_and_drops_what_ends_with_a_program() {
         };
         running.allocate(leased).unwrap();
         running.allocate(ephemeral).unwrap();
-        create_for_job(&first.config, Occasion::Finished, None, &Default::default()).unwrap();
+        create_for_job(
+            &first.config,
+            Occasion::Finished,
+            None,
+            &Default::default(),
+            &mut drop,
+        )
+        .unwrap();
     }
     let resume = Resume::find(&snapshots).unwrap().unwrap();
     assert!(resume.meta().is_finished());
@@ -593,7 +598,14 @@ fn children_resume_with_their_parent() {
                 after = Some(child.generation);
             }
         }
-        create_for_job(&first.config, Occasion::Finished, None, &Default::default()).unwrap();
+        create_for_job(
+            &first.config,
+            Occasion::Finished,
+            None,
+            &Default::default(),
+            &mut drop,
+        )
+        .unwrap();
     }
     let resume = Resume::find(&snapshots).unwrap().unwrap();
     let tight = |n| (n, resume.min_server_bytes(n));
@@ -639,7 +651,15 @@ fn a_forged_number_does_not_exhaust_the_numbers() {
 fn a_running_restore_is_an_outage_for_the_exit_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let job = start_job(dir.path(), &dir.path().join("saved"), 1, 1 << 20);
-    let exit = || create_for_job(&job.config, Occasion::Finished, None, &Default::default());
+    let exit = || {
+        create_for_job(
+            &job.config,
+            Occasion::Finished,
+            None,
+            &Default::default(),
+            &mut drop,
+        )
+    };
     let admin = Options {
         role: Role::Admin,
         ..Options::from_config(&job.config)
@@ -679,8 +699,16 @@ fn an_exit_snapshot_is_no_parent_and_replaces_no_checkpoint() {
     let dir = tempfile::tempdir().unwrap();
     let snapshots = dir.path().join("saved");
     let job = start_job(dir.path(), &snapshots, 1, 1 << 20);
-    let exit =
-        || create_for_job(&job.config, Occasion::Finished, None, &Default::default()).unwrap();
+    let exit = || {
+        create_for_job(
+            &job.config,
+            Occasion::Finished,
+            None,
+            &Default::default(),
+            &mut drop,
+        )
+        .unwrap()
+    };
     let full = job.create(false);
     let first_exit = exit();
     let incremental = Chain::open(job.create(true).path).unwrap();
@@ -690,4 +718,173 @@ fn an_exit_snapshot_is_no_parent_and_replaces_no_checkpoint() {
     let removed = folder.prune(job.config.name(), 1).unwrap().removed;
     let names = Vec::from_iter(removed.into_iter().map(|entry| entry.name));
     assert_eq!(names, [first_exit.name]);
+}
+
+const INTERRUPTED: Occasion = Occasion::Interrupted {
+    is_always_valid: true,
+};
+
+fn save(config: &Config, occasion: Occasion) -> Result<Chain, SnapshotError> {
+    let created = create_for_job(config, occasion, None, &Default::default(), &mut drop)?;
+    Ok(Chain::open(Path::new(&created.path))?)
+}
+
+fn parent_of(chain: &Chain) -> Option<uuid::Uuid> {
+    chain.meta().parent.map(|parent| parent.cut)
+}
+
+#[test]
+fn a_job_saves_only_changed_blocks_until_it_finishes() {
+    let dir = tempfile::tempdir().unwrap();
+    let job = start_job(dir.path(), &dir.path().join("saved"), 2, 1 << 20);
+    let save = |occasion| save(&job.config, occasion).unwrap();
+    let client = job.client();
+    client.write_at(0, &random_bytes(2 << 20, 1)).unwrap();
+    let checkpoint = job.create(false);
+    assert_eq!(parent_of(&save(INTERRUPTED)), Some(checkpoint.cut));
+    let first = save(Occasion::Periodic);
+    assert_eq!(parent_of(&first), None, "the checkpoint might be moved");
+
+    for block in (0..512).step_by(8) {
+        client.write_at(block * BLOCK + 100, b"changed").unwrap();
+    }
+    let second = save(Occasion::Periodic);
+    assert_eq!(parent_of(&second), Some(first.meta().cut));
+    assert!(second.newest().file_bytes() < 67 * BLOCK);
+
+    job.create(false);
+    client.fill(7 * BLOCK, 3 * BLOCK, 0).unwrap();
+    let last = save(INTERRUPTED);
+    assert_eq!(parent_of(&last), Some(second.meta().cut));
+    let mut saved = vec![0; 2 << 20];
+    last.read_at(0, &mut saved).unwrap();
+    assert!(saved == memory_of(&job));
+    assert_eq!(parent_of(&save(Occasion::Finished)), None);
+}
+
+fn memory_of(cluster: &Running) -> Vec<u8> {
+    let mut memory = vec![0; cluster.config.space() as usize];
+    cluster.client().read_at(0, &mut memory).unwrap();
+    memory
+}
+
+#[test]
+fn incremental_checkpoints_with_a_limit_are_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Running::start(dir.path(), 1, 1 << 20, "[snapshot]\nfull_every = 2");
+    let request = SnapshotCreate::checkpoint(true, 1.try_into().ok());
+    for files in [1, 2, 1, 2] {
+        create_as(&cluster.config, request, &mut drop).unwrap();
+        let folder = Folder::open(&cluster.config.snapshot().dir).unwrap();
+        assert_eq!(folder.list().unwrap().len(), files);
+    }
+}
+
+#[test]
+fn a_periodic_snapshot_can_be_cancelled_unless_it_is_the_first() {
+    let dir = tempfile::tempdir().unwrap();
+    // At this level, the second snapshot would take many seconds.
+    let job = Running::start(dir.path(), 1, 48 << 20, "[snapshot]\nlevel = 19");
+    let text: Vec<u8> = random_bytes(2 << 20, 1)
+        .iter()
+        .map(|byte| byte % 4)
+        .collect();
+    let save_against_cancellations = || {
+        std::thread::scope(|scope| {
+            let periodic = scope.spawn(|| save(&job.config, Occasion::Periodic));
+            while !periodic.is_finished() {
+                cancel_periodic(&job.config).unwrap();
+            }
+            periodic.join().unwrap()
+        })
+    };
+    job.client().write_at(0, &text).unwrap();
+    save_against_cancellations().unwrap();
+    job.client().write_at(0, &text.repeat(24)).unwrap();
+    let error = save_against_cancellations().unwrap_err();
+    assert!(error.to_string().contains("cancelled"), "{error}");
+    assert_eq!(job.config.snapshot().dir.read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn snapshot_processes_write_stripes_and_load_them_again() {
+    let dir = tempfile::tempdir().unwrap();
+    let snapshots = dir.path().join("saved");
+    let mut job = start_job(dir.path(), &snapshots, 2, 66 << 20);
+    let empty = job.create(false);
+    let memory = random_bytes(12 << 20, 1).repeat(11);
+    job.client().write_at(0, &memory).unwrap();
+    let mut published = Vec::new();
+    let created = create_for_job(
+        &job.config,
+        INTERRUPTED,
+        None,
+        &Default::default(),
+        &mut |file| published.push(file),
+    )
+    .unwrap();
+    assert_eq!(created.file_bytes / STRIPE_BYTES, 3);
+    assert!(created.warning.is_none() && !published.contains(&None));
+
+    // One server is loaded by its snapshot process, and the other is sent its part.
+    job.snapshotters.pop();
+    job.client().fill(0, job.config.space(), 7).unwrap();
+    let restore = Restore::prepare(&job.config, Path::new(&created.path), &mut |_, _| {});
+    restore.unwrap().run(&mut |_, _| {}).unwrap();
+    assert!(memory_of(&job) == memory);
+
+    let file = File::options().write(true).open(&created.path).unwrap();
+    file.write_all_at(&[0; 4096], STRIPE_BYTES + (30 << 20))
+        .unwrap();
+    let resume = Resume::find(&snapshots).unwrap().unwrap();
+    let error = resume.run(&job.config).unwrap_err().to_string();
+    assert!(
+        error.ends_with(&format!("the one before is {}", empty.path)),
+        "{error}"
+    );
+}
+
+#[test]
+fn a_loader_can_write_only_while_its_restore_does() {
+    let dir = tempfile::tempdir().unwrap();
+    let cluster = Running::start(dir.path(), 1, 1 << 20, "");
+    let connect = |role| {
+        let options = Options {
+            role,
+            ..Options::from_config(&cluster.config)
+        };
+        Cluster::with_options(options)
+            .unwrap()
+            .admin()
+            .dedicated(0)
+            .unwrap()
+    };
+    let restore = uuid::Uuid::new_v4();
+    let join = |role, restore| {
+        let mut loader = connect(role);
+        let joined = loader.call::<_, ()>(Kind::RestoreJoin, &RestoreBegin { restore });
+        joined.map(|()| loader)
+    };
+    let mut restorer = connect(Role::Admin);
+    restorer
+        .call::<_, ()>(Kind::RestoreBegin, &RestoreBegin { restore })
+        .unwrap();
+    join(Role::Node, restore).expect_err("the restore can still be aborted");
+    restorer.change_nothing().unwrap();
+    restorer.finish().unwrap();
+    join(Role::Client, restore).unwrap_err();
+    join(Role::Node, uuid::Uuid::nil()).unwrap_err();
+
+    let mut loader = join(Role::Node, restore).unwrap();
+    loader.write(0, b"in time").unwrap();
+    loader.finish().unwrap();
+    let end = RestoreEnd {
+        restore,
+        restore_epoch: restorer.welcome().restore_epoch + 1,
+    };
+    restorer.call::<_, ()>(Kind::RestoreEnd, &end).unwrap();
+    loader.write(0, b"too late").unwrap();
+    loader.finish().unwrap_err();
+    join(Role::Node, restore).unwrap_err();
+    assert!(memory_of(&cluster).starts_with(b"in time"));
 }

@@ -163,11 +163,7 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     let mut bar = progress::bar("Saving", globals);
     let began = Instant::now();
     let mut has_noted = false;
-    let request = match args.keep {
-        Some(keep) => SnapshotCreate::Rotating(keep),
-        None if args.incremental => SnapshotCreate::Incremental,
-        None => SnapshotCreate::Full,
-    };
+    let request = SnapshotCreate::checkpoint(args.incremental, args.keep);
     let created = create_as(&config, request, &mut |SnapshotProgress { done, total }| {
         bar(done, total);
         if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
@@ -206,7 +202,10 @@ fn note_backup_error(globals: &Globals, config: &Config) -> bool {
 pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
     let poisoned = poisoned_text(created.poisoned_blocks)
         .map(|poisoned| format!("the snapshot has {poisoned}: see `mcomp health`"));
-    let warnings = poisoned.into_iter().chain(allocations_warning(created));
+    let warnings = poisoned
+        .into_iter()
+        .chain(allocations_warning(created))
+        .chain(created.warning.clone());
     warnings.reduce(|first, second| format!("{first}; {second}"))
 }
 

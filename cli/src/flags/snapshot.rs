@@ -113,7 +113,7 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     pub(crate) incremental: bool,
     /// Delete this snapshot once N later ones have been taken with --keep
-    #[arg(long, value_name = "N", conflicts_with = "incremental")]
+    #[arg(long, value_name = "N")]
     pub(crate) keep: Option<NonZeroU32>,
 }
 

@@ -98,7 +98,7 @@ pub struct SnapshotConfig {
     /// How long the servers can withhold replies while they all switch to a new snapshot. After
     /// this time they abort the snapshot and resume.
     pub hold_max: Duration,
-    /// A snapshot that takes longer than this is aborted.
+    /// A snapshot that makes no progress for this long is aborted.
     pub time_limit: Duration,
     /// Where to store a second copy of each snapshot: an absolute folder path, or
     /// `s3://BUCKET/PREFIX`.

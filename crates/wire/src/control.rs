@@ -470,7 +470,7 @@ pub struct Activity {
 }
 
 /// The body of CUT_DRAIN, CUT_PREPARE and CUT_PAUSE, with which the snapshot master asks a server
-/// to get ready for a new cut (the instant that a snapshot captures).
+/// to get ready for a new cut (the instant that a snapshot captures). CUT_RENEW has the same body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepare {
     /// A random ID for this cut, which all later messages about it repeat.
@@ -557,7 +557,7 @@ pub struct CutEnd {
 
 /// The body of RESTORE_BEGIN, with which a restore gets exclusive access to a server's memory. The
 /// server rejects data requests from all other connections until the restore finishes.
-/// RESTORE_REVOKE has the same body.
+/// RESTORE_REVOKE and RESTORE_JOIN have the same body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RestoreBegin {
     /// A random ID for this restore, which all later messages about it repeat.
@@ -606,12 +606,26 @@ pub enum SnapshotCreate {
     /// Save only the blocks that have changed since the last snapshot. The master takes a full
     /// snapshot if that isn't possible.
     Incremental,
-    /// Save all blocks on behalf of a scratch cluster's controller. If there is a baseline and the
+    /// Save the memory on behalf of a scratch cluster's controller. If there is a baseline and the
     /// memory still matches it, no file is written, and the reply describes the baseline's file.
     Job(Occasion, Option<Baseline>),
     /// Save all blocks in a file that is deleted once this many later ones of its kind descend from
     /// it.
     Rotating(NonZeroU32),
+    /// Like `Rotating`, but usually save only the changes since the last such file.
+    RotatingIncremental(NonZeroU32),
+}
+
+impl SnapshotCreate {
+    /// Returns the request for a checkpoint, which `keep` later ones replace if that is given.
+    pub fn checkpoint(is_incremental: bool, keep: Option<NonZeroU32>) -> SnapshotCreate {
+        match keep {
+            Some(keep) if is_incremental => SnapshotCreate::RotatingIncremental(keep),
+            Some(keep) => SnapshotCreate::Rotating(keep),
+            None if is_incremental => SnapshotCreate::Incremental,
+            None => SnapshotCreate::Full,
+        }
+    }
 }
 
 /// Why a scratch cluster takes a snapshot by itself.
@@ -674,13 +688,15 @@ pub struct SnapshotCreated {
     /// The number of blocks that were unreadable (half-written or lost) when the snapshot was
     /// taken.
     pub poisoned_blocks: u64,
+    /// A problem that has slowed the snapshot down, and that the user should hear about.
+    pub warning: Option<String>,
 }
 
 /// The body of SNAPSHOT_COLLECT, with which the snapshot master asks a snapshot process for its
 /// server's memory as it was at the cut (the snapshot's instant). The process streams
-/// [`crate::Chunk`]s, [`SnapshotPoison`] and [`SnapshotProgress`] frames, and finishes with a
+/// chunks, [`SnapshotPoison`] and [`SnapshotProgress`] frames, and finishes with a
 /// [`SnapshotCollected`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCollect {
     /// The ID that the master gave this cut in CUT_PREPARE.
     pub cut: Uuid,
@@ -697,6 +713,13 @@ pub struct SnapshotCollect {
     /// The ID of the home server whose blocks to send. Without replicas, this is always the
     /// snapshot process's own server.
     pub home: u32,
+    /// Whether the file will be signed, so that its chunks need hashes.
+    pub is_signed: bool,
+    /// Whether to use all cores, instead of yielding to other programs.
+    pub is_urgent: bool,
+    /// The name of the master's temporary file. A process that finds it in its own snapshot folder
+    /// writes whole stripes there, and sends only their table entries.
+    pub file: Option<String>,
 }
 
 /// A frame within the streamed reply to [`SnapshotCollect`]. It lists blocks that were unreadable
@@ -709,12 +732,64 @@ pub struct SnapshotPoison {
 
 /// The final frame of the reply to [`SnapshotCollect`]. Its totals let the master check that it has
 /// received everything.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SnapshotCollected {
     /// The number of chunks that were sent.
     pub chunks: u64,
     /// The total number of blocks listed in the [`SnapshotPoison`] frames.
     pub poisoned_blocks: u64,
+    /// Whether the process has found the master's temporary file in its own folder.
+    pub shares_folder: bool,
+}
+
+/// The body of SNAPSHOT_CHECK, which asks a snapshot process to verify parts of a file in its
+/// folder. It streams [`SnapshotProgress`] frames, and finishes with an empty one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotCheck {
+    /// The file's name.
+    pub name: String,
+    /// The cut ID that the file's header must have.
+    pub cut: Uuid,
+    /// Whether to use all cores, instead of yielding to other programs.
+    pub is_urgent: bool,
+    /// The parts to verify.
+    pub spans: Vec<FileSpan>,
+}
+
+/// About 1 MiB or less of a snapshot file, with a description of what it must contain.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileSpan {
+    /// The offsets in the file.
+    pub range: Range<u64>,
+    /// The encoded table entries of the chunks that fill the span. Empty if it is padding.
+    pub entries: Vec<u8>,
+}
+
+/// The body of SNAPSHOT_LOAD, which asks a snapshot process to copy memory from a snapshot into its
+/// server. It streams [`SnapshotProgress`] frames, and finishes with an empty one.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SnapshotLoad {
+    /// The restore's ID from RESTORE_BEGIN.
+    pub restore: Uuid,
+    /// The absolute path of the snapshot file.
+    pub path: String,
+    /// A hash of that file and of those that it builds on.
+    pub fingerprint: String,
+    /// Whether the server's memory is new, so that zeros needn't be written.
+    pub is_zeroed: bool,
+    /// What to copy.
+    pub ranges: Vec<LoadRange>,
+}
+
+/// A range of a snapshot's memory, and where a restore puts it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LoadRange {
+    /// The address in the snapshot.
+    pub from: u64,
+    /// The address in the cluster.
+    pub to: u64,
+    /// The length in bytes.
+    pub len: u64,
 }
 
 /// A snapshot process's reply to SNAPSHOT_STATUS.
@@ -757,6 +832,8 @@ pub struct SnapshotterStatus {
     pub unreadable: String,
     /// The cluster-wide settings that the snapshot process runs with.
     pub settings: RunningSettings,
+    /// Whether the process is taking a snapshot that has made progress within its time limit.
+    pub is_advancing: bool,
 }
 
 /// The state of the automatic restore that the snapshot master performs when memory is lost, if

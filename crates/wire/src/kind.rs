@@ -137,6 +137,9 @@ numbered! {
         /// commands that allocate memory until CUT_RELEASE, so that no memory is waiting to be
         /// zeroed at the cut. The reply is the index of its last applied metadata log entry.
         CutPause = 0x36 "cut_pause",
+        /// Sent by the snapshot master while a snapshot makes progress, to restart the server's
+        /// time limit for the cut.
+        CutRenew = 0x37 "cut_renew",
         /// Starts a restore. The server then rejects data requests from all other connections,
         /// while the sender overwrites the memory with a snapshot.
         RestoreBegin = 0x38 "restore_begin",
@@ -156,6 +159,8 @@ numbered! {
         /// Sent during a restore to poison the blocks that were unreadable when the snapshot was
         /// taken, so that they are unreadable again.
         RestorePoison = 0x3d "restore_poison",
+        /// Lets this connection write too, until the restore that another connection runs is over.
+        RestoreJoin = 0x3e "restore_join",
         /// Asks the snapshot master to take a snapshot. It streams SNAPSHOT_PROGRESS frames, and
         /// finishes with a [`crate::control::SnapshotCreated`].
         SnapshotCreate = 0x40 "snapshot_create",
@@ -167,8 +172,8 @@ numbered! {
         SnapshotStatus = 0x42 "snapshot_status",
         /// A progress report within the streamed reply to SNAPSHOT_CREATE or SNAPSHOT_COLLECT.
         SnapshotProgress = 0x43 "snapshot_progress",
-        /// A [`crate::Chunk`] of memory within the streamed reply to SNAPSHOT_COLLECT.
-        SnapshotChunk = 0x44 "snapshot_chunk",
+        /// Chunks of a snapshot file within the streamed reply to SNAPSHOT_COLLECT.
+        SnapshotChunks = 0x44 "snapshot_chunks",
         /// A list of poisoned (unreadable) blocks within the streamed reply to SNAPSHOT_COLLECT.
         SnapshotPoison = 0x45 "snapshot_poison",
         /// Asks a snapshot process for the names of all snapshot files in its folder.
@@ -176,6 +181,18 @@ numbered! {
         /// Asks a snapshot process for a byte range of a snapshot file in its folder. The body is a
         /// [`crate::control::SnapshotRead`].
         SnapshotRead = 0x47 "snapshot_read",
+        /// Within the streamed reply to SNAPSHOT_COLLECT, asks where in the file to write a stripe.
+        /// The master answers with a request of this kind, whose body is the offset.
+        SnapshotStripe = 0x48 "snapshot_stripe",
+        /// Asks a snapshot process to read parts of a file back. The body is a
+        /// [`crate::control::SnapshotCheck`].
+        SnapshotCheck = 0x49 "snapshot_check",
+        /// Asks a snapshot process to write its server's part of a restore. The body is a
+        /// [`crate::control::SnapshotLoad`].
+        SnapshotLoad = 0x4a "snapshot_load",
+        /// Asks the snapshot master to abort a job's periodic snapshot, if there is an earlier file
+        /// on which the next snapshot can build.
+        SnapshotCancel = 0x4b "snapshot_cancel",
         /// Asks any server to change the metadata through the Raft log. The body is a
         /// [`crate::meta::CommandRequest`], and the reply is a [`crate::meta::CommandReply`].
         Command = 0x50 "command",

@@ -17,7 +17,7 @@
 //! | pager | home server | cache blocks for programs that map them | [`mapping`] |
 //! | server | server | Paxos rounds for replicated blocks | [`replica`] |
 //! | server's new process | its old process | move the server to another machine | [`moves`] |
-//! | snapshot master | servers and snapshot processes | take a snapshot | [`control`], [`Chunk`] |
+//! | snapshot master | servers and snapshot processes | take a snapshot | [`control`] |
 //! | `mcomp restore` | servers | restore a snapshot | [`control`] |
 //! | `mcomp member recover` | servers | replace a lost metadata log | [`recover`] |
 //!
@@ -58,7 +58,6 @@
 //! | poisoned | unreadable, because a crash left the block half-written (*torn*) or its latest contents are with a pager that stopped responding |
 
 pub mod changes;
-mod chunk;
 mod codec;
 pub mod control;
 mod corrections;
@@ -83,7 +82,6 @@ pub mod timeouts;
 pub mod versions;
 pub mod zones;
 
-pub use chunk::Chunk;
 pub use control::mismatch::Mismatch;
 pub use corrections::{CORRECTION_HEAD_LEN, Corrections};
 pub use header::{FrameError, HEADER_LEN, Header, MAGIC, VERSION, body_checksum, flags};

@@ -73,6 +73,8 @@ pub(super) enum ControllerEvent {
     WorkDone,
     /// A snapshot that the driver has requested is complete, or has failed.
     Saved(Box<Result<SnapshotCreated, SnapshotError>>),
+    /// The file of the running snapshot is in place, or has been removed again.
+    Published(Box<Option<SnapshotCreated>>),
     Signal(Caught),
     /// What the batch system has said about a SIGTERM, and when we must start to remove the cluster
     /// if SIGKILL is coming.

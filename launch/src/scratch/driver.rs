@@ -7,13 +7,13 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::mpsc::{self, Receiver, Sender};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::{Backoff, Cancellation};
-use mcomp_snapshot::{SnapshotError, create_for_job, find_lost_majority};
+use mcomp_snapshot::{SnapshotError, cancel_periodic, create_for_job, find_lost_majority};
 use mcomp_wire::Status;
 use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated};
 use rustix::process::{self, Pid, kill_process};
@@ -33,6 +33,7 @@ const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// A late worker's node daemon asks for losses twice a second, and a call that is connecting to a
 /// vanished machine looks for them after two seconds.
 const SPREAD_TIME: Duration = Duration::from_millis(2500);
+const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
 const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delays between attempts while we wait for the user to fix a problem such as a full disk.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
@@ -93,6 +94,10 @@ struct Save {
     /// The machine that probably writes the file. If it vanishes, no reply will ever come.
     master_machine: usize,
     is_cancelled: Arc<AtomicBool>,
+    /// The new file, from the moment at which it is in place until the master is done with it.
+    published: Option<SnapshotCreated>,
+    /// Disconnects when the request has ended.
+    ended: Option<Receiver<()>>,
 }
 
 /// A request to the node daemons to start their dead processes.
@@ -233,6 +238,11 @@ impl Driver<'_> {
                 self.notices.push(notice);
                 self.inputs.push_back(Input::Notice);
             }
+            ControllerEvent::Published(file) => {
+                if let Some(save) = &mut self.last_save {
+                    save.published = *file;
+                }
+            }
             ControllerEvent::Saved(result) => self.on_saved(*result),
             ControllerEvent::Reported(at, DaemonMessage::Terminated(scope)) => {
                 self.on_daemon_sigterm(at, scope);
@@ -247,6 +257,12 @@ impl Driver<'_> {
     }
 
     fn on_alarm(&mut self, alarm: Alarm) {
+        // The master has no time left to prune, but that doesn't make its snapshot a failure.
+        if alarm == Alarm::Lifecycle(Timer::Cleanup)
+            && let Some(created) = self.take_published()
+        {
+            self.on_saved(Ok(created));
+        }
         match alarm {
             Alarm::Lifecycle(timer) => self.inputs.push_back(Input::Expired(timer)),
             Alarm::KillJob => self.signal_command(process::Signal::KILL),
@@ -348,6 +364,7 @@ impl Driver<'_> {
                 self.set(Alarm::Lifecycle(Timer::Retry), delay);
             }
             Action::Save(occasion) => self.save(occasion),
+            Action::CancelPeriodic => self.cancel_periodic(),
             Action::Revive => self.revive(),
             // Sending only fails once the thread has scheduled the cleanup and exited.
             Action::AskAboutKill { is_echo } => drop(self.sigterms.send((Instant::now(), is_echo))),
@@ -448,11 +465,14 @@ impl Driver<'_> {
 
     fn save(&mut self, occasion: Occasion) {
         let is_cancelled = Arc::new(AtomicBool::new(false));
+        let (running, ended) = mpsc::channel();
         self.last_save = Some(Save {
             occasion,
             began: Instant::now(),
             master_machine: self.controller.machine_of_master(&self.config),
             is_cancelled: Arc::clone(&is_cancelled),
+            published: None,
+            ended: Some(ended),
         });
         let cancellation = Cancellation::when(move || is_cancelled.load(Ordering::Relaxed));
         let config = self.config.clone();
@@ -461,7 +481,10 @@ impl Driver<'_> {
         let events = self.controller.sender();
         let save = move || {
             folder.await_repair();
-            let result = create_for_job(&config, occasion, baseline, &cancellation);
+            let published =
+                &mut |file| drop(events.send(ControllerEvent::Published(Box::new(file))));
+            let result = create_for_job(&config, occasion, baseline, &cancellation, published);
+            drop(running);
             let _ = events.send(ControllerEvent::Saved(Box::new(result)));
         };
         if let Err(error) = thread::Builder::new().name("save".into()).spawn(save) {
@@ -469,7 +492,27 @@ impl Driver<'_> {
         }
     }
 
+    /// Asks the master repeatedly, because the periodic snapshot might not have begun yet. If that
+    /// fails, the next snapshot merely has to wait.
+    fn cancel_periodic(&mut self) {
+        let Some(ended) = self.last_save.as_mut().and_then(|save| save.ended.take()) else {
+            return;
+        };
+        let config = self.config.clone();
+        let cancel = move || {
+            while ended.recv_timeout(CANCEL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+                let _ = cancel_periodic(&config);
+            }
+        };
+        let _ = thread::Builder::new().name("cancel".into()).spawn(cancel);
+    }
+
+    fn take_published(&mut self) -> Option<SnapshotCreated> {
+        self.last_save.as_mut()?.published.take()
+    }
+
     fn on_saved(&mut self, result: Result<SnapshotCreated, SnapshotError>) {
+        self.take_published();
         let created = match result {
             Ok(created) => created,
             Err(error) => {
@@ -486,6 +529,9 @@ impl Driver<'_> {
         self.baseline = self.baseline.filter(|baseline| baseline.cut == created.cut);
         self.inputs.push_back(Input::Saved);
 
+        if let Some(warning) = &created.warning {
+            self.job.warn(warning);
+        }
         let path = created.path;
         let occasion = self.last_save.as_ref().map(|save| save.occasion);
         if occasion != Some(Occasion::Periodic) {

@@ -127,6 +127,8 @@ pub(super) enum Action {
     BackOff,
     /// Take a snapshot. Leads to [`Input::Saved`] or [`Input::SaveFailed`].
     Save(Occasion),
+    /// Ask the running periodic snapshot to make way. It still ends with one of the usual inputs.
+    CancelPeriodic,
     /// Have all dead processes started, and find out which machines are still there. Leads to
     /// [`Input::Revived`], after [`Input::MemoryLost`] if that is what we find.
     Revive,
@@ -295,8 +297,20 @@ impl Lifecycle {
         }
         if self.activity == Activity::Idle {
             self.begin_next(&mut out);
+        } else if self.is_periodic_in_the_way() {
+            self.period = Need::None;
+            out.push(Action::CancelPeriodic);
         }
         out
+    }
+
+    /// Whether a more urgent snapshot is waiting for a periodic one that we haven't cancelled yet.
+    fn is_periodic_in_the_way(&self) -> bool {
+        matches!(self.activity, Activity::Saving(attempt) if attempt.reason == Reason::Period)
+            && self.period == Need::Due
+            && self
+                .next_reason()
+                .is_some_and(|next| next != Reason::Period)
     }
 
     fn on_job_ended(&mut self, end: JobEnd, out: &mut Vec<Action>) {
@@ -467,7 +481,10 @@ impl Lifecycle {
             self.activity = Activity::Idle;
         } else if attempt.reason == Reason::Period {
             // We revive nothing for a periodic snapshot, so `mcomp kill` still has its effect.
-            out.push(Action::WarnNotSaved);
+            let was_cancelled = self.period == Need::None;
+            if !was_cancelled {
+                out.push(Action::WarnNotSaved);
+            }
             self.conclude(Reason::Period, out);
         } else {
             self.activity = Activity::Diagnosing(attempt);

@@ -23,9 +23,6 @@ const LOCAL_SERVERS: u32 = 3;
 const MIB: u64 = 1 << 20;
 /// Default memory per server.
 const DEFAULT_SIZE: u64 = 64 * MIB;
-/// The slowest disk for which `snapshot.time_limit` allows, and that setting's largest value.
-const SLOW_DISK_BYTES_PER_S: u64 = 5 * MIB;
-const TIME_LIMIT_MAX_S: u64 = 86_400;
 
 /// The addresses of a server and its snapshot process, in that order.
 pub(super) type Endpoints = [SocketAddr; 2];
@@ -196,13 +193,9 @@ impl ScratchPlan {
                 "\n[[server]]\naddress = \"{server}\"\nsnapshot = \"{snapshot}\"\n"
             );
         }
-        // The user can't edit this file, so even a slow disk must fit into the time limit.
-        let space_bytes = size_bytes.saturating_mul(u64::from(*servers));
-        let time_limit_s = (600 + space_bytes / SLOW_DISK_BYTES_PER_S).min(TIME_LIMIT_MAX_S);
         let _ = write!(
             text,
-            "\n[snapshot]\nmaster = {master}\nevery = \"off\"\ntime_limit = \
-             \"{time_limit_s}s\"\n{snapshot_settings}\n"
+            "\n[snapshot]\nmaster = {master}\nevery = \"off\"\n{snapshot_settings}\n"
         );
         let _ = write!(
             text,

@@ -25,6 +25,8 @@ const LOCK_NAME: &str = ".mcomp.lock";
 /// How long we wait for another job to release its lock on a snapshot folder, or for its cluster to
 /// end. Even if that job has been killed, its controller might still be writing the exit snapshot.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
+/// A temporary file that hasn't been modified for this long belongs to a snapshot that is stuck.
+const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a scratch cluster saves its snapshots, and which snapshot it loads at startup.
@@ -207,9 +209,9 @@ fn outer_folder(options: &ScratchOptions) -> Option<PathBuf> {
 ///
 /// We can see that cluster only from its own machines. Elsewhere, we rely on the folder's [`lock`].
 fn wait_for_outer_cluster(options: &ScratchOptions, own_folder: &Path) -> Result<(), Error> {
-    let deadline = Instant::now() + LOCK_TIMEOUT;
+    let mut wait = WaitForOtherJob::new(own_folder, LOCK_TIMEOUT);
     while outer_folder(options).is_some_and(|outer| is_same_folder(own_folder, &outer)) {
-        if Instant::now() >= deadline {
+        if !wait.try_extend() {
             let text = format!(
                 "this job already has a scratch cluster that saves to {}, whose exit snapshot \
                  would supersede ours: use that cluster, close it first, or wait for its end",
@@ -220,6 +222,47 @@ fn wait_for_outer_cluster(options: &ScratchOptions, own_folder: &Path) -> Result
         thread::sleep(POLL_INTERVAL);
     }
     Ok(())
+}
+
+/// The time limit for another job to leave a folder. If that job is writing a snapshot when the
+/// time is up, we wait for this one file however large it is, and then once more.
+struct WaitForOtherJob<'a> {
+    folder: &'a Path,
+    timeout: Duration,
+    deadline: Instant,
+    /// The temporary files at the first deadline, without those that were gone at a later one.
+    unfinished: Option<Vec<PathBuf>>,
+}
+
+impl WaitForOtherJob<'_> {
+    fn new(folder: &Path, timeout: Duration) -> WaitForOtherJob<'_> {
+        WaitForOtherJob {
+            folder,
+            timeout,
+            deadline: Instant::now() + timeout,
+            unfinished: None,
+        }
+    }
+
+    /// Returns whether we should go on waiting, after moving the deadline if necessary.
+    fn try_extend(&mut self) -> bool {
+        if Instant::now() < self.deadline {
+            return true;
+        }
+        let list = || Folder::open(self.folder).and_then(|folder| folder.unfinished());
+        let unfinished = self
+            .unfinished
+            .get_or_insert_with(|| list().unwrap_or_default());
+        if unfinished.is_empty() || self.timeout.is_zero() {
+            return false;
+        }
+        unfinished.retain(|path| {
+            let modified = path.metadata().and_then(|file| file.modified());
+            modified.is_ok_and(|at| at.elapsed().unwrap_or_default() < STALL_TIMEOUT)
+        });
+        self.deadline = Instant::now() + self.timeout;
+        true
+    }
 }
 
 /// Returns the folder of a `--resume` path, which names either a snapshot file or a folder.
@@ -294,14 +337,12 @@ fn lock(
     if !file.metadata().is_ok_and(is_private) {
         return Ok(None);
     }
-    let deadline = Instant::now() + timeout;
+    let mut wait = WaitForOtherJob::new(folder, timeout);
     loop {
         match try_lock(&file) {
             Ok(()) => return Ok(Some(file)),
             Err(TryLockError::Error(_)) => return Ok(None),
-            Err(TryLockError::WouldBlock) if Instant::now() < deadline => {
-                thread::sleep(POLL_INTERVAL)
-            }
+            Err(TryLockError::WouldBlock) if wait.try_extend() => thread::sleep(POLL_INTERVAL),
             Err(TryLockError::WouldBlock) => {
                 let text = format!(
                     "another scratch cluster is using the snapshot folder {}: wait until it has \

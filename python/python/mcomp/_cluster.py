@@ -717,7 +717,7 @@ class Cluster:
 
     # Snapshots
 
-    def snapshot(self, *, keep: int | None = None) -> Snapshot:
+    def snapshot(self, *, keep: int | None = None, incremental: bool = False) -> Snapshot:
         """Save all of the cluster's memory to a file, while writers keep running.
 
         The file shows the memory as of a single instant. That instant can fall in the middle of a
@@ -732,6 +732,10 @@ class Cluster:
         keep : int, optional
             Delete this checkpoint once that many later ones have been taken with `keep`, by this
             cluster or by one that has resumed its work. By default, mcomp never deletes it.
+        incremental : bool, default False
+            Save only the 4 KiB blocks that have changed since an earlier snapshot of this cluster.
+            The file is then useless without the earlier ones in its folder. It is complete anyway
+            if there is none to build on, and with `keep` now and then, so that old files can go.
 
         Returns
         -------
@@ -748,7 +752,8 @@ class Cluster:
         -----
         RuntimeWarning
             If a failure has left the file incomplete: some memory was lost, or a majority of the
-            servers was down, so that no names could be saved.
+            servers was down, so that no names could be saved. Also once if the machines share the
+            folder, but could not write the file in parallel.
 
         Examples
         --------
@@ -760,7 +765,7 @@ class Cluster:
         """
         from mcomp import _snapshots
 
-        return _snapshots.create(self._client, keep)
+        return _snapshots.create(self._client, keep, incremental)
 
     def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
         """Open a snapshot file.

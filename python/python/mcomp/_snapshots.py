@@ -292,13 +292,13 @@ class Snapshot:  # numpydoc ignore=PR01
             return dataset.restore(core, prefix, prefix if to is None else to, report)
 
 
-def create(client: Client, keep: int | None) -> Snapshot:
+def create(client: Client, keep: int | None, incremental: bool) -> Snapshot:
     """Implement `Cluster.snapshot`."""
     if keep is not None and not 1 <= operator.index(keep) < 2**32:
         raise make("usage", f"invalid keep={keep}: pass a number from 1 to {2**32 - 1}, or None")
     core = client.core
     with _progress("snapshot") as report:
-        created = _core.create_snapshot(core, keep, report)
+        created = _core.create_snapshot(core, keep, bool(incremental), report)
     if created.flaw is not None:
         warnings.warn(_core.printable(created.flaw), RuntimeWarning, stacklevel=3)
     files = _Unopened(created, core)

@@ -81,6 +81,7 @@ impl ServedConnection {
             Kind::CutSwitch => encode(&cuts.switch(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutSync => encode(&cuts.sync(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutRelease => encode(&cuts.release(id, &self.read_control(frame, Role::Node)?)?),
+            Kind::CutRenew => encode(&cuts.renew(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutEnd => encode(&cuts.end(id, &self.read_control(frame, Role::Node)?)?),
             Kind::RestoreBegin => {
                 let request = self.read_control(frame, Role::Admin)?;
@@ -89,6 +90,15 @@ impl ServedConnection {
                 restores.begin(id, epoch, &request)?;
                 self.context.metadata.peers.wake();
                 encode(&())
+            }
+            Kind::RestoreJoin => {
+                // Both the restoring command and this server's snapshot process load memory.
+                let role = if self.role == Role::Node {
+                    Role::Node
+                } else {
+                    Role::Admin
+                };
+                encode(&restores.join(id, &self.read_control(frame, role)?)?)
             }
             Kind::RestoreRevoke => {
                 encode(&restores.revoke(id, &self.read_control(frame, Role::Admin)?)?)

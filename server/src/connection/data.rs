@@ -185,10 +185,10 @@ impl ServedConnection {
     }
 
     /// Returns the access rights of a request that carries this allocation generation and fencing
-    /// token. During a restore, an admin's requests bypass both checks.
+    /// token. The requests of a restore bypass both checks.
     pub(super) fn rights(&self, generation: Option<Generation>, fence: Option<Fence>) -> Rights {
         match self.role {
-            Role::Admin if self.context.segment.is_restoring() => Rights::Restorer,
+            Role::Admin | Role::Node if self.context.segment.is_restoring() => Rights::Restorer,
             _ => Rights::Client {
                 generation,
                 fence,

@@ -73,7 +73,7 @@ fn write(
     allocations: Option<&[SavedAllocation]>,
 ) -> Result<FinishedSnapshot, FileError> {
     let mut writer = SnapshotWriter::begin(dir, meta.clone(), None, allocations)?;
-    writer.append(&EncodedChunk::encode(meta.cut, 4096, &[0; 8192], 0)?)?;
+    writer.append_memory(4096, &[0; 8192])?;
     writer.finish()
 }
 

@@ -58,10 +58,10 @@ pub(super) fn write_all(mut file: &File, bytes: &[u8]) -> io::Result<()> {
     })
 }
 
-/// Writes all bytes at `offset`.
+/// Like [`write_all`], but writes at `offset`.
 pub(super) fn write_all_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
     write_in_pieces(bytes, |rest, done| {
-        file.write_at(rest, offset + done as u64)
+        file.write_at(&rest[..rest.len().min(STEP_BYTES)], offset + done as u64)
     })
 }
 

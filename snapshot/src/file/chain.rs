@@ -180,12 +180,14 @@ impl Chain {
         self.files.iter().map(SnapshotFile::file_bytes).sum()
     }
 
-    /// Evicts the chain's files from the page cache. This is useful once a new full snapshot has
-    /// superseded them.
-    pub fn evict_from_page_cache(&self) {
-        for file in &self.files {
-            file.evict_from_page_cache();
-        }
+    /// Returns the total uncompressed size of all files' chunks, in bytes.
+    pub(crate) fn memory_bytes(&self) -> u64 {
+        self.files.iter().map(SnapshotFile::memory_bytes).sum()
+    }
+
+    /// Whether one of the files is in an object store, or at another snapshot process.
+    pub(crate) fn is_remote(&self) -> bool {
+        self.files.iter().any(|file| file.source.is_remote())
     }
 
     /// Checks the MAC of every file in the chain, and returns the results, newest file first. If

@@ -119,12 +119,17 @@ impl Dir {
         self.open_with(name, OFlags::RDONLY | OFlags::NONBLOCK, "open")
     }
 
+    /// Opens an existing file for reading and writing.
+    pub(super) fn open_for_writing(&self, name: &str) -> Result<File, FileError> {
+        self.open_with(name, OFlags::RDWR | OFlags::NONBLOCK, "open")
+    }
+
     /// Creates a file with mode 0600. Fails if it already exists.
     pub(super) fn create_file(&self, name: &str) -> Result<File, FileError> {
         self.open_with(name, OFlags::RDWR | OFlags::CREATE | OFlags::EXCL, "create")
     }
 
-    pub(super) fn remove(&self, name: &str) -> Result<(), FileError> {
+    pub(crate) fn remove(&self, name: &str) -> Result<(), FileError> {
         let path = self.locate(name);
         match &self.fd {
             Some(fd) => calls::remove(fd.as_fd(), name).map_err(io_error("remove", &path)),

@@ -81,7 +81,7 @@ impl Chain {
             at = range.end();
             match range.contents {
                 RangeContents::Data(bytes) => {
-                    out.write_all(&bytes).map_err(io_error("write", path))?
+                    out.write_all(bytes).map_err(io_error("write", path))?
                 }
                 RangeContents::Zero(bytes) => write_zeros(out, bytes, path)?,
             }

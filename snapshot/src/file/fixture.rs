@@ -69,16 +69,14 @@ pub(super) fn write(
 ) -> FinishedSnapshot {
     let mut writer = SnapshotWriter::create(dir, meta.clone()).unwrap();
     let blocks = 0..memory.len() as u64 / BLOCK_BYTES;
-    let mut ranges: Vec<BlockRange> = chunk_ranges(blocks.filter(|block| wanted(*block))).collect();
+    let mut ranges = chunk_ranges(blocks.filter(|block| wanted(*block)), 2);
     // Chunks can come in any order.
     ranges.reverse();
     for range in ranges {
-        let at = range.first * BLOCK_BYTES;
-        let len = range.blocks * BLOCK_BYTES;
+        let at = range.start * BLOCK_BYTES;
+        let len = (range.end - range.start) * BLOCK_BYTES;
         let bytes = &memory[at as usize..(at + len) as usize];
-        writer
-            .append(&EncodedChunk::encode(meta.cut, at, bytes, 1).unwrap())
-            .unwrap();
+        writer.append_memory(at, bytes).unwrap();
     }
     writer.finish().unwrap()
 }
@@ -87,9 +85,7 @@ pub(super) fn write(
 pub(super) fn write_chunks(dir: &Dir, meta: &Meta, chunks: &[(u64, &[u8])]) -> FinishedSnapshot {
     let mut writer = SnapshotWriter::create(dir, meta.clone()).unwrap();
     for (address, memory) in chunks {
-        writer
-            .append(&EncodedChunk::encode(meta.cut, *address, memory, 1).unwrap())
-            .unwrap();
+        writer.append_memory(*address, memory).unwrap();
     }
     writer.finish().unwrap()
 }

@@ -18,14 +18,17 @@ use super::entry::sort_and_inherit;
 use super::reader::peek;
 use super::source::SnapshotSource;
 use super::{
-    Dir, FileError, FileKeys, FilePart, Meta, ProgressFn, PruneScope, Retention, SnapshotEntry,
-    SnapshotFile, SnapshotState, Unsigned, temp,
+    Dir, FileError, FileKeys, FilePart, FileSummary, Meta, ProgressFn, PruneScope, Retention,
+    SnapshotEntry, SnapshotFile, SnapshotState, Unsigned, temp,
 };
 use crate::s3::SnapshotPath;
 
 /// Maximum number of times that one scan lists the folder. We list it again whenever a file
 /// disappears before we can open it.
 const MAX_LISTINGS: usize = 4;
+
+/// Verifies the chunks of a file on which pruning is about to rely.
+pub(crate) type VerifyFn<'a> = &'a mut dyn FnMut(&SnapshotFile) -> Result<(), FileError>;
 
 /// A folder of snapshot files, which can be listed and pruned.
 #[derive(Debug, Clone)]
@@ -142,6 +145,13 @@ impl Folder {
         Ok((source.file_bytes, bytes))
     }
 
+    /// Asks the kernel to evict the file `name` from the page cache.
+    pub(crate) fn evict_from_page_cache(&self, name: &str) {
+        if let Ok(source) = SnapshotSource::open_in(&self.dir, name) {
+            source.evict_from_page_cache();
+        }
+    }
+
     /// Resolves a user's argument to a path. We first try it as the name of a snapshot in this
     /// folder, and then as a path.
     ///
@@ -188,6 +198,16 @@ impl Folder {
     /// snapshot. If we lack permission to delete a file, we still delete the files that it doesn't
     /// build on.
     pub fn prune(&self, cluster: &str, keep: usize) -> Result<Pruned, FileError> {
+        self.prune_with(cluster, keep, &mut |file| file.verify(&mut |_, _| {}))
+    }
+
+    /// Like [`Folder::prune`], but leaves it to the caller to verify the files.
+    pub(crate) fn prune_with(
+        &self,
+        cluster: &str,
+        keep: usize,
+        verify: VerifyFn<'_>,
+    ) -> Result<Pruned, FileError> {
         let rules = Retention {
             keep,
             scope: PruneScope::Scheduled,
@@ -195,7 +215,7 @@ impl Folder {
             head: None,
             verifies_all: false,
         };
-        self.retain(cluster, rules, None, &mut |_, _| {})
+        self.retain(cluster, rules, None, verify)
     }
 
     /// Like [`Folder::prune`], but for a backup that several snapshot processes write to. Call this
@@ -215,7 +235,9 @@ impl Folder {
             head,
             verifies_all: false,
         };
-        self.retain(&newest.cluster, rules, None, &mut |_, _| {})
+        self.retain(&newest.cluster, rules, None, &mut |file| {
+            file.verify(&mut |_, _| {})
+        })
     }
 
     /// Like [`Folder::prune`], but `scope` selects which snapshots can be deleted, and we first
@@ -241,7 +263,7 @@ impl Folder {
             head: None,
             verifies_all: true,
         };
-        self.retain(cluster, rules, keys, progress)
+        self.retain(cluster, rules, keys, &mut |file| file.verify(progress))
     }
 
     fn retain(
@@ -249,7 +271,7 @@ impl Folder {
         cluster: &str,
         rules: Retention,
         keys: Option<&FileKeys>,
-        progress: ProgressFn<'_>,
+        verify: VerifyFn<'_>,
     ) -> Result<Pruned, FileError> {
         let (mut entries, read_error) = self.scan()?;
         if let Some(error) = read_error {
@@ -261,7 +283,7 @@ impl Folder {
                 .as_ref()
                 .is_none_or(|meta| meta.cluster == cluster)
         });
-        self.remove_obsolete(entries, rules, keys, progress)
+        self.remove_obsolete(entries, rules, keys, verify)
     }
 
     /// Deletes those of `entries` that are obsolete by `rules`.
@@ -270,7 +292,7 @@ impl Folder {
         mut entries: Vec<SnapshotEntry>,
         rules: Retention,
         keys: Option<&FileKeys>,
-        progress: ProgressFn<'_>,
+        verify: VerifyFn<'_>,
     ) -> Result<Pruned, FileError> {
         let verify = |name: &str| {
             let snapshot = SnapshotFile::open_in(&self.dir, name)?;
@@ -280,7 +302,7 @@ impl Folder {
             if is_verified {
                 Ok(())
             } else {
-                snapshot.verify(progress)
+                verify(&snapshot)
             }
         };
         let obsolete = rules.choose_obsolete(&mut entries, verify)?;
@@ -322,6 +344,18 @@ impl Folder {
         temp::leftovers(&self.dir)
     }
 
+    /// Returns the paths of the temporary files that some process is still writing.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`FileError::Io`] if the folder can't be listed.
+    pub fn unfinished(&self) -> Result<Vec<PathBuf>, FileError> {
+        let leftovers = self.leftovers()?;
+        let mut names = self.dir.names()?;
+        names.retain(|name| temp::is_temporary(name) && !leftovers.contains(name));
+        Ok(names.iter().map(|name| self.dir.path_of(name)).collect())
+    }
+
     /// Opens every snapshot in the folder. Returns the entries, oldest first, and the first I/O
     /// error if any file was unreadable.
     ///
@@ -339,7 +373,7 @@ impl Folder {
                 if listed.contains(&name) {
                     continue;
                 }
-                let opened = SnapshotFile::open_in(&self.dir, &name);
+                let opened = FileSummary::of(&self.dir, &name);
                 if opened.as_ref().is_err_and(was_removed)
                     && listing < MAX_LISTINGS
                     && gone.insert(name.clone())
@@ -360,16 +394,16 @@ impl Folder {
         Ok((entries, read_error))
     }
 
-    fn entry(&self, name: String, opened: &Result<SnapshotFile, FileError>) -> SnapshotEntry {
+    fn entry(&self, name: String, opened: &Result<FileSummary, FileError>) -> SnapshotEntry {
         let path = self.dir.path_of(&name);
         match opened {
             Ok(snapshot) => SnapshotEntry {
-                meta: Some(snapshot.meta().clone()),
-                size_bytes: snapshot.file_bytes(),
+                meta: Some(snapshot.meta.clone()),
+                size_bytes: snapshot.file_bytes,
                 state: SnapshotState::Complete,
-                allocations: snapshot.allocation_count(),
-                has_memory: snapshot.stored_bytes() > 0,
-                poisoned_blocks: Some(snapshot.poisoned_blocks().count()),
+                allocations: snapshot.allocations,
+                has_memory: snapshot.totals.stored_bytes > 0,
+                poisoned_blocks: Some(snapshot.poisoned_blocks),
                 name,
                 path,
             },

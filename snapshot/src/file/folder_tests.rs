@@ -67,34 +67,14 @@ fn a_folder_is_created_for_its_owner_alone() {
 #[test]
 fn a_writer_that_fails_or_is_dropped_leaves_no_file() {
     let (_scratch, folder) = scratch();
-    let mut writer = SnapshotWriter::create(folder.dir(), full(1, 8)).unwrap();
-    assert_eq!(names(&folder).len(), 1);
-    let chunk =
-        |number, address| EncodedChunk::encode(cut(number), address, &[1; 8192], 1).unwrap();
-    writer.append(&chunk(1, 0)).unwrap();
-    let foreign = writer.append(&chunk(2, 8192));
-    assert!(
-        matches!(foreign, Err(FileError::Rejected { .. })),
-        "{foreign:?}"
-    );
-    assert!(names(&folder).is_empty());
-    assert!(writer.append(&chunk(1, 8192)).is_err() && writer.finish().is_err());
-
-    let mut writer = SnapshotWriter::create(folder.dir(), full(1, 8)).unwrap();
-    assert!(
-        writer.append(&chunk(1, 15 * BLOCK_BYTES)).is_err(),
-        "it exceeds the memory"
-    );
-
-    let mut writer = SnapshotWriter::create(folder.dir(), full(1, 8)).unwrap();
-    writer.append(&chunk(1, 4096)).unwrap();
-    writer.append(&chunk(1, 0)).unwrap();
-    let overlap = writer.finish();
-    assert!(
-        matches!(overlap, Err(FileError::Rejected { .. })),
-        "{overlap:?}"
-    );
-
+    // The second chunk overlaps the first, or exceeds the memory.
+    for address in [4096, 15 * BLOCK_BYTES] {
+        let mut writer = SnapshotWriter::create(folder.dir(), full(1, 8)).unwrap();
+        assert_eq!(names(&folder).len(), 1);
+        writer.append_memory(0, &[1; 8192]).unwrap();
+        writer.append_memory(address, &[1; 8192]).unwrap();
+        assert!(matches!(writer.finish(), Err(FileError::Rejected { .. })));
+    }
     drop(SnapshotWriter::create(folder.dir(), full(1, 8)).unwrap());
     assert!(names(&folder).is_empty());
 }

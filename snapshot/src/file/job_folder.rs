@@ -11,12 +11,11 @@ use std::path::Path;
 
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 
-use super::chain::authenticate;
-use super::folder::remove_children_first;
+use super::folder::{VerifyFn, remove_children_first};
 use super::retention::{History, unreplaced};
 use super::{
-    Chain, FileError, FileKeys, Folder, Meta, PruneScope, Pruned, Retention, SNAPSHOT_KEY_NAME,
-    SnapshotEntry, SnapshotFile, SnapshotKey, Unsigned,
+    Chain, FileError, FileKeys, FileSummary, Folder, Meta, PruneScope, Pruned, Retention,
+    SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey,
 };
 
 /// Why we cannot tell which snapshot a job should resume from.
@@ -100,6 +99,7 @@ impl Folder {
         cluster_id: u64,
         keep: usize,
         keys: Option<&FileKeys>,
+        verify: VerifyFn<'_>,
     ) -> Result<Pruned, FileError> {
         let rules = Retention {
             keep,
@@ -108,7 +108,7 @@ impl Folder {
             head: None,
             verifies_all: false,
         };
-        self.remove_obsolete(self.job_snapshots(keys)?, rules, keys, &mut |_, _| {})
+        self.remove_obsolete(self.job_snapshots(keys)?, rules, keys, verify)
     }
 
     /// Lists the snapshots in a job's folder that will stay forever if the job resumes from
@@ -153,8 +153,7 @@ impl Folder {
         entries.retain(|entry| entry.complete_meta().is_some_and(Meta::is_of_job));
         let mut authentic = Vec::new();
         for entry in entries {
-            let file = SnapshotFile::open_in(self.dir(), &entry.name)?;
-            if authenticate(&file, keys, Unsigned::Reject).is_ok() {
+            if FileSummary::of(self.dir(), &entry.name)?.is_authentic(keys) {
                 authentic.push(entry);
             }
         }

@@ -22,9 +22,7 @@ pub(super) fn keys(nodes: &[&str]) -> FileKeys {
 fn signed(dir: &Dir, meta: &Meta, keys: &FileKeys, chunks: &[(u64, &[u8])]) -> FinishedSnapshot {
     let mut writer = SnapshotWriter::begin(dir, meta.clone(), Some(keys), None).unwrap();
     for (address, memory) in chunks {
-        writer
-            .append(&EncodedChunk::encode(meta.cut, *address, memory, 1).unwrap())
-            .unwrap();
+        writer.append_memory(*address, memory).unwrap();
     }
     writer.finish().unwrap()
 }

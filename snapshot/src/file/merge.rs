@@ -2,67 +2,34 @@
 //!
 //! `MergePlan` works out from the chunk tables alone which file provides each byte.
 //! [`MemoryCursor`] follows that plan in address order, and decodes each chunk only once. It holds
-//! one decoded chunk of at most 1 MiB per file, plus a few spare buffers. Addresses that no file
-//! contains are zero, and are skipped.
+//! one decoded chunk of at most 1 MiB per file, and as much that it has read ahead. Addresses that
+//! no file contains are zero, and are skipped.
 
-use std::fmt;
-use std::ops::{Deref, Range};
-use std::sync::Arc;
+use std::ops::Range;
 
 use super::format::chunk::{Codec, Decoded};
-use super::{ChunkEntry, FileError, SnapshotFile};
-
-/// Maximum number of old chunk buffers that we keep for reuse.
-const MAX_SPARE: usize = 4;
+use super::verify::MAX_SPAN_BYTES;
+use super::{ChunkEntry, FileError, FilePart, SnapshotFile};
 
 /// A contiguous range of a snapshot's memory, with its contents.
 #[derive(Debug, PartialEq, Eq)]
-pub struct MemoryRange {
+pub struct MemoryRange<'a> {
     /// Start address of the range.
     pub address: u64,
     /// The bytes in the range.
-    pub contents: RangeContents,
+    pub contents: RangeContents<'a>,
 }
 
 /// The contents of a range of a snapshot's memory.
 #[derive(Debug, PartialEq, Eq)]
-pub enum RangeContents {
+pub enum RangeContents<'a> {
     /// Bytes from a decompressed chunk.
-    Data(ChunkSlice),
+    Data(&'a [u8]),
     /// This many zero bytes.
     Zero(u64),
 }
 
-/// A reference-counted slice of a decompressed chunk.
-#[derive(Clone)]
-pub struct ChunkSlice {
-    chunk: Arc<Decoded>,
-    range: Range<usize>,
-}
-
-impl Deref for ChunkSlice {
-    type Target = [u8];
-
-    fn deref(&self) -> &[u8] {
-        &self.chunk.memory()[self.range.clone()]
-    }
-}
-
-impl fmt::Debug for ChunkSlice {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} bytes", self.len())
-    }
-}
-
-impl PartialEq for ChunkSlice {
-    fn eq(&self, other: &ChunkSlice) -> bool {
-        **self == **other
-    }
-}
-
-impl Eq for ChunkSlice {}
-
-impl MemoryRange {
+impl MemoryRange<'_> {
     /// Returns the address just past the end of the range.
     pub fn end(&self) -> u64 {
         match &self.contents {
@@ -78,11 +45,66 @@ impl MemoryRange {
 pub struct MemoryCursor<'a> {
     files: &'a [SnapshotFile],
     plan: MergePlan<'a>,
-    /// The most recently decoded chunk of each file, with its index in that file's chunk table.
-    decoded: Vec<Option<(usize, Arc<Decoded>)>>,
-    /// Buffers of earlier chunks. We can reuse one as soon as the caller has dropped its slices of
-    /// it.
-    spare: Vec<Arc<Decoded>>,
+    /// One for each file.
+    readers: Vec<SequentialReader>,
+}
+
+/// Reads the chunks of one file in address order. Scattered changes make many small chunks, so we
+/// fetch neighbors with a single read.
+#[derive(Debug, Default)]
+struct SequentialReader {
+    /// The index of the chunk in `decoded`.
+    current: Option<usize>,
+    decoded: Decoded,
+    /// The indices of the chunks in `ahead`.
+    buffered: Range<usize>,
+    ahead: Vec<u8>,
+}
+
+impl SequentialReader {
+    fn memory_of(&mut self, file: &SnapshotFile, index: usize) -> Result<&[u8], FileError> {
+        if self.current.take() != Some(index) {
+            self.decode(file, index)?;
+        }
+        self.current = Some(index);
+        Ok(self.decoded.memory())
+    }
+
+    fn decode(&mut self, file: &SnapshotFile, index: usize) -> Result<(), FileError> {
+        let entry = &file.chunks()[index];
+        if entry.file_bytes() > MAX_SPAN_BYTES / 2 {
+            return file.read_chunk(index, &mut self.decoded);
+        }
+        if !self.buffered.contains(&index) {
+            self.read_ahead(file, index)?;
+        }
+        let skip = entry.offset - file.chunks()[self.buffered.start].offset;
+        let chunk = &self.ahead[skip as usize..][..entry.file_bytes() as usize];
+        self.decoded.buffer(chunk.len()).copy_from_slice(chunk);
+        file.decode_chunk(entry, &mut self.decoded)
+    }
+
+    fn read_ahead(&mut self, file: &SnapshotFile, index: usize) -> Result<(), FileError> {
+        let first = &file.chunks()[index];
+        let mut len = 0;
+        let mut end = index;
+        while let Some(next) = file.chunks().get(end)
+            && next.offset == first.offset + len
+            && len + next.file_bytes() <= MAX_SPAN_BYTES
+        {
+            len += next.file_bytes();
+            end += 1;
+        }
+        self.buffered = 0..0;
+        self.ahead.resize(len as usize, 0);
+        file.source.read(
+            FilePart::Chunk(first.address),
+            first.offset,
+            &mut self.ahead,
+        )?;
+        self.buffered = index..end;
+        Ok(())
+    }
 }
 
 impl<'a> MemoryCursor<'a> {
@@ -92,9 +114,13 @@ impl<'a> MemoryCursor<'a> {
         MemoryCursor {
             files,
             plan: MergePlan::of(files),
-            decoded: files.iter().map(|_| None).collect(),
-            spare: Vec::new(),
+            readers: files.iter().map(|_| SequentialReader::default()).collect(),
         }
+    }
+
+    /// Makes the cursor yield only these addresses next.
+    pub(crate) fn select(&mut self, addresses: Range<u64>) {
+        self.plan = MergePlan::within(self.files, addresses);
     }
 
     /// Returns the next range of memory, or `None` at the end.
@@ -102,50 +128,22 @@ impl<'a> MemoryCursor<'a> {
     /// # Errors
     ///
     /// Returns [`FileError::Bad`] if a chunk is damaged, and [`FileError::Io`] if it can't be read.
-    pub fn next_range(&mut self) -> Result<Option<MemoryRange>, FileError> {
+    pub fn next_range(&mut self) -> Result<Option<MemoryRange<'_>>, FileError> {
         let Some(part) = self.plan.next() else {
             return Ok(None);
         };
-        let entry = &self.files[part.file].chunks()[part.chunk];
-        if entry.codec == Codec::Zero {
-            let contents = RangeContents::Zero(part.end - part.address);
-            return Ok(Some(MemoryRange {
-                address: part.address,
-                contents,
-            }));
-        }
-        let known = self.decoded[part.file].take();
-        let chunk = match known {
-            Some((number, chunk)) if number == part.chunk => chunk,
-            known => {
-                if let Some((_, previous)) = known
-                    && self.spare.len() < MAX_SPARE
-                {
-                    self.spare.push(previous);
-                }
-                let mut chunk = self.free_chunk();
-                let decoded = Arc::get_mut(&mut chunk).expect("the chunk is unused");
-                self.files[part.file].read_chunk(part.chunk, decoded)?;
-                chunk
-            }
+        let file = &self.files[part.file];
+        let entry = &file.chunks()[part.chunk];
+        let contents = if entry.codec == Codec::Zero {
+            RangeContents::Zero(part.end - part.address)
+        } else {
+            let memory = self.readers[part.file].memory_of(file, part.chunk)?;
+            RangeContents::Data(&memory[part.within(entry)])
         };
-        self.decoded[part.file] = Some((part.chunk, Arc::clone(&chunk)));
         Ok(Some(MemoryRange {
             address: part.address,
-            contents: RangeContents::Data(ChunkSlice {
-                chunk,
-                range: part.within(entry),
-            }),
+            contents,
         }))
-    }
-
-    fn free_chunk(&mut self) -> Arc<Decoded> {
-        let free = self
-            .spare
-            .iter_mut()
-            .position(|chunk| Arc::get_mut(chunk).is_some());
-        free.map(|at| self.spare.swap_remove(at))
-            .unwrap_or_default()
     }
 }
 

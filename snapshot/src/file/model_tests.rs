@@ -63,7 +63,7 @@ fn check(path: &std::path::Path, memory: &[u8], out: &std::path::Path) {
         assert!(range.address >= at, "ranges must ascend");
         at = range.end();
         if let RangeContents::Data(bytes) = range.contents {
-            rebuilt[range.address as usize..at as usize].copy_from_slice(&bytes);
+            rebuilt[range.address as usize..at as usize].copy_from_slice(bytes);
         }
     }
     assert!(rebuilt == memory, "the ranges are not the memory");

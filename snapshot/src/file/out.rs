@@ -4,33 +4,37 @@
 //! case anyway. We periodically sync the file on a background thread while the writer continues,
 //! which keeps the final sync short.
 
+use std::fs::File;
 use std::io;
+use std::path::PathBuf;
 use std::thread::{Builder, JoinHandle};
 
+use uuid::Uuid;
+
+use super::dir::not_a_file;
 use super::error::io_error;
-use super::temp::{Publish, TempFile};
+use super::source::SnapshotSource;
+use super::temp::{TempFile, is_temporary};
 use super::{Dir, FileError, calls, fault};
 
-/// We write the buffer to the file once it contains this many bytes.
-const BUFFER_BYTES: u64 = 1 << 20;
+/// We collect smaller writes than this in a buffer.
+const BUFFER_BYTES: u64 = 256 << 10;
 
 /// We start a background sync each time that this many bytes have been written, after waiting for
 /// the previous sync. So roughly twice this amount can be unsynced at any time.
 const WINDOW_BYTES: u64 = 32 << 20;
 
-/// A buffered writer for a snapshot's temporary file.
-///
-/// The first `synced_bytes` bytes are durable once `background_sync` has finished without an error.
+/// One process's buffered writer for a snapshot's temporary file.
 #[derive(Debug)]
-pub(super) struct SnapshotOutput {
-    /// Declared before `temp` so that it is dropped first. The sync thread has a duplicate of the
-    /// file descriptor, which would otherwise keep the file's `flock` held after we are done with
-    /// the file.
+pub(crate) struct SnapshotOutput {
     background_sync: BackgroundSync,
-    temp: TempFile,
+    file: File,
+    path: PathBuf,
     buffer: Vec<u8>,
-    written_bytes: u64,
-    synced_bytes: u64,
+    /// The file offset at which the buffer belongs.
+    offset: u64,
+    /// How much we have written since we last started a sync.
+    unsynced_bytes: u64,
 }
 
 /// The thread that is syncing the file in the background, if any. Dropping this value joins the
@@ -39,71 +43,114 @@ pub(super) struct SnapshotOutput {
 struct BackgroundSync(Option<JoinHandle<io::Result<()>>>);
 
 impl SnapshotOutput {
-    pub(super) fn create(dir: &Dir) -> Result<SnapshotOutput, FileError> {
-        let temp = TempFile::create(dir)?;
-        Ok(SnapshotOutput {
+    /// Returns the output for our own temporary file.
+    pub(super) fn of(temp: &TempFile) -> Result<SnapshotOutput, FileError> {
+        let file = temp
+            .file()
+            .try_clone()
+            .map_err(io_error("open", &temp.path()))?;
+        Ok(SnapshotOutput::new(file, temp.path()))
+    }
+
+    /// Opens the temporary file `name`, in which the master has begun the snapshot `cut`. This
+    /// fails if `dir` is not the master's folder.
+    pub(crate) fn join(dir: &Dir, name: &str, cut: Uuid) -> Result<SnapshotOutput, FileError> {
+        let path = dir.path_of(name);
+        if !is_temporary(name) {
+            return Err(not_a_file(&path, "it is not a temporary file"));
+        }
+        let file = dir.open_for_writing(name)?;
+        let same_file = file.try_clone().map_err(io_error("open", &path))?;
+        SnapshotSource::of(same_file, path.clone())?.header_of(cut)?;
+        Ok(SnapshotOutput::new(file, path))
+    }
+
+    fn new(file: File, path: PathBuf) -> SnapshotOutput {
+        SnapshotOutput {
             background_sync: BackgroundSync::default(),
-            temp,
+            file,
+            path,
             buffer: Vec::new(),
-            written_bytes: 0,
-            synced_bytes: 0,
-        })
+            offset: 0,
+            unsynced_bytes: 0,
+        }
     }
 
     /// Returns the file offset at which the next byte will be written.
     pub(super) fn position(&self) -> u64 {
-        self.written_bytes + self.buffer.len() as u64
+        self.offset + self.buffer.len() as u64
     }
 
-    pub(super) fn put(&mut self, bytes: &[u8]) -> Result<(), FileError> {
-        self.buffer.extend_from_slice(bytes);
-        if self.buffer.len() as u64 >= fault::shrunk(BUFFER_BYTES) {
-            self.flush()
-        } else {
-            Ok(())
+    /// Continues at `offset`. Bytes that nobody writes are a hole in the file, which reads as
+    /// zeros.
+    pub(crate) fn seek(&mut self, offset: u64) -> Result<(), FileError> {
+        self.flush()?;
+        self.offset = offset;
+        Ok(())
+    }
+
+    pub(crate) fn put(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+        if ((self.buffer.len() + bytes.len()) as u64) < fault::shrunk(BUFFER_BYTES) {
+            self.buffer.extend_from_slice(bytes);
+            return Ok(());
         }
+        self.flush()?;
+        self.write(bytes)
     }
 
-    /// Flushes and syncs the file, and renames it to its final `name`. Fails if that name already
-    /// exists.
-    pub(super) fn publish(mut self, name: &str) -> Result<(), FileError> {
+    /// Makes all our writes durable, and visible to other machines that open the file afterwards.
+    /// A network file system might only report a full disk now.
+    pub(crate) fn sync(&mut self) -> Result<(), FileError> {
         self.flush()?;
         self.wait_for_sync()?;
-        self.temp.publish(name, Publish::New)
+        calls::sync_data(&self.file).map_err(io_error("sync", &self.path))
+    }
+
+    /// Hands all our writes to the kernel, and reports any failure of an earlier sync.
+    pub(super) fn close(mut self) -> Result<(), FileError> {
+        self.flush()?;
+        self.wait_for_sync()
     }
 
     fn flush(&mut self) -> Result<(), FileError> {
-        calls::write_all(self.temp.file(), &self.buffer)
-            .map_err(io_error("write", &self.temp.path()))?;
-        self.written_bytes += self.buffer.len() as u64;
-        self.buffer.clear();
-        if self.written_bytes - self.synced_bytes >= fault::shrunk(WINDOW_BYTES) {
-            self.start_sync()
-        } else {
-            Ok(())
+        let mut buffer = std::mem::take(&mut self.buffer);
+        self.write(&buffer)?;
+        buffer.clear();
+        self.buffer = buffer;
+        Ok(())
+    }
+
+    fn write(&mut self, bytes: &[u8]) -> Result<(), FileError> {
+        calls::write_all_at(&self.file, bytes, self.offset)
+            .map_err(io_error("write", &self.path))?;
+        self.offset += bytes.len() as u64;
+        self.unsynced_bytes += bytes.len() as u64;
+        if self.unsynced_bytes >= fault::shrunk(WINDOW_BYTES) {
+            self.start_sync()?;
         }
+        Ok(())
     }
 
     /// Waits for the previous background sync to finish, and starts a new one for everything
     /// written so far.
     fn start_sync(&mut self) -> Result<(), FileError> {
         self.wait_for_sync()?;
-        let failed = |error| io_error("sync", &self.temp.path())(error);
-        let file = self.temp.file().try_clone().map_err(failed)?;
+        let failed = |error| io_error("sync", &self.path)(error);
+        let file = self.file.try_clone().map_err(failed)?;
         let thread = Builder::new().name("sync".into()).stack_size(128 << 10);
         self.background_sync.0 = Some(
             thread
                 .spawn(move || calls::sync_data(&file))
                 .map_err(failed)?,
         );
-        self.synced_bytes = self.written_bytes;
+        self.unsynced_bytes = 0;
         Ok(())
     }
 
     fn wait_for_sync(&mut self) -> Result<(), FileError> {
         self.background_sync
             .join()
-            .map_err(io_error("sync", &self.temp.path()))
+            .map_err(io_error("sync", &self.path))
     }
 }
 

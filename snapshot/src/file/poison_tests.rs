@@ -18,9 +18,7 @@ fn write(dir: &Dir, meta: &Meta, blocks: &[(u64, u64)]) -> PathBuf {
 
 fn try_write(dir: &Dir, meta: &Meta, ranges: &[Range<u64>]) -> Result<FinishedSnapshot, FileError> {
     let mut writer = SnapshotWriter::create(dir, meta.clone()).unwrap();
-    writer
-        .append(&EncodedChunk::encode(meta.cut, 0, &[1; 4096], 1).unwrap())
-        .unwrap();
+    writer.append_memory(0, &[1; 4096]).unwrap();
     writer.poison(ranges);
     writer.finish()
 }

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::file::fixture::{full, incremental, noise, write_chunks};
     use crate::file::mac_tests::{OLD_KEY, keys};
-    use crate::file::{Dir, EncodedChunk, SnapshotWriter};
+    use crate::file::{Dir, SnapshotWriter};
 
     fn read(
         chain: &Chain,
@@ -210,8 +210,7 @@ mod tests {
         let keys = is_signed.then(|| keys(&[OLD_KEY]));
         let mut writer = SnapshotWriter::begin(dir, meta.clone(), keys.as_ref(), None).unwrap();
         for (address, memory) in [(0, &raw), (raw.len() as u64, &text)] {
-            let chunk = EncodedChunk::encode(meta.cut, address, memory, 1).unwrap();
-            writer.append(&chunk).unwrap();
+            writer.append_memory(address, memory).unwrap();
         }
         (writer.finish().unwrap().path, [raw, text].concat())
     }

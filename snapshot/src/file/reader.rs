@@ -1,58 +1,51 @@
 //! Reads a single snapshot file.
 //!
-//! Opening a file reads and validates everything except the chunks of memory. This is cheap,
-//! because the chunk table is at most 1/1000 of the size of the memory. Chunks are verified when
-//! they are read, or all at once by [`SnapshotFile::verify`].
+//! Opening a file reads and validates everything except the chunks of memory. Those are verified
+//! when they are read, or all at once by [`SnapshotFile::verify`].
 //!
 //! All reads use explicit offsets, so several threads can read the same file concurrently.
 
 use std::ops::Range;
 use std::path::Path;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-
-use zerocopy::{FromBytes, IntoBytes};
 
 use super::allocation_table::{self, AllocationTable, SavedAllocation};
 use super::error::{FilePart, FormatError, ensure};
-use super::format::bytes::{
-    CHUNK_HEADER_BYTES, ChunkBytes, HEADER_BYTES, POISONED_RANGE_BYTES, entry_bytes,
-};
-use super::format::chunk::{Decoded, checksum, digest};
+use super::format::bytes::{CHUNK_HEADER_BYTES, HEADER_BYTES, POISONED_RANGE_BYTES, entry_bytes};
+use super::format::chunk::Decoded;
 use super::format::footer::{self, ChunkEntry, ChunkTable, TAIL_BYTES, Tail};
 use super::format::header::{FileHeader, parse_header, parse_servers, server_section_bytes};
 use super::format::mac::Signature;
 use super::format::pieces::Pieces;
 use super::source::SnapshotSource;
-use super::{Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks, ProgressFn};
+use super::{Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks};
 use crate::s3::SnapshotPath;
 
 /// Number of footer entries that we read at a time. For the chunk table, that is 1 MiB, or 2 MiB in
 /// a signed file.
 const ENTRIES_AT_ONCE: usize = (1 << 20) / entry_bytes(false);
 
-/// Maximum number of threads that verify a file in parallel.
-const MAX_READERS: usize = 4;
-
 /// An open snapshot file whose header, tables and trailer have been validated.
 ///
-/// We know that its chunks don't overlap, lie within the address space, and leave no unused bytes
-/// in the file. Their contents are only verified when they are read.
+/// We know that its chunks don't overlap, lie within the address space, and leave no gaps in
+/// the file other than padding. Their contents are only verified when they are read.
 #[derive(Debug)]
 pub struct SnapshotFile {
     pub(super) source: SnapshotSource,
     meta: Meta,
     /// The file's key ID and MAC, or `None` if it isn't signed.
-    signature: Option<Signature>,
+    pub(super) signature: Option<Signature>,
     /// The hash from the file's trailer, which covers the header and tables. In a signed file it
     /// indirectly covers the chunks too, because the chunk table contains their hashes.
     pub(super) hash: blake3::Hash,
     /// A summary of the allocation table, or `None` if the file has none.
     allocations: Option<AllocationTable>,
-    table: ChunkTable,
+    pub(super) table: ChunkTable,
     poison: PoisonedBlocks,
     /// Indices into the chunk table, sorted by file offset, so that we can verify the file
     /// sequentially.
-    order: Vec<usize>,
+    pub(super) order: Vec<usize>,
+    /// The offsets of all chunks and padding.
+    pub(super) body: Range<u64>,
 }
 
 impl SnapshotFile {
@@ -150,11 +143,6 @@ impl SnapshotFile {
         self.source.file_bytes
     }
 
-    /// Asks the kernel to evict the file from the page cache.
-    pub(super) fn evict_from_page_cache(&self) {
-        self.source.evict_from_page_cache();
-    }
-
     /// Returns the total uncompressed size of the file's chunks, in bytes.
     pub fn memory_bytes(&self) -> u64 {
         self.table.totals().memory_bytes
@@ -181,7 +169,18 @@ impl SnapshotFile {
         let part = FilePart::Chunk(entry.address);
         let chunk = decoded.buffer(entry.file_bytes() as usize);
         self.source.read(part, entry.offset, chunk)?;
-        self.check_chunk(entry, chunk)
+        self.decode_chunk(entry, decoded)
+    }
+
+    /// Verifies and decompresses a chunk that has been read into `decoded`.
+    pub(super) fn decode_chunk(
+        &self,
+        entry: &ChunkEntry,
+        decoded: &mut Decoded,
+    ) -> Result<(), FileError> {
+        let part = FilePart::Chunk(entry.address);
+        entry
+            .check(self.meta.cut, &decoded.chunk)
             .map_err(|fault| fault.read_from(self.path()))?;
         decoded
             .chunk
@@ -202,7 +201,9 @@ impl SnapshotFile {
         let offset = entry.offset + CHUNK_HEADER_BYTES as u64 + u64::from(entry.stored);
         self.source
             .read(FilePart::Chunk(entry.address), offset, &mut index)?;
-        check_digest(entry, &index).map_err(|fault| fault.read_from(self.path()))?;
+        entry
+            .check_digest(&index)
+            .map_err(|fault| fault.read_from(self.path()))?;
         Ok(index)
     }
 
@@ -240,77 +241,7 @@ impl SnapshotFile {
             .map_err(|error| damaged(error.to_string()))
     }
 
-    /// Reads and verifies every chunk, using a few threads. Progress is measured against the file's
-    /// size.
-    ///
-    /// # Errors
-    ///
-    /// See [`SnapshotFile::read_chunk`]. If several chunks are damaged, we report the first one in
-    /// the file.
-    pub fn verify(&self, progress: ProgressFn<'_>) -> Result<(), FileError> {
-        let total = self.file_bytes();
-        let done = total
-            - self
-                .chunks()
-                .iter()
-                .map(ChunkEntry::file_bytes)
-                .sum::<u64>();
-        let state = VerifyProgress {
-            next: AtomicUsize::new(0),
-            damaged: AtomicUsize::new(usize::MAX),
-            done: AtomicU64::new(done),
-        };
-        progress(done, total);
-        let damaged = std::thread::scope(|scope| {
-            // If we can't spawn a helper thread, we carry on with fewer, which is merely slower.
-            let help = |_| {
-                std::thread::Builder::new()
-                    .spawn_scoped(scope, || self.check_chunks(&state, &mut |_| ()))
-                    .ok()
-            };
-            let helpers: Vec<_> = (1..readers().min(self.order.len()))
-                .map_while(help)
-                .collect();
-            let own = self.check_chunks(&state, &mut |done| progress(done, total));
-            let found = helpers
-                .into_iter()
-                .map(|helper| helper.join().expect("a reader does not panic"));
-            found.chain([own]).flatten().min_by_key(|(at, _)| *at)
-        });
-        if let Some((_, error)) = damaged {
-            return Err(error);
-        }
-        progress(total, total);
-        Ok(())
-    }
-
-    /// The worker loop of `verify`: takes chunks from the shared counter in `state` and verifies
-    /// them until none are left. On failure, returns the chunk's index in file order, and the
-    /// error.
-    fn check_chunks(
-        &self,
-        state: &VerifyProgress,
-        report: &mut dyn FnMut(u64),
-    ) -> Option<(usize, FileError)> {
-        let mut decoded = Decoded::default();
-        loop {
-            let at = state.next.fetch_add(1, Ordering::Relaxed);
-            let i = *self.order.get(at)?;
-            // Stop if an earlier chunk is already known to be damaged. Threads with even earlier
-            // chunks carry on, so we always report the first damaged chunk in the file.
-            if at > state.damaged.load(Ordering::Relaxed) {
-                return None;
-            }
-            if let Err(error) = self.read_chunk(i, &mut decoded) {
-                state.damaged.fetch_min(at, Ordering::Relaxed);
-                return Some((at, error));
-            }
-            let bytes = self.chunks()[i].file_bytes();
-            report(state.done.fetch_add(bytes, Ordering::Relaxed) + bytes);
-        }
-    }
-
-    fn load(source: SnapshotSource) -> Result<SnapshotFile, FileError> {
+    pub(super) fn load(source: SnapshotSource) -> Result<SnapshotFile, FileError> {
         let mut hasher = blake3::Hasher::new();
         let FileHeader {
             meta,
@@ -352,73 +283,10 @@ impl SnapshotFile {
             table,
             poison,
             order,
+            body: chunks_at..tail.footer_offset,
             source,
         })
     }
-
-    /// Verifies a raw chunk against its chunk table entry: the header, the CRC, the piece index,
-    /// and in a signed file the hash.
-    fn check_chunk(&self, entry: &ChunkEntry, chunk: &[u8]) -> Result<(), FormatError> {
-        let (header, rest) = ChunkBytes::ref_from_prefix(chunk).expect("the chunk has its header");
-        let (stored, index) = rest.split_at(entry.stored as usize);
-        let part = FilePart::Chunk(entry.address);
-        ensure(*header == entry.header(), part, || {
-            format!("at offset {} does not match the chunk table", entry.offset)
-        })?;
-        let crc = checksum(
-            self.meta.cut,
-            entry.address,
-            entry.length,
-            entry.codec,
-            stored,
-        );
-        ensure(crc == entry.crc, part, || {
-            format!(
-                "CRC mismatch: stored {:#010x}, computed {crc:#010x}",
-                entry.crc
-            )
-        })?;
-        let Some(layout) = entry.pieces() else {
-            return check_digest(entry, stored);
-        };
-        check_digest(entry, index)?;
-        ensure(
-            layout.build_index(stored).as_deref() == Some(index),
-            part,
-            || "its bytes do not match the checksums in its piece index".into(),
-        )
-    }
-}
-
-/// In a signed file, verifies a chunk's `contents` against the hash in its table entry; see
-/// [`digest`].
-fn check_digest(entry: &ChunkEntry, contents: &[u8]) -> Result<(), FormatError> {
-    let found = entry
-        .digest
-        .map(|_| digest(entry.header().as_bytes(), contents));
-    ensure(
-        found == entry.digest,
-        FilePart::Chunk(entry.address),
-        || "its bytes do not match the hash in the chunk table".into(),
-    )
-}
-
-/// State shared by the threads that verify a file. Relaxed ordering is enough, because the atomics
-/// are independent of each other and the results are collected by joining the threads.
-struct VerifyProgress {
-    /// The next chunk to verify, as an index in file order.
-    next: AtomicUsize,
-    /// The earliest chunk found to be damaged so far, as an index in file order, or `usize::MAX` if
-    /// there is none.
-    damaged: AtomicUsize,
-    /// Number of bytes of the file that have been verified so far.
-    done: AtomicU64,
-}
-
-fn readers() -> usize {
-    std::thread::available_parallelism()
-        .map_or(1, usize::from)
-        .min(MAX_READERS)
 }
 
 /// Reads a snapshot's metadata from its header alone, which works even if the rest of the file is

@@ -1,7 +1,7 @@
 //! Reads raw bytes at given offsets from a snapshot file, which can be local, in an object store,
 //! or in another snapshot process's folder. Validating the contents is up to the caller.
 
-use std::fs::File;
+use std::fs::{File, Metadata};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,10 +9,12 @@ use std::sync::Arc;
 use mcomp_process::Descriptor;
 use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
+use uuid::Uuid;
 
 use super::dir::{IS_SOCKET_OR_DEVICE, PeerFolder, not_a_file, parent_of};
 use super::error::{FilePart, FormatError, ensure, io_error};
 use super::format::bytes::HEADER_BYTES;
+use super::format::header::{FileHeader, parse_header};
 use super::{Dir, FileError, calls};
 use crate::s3::{Location, Object, SnapshotPath, is_in_object_store};
 
@@ -84,7 +86,7 @@ impl SnapshotSource {
         }
     }
 
-    fn of(file: File, path: PathBuf) -> Result<SnapshotSource, FileError> {
+    pub(super) fn of(file: File, path: PathBuf) -> Result<SnapshotSource, FileError> {
         let metadata = file.metadata().map_err(io_error("stat", &path))?;
         ensure(metadata.is_file(), FilePart::File, || NOT_REGULAR.into())
             .map_err(|f| f.read_from(&path))?;
@@ -136,6 +138,14 @@ impl SnapshotSource {
         }
     }
 
+    /// Returns the attributes of a local file, as of now.
+    pub(super) fn metadata(&self) -> Option<Metadata> {
+        match &self.contents {
+            Contents::File(file) => file.metadata().ok(),
+            Contents::Peer(..) | Contents::Object(..) => None,
+        }
+    }
+
     /// Whether every read costs a request to an object store or to another snapshot process.
     pub(super) fn is_remote(&self) -> bool {
         !matches!(self.contents, Contents::File(_))
@@ -145,6 +155,15 @@ impl SnapshotSource {
         let mut bytes = [0; HEADER_BYTES];
         self.read(FilePart::Header, 0, &mut bytes)?;
         Ok(bytes)
+    }
+
+    /// Reads the header, and fails unless it belongs to the snapshot `cut`. Another machine can
+    /// have a different file at the same path.
+    pub(super) fn header_of(&self, cut: Uuid) -> Result<FileHeader, FileError> {
+        match parse_header(&self.read_header_bytes()?) {
+            Ok(header) if header.meta.cut == cut => Ok(header),
+            _ => Err(not_a_file(&self.path, "it is not the expected snapshot")),
+        }
     }
 
     /// Asks the kernel to evict the file from the page cache, if it is a local file.

@@ -68,9 +68,13 @@ impl TempFile {
         &self.file
     }
 
+    pub(super) fn name(&self) -> &str {
+        self.name.as_deref().unwrap_or_default()
+    }
+
     /// Returns the file's current path, for error messages.
     pub(super) fn path(&self) -> std::path::PathBuf {
-        self.dir.path_of(self.name.as_deref().unwrap_or_default())
+        self.dir.path_of(self.name())
     }
 
     /// Syncs the file, renames it to its final `name`, and syncs the folder.
@@ -171,7 +175,7 @@ fn unlocked_files(
     Ok(opened.filter(move |(_, file)| calls::lock_as(file, lock).is_ok()))
 }
 
-fn is_temporary(name: &str) -> bool {
+pub(super) fn is_temporary(name: &str) -> bool {
     let inner = name
         .strip_prefix(".mcs-")
         .and_then(|rest| rest.strip_suffix(".tmp"));

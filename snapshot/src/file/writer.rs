@@ -4,6 +4,9 @@
 //! chunk table entry in memory. At the end, we sort the table, check it for overlaps, and write it
 //! as part of the footer.
 //!
+//! Other processes can write chunks to the same file, in *stripes* that we reserve for them. They
+//! then only send us the table entries. Our own chunks continue after their stripes.
+//!
 //! An incomplete snapshot is useless, so any error deletes the file and makes all further calls
 //! fail.
 
@@ -12,16 +15,15 @@ use std::path::PathBuf;
 
 use zerocopy::IntoBytes;
 
-use super::error::{FilePart, FormatError, ensure};
-use super::format::chunk::{chunk_bytes, digest};
+use super::error::{FilePart, FormatError};
 use super::format::footer::{self, ChunkEntry, ChunkTable};
 use super::format::header::encode_head;
 use super::format::mac::Signer;
-use super::format::pieces::Pieces;
 use super::out::SnapshotOutput;
+use super::temp::{Publish, TempFile};
 use super::{
-    Dir, EncodedChunk, FileError, FileKeys, Meta, PoisonedBlocks, SavedAllocation, SnapshotName,
-    allocation_table,
+    ChunkBatch, ChunkEncoder, Dir, FileError, FileKeys, Meta, PoisonedBlocks, STRIPE_BYTES,
+    SavedAllocation, SnapshotFile, SnapshotName, allocation_table,
 };
 
 /// Writes a snapshot file under a temporary name, until [`SnapshotWriter::finish`] completes and
@@ -31,7 +33,12 @@ pub struct SnapshotWriter {
     meta: Meta,
     dir: Dir,
     /// The output file, or `None` after an error, which makes the writer unusable.
-    out: Option<SnapshotOutput>,
+    out: Option<(SnapshotOutput, TempFile)>,
+    /// The offset of the first chunk.
+    body_start: u64,
+    /// The offsets of the stripes ahead of our own position that belong to other processes.
+    reserved: Option<Range<u64>>,
+    has_stripes: bool,
     /// Computes the file's MAC. `None` if we are writing an unsigned file.
     signer: Option<Signer>,
     /// The running hash for the file's trailer. Until we write the footer, it covers only the
@@ -101,7 +108,8 @@ impl SnapshotWriter {
         let allocations_bytes = allocations_bytes
             .transpose()
             .map_err(FormatError::into_rejection)?;
-        let mut out = SnapshotOutput::create(dir)?;
+        let temp = TempFile::create(dir)?;
+        let mut out = SnapshotOutput::of(&temp)?;
         let mut hasher = blake3::Hasher::new();
         let mut put = |bytes: &[u8]| {
             hasher.update(bytes);
@@ -118,7 +126,10 @@ impl SnapshotWriter {
         Ok(SnapshotWriter {
             meta,
             dir: dir.clone(),
-            out: Some(out),
+            body_start: out.position(),
+            out: Some((out, temp)),
+            reserved: None,
+            has_stripes: false,
             signer,
             hasher,
             entries: Vec::new(),
@@ -131,58 +142,77 @@ impl SnapshotWriter {
         &self.meta
     }
 
-    /// Appends a chunk of memory to the file. Chunks can be appended in any order, and overlaps are
-    /// only detected by [`SnapshotWriter::finish`].
+    pub(crate) fn is_signed(&self) -> bool {
+        self.signer.is_some()
+    }
+
+    /// Encodes the `memory` at `address` as one chunk, and appends it.
     ///
     /// # Errors
     ///
-    /// Returns [`FileError::Rejected`] if the chunk is damaged, lies outside the address space, or
-    /// belongs to another snapshot, and [`FileError::Io`] if writing fails. After any error, the
-    /// file is deleted and the writer is unusable.
-    pub fn append(&mut self, chunk: &EncodedChunk) -> Result<(), FileError> {
-        let mut out = self.take_out()?;
-        let address = chunk.address();
-        footer::check_space(address, chunk.length(), self.meta.space_bytes())
-            .map_err(FormatError::into_rejection)?;
-        ensure(
-            chunk.belongs_to(self.meta.cut),
-            FilePart::Chunk(address),
-            || {
-                format!(
-                    "its CRC {:#010x} does not belong to a chunk of cut {}",
-                    chunk.crc(),
-                    self.meta.cut
-                )
-            },
-        )
-        .map_err(FormatError::into_rejection)?;
-        let length = chunk.length();
-        let stored = chunk.stored();
-        let codec = chunk.codec();
-        let crc = chunk.crc();
-        let header = chunk_bytes(address, length, stored.len() as u32, codec, crc);
-        let index = Pieces::of(chunk, self.signer.is_some()).build_index(stored);
-        let entry = ChunkEntry {
-            address,
-            length,
-            stored: stored.len() as u32,
-            offset: out.position(),
-            codec,
-            has_index: index.is_some(),
-            crc,
-            digest: self
-                .signer
-                .as_ref()
-                .map(|_| digest(header.as_bytes(), index.as_deref().unwrap_or(stored))),
+    /// See [`ChunkEncoder::encode`] and [`SnapshotWriter::append`].
+    pub fn append_memory(&mut self, address: u64, memory: &[u8]) -> Result<(), FileError> {
+        let encoder = ChunkEncoder {
+            cut: self.meta.cut,
+            level: 1,
+            is_signed: self.is_signed(),
         };
-        out.put(header.as_bytes())?;
-        out.put(stored)?;
-        if let Some(index) = &index {
-            out.put(index)?;
+        let mut batch = ChunkBatch::default();
+        encoder.encode(address, memory, &mut batch)?;
+        self.append(&batch)
+    }
+
+    /// Appends chunks that were encoded for this file. They can come in any order, and only
+    /// [`SnapshotWriter::finish`] checks their addresses.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`FileError::Io`] if writing fails. The file is then deleted, and the writer is
+    /// unusable.
+    pub fn append(&mut self, batch: &ChunkBatch) -> Result<(), FileError> {
+        let (mut out, temp) = self.take_out()?;
+        let end = out.position() + batch.bytes.len() as u64;
+        if let Some(reserved) = self.reserved.take_if(|reserved| end > reserved.start) {
+            out.seek(reserved.end)?;
         }
-        self.entries.push(entry);
-        self.out = Some(out);
+        self.record(out.position(), batch);
+        out.put(&batch.bytes)?;
+        self.out = Some((out, temp));
         Ok(())
+    }
+
+    /// Makes the header visible to other machines, and returns the name with which they can
+    /// [join](SnapshotOutput::join) us.
+    pub(crate) fn share(&mut self) -> Result<String, FileError> {
+        let (mut out, temp) = self.take_out()?;
+        out.sync()?;
+        let name = temp.name().to_owned();
+        self.out = Some((out, temp));
+        Ok(name)
+    }
+
+    /// Returns the offset of a stripe that nobody else will ever be given. Its writer must put at
+    /// least one chunk into it.
+    pub(crate) fn reserve_stripe(&mut self) -> Result<u64, FileError> {
+        let (out, _) = self.out.as_ref().ok_or_else(discarded)?;
+        let first = out.position().next_multiple_of(STRIPE_BYTES);
+        let reserved = self.reserved.get_or_insert(first..first);
+        reserved.end += STRIPE_BYTES;
+        self.has_stripes = true;
+        Ok(reserved.end - STRIPE_BYTES)
+    }
+
+    /// Whether we have ever reserved a stripe.
+    pub(crate) fn has_stripes(&self) -> bool {
+        self.has_stripes
+    }
+
+    /// Adds the entries of a batch at the file offset `offset` to the chunk table.
+    pub(crate) fn record(&mut self, mut offset: u64, batch: &ChunkBatch) {
+        for entry in &batch.entries {
+            self.entries.push(ChunkEntry { offset, ..*entry });
+            offset += entry.file_bytes();
+        }
     }
 
     /// Records blocks as poisoned, meaning that their saved bytes might be stale or torn. `ranges`
@@ -196,13 +226,24 @@ impl SnapshotWriter {
     ///
     /// # Errors
     ///
-    /// Returns [`FileError::Rejected`] if chunks overlap or the poisoned ranges are invalid, and
+    /// Returns [`FileError::Rejected`] if the chunks or the poisoned ranges are misplaced, and
     /// [`FileError::Io`] if writing or syncing fails or the name already exists. After any error,
     /// the file is deleted.
-    pub fn finish(mut self) -> Result<FinishedSnapshot, FileError> {
-        let mut out = self.take_out()?;
+    pub fn finish(self) -> Result<FinishedSnapshot, FileError> {
+        self.seal()?.publish()
+    }
+
+    /// Writes the footer, but leaves the file under its temporary name.
+    pub(crate) fn seal(mut self) -> Result<SealedSnapshot, FileError> {
+        let (mut out, temp) = self.take_out()?;
+        if let Some(reserved) = &self.reserved {
+            out.seek(reserved.end)?;
+        }
         let entries = std::mem::take(&mut self.entries);
         let table = ChunkTable::from_unsorted(entries, self.meta.space_bytes())
+            .map_err(FormatError::into_rejection)?;
+        table
+            .tiling(self.body_start, out.position())
             .map_err(FormatError::into_rejection)?;
         let poisoned = std::mem::take(&mut self.poisoned);
         let poison = PoisonedBlocks::from_unsorted(poisoned, self.meta.space_bytes())
@@ -216,30 +257,56 @@ impl SnapshotWriter {
         )?;
         let file_bytes = out.position();
         let name = self.meta.name();
-        out.publish(name.as_str())?;
+        out.close()?;
         let totals = table.totals();
-        Ok(FinishedSnapshot {
+        let summary = FinishedSnapshot {
             path: self.dir.path_of(name.as_str()),
             name,
             file_bytes,
             memory_bytes: totals.memory_bytes,
             chunks: totals.count,
             poisoned_blocks: poison.count(),
+        };
+        Ok(SealedSnapshot {
+            dir: self.dir,
+            temp,
+            summary,
         })
     }
 
     /// Moves the output file out of `self`. The caller puts it back only on success, so an early
     /// return with an error drops the file and thereby deletes it.
-    fn take_out(&mut self) -> Result<SnapshotOutput, FileError> {
-        let ended = || {
-            FormatError::new(
-                FilePart::File,
-                "it was discarded after an earlier error: start a new snapshot",
-            )
-            .into_rejection()
-        };
-        self.out.take().ok_or_else(ended)
+    fn take_out(&mut self) -> Result<(SnapshotOutput, TempFile), FileError> {
+        self.out.take().ok_or_else(discarded)
     }
+}
+
+/// A complete snapshot file that still has its temporary name. It is deleted on drop.
+#[derive(Debug)]
+pub(crate) struct SealedSnapshot {
+    dir: Dir,
+    temp: TempFile,
+    summary: FinishedSnapshot,
+}
+
+impl SealedSnapshot {
+    /// Makes the whole file visible to other machines, and opens it anew in order to check it.
+    pub(crate) fn open(&self) -> Result<SnapshotFile, FileError> {
+        SnapshotOutput::of(&self.temp)?.sync()?;
+        SnapshotFile::open_in(&self.dir, self.temp.name())
+    }
+
+    /// Syncs the file, renames it to its final name, and syncs the folder.
+    pub(crate) fn publish(self) -> Result<FinishedSnapshot, FileError> {
+        self.temp
+            .publish(self.summary.name.as_str(), Publish::New)?;
+        Ok(self.summary)
+    }
+}
+
+fn discarded() -> FileError {
+    let why = "it was discarded after an earlier error: start a new snapshot";
+    FormatError::new(FilePart::File, why).into_rejection()
 }
 
 fn put_footer(

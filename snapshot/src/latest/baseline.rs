@@ -4,8 +4,6 @@
 //! its block with that cut's epoch or a later one, which is also how incremental snapshots find
 //! their blocks. Names and labels are covered by a hash of the allocation table.
 
-use std::sync::atomic::AtomicBool;
-
 use mcomp_client::Cluster;
 use mcomp_config::Config;
 use mcomp_wire::control::{Baseline, SnapshotCollect};
@@ -14,7 +12,7 @@ use uuid::Uuid;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::CutCoordinator;
-use crate::deadline::Deadline;
+use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
     Chain, Folder, SavedAllocation, Unsigned, choose_for_resume, write_allocation_table,
 };
@@ -23,8 +21,8 @@ use crate::gather::{CopyStream, poison_if_unchanged};
 /// Describes an idle cluster that has just loaded the snapshot with the cut ID `loaded`. Returns
 /// `None` after any failure, so that the job's snapshots are then written unconditionally.
 pub(super) fn take(config: &Config, cluster: &Cluster, loaded: Uuid) -> Option<Baseline> {
-    let stopping = AtomicBool::new(false);
-    let limit = Deadline::new(&stopping, config.snapshot().time_limit);
+    let control = SnapshotControl::default();
+    let limit = Deadline::new(&control, config.snapshot().time_limit);
     let cut = CutCoordinator::make(config, cluster, &limit, |_| true).ok()?;
     let table = cut.position()?.read_table(cluster).ok()?;
     let baseline = Baseline {
@@ -44,6 +42,7 @@ pub(crate) fn find_unchanged(
     cut: &CutCoordinator,
     table: &[SavedAllocation],
     folder: &Folder,
+    is_urgent: bool,
 ) -> Result<Option<Chain>, SnapshotError> {
     if digest(cut, table)? != baseline.digest {
         return Ok(None);
@@ -63,7 +62,8 @@ pub(crate) fn find_unchanged(
             epoch: cut.epoch(),
             segment: source.prepared.segment,
             since: baseline.epoch,
-            level: 0,
+            is_urgent,
+            ..SnapshotCollect::default()
         });
     }
     let copiers = CopyStream::for_sources(config, Vec::new(), cut.sources())?;

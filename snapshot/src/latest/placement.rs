@@ -1,8 +1,7 @@
 //! Plans where a snapshot's named allocations go in an empty cluster of another size.
 //!
-//! We choose every server ourselves instead of leaving that to the allocator, so that we know the
-//! required size before the cluster starts. The allocator fills an empty server without gaps, so
-//! counting blocks is exact.
+//! We choose every address ourselves instead of leaving that to the allocator, so that we know the
+//! required size before the cluster starts. Each server is filled without gaps.
 //!
 //! 1. Each split allocation is divided evenly among all servers, as if it were created anew.
 //! 2. Raw memory of several blocks must stay contiguous, because programs can access it at
@@ -16,14 +15,16 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use mcomp_client::array::{self, Layout};
 use mcomp_client::{Space, split_rows};
 use mcomp_wire::BLOCK_SIZE;
-use mcomp_wire::meta::Allocation;
+use mcomp_wire::control::LoadRange;
+use mcomp_wire::meta::{Allocation, Extent, Owner};
 
 /// The server ID and size in bytes of each part of an allocation, in the order of its contents.
-pub(super) type Parts = Vec<(u32, u64)>;
+type Parts = Vec<(u32, u64)>;
 
 /// One allocation that can go anywhere, or several small ones that share a block.
 struct Unit {
@@ -32,7 +33,7 @@ struct Unit {
     blocks: u64,
 }
 
-/// Returns the smallest number of bytes per server for which [`place`] finds room.
+/// Returns the smallest number of bytes per server for which [`relocate`] finds room.
 pub(super) fn min_server_bytes(allocations: &[Allocation], servers: u32) -> u64 {
     let used = blocks_by_server(&place_inflexible(allocations, servers), servers);
     let others: u64 = units(allocations).iter().map(|unit| unit.blocks).sum();
@@ -40,14 +41,89 @@ pub(super) fn min_server_bytes(allocations: &[Allocation], servers: u32) -> u64 
     used.into_iter().fold(average, u64::max).max(1) * BLOCK_SIZE
 }
 
-/// Returns the parts of each allocation, or `None` if `k` is less than [`min_server_bytes`].
-/// `saved_k` is the size of a server in the snapshot.
-pub(super) fn place(
+/// Returns the allocations at their new addresses, in the same order, or `None` if `k` is less than
+/// [`min_server_bytes`]. `saved_k` is the size of a server in the snapshot.
+pub(super) fn relocate(
     allocations: &[Allocation],
     saved_k: u64,
     servers: u32,
     k: u64,
-) -> Option<Vec<Parts>> {
+) -> Option<Vec<Allocation>> {
+    let mut unused: Vec<u64> = (0..servers).map(|server| u64::from(server) * k).collect();
+    let mut take = |server: u32, bytes: u64| {
+        let addr = unused[server as usize];
+        unused[server as usize] += bytes.next_multiple_of(BLOCK_SIZE);
+        addr
+    };
+    // The rest of the block that small allocations are sharing, by server and capacity.
+    let mut shared_blocks = BTreeMap::<(u32, u64), Range<u64>>::new();
+    let mut moved = allocations.to_vec();
+    for (new, parts) in moved
+        .iter_mut()
+        .zip(place(allocations, saved_k, servers, k)?)
+    {
+        if new.capacity < BLOCK_SIZE {
+            let server = parts[0].0;
+            let rest = shared_blocks.entry((server, new.capacity)).or_default();
+            if rest.end - rest.start < new.capacity {
+                let block = take(server, BLOCK_SIZE);
+                *rest = block..block + BLOCK_SIZE;
+            }
+            new.addr = rest.start;
+            rest.start += new.capacity;
+            continue;
+        }
+        new.extents.clear();
+        for (server, size) in parts {
+            new.extents.push(Extent {
+                addr: take(server, size),
+                size,
+            });
+        }
+        new.addr = new.extents[0].addr;
+        new.capacity = new.size.next_multiple_of(BLOCK_SIZE);
+        if new.extents.len() == 1 {
+            new.extents.clear();
+        }
+    }
+
+    let pairs = allocations.iter().zip(&moved);
+    let new_addrs: BTreeMap<u64, u64> = pairs.map(|(old, new)| (old.addr, new.addr)).collect();
+    for new in &mut moved {
+        match &mut new.owner {
+            Owner::Parent { addr, .. } => *addr = *new_addrs.get(addr)?,
+            owner => *owner = Owner::Cluster,
+        }
+    }
+    Some(moved)
+}
+
+/// Returns the copies that move the contents of `old` to `new`, which has the same size.
+pub(super) fn copies(old: &Allocation, new: &Allocation) -> Vec<LoadRange> {
+    let mut copies = Vec::new();
+    let mut sources = old.ranges().map(|(addr, size)| addr..addr + size);
+    let mut source = 0..0;
+    for (mut to, mut left) in new.ranges() {
+        while left > 0 {
+            if source.is_empty() {
+                source = sources.next().expect("the sizes are equal");
+            }
+            let len = left.min(source.end - source.start);
+            copies.push(LoadRange {
+                from: source.start,
+                to,
+                len,
+            });
+            source.start += len;
+            to += len;
+            left -= len;
+        }
+    }
+    copies
+}
+
+/// Returns the parts of each allocation, or `None` if they don't fit.
+fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u64) -> Option<Vec<Parts>> {
     let mut placed = place_inflexible(allocations, servers);
     let mut free: Vec<u64> = blocks_by_server(&placed, servers)
         .into_iter()
@@ -212,8 +288,7 @@ fn emptiest(free: &[u64]) -> usize {
 #[cfg(test)]
 mod tests {
     use mcomp_client::array::ArraySpec;
-    use mcomp_meta::allocator::{Allocator, FitPolicy};
-    use mcomp_wire::meta::Extent;
+    use mcomp_meta::allocator::{Allocator, Run};
     use proptest::prelude::*;
 
     use super::*;
@@ -240,7 +315,7 @@ mod tests {
                 is_orphan: false,
                 is_leased: false,
                 extents: Vec::new(),
-                parent: (key == "child").then_some((0, 0)),
+                parent: (key == "child").then_some((addr, 0)),
             };
             if is_split && size > BLOCK_SIZE {
                 let ranges = [(addr, BLOCK_SIZE), (addr + SAVED_K, size - BLOCK_SIZE)];
@@ -262,21 +337,36 @@ mod tests {
                 prop_assert_eq!(place(&allocations, SAVED_K, servers, min - BLOCK_SIZE), None);
             }
             let k = min + spare_blocks * BLOCK_SIZE;
-            let placed = place(&allocations, SAVED_K, servers, k).unwrap();
+            let moved = relocate(&allocations, SAVED_K, servers, k).unwrap();
             let mut allocator = Allocator::new(k, servers);
-            for (allocation, parts) in allocations.iter().zip(placed) {
-                let total: u64 = parts.iter().map(|(_, bytes)| bytes).sum();
-                prop_assert_eq!(total, allocation.size);
-                prop_assert!(parts.len() == 1 || !must_stay_contiguous(allocation));
-                for (index, &(server, bytes)) in parts.iter().enumerate() {
-                    prop_assert!(index == parts.len() - 1 || bytes.is_multiple_of(BLOCK_SIZE));
-                    // The extents of a split allocation take whole blocks.
-                    let unit = if parts.len() > 1 { BLOCK_SIZE } else { 1 };
-                    let size = bytes.next_multiple_of(unit);
-                    let run = allocator.allocate(size, FitPolicy::On(server));
-                    prop_assert!(run.is_ok(), "{:?}: {:?}", parts, run);
+            for (old, new) in allocations.iter().zip(moved) {
+                prop_assert!(!new.is_split() || !must_stay_contiguous(old));
+                let mut reserved = 0;
+                for (addr, size) in new.ranges() {
+                    let capacity = size.next_multiple_of(BLOCK_SIZE).min(new.capacity);
+                    prop_assert!(allocator.reserve(Run { addr, capacity }).is_ok(), "{:?}", new);
+                    reserved += capacity;
                 }
+                prop_assert_eq!(reserved, new.capacity);
+
+                let mut offset = 0;
+                for LoadRange { from, to, len } in copies(old, &new) {
+                    prop_assert_eq!(to / k, (to + len - 1) / k);
+                    for skip in [0, len - 1] {
+                        prop_assert_eq!(address_of(old, offset + skip), from + skip);
+                        prop_assert_eq!(address_of(&new, offset + skip), to + skip);
+                    }
+                    offset += len;
+                }
+                prop_assert_eq!(offset, old.size);
             }
         }
+    }
+
+    fn address_of(allocation: &Allocation, offset: u64) -> u64 {
+        let mut addresses = allocation
+            .ranges()
+            .flat_map(|(addr, size)| addr..addr + size);
+        addresses.nth(offset as usize).unwrap()
     }
 }

@@ -3,7 +3,7 @@
 //!
 //! There are two ways to load it:
 //!
-//! - **By name.** We allocate each name anew, so that split arrays use all of the new servers.
+//! - **By name.** Each name gets new addresses, so that split arrays use all of the new servers.
 //! - **By address**, which is an ordinary restore. We do this if the cluster has the snapshot's
 //!   size, if the names don't describe all of the data, or if it is the only way that fits.
 //!
@@ -12,11 +12,11 @@
 //! orphans of a killed program, because otherwise their survival would depend on whether its
 //! session had already expired when the snapshot was taken.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
-use mcomp_client::{Cancellation, Cluster, Options, RenewedSession};
+use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_wire::control::Baseline;
 use mcomp_wire::lineage::{Position, SnapshotEvent, Work};
@@ -25,13 +25,11 @@ use mcomp_wire::{BLOCK_SIZE, Role, limits};
 
 use super::{baseline, placement};
 use crate::SnapshotError;
-use crate::dataset::Dataset;
 use crate::file::{
     Chain, FileError, Folder, Meta, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation, SnapshotKey,
     Unsigned, ancestors_after_resume, choose_for_resume,
 };
-use crate::prefix_restore::PrefixRestore;
-use crate::restore::{Restore, RestoreOptions};
+use crate::restore::{Installation, Restore, RestoreOptions};
 
 const USE_ANOTHER: &str = "resume from another file, which `mcomp snapshot ls FOLDER` lists";
 
@@ -212,10 +210,10 @@ impl Resume {
         let is_same_size = config.n() as usize == self.meta.n() && config.k() == self.meta.k_bytes;
         let loaded = if !is_same_size
             && !self.needs_addresses
-            && let Some(placed) =
-                placement::place(&self.kept, self.meta.k_bytes, config.n(), config.k())
+            && let Some(moved) =
+                placement::relocate(&self.kept, self.meta.k_bytes, config.n(), config.k())
         {
-            self.load_by_name(chain, placed, &cluster)
+            self.load_by_name(chain, config, moved)
         } else {
             self.load_by_address(chain, config, &cluster)
         };
@@ -269,7 +267,12 @@ impl Resume {
         };
         // We skip the separate pass that verifies the chunks. Each is verified as it is read, and
         // the cluster has no memory that a failure could spoil.
-        Restore::of_verified(config, chain, options, |_| None)?.run_with(table)?;
+        let restore = Restore::of_verified(config, chain, options, |_| None)?;
+        let installation = Installation {
+            is_new: true,
+            ..restore.installation(table)
+        };
+        installation.run_if(|_| Ok(()), None, &mut |_, _| {})?;
         let session = cluster.session()?;
         session.free_orphans()?;
         Ok(session.close()?)
@@ -277,22 +280,26 @@ impl Resume {
 
     fn load_by_name(
         &self,
-        chain: Chain,
-        placed: Vec<placement::Parts>,
-        cluster: &Cluster,
+        mut chain: Chain,
+        config: &Config,
+        mut moved: Vec<Allocation>,
     ) -> Result<(), SnapshotError> {
-        let dataset = Dataset::of(chain)?;
-        let session = RenewedSession::new(cluster.clone());
-        let addrs = self.kept.iter().map(|allocation| allocation.addr);
-        let plan: BTreeMap<u64, placement::Parts> = addrs.zip(placed).collect();
-        let named = self
-            .kept
-            .iter()
-            .filter(|allocation| allocation.name.is_some());
-        for batch in PrefixRestore::batches(&dataset, named, &plan) {
-            batch.run(cluster, &session, &Cancellation::default(), &mut |_, _| {})?;
-        }
-        Ok(session.close()?)
+        // No allocation that we keep has a poisoned block.
+        chain.accept_loss();
+        let pairs = self.kept.iter().zip(&moved);
+        let ranges = pairs
+            .flat_map(|(old, new)| placement::copies(old, new))
+            .collect();
+        moved.sort_by_key(|allocation| allocation.addr);
+        let installation = Installation {
+            config,
+            chain: &chain,
+            allocations: moved,
+            ranges,
+            is_new: true,
+        };
+        installation.run_if(|_| Ok(()), None, &mut |_, _| {})?;
+        Ok(())
     }
 }
 
@@ -332,11 +339,32 @@ fn has_poison(chain: &Chain, allocations: &[Allocation]) -> bool {
     ranges.any(|(addr, size)| poison.within(addr..addr + size).count() > 0)
 }
 
+/// Returns the snapshot that a resume would have chosen before the file at `path` was written.
+fn previous_choice(path: &Path) -> Option<PathBuf> {
+    let entries = Folder::open(path.parent()?).ok()?.list().ok()?;
+    let index = entries.iter().position(|entry| entry.path == path)?;
+    let (previous, _) = choose_for_resume(&entries[..index]).ok()??;
+    Some(previous.to_owned())
+}
+
 /// Rewords the errors whose usual advice is missing or refers to `mcomp restore`.
 fn with_remedy(path: &Path, error: SnapshotError) -> SnapshotError {
     let reason = match error {
-        SnapshotError::File(FileError::Bad { part, why, .. }) => {
-            format!("it is damaged ({part}: {why}): {USE_ANOTHER}")
+        SnapshotError::File(FileError::Bad {
+            path: damaged,
+            part,
+            why,
+        }) => {
+            let mut reason = if damaged == path {
+                "it".to_owned()
+            } else {
+                format!("it builds on {}, which", damaged.display())
+            };
+            reason += &format!(" is damaged ({part}: {why}): {USE_ANOTHER}");
+            if let Some(previous) = previous_choice(&damaged) {
+                reason += &format!("; the one before is {}", previous.display());
+            }
+            reason
         }
         SnapshotError::File(FileError::Poisoned { blocks, .. }) => format!(
             "{blocks} of its blocks were torn or lost, and replicated memory cannot mark them as \

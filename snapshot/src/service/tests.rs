@@ -2,12 +2,13 @@
 
 use std::os::unix::net::UnixStream;
 use std::path::Path;
+use std::time::Duration;
 
 use mcomp_config::Overrides;
 use mcomp_net::{Watchdog, WatchdogLimits};
 
 use super::*;
-use uuid::Uuid;
+use mcomp_wire::control::SnapshotCollect;
 
 /// A service for a cluster without segments.
 fn service() -> Arc<Service> {
@@ -51,14 +52,7 @@ fn parallel_copies_of_a_segment_are_limited() {
     let stream = Stream::from(UnixStream::pair().unwrap().0);
     let watch = watchdog.watch(&stream, stream.origin().unwrap(), Phase::Idle);
     let mut peer = PeerConnection::new(stream, PeerOrigin::User(0), watch, Arc::clone(&service));
-    let request = SnapshotCollect {
-        cut: Uuid::nil(),
-        epoch: 1,
-        segment: Uuid::nil(),
-        since: 0,
-        level: 0,
-        home: 0,
-    };
+    let request = SnapshotCollect::default();
     let mut collect = || match peer.collect(Header::default(), request.clone()) {
         Err(RequestFailure::Rejected(error)) => error.status,
         _ => panic!("there is no segment to copy"),

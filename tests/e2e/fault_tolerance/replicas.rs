@@ -393,8 +393,14 @@ fn an_exit_snapshot_gives_up_only_if_most_replicas_report_an_interrupted_restore
     };
     let exit = || {
         let occasion = control::Occasion::Finished;
-        mcomp_snapshot::create_for_job(&cluster.config(), occasion, None, &Default::default())
-            .expect_err("it is closed")
+        mcomp_snapshot::create_for_job(
+            &cluster.config(),
+            occasion,
+            None,
+            &Default::default(),
+            &mut drop,
+        )
+        .expect_err("it is closed")
     };
 
     interrupt_restore(0);

@@ -1,10 +1,10 @@
 //! Targets for bodies of data requests, and of replies that a client or the master parses.
 
-use mcomp_snapshot::file::{Codec, EncodedChunk, MAX_CHUNK_BYTES};
+use mcomp_snapshot::file::{ChunkBatch, ChunkEncoder, Codec, MAX_CHUNK_BYTES};
 use mcomp_wire::{
-    AccumulateOp, Accumulation, AtomicOp, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply, Chunk,
-    Corrections, ElementType, Kind, ListedBlock, Malformed, Pattern, Ranges, ReadReplicaReply,
-    Request, Source, Status, StridedRange, emit_item, emit_reply_item, limits,
+    AccumulateOp, Accumulation, AtomicOp, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply,
+    Corrections, ElementType, Kind, ListedBlock, Pattern, Ranges, ReadReplicaReply, Request,
+    Source, Status, StridedRange, emit_item, emit_reply_item, limits,
 };
 use uuid::Uuid;
 
@@ -482,35 +482,15 @@ pub fn atomic_reply_seeds() -> Vec<Seed> {
     ]
 }
 
-/// A chunk for the master. It has one encoding, and is accepted only if a file can have it.
+/// Chunks for the master. They have one encoding, and are accepted only if a file can have them.
 pub fn chunk(data: &[u8]) {
-    let chunk = match Chunk::parse(data) {
-        Ok(chunk) => chunk,
-        Err(error) => {
-            return assert!(
-                !matches!(error, Malformed::Trailing(_)),
-                "the rest is what is stored"
-            );
-        }
-    };
-    assert_eq!([&chunk.emit_head()[..], chunk.stored].concat(), data);
-    assert!(
-        chunk.stored.len() <= limits::MAX_PAYLOAD && chunk.length as usize <= limits::MAX_PAYLOAD
-    );
-    let Some(codec) = Codec::from_number(chunk.codec) else {
+    let Ok(batch) = ChunkBatch::parse(data, true) else {
         return;
     };
-    let stored = chunk.stored.to_vec();
-    let Ok(encoded) = EncodedChunk::from_parts(chunk.addr, chunk.length, codec, chunk.crc, stored)
-    else {
-        return;
-    };
-    check_chunk(
-        encoded.address(),
-        encoded.length(),
-        codec,
-        encoded.stored().len() as u32,
-    );
+    for entry in &batch.entries {
+        check_chunk(entry.address, entry.length, entry.codec, entry.stored);
+    }
+    assert_eq!([batch.emit_entries(), batch.bytes].concat(), data);
 }
 
 /// Checks the form of a chunk against `docs/internals/snapshot-format.md`.
@@ -537,16 +517,14 @@ pub fn chunk_seeds() -> Vec<Seed> {
         .map(|at| (at.wrapping_mul(2_654_435_761) >> 13) as u8)
         .collect();
     let seed = |addr, memory: &[u8]| {
-        let encoded = EncodedChunk::encode(Uuid::from_u128(7), addr, memory, 1).expect("a chunk");
-        let (length, crc, codec) = (encoded.length(), encoded.crc(), encoded.codec() as u8);
-        let chunk = Chunk {
-            addr,
-            length,
-            crc,
-            codec,
-            stored: encoded.stored(),
+        let encoder = ChunkEncoder {
+            cut: Uuid::from_u128(7),
+            level: 1,
+            is_signed: true,
         };
-        [&chunk.emit_head()[..], chunk.stored].concat()
+        let mut batch = ChunkBatch::default();
+        encoder.encode(addr, memory, &mut batch).expect("a chunk");
+        [batch.emit_entries(), batch.bytes].concat()
     };
     vec![
         ("zero", seed(0, &[0; 8192])),

@@ -6,10 +6,11 @@ use std::fmt::Debug;
 
 use mcomp_wire::control::{
     Abandoned, Activity, ByteCounters, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease,
-    CutReleased, CutSwitch, CutSync, CutSynced, GetActivity, Hello, ListedSnapshot, RestoreAbort,
-    RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCollect, SnapshotCollected,
-    SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotPoison, SnapshotProgress,
-    SnapshotRead, SnapshotterStatus, SocketUsers, Welcome, decode, encode, features,
+    CutReleased, CutSwitch, CutSync, CutSynced, FileSpan, GetActivity, Hello, ListedSnapshot,
+    LoadRange, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCheck,
+    SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated,
+    SnapshotLoad, SnapshotPoison, SnapshotProgress, SnapshotRead, SnapshotterStatus, SocketUsers,
+    Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
@@ -108,8 +109,10 @@ messages! {
     "snapshot_create" SnapshotCreate = SnapshotCreate::Incremental,
     "snapshot_progress" SnapshotProgress = SnapshotProgress { done: 1 << 20, total: 1 << 30 },
     "snapshot_created" SnapshotCreated = a_snapshot(),
-    "snapshot_collect" SnapshotCollect = SnapshotCollect { cut: ID, epoch: 5, segment: ID, since: 3, level: -7, home: 1 },
-    "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000, poisoned_blocks: 3 },
+    "snapshot_collect" SnapshotCollect = SnapshotCollect { cut: ID, epoch: 5, segment: ID, since: 3, level: -7, home: 1, is_signed: true, is_urgent: false, file: Some("a".into()) },
+    "snapshot_collected" SnapshotCollected = SnapshotCollected { chunks: 1000, poisoned_blocks: 3, shares_folder: true },
+    "snapshot_check" SnapshotCheck = SnapshotCheck { spans: vec![FileSpan { range: 9..300, entries: vec![1] }], ..Default::default() },
+    "snapshot_load" SnapshotLoad = SnapshotLoad { ranges: vec![LoadRange { from: 1, to: 300, len: 8 }], ..Default::default() },
     "snapshot_poison" SnapshotPoison = SnapshotPoison { ranges: vec![0..4096, 8192..16384] },
     "snapshotter_status" SnapshotterStatus = a_snapshotter(),
     "snapshot_read" SnapshotRead = SnapshotRead { name: a_snapshot().name, offset: 300, len: 512 },
@@ -240,5 +243,6 @@ fn a_snapshot() -> SnapshotCreated {
         took_us: 3_000_000,
         allocations: Some(20),
         poisoned_blocks: 3,
+        warning: None,
     }
 }

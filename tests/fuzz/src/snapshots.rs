@@ -5,8 +5,8 @@ use std::path::Path;
 
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
-    BLOCK_BYTES, Chain, Decoded, Dir, EncodedChunk, FileError, FileKeys, MAX_CHAIN_FILES, Mac,
-    Meta, Parent, RangeContents, SavedAllocation, ServerRecord, SnapshotFile, SnapshotKind,
+    BLOCK_BYTES, Chain, ChunkBatch, Decoded, Dir, FileError, FileKeys, MAX_CHAIN_FILES, Mac, Meta,
+    Parent, RangeContents, SavedAllocation, ServerRecord, SnapshotFile, SnapshotKind,
     SnapshotWriter,
 };
 use tempfile::TempDir;
@@ -100,22 +100,14 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
         allocations.as_deref(),
     );
     for chunk in chunks {
-        let from = (chunk.offset + CHUNK_HEADER_BYTES) as usize;
-        let stored = bytes[from..from + chunk.stored as usize].to_vec();
-        let encoded =
-            EncodedChunk::from_parts(chunk.address, chunk.length, chunk.codec, chunk.crc, stored);
-        writer
-            .append(&encoded.expect("a shape that was accepted"))
-            .expect("a chunk that was accepted");
+        let batch = ChunkBatch {
+            entries: vec![chunk],
+            bytes: bytes[chunk.offset as usize..][..chunk.file_bytes() as usize].to_vec(),
+        };
+        writer.append(&batch).expect("a chunk that was accepted");
     }
     writer.poison(snapshot.poisoned_blocks().ranges());
     let finished = writer.finish().expect("a table that was accepted");
-    // The piece index is optional, but the writer adds one wherever it can.
-    let again = SnapshotFile::open(&finished.path).expect("what was written");
-    let mut pairs = snapshot.chunks().iter().zip(again.chunks());
-    if pairs.any(|(old, new)| new.has_index && !old.has_index) {
-        return;
-    }
     assert!(
         fs::read(finished.path).expect("what was written") == bytes,
         "written again, the bytes differ"
@@ -410,9 +402,7 @@ fn written_with(
         allocations,
     );
     for (address, memory) in chunks {
-        writer
-            .append(&EncodedChunk::encode(meta.cut, *address, memory, 1).expect("a chunk"))
-            .expect("written");
+        writer.append_memory(*address, memory).expect("written");
     }
     fs::read(writer.finish().expect("a snapshot").path).expect("what was written")
 }

@@ -240,6 +240,10 @@ impl Facts {
                 ensure(can_save, "saves without memory or a folder")?;
                 self.save(policy, occasion)?;
             }
+            Action::CancelPeriodic => {
+                let is_needed = self.notice.is_some() || self.has_crash_loop || self.end.is_some();
+                ensure(self.is_saving && is_needed, "cancels without a reason")?;
+            }
             Action::Revive => self.is_reviving = true,
             Action::AskAboutKill { is_echo } => {
                 let can_be_echo = input == Input::Signal(Signal::Terminate)

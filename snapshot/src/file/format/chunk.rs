@@ -1,22 +1,17 @@
-//! Encodes and decodes *chunks*. A chunk is a contiguous range of up to 1 MiB of memory that is
+//! Checks and decodes *chunks*. A chunk is a contiguous range of up to 1 MiB of memory that is
 //! compressed, sent and checksummed as a unit. The module `pieces` lets us read parts of a chunk.
-//!
-//! Encoding doesn't involve the file, so many threads or machines can compress in parallel while a
-//! single writer appends the results.
 //!
 //! A chunk's CRC-32 covers the snapshot's unique cut ID and the chunk's address as well as its
 //! data. We therefore detect a chunk that was copied from another snapshot or moved to another
 //! address. A chunk must decompress to exactly the length in the chunk table, which is at most 1
 //! MiB, so a decompression bomb is harmless.
 
-use std::io::Cursor;
-
 use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 
 use super::bytes::{CHUNK_HEADER_BYTES, CHUNK_MARKER, ChunkBytes};
+use crate::file::BLOCK_BYTES;
 use crate::file::error::{FilePart, FormatError, ensure};
-use crate::file::{BLOCK_BYTES, FileError};
 
 /// Maximum uncompressed size of a chunk, in bytes.
 pub const MAX_CHUNK_BYTES: u32 = 1 << 20;
@@ -43,125 +38,6 @@ impl Codec {
         [Codec::Raw, Codec::Zstd, Codec::Zero]
             .into_iter()
             .find(|codec| *codec as u8 == number)
-    }
-}
-
-/// A range of memory that has been compressed and checksummed, ready to be appended to a snapshot
-/// file.
-///
-/// - `address` and `length` are multiples of 4096, and `length` is between 4096 bytes and 1 MiB.
-/// - `stored` is `length` bytes long for the raw codec, shorter but not empty for zstd, and empty
-///   for the zero codec.
-/// - `crc` can be wrong, because only
-///   [`SnapshotWriter::append`](crate::file::SnapshotWriter::append) verifies it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct EncodedChunk {
-    address: u64,
-    length: u32,
-    codec: Codec,
-    crc: u32,
-    stored: Vec<u8>,
-}
-
-impl EncodedChunk {
-    /// Encodes the `memory` at `address` for the snapshot with the ID `cut`, using whichever codec
-    /// gives the smallest result. `level` is the zstd compression level.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`FileError::Rejected`] if the address or length is invalid for a chunk, or if zstd
-    /// fails.
-    pub fn encode(
-        cut: Uuid,
-        address: u64,
-        memory: &[u8],
-        level: i32,
-    ) -> Result<EncodedChunk, FileError> {
-        let length = u32::try_from(memory.len()).unwrap_or(u32::MAX);
-        check_range(address, length).map_err(FormatError::into_rejection)?;
-        let (codec, stored) = shortest(memory, level).map_err(|error| {
-            FormatError::new(FilePart::Chunk(address), format!("zstd failed: {error}"))
-                .into_rejection()
-        })?;
-        let crc = checksum(cut, address, length, codec, &stored);
-        Ok(EncodedChunk {
-            address,
-            length,
-            codec,
-            crc,
-            stored,
-        })
-    }
-
-    /// Reassembles a chunk that was encoded elsewhere, for example by another snapshot process.
-    /// This validates the address and lengths. The CRC is only verified when the chunk is appended
-    /// to a file.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`FileError::Rejected`] if the address or a length is invalid.
-    pub fn from_parts(
-        address: u64,
-        length: u32,
-        codec: Codec,
-        crc: u32,
-        stored: Vec<u8>,
-    ) -> Result<EncodedChunk, FileError> {
-        let stored_bytes = u32::try_from(stored.len()).unwrap_or(u32::MAX);
-        check_shape(address, length, stored_bytes, codec).map_err(FormatError::into_rejection)?;
-        Ok(EncodedChunk {
-            address,
-            length,
-            codec,
-            crc,
-            stored,
-        })
-    }
-
-    /// Returns the address at which the chunk's memory starts.
-    pub fn address(&self) -> u64 {
-        self.address
-    }
-
-    /// Returns the chunk's uncompressed size in bytes.
-    pub fn length(&self) -> u32 {
-        self.length
-    }
-
-    /// Returns the codec that the chunk's data is encoded with.
-    pub fn codec(&self) -> Codec {
-        self.codec
-    }
-
-    /// Returns the chunk's CRC-32, which covers the snapshot's ID and the chunk's address, length,
-    /// codec and encoded data.
-    pub fn crc(&self) -> u32 {
-        self.crc
-    }
-
-    /// Returns the encoded data, as it is stored in the file.
-    pub fn stored(&self) -> &[u8] {
-        &self.stored
-    }
-
-    /// Verifies the chunk's CRC. The CRC covers the snapshot's ID, `cut`, so this also fails for a
-    /// chunk from another snapshot.
-    pub(crate) fn belongs_to(&self, cut: Uuid) -> bool {
-        self.crc == checksum(cut, self.address, self.length, self.codec, &self.stored)
-    }
-}
-
-impl<'a> From<&'a EncodedChunk> for mcomp_wire::Chunk<'a> {
-    /// Borrows the chunk as the body of a `SNAPSHOT_CHUNK` message, for sending it to the process
-    /// that writes the file.
-    fn from(chunk: &'a EncodedChunk) -> mcomp_wire::Chunk<'a> {
-        mcomp_wire::Chunk {
-            addr: chunk.address,
-            length: chunk.length,
-            crc: chunk.crc,
-            codec: chunk.codec as u8,
-            stored: &chunk.stored,
-        }
     }
 }
 
@@ -275,7 +151,7 @@ pub(crate) enum DecodeError {
 
 /// Decodes a chunk's data, `stored`, into `memory`. Fails unless the result is exactly `length`
 /// bytes long. The caller must already have validated `length`, since we allocate that much.
-fn decode(
+pub(crate) fn decode(
     codec: Codec,
     stored: &[u8],
     length: u32,
@@ -303,7 +179,7 @@ fn decode(
     })
 }
 
-fn check_range(address: u64, length: u32) -> Result<(), FormatError> {
+pub(super) fn check_range(address: u64, length: u32) -> Result<(), FormatError> {
     let aligned =
         address.is_multiple_of(BLOCK_BYTES) && u64::from(length).is_multiple_of(BLOCK_BYTES);
     ensure(
@@ -316,31 +192,6 @@ fn check_range(address: u64, length: u32) -> Result<(), FormatError> {
             )
         },
     )
-}
-
-fn shortest(memory: &[u8], level: i32) -> std::io::Result<(Codec, Vec<u8>)> {
-    if is_zero(memory) {
-        return Ok((Codec::Zero, Vec::new()));
-    }
-    // For us, level 0 means no compression. zstd would use its default level instead.
-    if level == 0 {
-        return Ok((Codec::Raw, memory.to_vec()));
-    }
-    let mut compressor = zstd::bulk::Compressor::new(level)?;
-    let frames = memory.chunks(FRAME_BYTES);
-    let capacity = frames.len() * zstd::zstd_safe::compress_bound(FRAME_BYTES);
-    let mut output = Cursor::new(Vec::with_capacity(capacity));
-    for frame in frames {
-        // zstd writes at the cursor's position, but doesn't advance it.
-        output.set_position(output.get_ref().len() as u64);
-        compressor.compress_to_buffer(frame, &mut output)?;
-    }
-    let compressed = output.into_inner();
-    if compressed.len() < memory.len() {
-        Ok((Codec::Zstd, compressed))
-    } else {
-        Ok((Codec::Raw, memory.to_vec()))
-    }
 }
 
 /// Whether all bytes are zero.
@@ -357,48 +208,8 @@ pub(crate) fn is_zero(memory: &[u8]) -> bool {
 mod tests {
     use super::*;
 
-    const CUT: Uuid = Uuid::from_u128(7);
-
-    fn round_trip(memory: &[u8]) -> Codec {
-        let chunk = EncodedChunk::encode(CUT, 8192, memory, 1).unwrap();
-        let mut decoded = vec![9; 5];
-        decode(chunk.codec, &chunk.stored, chunk.length, &mut decoded).unwrap();
-        assert_eq!(decoded, memory);
-        assert!(chunk.belongs_to(CUT) && !chunk.belongs_to(Uuid::from_u128(8)));
-        let codec = chunk.codec;
-        let crc = chunk.crc;
-        let again =
-            EncodedChunk::from_parts(8192, chunk.length, codec, crc, chunk.stored.clone()).unwrap();
-        assert_eq!(again, chunk);
-        codec
-    }
-
-    /// Bytes that cannot be compressed, the same in every run.
-    fn noise(bytes: usize) -> Vec<u8> {
-        let mut out = vec![0; bytes];
-        blake3::Hasher::new().finalize_xof().fill(&mut out);
-        out
-    }
-
     #[test]
-    fn the_shortest_codec_is_used_and_decodes_to_the_memory() {
-        assert_eq!(shortest(&[7; 4096], 0).unwrap().0, Codec::Raw);
-        assert_eq!(round_trip(&[0; 4096]), Codec::Zero);
-        assert_eq!(round_trip(&vec![5; 1 << 20]), Codec::Zstd);
-        assert_eq!(round_trip(&noise(8192)), Codec::Raw);
-        let mut late = vec![0; 4096];
-        late[4095] = 1;
-        assert_eq!(round_trip(&late), Codec::Zstd);
-    }
-
-    #[test]
-    fn invalid_lengths_and_addresses_are_rejected() {
-        for (address, bytes) in [(0, 0), (0, 4095), (1, 4096), (0, (1 << 20) + 4096)] {
-            assert!(
-                EncodedChunk::encode(CUT, address, &vec![1; bytes], 1).is_err(),
-                "{bytes} at {address}"
-            );
-        }
+    fn the_stored_size_must_match_the_codec() {
         for (codec, stored) in [
             (Codec::Raw, 4095),
             (Codec::Zero, 1),
@@ -406,7 +217,7 @@ mod tests {
             (Codec::Zstd, 4096),
         ] {
             assert!(
-                EncodedChunk::from_parts(0, 4096, codec, 0, vec![0; stored]).is_err(),
+                check_shape(0, 4096, stored, codec).is_err(),
                 "{stored} as {codec:?}"
             );
         }

@@ -3,12 +3,13 @@
 //!
 //! The chunk table is the file's index. It is sorted by address, so a reader can find an address by
 //! binary search and merge the tables of several files. It also proves that the file is complete:
-//! the chunks must not overlap in memory, and must exactly fill the file between the allocation
-//! table and the footer, so no unchecked bytes can hide between them.
+//! the chunks must not overlap in memory, and must fill the file between the allocation table and
+//! the footer. The only gaps are the ends of stripes, which are padded with zeros.
 //!
 //! The BLAKE3 hash in the trailer covers everything before the MAC except for the chunks, whose
 //! CRCs are in the chunk table.
 
+use uuid::Uuid;
 use zerocopy::little_endian::{U32, U64};
 use zerocopy::{FromBytes, IntoBytes};
 
@@ -16,8 +17,9 @@ use super::bytes::{
     CHUNK_HEADER_BYTES, ChunkBytes, DIGEST_BYTES, EntryBytes, POISONED_RANGE_BYTES, TOTALS_BYTES,
     TRAILER_BYTES, TRAILER_MAGIC, TotalsBytes, TrailerBytes, entry_bytes,
 };
-use super::chunk::{Codec, check_shape, chunk_bytes};
+use super::chunk::{Codec, check_shape, checksum, chunk_bytes, digest};
 use super::pieces::Pieces;
+use crate::file::STRIPE_BYTES;
 use crate::file::error::{FilePart, FormatError, ensure};
 
 /// Size of the fixed-size end of a snapshot file, which consists of the totals and the trailer.
@@ -55,7 +57,7 @@ impl ChunkEntry {
 
     /// Returns the number of bytes that the chunk occupies in the file, including its header and
     /// its piece index.
-    pub(crate) fn file_bytes(&self) -> u64 {
+    pub fn file_bytes(&self) -> u64 {
         let index_bytes = self.pieces().map_or(0, Pieces::index_bytes);
         (CHUNK_HEADER_BYTES + index_bytes) as u64 + u64::from(self.stored)
     }
@@ -73,6 +75,75 @@ impl ChunkEntry {
             crc: self.crc,
             is_signed: self.digest.is_some(),
         })
+    }
+
+    /// Verifies every byte of a `chunk` of the snapshot `cut` against this entry: the header, the
+    /// CRC, the piece index, and in a signed file the hashes.
+    pub(crate) fn check(&self, cut: Uuid, chunk: &[u8]) -> Result<(), FormatError> {
+        self.check_against_accidents(cut, chunk)?;
+        if self.digest.is_some() {
+            self.check_pieces(chunk)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`ChunkEntry::check`], but relies on the CRC instead of hashing each piece.
+    pub(crate) fn check_against_accidents(
+        &self,
+        cut: Uuid,
+        chunk: &[u8],
+    ) -> Result<(), FormatError> {
+        self.check_header(chunk)?;
+        let (stored, index) = chunk[CHUNK_HEADER_BYTES..].split_at(self.stored as usize);
+        let crc = checksum(cut, self.address, self.length, self.codec, stored);
+        ensure(crc == self.crc, FilePart::Chunk(self.address), || {
+            format!(
+                "CRC mismatch: stored {:#010x}, computed {crc:#010x}",
+                self.crc
+            )
+        })?;
+        match self.digest {
+            Some(_) if self.has_index => self.check_digest(index),
+            Some(_) => self.check_digest(stored),
+            None => self.check_pieces(chunk),
+        }
+    }
+
+    pub(super) fn check_header(&self, chunk: &[u8]) -> Result<(), FormatError> {
+        let is_same = chunk.starts_with(self.header().as_bytes());
+        ensure(is_same, FilePart::Chunk(self.address), || {
+            format!("at offset {} does not match the chunk table", self.offset)
+        })
+    }
+
+    /// In a signed file, verifies the chunk's `contents` against this entry's hash; see [`digest`].
+    pub(crate) fn check_digest(&self, contents: &[u8]) -> Result<(), FormatError> {
+        let found = self
+            .digest
+            .map(|_| digest(self.header().as_bytes(), contents));
+        ensure(found == self.digest, FilePart::Chunk(self.address), || {
+            "its bytes do not match the hash in the chunk table".into()
+        })
+    }
+
+    fn check_pieces(&self, chunk: &[u8]) -> Result<(), FormatError> {
+        let Some(layout) = self.pieces() else {
+            return Ok(());
+        };
+        let (stored, index) = chunk[CHUNK_HEADER_BYTES..].split_at(self.stored as usize);
+        let is_same = layout.build_index(stored).as_deref() == Some(index);
+        ensure(is_same, FilePart::Chunk(self.address), || {
+            "its bytes do not match the checksums in its piece index".into()
+        })
+    }
+
+    /// Decodes and validates consecutive entries.
+    pub(crate) fn parse_all(bytes: &[u8], is_signed: bool) -> Result<Vec<ChunkEntry>, FormatError> {
+        let entries = bytes.chunks_exact(entry_bytes(is_signed));
+        ensure(entries.remainder().is_empty(), FilePart::Table, || {
+            "it is truncated".into()
+        })?;
+        entries.map(ChunkEntry::parse).collect()
     }
 
     /// Encodes the entry in its on-disk format.
@@ -185,22 +256,25 @@ impl ChunkTable {
         &self.entries
     }
 
-    /// Checks that the chunks exactly fill the file from offset `start` to `end`, without gaps or
-    /// overlaps. Returns the indices of the entries, sorted by file offset.
+    /// Checks that the chunks fill the file from offset `start` to `end`, without overlaps, and
+    /// with gaps only up to the end of a stripe. Returns the indices of the entries, sorted by
+    /// offset.
     pub(crate) fn tiling(&self, start: u64, end: u64) -> Result<Vec<usize>, FormatError> {
         let mut order: Vec<usize> = (0..self.entries.len()).collect();
         order.sort_unstable_by_key(|i| self.entries[*i].offset);
+        let follows =
+            |at: u64, next| next == at || Some(next) == at.checked_next_multiple_of(STRIPE_BYTES);
         let mut at = start;
         for entry in order.iter().map(|i| &self.entries[*i]) {
-            ensure(entry.offset == at, FilePart::Table, || {
+            ensure(follows(at, entry.offset), FilePart::Table, || {
                 format!(
                     "the chunk at {:#x} has the offset {} instead of {at}",
                     entry.address, entry.offset
                 )
             })?;
-            at = at.saturating_add(entry.file_bytes());
+            at = entry.offset.saturating_add(entry.file_bytes());
         }
-        ensure(at == end, FilePart::Table, || {
+        ensure(follows(at, end), FilePart::Table, || {
             format!("the chunks end at offset {at}, but the footer begins at {end}")
         })?;
         Ok(order)

@@ -16,7 +16,7 @@ use std::ops::Range;
 use zstd::zstd_safe::{find_frame_compressed_size, get_frame_content_size};
 
 use super::bytes::DIGEST_BYTES;
-use super::chunk::{Codec, EncodedChunk, FRAME_BYTES};
+use super::chunk::{Codec, FRAME_BYTES};
 
 /// An uncompressed chunk is checksummed in pieces of this size. BLAKE3 needs 8 KiB of input to use
 /// all AVX2 lanes, so smaller pieces would slow down writing a snapshot.
@@ -39,15 +39,6 @@ pub(crate) struct Pieces {
 }
 
 impl Pieces {
-    pub(crate) fn of(chunk: &EncodedChunk, is_signed: bool) -> Pieces {
-        Pieces {
-            codec: chunk.codec(),
-            length: chunk.length(),
-            crc: chunk.crc(),
-            is_signed,
-        }
-    }
-
     /// Returns the number of pieces that the chunk is divided into, which is at most 128.
     pub(crate) fn count(self) -> usize {
         (self.length as usize).div_ceil(self.piece_bytes())

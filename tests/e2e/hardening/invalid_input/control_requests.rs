@@ -28,6 +28,11 @@ pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
             control::encode(&CutPrepare { cut }),
         ),
         (
+            Kind::CutRenew,
+            Role::Node,
+            control::encode(&CutPrepare { cut }),
+        ),
+        (
             Kind::CutSwitch,
             Role::Node,
             control::encode(&CutSwitch { cut, epoch: 9 }),
@@ -149,7 +154,7 @@ fn unsupported_request_kinds_are_rejected() {
             let mut peer = Peer::open(&tcp(cluster, 0), &hello(cluster, 0, role));
             for kind in unsupported
                 .into_iter()
-                .chain([Kind::SnapshotProgress, Kind::SnapshotChunk])
+                .chain([Kind::SnapshotProgress, Kind::SnapshotChunks])
             {
                 let reply = peer.call(kind as u8, 2, &[0; 32]);
                 assert_eq!(reply.status(), Status::UnknownKind, "{kind}: {reply:?}");

@@ -16,9 +16,8 @@ fn collect_of(cluster: &Cluster, level: i32) -> SnapshotCollect {
         cut: segment,
         epoch: 77,
         segment,
-        since: 0,
         level,
-        home: 0,
+        ..Default::default()
     }
 }
 
@@ -80,6 +79,17 @@ fn check_roles(cluster: &Cluster, open_peer: &dyn Fn(Role) -> Peer) {
     let collect = control::encode(&collect_of(cluster, 1));
     let requests = [
         (Kind::SnapshotCollect, Role::Node, collect),
+        (
+            Kind::SnapshotCheck,
+            Role::Node,
+            control::encode(&control::SnapshotCheck::default()),
+        ),
+        (
+            Kind::SnapshotLoad,
+            Role::Admin,
+            control::encode(&control::SnapshotLoad::default()),
+        ),
+        (Kind::SnapshotCancel, Role::Admin, Vec::new()),
         (
             Kind::SnapshotCreate,
             Role::Admin,

@@ -11,8 +11,8 @@ use std::process::Output;
 use mcomp_client::Cluster as Client;
 use mcomp_config::Config;
 use mcomp_snapshot::file::{
-    Chain, Decoded, EncodedChunk, Folder, Meta, SnapshotFile, SnapshotKind,
-    SnapshotState as FileState, SnapshotWriter,
+    Chain, Decoded, Folder, Meta, SnapshotFile, SnapshotKind, SnapshotState as FileState,
+    SnapshotWriter,
 };
 use mcomp_snapshot::{Restore, create};
 
@@ -347,9 +347,8 @@ fn make_scheduled(path: &Path) {
     let mut decoded = Decoded::default();
     for (i, chunk) in file.chunks().iter().enumerate() {
         file.read_chunk(i, &mut decoded).expect("a chunk");
-        let chunk = EncodedChunk::encode(file.meta().cut, chunk.address, decoded.memory(), 1);
         writer
-            .append(&chunk.expect("a chunk"))
+            .append_memory(chunk.address, decoded.memory())
             .expect("it is written");
     }
     assert_eq!(writer.finish().expect("a snapshot").path, path);

@@ -1,0 +1,117 @@
+//! Runs bulk work on several threads, while the calling thread reports its progress.
+//!
+//! If a thread can't be started, the calling thread does that work itself, which is merely slower.
+
+use std::ops::ControlFlow;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::thread::{Builder, available_parallelism, scope};
+use std::time::Duration;
+
+use mcomp_shm::in_background;
+use parking_lot::Mutex;
+
+/// How often we report the progress of long work.
+pub(crate) const REPORT_EVERY: Duration = Duration::from_millis(100);
+
+/// How many threads share one machine's part of a snapshot while programs are running.
+const BACKGROUND_THREADS: usize = 4;
+
+/// How much of the machine some work is allowed to use.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Effort {
+    /// This many threads at normal priority.
+    Threads(usize),
+    /// A few threads that yield to other programs, for work on this many bytes in total.
+    Background(u64),
+}
+
+impl Effort {
+    /// Returns all cores if the work is urgent, and otherwise the background.
+    pub(crate) fn for_snapshot(is_urgent: bool, bytes: u64) -> Effort {
+        if is_urgent {
+            Effort::Threads(cores())
+        } else {
+            Effort::Background(bytes)
+        }
+    }
+
+    pub(crate) fn threads(self) -> usize {
+        match self {
+            Effort::Threads(threads) => threads,
+            Effort::Background(_) => cores().min(BACKGROUND_THREADS),
+        }
+    }
+
+    /// Calls `step` at this effort's priority until it breaks.
+    pub(crate) fn repeat<T: Send>(self, step: impl FnMut() -> ControlFlow<T> + Send) -> T {
+        match self {
+            Effort::Threads(_) => in_background(0, step),
+            Effort::Background(bytes) => in_background(bytes, step),
+        }
+    }
+}
+
+pub(crate) fn cores() -> usize {
+    available_parallelism().map_or(1, usize::from)
+}
+
+/// Calls `work` for each item, along with a state that belongs to the thread, such as a buffer.
+/// No item is started after an error. Returns the error of the first item that has failed.
+pub(crate) fn for_each<T: Sync, S: Default + Send, E: Send>(
+    items: &[T],
+    effort: Effort,
+    work: impl Fn(&T, &mut S) -> Result<(), E> + Sync,
+) -> Result<(), E> {
+    // Relaxed ordering suffices, because `fetch_add` returns each index only once.
+    let next = AtomicUsize::new(0);
+    let errors = Mutex::new(Vec::new());
+    let run = || {
+        let mut state = S::default();
+        effort.repeat(|| {
+            let index = next.fetch_add(1, Ordering::Relaxed);
+            let Some(item) = items.get(index) else {
+                return ControlFlow::Break(());
+            };
+            if let Err(error) = work(item, &mut state) {
+                next.store(items.len(), Ordering::Relaxed);
+                errors.lock().push((index, error));
+            }
+            ControlFlow::Continue(())
+        })
+    };
+    scope(|scope| {
+        for _ in 1..effort.threads().min(items.len()) {
+            let _ = Builder::new().name("bulk".into()).spawn_scoped(scope, run);
+        }
+        run();
+    });
+    let errors = errors.into_inner().into_iter();
+    match errors.min_by_key(|(index, _)| *index) {
+        Some((_, error)) => Err(error),
+        None => Ok(()),
+    }
+}
+
+/// Runs `work` on another thread, and meanwhile calls `report` at intervals of [`REPORT_EVERY`].
+pub(crate) fn with_reports<T: Send>(
+    work: impl FnOnce() -> T + Send,
+    mut report: impl FnMut(),
+) -> T {
+    let mut work = Some(work);
+    let mut run = || work.take().expect("the work runs once")();
+    let result = scope(|scope| {
+        let (sender, results) = channel();
+        let run = &mut run;
+        let _ = Builder::new()
+            .name("bulk".into())
+            .spawn_scoped(scope, move || sender.send(run()));
+        loop {
+            match results.recv_timeout(REPORT_EVERY) {
+                Err(RecvTimeoutError::Timeout) => report(),
+                received => return received.ok(),
+            }
+        }
+    });
+    result.unwrap_or_else(run)
+}

@@ -9,9 +9,10 @@ use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{AcceptError, HandshakeLimiter, Rejection, Watchdog, WatchdogLimits};
 use mcomp_pager::{LeaseRules, Pager};
-use mcomp_shm::{MemoryState, ReplicaState, SavedMemory, Segment};
+use mcomp_shm::{BlockUse, MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, RunningSettings, features};
 use mcomp_wire::meta::Fence;
+use mcomp_wire::timeouts::LOG_TIMEOUT;
 use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{
     ClusterSize, Generation, Header, Mismatch, ReplicaPlacement, Request, Space, Status, flags,
@@ -448,7 +449,33 @@ impl ServerContext {
                 .check_generation(generation, guard)
                 .map_err(DataError::NotExecuted)?;
         }
-        fences.check(request, fence).map_err(DataError::NotExecuted)
+        fences
+            .check(request, fence)
+            .map_err(DataError::NotExecuted)?;
+        if generation.is_none() && request.modifies() && self.replicas.is_none() {
+            self.memory.note_plain_writes(request);
+        }
+        Ok(())
+    }
+
+    /// Returns a function that tells whether a block of the segment holds nothing but the bytes of
+    /// a freed allocation, so that a snapshot can omit it.
+    pub(crate) fn garbage_filter(&self) -> impl Fn(u64) -> bool {
+        // Replicas receive blocks from each other, so their memory can be ahead of their log. If we
+        // can't catch up, we omit nothing.
+        let known = match &self.replicas {
+            Some(replicas) if self.metadata.catch_up(LOG_TIMEOUT) => {
+                Some(replicas.log_number(self.metadata.fences.known()))
+            }
+            _ => None,
+        };
+        move |block| match &self.replicas {
+            Some(replicas) => known.is_some_and(|known| replicas.is_garbage(block, known)),
+            None => {
+                self.segment.block_use(block) == BlockUse::Freed
+                    && self.segment.is_handle_only(block)
+            }
+        }
     }
 
     /// Returns the header of the reply to `request`.

@@ -3,7 +3,8 @@
 //!
 //! 1. *Drain* (optional). The server recalls dirty blocks from the pagers that cache them on other
 //!    machines. Pagers that keep dirtying many blocks are paused from now on.
-//! 2. *Prepare*. The server pauses all pagers and recalls their remaining dirty blocks.
+//! 2. *Prepare*. The server flags the blocks of freed allocations, which the snapshot omits. It
+//!    then pauses all pagers and recalls their remaining dirty blocks.
 //! 3. *Pause*. The server defers new allocations, so that no memory is waiting to be zeroed at the
 //!    switch (see [`LogControl`]).
 //! 4. *Switch*. The server starts a new snapshot epoch, in which the first write to a block saves
@@ -207,11 +208,13 @@ impl CutParticipant {
     }
 
     /// Joins a snapshot cut, and collects all stores that programs have made through mappings, so
-    /// that the segment is up to date for the switch to the new epoch.
+    /// that the segment is up to date for the switch to the new epoch. The snapshot will omit the
+    /// segment's blocks that `is_garbage` selects.
     pub(crate) fn prepare(
         &self,
         connection: u64,
         request: &CutPrepare,
+        is_garbage: impl Fn(u64) -> bool,
     ) -> Result<CutPrepared, RequestError> {
         // Catch our replicas up before acquiring the lock, because that involves other servers and
         // can take a long time.
@@ -226,6 +229,7 @@ impl CutParticipant {
             self.segment
                 .take_back_all()
                 .map_err(|error| RequestError::new(Status::Busy, error.to_string()))?;
+            self.segment.omit_from_snapshot(is_garbage);
             self.recall(Pager::begin_cut)
         })?;
         if let Some(cut) = &mut control.current {
@@ -722,7 +726,9 @@ mod tests {
 
     fn prepare(cuts: &CutParticipant, id: u128) -> CutSwitch {
         let cut = Uuid::from_u128(id);
-        let prepared = cuts.prepare(MASTER, &CutPrepare { cut }).unwrap();
+        let prepared = cuts
+            .prepare(MASTER, &CutPrepare { cut }, |_| false)
+            .unwrap();
         CutSwitch {
             cut,
             epoch: prepared.epoch + 1,
@@ -814,6 +820,7 @@ mod tests {
                 &CutPrepare {
                     cut: Uuid::from_u128(1),
                 },
+                |_| false,
             )
             .unwrap_err();
         assert_eq!(error.status, Status::Stopping, "{}", error.message);

@@ -15,9 +15,9 @@ use mcomp_shm::{
     Staging, StreamError, StreamPosition, Torn,
 };
 use mcomp_wire::{
-    Access, Accumulation, AtomicReply, BatchItems, Cas16Reply, Corrections, DecodedRanges,
-    Generation, Kind, OutOfRange, Ranges, Request, Resumable, Space, Status, StridedRange,
-    emit_reply_item, limits,
+    Access, AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply,
+    Corrections, DecodedRanges, Generation, Kind, OutOfRange, Ranges, Request, Resumable, Space,
+    Status, StridedRange, emit_reply_item, limits,
 };
 
 use crate::counters::{ConnectionCounters, LiveCounters};
@@ -122,6 +122,33 @@ impl Memory {
             segment,
             space,
             first: u64::from(id) * space.k(),
+        }
+    }
+
+    /// Records which blocks a request without a generation is about to write by plain address, so
+    /// that snapshots never omit them.
+    #[inline]
+    pub(crate) fn note_plain_writes(&self, request: &Request<'_>) {
+        let note = |addr, len| {
+            // A range outside of our memory will be rejected when we execute the request.
+            if let Ok(span) = self.span(addr, len) {
+                let blocks = span.offset() / BLOCK_SIZE..span.end().div_ceil(BLOCK_SIZE);
+                self.segment.set_handle_only(blocks, false);
+            }
+        };
+        match request.access().writes {
+            AccessRanges::None => {}
+            AccessRanges::One(addr, len) => note(addr, len),
+            AccessRanges::Batch(batch, _) => {
+                for item in batch.items().filter(|item| item.generation.is_none()) {
+                    self.note_plain_writes(&item.request());
+                }
+            }
+            writes => {
+                for (addr, len) in writes.iter() {
+                    note(addr, len);
+                }
+            }
         }
     }
 

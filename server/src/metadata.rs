@@ -140,6 +140,8 @@ pub(crate) enum DriverEvent {
     /// Asks which ranges of the given server's memory have been assigned to a new owner, in log
     /// order.
     NewOwners(u32, SyncSender<Result<Vec<NewOwner>, CommandError>>),
+    /// Asks for the allocated address ranges of the table that a restore has uploaded.
+    IncomingRanges(SyncSender<Result<Vec<Range<u64>>, CommandError>>),
     /// The applier thread has skipped log entries and needs the whole state to catch up.
     FullState,
     Peer(RaftPeer, PeerMessage),
@@ -658,6 +660,12 @@ impl Metadata {
         replicas
             .prepare_ranges(&ranges[..count], is_wanted)
             .ok_or_else(not_yet)
+    }
+
+    /// Returns the allocated address ranges of the table that a restore has uploaded.
+    pub(crate) fn incoming_ranges(&self) -> Result<Vec<Range<u64>>, RequestError> {
+        let (sender, result) = sync_channel(1);
+        self.wait(DriverEvent::IncomingRanges(sender), &result)
     }
 
     /// Asks the leader to send entries right away if we don't have the entry at `index` yet.

@@ -26,7 +26,7 @@
 //! | `Shard` | a shard's blocks and their operations | `Timer`, `ReplicaSender`, `LocalPeers::segments`, `FreeList`, `FullPages`, `Waiters`, a block's semaphore in the segment |
 //! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; outgoing frames; results | nothing |
 //! | `Replicas::progress`, the locks in `QuiesceGate`, `LocalPeers::segments` | rebuild progress; snapshot cut state; mapped segments | nothing |
-//! | `Replicas::allocated` | which blocks are allocated | nothing |
+//! | `Replicas::allocated`, `Replicas::restored` | which blocks are allocated | nothing |
 //! | `Throttle::blocks` | the number of blocks that scattered requests are working on | nothing |
 //! | `FreeList::items`, `FullPages` | reusable buffers; the operation history of all shards | nothing |
 
@@ -136,6 +136,8 @@ pub(crate) struct Replicas {
     segment: Arc<Segment>,
     /// Leaf lock.
     allocated: RwLock<AllocatedBlocks>,
+    /// The blocks that lie completely within an allocation of the latest restore. Leaf lock.
+    restored: RwLock<AllocatedBlocks>,
     /// Whether the last server's blocks are closed because that server is about to be removed.
     /// `Relaxed` suffices, because this changes only under the `membership` lock, which we hold for
     /// every vote.
@@ -169,6 +171,9 @@ pub(crate) struct Replicas {
     /// The ID of the Raft log. `Relaxed` suffices, because it is set before any client can hold a
     /// fencing token from that log.
     log_id: AtomicU64,
+    /// The restore epoch that the last `mcomp member recover` assigned, or 0. Relaxed, because the
+    /// applier stores it before it updates `allocated`, which readers lock first.
+    recovery_epoch: AtomicU64,
     /// Leaf lock.
     progress: Mutex<RebuildProgress>,
     /// Signalled when `progress` changes, and on shutdown.
@@ -274,6 +279,7 @@ impl Replicas {
             replicas: placement.replicas(),
             part,
             segment_parts: layout.map_or(ReplicaLayout::FIRST_PARTS, |layout| layout.parts),
+            restored: RwLock::new(AllocatedBlocks::new(segment.blocks())),
             allocated: RwLock::new(AllocatedBlocks::new(segment.blocks())),
             is_last_closed: AtomicBool::new(false),
             prepared: PreparedBlocks::new(segment.blocks()),
@@ -298,6 +304,7 @@ impl Replicas {
             session: u64::from_le_bytes(random),
             clock: AtomicU64::new(0),
             log_id: AtomicU64::new(0),
+            recovery_epoch: AtomicU64::new(0),
             progress: Mutex::default(),
             progressed: Condvar::new(),
             rebuilt: AtomicU64::new(0),

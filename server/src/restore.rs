@@ -330,6 +330,7 @@ impl Restores {
             // and the restored bytes must not be mistaken for their leftovers.
             for block in 0..self.segment.blocks() {
                 self.segment.set_block_use(block, BlockUse::Plain);
+                self.segment.set_handle_only(block..block + 1, false);
             }
         }
         Ok(())

@@ -473,12 +473,17 @@ fn connect_pager_to_metadata(context: &ServerContext) {
     let fences = Arc::clone(&context.metadata.fences);
     let segment = Arc::clone(&context.segment);
     let first = u64::from(context.id) * context.space.k();
-    pager.set_check(move |MappingSpec { bytes, fence, .. }| {
+    pager.set_check(move |spec| {
+        let MappingSpec { bytes, fence, .. } = spec;
         // A move is no reason to reject a mapping, because mappings on other machines survive it.
         if let Some(reason) = reason_if_closed(&segment)
             && reason.status != Status::Moved
         {
             return Err(reason.message);
+        }
+        if !spec.is_allocation {
+            let blocks = spec.blocks();
+            segment.set_handle_only(blocks.start..blocks.end.min(segment.blocks()), false);
         }
         fences
             .check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)

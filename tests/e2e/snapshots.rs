@@ -21,6 +21,9 @@ pub(crate) mod disk_full;
 /// A file in the memory survives the loss of all servers, through a snapshot.
 mod files;
 
+/// Snapshots omit freed allocations, but nothing that was written by plain address.
+mod freed;
+
 /// No name makes mcomp write outside of the snapshot folder.
 mod names;
 

@@ -9,6 +9,8 @@
 //! all sessions, including the uploader's, so that delayed commands from before the restore have no
 //! effect.
 
+use std::ops::Range;
+
 use mcomp_wire::meta::{
     Allocation, Command, CommandRequest, CommandResult, are_extents, reserved_ranges,
 };
@@ -126,6 +128,14 @@ impl MetadataState {
             return Err(CommandError::new(Status::Restoring, message));
         }
         Ok(())
+    }
+
+    /// Returns the allocated address ranges of the table that a restore has uploaded so far.
+    pub fn incoming_ranges(&self) -> Vec<Range<u64>> {
+        match &self.incoming {
+            Some(incoming) => incoming.table.allocated_ranges(),
+            None => Vec::new(),
+        }
     }
 
     /// Discards the partial allocation table that `session` was uploading, if any.

@@ -24,7 +24,9 @@
 
 use crate::copy;
 use crate::error::{BlockError, Torn};
-use crate::layout::{BlockEntry, FLAG_EXCLUSIVE, FLAG_FREED, FLAG_LOST, FLAG_TORN, TORN_AT_CUT};
+use crate::layout::{
+    BlockEntry, FLAG_EXCLUSIVE, FLAG_FREED, FLAG_LOST, FLAG_OMITTED, FLAG_TORN, TORN_AT_CUT,
+};
 use crate::mutant;
 use crate::segment::Segment;
 use crate::semaphore::{self, SemaphoreGuard};
@@ -190,9 +192,13 @@ impl Segment {
                 }
             }
             entry.change_epoch.store(epoch, Relaxed);
+            let flags = entry.flags.load(Relaxed);
+            if flags & FLAG_OMITTED != 0 {
+                entry.flags.fetch_and(!FLAG_OMITTED, Relaxed);
+            }
             // A write to freed memory makes the block count as in use again. The exception is a
             // write-back from a remote pager, whose stores were made before the free.
-            if entry.flags.load(Relaxed) & (FLAG_FREED | FLAG_EXCLUSIVE) == FLAG_FREED {
+            if flags & (FLAG_FREED | FLAG_EXCLUSIVE) == FLAG_FREED {
                 entry.flags.fetch_and(!FLAG_FREED, Relaxed);
             }
             return seq;

@@ -8,7 +8,7 @@ use std::time::Instant;
 
 use crate::copy;
 use crate::error::CutError;
-use crate::layout::{BLOCK_BYTES, FLAG_TORN, SegmentState, TORN_AT_CUT};
+use crate::layout::{BLOCK_BYTES, FLAG_OMITTED, FLAG_TORN, SegmentState, TORN_AT_CUT};
 use crate::mutant;
 use crate::reader::SegmentReader;
 use crate::sync::atomic::Ordering::{Acquire, Relaxed, SeqCst};
@@ -143,12 +143,18 @@ impl SegmentReader {
             return None;
         }
         let entry = self.map.entry(block);
+        let flags = entry.flags.load(Relaxed);
         if let Some(bytes) = bytes {
-            // SAFETY: the block is mapped, and `bytes` is exactly one block long.
-            unsafe { copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES) };
+            if flags & FLAG_OMITTED != 0 {
+                bytes.fill(0);
+            } else {
+                // SAFETY: the block is mapped, and `bytes` is exactly one block long.
+                unsafe {
+                    copy::from_shared(self.map.block(block), bytes.as_mut_ptr(), BLOCK_BYTES)
+                };
+            }
         }
         let change_epoch = entry.change_epoch.load(Relaxed);
-        let flags = entry.flags.load(Relaxed);
         fence(Acquire);
         if entry.seq.load(Relaxed) != seq {
             return None;

@@ -131,6 +131,13 @@ pub(crate) const FLAG_FREED: u32 = 16;
 /// Block flag: at least one byte of the block belongs to an allocation.
 pub(crate) const FLAG_ALLOCATED: u32 = 32;
 
+/// Block flag: the whole block was given to an allocation, and nobody has written to it by plain
+/// address since.
+pub(crate) const FLAG_HANDLE_ONLY: u32 = 64;
+
+/// Block flag: snapshots read the block as zeros, until its next change.
+pub(crate) const FLAG_OMITTED: u32 = 128;
+
 /// Set in a block's `shadow_change` field if the block was torn when the snapshot was cut. Epochs
 /// never use this bit.
 pub(crate) const TORN_AT_CUT: u64 = 1 << 63;

@@ -96,6 +96,7 @@ mod map;
 mod mapping;
 mod moves;
 pub mod mutant;
+mod omitted;
 mod progress;
 mod reader;
 mod recovery;

@@ -62,6 +62,10 @@ impl Segment {
     /// `pwrite` allocates the page and copies in one step. It returns an error if `/dev/shm` is
     /// full, whereas a store through the mapping would raise SIGBUS.
     pub(crate) fn write_shadow_page(&self, block: u64) -> bool {
+        if self.is_omitted(block) {
+            // The snapshot wants zeros, which is how an unallocated shadow page reads.
+            return true;
+        }
         if !self.allowance.take() {
             return false;
         }

@@ -216,6 +216,14 @@ impl ReplicaMessage<'_> {
 /// The number of consecutive blocks that one [`ReplicaMessage::GetDigest`] covers.
 pub const DIGEST_BLOCKS: u64 = 256;
 
+/// The bits of the byte in a message's head that says how the block has been used.
+const WAS_ALLOCATED: u8 = 1;
+const HANDLE_ONLY: u8 = 2;
+
+fn usage_bits(was_allocated: bool, is_handle_only: bool) -> u8 {
+    (u8::from(was_allocated) * WAS_ALLOCATED) | (u8::from(is_handle_only) * HANDLE_ONLY)
+}
+
 /// The value of a block that the replicas agree on through Paxos: its contents, plus the state
 /// needed to deduplicate retries and to reject stale writers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -233,6 +241,9 @@ pub struct BlockValue<'a> {
     /// Whether the block was part of an allocation when it was last written. Only data written
     /// outside of allocations can stop a server from being removed.
     pub was_allocated: bool,
+    /// Whether the whole block was given to an allocation, and nobody has written to it by plain
+    /// address since. Snapshots omit such a block once it is free.
+    pub is_handle_only: bool,
     /// The highest fencing token seen for each of the last few locks or leases that were used on
     /// this block. An operation with a lower token for the same lock or lease is rejected.
     pub fences: [BlockFence; MAX_FENCES],
@@ -280,6 +291,8 @@ pub struct BlockChange<'a> {
     pub generation: u64,
     /// The new [`BlockValue::was_allocated`].
     pub was_allocated: bool,
+    /// The new [`BlockValue::is_handle_only`].
+    pub is_handle_only: bool,
     /// The new [`BlockValue::fences`].
     pub fences: [BlockFence; MAX_FENCES],
     /// The bytes that differ from the parent's, or `None` if the new contents are all zeros.
@@ -328,7 +341,7 @@ impl BlockChange<'_> {
             (self.step.results.len() / OpResult::LEN) as u8,
             self.runs.is_some().into(),
             0,
-            self.was_allocated.into(),
+            usage_bits(self.was_allocated, self.is_handle_only),
             flags,
             len_low,
             len_high,
@@ -557,13 +570,15 @@ impl BlockMessage<'_> {
         let count = (results.len() / OpResult::LEN) as u8;
         let (has_page, added) =
             value.map_or((false, 0), |value| (value.page.is_some(), value.added));
-        let was_allocated = value.is_some_and(|value| value.was_allocated);
+        let usage = value.map_or(0, |value| {
+            usage_bits(value.was_allocated, value.is_handle_only)
+        });
         head.put(u64::from_le_bytes([
             code,
             count,
             has_page.into(),
             added,
-            was_allocated.into(),
+            usage,
             0,
             0,
             0,
@@ -702,7 +717,7 @@ impl<'a> BodyReader<'a> {
         let results = usize::from(head[1]);
         let has_page = head[2];
         let added = head[3];
-        let was_allocated = head[4];
+        let usage = head[4];
         let has_value = matches!(code, ACCEPT | ACCEPT_LAZY | PROMISE | STATE);
         let has_change = matches!(code, ACCEPT_CHANGE | ACCEPT_CHANGE_LAZY);
         let has_results = has_value
@@ -713,9 +728,10 @@ impl<'a> BodyReader<'a> {
             );
         let is_unexpected = (!has_results && results > 0)
             || (!has_value && added > 0)
-            || (!has_value && !has_change && (has_page > 0 || was_allocated > 0))
+            || (!has_value && !has_change && (has_page > 0 || usage > 0))
             || (!has_change && head[5..] != [0; 3]);
-        let is_out_of_range = was_allocated > 1 || has_page > 1 || usize::from(added) > results;
+        let is_out_of_range =
+            usage > usage_bits(true, true) || has_page > 1 || usize::from(added) > results;
         if is_out_of_range || is_unexpected {
             return Err(Malformed::Reserved);
         }
@@ -725,8 +741,7 @@ impl<'a> BodyReader<'a> {
                 max: MAX_RESULTS,
             });
         }
-        let value =
-            |fields: &mut Self| fields.value(results, added, has_page == 1, was_allocated == 1);
+        let value = |fields: &mut Self| fields.value(results, added, has_page == 1, usage);
         let payload = match code {
             GET_BALLOT => ReplicaMessage::GetBallot,
             PREPARE => ReplicaMessage::Prepare(self.ballot()?, self.ballot()?),
@@ -805,7 +820,8 @@ impl<'a> BodyReader<'a> {
             },
             expired_up_to,
             generation,
-            was_allocated: head[4] == 1,
+            was_allocated: head[4] & WAS_ALLOCATED != 0,
+            is_handle_only: head[4] & HANDLE_ONLY != 0,
             fences,
             runs: has_runs.then_some(runs),
         };
@@ -822,7 +838,7 @@ impl<'a> BodyReader<'a> {
         results: usize,
         added: u8,
         has_page: bool,
-        was_allocated: bool,
+        usage: u8,
     ) -> Result<BlockValue<'a>, Malformed> {
         let clock = self.u64()?;
         let expired_up_to = self.u64()?;
@@ -840,7 +856,8 @@ impl<'a> BodyReader<'a> {
             clock,
             expired_up_to,
             generation,
-            was_allocated,
+            was_allocated: usage & WAS_ALLOCATED != 0,
+            is_handle_only: usage & HANDLE_ONLY != 0,
             fences,
             parent,
             expired_parts,
@@ -902,6 +919,7 @@ mod tests {
             expired_up_to: 3,
             generation: 2,
             was_allocated: true,
+            is_handle_only: false,
             fences: [BlockFence::default(); 2],
             runs: Some(Runs::parse(&[5, 1, 2, 0, 0xaa, 0xbb]).unwrap()),
         }
@@ -960,6 +978,7 @@ mod tests {
             expired_up_to: 3,
             generation: 2,
             was_allocated: true,
+            is_handle_only: false,
             fences: [BlockFence { id: 4, number: 9 }; 2],
             parent: 6,
             expired_parts: [8, 9, 10, 11],
@@ -972,6 +991,7 @@ mod tests {
             expired_up_to: 0,
             generation: 0,
             was_allocated: false,
+            is_handle_only: false,
             fences: [BlockFence::default(); 2],
             parent: 0,
             expired_parts: [0; 4],

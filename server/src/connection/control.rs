@@ -75,7 +75,7 @@ impl ServedConnection {
             Kind::CutPrepare => {
                 let request = self.read_control(frame, Role::Node)?;
                 self.check_servers()?;
-                encode(&cuts.prepare(id, &request)?)
+                encode(&cuts.prepare(id, &request, self.context.garbage_filter())?)
             }
             Kind::CutPause => encode(&cuts.pause(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutSwitch => encode(&cuts.switch(id, &self.read_control(frame, Role::Node)?)?),
@@ -101,7 +101,11 @@ impl ServedConnection {
                 encode(&restores.join(id, &self.read_control(frame, role)?)?)
             }
             Kind::RestoreRevoke => {
-                encode(&restores.revoke(id, &self.read_control(frame, Role::Admin)?)?)
+                restores.revoke(id, &self.read_control(frame, Role::Admin)?)?;
+                if let Some(replicas) = &self.context.replicas {
+                    replicas.set_restored_allocations(&self.context.metadata.incoming_ranges()?);
+                }
+                encode(&())
             }
             Kind::RestorePoison => {
                 let RestorePoison { restore, addr, len } = self.read_control(frame, Role::Admin)?;

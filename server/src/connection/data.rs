@@ -406,6 +406,7 @@ pub(super) fn requester(
         known,
         newest_token: replicas.log_number(newest_token),
         is_owned,
+        writes_by_handle: generation.is_some(),
     })
 }
 

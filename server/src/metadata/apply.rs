@@ -34,6 +34,7 @@ use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_meta::{MemoryEffect, MetadataState};
 use mcomp_pager::{Pager, written_runs};
 use mcomp_shm::Segment;
+use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::MappingSpec;
 use mcomp_wire::members::RemovalCheck;
 
@@ -205,7 +206,7 @@ impl Applier {
             uses: context
                 .pager
                 .as_ref()
-                .and_then(|pager| BlockUses::new(&context.segment, pager)),
+                .map(|pager| BlockUses::new(&context.segment, pager)),
             removal: RemovalChecker::new(id, context, events.clone()),
             moves: Arc::clone(&context.moves),
             mode: closed::ApplyMode::Applying,
@@ -294,6 +295,13 @@ impl Applier {
         if let Some(replicas) = &self.replicas {
             replicas.set_log_id(batch.log_id);
         }
+        let old_log = self.segment.log_id();
+        if batch.log_id != 0 && old_log != 0 && batch.log_id != old_log {
+            // The old log is lost. Nobody has freed the allocations that the new one lacks, so
+            // snapshots must keep their bytes.
+            self.segment
+                .set_handle_only(0..self.segment.blocks(), false);
+        }
         self.note_allocations(batch.allocated.as_deref(), &effects, batch.index, applied);
         self.fences
             .apply(batch.index, effects.iter().map(|(_, effect)| effect));
@@ -335,6 +343,9 @@ impl Applier {
     /// started a new log since this memory was last used. The new epoch makes us reject requests
     /// from before the recovery.
     fn adopt_recovery(&self, restore_epoch: u64) {
+        if let Some(replicas) = &self.replicas {
+            replicas.set_recovery_epoch(restore_epoch);
+        }
         if restore_epoch <= self.segment.restore_epoch() {
             return;
         }
@@ -343,6 +354,9 @@ impl Applier {
             // new owner.
             let _ = pager.revoke("the metadata was recovered", 0..u64::MAX, |_| true);
         }
+        // The recovered log can lack allocations that nobody has freed.
+        self.segment
+            .set_handle_only(0..self.segment.blocks(), false);
         self.segment.raise_restore_epoch(restore_epoch);
     }
 
@@ -371,7 +385,14 @@ impl Applier {
                     replicas.update_allocated(effect);
                 }
             }
-            (_, Some(uses), Some(all)) if last > applied => uses.set_allocations(all),
+            (_, Some(uses), Some(all)) if last > applied => {
+                uses.set_allocations(all);
+                if effects_after(applied).any(|effect| *effect == MemoryEffect::Clear)
+                    && self.segment.is_restoring()
+                {
+                    uses.set_restored(all);
+                }
+            }
             (_, Some(uses), None) => {
                 for effect in effects_after(applied) {
                     uses.apply(effect);
@@ -586,6 +607,16 @@ impl Applier {
             .transpose()?;
         let span = self.segment.span(bytes.start, bytes.end - bytes.start);
         self.segment.zero(span.expect("this server's own part"))?;
+        // A program that maps these blocks by plain address can go on storing to them.
+        for mapped in self
+            .pager
+            .iter()
+            .flat_map(|pager| pager.mapped_by_address())
+        {
+            let first = mapped.start.max(bytes.start / BLOCK_SIZE);
+            let end = mapped.end.min(bytes.end / BLOCK_SIZE);
+            self.segment.set_handle_only(first..end, false);
+        }
         Ok(())
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A server can be removed only if it holds no data. Freeing an allocation leaves its bytes in
 //! place, so we need these flags to tell such leftovers from data that a program wrote by plain
-//! address, outside of any allocation (see `crates/shm/src/written.rs`).
+//! address, outside of any allocation (see `crates/shm/src/written.rs`). Snapshots also need to
+//! know which blocks are free (see `crates/shm/src/omitted.rs`).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -19,12 +20,11 @@ pub(super) struct BlockUses {
 }
 
 impl BlockUses {
-    /// Returns `None` for server 0, which can never be removed and so doesn't need the flags.
-    pub(super) fn new(segment: &Arc<Segment>, pager: &Arc<Pager>) -> Option<BlockUses> {
-        (segment.server() > 0).then(|| BlockUses {
+    pub(super) fn new(segment: &Arc<Segment>, pager: &Arc<Pager>) -> BlockUses {
+        BlockUses {
             segment: Arc::clone(segment),
             pager: Arc::clone(pager),
-        })
+        }
     }
 
     /// Updates the flags if `effect` allocates or frees memory.
@@ -54,6 +54,14 @@ impl BlockUses {
             self.free(next..blocks.start);
             next = next.max(blocks.end);
             self.allocate(blocks);
+        }
+    }
+
+    /// Records that a restore has written these ranges on behalf of their allocations.
+    pub(super) fn set_restored(&self, ranges: &[Range<u64>]) {
+        for bytes in ranges {
+            let whole = self.own(bytes.start.div_ceil(BLOCK_SIZE)..bytes.end / BLOCK_SIZE);
+            self.segment.set_handle_only(whole, true);
         }
     }
 

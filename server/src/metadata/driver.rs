@@ -334,6 +334,9 @@ impl Driver {
                     Ok(DriverEvent::NewOwners(_, sender)) => {
                         drop(sender.try_send(Err(unavailable())))
                     }
+                    Ok(DriverEvent::IncomingRanges(sender)) => {
+                        drop(sender.try_send(Err(unavailable())))
+                    }
                     Ok(DriverEvent::Recover(_, sender)) => {
                         drop(sender.try_send(Err(unavailable())))
                     }
@@ -423,6 +426,10 @@ impl Driver {
                 let ranges = effects.filter_map(|effect| NewOwner::of(effect, &part));
                 // This fails only if the caller has timed out.
                 let _ = sender.try_send(Ok(ranges.collect()));
+            }
+            DriverEvent::IncomingRanges(sender) => {
+                // This fails only if the caller has timed out.
+                let _ = sender.try_send(Ok(self.node.state().incoming_ranges()));
             }
             DriverEvent::FullState => self.apply(ApplyBatch::full_state(self.node.state())),
             DriverEvent::Recover(step, sender) => {

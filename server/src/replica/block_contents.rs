@@ -27,6 +27,8 @@ pub(super) struct BlockContents {
     /// Whether the block was part of an allocation when it was last written. If so, its bytes are
     /// just leftovers once the allocation is freed, and don't prevent removing the server.
     pub(super) was_allocated: bool,
+    /// See [`BlockValue::is_handle_only`].
+    pub(super) is_handle_only: bool,
     /// The highest fencing token that this block has seen for each of a few locks or leases, namely
     /// those with the highest tokens. We reject an operation with a lower token for the same lock
     /// or lease, even if an out-of-date server has admitted it.
@@ -48,6 +50,7 @@ pub(super) struct BlockDiff {
     runs: Option<Arc<[u8]>>,
     generation: u64,
     was_allocated: bool,
+    is_handle_only: bool,
     fences: [BlockFence; MAX_FENCES],
 }
 
@@ -73,6 +76,19 @@ pub(super) struct FencedOp {
     pub(super) newest_token: u64,
     /// Whether any part of the block is allocated. The coordinator fills this in.
     pub(super) is_allocated: bool,
+    pub(super) source: WriteSource,
+}
+
+/// How a write reaches its block, which decides whether snapshots omit the block once it is free.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum WriteSource {
+    /// By plain address.
+    Address,
+    /// Through a handle, with the generation of its allocation.
+    Handle,
+    /// From a restore whose allocation table covers the whole block. `log_start` is entry 0 of the
+    /// log that receives the table, tagged by [`log_number`].
+    RestoredAllocation { log_start: u64 },
 }
 
 /// Returns whether the server that admitted a request already knew about the block's current owner.
@@ -239,6 +255,20 @@ pub(super) fn has_reached(number: u64, other: u64) -> bool {
 }
 
 impl BlockContents {
+    fn note_source(&mut self, source: WriteSource) {
+        match source {
+            WriteSource::Address => self.is_handle_only = false,
+            WriteSource::Handle => {}
+            WriteSource::RestoredAllocation { log_start } => {
+                self.is_handle_only = true;
+                // Record which log knows the block's owner, since only that log can free it.
+                if !has_reached(self.generation, log_start) {
+                    self.generation = log_start;
+                }
+            }
+        }
+    }
+
     /// Records a fencing token. Returns false if the block has already seen a newer token for the
     /// same lock or lease.
     fn accept_fence(&mut self, new: BlockFence) -> bool {
@@ -330,6 +360,7 @@ impl Object for BlockContents {
             runs,
             generation: self.generation,
             was_allocated: self.was_allocated,
+            is_handle_only: self.is_handle_only,
             fences: self.fences,
         })
     }
@@ -341,6 +372,7 @@ impl Object for BlockContents {
         }
         self.generation = diff.generation;
         self.was_allocated = diff.was_allocated;
+        self.is_handle_only = diff.is_handle_only;
         self.fences = diff.fences;
     }
 
@@ -392,6 +424,7 @@ impl Object for BlockContents {
         }
         if !matches!(op, Op::Touch | Op::ExpireOlder | Op::Zero { .. }) {
             self.was_allocated = *is_allocated;
+            self.note_source(fenced.source);
         }
         if self.ignores(fenced) {
             return BlockOpReply::of(0, false);
@@ -412,7 +445,10 @@ impl Object for BlockContents {
                 self.generation = *generation;
                 match (keeps_contents, *len) {
                     (true, _) => {}
-                    (false, BLOCK_LEN) => *bytes = BlockBuffer::zeros(),
+                    (false, BLOCK_LEN) => {
+                        *bytes = BlockBuffer::zeros();
+                        self.is_handle_only = true;
+                    }
                     (false, _) => bytes[*within..][..*len].fill(0),
                 }
             }
@@ -461,7 +497,8 @@ const RESULTS: usize = FENCES + 16 * MAX_FENCES;
 const COUNT: usize = RESULTS + MAX_RESULTS * OpResult::LEN;
 const ADDED: usize = COUNT + 1;
 const WAS_ALLOCATED: usize = ADDED + 1;
-const EXPIRED_PARTS: usize = (WAS_ALLOCATED + 1).next_multiple_of(8);
+pub(super) const HANDLE_ONLY: usize = WAS_ALLOCATED + 1;
+const EXPIRED_PARTS: usize = (HANDLE_ONLY + 1).next_multiple_of(8);
 const _: () = assert!(EXPIRED_PARTS + Parts::COUNT / 8 <= REGISTER_BYTES);
 const _: () = assert!(MAX_RESULTS == mcomp_quorum::RESULTS);
 
@@ -490,6 +527,7 @@ pub(super) fn to_segment(
     bytes[COUNT] = (value.results.len() / OpResult::LEN) as u8;
     bytes[ADDED] = value.added;
     bytes[WAS_ALLOCATED] = value.was_allocated.into();
+    bytes[HANDLE_ONLY] = value.is_handle_only.into();
     bytes[RESULTS..][..value.results.len()].copy_from_slice(value.results);
     bytes
 }
@@ -509,6 +547,7 @@ fn parse_register(register: &[u8; REGISTER_BYTES]) -> BlockValue<'_> {
         expired_up_to: number(EXPIRED_UP_TO),
         generation: number(GENERATION),
         was_allocated: was_allocated(register),
+        is_handle_only: register[HANDLE_ONLY] == 1,
         fences: std::array::from_fn(fence),
         parent: number(PARENT),
         expired_parts: std::array::from_fn(|index| number(EXPIRED_PARTS + 8 * index)),
@@ -539,6 +578,7 @@ pub(super) fn with_value<T>(
     let BlockContents {
         generation,
         was_allocated,
+        is_handle_only,
         fences,
         ..
     } = *register.object();
@@ -548,6 +588,7 @@ pub(super) fn with_value<T>(
         expired_up_to: register.expired_up_to(),
         generation,
         was_allocated,
+        is_handle_only,
         fences,
         parent: register.origin().parent.to_bits(),
         expired_parts: register.origin().expired_parts.0,
@@ -577,6 +618,7 @@ pub(super) fn to_change(change: &Change<BlockContents>) -> BlockChange<'_> {
         expired_up_to: change.expired_up_to,
         generation: change.diff.generation,
         was_allocated: change.diff.was_allocated,
+        is_handle_only: change.diff.is_handle_only,
         fences: change.diff.fences,
         runs: change.diff.runs(),
     }
@@ -590,6 +632,7 @@ pub(super) fn from_change(change: &BlockChange<'_>) -> Change<BlockContents> {
             runs: change.runs.map(|runs| runs.bytes().into()),
             generation: change.generation,
             was_allocated: change.was_allocated,
+            is_handle_only: change.is_handle_only,
             fences: change.fences,
         },
         results: PackedResults::copied(change.step.results),
@@ -602,6 +645,7 @@ fn with_contents(bytes: BlockBuffer, value: &BlockValue<'_>) -> Register<BlockCo
     let BlockValue {
         generation,
         was_allocated,
+        is_handle_only,
         fences,
         ..
     } = *value;
@@ -609,6 +653,7 @@ fn with_contents(bytes: BlockBuffer, value: &BlockValue<'_>) -> Register<BlockCo
         bytes,
         generation,
         was_allocated,
+        is_handle_only,
         fences,
     };
     let register = Register::from_parts(
@@ -835,6 +880,7 @@ mod tests {
             bytes: BlockBuffer::copied(&[0; BLOCK_LEN]),
             generation: 0,
             was_allocated: false,
+            is_handle_only: false,
             fences: [BlockFence::default(); 2],
         })
     }
@@ -851,6 +897,7 @@ mod tests {
             known: None,
             newest_token: number,
             is_allocated: false,
+            source: WriteSource::Address,
         }
     }
 
@@ -1095,6 +1142,7 @@ mod tests {
                     known: None,
                     newest_token: 0,
                     is_allocated: false,
+                    source: WriteSource::Address,
                 },
             );
             assert!(matches!(

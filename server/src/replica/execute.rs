@@ -589,7 +589,8 @@ impl Replicas {
         for (index, item) in batch.items().enumerate() {
             let generation = item.generation;
             let request = item.request();
-            let requester = requester.of_item(index);
+            let mut requester = requester.of_item(index);
+            requester.writes_by_handle |= generation.is_some();
             if let Some(Err(error)) = generation.map(check_item) {
                 group.push(request, Err(error));
                 continue;

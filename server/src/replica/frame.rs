@@ -216,6 +216,7 @@ mod tests {
                 expired_up_to: 0,
                 generation: 0,
                 was_allocated: false,
+                is_handle_only: false,
                 fences,
                 parent: 4,
                 expired_parts: [0; 4],

@@ -109,6 +109,7 @@ impl Replicas {
             known: None,
             newest_token: 0,
             is_owned: false,
+            writes_by_handle: false,
         };
         let generation = self.log_number(index);
         let prepare = |part: &BlockPart| {

@@ -15,7 +15,7 @@ use mcomp_quorum::{
 use mcomp_wire::replica::{BlockMessage, ReplicaMessage};
 use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 
-use super::block_contents::{BlockContents, BlockOpReply, FencedOp, is_known};
+use super::block_contents::{BlockContents, BlockOpReply, is_known};
 use super::local_replica::LocalReplica;
 use super::receive::with_request;
 use super::shard::Shard;
@@ -323,7 +323,7 @@ impl Replicas {
     ) {
         let mut out = self.outgoing(membership);
         out.blocks = ops.len();
-        for (index, (block, op)) in ops.enumerate() {
+        for (index, (block, mut op)) in ops.enumerate() {
             let id = self.next_op.fetch_add(1, Ordering::Relaxed);
             let pending = PendingOp {
                 block,
@@ -331,7 +331,9 @@ impl Replicas {
                 index,
             };
             note(block, id);
-            let is_allocated = self.is_allocated(block);
+            if let BlockOp::Write(_, op) = &mut op {
+                self.describe_target(block, op);
+            }
             let mut shard = self.shard(block).lock();
             // `stop` sets its flag before it locks the shards to cancel operations. So either it
             // will find this operation, or we see the flag here.
@@ -355,9 +357,7 @@ impl Replicas {
                 &mut out,
                 |coordinator, replica| match op {
                     BlockOp::Read => coordinator.read(replica, id),
-                    BlockOp::Write(op_id, op) => {
-                        coordinator.write(replica, id, op_id, FencedOp { is_allocated, ..op })
-                    }
+                    BlockOp::Write(op_id, op) => coordinator.write(replica, id, op_id, op),
                 },
             );
             drop(shard);

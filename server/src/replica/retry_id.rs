@@ -13,7 +13,9 @@ use mcomp_shm::mutant;
 use mcomp_wire::replica::{BlockFence, RetryId};
 use mcomp_wire::{BLOCK_SIZE, Request, Status, limits};
 
-use super::block_contents::{CLOCK, EXPIRED_UP_TO, FencedOp, Op, is_known, log_number};
+use super::block_contents::{
+    CLOCK, EXPIRED_UP_TO, FencedOp, Op, WriteSource, is_known, log_number,
+};
 use super::history::RECENT_PAGES;
 use super::local_replica::LocalReplica;
 use super::{BlockOp, Replicas};
@@ -58,6 +60,9 @@ pub(crate) struct Requester {
     pub(crate) newest_token: u64,
     /// Whether the request is tied to a specific allocation, as opposed to using plain addresses.
     pub(crate) is_owned: bool,
+    /// Whether the request writes through a handle. Unlike `is_owned`, this ignores the source of a
+    /// copy and the other items of a batch.
+    pub(crate) writes_by_handle: bool,
 }
 
 impl Requester {
@@ -98,6 +103,11 @@ impl Requester {
                 known: self.known,
                 newest_token: self.newest_token,
                 is_allocated: false,
+                source: if self.writes_by_handle {
+                    WriteSource::Handle
+                } else {
+                    WriteSource::Address
+                },
             },
         )
     }

@@ -8,15 +8,21 @@
 //!
 //! A lagging server can't omit the flag by mistake, because a coordinator can't write to an
 //! allocation that it hasn't learned of yet (`block_contents::is_known`).
+//!
+//! Snapshots use a stricter rule, because they must keep every byte that was written by plain
+//! address, even into an allocation (see `crates/shm/src/omitted.rs`).
 
 use std::ops::Range;
+use std::sync::atomic::Ordering;
 
 use mcomp_meta::MemoryEffect;
 use mcomp_shm::REGISTER_BYTES;
 use mcomp_wire::BLOCK_SIZE;
 
 use super::Replicas;
-use super::block_contents::was_allocated;
+use super::block_contents::{
+    FencedOp, GENERATION, HANDLE_ONLY, WriteSource, has_reached, was_allocated,
+};
 
 /// A bitmap of the blocks in the segment that are at least partly allocated.
 #[derive(Debug)]
@@ -72,15 +78,52 @@ impl Replicas {
         }
     }
 
-    /// Returns whether `block` is at least partly allocated. Always false for blocks that this
-    /// server doesn't store.
-    pub(super) fn is_allocated(&self, block: u64) -> bool {
-        let replica = self.replica_of(self.id, block);
-        replica.is_some_and(|replica| {
-            self.allocated
-                .read()
-                .contains(self.segment_block(replica, block))
-        })
+    /// Records the allocated address ranges of the snapshot that a restore is about to write.
+    pub(crate) fn set_restored_allocations(&self, ranges: &[Range<u64>]) {
+        let mut restored = AllocatedBlocks::new(self.segment.blocks());
+        for range in ranges {
+            for block in self.stored(range.start.div_ceil(BLOCK_SIZE)..range.end / BLOCK_SIZE) {
+                restored.set(block, true);
+            }
+        }
+        *self.restored.write() = restored;
+    }
+
+    /// Adds to `op` what this server knows about the allocation of the block that it writes.
+    pub(super) fn describe_target(&self, block: u64, op: &mut FencedOp) {
+        let Some(replica) = self.replica_of(self.id, block) else {
+            return;
+        };
+        let block = self.segment_block(replica, block);
+        op.is_allocated = self.allocated.read().contains(block);
+        // Only a restore writes data without an ownership check.
+        if op.known.is_none() && self.restored.read().contains(block) {
+            let log_start = self.log_number(0);
+            op.source = WriteSource::RestoredAllocation { log_start };
+        }
+    }
+
+    /// Returns whether the block at this position in the segment holds nothing but the bytes of a
+    /// freed allocation. `known` is a log entry that we have applied, tagged with its log. If the
+    /// block got its owner from a later entry or from another log, we can't tell that it is free.
+    pub(crate) fn is_garbage(&self, block: u64, known: u64) -> bool {
+        let word = |at| self.segment.register_word(block, at);
+        // A restore writes the blocks before it installs their allocations.
+        !self.segment.is_restoring()
+            && !self.allocated.read().contains(block)
+            && word(HANDLE_ONLY / 8 * 8).to_le_bytes()[HANDLE_ONLY % 8] == 1
+            && has_reached(known, word(GENERATION))
+            && !self.may_have_lost_allocations()
+    }
+
+    pub(crate) fn set_recovery_epoch(&self, restore_epoch: u64) {
+        self.recovery_epoch.store(restore_epoch, Ordering::Relaxed);
+    }
+
+    /// Whether the metadata was recovered since the last restore. It can then lack allocations that
+    /// nobody has freed.
+    fn may_have_lost_allocations(&self) -> bool {
+        self.segment.restore_epoch() <= self.recovery_epoch.load(Ordering::Relaxed)
     }
 
     /// Returns whether our replica of `block` contains data that was written outside of any

@@ -219,8 +219,8 @@ const MODULES: &[(&str, &str)] = &[
         "crates/shm",
         "background error mutant sync | layout semaphore | file map resume span | copy | change export \
          reader register segment shadow slot | applied_index block cut cut_read mapping progress \
-         recovery replica send | staging strided | accumulate client_read gate resident stream written | \
-         lifecycle | moves",
+         recovery replica send | staging strided | accumulate client_read gate omitted resident stream \
+         written | lifecycle | moves",
     ),
     (
         "crates/pager",

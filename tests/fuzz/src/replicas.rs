@@ -62,6 +62,7 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         expired_up_to: 3,
         generation: 2,
         was_allocated: true,
+        is_handle_only: true,
         fences: [BlockFence { id: 4, number: 9 }; 2],
         parent: 6,
         expired_parts: [8, 9, 10, 11],
@@ -74,6 +75,7 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         expired_up_to: 0,
         generation: 0,
         was_allocated: false,
+        is_handle_only: false,
         fences: [BlockFence::default(); 2],
         parent: 0,
         expired_parts: [0; 4],
@@ -91,6 +93,7 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         expired_up_to: 3,
         generation: 2,
         was_allocated: true,
+        is_handle_only: true,
         fences: value.fences,
         runs: Runs::parse(&[5, 0, 2, 0, 1, 2, 0xff, 0x0f, 1, 0, 3]).ok(),
     };

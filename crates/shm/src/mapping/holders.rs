@@ -265,6 +265,9 @@ impl Segment {
                     )
                 };
             });
+            if part.is_whole() {
+                self.set_handle_only(part.block..part.block + 1, true);
+            }
         }
         Ok(())
     }

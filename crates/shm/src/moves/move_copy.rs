@@ -127,6 +127,7 @@ impl Segment {
             entry.seq.store(0, SeqCst);
         }
         self.set_block_use(block, BlockUse::Plain);
+        self.set_handle_only(block..block + 1, false);
         if self.holders(block) != 0 {
             self.set_holders(block, 0, false);
         }

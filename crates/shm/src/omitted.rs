@@ -1,0 +1,63 @@
+//! Leaves the bytes of freed allocations out of snapshots.
+//!
+//! Programs can use any memory by plain address, so a free block is not necessarily garbage. Nor
+//! can we go by the order of a write and a free, because a server might learn of the free only
+//! after the program's next write. We therefore track how a block was written. It is *handle-only*
+//! from the time that it is zeroed or restored as a whole for an allocation, until somebody writes
+//! to it or maps it by plain address.
+//!
+//! Before each snapshot cut, the server flags the blocks that are both free and handle-only as
+//! *omitted*. The snapshot reads them as zeros, and they need no shadow pages. The memory itself
+//! doesn't change, so a free has nothing to clear.
+
+use std::ops::Range;
+
+use crate::layout::{FLAG_HANDLE_ONLY, FLAG_OMITTED};
+use crate::segment::Segment;
+use crate::sync::atomic::Ordering::Relaxed;
+
+impl Segment {
+    /// Whether all of an unreplicated block's bytes were written through an allocation, as opposed
+    /// to by plain address. A replicated block records this in its register instead.
+    #[inline]
+    pub fn is_handle_only(&self, block: u64) -> bool {
+        self.map.entry(block).flags.load(Relaxed) & FLAG_HANDLE_ONLY != 0
+    }
+
+    /// Sets the result of [`Segment::is_handle_only`] for these blocks.
+    #[inline]
+    pub fn set_handle_only(&self, blocks: Range<u64>, is_handle_only: bool) {
+        for block in blocks.filter(|block| self.is_handle_only(*block) != is_handle_only) {
+            let flags = &self.map.entry(block).flags;
+            if is_handle_only {
+                flags.fetch_or(FLAG_HANDLE_ONLY, Relaxed);
+            } else {
+                flags.fetch_and(!FLAG_HANDLE_ONLY, Relaxed);
+            }
+        }
+    }
+
+    /// Decides for every block whether the next snapshot reads it as zeros. Call this while no cut
+    /// is active. `is_garbage` must not lock the block, because we call it again under that lock
+    /// before we act on its answer.
+    pub fn omit_from_snapshot(&self, is_garbage: impl Fn(u64) -> bool) {
+        for block in 0..self.blocks() {
+            if is_garbage(block) == self.is_omitted(block) {
+                continue;
+            }
+            let guard = self.lock_block(block);
+            let flags = &self.map.entry(block).flags;
+            if !guard.is_exported() && is_garbage(block) {
+                flags.fetch_or(FLAG_OMITTED, Relaxed);
+            } else {
+                flags.fetch_and(!FLAG_OMITTED, Relaxed);
+            }
+            // An incremental snapshot has to override what its parent has saved for this block.
+            self.mark_changed(block..block + 1);
+        }
+    }
+
+    pub(crate) fn is_omitted(&self, block: u64) -> bool {
+        self.map.entry(block).flags.load(Relaxed) & FLAG_OMITTED != 0
+    }
+}

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mcomp_wire::timeouts::COMMAND_TIMEOUT;
+use mcomp_wire::timeouts::{COMMAND_TIMEOUT, scan_allowance};
 
 use crate::config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
@@ -38,7 +38,6 @@ const PAGER_LEASE: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration:
 const GIVE_UP: RangeInclusive<Duration> = Duration::from_secs(1)..=Duration::from_secs(30 * 86_400);
 const WAIT_MAX: RangeInclusive<Duration> =
     Duration::from_millis(100)..=Duration::from_secs(30 * 86_400);
-const HOLD: RangeInclusive<Duration> = Duration::from_millis(1)..=Duration::from_secs(10);
 
 /// Validates each value, and then the rules that span several values.
 ///
@@ -79,10 +78,11 @@ impl Checker {
         let n = self.integer("cluster.n", 1..=SERVERS_MAX);
         let replicas = self.replicas();
         let servers = self.servers();
-        let snapshot = self.snapshot();
+        let scan = scan_allowance(k.unwrap_or(0), replicas.unwrap_or(1));
+        let snapshot = self.snapshot(scan);
         let metadata = self.metadata();
         let limits = self.limits();
-        let client = self.client();
+        let client = self.client(scan);
         let mapping = self.mapping();
         let spin = self.spin();
         let secret_file = self.optional_path(SECRET_FILE_KEY);
@@ -240,14 +240,14 @@ impl Checker {
         }
     }
 
-    fn snapshot(&mut self) -> Option<SnapshotConfig> {
+    fn snapshot(&mut self, scan: Duration) -> Option<SnapshotConfig> {
         let master = self.integer("snapshot.master", 0..=SERVERS_MAX - 1);
         let every = self.duration_or_off("snapshot.every", EVERY);
         let dir = self.path("snapshot.dir");
         let keep = self.integer("snapshot.keep", 1..=COUNT_MAX);
         let full_every = self.integer("snapshot.full_every", 1..=COUNT_MAX);
         let level = self.integer("snapshot.level", -7..=19);
-        let hold_max = self.duration("snapshot.hold_max", HOLD);
+        let hold_max = self.growing_timeout("snapshot.hold_max", scan);
         let time_limit = self.duration("snapshot.time_limit", TIMEOUT);
         let backup = self.backup(dir.as_deref());
         let s3_endpoint = self.optional("snapshot.s3_endpoint", |scalar| {
@@ -329,19 +329,19 @@ impl Checker {
         })
     }
 
-    fn client(&mut self) -> Option<ClientConfig> {
-        let timeout = self.duration("client.timeout", TIMEOUT);
+    fn client(&mut self, scan: Duration) -> Option<ClientConfig> {
+        // Clients have to sit out the pause of a snapshot. A fraction of a second fits anyway.
+        let pause = Duration::from_secs(scan.as_secs());
+        let timeout = self.growing_timeout("client.timeout", pause);
         let connect_timeout = self.duration("client.connect_timeout", TIMEOUT);
         let max_connections = self.integer("client.max_connections", 1..=COUNT_MAX);
         let unix = self.boolean("client.unix");
         let segment = self.boolean("client.segment");
         let checksum = self.read("client.checksum", checksum);
-        let entry = self.raw.entries.get("client.timeout");
-        let is_default = entry.is_some_and(|entry| entry.origin == Origin::Default);
         Some(ClientConfig {
             timeout: timeout?,
-            command_timeout: if is_default {
-                COMMAND_TIMEOUT
+            command_timeout: if self.is_default("client.timeout") {
+                COMMAND_TIMEOUT + pause
             } else {
                 timeout?
             },
@@ -454,6 +454,23 @@ impl Checker {
             let duration = scalar.duration(range)?;
             Ok((duration, Value::String(format_duration(duration))))
         })
+    }
+
+    /// Reads a timeout whose default is extended by `growth`. An explicit value is used as it is.
+    fn growing_timeout(&mut self, dotted: &'static str, growth: Duration) -> Option<Duration> {
+        let is_default = self.is_default(dotted);
+        self.read(dotted, |scalar| {
+            let mut timeout = scalar.duration(TIMEOUT)?;
+            if is_default {
+                timeout += growth;
+            }
+            Ok((timeout, Value::String(format_duration(timeout))))
+        })
+    }
+
+    fn is_default(&self, dotted: &str) -> bool {
+        let entry = self.raw.entries.get(dotted);
+        entry.is_some_and(|entry| entry.origin == Origin::Default)
     }
 
     fn path(&mut self, dotted: &'static str) -> Option<PathBuf> {

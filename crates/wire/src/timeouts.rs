@@ -87,6 +87,23 @@ pub const RECOVER_REPLY_TIMEOUT: Duration = Duration::from_secs(35);
 // The operator must see the server's own error.
 const _: () = assert!(is_shorter(RECOVER_TIMEOUT, RECOVER_REPLY_TIMEOUT));
 
+/// Returns how much time we allow a server with `k` bytes for visiting all of its blocks, as it
+/// does while a snapshot pauses the clients. The defaults of `snapshot.hold_max` and
+/// `client.timeout` grow by this much.
+///
+/// Without replicas, the server only looks for blocks that mappings can store to. With replicas, it
+/// hashes the ballots of every replica that it stores, and has half of the pause for that.
+pub fn scan_allowance(k: u64, replicas: u32) -> Duration {
+    let millis_per_gib = if replicas == 1 {
+        8
+    } else {
+        64 * u64::from(replicas)
+    };
+    let allowance = Duration::from_millis(k.saturating_mul(millis_per_gib) >> 30);
+    // No real machine reaches this limit, which keeps the defaults within their settings' ranges.
+    allowance.min(Duration::from_secs(12 * 3600))
+}
+
 /// `Duration`'s own comparison isn't available in constants.
 const fn is_shorter(first: Duration, second: Duration) -> bool {
     first.as_nanos() < second.as_nanos()

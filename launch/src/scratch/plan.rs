@@ -9,6 +9,7 @@ use std::path::Path;
 use mcomp_config::{Config, ConfigError, Overrides, format_size};
 use mcomp_server::segment_spec;
 use mcomp_snapshot::SNAPSHOT_KEY_NAME;
+use mcomp_wire::timeouts::scan_allowance;
 
 use super::channel::FreeMemory;
 use super::launch_spec::Network;
@@ -69,9 +70,8 @@ impl ScratchPlan {
             ),
             None => format!("dir = {}", quoted(&folder.snapshots())?),
         };
-        // A job would rather pause than go without its snapshot, so it gets the longest hold.
         let keep = options.keep.max(1);
-        let _ = write!(snapshot_settings, "\nkeep = {keep}\nhold_max = \"10s\"");
+        let _ = write!(snapshot_settings, "\nkeep = {keep}");
         if options.no_compress {
             snapshot_settings += "\nlevel = 0";
         }
@@ -183,6 +183,9 @@ impl ScratchPlan {
         } = self;
         let name = folder.cluster();
         let secret = folder.secret();
+        // A job would rather pause than go without its snapshot, so it gets a generous hold.
+        let hold_secs = 10 + scan_allowance(*size_bytes, *replicas).as_secs();
+        let snapshot_settings = format!("{snapshot_settings}\nhold_max = \"{hold_secs}s\"");
         let mut text = format!(
             "[cluster]\nname = \"{name}\"\nk = {size_bytes}\nn = {servers}\nreplicas = \
              {replicas}\n"

@@ -212,10 +212,7 @@ fn section_values_are_checked() {
         ("[snapshot]\ndir = \"\"", "is not a path"),
         ("[snapshot]\nkeep = 0", "0 is not a whole number from 1"),
         ("[snapshot]\nlevel = 20", "from -7 to 19"),
-        (
-            "[snapshot]\nhold_max = \"11s\"",
-            "is not between 1ms and 10s",
-        ),
+        ("[snapshot]\nhold_max = \"25h\"", "is not between 1ms and"),
         (
             "[limits]\nframe_timeout = \"0s\"",
             "\"0s\" is not between 1ms and 24h",
@@ -452,4 +449,25 @@ fn encryption_can_be_turned_off_and_a_reload_applies_it() {
 fn a_bundle_is_its_own_secret_file() {
     let bundle = parse(&format!("# mcomp bundle 2:\n{SAMPLE}")).unwrap();
     assert_eq!(bundle.secret_file(), Some(bundle.path()));
+}
+
+#[test]
+fn the_default_pause_and_timeouts_grow_with_k() {
+    let millis = |k: &str, replicas: u32, rest: &str| {
+        let cluster = format!("name = 'demo'\nk = '{k}'\nn = 3\nreplicas = {replicas}");
+        let rest = format!("[[server]]\naddress = '10.0.0.3:7401'\n{rest}");
+        let config = parse_two(&cluster, &rest).unwrap();
+        let client = config.client();
+        [
+            config.snapshot().hold_max,
+            client.command_timeout,
+            client.timeout,
+        ]
+        .map(|time| time.as_millis())
+    };
+    assert_eq!(millis("1MiB", 3, ""), [100, 5_000, 30_000]);
+    assert_eq!(millis("256GiB", 1, ""), [2_148, 7_000, 32_000]);
+    assert_eq!(millis("256GiB", 3, ""), [49_252, 54_000, 79_000]);
+    let explicit = "[snapshot]\nhold_max = '1min'\n[client]\ntimeout = '2s'";
+    assert_eq!(millis("256GiB", 3, explicit), [60_000, 2_000, 2_000]);
 }

@@ -28,10 +28,16 @@ use super::operations::BlockOpResult;
 use super::{BlockOp, Membership, Replicas};
 use crate::memory::RequestError;
 
-/// How long we wait for the other replicas' ballot digests, plus [`RANGE_TIMEOUT`] for each range
-/// of blocks. If they don't arrive, we fall back to reading the blocks.
+/// How long we wait for a majority to answer one batch of requests for ballot digests. This is
+/// generous, because we then fall back to reading the blocks, which is far slower.
+const BATCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// How much longer we wait for the remaining replicas, which might be dead, if that majority
+/// doesn't agree with us. We add [`RANGE_TIMEOUT`] for each range of blocks.
 const DIGEST_TIMEOUT: Duration = Duration::from_millis(15);
 const RANGE_TIMEOUT: Duration = Duration::from_micros(20);
+/// The number of digests that we request at a time. Asking for those of a large memory all at once
+/// would overflow the send queues, and hold up the heartbeats behind them.
+const BATCH_RANGES: usize = 1024;
 /// Timeout for reading one range of blocks while catching up before a snapshot cut.
 const EARLY_RANGE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often we check whether the operations in progress have finished.
@@ -60,8 +66,14 @@ pub(super) struct QuiesceGate {
 struct Digests {
     /// Identifies the current comparison, so that we can ignore replies to earlier ones.
     attempt: u64,
-    /// The digests, by the range's first block and the sender's replica index.
-    received: HashMap<(u64, u8), u64>,
+    /// Each sender's replica index and digest, by the range's first block.
+    received: HashMap<u64, Vec<(u8, u64)>>,
+}
+
+impl Digests {
+    fn of(&self, first: u64) -> &[(u8, u64)] {
+        self.received.get(&first).map_or(&[], Vec::as_slice)
+    }
 }
 
 impl Replicas {
@@ -183,8 +195,7 @@ impl Replicas {
         let deadline = Instant::now() + EARLY_SYNC_TIMEOUT;
         let homes = (0..self.replicas).filter_map(|replica| self.placement.home(self.id, replica));
         let firsts: Vec<u64> = homes.flat_map(|home| self.digest_ranges(home)).collect();
-        let timeout = DIGEST_TIMEOUT + RANGE_TIMEOUT * firsts.len() as u32;
-        for first in self.differing(&firsts, Instant::now() + timeout) {
+        for first in self.differing(&firsts, None) {
             if is_cancelled() || Instant::now() >= deadline {
                 return;
             }
@@ -218,8 +229,7 @@ impl Replicas {
             }
             firsts.extend(self.digest_ranges(home));
         }
-        let timeout = DIGEST_TIMEOUT + RANGE_TIMEOUT * firsts.len() as u32;
-        for first in self.differing(&firsts, deadline.min(Instant::now() + timeout)) {
+        for first in self.differing(&firsts, Some(deadline)) {
             let reads: Vec<_> = self
                 .digest_range(first)
                 .map(|block| (block, BlockOp::Read))
@@ -238,65 +248,100 @@ impl Replicas {
 
     /// Compares ballot digests with the other replicas, and returns the ranges for which no
     /// majority is known to agree with us. Each range is identified by its first block.
-    fn differing(&self, firsts: &[u64], deadline: Instant) -> Vec<u64> {
-        let attempt = {
-            let membership = self.membership.read();
-            let mut digests = self.gate.digests.lock();
-            digests.attempt = self.next_attempt.fetch_add(1 << 32, Ordering::Relaxed);
-            digests.received.clear();
-            let attempt = digests.attempt;
-            drop(digests);
-            let mut out = self.outgoing(&membership);
-            for &first in firsts {
-                let Some(home) = self.home(first) else {
-                    continue;
-                };
-                let Some(me) = self.replica_of(self.id, first) else {
-                    continue;
-                };
-                for replica in (0..self.replicas as u8).filter(|replica| *replica != me) {
-                    let message = BlockMessage {
-                        block: first,
-                        attempt,
-                        payload: ReplicaMessage::GetDigest,
-                    };
-                    out.push(self.server(home, replica), &message);
-                }
-            }
-            attempt
+    ///
+    /// If there is a `deadline`, each wait takes at most half of the remaining time, which leaves
+    /// the caller some for reading the blocks.
+    fn differing(&self, firsts: &[u64], deadline: Option<Instant>) -> Vec<u64> {
+        let attempt = self.next_attempt.fetch_add(1 << 32, Ordering::Relaxed);
+        *self.gate.digests.lock() = Digests {
+            attempt,
+            ..Digests::default()
+        };
+        let end_of_wait = |timeout: Duration| {
+            let now = Instant::now();
+            let left = deadline.map_or(Duration::MAX, |end| end.saturating_duration_since(now));
+            now + timeout.min(left / 2)
         };
         // This many other replicas form a majority together with us.
-        let needed = self.replicas / 2;
-        let own: HashMap<u64, Option<u64>> = {
+        let needed = self.replicas as usize / 2;
+        let is_answered = |digests: &Digests, first| digests.of(first).len() >= needed;
+        let mut own = HashMap::new();
+        let mut was_late = false;
+        for batch in firsts.chunks(BATCH_RANGES) {
             let membership = self.membership.read();
-            firsts
-                .iter()
-                .map(|first| (*first, self.digest(&membership, *first)))
-                .collect()
-        };
-        let differs = |digests: &Digests, first: u64| {
-            let received = (0..self.replicas as u8)
-                .filter_map(|replica| digests.received.get(&(first, replica)));
-            let own = own.get(&first).copied().flatten();
-            let equal = received.filter(|digest| Some(**digest) == own).count() as u32;
-            equal < needed
-        };
-        let mut digests = self.gate.digests.lock();
-        while digests.attempt == attempt && firsts.iter().any(|first| differs(&digests, *first)) {
-            if self
-                .gate
-                .digest_received
-                .wait_until(&mut digests, deadline)
-                .timed_out()
-            {
+            self.request_digests(&membership, attempt, batch);
+            for &first in batch {
+                if let Some(digest) = self.digest(&membership, first) {
+                    own.insert(first, digest);
+                }
+            }
+            drop(membership);
+            let is_in_time =
+                self.await_digests(attempt, batch, end_of_wait(BATCH_TIMEOUT), is_answered);
+            // Late digests still count, so we only give up after two timeouts in a row.
+            if !is_in_time && was_late {
                 break;
             }
+            was_late = !is_in_time;
         }
-        firsts
-            .iter()
-            .copied()
-            .filter(|first| differs(&digests, *first))
-            .collect()
+        let agrees = |digests: &Digests, first| {
+            let is_equal = |(_, digest): &&(u8, u64)| own.get(&first) == Some(digest);
+            digests.of(first).iter().filter(is_equal).count() >= needed
+        };
+        let is_decided = |digests: &Digests, first| {
+            agrees(digests, first) || digests.of(first).len() + 1 == self.replicas as usize
+        };
+        let timeout = DIGEST_TIMEOUT + RANGE_TIMEOUT * firsts.len() as u32;
+        self.await_digests(attempt, firsts, end_of_wait(timeout), is_decided);
+        let mut differing = firsts.to_vec();
+        let mut digests = self.gate.digests.lock();
+        if digests.attempt == attempt {
+            let digests = std::mem::take(&mut *digests);
+            differing.retain(|first| !agrees(&digests, *first));
+        }
+        differing
+    }
+
+    /// Asks the other replicas for their digests of the ranges that start at `firsts`.
+    fn request_digests(&self, membership: &Membership, attempt: u64, firsts: &[u64]) {
+        let mut out = self.outgoing(membership);
+        for &first in firsts {
+            let Some(home) = self.home(first) else {
+                continue;
+            };
+            let Some(me) = self.replica_of(self.id, first) else {
+                continue;
+            };
+            for replica in (0..self.replicas as u8).filter(|replica| *replica != me) {
+                let message = BlockMessage {
+                    block: first,
+                    attempt,
+                    payload: ReplicaMessage::GetDigest,
+                };
+                out.push(self.server(home, replica), &message);
+            }
+        }
+    }
+
+    /// Waits until the received digests satisfy `is_enough` for each of these ranges. Returns false
+    /// if the deadline passes, or another comparison begins.
+    fn await_digests(
+        &self,
+        attempt: u64,
+        firsts: &[u64],
+        deadline: Instant,
+        is_enough: impl Fn(&Digests, u64) -> bool,
+    ) -> bool {
+        let mut digests = self.gate.digests.lock();
+        for &first in firsts {
+            while !is_enough(&digests, first) {
+                if digests.attempt != attempt || Instant::now() >= deadline {
+                    return false;
+                }
+                self.gate.digest_received.wait_until(&mut digests, deadline);
+            }
+        }
+        true
     }
 
     /// Splits the blocks of `home` into the ranges that get one digest each, and yields the first
@@ -331,7 +376,9 @@ impl Replicas {
     pub(super) fn add_digest(&self, from: u8, first: u64, attempt: u64, digest: u64) {
         let mut digests = self.gate.digests.lock();
         if digests.attempt == attempt {
-            digests.received.insert((first, from), digest);
+            let received = digests.received.entry(first).or_default();
+            received.retain(|(sender, _)| *sender != from);
+            received.push((from, digest));
             drop(digests);
             self.gate.digest_received.notify_all();
         }

@@ -422,6 +422,9 @@ impl CutParticipant {
                 "this cut has not switched",
             ));
         }
+        // Read this first. Syncing a large memory outlasts the pause of allocations, and those that
+        // arrive afterwards can't be zeroed before the release.
+        let applied = self.log.applied_index();
         if let Some(replicas) = &self.replicas
             && !request.homes.is_empty()
         {
@@ -429,7 +432,7 @@ impl CutParticipant {
         }
         Ok(CutSynced {
             zeroed: cut.zeroed,
-            applied: self.log.applied_index(),
+            applied,
         })
     }
 

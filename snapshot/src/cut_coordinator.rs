@@ -213,7 +213,6 @@ impl CutCoordinator {
             hold_timeout = timeout.max(config.snapshot().hold_max);
         }
         self.call_all::<_, ()>(Kind::CutSwitch, &switch, hold_timeout)?;
-        let synced = self.sync_all(hold_timeout)?;
         // A server that takes no part in the cut might have applied later entries than the others,
         // and only a linearizable query covers those.
         let is_partial = self.servers.len() < config.n() as usize;
@@ -222,6 +221,7 @@ impl CutCoordinator {
         } else {
             committed
         };
+        let synced = self.sync_all(hold_timeout)?;
         let released: Vec<CutReleased> =
             self.call_all(Kind::CutRelease, &CutRelease { cut: id }, timeout)?;
         let longest = released.iter().map(|released| released.held_us).max();

@@ -255,9 +255,13 @@ impl Segment {
         let missing = |MissingProgram| ShmError::Mapped {
             path: self.path().to_owned(),
         };
-        let mapped = tables.mapped().map_err(missing)?;
+        let mut mapped = tables.mapped().map_err(missing)?;
+        // Many programs can map the same large array, and we want to scan it only once.
+        mapped.sort_unstable_by_key(|blocks| blocks.start);
+        let mut scanned = 0;
         for blocks in &mapped {
-            self.take_back_range(blocks.clone())?;
+            self.take_back_range(blocks.start.max(scanned)..blocks.end)?;
+            scanned = scanned.max(blocks.end);
         }
         Ok(!mapped.is_empty())
     }

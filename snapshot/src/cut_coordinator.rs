@@ -50,7 +50,7 @@ use mcomp_wire::control::{
     self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch,
     CutSync, CutSynced,
 };
-use mcomp_wire::timeouts::{DRAIN_INTERVAL, PREPARE_TIMEOUT};
+use mcomp_wire::timeouts::DRAIN_INTERVAL;
 use mcomp_wire::{Kind, Status, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -65,6 +65,10 @@ use crate::parallel::with_reports;
 /// Timeout for reporting a failed snapshot to a server. It is short because that server may well be
 /// the cause of the failure.
 const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// How often we check that a server is alive while it works on a step that takes longer for a
+/// larger memory.
+const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Drives one snapshot cut on all servers, from the epoch switch until the memory has been copied.
 #[derive(Debug)]
@@ -166,7 +170,6 @@ impl CutCoordinator {
         }
         let id = self.id;
         let timeout = self.timeout;
-        let prepare_timeout = config.snapshot().time_limit.min(PREPARE_TIMEOUT);
         // A recently restarted server may not know yet which log entries are committed, so get a
         // lower bound from the metadata service. If a server restarts after this point, we notice
         // because its connection breaks.
@@ -178,13 +181,12 @@ impl CutCoordinator {
         let mut zeroing = vec![Zeroing::default(); config.n() as usize];
         if let Some(index) = committed {
             // Wait for large allocations and lagging servers now, while no client waits for us.
-            self.await_zeroing(config, index, &mut zeroing, prepare_timeout)?;
+            self.await_zeroing(config, index, &mut zeroing, limit)?;
         }
         if config.replicas() == 1 {
             self.drain(config, limit)?;
         }
-        let prepared: Vec<CutPrepared> =
-            self.call_all(Kind::CutPrepare, &CutPrepare { cut: id }, prepare_timeout)?;
+        let prepared = self.prepare_all(config, limit)?;
         self.epoch = next_epoch(prepared.iter().map(|prepared| prepared.epoch));
         let candidates: Vec<CopySource> = self
             .servers
@@ -200,7 +202,7 @@ impl CutCoordinator {
             let applied: Vec<u64> =
                 self.call_all(Kind::CutPause, &CutPrepare { cut: id }, timeout)?;
             let index = applied.into_iter().fold(committed, u64::max);
-            self.await_zeroing(config, index, &mut zeroing, prepare_timeout)?;
+            self.await_zeroing(config, index, &mut zeroing, limit)?;
         }
         let start = Instant::now();
         let switch = CutSwitch {
@@ -286,10 +288,11 @@ impl CutCoordinator {
         config: &Config,
         index: u64,
         zeroing: &mut [Zeroing],
-        timeout: Duration,
+        limit: &Deadline<'_>,
     ) -> Result<(), SnapshotError> {
         let n = config.n();
-        for replica in 0..config.replicas() {
+        let mut replica = 0;
+        while replica < config.replicas() {
             let is_due = |zeroing: &Zeroing| zeroing.replica == replica && zeroing.index < index;
             let mut homes = Vec::new();
             let mut sent = Vec::new();
@@ -306,19 +309,43 @@ impl CutCoordinator {
                     sent.push(server);
                 }
             }
-            let replies: Vec<Result<(), SnapshotError>> = replies_of(sent, timeout).collect();
+            let replies: Vec<Result<(), SnapshotError>> = slow_replies_of(sent, config, limit);
+            let mut is_progressing = false;
             for (home, reply) in homes.into_iter().zip(replies) {
                 match reply {
                     Ok(()) => zeroing[home as usize].index = index,
+                    // The server is still zeroing a large allocation, so we ask it again.
+                    Err(SnapshotError::Rejected {
+                        status: Status::Busy,
+                        ..
+                    }) => is_progressing = true,
                     Err(SnapshotError::Rejected { status, .. }) if status != Status::Stopping => {}
                     Err(error) => return Err(error),
                 }
             }
+            if is_progressing {
+                limit.check()?;
+                continue;
+            }
             for zeroing in zeroing.iter_mut().filter(|zeroing| is_due(zeroing)) {
                 zeroing.replica += 1;
             }
+            replica += 1;
         }
         Ok(())
+    }
+
+    fn prepare_all(
+        &mut self,
+        config: &Config,
+        limit: &Deadline<'_>,
+    ) -> Result<Vec<CutPrepared>, SnapshotError> {
+        let body = control::encode(&CutPrepare { cut: self.id });
+        for server in &mut self.servers {
+            server.start(Kind::CutPrepare, &body)?;
+        }
+        let replies = slow_replies_of(self.servers.iter_mut().collect(), config, limit);
+        replies.into_iter().collect()
     }
 
     /// Collects each server's positions in the metadata log. With replication, the servers that we
@@ -575,6 +602,28 @@ fn replies_of<A: DeserializeOwned>(
             error => SnapshotError::call(&server.name, error),
         })
     })
+}
+
+/// Receives one reply from each server, for a step that takes longer for a larger memory. The
+/// servers give up by themselves if they make no progress, so we wait as long as they are alive.
+fn slow_replies_of<A: DeserializeOwned>(
+    servers: Vec<&mut CutServer>,
+    config: &Config,
+    limit: &Deadline<'_>,
+) -> Vec<Result<A, SnapshotError>> {
+    let interval = PROBE_INTERVAL.min(config.snapshot().time_limit);
+    let mut probe_at = Instant::now() + interval;
+    let receive = |server: &mut CutServer| loop {
+        match server.receive_reply(probe_at) {
+            Err(CallError::TimedOut(_)) => {
+                server.check_alive(config)?;
+                limit.check()?;
+                probe_at = Instant::now() + interval;
+            }
+            reply => return reply.map_err(|error| SnapshotError::call(&server.name, error)),
+        }
+    };
+    servers.into_iter().map(receive).collect()
 }
 
 impl Drop for CutCoordinator {

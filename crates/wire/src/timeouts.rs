@@ -72,13 +72,6 @@ pub const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
 // A server that has drained must not let its pagers resume while the others are still draining.
 const _: () = assert!(is_shorter(DRAIN_INTERVAL, SWITCH_TIMEOUT));
 
-/// A replica's time limit for catching up before a cut. Whatever remains is done during the cut.
-pub const EARLY_SYNC_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the snapshot master lets a server prepare for a cut.
-pub const PREPARE_TIMEOUT: Duration = Duration::from_secs(60);
-// Catching up is part of preparing.
-const _: () = assert!(is_shorter(EARLY_SYNC_TIMEOUT, PREPARE_TIMEOUT));
-
 /// A server's timeout for one step of `mcomp member recover`, which might have to apply a whole log
 /// and persist the resulting state.
 pub const RECOVER_TIMEOUT: Duration = Duration::from_secs(30);

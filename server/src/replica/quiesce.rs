@@ -21,7 +21,6 @@ use mcomp_quorum::Replica;
 use mcomp_shm::mutant;
 use mcomp_wire::Status;
 use mcomp_wire::replica::{BlockMessage, DIGEST_BLOCKS, Envelope, ReplicaMessage};
-use mcomp_wire::timeouts::EARLY_SYNC_TIMEOUT;
 use parking_lot::{Condvar, Mutex};
 
 use super::operations::BlockOpResult;
@@ -192,11 +191,10 @@ impl Replicas {
     /// remains.
     pub(crate) fn sync_before_cut(&self, is_cancelled: impl Fn() -> bool) {
         mutant!(Unsettled, return);
-        let deadline = Instant::now() + EARLY_SYNC_TIMEOUT;
         let homes = (0..self.replicas).filter_map(|replica| self.placement.home(self.id, replica));
         let firsts: Vec<u64> = homes.flat_map(|home| self.digest_ranges(home)).collect();
         for first in self.differing(&firsts, None) {
-            if is_cancelled() || Instant::now() >= deadline {
+            if is_cancelled() {
                 return;
             }
             let reads: Vec<_> = self

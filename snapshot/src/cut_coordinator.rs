@@ -324,6 +324,7 @@ impl CutCoordinator {
                 }
             }
             if is_progressing {
+                limit.advance();
                 limit.check()?;
                 continue;
             }

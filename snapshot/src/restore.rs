@@ -369,7 +369,9 @@ impl Installation<'_> {
             chain: self.chain,
             cluster: &cluster,
             restore: restore.restore,
-            is_zeroed: self.is_new,
+            // A replicated block learns from our write that it belongs to an allocation, and can be
+            // left out of snapshots once that is freed.
+            is_zeroed: self.is_new && self.config.replicas() == 1,
         };
         match loader.load_everywhere(self.config, &self.ranges, progress) {
             Err(error @ SnapshotError::File(_)) if self.is_new => return Err(error),

@@ -90,8 +90,11 @@ def _serve_call(path, name):
         pickle.dump(function(*pickle.load(sys.stdin.buffer)), results)
 
 
-def start(function, *arguments, machines=3, round_trip_us=200):
-    """Starts a function in a new lab. The lab is killed if the calling thread ends first."""
+def start(function, *arguments, machines=3, round_trip_us=200, wrapper=()):
+    """Starts a function in a new lab. The lab is killed if the calling thread ends first.
+
+    `wrapper` is a command in the lab that runs the function's process, as `env` or `nice` would.
+    """
     prefix = [
         "setpriv",
         "--pdeathsig=KILL",
@@ -100,6 +103,7 @@ def start(function, *arguments, machines=3, round_trip_us=200):
         f"--machines={machines}",
         f"--round-trip-us={round_trip_us}",
         "--",
+        *wrapper,
     ]
     return Call(prefix, function, arguments)
 

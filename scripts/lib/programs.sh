@@ -3,7 +3,7 @@
 
 # The programs from conda-forge and from unpacked Debian packages need no root, and stay in these folders.
 conda_programs=$PWD/target/programs/conda unpacked_programs=$PWD/target/programs/unpacked
-export PATH=$PATH:$conda_programs/bin:$unpacked_programs/usr/bin
+export PATH=$PATH:$conda_programs/bin:$unpacked_programs/usr/bin:$unpacked_programs/usr/sbin
 
 # Prints the packages that a source has for these programs, or for all programs if none is named.
 # Usage: packages SOURCE [PROGRAM...]

@@ -6,6 +6,9 @@ mod children;
 /// Calls through a name stay in its allocation.
 mod handles;
 
+/// A lookup is cheap, and still waits for memory that might not be ready.
+mod lookups;
+
 /// Metadata: allocations, leases and locks survive the failure of servers.
 mod metadata;
 

@@ -4,8 +4,14 @@
 //! isn't *ready* until each of its servers has applied that log entry and zeroed the bytes. We wait
 //! for that with an AWAIT request to each server. If a server is too slow, [`Session::allocate`]
 //! frees the allocation again and retries on other servers.
+//!
+//! A job with thousands of workers looks up the same array for every task, long after it has become
+//! ready. So a process first asks all servers at once, on the connections that its reads and writes
+//! use anyway, and remembers their replies as [`ReadyPart`]s. We never cache the lookup itself, so
+//! we still notice when an allocation is freed or replaced.
 
 use std::ops::Range;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
@@ -15,10 +21,11 @@ use mcomp_wire::meta::{
 use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{Kind, Status, control, limits};
 
-use super::{Lock, Session};
+use super::{Lock, MIN_TIMEOUT, Session};
 use crate::cluster::immutable;
 use crate::handle::{Handle, is_immutable};
 use crate::layout::Located;
+use crate::transport::metadata_pool::ReadyPart;
 use crate::{Cause, Cluster, Error, Outcome};
 
 /// How long we wait for a server to apply the log entry of a new allocation before we allocate
@@ -53,6 +60,22 @@ pub(super) enum ReadyTimeout {
     Full,
     /// Like `Full`, but give up as soon as the server turns out to be down.
     WhileUp,
+}
+
+/// Why we can't tell that an allocation's memory is ready.
+pub(super) enum NotReady {
+    /// The server with this ID didn't report that it has applied the allocation's log entry.
+    Server(u32, Error),
+    /// All servers have applied the entry, but they might have [skipped the
+    /// zeroing](Cluster::confirm_zeroing).
+    Unconfirmed(Error),
+}
+
+impl From<NotReady> for Error {
+    fn from(not_ready: NotReady) -> Error {
+        let (NotReady::Server(_, error) | NotReady::Unconfirmed(error)) = not_ready;
+        error
+    }
 }
 
 impl Session {
@@ -436,14 +459,13 @@ impl Cluster {
         if allocation.ready_at == 0 {
             return Ok(());
         }
-        for server in servers {
-            self.await_server(allocation, server, ready_timeout)
-                .map_err(|error| (server, error))?;
-        }
-        // If we can't confirm the zeroing, leave the allocation marked as not ready. The first read
-        // or write then waits and tries to confirm again, and reports the error.
-        if self.confirm_zeroing(allocation).is_ok() {
-            allocation.ready_at = 0;
+        let confirm = || self.confirm_zeroing(allocation);
+        match self.await_servers(allocation, &servers, ready_timeout, confirm) {
+            Ok(()) => allocation.ready_at = 0,
+            // Leave the allocation marked as not ready. The first read or write then waits and
+            // tries to confirm again, and reports the error.
+            Err(NotReady::Unconfirmed(_)) => {}
+            Err(NotReady::Server(server, error)) => return Err((server, error)),
         }
         Ok(())
     }
@@ -452,15 +474,106 @@ impl Cluster {
     /// doesn't matter if the allocation's other servers are down.
     #[cold]
     pub(crate) fn await_range(&self, handle: &Handle, range: Located<'_>) -> Result<(), Error> {
-        for part in range.pieces(self.k()) {
-            if handle.is_ready_on(part.server) {
-                continue;
-            }
-            self.await_server(handle.allocation(), part.server, ReadyTimeout::Full)?;
-            self.confirm_zeroing(handle.allocation())?;
-            handle.set_ready_on(part.server);
+        let mut servers: Vec<u32> = range
+            .pieces(self.k())
+            .map(|part| part.server)
+            .filter(|server| !handle.is_ready_on(*server))
+            .collect();
+        servers.sort_unstable();
+        servers.dedup();
+        let allocation = handle.allocation();
+        let confirm = || self.confirm_zeroing(allocation);
+        self.await_servers(allocation, &servers, ReadyTimeout::Full, confirm)?;
+        for server in servers {
+            handle.set_ready_on(server);
         }
         Ok(())
+    }
+
+    /// Waits until `servers` have zeroed their parts of the allocation, unless this process already
+    /// knows that. If we had to ask any of them, `confirm` must then check that the memory hasn't
+    /// been freed, as [`Cluster::confirm_zeroing`] does.
+    pub(super) fn await_servers(
+        &self,
+        allocation: &Allocation,
+        servers: &[u32],
+        ready_timeout: ReadyTimeout,
+        confirm: impl FnOnce() -> Result<(), Error>,
+    ) -> Result<(), NotReady> {
+        let metadata_pool = self.metadata_pool();
+        // Lookups keep working after a restore, even before the program has reconnected. Until
+        // then, neither our pooled connections nor what we have learned through them are valid.
+        let reconnect_epoch = self.reconnect_epoch().ok();
+        let mut unknown = servers.to_vec();
+        if let Some(epoch) = reconnect_epoch {
+            unknown.retain(|&server| {
+                !metadata_pool.is_ready(&ReadyPart::new(epoch, allocation, server))
+            });
+        }
+        if unknown.is_empty() {
+            return Ok(());
+        }
+        // A short timeout leaves no time to ask a slow server twice.
+        let is_short = ready_timeout == ReadyTimeout::Short;
+        let ready = match reconnect_epoch {
+            Some(epoch) if !is_short => self.find_ready_parts(epoch, allocation, &unknown),
+            _ => Vec::new(),
+        };
+        unknown.retain(|&server| ready.iter().all(|part| part.server != server));
+        for server in unknown {
+            self.await_server(allocation, server, ready_timeout)
+                .map_err(|error| NotReady::Server(server, error))?;
+            // A server is slow when thousands of workers start at once, and that is just when it
+            // can't afford a second connection from each of them.
+            if !is_short
+                && server != metadata_pool.preferred.load(Relaxed)
+                && let Some(connection) = metadata_pool.take(server)
+            {
+                connection.close();
+            }
+        }
+        confirm().map_err(NotReady::Unconfirmed)?;
+        metadata_pool.remember_ready(ready);
+        Ok(())
+    }
+
+    /// Sends AWAIT to all `servers` at once, on the pooled connections for reads and writes, and
+    /// returns the parts of those that reply promptly. We ignore all failures, because
+    /// [`Cluster::await_server`] will run into them again and knows how to handle them.
+    fn find_ready_parts(
+        &self,
+        reconnect_epoch: u32,
+        allocation: &Allocation,
+        servers: &[u32],
+    ) -> Vec<ReadyPart> {
+        let request = AwaitApplied::within(allocation.ready_at, addresses_of(allocation));
+        let body = control::encode(&request);
+        // This time is added to the call's timeout if a server hangs, so keep it much shorter.
+        let timeout = self.short_timeout(0).min(self.pool(0).timeout() / 4);
+        let mut asked = Vec::new();
+        for &server in servers {
+            if self.replicas() > 1 && !self.is_responsive(server) {
+                continue;
+            }
+            let mut connection = match self.pool(server).try_checkout(reconnect_epoch, timeout) {
+                Ok(Some(connection)) => connection,
+                Err(Error::Timeout(_)) => break,
+                Ok(None) | Err(_) => continue,
+            };
+            if let Ok(id) = connection.send_control(Kind::Await, body.clone()) {
+                asked.push((server, connection, id));
+            }
+        }
+        let deadline = Instant::now() + timeout;
+        let mut ready = Vec::new();
+        for (server, mut connection, id) in asked {
+            // Even if one server has used up the time, collect the replies that have arrived.
+            let deadline = deadline.max(Instant::now() + MIN_TIMEOUT);
+            if connection.receive(id, Kind::Await, deadline).is_ok() {
+                ready.push(ReadyPart::new(reconnect_epoch, allocation, server));
+            }
+        }
+        ready
     }
 
     /// Checks that a replicated allocation still exists, after its servers have reported that they
@@ -490,7 +603,7 @@ impl Cluster {
 
     /// Waits until the part of the allocation in `server`'s address range has been zeroed. With
     /// replication, another replica can do the zeroing if `server` doesn't reply.
-    pub(super) fn await_server(
+    fn await_server(
         &self,
         allocation: &Allocation,
         server: u32,

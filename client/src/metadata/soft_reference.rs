@@ -71,19 +71,21 @@ impl SoftReference {
     pub fn open(&self, cluster: &Cluster) -> Result<Cluster, Error> {
         let own = self.session.cluster();
         own.check_listed(&self.allocation)?;
-        for server in self.allocation.servers(own.k()) {
-            own.await_server(&self.allocation, server, ReadyTimeout::Full)?;
-        }
         // If an allocation is freed before a lagging replica has zeroed its memory, that replica
         // might never zero it, and a read could return bytes of an earlier allocation. Ordinary
         // handles rule that out by checking that their allocation still exists. Our allocation
         // might already have been freed, so we check that the soft reference still exists instead.
-        if own.replicas() > 1 && !self.exists()? {
-            return Err(Error::not_found(format!(
+        let confirm = || {
+            if own.replicas() == 1 || self.exists()? {
+                return Ok(());
+            }
+            Err(Error::not_found(format!(
                 "the soft reference to the allocation at {} was revoked: look it up again",
                 self.allocation.addr
-            )));
-        }
+            )))
+        };
+        let servers = self.allocation.servers(own.k());
+        own.await_servers(&self.allocation, &servers, ReadyTimeout::Full, confirm)?;
         cluster.open_allocation(&Allocation {
             generation: self.generation,
             ready_at: 0,

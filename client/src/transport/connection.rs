@@ -563,11 +563,17 @@ impl SessionConnection {
         body: Vec<u8>,
         deadline: Instant,
     ) -> Result<A, CallError> {
+        let id = self.send_control(kind, body)?;
+        let received = self.receive(id, kind, deadline)?;
+        Ok(control::decode(self.body(&received))?)
+    }
+
+    /// Sends one control request without waiting for the reply, and returns its request ID.
+    pub(crate) fn send_control(&mut self, kind: Kind, body: Vec<u8>) -> Result<u64, CallError> {
         let id = self.next_id();
         self.send(id, &OutgoingRequest::from_bytes(0, kind, body, 0, true))?;
         self.flush()?;
-        let received = self.receive(id, kind, deadline)?;
-        Ok(control::decode(self.body(&received))?)
+        Ok(id)
     }
 
     /// Whether the connection is intact and has no outstanding replies.

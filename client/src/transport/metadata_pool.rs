@@ -1,8 +1,8 @@
-//! Per-process state for metadata requests: a pool of connections, and the queues in which threads
-//! wait for a server to finish zeroing newly allocated memory.
+//! Per-process state for metadata requests: a pool of connections, the queues in which threads wait
+//! for a server to finish zeroing newly allocated memory, and the memory that is known to be ready.
 
 use std::any::Any;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Weak;
 use std::sync::atomic::AtomicU32;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use mcomp_net::Cancellation;
 use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::limits;
+use mcomp_wire::meta::Allocation;
 
 use crate::Error;
 use crate::lock::{Condvar, Mutex};
@@ -20,6 +21,34 @@ use crate::transport::connection::SessionConnection;
 const MAX_WAIT: Duration = Duration::from_secs(1);
 /// The maximum number of idle connections that we keep, over all servers.
 const MAX_IDLE: usize = 256;
+/// How many [`ReadyPart`]s we remember before we start over. They take less than 1 MiB.
+const MAX_READY_PARTS: usize = 1 << 14;
+
+/// A server's reply that it has zeroed its part of an allocation.
+///
+/// The reply must have arrived on a pooled connection. Within one reconnect epoch, the pool rejects
+/// a server whose memory was restored or lost, or that belongs to another cluster, so our reads and
+/// writes can only reach the memory that the reply was about. A forked child remembers nothing.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct ReadyPart {
+    reconnect_epoch: u32,
+    generation: u64,
+    /// The log entry that we waited for. An allocation keeps its generation when it grows or its
+    /// lease is transferred, but then has to wait for a later entry.
+    ready_at: u64,
+    pub(crate) server: u32,
+}
+
+impl ReadyPart {
+    pub(crate) fn new(reconnect_epoch: u32, allocation: &Allocation, server: u32) -> ReadyPart {
+        ReadyPart {
+            reconnect_epoch,
+            generation: allocation.generation,
+            ready_at: allocation.ready_at,
+            server,
+        }
+    }
+}
 
 /// Connections for metadata commands, queries and WAIT requests. These requests can block for a
 /// long time, so they don't share the connection pools for reads and writes.
@@ -34,6 +63,9 @@ pub(crate) struct MetadataPool {
     /// The threads that are waiting for a server to zero newly allocated memory, with one queue per
     /// possible server ID.
     pub(crate) ready: Vec<SingleFlight>,
+    /// The memory that we needn't wait for again. We never acquire another lock while holding this
+    /// one.
+    ready_parts: Mutex<BTreeSet<ReadyPart>>,
     /// The metadata session in which this process's mappings register their references to
     /// allocations, as long as there are any mappings.
     ///
@@ -53,6 +85,7 @@ impl Default for MetadataPool {
             ready: (0..limits::MAX_SERVERS)
                 .map(|_| SingleFlight::new())
                 .collect(),
+            ready_parts: Mutex::default(),
             reference_session: Mutex::default(),
             append_session: Mutex::default(),
         }
@@ -66,6 +99,18 @@ impl MetadataPool {
         if let Some(mut idle) = self.idle.try_lock() {
             idle.clear();
         }
+    }
+
+    pub(crate) fn is_ready(&self, part: &ReadyPart) -> bool {
+        self.ready_parts.lock().contains(part)
+    }
+
+    pub(crate) fn remember_ready(&self, parts: Vec<ReadyPart>) {
+        let mut ready_parts = self.ready_parts.lock();
+        if ready_parts.len() >= MAX_READY_PARTS {
+            ready_parts.clear();
+        }
+        ready_parts.extend(parts);
     }
 
     /// Removes an idle connection to `server` from the pool and returns it. Returns `None` if there

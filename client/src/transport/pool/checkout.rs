@@ -11,7 +11,7 @@
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mcomp_wire::control::features;
 use uuid::Uuid;
@@ -75,7 +75,36 @@ impl Pool {
                         return Ok(connection);
                     }
                 }
-                Grant::Permit => return self.open(reconnect_epoch),
+                Grant::Permit => return self.open(reconnect_epoch, self.connect_timeout()),
+            }
+        }
+    }
+
+    /// Like [`Pool::checkout`], but returns `None` instead of waiting for other calls to return a
+    /// connection, and spends at most `timeout` on opening one. It can't deadlock, whatever other
+    /// connections the caller holds.
+    pub(crate) fn try_checkout(
+        &self,
+        reconnect_epoch: u32,
+        timeout: Duration,
+    ) -> Result<Option<PooledConnection<'_>>, Error> {
+        self.advance_to(reconnect_epoch);
+        let max = self.options().max_connections;
+        let grant = match self.thread_cache.take_any() {
+            Some(idle) => Grant::Idle(idle),
+            None => {
+                let mut state = self.state.lock();
+                if state.available(max) <= state.reserved {
+                    return Ok(None);
+                }
+                state.take_available(max)
+            }
+        };
+        match grant {
+            Grant::Idle(idle) => Ok(self.use_idle(idle, reconnect_epoch)),
+            Grant::Permit => {
+                let timeout = timeout.min(self.connect_timeout());
+                self.open(reconnect_epoch, timeout).map(Some)
             }
         }
     }
@@ -104,7 +133,7 @@ impl Pool {
     }
 
     /// Opens a new connection. The caller must already have counted it in `PoolState::open`.
-    fn open(&self, reconnect_epoch: u32) -> Result<PooledConnection<'_>, Error> {
+    fn open(&self, reconnect_epoch: u32, timeout: Duration) -> Result<PooledConnection<'_>, Error> {
         // Create the guard first. If connecting fails, dropping it decrements the pool's connection
         // count again.
         let mut pooled = PooledConnection {
@@ -112,7 +141,7 @@ impl Pool {
             reconnect_epoch,
             inner: None,
         };
-        let connection = self.open_session(reconnect_epoch)?;
+        let connection = self.open_session(reconnect_epoch, timeout)?;
         pooled.inner = Some(Box::new(IdleConnection {
             reconnect_epoch,
             connection,
@@ -120,10 +149,14 @@ impl Pool {
         Ok(pooled)
     }
 
-    fn open_session(&self, reconnect_epoch: u32) -> Result<SessionConnection, OpenError> {
+    fn open_session(
+        &self,
+        reconnect_epoch: u32,
+        timeout: Duration,
+    ) -> Result<SessionConnection, OpenError> {
         let session = Uuid::new_v4();
         let progress = features::PROGRESS | features::NEW_PROGRESS;
-        let (socket, address) = self.connect(session, progress, self.connect_timeout())?;
+        let (socket, address) = self.connect(session, progress, timeout)?;
         self.admit(&socket, &address, reconnect_epoch)
             .map_err(OpenError::Permanent)?;
         Ok(SessionConnection::new(
@@ -323,7 +356,7 @@ impl<'p> PooledConnection<'p> {
                 pool.connect(session, features::PROGRESS, pool.connect_timeout())?
             }
             Reopen::NewSession => {
-                let new = pool.open_session(self.reconnect_epoch)?;
+                let new = pool.open_session(self.reconnect_epoch, pool.connect_timeout())?;
                 self.replace(new);
                 return Ok(false);
             }

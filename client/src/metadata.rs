@@ -426,11 +426,13 @@ impl Cluster {
                     };
                     return Err(MetadataCallError::Unreachable(error));
                 }
+                // A BUSY that rejects the whole connection is not a reply to our request.
+                let reports_progress = kind == Kind::Await && connection.is_clean();
                 if connection.is_clean() {
                     self.metadata_pool().put(server, connection);
                 }
                 match status {
-                    Status::Busy => Err(MetadataCallError::Unreachable(
+                    Status::Busy if !reports_progress => Err(MetadataCallError::Unreachable(
                         pool.label().rejected(status, message),
                     )),
                     Status::Unavailable | Status::Stopping => Err(MetadataCallError::NoReply(

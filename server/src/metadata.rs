@@ -64,7 +64,7 @@ use crate::memory::RequestError;
 use crate::move_state::MoveState;
 use crate::options::{OnMoved, OnRemoved, OnResized};
 use crate::peers::peer_connect::PeerConnector;
-use crate::replica::{MetadataAccess, NewOwner, Replicas};
+use crate::replica::{MetadataAccess, NewOwner, Preparation, Replicas};
 use crate::session::deferred_reply::{DeferredReply, METADATA_TIMEOUT};
 use crate::threads::SpawnThread;
 
@@ -611,7 +611,8 @@ impl Metadata {
 
     /// Waits until the log entries up to `index` have been applied to this server's memory, or at
     /// least to the addresses `within`. Fails on timeout, or if the memory moves to another
-    /// process.
+    /// process. A timeout is reported as BUSY if we have made progress, so that the client keeps
+    /// waiting.
     pub(crate) fn await_index(
         &self,
         index: u64,
@@ -619,6 +620,7 @@ impl Metadata {
         moves: &MoveState,
     ) -> Result<(), RequestError> {
         self.hurry_to(index);
+        let progress = self.fences.progress_towards(index, within);
         for _ in 0..AWAIT_STEPS {
             moves.check_after_decision()?;
             if self
@@ -627,6 +629,9 @@ impl Metadata {
             {
                 return Ok(());
             }
+        }
+        if self.fences.progress_towards(index, within) != progress {
+            return Err(still_zeroing(index));
         }
         let message =
             format!("this server has not applied entry {index} to its memory yet: try again");
@@ -653,13 +658,22 @@ impl Metadata {
             return Err(not_yet());
         }
         let (sender, result) = sync_channel(1);
-        let ranges = self.wait(DriverEvent::NewOwners(home, sender), &result)?;
+        let ranges = match self.wait(DriverEvent::NewOwners(home, sender), &result) {
+            // The client would mistake BUSY for progress.
+            Err(error) if error.status == Status::Busy => return Err(not_yet()),
+            ranges => ranges?,
+        };
         let count = ranges.partition_point(|range| range.index <= index);
         let is_wanted =
             |range: &NewOwner| within.is_none_or(|within| range.holds_up(index, within));
-        replicas
-            .prepare_ranges(&ranges[..count], is_wanted)
-            .ok_or_else(not_yet)
+        // A client needs a reply before its request times out. A snapshot, which names no
+        // addresses, asks only once.
+        let pause_at = within.map(|_| Instant::now() + LOG_TIMEOUT / 2);
+        match replicas.prepare_ranges(&ranges[..count], is_wanted, pause_at) {
+            Some(Preparation::Finished) => Ok(()),
+            Some(Preparation::Paused) => Err(still_zeroing(index)),
+            None => Err(not_yet()),
+        }
     }
 
     /// Returns the allocated address ranges of the table that a restore has uploaded.
@@ -801,6 +815,12 @@ fn unix_ms() -> u64 {
         .duration_since(SystemTime::UNIX_EPOCH)
         .unwrap_or_default()
         .as_millis() as u64
+}
+
+/// Builds the reply to an AWAIT for the log entry at `index` that has made progress, but isn't done.
+fn still_zeroing(index: u64) -> RequestError {
+    let message = format!("this server is still zeroing memory for entry {index}: try again");
+    RequestError::new(Status::Busy, message)
 }
 
 fn queue_full() -> RequestError {

@@ -76,7 +76,7 @@ use crate::session::waiters::Waiters;
 use crate::threads::SpawnThread;
 
 pub(crate) use execute::{PreparedWrite, is_one_round};
-pub(crate) use new_owner::NewOwner;
+pub(crate) use new_owner::{NewOwner, Preparation};
 pub(crate) use operations::StartedOps;
 pub(crate) use rebuild::MetadataAccess;
 pub(crate) use retry_id::Requester;
@@ -154,6 +154,9 @@ pub(crate) struct Replicas {
     /// For each home server that we have stood in for, the [`Replicas::log_number`] up to which its
     /// memory is known to be ready for its new owners. Leaf lock.
     ready_up_to: Mutex<HashMap<u64, u64>>,
+    /// How many bytes are left of each range that we have partly prepared in place of its home
+    /// server, by the range's [`Replicas::log_number`], address and length. Leaf lock.
+    partly_prepared: Mutex<HashMap<(u64, u64, u64), u64>>,
     transport: ReplicaTransport,
     local_peers: LocalPeers,
     timer: Timer,
@@ -284,6 +287,7 @@ impl Replicas {
             is_last_closed: AtomicBool::new(false),
             prepared: PreparedBlocks::new(segment.blocks()),
             ready_up_to: Mutex::default(),
+            partly_prepared: Mutex::default(),
             segment,
             waiters: Arc::default(),
             membership: RwLock::default(),

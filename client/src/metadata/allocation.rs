@@ -37,6 +37,9 @@ const HOME_TIMEOUT: Duration = Duration::from_millis(300);
 /// The slowest zeroing speed that our timeouts allow for, in bytes per second. It covers a Paxos
 /// round for each block over a slow network.
 pub(crate) const ZEROED_PER_SECOND: u64 = 32 << 20;
+/// The most time that we add for zeroing. It only has to last until the server first reports
+/// progress, because each report restarts the timeout.
+const MAX_ZEROING_TIME: Duration = Duration::from_secs(10);
 
 /// Maximum encoded size of a [`Command::Publish`]. It leaves room in the control message for the
 /// request's other fields.
@@ -618,7 +621,7 @@ impl Cluster {
         }
         let began = Instant::now();
         let timeout = self.short_timeout(server);
-        let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
+        let zeroing = self.zeroing_time(allocation);
         let ask = |request| self.await_applied(server, request, timeout + zeroing);
         let own = || AwaitApplied::within(index, addresses_of(allocation));
         // Threads that wait for the same server share one request, but only if their allocations
@@ -630,11 +633,14 @@ impl Cluster {
         } else {
             ask(own())
         };
+        // If that took longer than its timeout, the server was making progress at first, and that
+        // time doesn't count.
+        let stalled_since = began + began.elapsed().saturating_sub(timeout + zeroing);
         if ready.is_err() && self.await_other_replica(allocation, server, index) {
             self.pool(server).health().record_failure();
             return Ok(());
         }
-        let left = (self.pool(server).timeout() + zeroing).saturating_sub(began.elapsed());
+        let left = (self.pool(server).timeout() + zeroing).saturating_sub(stalled_since.elapsed());
         let Err(error) = ready else {
             return Ok(());
         };
@@ -695,6 +701,12 @@ impl Cluster {
         }
     }
 
+    /// Returns the time that we add to a timeout for a server to zero its part of `allocation`.
+    fn zeroing_time(&self, allocation: &Allocation) -> Duration {
+        let bytes = allocation.capacity.min(self.k());
+        Duration::from_secs(bytes / ZEROED_PER_SECOND).min(MAX_ZEROING_TIME)
+    }
+
     fn short_timeout(&self, server: u32) -> Duration {
         let max = if self.replicas() > 1 {
             HOME_TIMEOUT
@@ -707,7 +719,7 @@ impl Cluster {
     /// Asks the other replicas to zero the allocation's memory in place of its `home` server.
     /// Returns whether one of them succeeded.
     fn await_other_replica(&self, allocation: &Allocation, home: u32, index: u64) -> bool {
-        let zeroing = Duration::from_secs(allocation.capacity.min(self.k()) / ZEROED_PER_SECOND);
+        let zeroing = self.zeroing_time(allocation);
         let request = AwaitApplied {
             home: Some(home),
             ..AwaitApplied::within(index, addresses_of(allocation))
@@ -724,8 +736,8 @@ impl Cluster {
         false
     }
 
-    /// Waits until a server has applied a metadata log entry to its memory, retrying until
-    /// `timeout` expires.
+    /// Waits until a server has applied a metadata log entry to its memory, retrying until it has
+    /// made no progress for `timeout`.
     pub(super) fn await_applied(
         &self,
         server: u32,
@@ -736,9 +748,18 @@ impl Cluster {
         let began = Instant::now();
         let mut deadline = began + timeout;
         loop {
-            let timeout =
+            let reply_timeout =
                 METADATA_REPLY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
-            match self.call_outside_pool(server, Kind::Await, &body, timeout) {
+            match self.call_outside_pool(server, Kind::Await, &body, reply_timeout) {
+                // The server is zeroing our memory, or other memory that has to come first.
+                Err(Error::Metadata {
+                    status: Status::Busy,
+                    ..
+                }) => {
+                    let reason = format_args!("server {server} is zeroing new memory");
+                    self.outages().report(began.elapsed(), &reason);
+                    deadline = Instant::now() + timeout;
+                }
                 // The server is moving to another machine. Extend the deadline, so that the move
                 // doesn't count against its time.
                 Err(error)

@@ -523,7 +523,11 @@ impl Applier {
                 self.turn += 1;
                 continue;
             }
-            match self.prepare_step(&range) {
+            let left = self.prepare_step(&range);
+            if left.is_some() {
+                self.fences.count_step();
+            }
+            match left {
                 Some(0) => {
                     is_awaited = true;
                     self.pending.remove(self.turn);

@@ -90,6 +90,8 @@ struct AppliedProgress {
     /// The ranges that entries up to `fences_index` have given to new owners, and that aren't ready
     /// yet. `None` if the owners have to wait for `index` instead.
     unprepared: Option<Vec<NewOwner>>,
+    /// How many steps of preparing memory for new owners have succeeded so far.
+    steps: u64,
     /// Whether the applier has exited, so that no more entries will be applied.
     is_closed: bool,
 }
@@ -250,6 +252,30 @@ impl FenceTable {
             }
             _ => progress.index >= index,
         })
+    }
+
+    /// Returns a number that changes whenever we have prepared some of the memory that
+    /// [`FenceTable::wait_for_index`] would wait for.
+    pub(super) fn progress_towards(&self, index: u64, within: Option<&[Range<u64>]>) -> u64 {
+        let progress = self.progress.lock();
+        let Some(unprepared) = &progress.unprepared else {
+            // Ranges are prepared in log order, so every step helps every waiter.
+            return progress.steps;
+        };
+        let holds_up = |range: &&NewOwner| match within {
+            Some(within) => range.holds_up(index, within),
+            None => range.index <= index,
+        };
+        unprepared
+            .iter()
+            .filter(holds_up)
+            .map(|range| range.len)
+            .sum()
+    }
+
+    /// Records that the applier has prepared some more memory for a new owner.
+    pub(super) fn count_step(&self) {
+        self.progress.lock().steps += 1;
     }
 
     /// Waits until the log entry at `index` has been applied to this table, though not necessarily

@@ -8,7 +8,7 @@
 //! a small range overtake a large one.
 
 use std::ops::Range;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use mcomp_meta::MemoryEffect;
 use mcomp_wire::BLOCK_SIZE;
@@ -77,6 +77,14 @@ impl NewOwner {
     }
 }
 
+/// How far a call of [`Replicas::prepare_ranges`] has got.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Preparation {
+    Finished,
+    /// The call made progress, but ran out of time. The next call continues where it stopped.
+    Paused,
+}
+
 impl Replicas {
     /// Prepares the tail end of `range` for its new owner, unless that was already done. Returns
     /// the number of bytes left at the start of the range. Returns `None` if the step must be
@@ -143,9 +151,10 @@ impl Replicas {
         &self,
         ranges: &[NewOwner],
         is_wanted: impl Fn(&NewOwner) -> bool,
-    ) -> Option<()> {
+        pause_at: Option<Instant>,
+    ) -> Option<Preparation> {
         let Some(first) = ranges.first() else {
-            return Some(());
+            return Some(Preparation::Finished);
         };
         let home = first.addr / BLOCK_SIZE / self.part;
         let known = self.ready_up_to.lock().get(&home).copied().unwrap_or(0);
@@ -153,16 +162,18 @@ impl Replicas {
             ranges.partition_point(|range| has_reached(known, self.log_number(range.index)));
         let ranges = &ranges[skipped..];
         if !ranges.iter().all(&is_wanted) {
-            return self.prepare_wanted(ranges, is_wanted);
+            return self.prepare_wanted(ranges, is_wanted, pause_at);
         }
         // Each snapshot wants all of a dead server's allocations, so remember how far we have got.
         for some in ranges.chunks(MAX_BLOCKS) {
             // The entry of the last range can have more ranges in the next chunk.
             let complete = self.log_number(some[some.len() - 1].index.saturating_sub(1));
-            self.prepare_wanted(some, |_| true)?;
+            if self.prepare_wanted(some, |_| true, pause_at)? == Preparation::Paused {
+                return Some(Preparation::Paused);
+            }
             self.ready_up_to.lock().insert(home, complete);
         }
-        Some(())
+        Some(Preparation::Finished)
     }
 
     /// Implements [`Replicas::prepare_ranges`] by reading the first block of each wanted range.
@@ -170,7 +181,8 @@ impl Replicas {
         &self,
         ranges: &[NewOwner],
         is_wanted: impl Fn(&NewOwner) -> bool,
-    ) -> Option<()> {
+        pause_at: Option<Instant>,
+    ) -> Option<Preparation> {
         let wanted: Vec<NewOwner> = ranges.iter().copied().filter(&is_wanted).collect();
         let mut open_wanted = self.unprepared(&wanted)?;
         // Walk back through the log, since each range that we add can depend on earlier ones.
@@ -187,12 +199,24 @@ impl Replicas {
             }
         }
         for range in needed.into_iter().rev() {
+            let key = (self.log_number(range.index), range.addr, range.len);
             let mut rest = *range;
-            while rest.len > 0 {
-                rest.len = self.prepare_step(&rest)?;
+            if let Some(left) = self.partly_prepared.lock().get(&key) {
+                rest.len = *left;
             }
+            loop {
+                rest.len = self.prepare_step(&rest)?;
+                if rest.len == 0 {
+                    break;
+                }
+                self.partly_prepared.lock().insert(key, rest.len);
+                if pause_at.is_some_and(|at| Instant::now() >= at) {
+                    return Some(Preparation::Paused);
+                }
+            }
+            self.partly_prepared.lock().remove(&key);
         }
-        Some(())
+        Some(Preparation::Finished)
     }
 
     /// Returns those of `ranges` that have not been prepared for their owners yet, or `None` if no

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use mcomp_client::meta::AllocationSpec;
+use mcomp_wire::control::{self, AwaitApplied};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, Role, Status};
 
 use super::late_servers::{allocate_without_await, await_entry};
@@ -162,6 +163,37 @@ fn a_small_allocation_overtakes_a_large_one() {
         }
         has_overtaken
     });
+}
+
+#[test]
+fn slow_zeroing_reports_progress_and_continues() {
+    let mut cluster = start("64MiB");
+    let client = cluster.client();
+    let words: Vec<u64> = (0..64).map(|mib| mib * MIB).collect();
+    client.scatter(&words, 8, &[7; 512]).expect("all are there");
+    let slow = Rule::Delay(Duration::from_millis(40));
+    cluster.network().split(&[&[0], &[1], &[2]], slow);
+    let large = allocate_without_await(&cluster, 1, 64 * MIB);
+    let await_progress = |cluster: &Cluster, server, home| {
+        let addresses = std::iter::once(0..large.size).collect();
+        let request = control::encode(&AwaitApplied {
+            home,
+            ..AwaitApplied::within(large.ready_at, addresses)
+        });
+        let hello = raw::hello(cluster, server, Role::Client);
+        wait_until("the server reports progress", || {
+            let mut peer = Peer::open(&raw::tcp(cluster, server), &hello);
+            peer.call(Kind::Await as u8, 2, &request).status() == Status::Busy
+        });
+    };
+    await_progress(&cluster, 0, None);
+    cluster.kill_server(0);
+    await_progress(&cluster, 1, Some(0));
+    cluster.network().heal();
+    client.allocation_at(large.addr).expect("two of three");
+    for addr in words {
+        assert_eq!(client.read_vec(addr, 8).expect("two of three"), [0; 8]);
+    }
 }
 
 /// A replica that stands in for a home server zeroes only the memory that the client waits for. The

@@ -31,6 +31,7 @@ use crate::oplog::OpLog;
 use crate::options::{OnInvited, ServerOptions};
 use crate::outgoing_copy::OutgoingCopy;
 use crate::peers::peer_connect::PeerConnector;
+use crate::preflight::default_connections;
 use crate::replica::Replicas;
 use crate::restore::Restores;
 use crate::session::buffers::Budget;
@@ -153,7 +154,7 @@ impl ServerContext {
         }
         let space = Space::new(config.k(), members.shape.n).expect("the log has a space");
         let connections = Connections::new(
-            limits.max_connections,
+            limits.max_connections.unwrap_or_else(default_connections),
             limits.max_connections_per_address,
             node_connections(config),
         );
@@ -536,7 +537,8 @@ impl ServerContext {
                     )
                 } else {
                     format!(
-                        "all {max} connections of this server are taken (limits.max_connections): \
+                        "all {max} connections of this server are taken (limits.max_connections, \
+                         which by default follows the system's limits on open files and threads): \
                          try again"
                     )
                 }

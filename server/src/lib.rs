@@ -158,6 +158,6 @@ pub use metadata::{
 };
 pub use monitoring::health::ReadyWait;
 pub use options::{Callback, OnInvited, OnMoved, OnRemoved, OnResized, ServerOptions};
-pub use preflight::{CONNECTION_FILES, OTHER_FILES};
+pub use preflight::{CONNECTION_FILES, OTHER_FILES, THREAD_MAPPINGS};
 pub use server::{Server, check_keys, segment_spec};
 pub use threads::STACK_BYTES;

@@ -5,7 +5,9 @@
 //! available memory itself. We never raise a limit here, because a library shouldn't change the
 //! settings of its host process.
 
-use mcomp_shm::{SegmentProbe, SegmentSpec, probe};
+use std::path::Path;
+
+use mcomp_shm::{SegmentProbe, SegmentSpec, cgroups, probe};
 use rustix::process::{Resource, getrlimit};
 
 use crate::error::StartError;
@@ -16,6 +18,14 @@ pub const OTHER_FILES: u64 = 32;
 
 /// The number of file descriptors that each connection needs, which is just its socket.
 pub const CONNECTION_FILES: u64 = 1;
+
+/// The number of memory mappings that each thread needs: its stack and its signal stack, each with
+/// a guard page.
+pub const THREAD_MAPPINGS: u64 = 4;
+
+/// The default connection limit on a system that allows even more. It bounds the memory for
+/// threads and small buffers.
+const MAX_DEFAULT_CONNECTIONS: u64 = 1 << 16;
 
 /// Fails if creating the segment would exceed the process's file size limit. Otherwise the kernel
 /// would send `SIGXFSZ`, which kills most programs. A segment that already exists is accepted
@@ -36,6 +46,30 @@ pub(crate) fn check_file_size(spec: &SegmentSpec) -> Result<(), StartError> {
         });
     }
     Ok(())
+}
+
+/// Returns the connection limit for `max_connections = "auto"`. Each connection needs a file and a
+/// thread. We leave an eighth of the scarcest resource unused, so that clients can't keep the server
+/// from reaching the other servers.
+pub(crate) fn default_connections() -> u32 {
+    let open_files = getrlimit(Resource::Nofile).current;
+    let mappings = read_number(Path::new("/proc/sys/vm/max_map_count"));
+    let mut limits = vec![
+        Some(affordable(u32::MAX, open_files) as u64),
+        mappings.map(|mappings| mappings / THREAD_MAPPINGS),
+        getrlimit(Resource::Nproc).current,
+        read_number(Path::new("/proc/sys/kernel/pid_max")),
+    ];
+    for folder in cgroups("pids") {
+        limits.push(read_number(&folder.join("pids.max")));
+    }
+    let lowest = limits.into_iter().flatten().min().unwrap_or(u64::MAX);
+    (lowest - lowest / 8).clamp(1, MAX_DEFAULT_CONNECTIONS) as u32
+}
+
+/// Reads a limit from a kernel file. Returns `None` if the file is missing or says "max".
+fn read_number(file: &Path) -> Option<u64> {
+    std::fs::read_to_string(file).ok()?.trim().parse().ok()
 }
 
 /// Returns the effective connection limit: the configured one, reduced with a warning if the

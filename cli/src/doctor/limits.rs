@@ -23,6 +23,9 @@ const ADDRESS_SPACE: &str = "address_space";
 /// for its code and initial stacks.
 const OTHER_ADDRESSES_BYTES: u64 = 16 << 20;
 
+/// If `max_connections` follows the system's limits, we check that they allow this many.
+const RECOMMENDED_CONNECTIONS: u32 = 4096;
+
 /// The sysctl file with the kernel's ceiling for the limit on open files.
 const NR_OPEN: &str = "/proc/sys/fs/nr_open";
 
@@ -80,10 +83,11 @@ fn open_files(environment: &Environment, group: &ProcessGroup) -> Finding {
     }
 }
 
-/// Returns the maximum number of connections that a server accepts, and the maximum that a single
+/// Returns the number of connections that a server should accept, and the maximum that a single
 /// client opens to it.
 pub(super) fn connections(environment: &Environment) -> (u64, u64) {
-    let max = u64::from(environment.config.limits().max_connections);
+    let configured = environment.config.limits().max_connections;
+    let max = u64::from(configured.unwrap_or(RECOMMENDED_CONNECTIONS));
     (
         max,
         max.min(u64::from(environment.config.client().max_connections)),

@@ -6,6 +6,7 @@ use std::fs;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use mcomp_server::THREAD_MAPPINGS;
 use mcomp_shm::cgroups;
 use mcomp_snapshot::MAX_CONNECTIONS;
 use rustix::process::geteuid;
@@ -19,8 +20,6 @@ const SUBJECT: &str = "threads of all processes here";
 
 /// How many threads a process needs in addition to one per connection.
 const OTHER_THREADS: u64 = 16;
-/// Each thread needs two memory mappings: its stack and a guard page.
-const MAPPINGS_PER_THREAD: u64 = 2;
 /// How many memory mappings a process needs in addition to its thread stacks.
 const OTHER_MAPPINGS: u64 = 256;
 
@@ -114,7 +113,7 @@ fn thread_limits(environment: &Environment) -> Vec<ThreadLimit> {
     for name in ["kernel.threads-max", "kernel.pid_max"] {
         limits.extend(sysctl(name, threads, needed, minimum));
     }
-    let mappings = |threads: u64| threads * MAPPINGS_PER_THREAD + OTHER_MAPPINGS;
+    let mappings = |threads: u64| threads * THREAD_MAPPINGS + OTHER_MAPPINGS;
     limits.extend(sysctl(
         "vm.max_map_count",
         0,

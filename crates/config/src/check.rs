@@ -307,7 +307,13 @@ impl Checker {
     }
 
     fn limits(&mut self) -> Option<LimitsConfig> {
-        let max_connections = self.integer("limits.max_connections", 1..=COUNT_MAX);
+        let max_connections = self.read("limits.max_connections", |scalar| {
+            if scalar.text() == Ok("auto") {
+                return Ok((None, Value::String("auto".to_owned())));
+            }
+            let count = scalar.integer(1..=COUNT_MAX)?;
+            Ok((Some(count as u32), Value::Integer(count)))
+        });
         let max_connections_per_address =
             self.integer_or_off("limits.max_connections_per_address", 1..=COUNT_MAX);
         let handshake_timeout = self.duration("limits.handshake_timeout", TIMEOUT);

@@ -148,7 +148,8 @@ pub enum AllocationPolicy {
 #[non_exhaustive]
 pub struct LimitsConfig {
     /// Maximum number of client connections. Additional connections are rejected with BUSY.
-    pub max_connections: u32,
+    /// `None` means as many as the system's limits allow.
+    pub max_connections: Option<u32>,
     /// Maximum number of connections from one IP address, or from one local user over Unix sockets.
     /// `None` means no separate limit.
     pub max_connections_per_address: Option<u32>,

@@ -46,7 +46,7 @@ pub(crate) const KEYS: [ConfigKey; 46] = [
     key("snapshot.key_file", Absent),
     key("metadata.dir", Text("metadata")),
     key("metadata.placement", Text("pack")),
-    key("limits.max_connections", Text("4096")),
+    key("limits.max_connections", Text("auto")),
     key("limits.max_connections_per_address", Text("off")),
     key("limits.handshake_timeout", Text("5s")),
     key("limits.frame_timeout", Text("10s")),

@@ -23,8 +23,9 @@ use crate::socket::local::is_open_to_others;
 use crate::{Endpoint, Stream, socket_name};
 
 /// Length of the kernel's queue of TCP connections that are waiting for `accept`. When the queue is
-/// full, the kernels of connecting peers keep retrying for a while.
-const BACKLOG: i32 = 1024;
+/// full, the kernels of connecting peers keep retrying for a while. All workers of a large job can
+/// connect at once, so we ask for as much as Linux allows by default.
+const BACKLOG: i32 = 4096;
 
 /// The sockets that listen on one endpoint. There can be several, for example if a host name
 /// resolves to several addresses.

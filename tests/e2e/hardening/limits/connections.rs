@@ -248,9 +248,20 @@ fn a_peer_from_another_pid_namespace_is_served() {
 }
 
 #[test]
+fn the_default_limit_follows_the_hard_limit_on_open_files() {
+    let mut cluster = Setup::new(1, "1MiB").prepare();
+    let script = "ulimit -Sn 64 && ulimit -Hn 832 && exec \"$@\"";
+    cluster.start_server_with_prefix(&["sh", "-c", script, "sh"], 0);
+    assert_eq!(status_over(&mut open_peer(&cluster)).max_connections, 700);
+    assert!(!cluster.log("server", 0).contains("max_connections"));
+}
+
+#[test]
 fn a_low_open_file_limit_lowers_max_connections() {
     const EXCESS: usize = 60;
-    let mut cluster = Setup::new(1, "1MiB").prepare();
+    let mut cluster = Setup::new(1, "1MiB")
+        .with("[limits]\nmax_connections = 4096")
+        .prepare();
     cluster.start_server_with_prefix(&["sh", "-c", "ulimit -n 64 && exec \"$@\"", "sh"], 0);
     let mut peers: Vec<_> = (0..EXCESS)
         .map(|_| Peer::try_open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client)))

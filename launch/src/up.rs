@@ -26,6 +26,7 @@ mod events;
 mod faults;
 mod local_processes;
 mod program;
+mod progress;
 mod respawn;
 mod restart;
 mod run;
@@ -36,6 +37,7 @@ mod wait_ready;
 pub use child::{Role, exit_with_parent, signal_name};
 pub use control::{ControlClient, ControlRequest, ControlResult, WhichServer};
 pub use events::{PRIVATE_STOP_SIGNAL, stop_signals};
+pub use progress::StartProgress;
 pub use server_line::SegmentOrigin;
 
 pub(crate) use child::{LaunchError, wait_for_exit};
@@ -64,7 +66,8 @@ use run::RunLoop;
 use supervisor::{Launch, Supervisor, SupervisorEvent};
 use wait_ready::{ClusterReadiness, NotReady};
 
-/// How long a child has to become ready. We add some time for each GiB of memory.
+/// How long a starting child can go without [progress](StartProgress). We add some time for each GiB
+/// of memory, because clients of the control socket can't see that progress and wait a fixed time.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const READY_TIMEOUT_PER_GIB: Duration = Duration::from_secs(2);
 

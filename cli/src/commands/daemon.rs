@@ -282,9 +282,21 @@ impl Daemon {
 /// slow work doesn't get the process killed. This disables the watchdog's protection, so `work`
 /// must not be able to hang.
 pub(super) fn keep_alive<T>(work: impl FnOnce() -> T) -> T {
+    keep_alive_while(|| true, work)
+}
+
+/// Like [`keep_alive`], but skips each notification for which `has_advanced` returns false, so that
+/// systemd still notices if `work` hangs.
+pub(super) fn keep_alive_while<T>(
+    mut has_advanced: impl FnMut() -> bool + Send,
+    work: impl FnOnce() -> T,
+) -> T {
     let (is_working, end) = channel::<()>();
     let repeat = move || {
         while end.recv_timeout(NOTIFY_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            if !has_advanced() {
+                continue;
+            }
             notify(&[
                 NotifyState::Watchdog,
                 NotifyState::ExtendTimeoutUsec(EXTENSION_US),

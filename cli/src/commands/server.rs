@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use mcomp_config::{Config, ServerEntry, format_size};
-use mcomp_launch::up::SegmentOrigin;
+use mcomp_launch::up::{SegmentOrigin, StartProgress};
 use mcomp_monitor::Installation;
 use mcomp_net::KeptListeners;
 use mcomp_server::{OnInvited, OnMoved, OnRemoved, OnResized, ReadyWait, Server, ServerOptions};
@@ -21,7 +21,7 @@ use mcomp_wire::versions::VersionRange;
 use mcomp_wire::{Problem, ProblemKind};
 use serde_json::json;
 
-use super::daemon::{Daemon, Service, keep_alive};
+use super::daemon::{Daemon, Service, keep_alive, keep_alive_while};
 use super::health::linger;
 use super::own_names::start_when_resolved;
 use super::process::{StopSignals, Wakeup, own_id, print_status, raise_open_files};
@@ -241,15 +241,17 @@ impl ServerProcess<'_> {
     }
 }
 
-/// Starts the server. Loading memory that was saved to disk can take a long time, so in that case
-/// we keep extending systemd's timeouts.
+/// Starts the server. We keep extending systemd's timeouts for as long as it is busy allocating its
+/// memory, or is loading memory that was saved to disk.
 fn start(config: &Config, options: &ServerOptions) -> anyhow::Result<Server> {
     let is_saved = SavedMemory::beside(&config.metadata_file(options.id))
         .path()
         .exists();
-    let start = || Server::start(config, options);
-    let started = if is_saved { keep_alive(start) } else { start() };
-    Ok(started?)
+    let mut progress = StartProgress::of(std::process::id());
+    let has_advanced = || is_saved || progress.has_advanced();
+    Ok(keep_alive_while(has_advanced, || {
+        Server::start(config, options)
+    })?)
 }
 
 impl Service for Server {

@@ -38,9 +38,10 @@ use crate::up::{LaunchError, RespawnReport, wait_for_servers};
 
 /// Timeout for launching all node daemons, and again for them to create their folders.
 const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
-/// Timeout for starting the servers. This is only a backstop, because each node daemon applies a
-/// shorter timeout based on the size of its servers' memory.
+/// Timeout for starting the servers, to which we add some time for each GiB on a machine. This is
+/// only a backstop for a frozen node daemon, because each one watches the progress of its servers.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
+const START_TIMEOUT_PER_GIB: Duration = Duration::from_secs(60);
 /// Timeout for connecting to one of a node daemon's addresses.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// How long we keep retrying a node daemon that drops or ignores our connections, which can happen
@@ -250,7 +251,8 @@ impl Controller {
             ids: self.plan.ids_of(at),
             shared_key: self.plan.snapshots.shared_key.clone(),
         });
-        self.request_all(requests.collect(), START_TIMEOUT)?;
+        let timeout = START_TIMEOUT + START_TIMEOUT_PER_GIB * self.plan.gib_per_machine();
+        self.request_all(requests.collect(), timeout)?;
         self.await_servers(&config)?;
 
         let mut join_spec = self.spec_for(Launcher::Owner, 0);

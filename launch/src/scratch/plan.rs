@@ -156,6 +156,12 @@ impl ScratchPlan {
         self.hosts.min(self.servers as usize)
     }
 
+    /// The memory of the machine with the most servers, including replicas, in whole GiB.
+    pub(super) fn gib_per_machine(&self) -> u32 {
+        let copies = self.ids_of(0).len() as u64 * u64::from(self.replicas);
+        u32::try_from(self.size_bytes.saturating_mul(copies) >> 30).unwrap_or(u32::MAX)
+    }
+
     /// The index of the machine that runs server `id`.
     pub(super) fn machine_of(&self, id: u32) -> usize {
         id as usize % self.hosts

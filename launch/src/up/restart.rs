@@ -13,6 +13,7 @@ use rustix::process::Signal;
 use super::child::{ChildExit, LaunchError, Role};
 use super::control::{ControlError, Restarted};
 use super::program;
+use super::progress::StartProgress;
 use super::supervisor::{ChildState, StopDeadline, Supervisor, SupervisorEvent};
 
 /// What happened while the supervisor waited for one particular child.
@@ -112,7 +113,7 @@ impl Supervisor<'_> {
         Ok(())
     }
 
-    /// Waits until a restarted child is ready. If that takes longer than `timeout`, we kill the
+    /// Waits until a restarted child is ready. If it makes no progress for `timeout`, we kill the
     /// child rather than leave it in an unknown state.
     fn wait_ready_again(
         &mut self,
@@ -120,13 +121,17 @@ impl Supervisor<'_> {
         pid: u32,
         timeout: Duration,
     ) -> Result<(), ControlError> {
-        let deadline = Instant::now() + timeout;
+        let mut progress = StartProgress::of(pid);
+        let mut deadline = Instant::now() + timeout;
         while self.state_of(pid) == Some(ChildState::Starting) {
             match self.wait_for_event(pid, deadline)? {
                 WaitOutcome::Exited(child) => {
                     return Err(ControlError::Launch(LaunchError::Exited(child)));
                 }
                 WaitOutcome::OtherEvent => {}
+                WaitOutcome::TimedOut if progress.has_advanced() => {
+                    deadline = Instant::now() + timeout;
+                }
                 WaitOutcome::TimedOut => {
                     // Report the startup timeout even if killing the child fails too.
                     let _ = self.terminate(pid, Signal::KILL);

@@ -24,6 +24,7 @@ use mcomp_shm::SavedMemory;
 use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
 use super::control::PendingControl;
 use super::events::{Events, PRIVATE_STOP_SIGNAL, ProcessEvent};
+use super::progress::StartProgress;
 use super::server_line::SegmentOrigin;
 use crate::arguments::hide_variables;
 
@@ -301,19 +302,35 @@ impl<'e> Supervisor<'e> {
             .map(|(_, state)| *state)
     }
 
+    /// Waits until all children are ready. Fails if one of them makes no progress for `timeout`.
     fn wait_ready(&mut self, timeout: Duration) -> Result<(), LaunchError> {
-        let deadline = Instant::now() + timeout;
-        while let Some((child, _)) = self
-            .children
-            .iter()
-            .find(|(_, state)| *state == ChildState::Starting)
-        {
-            let timeout_error = LaunchError::Timeout {
-                role: child.role(),
-                pid: child.pid(),
-                after: timeout,
+        let children: Vec<(Role, u32)> = self.running().collect();
+        for (role, pid) in children {
+            self.wait_child_ready(role, pid, timeout)?;
+        }
+        Ok(())
+    }
+
+    fn wait_child_ready(
+        &mut self,
+        role: Role,
+        pid: u32,
+        timeout: Duration,
+    ) -> Result<(), LaunchError> {
+        let mut progress = StartProgress::of(pid);
+        let mut deadline = Instant::now() + timeout;
+        while self.state_of(pid) == Some(ChildState::Starting) {
+            let Some(event) = self.events.next_before(deadline) else {
+                if !progress.has_advanced() {
+                    return Err(LaunchError::Timeout {
+                        role,
+                        pid,
+                        after: timeout,
+                    });
+                }
+                deadline = Instant::now() + timeout;
+                continue;
             };
-            let event = self.events.next_before(deadline).ok_or(timeout_error)?;
             match self.apply(event) {
                 Some(SupervisorEvent::Exited(child)) => return Err(LaunchError::Exited(child)),
                 Some(SupervisorEvent::Signal { signal }) => {

@@ -14,6 +14,8 @@ use super::supervisor::{Supervisor, SupervisorEvent};
 
 /// We stop waiting if the reported problem hasn't changed for this long.
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The slowest speed that we allow for when a server rebuilds its blocks from the other replicas.
+const REBUILT_BYTES_PER_SECOND: u64 = 16 << 20;
 /// Timeout for one server's status reply.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often we poll the servers.
@@ -137,7 +139,7 @@ pub(super) fn wait_without_limit(config: &Config, servers: &[u32]) {
 }
 
 /// Polls until these servers are ready, or until they have reported the same problem for
-/// [`TIMEOUT`].
+/// [too long](timeout_for).
 fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
     let mut last = String::new();
     let mut since = Instant::now();
@@ -150,10 +152,25 @@ fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
         if message != last {
             last = message;
             since = Instant::now();
-        } else if since.elapsed() >= TIMEOUT {
+        } else if since.elapsed() >= timeout_for(config, &problem) {
             return ClusterReadiness::NotReady(problem);
         }
         thread::sleep(POLL_INTERVAL);
+    }
+}
+
+/// Returns how long a server can keep reporting exactly this problem. A rebuild reports its progress
+/// in whole percent, each of which can be many GiB.
+fn timeout_for(config: &Config, problem: &NotReady) -> Duration {
+    match problem {
+        NotReady::Problem {
+            kind: ProblemKind::Rebuilding,
+            ..
+        } => {
+            let percent_bytes = config.k() * u64::from(config.replicas()) / 100;
+            TIMEOUT + Duration::from_secs(percent_bytes / REBUILT_BYTES_PER_SECOND)
+        }
+        _ => TIMEOUT,
     }
 }
 

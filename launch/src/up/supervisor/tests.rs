@@ -97,6 +97,17 @@ fn silent_child_times_out() {
 }
 
 #[test]
+fn a_working_child_outlasts_the_timeout() {
+    let events = events();
+    let script = format!(
+        "trap 'finished=1' USR1; (sleep 1.5; kill -USR1 $$) & \
+         until [ $finished ]; do :; done; {WELL_BEHAVED}"
+    );
+    let mut supervisor = supervisor(&events, &[(Role::Server(0), &script)]);
+    supervisor.wait_ready(Duration::from_secs(1)).unwrap();
+}
+
+#[test]
 fn other_children_run_after_an_exit() {
     let events = events();
     let both = [

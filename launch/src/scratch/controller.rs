@@ -51,6 +51,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long we wait for the node daemons to clean up at shutdown. The processes that launched them,
 /// such as ssh, then get another `EXIT_TIMEOUT` to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+/// Added to `STOP_TIMEOUT`, because the kernel has to unmap and free every page of the segments.
+const STOP_TIMEOUT_PER_GIB: Duration = Duration::from_secs(2);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the main thread has to react to Ctrl-C before we terminate the process. The daemons
 /// that we started on each machine then remove the temporary cluster by themselves.
@@ -664,7 +666,8 @@ impl Controller {
     /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for
     /// them to close their side, which they do once they have cleaned up.
     pub(super) fn stop_node_daemons(&mut self) {
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let deadline =
+            Instant::now() + STOP_TIMEOUT + STOP_TIMEOUT_PER_GIB * self.plan.gib_per_machine();
         loop {
             // Repeat the shutdown on every pass, because a node daemon may have connected in the
             // meantime.

@@ -31,6 +31,9 @@ use crate::arguments::hide_variables;
 /// How long children get to stop gracefully before we kill them. This applies first to the snapshot
 /// processes, and then again to the servers.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+/// An exiting process has to unmap every page of its segment, so we allow another second for this
+/// many bytes of segment files.
+const UNMAPPED_BYTES_PER_SECOND: u64 = 4 << 30;
 /// How long we wait for signs of progress from a stopping server that is saving its memory to disk.
 /// This is generous, because syncing a busy disk can be slow.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -104,7 +107,7 @@ impl StopDeadline {
         let own = segments
             .iter()
             .filter(|segment| segment.owner == mcomp_net::own_user());
-        let segment_bytes = own.map(|segment| segment.file_bytes).sum();
+        let segment_bytes: u64 = own.map(|segment| segment.file_bytes).sum();
         let files = launch
             .metadata_dir
             .read_dir()
@@ -120,7 +123,7 @@ impl StopDeadline {
         let timeout = if saved_bytes > 0 {
             SAVE_TIMEOUT
         } else {
-            STOP_TIMEOUT
+            STOP_TIMEOUT + Duration::from_secs(segment_bytes / UNMAPPED_BYTES_PER_SECOND)
         };
         StopDeadline {
             at: Instant::now() + timeout,
@@ -439,9 +442,9 @@ impl<'e> Supervisor<'e> {
         true
     }
 
-    /// Waits for children to exit after SIGKILL, which normally takes only a moment.
+    /// Waits for children to exit after SIGKILL, which only takes the time to unmap their memory.
     fn wait_killed(&mut self, kind: ChildKind) {
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let deadline = StopDeadline::new(&self.launch).at;
         while self.is_any_running(kind) && self.next_before(deadline).is_some() {}
     }
 }

@@ -1,7 +1,7 @@
 //! The Python class [`Cluster`], which wraps the Rust client's reads, writes, atomics, allocations
 //! and locks.
 
-use std::ffi::CString;
+use std::ffi::{CString, OsString};
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -43,7 +43,7 @@ pub(crate) struct Cluster {
     /// Where the configuration came from: either the absolute path of mcomp.cfg, or `seeds:`
     /// followed by the addresses of the seed servers.
     #[pyo3(get)]
-    config: PathBuf,
+    config: OsString,
     /// The number of the fencing token that our requests carry, if any.
     #[pyo3(get)]
     fence: Option<u64>,
@@ -268,7 +268,7 @@ impl Cluster {
             client,
             settings: Arc::new(config),
             name,
-            config: path,
+            config: path.into_os_string(),
             fence: None,
             session,
         })

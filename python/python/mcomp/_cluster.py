@@ -108,7 +108,7 @@ class Cluster:
     @property
     def config(self) -> str:
         """The path to the cluster's mcomp.cfg, or "seeds:" followed by the seeds' addresses."""
-        return str(self._core.config)
+        return self._core.config
 
     @property
     def size(self) -> int:

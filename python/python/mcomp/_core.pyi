@@ -64,7 +64,7 @@ class Cluster:
     """A client of a whole cluster, or a handle that is confined to one allocation (see `open`)."""
 
     name: str
-    config: os.PathLike[str]
+    config: str
     size: int
     fence: int | None
     def __new__(

@@ -33,7 +33,7 @@ class DefaultClient(Client):
         Several of these `with` blocks can be active at once, and they can exit in any order. The
         default is always the client of the most recently entered block that is still active.
         """
-        with self._replaced((core, str(core.config))):
+        with self._replaced((core, core.config)):
             yield
 
     @contextlib.contextmanager
@@ -47,7 +47,7 @@ class DefaultClient(Client):
 
             def supply(core: _core.Cluster | None) -> None:
                 if block in self._replacements:
-                    config = _NO_CONFIG if core is None else str(core.config)
+                    config = _NO_CONFIG if core is None else core.config
                     self._replacements[block] = core, config
                     self._use_newest()
 

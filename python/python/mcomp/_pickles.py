@@ -128,7 +128,7 @@ def identity_of(core: _core.Cluster) -> Identity:
             "cannot pickle an object that carries a lock's fencing token: "
             "send the lock's name, and acquire it in the other process"
         )
-    return core.name, str(core.config), *core.learned_addresses()[:_MAX_ADDRESSES]
+    return core.name, core.config, *core.learned_addresses()[:_MAX_ADDRESSES]
 
 
 def client_of(name: str, config: str, *addresses: str) -> Client:
@@ -148,7 +148,7 @@ def _find_client(name: str, config: str, addresses: tuple[str, ...]) -> Client:
     default_name = None
     with contextlib.suppress(Error):
         default_name = default_client.core.name
-    if default_name == name and str(default_client.core.config) == config:
+    if default_name == name and default_client.core.config == config:
         return default_client
     try:
         return _shared_client(name, config, addresses)

@@ -164,29 +164,36 @@ class Array(Operators):  # numpydoc ignore=PR01
     if not TYPE_CHECKING:
         # Hidden from type checkers, which would otherwise accept any attribute name.
         def __getattr__(self, name: str) -> Any:
-            if name == "_whole" and self._capacity is not None:
-                return self._current_rows(self._capacity)
-            needs_connection = name in ("_allocation", "_handle", "_membership")
-            if needs_connection or name in ("_capacity", "_layout", "_order", "_whole"):
-                self._fill_slots(needs_connection)
-                return object.__getattribute__(self, name)
-            return super().__getattr__(name)
+            if name == "_whole":
+                # Reading `_capacity` fills our slot too, unless the array can grow.
+                if self._capacity is not None:
+                    return self._current_rows(self._capacity)
+            elif name in ("_capacity", "_layout", "_order"):
+                self._fill_layout()
+            elif name in ("_allocation", "_handle", "_membership"):
+                self._fill_connection()
+            else:
+                return super().__getattr__(name)
+            return object.__getattribute__(self, name)
 
-    def _fill_slots(self, needs_connection: bool) -> None:
-        """Compute the layout of an unpickled array, and connect it if necessary.
+    def _fill_layout(self) -> None:
+        """Compute the layout of an unpickled array, without connecting if its pickle has the label.
 
         We take no lock, because a forked child could inherit it in the locked state. Threads that
         race here store equivalent values. If we raise, the next use tries again.
         """
         reference = self._reference
-        if reference is None:
-            return
-        if reference.label is None or needs_connection:
-            self._connect(reference)
+        if reference is None or reference.label is None:
             self._set_layout(_label.layout_of(self._allocation))
-            self._reference = None
         else:
             self._set_layout(_core.Layout.parse(reference.label))
+
+    def _fill_connection(self) -> None:
+        """Connect an unpickled array. Like `_fill_layout`, this takes no lock."""
+        reference = self._reference
+        if reference is not None:
+            self._connect(reference)
+            self._reference = None
 
     def _set_layout(self, layout: _core.Layout) -> None:
         view = _label.view_of(layout, self._name)

@@ -159,7 +159,7 @@ def builtin_dtype(text: Any) -> np.dtype[Any]:
 def _single(name: str) -> np.dtype[Any]:
     dtype = np.dtype(name)
     # In NumPy 1, the item size of a type such as "U1073741825" silently overflows.
-    if dtype.itemsize < 0 or name not in (dtype.str, dtype.name):
+    if dtype.itemsize < 0 or (name != dtype.str and name != dtype.name):
         raise ValueError(f"{name!r} is not the exact name of a type")
     return dtype
 

@@ -817,7 +817,8 @@ fn unix_ms() -> u64 {
         .as_millis() as u64
 }
 
-/// Builds the reply to an AWAIT for the log entry at `index` that has made progress, but isn't done.
+/// Builds the reply to an AWAIT for the log entry at `index` that has made progress, but isn't
+/// done.
 fn still_zeroing(index: u64) -> RequestError {
     let message = format!("this server is still zeroing memory for entry {index}: try again");
     RequestError::new(Status::Busy, message)

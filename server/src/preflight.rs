@@ -49,8 +49,8 @@ pub(crate) fn check_file_size(spec: &SegmentSpec) -> Result<(), StartError> {
 }
 
 /// Returns the connection limit for `max_connections = "auto"`. Each connection needs a file and a
-/// thread. We leave an eighth of the scarcest resource unused, so that clients can't keep the server
-/// from reaching the other servers.
+/// thread. We leave an eighth of the scarcest resource unused, so that clients can't keep the
+/// server from reaching the other servers.
 pub(crate) fn default_connections() -> u32 {
     let open_files = getrlimit(Resource::Nofile).current;
     let mappings = read_number(Path::new("/proc/sys/vm/max_map_count"));

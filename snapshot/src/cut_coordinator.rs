@@ -70,6 +70,9 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// larger memory.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// The delay before we repeat a request that a busy server has rejected.
+const BUSY_DELAY: Duration = Duration::from_millis(20);
+
 /// Drives one snapshot cut on all servers, from the epoch switch until the memory has been copied.
 #[derive(Debug)]
 pub(crate) struct CutCoordinator {
@@ -324,6 +327,7 @@ impl CutCoordinator {
                 }
             }
             if is_progressing {
+                std::thread::sleep(BUSY_DELAY);
                 limit.advance();
                 limit.check()?;
                 continue;

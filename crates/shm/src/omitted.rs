@@ -42,7 +42,8 @@ impl Segment {
     /// before we act on its answer.
     pub fn omit_from_snapshot(&self, is_garbage: impl Fn(u64) -> bool) {
         for block in 0..self.blocks() {
-            if is_garbage(block) == self.is_omitted(block) {
+            let was_ever_written = self.map.entry(block).change_epoch.load(Relaxed) != 0;
+            if !was_ever_written || is_garbage(block) == self.is_omitted(block) {
                 continue;
             }
             let guard = self.lock_block(block);
@@ -55,6 +56,16 @@ impl Segment {
             // An incremental snapshot has to override what its parent has saved for this block.
             self.mark_changed(block..block + 1);
         }
+    }
+
+    /// Has snapshots read a block again, because a program can now store to it without our
+    /// noticing.
+    pub fn stop_omitting(&self, block: u64) {
+        let _guard = self.lock_block(block);
+        self.map
+            .entry(block)
+            .flags
+            .fetch_and(!FLAG_OMITTED, Relaxed);
     }
 
     pub(crate) fn is_omitted(&self, block: u64) -> bool {

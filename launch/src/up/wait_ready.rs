@@ -159,8 +159,8 @@ fn wait_for(config: &Config, servers: &[u32]) -> ClusterReadiness {
     }
 }
 
-/// Returns how long a server can keep reporting exactly this problem. A rebuild reports its progress
-/// in whole percent, each of which can be many GiB.
+/// Returns how long a server can keep reporting exactly this problem. A rebuild reports its
+/// progress in whole percent, each of which can be many GiB.
 fn timeout_for(config: &Config, problem: &NotReady) -> Duration {
     match problem {
         NotReady::Problem {

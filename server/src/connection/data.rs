@@ -314,6 +314,17 @@ pub(super) fn execute(
             let executed = context
                 .memory
                 .execute(request, memory, check_item, counters, out);
+            // We have noted this on admission, but a new allocation might have been zeroed since.
+            if matches!(
+                rights,
+                Rights::Client {
+                    generation: None,
+                    ..
+                }
+            ) && request.modifies()
+            {
+                context.memory.note_plain_writes(request);
+            }
             // Some errors count as not executed, so that they aren't cached and the client can
             // resend the request. `Malformed` usually means that a write through the staging buffer
             // failed, and can be resent with its bytes inline. `Busy` means that the request found

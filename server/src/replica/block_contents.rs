@@ -442,6 +442,10 @@ impl Object for BlockContents {
                 generation,
                 keeps_contents,
             } => {
+                // Nobody has freed the bytes that belonged to an allocation of a lost log.
+                if log_start(self.generation) != log_start(*generation) {
+                    self.is_handle_only = false;
+                }
                 self.generation = *generation;
                 match (keeps_contents, *len) {
                     (true, _) => {}

@@ -282,6 +282,7 @@ impl Context {
         for block in blocks.clone() {
             if self.segment.block_use(block) == BlockUse::Freed {
                 self.segment.set_block_use(block, BlockUse::Plain);
+                self.segment.stop_omitting(block);
             }
         }
         let pid = program.pid;

@@ -211,6 +211,11 @@ impl Snapshotter {
         self.shared.service.config.snapshot().master == self.shared.service.id
     }
 
+    /// Whether this process is taking a snapshot that makes progress.
+    pub fn is_advancing(&self) -> bool {
+        self.shared.service.master.is_advancing()
+    }
+
     fn restores_on_loss(&self) -> bool {
         self.is_master() && self.shared.service.config.snapshot().restore_on_loss
     }

@@ -6,7 +6,7 @@ use mcomp_net::KeptListeners;
 use mcomp_snapshot::Snapshotter;
 use serde_json::json;
 
-use super::daemon::{Daemon, Service};
+use super::daemon::{Daemon, Service, keep_alive_while};
 use super::own_names::start_when_resolved;
 use super::process::{Wakeup, own_id, print_status};
 use crate::exit::Exit;
@@ -70,7 +70,11 @@ pub(crate) fn run(globals: &Globals, args: &SnapshotterArgs) -> anyhow::Result<E
             && (may_linger || is_only_child)
         {
             let text = format!("mcomp snapshotter {id} takes a final snapshot");
-            snapshotter.save_for_reboot(|| print_status(globals, &text, &json!({"saving": id})));
+            let announce = || print_status(globals, &text, &json!({"saving": id}));
+            keep_alive_while(
+                || snapshotter.is_advancing(),
+                || snapshotter.save_for_reboot(announce),
+            );
         }
         let kept = (wakeup == Wakeup::Reload).then(|| snapshotter.keep_listeners());
         if !snapshotter.stop() {

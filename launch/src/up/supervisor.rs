@@ -37,8 +37,8 @@ const UNMAPPED_BYTES_PER_SECOND: u64 = 4 << 30;
 /// How long we wait for signs of progress from a stopping server that is saving its memory to disk.
 /// This is generous, because syncing a busy disk can be slow.
 const SAVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long we wait for the snapshot master's final snapshot and its backup copy. The systemd units
-/// allow the same time.
+/// How long we wait for the snapshot master's final snapshot and its backup copy, unless the
+/// process is still working. The systemd units allow the same time.
 const FINAL_SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The settings with which child processes are started.
@@ -366,7 +366,7 @@ impl<'e> Supervisor<'e> {
                 *state = ChildState::Saving;
                 let role = child.role();
                 let text = format!(
-                    "taking a final snapshot: waiting up to {} for it, or until the next Ctrl-C",
+                    "taking a final snapshot: waiting until it stalls for {}, or until the next Ctrl-C",
                     format_duration(FINAL_SNAPSHOT_TIMEOUT)
                 );
                 self.launch.messages.add(role, text.as_bytes());
@@ -428,12 +428,19 @@ impl<'e> Supervisor<'e> {
     /// Waits until all children of this kind have exited. Returns false on a timeout, or if we
     /// receive a signal.
     fn wait_gone(&mut self, kind: ChildKind) -> bool {
-        let began = Instant::now();
+        let mut began = Instant::now();
+        let of_kind = self.running().filter(|(role, _)| role.kind() == kind);
+        let mut children = Vec::from_iter(of_kind.map(|(_, pid)| StartProgress::of(pid)));
         let mut deadline = StopDeadline::new(&self.launch);
         while self.is_any_running(kind) {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}
                 None if self.is_saving() && began.elapsed() < FINAL_SNAPSHOT_TIMEOUT => {}
+                None if self.is_saving()
+                    && children.iter_mut().any(StartProgress::has_advanced) =>
+                {
+                    began = Instant::now()
+                }
                 Some(SupervisorEvent::Signal { .. }) | None => return false,
                 // We drop control requests unanswered, which sends an error to their client.
                 Some(_) => {}

@@ -67,8 +67,8 @@ use supervisor::{Launch, Supervisor, SupervisorEvent};
 use wait_ready::{ClusterReadiness, NotReady};
 
 /// How long a starting child can go without [progress](StartProgress). We add some time for each
-/// GiB of memory, because clients of the control socket can't see that progress and wait a fixed
-/// time.
+/// GiB of memory, because clients of the control socket can't see that progress, and derive a fixed
+/// timeout from this one.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const READY_TIMEOUT_PER_GIB: Duration = Duration::from_secs(2);
 

@@ -4,6 +4,7 @@ import copy
 import os
 import pickle
 import shutil
+import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +13,7 @@ import mcomp
 import mcomp.zarr
 import numpy as np
 import pytest
-from support import TIMEOUT, run
+from support import TIMEOUT, command, run
 
 DATA = np.arange(6 * 1024).reshape(6, 1024)
 
@@ -127,6 +128,48 @@ def test_an_unconnected_handle_never_reaches_the_next_owner_of_its_memory():
             with pytest.raises(FileNotFoundError, match="removed, replaced or restored"):
                 use()
         assert np.array_equal(new[...], DATA)
+
+
+def test_later_tasks_need_no_lookup():
+    with mcomp.scratch(3, "64KiB") as cluster:
+        pickled = pickle.dumps(mcomp.put("array", DATA, split=True))
+        assert np.array_equal(pickle.loads(pickled)[...], DATA)
+        # Without a majority of the servers, a lookup would fail.
+        others = [status["pid"] for status in cluster.status()[1:]]
+        try:
+            for pid in others:
+                os.kill(pid, signal.SIGSTOP)
+            pickle.loads(pickled)[0, 0] = 7
+            assert pickle.loads(pickled)[0, 0] == 7
+        finally:
+            for pid in others:
+                os.kill(pid, signal.SIGCONT)
+
+
+def test_later_tasks_notice_that_their_array_has_ended():
+    def used_pickle():
+        pickled = pickle.dumps(mcomp.put("array", DATA, replace=True))
+        assert np.array_equal(pickle.loads(pickled)[...], DATA)
+        return pickled
+
+    def check_fails(pickled, error=FileNotFoundError):
+        for use in (mcomp.Array.read, mcomp.Array.mapped, lambda array: array.add_at(0, 1)):
+            with pytest.raises(error):
+                use(pickle.loads(pickled))
+
+    with mcomp.scratch(1, "256KiB") as cluster:
+        removed = used_pickle()
+        pickle.loads(removed).mapped()
+        # Another process removes it, so that ours can only learn that from the server.
+        run(sys.executable, "-c", "import mcomp; mcomp.remove('array')")
+        replaced = used_pickle()
+        restored = used_pickle()
+        check_fails(removed)
+        check_fails(replaced)
+        command("restore", mcomp.snapshot().path)
+        check_fails(restored, mcomp.Error)
+        cluster.reconnect()
+        check_fails(restored)
 
 
 def test_pickles_without_a_layout_still_load(array, name):

@@ -621,7 +621,9 @@ impl Metadata {
     ) -> Result<(), RequestError> {
         self.hurry_to(index);
         let progress = self.fences.progress_towards(index, within);
-        for _ in 0..AWAIT_STEPS {
+        // On a busy machine each step takes longer, but the client still needs our reply in time.
+        let deadline = Instant::now() + LOG_TIMEOUT;
+        while Instant::now() < deadline {
             moves.check_after_decision()?;
             if self
                 .fences
@@ -817,8 +819,7 @@ fn unix_ms() -> u64 {
         .as_millis() as u64
 }
 
-/// Builds the reply to an AWAIT for the log entry at `index` that has made progress, but isn't
-/// done.
+/// Builds the reply to an AWAIT for entry `index` that has made progress, but isn't done.
 fn still_zeroing(index: u64) -> RequestError {
     let message = format!("this server is still zeroing memory for entry {index}: try again");
     RequestError::new(Status::Busy, message)

@@ -33,6 +33,11 @@ _handles: weakref.WeakKeyDictionary[_core.Cluster, dict[tuple[object, ...], _cor
 We cache them because the first use of a new handle costs an extra request.
 """
 
+_found: weakref.WeakKeyDictionary[_core.Cluster, dict[int, Allocation]] = (
+    weakref.WeakKeyDictionary()
+)
+"""Each client's recent results of `find_again`, by generation."""
+
 
 def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
     """Look up an allocation by name, polling for up to `wait` seconds if it does not exist yet."""
@@ -40,6 +45,28 @@ def find(core: _core.Cluster, name: str, wait: float = 0) -> Allocation:
     if found is None:
         raise no_such_name(name)
     return found
+
+
+def find_again(core: _core.Cluster, addr: int, generation: int, name: str) -> Allocation | None:
+    """Return the allocation that a pickle refers to, or None if we find that it has ended.
+
+    Every task unpickles its arguments, and a lookup involves the Raft leader and most voters, so we
+    remember the result. It can outlive its allocation, just like an array that a program keeps.
+    That is safe because generations are never reused, and the servers check them in each request.
+    """
+    recent = _found.setdefault(core, {})
+    allocation = recent.get(generation)
+    # A different name means that the allocation was renamed, or that it was a draft, whose labels
+    # change when it is published.
+    if allocation is not None and allocation.name == name:
+        return allocation
+    allocation = core.find_at(addr)
+    if allocation is None or allocation.generation != generation:
+        return None
+    if len(recent) >= _MAX_HANDLES:
+        recent.clear()
+    recent[generation] = allocation
+    return allocation
 
 
 def poll(look_up: Callable[[str], _T | None], name: str, wait: float) -> _T | None:
@@ -104,5 +131,6 @@ def handle_of(core: _core.Cluster, allocation: Allocation) -> _core.Cluster:
 
 
 def forget_handles() -> None:
-    """Clear the handle cache after a reconnect, which invalidates the existing handles."""
+    """Clear our caches after a reconnect, which invalidates the existing handles."""
+    _found.clear()
     _handles.clear()

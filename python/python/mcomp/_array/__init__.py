@@ -60,7 +60,7 @@ from mcomp._array._view import View, is_element, split_subarray
 from mcomp._client import reports_change
 from mcomp._errors import Error, FullError, MapError, NotFoundError, UsageError, make
 from mcomp._jobs import _once
-from mcomp._places import find, handle_of
+from mcomp._places import find, find_again, handle_of
 
 if TYPE_CHECKING:
     import dask.array
@@ -236,12 +236,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         identity, addr, generation = reference.location
         core = _pickles.client_of(*identity).core
-        allocation = core.find_at(addr)
-        if (
-            allocation is None
-            or allocation.generation != generation
-            or reference.label not in (None, dict(allocation.labels).get(_values.ARRAY))
-        ):
+        allocation = find_again(core, addr, generation, self._name)
+        label = None if allocation is None else dict(allocation.labels).get(_values.ARRAY)
+        if allocation is None or reference.label not in (None, label):
             raise make(
                 "not_found",
                 f"{self._name!r} was removed, replaced or restored after it was pickled: "

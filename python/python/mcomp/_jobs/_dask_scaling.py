@@ -24,8 +24,8 @@ from distributed.core import Status, rpc
 
 from mcomp._jobs._controller import log
 
-_SAVE_TIMEOUT = 600
-"""The longest time, in seconds, for which a snapshot or a stopped owner delays a retirement."""
+_OWNER_TIMEOUT = 600
+"""Seconds without a heartbeat from the cluster's owner, after which a worker retires unsaved."""
 
 _CONNECT_TIMEOUT = 2
 """Seconds for which a closing worker tries to reach its scheduler, which might be gone."""
@@ -160,9 +160,14 @@ class _ServerProtection(SchedulerPlugin):  # type: ignore[misc, unused-ignore]
         await self._await_snapshot(worker)
 
     async def _await_snapshot(self, worker: str) -> None:
-        if worker in self._leaving:
+        saved = self._leaving.get(worker)
+        owner = self._scheduler.clients.get(self._owner)
+        last_seen = None
+        # A large snapshot can take any time, and the owner reports if it fails or stalls.
+        while saved and owner and not saved.is_set() and owner.last_seen != last_seen:
+            last_seen = owner.last_seen
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._leaving[worker].wait(), _SAVE_TIMEOUT)
+                await asyncio.wait_for(saved.wait(), _OWNER_TIMEOUT)
 
     async def remove_worker(
         self, scheduler: Any, worker: str, *, stimulus_id: str, **_: Any

@@ -78,8 +78,9 @@ impl Deadline<'_> {
         *self.control.advanced_at.lock() = Some(Instant::now());
     }
 
-    pub(crate) fn allow_cancelling(&self) {
-        self.can_be_cancelled.store(true, Ordering::Relaxed);
+    /// Sets whether a cancellation aborts the snapshot, and returns the previous setting.
+    pub(crate) fn allow_cancelling(&self, is_allowed: bool) -> bool {
+        self.can_be_cancelled.swap(is_allowed, Ordering::Relaxed)
     }
 
     /// Whether a more urgent snapshot is waiting.
@@ -133,11 +134,11 @@ mod tests {
             let limit = Deadline::new(&control, LIMIT);
             control.cancel();
             limit.check().unwrap();
-            limit.allow_cancelling();
+            limit.allow_cancelling(true);
             assert_eq!(limit.check().unwrap_err().kind(), "cut_aborted");
         }
         let next = Deadline::new(&control, LIMIT);
-        next.allow_cancelling();
+        next.allow_cancelling(true);
         next.check().unwrap();
     }
 }

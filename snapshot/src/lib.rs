@@ -137,8 +137,8 @@ pub use latest::{Latest, Resume};
 pub use mcomp_wire::control::SnapshotCreate;
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
-    cancel_periodic, create, create_as, create_for_job, create_for_program, find_lost_majority,
-    flaw_of, list, snapshotter_status,
+    create, create_as, create_for_job, create_for_program, find_lost_majority, flaw_of, list,
+    make_way, snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use s3::{

@@ -112,7 +112,7 @@ type Observer<'a> = &'a mut (dyn FnMut(SnapshotUpdate) + Send);
 struct FolderFaults {
     /// When we last had to write a file alone, after the other processes had failed to.
     wrote_alone_at: Option<Instant>,
-    /// The snapshots that have failed a check, on which no new one must build.
+    /// The snapshots that have failed a check. They replace nothing, and nothing builds on them.
     damaged: HashSet<Uuid>,
 }
 
@@ -226,7 +226,7 @@ impl Master {
                 request,
                 limit: &limit,
                 faults: &self.faults,
-                has_stripes: AtomicBool::new(false),
+                depends_on_mounts: AtomicBool::new(false),
             };
             let error = match attempt.run(observer) {
                 Ok(mut created) => {
@@ -312,9 +312,9 @@ struct SnapshotAttempt<'a> {
     faults: &'a Mutex<FolderFaults>,
     /// Whether we let the snapshot processes write to the file.
     shares_file: bool,
-    /// Whether one of them has been given a stripe. Relaxed, because we read it after joining the
-    /// thread that sets it.
-    has_stripes: AtomicBool,
+    /// Whether one of them has been given a stripe, or might be stuck opening the file. Relaxed,
+    /// because we read it after joining the thread that sets it.
+    depends_on_mounts: AtomicBool,
 }
 
 /// A snapshot whose cut has been made.
@@ -372,19 +372,17 @@ impl SnapshotAttempt<'_> {
                 cut.renew_during(limit, || self.write(&plan, copiers, observer))?;
             Ok((plan, sealed, sharing))
         };
-        let (plan, sealed, mut sharing) = match save() {
+        let (plan, sealed, sharing) = match save() {
             Ok(saved) => saved,
             Err(error) => return Err(abort(cut, error)),
         };
-        let conclude = |mut created: SnapshotCreated, sharing: &Sharing| {
+        let conclude = |mut created: SnapshotCreated| {
             if let Some(records) = &records {
                 record(&metadata, records, &plan.meta);
             }
             // The snapshot is saved, so pruning can make way, and its errors are only logged.
-            if !self.request.is_urgent() {
-                limit.allow_cancelling();
-            }
-            if let Err(error) = self.prune(&folder, &plan.meta, sharing) {
+            limit.allow_cancelling(true);
+            if let Err(error) = self.prune(&folder, &plan.meta, &sharing) {
                 tracing::warn!(%error, "old snapshots could not be removed");
             }
             created.took_us = limit.elapsed().as_micros() as u64;
@@ -392,14 +390,14 @@ impl SnapshotAttempt<'_> {
         };
         if sharing.writers.is_empty() {
             return match self.publish(&plan, sealed, observer) {
-                Ok(created) => Ok(end_during(cut, || conclude(created, &sharing))),
+                Ok(created) => Ok(end_during(cut, || conclude(created))),
                 Err(error) => Err(abort(cut, error)),
             };
         }
         // The check takes long, and the servers needn't keep old blocks for it.
         let checked = end_during(cut, || {
-            let created = self.check_and_publish(&plan, sealed, &mut sharing, observer)?;
-            Ok(conclude(created, &sharing))
+            let created = self.check_and_publish(&plan, sealed, &sharing, observer)?;
+            Ok(conclude(created))
         });
         checked.inspect_err(|error| report_failure(&self.config, error))
     }
@@ -407,8 +405,7 @@ impl SnapshotAttempt<'_> {
     /// Whether `error` might be due to the way in which the other machines mount our folder.
     fn might_succeed_alone(&self, error: &SnapshotError) -> bool {
         let is_bad_file = matches!(error.status(), Status::LocalIo | Status::BadData);
-        (self.shares_file && self.limit.has_expired())
-            || (self.has_stripes.load(Ordering::Relaxed) && is_bad_file)
+        self.depends_on_mounts.load(Ordering::Relaxed) && (is_bad_file || self.limit.has_expired())
     }
 
     /// Whether the snapshot belongs to a job, whose successor will load it unattended.
@@ -574,7 +571,7 @@ impl SnapshotAttempt<'_> {
         };
         // An interruption that has nothing else to build on is better off waiting for us.
         if matches!(self.request, SnapshotRequest::Job(Occasion::Periodic, _)) && parents.exist() {
-            self.limit.allow_cancelling();
+            self.limit.allow_cancelling(true);
         }
         let number = next_number(&entries, keys.as_ref());
         let previous = ours
@@ -643,8 +640,9 @@ impl SnapshotAttempt<'_> {
             self.limit,
             progress,
         );
-        self.has_stripes
-            .store(writer.has_stripes(), Ordering::Relaxed);
+        let has_stalled = self.shares_file && self.limit.has_expired();
+        self.depends_on_mounts
+            .store(writer.has_stripes() || has_stalled, Ordering::Relaxed);
         let sharing = sharing?;
         Ok((writer.seal()?, sharing))
     }
@@ -663,8 +661,7 @@ impl SnapshotAttempt<'_> {
         Ok(created)
     }
 
-    /// Checks what the snapshot processes have written, and publishes the file. Afterwards,
-    /// `sharing` lists only stripes that have passed the check.
+    /// Checks what the snapshot processes have written, and publishes the file.
     ///
     /// An interrupted job might be killed at any moment. So we publish its file after checking only
     /// the ends of each stripe, and check the rest afterwards.
@@ -672,42 +669,47 @@ impl SnapshotAttempt<'_> {
         &self,
         plan: &PlannedSnapshot<'_>,
         sealed: SealedSnapshot,
-        sharing: &mut Sharing,
+        sharing: &Sharing,
         observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
         let dir = plan.folder.dir();
-        let checkers = self.checkers(plan.folder, sharing);
         let check = |file: Result<SnapshotFile, FileError>, coverage| {
-            checkers.check(&file?, &sharing.writers, coverage)
+            self.checkers(plan.folder, sharing)
+                .check(&file?, &sharing.writers, coverage)
         };
         let is_interrupted = matches!(
             self.request,
             SnapshotRequest::Job(Occasion::Interrupted { .. }, _)
         );
-        if !is_interrupted && !self.limit.is_cancelled() {
-            check(sealed.open(), Coverage::Stripes)?;
-            return self.publish(plan, sealed, observer);
+        if !is_interrupted {
+            // The job can also be interrupted during this check.
+            let could_be_cancelled = self.limit.allow_cancelling(true);
+            let checked = check(sealed.open(), Coverage::Stripes);
+            self.limit.allow_cancelling(could_be_cancelled);
+            match checked {
+                Ok(()) => return self.publish(plan, sealed, observer),
+                Err(_) if self.limit.is_cancelled() => {}
+                Err(error) => return Err(error),
+            }
         }
 
         check(sealed.open(), Coverage::StripeEnds)?;
         let mut created = self.publish(plan, sealed, observer)?;
-        match check(SnapshotFile::open_in(dir, &created.name), Coverage::Stripes) {
-            Ok(()) => {}
-            Err(error) if error.status() == Status::BadData => {
-                self.faults.lock().damaged.insert(created.cut);
-                observer(SnapshotUpdate::Published(None));
-                dir.remove(&created.name)?;
-                return Err(error);
-            }
-            Err(error) => {
-                sharing.writers.clear();
-                created.warning = Some(format!(
-                    "{} is saved, but was not read back in full: {error}; check it with `mcomp \
-                     snapshot verify`",
-                    created.path
-                ));
-            }
+        let Err(error) = check(SnapshotFile::open_in(dir, &created.name), Coverage::Stripes) else {
+            return Ok(created);
+        };
+        self.faults.lock().damaged.insert(created.cut);
+        // Unless we have seen the damage ourselves, the file is still the job's best chance.
+        if matches!(error, SnapshotError::File(FileError::Bad { .. })) {
+            observer(SnapshotUpdate::Published(None));
+            dir.remove(&created.name)?;
+            return Err(error);
         }
+        created.warning = Some(format!(
+            "{} is saved, but was not read back in full: {error}; check it with `mcomp snapshot \
+             verify`",
+            created.path
+        ));
         Ok(created)
     }
 
@@ -785,6 +787,9 @@ impl SnapshotAttempt<'_> {
     }
 
     fn prune(&self, folder: &Folder, new: &Meta, sharing: &Sharing) -> Result<(), SnapshotError> {
+        if self.faults.lock().damaged.contains(&new.cut) {
+            return Ok(());
+        }
         let keep = self.config.snapshot().keep as usize;
         let verify = &mut |file: &SnapshotFile| {
             let verified = self.verify(file, folder, new, sharing);

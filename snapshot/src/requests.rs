@@ -160,13 +160,13 @@ pub fn create_for_job(
     }
 }
 
-/// Asks the master to abort a job's periodic snapshot, if the next one has another file to build
-/// on.
+/// Asks the master to make way for a more urgent snapshot. It stops pruning, and aborts a job's
+/// periodic snapshot if there is an earlier file to build on.
 ///
 /// # Errors
 ///
 /// Fails if no snapshot process responds.
-pub fn cancel_periodic(config: &Config) -> Result<(), SnapshotError> {
+pub fn make_way(config: &Config) -> Result<(), SnapshotError> {
     let (_, name, mut connection) = connect_master(config, &Cancellation::default())?;
     connection
         .call(Kind::SnapshotCancel, &())

@@ -14,7 +14,7 @@ use mcomp_snapshot::file::{
 };
 use mcomp_snapshot::{
     Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotCreate, SnapshotError,
-    Snapshotter, cancel_periodic, create_as, create_for_job, ensure_snapshot_key,
+    Snapshotter, create_as, create_for_job, ensure_snapshot_key, make_way,
 };
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
 use mcomp_test_support::skip::skip;
@@ -793,7 +793,7 @@ fn a_periodic_snapshot_can_be_cancelled_unless_it_is_the_first() {
         std::thread::scope(|scope| {
             let periodic = scope.spawn(|| save(&job.config, Occasion::Periodic));
             while !periodic.is_finished() {
-                cancel_periodic(&job.config).unwrap();
+                make_way(&job.config).unwrap();
             }
             periodic.join().unwrap()
         })

@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::{Backoff, Cancellation};
-use mcomp_snapshot::{SnapshotError, cancel_periodic, create_for_job, find_lost_majority};
+use mcomp_snapshot::{SnapshotError, create_for_job, find_lost_majority, make_way};
 use mcomp_wire::Status;
 use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated};
 use rustix::process::{self, Pid, kill_process};
@@ -23,6 +23,7 @@ use super::batch::{self, Sigterm};
 use super::channel::{ControllerMessage, DaemonMessage, SigtermScope};
 use super::controller::{Controller, ControllerEvent, Started, signal_error};
 use super::lifecycle::{Action, Diagnosis, Input, Kill, Lifecycle, Outcome, Policy, Signal, Timer};
+use super::snapshots;
 use super::stragglers::{self, Stragglers, StragglersStatus};
 use crate::interrupt::Caught;
 use crate::up::RespawnReport;
@@ -364,7 +365,7 @@ impl Driver<'_> {
                 self.set(Alarm::Lifecycle(Timer::Retry), delay);
             }
             Action::Save(occasion) => self.save(occasion),
-            Action::CancelPeriodic => self.cancel_periodic(),
+            Action::MakeWay => self.make_way(),
             Action::Revive => self.revive(),
             // Sending only fails once the thread has scheduled the cleanup and exited.
             Action::AskAboutKill { is_echo } => drop(self.sigterms.send((Instant::now(), is_echo))),
@@ -479,7 +480,10 @@ impl Driver<'_> {
         let baseline = self.baseline;
         let folder = self.controller.plan().folder.clone();
         let events = self.controller.sender();
+        let user_folder = self.controller.plan().snapshots.folder.clone();
+        let ending_in = user_folder.filter(|_| !self.lifecycle.is_job_running());
         let save = move || {
+            let _sign = ending_in.map(snapshots::ask_successor_to_wait);
             folder.await_repair();
             let published =
                 &mut |file| drop(events.send(ControllerEvent::Published(Box::new(file))));
@@ -492,16 +496,16 @@ impl Driver<'_> {
         }
     }
 
-    /// Asks the master repeatedly, because the periodic snapshot might not have begun yet. If that
+    /// Asks the master repeatedly, because the snapshot might not have begun yet. If that
     /// fails, the next snapshot merely has to wait.
-    fn cancel_periodic(&mut self) {
+    fn make_way(&mut self) {
         let Some(ended) = self.last_save.as_mut().and_then(|save| save.ended.take()) else {
             return;
         };
         let config = self.config.clone();
         let cancel = move || {
             while ended.recv_timeout(CANCEL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-                let _ = cancel_periodic(&config);
+                let _ = make_way(&config);
             }
         };
         let _ = thread::Builder::new().name("cancel".into()).spawn(cancel);
@@ -512,7 +516,9 @@ impl Driver<'_> {
     }
 
     fn on_saved(&mut self, result: Result<SnapshotCreated, SnapshotError>) {
-        self.take_published();
+        if let Some(file) = self.take_published() {
+            self.last_path = Some(file.path);
+        }
         let created = match result {
             Ok(created) => created,
             Err(error) => {

@@ -127,8 +127,8 @@ pub(super) enum Action {
     BackOff,
     /// Take a snapshot. Leads to [`Input::Saved`] or [`Input::SaveFailed`].
     Save(Occasion),
-    /// Ask the running periodic snapshot to make way. It still ends with one of the usual inputs.
-    CancelPeriodic,
+    /// Ask the running snapshot to skip what it can. It still ends with one of the usual inputs.
+    MakeWay,
     /// Have all dead processes started, and find out which machines are still there. Leads to
     /// [`Input::Revived`], after [`Input::MemoryLost`] if that is what we find.
     Revive,
@@ -203,6 +203,8 @@ struct Attempt {
     reason: Reason,
     /// Whether it began after an unexplained SIGTERM, so that we must not wait for another one.
     is_last: bool,
+    /// Whether we have asked it to make way.
+    is_cancelled: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -297,20 +299,26 @@ impl Lifecycle {
         }
         if self.activity == Activity::Idle {
             self.begin_next(&mut out);
-        } else if self.is_periodic_in_the_way() {
-            self.period = Need::None;
-            out.push(Action::CancelPeriodic);
+        } else if let Activity::Saving(attempt) = self.activity
+            && !attempt.is_cancelled
+            && self.is_in_the_way(attempt.reason)
+        {
+            self.activity = Activity::Saving(Attempt {
+                is_cancelled: true,
+                ..attempt
+            });
+            out.push(Action::MakeWay);
         }
         out
     }
 
-    /// Whether a more urgent snapshot is waiting for a periodic one that we haven't cancelled yet.
-    fn is_periodic_in_the_way(&self) -> bool {
-        matches!(self.activity, Activity::Saving(attempt) if attempt.reason == Reason::Period)
-            && self.period == Need::Due
-            && self
-                .next_reason()
-                .is_some_and(|next| next != Reason::Period)
+    /// Whether a more urgent snapshot is waiting for the `running` one.
+    fn is_in_the_way(&self, running: Reason) -> bool {
+        match self.next_reason() {
+            Some(Reason::Exit) => running != Reason::Exit,
+            Some(Reason::Notice | Reason::CrashLoop) => running == Reason::Period,
+            Some(Reason::Period) | None => false,
+        }
     }
 
     fn on_job_ended(&mut self, end: JobEnd, out: &mut Vec<Action>) {
@@ -427,7 +435,11 @@ impl Lifecycle {
         {
             if self.policy.saves && self.memory == Memory::Intact {
                 let is_last = self.kill == Kill::Unpredictable;
-                self.activity = Activity::Saving(Attempt { reason, is_last });
+                self.activity = Activity::Saving(Attempt {
+                    reason,
+                    is_last,
+                    is_cancelled: false,
+                });
                 out.push(Action::Save(self.occasion(reason)));
             } else if reason == Reason::Exit {
                 return self.exit_without_saving(out);
@@ -481,8 +493,7 @@ impl Lifecycle {
             self.activity = Activity::Idle;
         } else if attempt.reason == Reason::Period {
             // We revive nothing for a periodic snapshot, so `mcomp kill` still has its effect.
-            let was_cancelled = self.period == Need::None;
-            if !was_cancelled {
+            if !attempt.is_cancelled {
                 out.push(Action::WarnNotSaved);
             }
             self.conclude(Reason::Period, out);

@@ -5,8 +5,9 @@ use std::fs::{self, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
+use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_config::{Config, Search, format_size, is_scratch_name};
 use mcomp_monitor::phrases::shell_quoted;
@@ -25,8 +26,6 @@ const LOCK_NAME: &str = ".mcomp.lock";
 /// How long we wait for another job to release its lock on a snapshot folder, or for its cluster to
 /// end. Even if that job has been killed, its controller might still be writing the exit snapshot.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
-/// A temporary file that hasn't been modified for this long belongs to a snapshot that is stuck.
-const STALL_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Where a scratch cluster saves its snapshots, and which snapshot it loads at startup.
@@ -224,45 +223,58 @@ fn wait_for_outer_cluster(options: &ScratchOptions, own_folder: &Path) -> Result
     Ok(())
 }
 
-/// The time limit for another job to leave a folder. If that job is writing a snapshot when the
-/// time is up, we wait for this one file however large it is, and then once more.
+/// Keeps touching a folder's lock file until the result is dropped, so that the next job waits for
+/// our exit snapshot however large it is.
+pub(super) fn ask_successor_to_wait(folder: PathBuf) -> Sender<()> {
+    let (is_saving, ended) = mpsc::channel();
+    let touch = move || {
+        while ended.recv_timeout(LOCK_TIMEOUT / 4) == Err(RecvTimeoutError::Timeout) {
+            if let Some(file) = open_lock_file(&folder) {
+                let _ = file.set_modified(SystemTime::now());
+            }
+        }
+    };
+    // If this fails, the next job merely gives up sooner.
+    let _ = thread::Builder::new().name("touch".into()).spawn(touch);
+    is_saving
+}
+
+/// The time limit for another job to leave a folder. It starts over if that job has
+/// [asked us to wait](ask_successor_to_wait).
 struct WaitForOtherJob<'a> {
     folder: &'a Path,
     timeout: Duration,
-    deadline: Instant,
-    /// The temporary files at the first deadline, without those that were gone at a later one.
-    unfinished: Option<Vec<PathBuf>>,
+    began: Instant,
+    touched_at: Option<SystemTime>,
 }
 
-impl WaitForOtherJob<'_> {
-    fn new(folder: &Path, timeout: Duration) -> WaitForOtherJob<'_> {
+impl<'a> WaitForOtherJob<'a> {
+    fn new(folder: &'a Path, timeout: Duration) -> Self {
+        // NFS only refreshes a file's attributes when it is opened.
+        let metadata = open_lock_file(folder).and_then(|file| file.metadata().ok());
         WaitForOtherJob {
             folder,
             timeout,
-            deadline: Instant::now() + timeout,
-            unfinished: None,
+            began: Instant::now(),
+            touched_at: metadata.and_then(|metadata| metadata.modified().ok()),
         }
     }
 
-    /// Returns whether we should go on waiting, after moving the deadline if necessary.
+    /// Returns whether we should go on waiting, after starting over if necessary.
     fn try_extend(&mut self) -> bool {
-        if Instant::now() < self.deadline {
+        if self.began.elapsed() < self.timeout {
             return true;
         }
-        let list = || Folder::open(self.folder).and_then(|folder| folder.unfinished());
-        let unfinished = self
-            .unfinished
-            .get_or_insert_with(|| list().unwrap_or_default());
-        if unfinished.is_empty() || self.timeout.is_zero() {
-            return false;
-        }
-        unfinished.retain(|path| {
-            let modified = path.metadata().and_then(|file| file.modified());
-            modified.is_ok_and(|at| at.elapsed().unwrap_or_default() < STALL_TIMEOUT)
-        });
-        self.deadline = Instant::now() + self.timeout;
-        true
+        let before = self.touched_at;
+        *self = WaitForOtherJob::new(self.folder, self.timeout);
+        self.touched_at != before
     }
+}
+
+fn open_lock_file(folder: &Path) -> Option<File> {
+    let flags = OFlags::RDWR | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+    let opened = rustix::fs::open(folder.join(LOCK_NAME), flags, Mode::empty());
+    opened.ok().map(File::from)
 }
 
 /// Returns the folder of a `--resume` path, which names either a snapshot file or a folder.

@@ -366,7 +366,8 @@ impl<'e> Supervisor<'e> {
                 *state = ChildState::Saving;
                 let role = child.role();
                 let text = format!(
-                    "taking a final snapshot: waiting until it stalls for {}, or until the next Ctrl-C",
+                    "taking a final snapshot: waiting until it stalls for {}, or until the next \
+                     Ctrl-C",
                     format_duration(FINAL_SNAPSHOT_TIMEOUT)
                 );
                 self.launch.messages.add(role, text.as_bytes());

@@ -344,18 +344,6 @@ impl Folder {
         temp::leftovers(&self.dir)
     }
 
-    /// Returns the paths of the temporary files that some process is still writing.
-    ///
-    /// # Errors
-    ///
-    /// Returns [`FileError::Io`] if the folder can't be listed.
-    pub fn unfinished(&self) -> Result<Vec<PathBuf>, FileError> {
-        let leftovers = self.leftovers()?;
-        let mut names = self.dir.names()?;
-        names.retain(|name| temp::is_temporary(name) && !leftovers.contains(name));
-        Ok(names.iter().map(|name| self.dir.path_of(name)).collect())
-    }
-
     /// Opens every snapshot in the folder. Returns the entries, oldest first, and the first I/O
     /// error if any file was unreadable.
     ///

@@ -240,7 +240,7 @@ impl Facts {
                 ensure(can_save, "saves without memory or a folder")?;
                 self.save(policy, occasion)?;
             }
-            Action::CancelPeriodic => {
+            Action::MakeWay => {
                 let is_needed = self.notice.is_some() || self.has_crash_loop || self.end.is_some();
                 ensure(self.is_saving && is_needed, "cancels without a reason")?;
             }

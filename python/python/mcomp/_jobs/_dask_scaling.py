@@ -51,13 +51,23 @@ def protected(
         leaving.append(worker)
         if len(leaving) > 1:
             return
-        # An exiting interpreter starts no threads, but it is about to save anyway.
-        with contextlib.suppress(RuntimeError):
-            await asyncio.to_thread(give_notice)
-        saved = leaving.copy()
-        leaving.clear()
-        for address in saved:
-            await client.scheduler.log_event(topic=name, msg={"saved": address})
+        try:
+            # An exiting interpreter starts no threads, but it is about to save anyway.
+            with contextlib.suppress(RuntimeError):
+                await asyncio.to_thread(give_notice)
+        finally:
+            saved = leaving.copy()
+            leaving.clear()
+            for address in saved:
+                await acknowledge(address)
+
+    async def acknowledge(worker: str) -> None:
+        # The worker waits for this message for as long as our client is alive.
+        while client.status == "running":
+            with contextlib.suppress(OSError):
+                await client.scheduler.log_event(topic=name, msg={"saved": worker})
+                return
+            await asyncio.sleep(1)
 
     # The workers that share the running snapshot.
     leaving: list[str] = []

@@ -668,9 +668,8 @@ impl Metadata {
         let count = ranges.partition_point(|range| range.index <= index);
         let is_wanted =
             |range: &NewOwner| within.is_none_or(|within| range.holds_up(index, within));
-        // A client needs a reply before its request times out. A snapshot, which names no
-        // addresses, asks only once.
-        let pause_at = within.map(|_| Instant::now() + LOG_TIMEOUT / 2);
+        // The peer needs a sign of progress before its request times out.
+        let pause_at = Some(Instant::now() + LOG_TIMEOUT / 4);
         match replicas.prepare_ranges(&ranges[..count], is_wanted, pause_at) {
             Some(Preparation::Finished) => Ok(()),
             Some(Preparation::Paused) => Err(still_zeroing(index)),

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import json
 import multiprocessing
 import os
 import sys
-from collections.abc import Callable
+import threading
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from mcomp._errors import make
@@ -18,6 +20,8 @@ _SIZE_VARIABLES = (
     "SLURM_STEP_NUM_TASKS",
 )
 """Where torchrun, Open MPI, MPICH and srun put the number of ranks, innermost launcher first."""
+
+_HEARTBEAT = "mcomp/heartbeat"
 
 
 class Group:
@@ -33,6 +37,10 @@ class Group:
     def broadcast(self, value: Any) -> Any:
         """Return the value that rank 0 has passed."""
         raise NotImplementedError
+
+    def _keeping_others_waiting(self) -> contextlib.AbstractContextManager[None]:
+        """Keep `broadcast` from timing out on the other ranks, while rank 0 loads a snapshot."""
+        return contextlib.nullcontext()
 
     def step(self, on_each: Callable[[], Any], on_first: Callable[[list[Any]], Any]) -> Any:
         """Call `on_each` on every rank, and then `on_first` on rank 0 with the list of results.
@@ -53,7 +61,8 @@ class Group:
                 if failures:
                     outcome = failures[0]
                 else:
-                    outcome = {"value": on_first([each["value"] for each in outcomes])}
+                    with self._keeping_others_waiting():
+                        outcome = {"value": on_first([each["value"] for each in outcomes])}
             except Exception as error:
                 own_error = error
                 outcome = self._describe(error)
@@ -128,9 +137,32 @@ class _TorchGroup(Group):
             self._store.set(f"mcomp/to/{rank}", json.dumps(value))
         return value
 
+    @contextlib.contextmanager
+    def _keeping_others_waiting(self) -> Iterator[None]:
+        done = threading.Event()
+
+        def beat() -> None:
+            while not done.wait(self._store.timeout.total_seconds() / 4):
+                self._store.add(_HEARTBEAT, 1)
+
+        threading.Thread(target=beat, name="mcomp-heartbeat", daemon=True).start()
+        try:
+            yield
+        finally:
+            done.set()
+
     def _take(self, key: str) -> Any:
-        """Wait for a key, up to the process group's timeout, and delete it."""
-        value = json.loads(self._store.get(key))
+        """Wait for a key, and delete it. Rank 0's heartbeats restart the group's timeout."""
+        beats = 0
+        while True:
+            try:
+                value = json.loads(self._store.get(key))
+                break
+            except RuntimeError:
+                before = beats
+                beats = self._store.add(_HEARTBEAT, 0)
+                if beats == before:
+                    raise
         self._store.delete_key(key)
         return value
 

@@ -314,7 +314,7 @@ def parse(line: str) -> dict[str, Any]:
 def _save_and_die(*_: object) -> None:
     # Ignore further SIGTERMs while we save. When Slurm preempts a job, it sends one as a warning
     # and another when the grace period is over.
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)
+    signal.signal(signal.SIGTERM, _keep_saving)
     try:
         # A cluster that waits for its disk must not use up the time of the others.
         for controller in _saving:
@@ -333,6 +333,10 @@ def _save_and_die(*_: object) -> None:
         os._exit(128 + signal.SIGTERM)
 
 
+def _keep_saving(*_: object) -> None:
+    """Ignore a signal. With SIG_IGN, the workers that a pool starts meanwhile would do so too."""
+
+
 def _release_sigterm() -> None:
     """Restore the default SIGTERM action once no cluster is left that we must save on SIGTERM."""
     is_main = threading.current_thread() is threading.main_thread()
@@ -343,6 +347,8 @@ def _release_sigterm() -> None:
 def _forget_after_fork() -> None:
     """Let SIGTERM end a forked child at once, without touching its parent's clusters."""
     _saving.clear()
+    if signal.getsignal(signal.SIGTERM) is _keep_saving:
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
     _release_sigterm()
 
 

@@ -140,7 +140,7 @@ def test_the_test_vector(tmp_path):
     assert keys(export(secret, tmp_path / "client"), "server") == [vector["server.public"]]
 
 
-@pytest.mark.parametrize("compress, k", [(True, 1 << 20), (False, 1 << 20), (False, 65 << 20)])
+@pytest.mark.parametrize(("compress", "k"), [(True, 1 << 20), (False, 1 << 20), (False, 65 << 20)])
 def test_the_parser_of_snapshot_files(compress, k):
     specification = (ROOT / "docs/internals/snapshot-format.md").read_text()
     parser = {}

@@ -15,8 +15,8 @@
 //!    write before it. From then on, memory is copy-on-write: the first writer of a block saves its
 //!    old contents in a *shadow page*. The master then works out which allocations existed at the
 //!    cut (`allocation_table.rs`).
-//! 3. **Copy** (`collect.rs`). Each snapshot process reads its server's segment as it was at the
-//!    cut, and encodes it into chunks.
+//! 3. **Copy** (`service/collect.rs`). Each snapshot process reads its server's segment as it was
+//!    at the cut, and encodes it into chunks.
 //! 4. **Write** (`service/bulk.rs`, `gather.rs`). A process that shares the master's folder writes
 //!    whole *stripes* of the file itself, and another machine reads them back (`master/check.rs`).
 //!    All other chunks are sent to the master.
@@ -101,7 +101,6 @@
 
 mod allocation_table;
 mod backup;
-mod collect;
 mod connect;
 mod cut_coordinator;
 mod dataset;

@@ -456,6 +456,7 @@ fn error_for_peer(error: &SnapshotError) -> Rejection {
 }
 
 mod bulk;
+mod collect;
 mod handshake;
 
 #[cfg(test)]

@@ -17,9 +17,9 @@ use mcomp_wire::control::{
 };
 use mcomp_wire::{Header, Kind, Role, Space, Status, flags};
 
+use super::collect::{CollectError, CollectedItem, Collection};
 use super::{PeerConnection, RequestFailure, error_for_peer, max_copies};
 use crate::SnapshotError;
-use crate::collect::{CollectError, CollectedItem, Collection};
 use crate::file::{
     BLOCK_BYTES, Chain, ChunkBatch, Dir, FileError, STRIPE_BYTES, SnapshotOutput, SpanBuffers,
     SpanReader,

@@ -464,7 +464,8 @@ fn up_waits_for_the_final_snapshot_even_of_a_server_that_it_froze() {
     cluster.ok(&["freeze", "0"]);
     up.signal(Signal::INT);
     wait_until("up says what it waits for", || {
-        up.log().contains("final snapshot: waiting up to 10min")
+        up.log()
+            .contains("final snapshot: waiting until it stalls for 10min")
     });
     assert!(up.ended().success());
     let listed = cluster.ok(&["snapshot", "ls"]);

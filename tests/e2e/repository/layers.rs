@@ -183,7 +183,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
         "timeouts versions | lineage members printable | remedy kind limits space status | \
-         header placement problem request | codec | chunk corrections meta moves replica \
+         header placement problem request | codec | corrections meta moves replica \
          zones | mapping recover | control | changes",
     ),
     (
@@ -245,7 +245,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "snapshot",
-        "s3 | file stats | allocation_table error newest | connect dataset deadline | collect \
+        "parallel s3 | file stats | allocation_table error newest | connect dataset deadline | \
          cut_coordinator members peer_folder prefix_restore | backup gather requests restore | \
          latest | master recovery | schedule | service | metrics | snapshotter",
     ),
@@ -364,14 +364,14 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "snapshot",
         "file",
         "error fault | calls format | dir | source | allocation_table receipts temp | out reader | \
-         copy key merge writer | chain | entry export random_access | retention | folder | \
-         job_folder",
+         summary verify | copy key merge writer | chain | entry export random_access | \
+         retention | folder | job_folder",
     ),
     ("snapshot", "latest", "baseline placement | resume"),
     (
         "snapshot",
         "file/format",
-        "chunker name | bytes meta | chunk mac order poison | pieces | footer header",
+        "name | bytes meta | chunk mac order poison | pieces | footer header | batch",
     ),
     (
         "cli",

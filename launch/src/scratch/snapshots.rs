@@ -52,7 +52,15 @@ impl Snapshots {
     /// Interprets `--snapshots` and `--resume`, and chooses the snapshot to resume from.
     pub(super) fn find(options: &ScratchOptions) -> Result<Snapshots, Error> {
         let folder = options.snapshots.as_deref().map(local_path).transpose()?;
-        let source = options.resume.as_deref().map(local_path).transpose()?;
+        let mut source = options.resume.as_deref().map(local_path).transpose()?;
+        // A file's key and its parents are next to the file itself, not next to a link to it.
+        if let Some(link) = &source
+            && link.is_symlink()
+            && link.is_file()
+            && let Ok(target) = link.canonicalize()
+        {
+            source = Some(target);
+        }
         if let Some(own_folder) = folder.as_deref().or(source.as_deref().map(folder_of)) {
             wait_for_outer_cluster(options, own_folder)?;
         }

@@ -40,6 +40,9 @@ pub(crate) fn choose_for_resume(
     let mut candidates = Vec::new();
     for entry in oldest_first {
         let Some(meta) = &entry.meta else {
+            if is_alias(entry, oldest_first) {
+                continue;
+            }
             return Err(UncertainChoice::Unreadable(
                 match Chain::open(&entry.path) {
                     Err(error) => error.to_string(),
@@ -62,6 +65,15 @@ pub(crate) fn choose_for_resume(
         ));
     }
     Ok(Some((path, chosen)))
+}
+
+/// Whether `entry` is a symbolic link to one of the other snapshots, such as a `latest.mcs`.
+fn is_alias(entry: &SnapshotEntry, all: &[SnapshotEntry]) -> bool {
+    let Ok(target) = entry.path.canonicalize() else {
+        return false;
+    };
+    let mut snapshots = all.iter().filter(|other| other.meta.is_some());
+    snapshots.any(|other| other.path.canonicalize().is_ok_and(|path| path == target))
 }
 
 /// Returns the ancestors for the snapshots of a job that resumes from `resumed`.

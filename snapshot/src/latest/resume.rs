@@ -411,6 +411,7 @@ mod tests {
         write(folder.path(), numbered(9, 1), Some(&table));
         let newest = write(folder.path(), numbered(3, 2), Some(&table));
         std::fs::copy(&newest, folder.path().join("a-copy.mcs")).unwrap();
+        std::os::unix::fs::symlink(&newest, folder.path().join("latest.mcs")).unwrap();
         assert_eq!(Resume::find(folder.path()).unwrap().unwrap().path(), newest);
         write(folder.path(), numbered(4, 2), Some(&table));
         assert!(refusal(folder.path()).contains("have the same number"));

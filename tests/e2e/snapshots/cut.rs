@@ -110,7 +110,7 @@ fn image(path: &Path) -> Vec<u8> {
     let mut cursor = writers.cursor();
     while let Some(range) = cursor.next_range().expect("a published snapshot reads") {
         if let RangeContents::Data(bytes) = range.contents {
-            image[range.address as usize..][..bytes.len()].copy_from_slice(&bytes);
+            image[range.address as usize..][..bytes.len()].copy_from_slice(bytes);
         }
     }
     image

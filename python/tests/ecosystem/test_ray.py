@@ -22,10 +22,12 @@ from support import TIMEOUT, wait_until
 os.environ |= {"RAY_ENABLE_WINDOWS_OR_OSX_CLUSTER": "0", "RAY_USAGE_STATS_ENABLED": "0"}
 
 import ray  # noqa: E402
+from ray.cluster_utils import Cluster  # noqa: E402
 
 PR_SET_CHILD_SUBREAPER = 36
 # The rows of the two actors meet within a block.
 SHAPE = (2, 100_000)
+NODE = {"num_cpus": 1, "object_store_memory": 80 << 20, "include_dashboard": False}
 
 
 @ray.remote(num_cpus=0)
@@ -81,17 +83,14 @@ def ray_cluster(cluster):
         # listens at this proxy.
         patch.setenv("http_proxy", "http://127.0.0.1:9")
         patch.setenv("no_proxy", "127.0.0.1,localhost")
+        nodes = Cluster()
         try:
-            ray.init(
-                "local",
-                num_cpus=1,
-                num_gpus=0,
-                object_store_memory=80 << 20,
-                include_dashboard=False,
-            )
-            yield
+            nodes.add_node(**NODE)
+            nodes.connect()
+            yield nodes
         finally:
             ray.shutdown()
+            nodes.shutdown()
             wait_until(lambda: all(reap(pid) for pid in children() - before))
 
 
@@ -163,6 +162,30 @@ def test_the_tasks_of_killed_workers_count_once(tmp_path):
     result([process.remote(path, faults.get(number)) for number, path in enumerate(paths)])
     assert binning.pending(paths) == []
     assert binning.exact_arrays(paths) == binning.ONLY_KEYED
+
+
+def test_a_finished_task_runs_again_only_if_its_node_held_the_result(ray_cluster, name):
+    runs = mcomp.create(name, 2, "i8")
+    off_head = {"off_head": 1}
+
+    @ray.remote(resources=off_head)
+    def task(index, size):
+        runs.add_at(index, 1, once=False)
+        return bytes(size) if size else None
+
+    node = ray_cluster.add_node(**NODE, resources=off_head)
+    # A result above 100 KiB stays on its node until it is fetched. Others go to the caller at once.
+    tasks = [task.remote(0, None), task.remote(1, 1 << 20)]
+    _, unfinished = ray.wait(tasks, num_returns=2, timeout=TIMEOUT, fetch_local=False)
+    assert unfinished == []
+    assert runs[:].tolist() == [1, 1]
+
+    # SIGKILL has the same effect, but Ray takes about 15 s to notice it.
+    ray_cluster.remove_node(node, allow_graceful=True)
+    replacement = ray_cluster.add_node(**NODE, resources=off_head)
+    assert result(tasks) == [None, bytes(1 << 20)]
+    assert runs[:].tolist() == [1, 2]
+    ray_cluster.remove_node(replacement)
 
 
 def test_only_a_task_without_a_key_warns(name):

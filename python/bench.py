@@ -58,7 +58,7 @@ def calls(array, plain):
     for size, count in (("8 B", 1), ("4 KiB", 512), ("1 MiB", 1 << 17), ("64 MiB", COUNT)):
         names = {
             "a": array,
-            "addr": array._allocation.addr,
+            "addr": array._storage.allocation.addr,
             "out": np.ones(count),
             "part": plain[:count],
             "i": slice(count),
@@ -121,7 +121,7 @@ def beside_redis(array):
                 next(line for line in server.stdout if "ready to accept" in line.lower())
                 names = {
                     "r": redis.Redis(unix_socket_path=f"{folder}/socket"),
-                    "addr": array._allocation.addr,
+                    "addr": array._storage.allocation.addr,
                 }
                 for size, data in (("8 B", bytes(8)), ("1 MiB", bytes(1 << 20))):
                     compare(

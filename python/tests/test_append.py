@@ -21,7 +21,7 @@ import psutil
 import pytest
 import xarray
 from dask.base import tokenize
-from mcomp._array import _growth
+from mcomp._storage import _storage
 from mcomp.errors import LockLostError, UnknownOutcomeError
 from numpy.testing import assert_array_equal
 from support import TIMEOUT, command, program, wait_until
@@ -41,8 +41,8 @@ def append(serial):
 """
 
 STOPS = """
-module, function = sys.argv[3].split(".")
-module = getattr(mcomp._array, module)
+module, _, function = sys.argv[3].rpartition(".")
+module = sys.modules[f"mcomp.{module}"]
 original = getattr(module, function)
 
 def stop_first(*arguments):
@@ -56,21 +56,21 @@ except mcomp.Error as error:
     print(type(error).__name__, error.outcome)
 """
 
-# The functions below `mcomp._array` with which an appender begins each of its steps.
-BEFORE_WRITE = "_transfer.write"
-BEFORE_COMMIT = "_growth._commit"
+# The functions below `mcomp` with which an appender begins each of its steps.
+BEFORE_WRITE = "_storage._transfer.write"
+BEFORE_COMMIT = "_write._growth._commit"
 
 
 def before(monkeypatch, step, action):
     """Make the next append of this process call `action` before one of its steps."""
-    original = operator.attrgetter(step)(mcomp._array)
+    original = operator.attrgetter(step)(mcomp)
 
     def once(*arguments):
-        monkeypatch.setattr(f"mcomp._array.{step}", original)
+        monkeypatch.setattr(f"mcomp.{step}", original)
         action()
         return original(*arguments)
 
-    monkeypatch.setattr(f"mcomp._array.{step}", once)
+    monkeypatch.setattr(f"mcomp.{step}", once)
 
 
 @contextlib.contextmanager
@@ -182,7 +182,7 @@ def test_an_array_without_elements(name, maxshape, options):
 
 def test_the_format(name):
     array = mcomp.create(name, (2, 3), "u1", maxshape=(1025, 3), align_rows=True)
-    label = json.loads(dict(array._allocation.labels)["array"])
+    label = json.loads(dict(array._storage.allocation.labels)["array"])
     assert label == {
         "dtype": "|u1",
         "itemsize": 1,
@@ -239,14 +239,14 @@ def test_each_read_uses_the_current_length_once(name, read, monkeypatch):
     reader = mcomp.attach(name)
     assert len(READS[read](reader)) == 0
     writer.append(rows[:15])
-    original = _growth.read_length
+    original = _storage.read_length
 
     def read_and_then_grow(*arguments):
         length = original(*arguments)
         writer.append(rows[length])
         return length
 
-    monkeypatch.setattr(_growth, "read_length", read_and_then_grow)
+    monkeypatch.setattr(_storage, "read_length", read_and_then_grow)
     assert_array_equal(READS[read](reader), rows[:15])
     monkeypatch.undo()
     assert len(reader) == 16
@@ -276,7 +276,7 @@ def test_rows_beyond_the_length_are_out_of_bounds(name):
 
 def test_a_batch_reads_the_length_again_only_for_a_new_row(name):
     array = mcomp.create(name, (3, 2), "i8", maxshape=(5, 2))
-    counting = mock.patch.object(_growth, "read_length", wraps=_growth.read_length)
+    counting = mock.patch.object(_storage, "read_length", wraps=_storage.read_length)
     with counting as read_length, mcomp.batch() as batch:
         for row in np.arange(3):
             batch.set(array, (row, 1), row)
@@ -420,7 +420,7 @@ class TestConcurrentAppenders:
     @pytest.mark.parametrize("step", [BEFORE_WRITE, BEFORE_COMMIT])
     def test_an_appender_wakes_up_during_the_append_of_its_successor(self, name, step, monkeypatch):
         array = mcomp.create(name, (0, WIDTH), "i8", maxshape=(30, WIDTH), split=True)
-        assert array.shards[0].server != array._handle.servers()[-1]
+        assert array.shards[0].server != array._storage.handle.servers()[-1]
         outputs = []
         with stopped_appender(name, 1, step) as late:
             expire(lock_holder())

@@ -101,7 +101,7 @@ def test_a_replaced_array_is_seen_whole(name):
     with ThreadPoolExecutor(1) as pool:
         replacing = pool.submit(replace)
         while not replacing.done():
-            _, [data] = mcomp._values.load(mcomp._default._core, name)
+            _, [data] = mcomp._named_bytes.load(mcomp._default._core, name)
             assert len(set(np.frombuffer(data, "i8").tolist())) == 1
         replacing.result()
 

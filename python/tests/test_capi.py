@@ -183,7 +183,7 @@ def test_c_and_python_have_the_same_arrays(build):
         }
         for name, twin in twins.items():
             array = mcomp.attach(f"c/{name}")
-            assert array._allocation.labels == twin._allocation.labels
+            assert array._storage.allocation.labels == twin._storage.allocation.labels
             assert name not in ("on", "split", "all") or array.shards == twin.shards
 
 

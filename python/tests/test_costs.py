@@ -12,8 +12,8 @@ import numpy as np
 import pyarrow
 import pytest
 import xarray as xr
-from mcomp import _mappings
-from mcomp._array import _mask, _transfer
+from mcomp import _mapping_registry
+from mcomp._storage import _mask, _transfer
 from support import TIMEOUT, memory_below, program
 
 SLAB = 64 << 10
@@ -29,8 +29,8 @@ class Recorder:
     def __init__(self, array):
         self.reads = []
         self.writes = []
-        self._handle = array._handle
-        array._handle = self
+        self._handle = array._storage.handle
+        array._storage.handle = self
 
     def __getattr__(self, name):
         return getattr(self._handle, name)
@@ -279,12 +279,12 @@ def test_to_dask_needs_no_memory_for_each_row(name):
 
 @pytest.mark.parametrize("store", [mcomp.put, mcomp.create])
 def test_replacing_an_array_unmaps_what_dask_has_mapped(name, store, monkeypatch):
-    monkeypatch.setattr(_mappings, "_LINGER_SECONDS", TIMEOUT)
+    monkeypatch.setattr(_mapping_registry, "_LINGER_SECONDS", TIMEOUT)
     ones = mcomp.put(name, np.ones(1000))
     assert ones.to_dask(copy=False).sum().compute(scheduler="sync") == 1000
-    assert _mappings._lingering
+    assert _mapping_registry._lingering
     store(name, 1, replace=True)
-    assert not _mappings._lingering
+    assert not _mapping_registry._lingering
 
 
 def assert_same(found, expected):

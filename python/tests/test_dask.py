@@ -16,6 +16,7 @@ import pandas as pd
 import pytest
 from dask.base import tokenize
 from distributed import Client, Event, Worker, get_worker
+from mcomp._storage._storage import Storage
 from support import TIMEOUT, wait_until
 
 DATA = np.arange(300 * 50).reshape(300, 50)
@@ -151,13 +152,13 @@ def test_arrays_without_rows_or_elements(client, name, scheduler):
 @pytest.mark.parametrize("scheduler", [None, "threads"])
 def test_a_slice_reads_only_that_slice(client, array, name, scheduler, monkeypatch):
     sizes = []
-    read = mcomp.Array._read
+    read = Storage.read
 
     def counting_read(self, view, out):
         sizes.append(view.size)
         return read(self, view, out)
 
-    monkeypatch.setattr(mcomp.Array, "_read", counting_read)
+    monkeypatch.setattr(Storage, "read", counting_read)
     with dask.config.set(scheduler=scheduler or client):
         for source in array, mcomp.snapshot()[name]:
             for index in np.s_[5, :3], np.s_[90:210:7, 4], np.s_[7, 7]:
@@ -184,11 +185,13 @@ def test_chunks_without_a_copy_are_read_only_views_of_one_mapping(client, array,
 
 
 def test_the_mapping_behind_views_ends_by_itself(array, monkeypatch):
-    monkeypatch.setattr(mcomp._mappings, "_LINGER_SECONDS", 0.1)
-    generation = array._allocation.generation
+    monkeypatch.setattr(mcomp._mapping_registry, "_LINGER_SECONDS", 0.1)
+    generation = array._storage.allocation.generation
     lazy = array.to_dask(copy=False)
     assert lazy.sum().compute() == DATA.sum()
-    wait_until(lambda: all(key.memory[1] != generation for key in list(mcomp._mappings._shared)))
+    wait_until(
+        lambda: all(key.memory[1] != generation for key in list(mcomp._mapping_registry._shared))
+    )
     mcomp.remove(array.name)
     with pytest.raises(FileNotFoundError):
         lazy.sum().compute()

@@ -14,7 +14,8 @@ import numpy as np
 import pandas as pd
 import pytest
 import xarray as xr
-from mcomp._array import _growth, _transfer
+from mcomp._storage import _transfer
+from mcomp._write import _executor, _growth
 from mcomp.errors import KeyReusedError, LockLostError
 from mcomp.xarray import _update, append, attach, put, write
 from support import TIMEOUT
@@ -412,7 +413,7 @@ def test_values_keep_their_dates_when_appenders_are_killed_and_paused(name):
     processes = []
     try:
         # This one holds the lock, and will write its rows long after others have committed theirs.
-        paused = start([100], _update, "_store", signal.SIGSTOP)
+        paused = start([100], _executor, "_write_batch", signal.SIGSTOP)
         os.waitid(os.P_PID, paused.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         healthy = [start(range(1, 11)), start(range(5, 21))]
         snapshots = [mcomp.snapshot()]

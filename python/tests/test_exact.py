@@ -26,7 +26,9 @@ from astropy.utils.masked import Masked
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
-from mcomp._array import _dimensions, _exact, _sources, _transfer
+from mcomp._casts import _lossless
+from mcomp._storage import _transfer
+from mcomp._write import _dimensions, _sources
 from numpy.testing import assert_array_equal
 from support import memory_below
 
@@ -76,15 +78,15 @@ REFUSED = [
 def test_values_that_fit_are_kept():
     for value, dtype, expected in KEPT:
         with np.errstate(all="raise"):
-            result = _exact.cast(value, dtype)
+            result = _lossless.cast(value, dtype)
         assert repr(result) == repr(np.array(expected, dtype))
-        assert _exact.cast(result, dtype) is result
+        assert _lossless.cast(result, dtype) is result
 
 
 def test_values_that_would_change_are_refused():
     for value, dtype in REFUSED:
         with np.errstate(all="raise"), pytest.raises(REFUSALS):
-            print(value, "became", _exact.cast(value, dtype))
+            print(value, "became", _lossless.cast(value, dtype))
 
 
 NUMBERS = st.sampled_from(["?", "i1", ">i4", "i8", "u1", "u4", "u8", "f2", "f4", ">f8"])
@@ -99,10 +101,10 @@ def test_a_number_is_refused_only_if_numpy_would_change_it(values, dtype, as_lis
     is_rounded = type(before) is type(after) is float and math.isinf(before) == math.isinf(after)
     source = [before] if as_list else values
     if before == after or is_rounded:
-        assert_array_equal(_exact.cast(source, dtype), expected, strict=True)
+        assert_array_equal(_lossless.cast(source, dtype), expected, strict=True)
     else:
         with pytest.raises((ValueError, OverflowError), match="would become"):
-            _exact.cast(source, dtype)
+            _lossless.cast(source, dtype)
 
 
 def test_a_large_cast_needs_little_memory_and_names_the_first_bad_value():
@@ -112,7 +114,7 @@ def test_a_large_cast_needs_little_memory_and_names_the_first_bad_value():
         memory_below(values.size * 1.5),
         pytest.raises(ValueError, match="0.25 would become 0 in dtype int8"),
     ):
-        _exact.cast(values, "i1")
+        _lossless.cast(values, "i1")
 
 
 def test_an_append_from_any_source_is_exact_or_adds_nothing(name, tmp_path, monkeypatch):
@@ -213,7 +215,7 @@ def test_names_follow_the_index(name):
 
 
 def test_the_selected_axes_are_those_of_numpy(name):
-    whole = mcomp.create(name, (2, 3, 4, 5))._whole
+    whole = mcomp.create(name, (2, 3, 4, 5))._storage.whole
     entries = 0, slice(None), None, ..., "all"
     for parts in itertools.product(entries, repeat=3):
         if parts.count("all") > 1 or parts.count(...) > 1:
@@ -305,14 +307,14 @@ def test_fill_values_keep_their_masks_and_units(name):
 
 def test_enums_none_and_lists_of_rows_are_cast_exactly():
     red = enum.Enum("Color", {"RED": "red"}, type=str).RED
-    assert _exact.cast([red, "x"], "U9").tolist() == ["red", "x"]
-    assert_array_equal(_exact.cast([1.0, None], "f4"), [1, np.nan])
+    assert _lossless.cast([red, "x"], "U9").tolist() == ["red", "x"]
+    assert_array_equal(_lossless.cast([1.0, None], "f4"), [1, np.nan])
     day = dt.datetime(2024, 1, 1)
-    assert _exact.cast([day, None], "M8[s]").tolist() == [day, None]
-    assert _exact.cast([np.arange(2.0)] * 2, "u1").tolist() == [[0, 1], [0, 1]]
+    assert _lossless.cast([day, None], "M8[s]").tolist() == [day, None]
+    assert _lossless.cast([np.arange(2.0)] * 2, "u1").tolist() == [[0, 1], [0, 1]]
     for other in np.array([0.5]), np.array([1]), np.arange(2):
         with pytest.raises(ValueError, match=r"would become|ragged"):
-            _exact.cast([np.array([2**53 + 1]), other], "f8")
+            _lossless.cast([np.array([2**53 + 1]), other], "f8")
 
 
 def test_sources_are_checked_anywhere_in_a_sequence(name):
@@ -415,6 +417,6 @@ def test_the_units_of_files_are_compared_and_copied(name, tmp_path):
 
 
 def test_slabs_are_sized_for_the_wider_dtype(name):
-    view = mcomp.create(name, 1)._whole
+    view = mcomp.create(name, 1)._storage.whole
     source = _sources.source_of(np.broadcast_to(np.uint8(1), _transfer.SLAB_BYTES))
     assert len(list(source.in_order_for(view, "C").slabs())) == 8

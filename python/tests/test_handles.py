@@ -34,7 +34,7 @@ def test_old_handles_leave_the_next_array_alone(replicas):
         command("free", "grid")
         # One of the arrays has the same address.
         successors = [mcomp.put(name, np.full(SIZE, 7)) for name in ["grid", "b", "c"][:replicas]]
-        assert allocation.addr in [array._allocation.addr for array in successors]
+        assert allocation.addr in [array._storage.allocation.addr for array in successors]
 
         uses = [
             old.read, lambda: old[0], lambda: old[::2], lambda: old[::100],

@@ -9,7 +9,7 @@ import os
 import random
 import warnings
 
-import mcomp._array._transfer
+import mcomp._storage._transfer
 import ml_dtypes
 import numpy as np
 import pytest
@@ -239,23 +239,27 @@ def test_random_indices(servers, split, monkeypatch):
             "align_rows": local.ndim > 0 and local[:1].nbytes <= 4096 and cases.random() < 0.3
         }
         options["split"] = split
-        options["order"] = "C" if options["align_rows"] else mcomp._array._transfer.order_of(local)
+        options["order"] = (
+            "C" if options["align_rows"] else mcomp._storage._transfer.order_of(local)
+        )
         shared = servers.put("indexed", local, replace=True, **options)
         # Small arrays get several pieces too.
         monkeypatch.setattr(
-            mcomp._array._transfer, "_MAX_OFFSETS", cases.choice([max(local.size // 8, 2), 1 << 16])
+            mcomp._storage._transfer,
+            "_MAX_OFFSETS",
+            cases.choice([max(local.size // 8, 2), 1 << 16]),
         )
         monkeypatch.setattr(mcomp._display, "PART", cases.choice([3 * 4096, 64 << 20]))
         monkeypatch.setattr(
-            mcomp._array._transfer,
+            mcomp._storage._transfer,
             "SLAB_BYTES",
             max(local.nbytes // 5, 8) if cases.random() < 0.5 else 8 << 20,
         )
-        monkeypatch.setattr(mcomp._array._transfer, "_REQUEST_BYTES", cases.choice([0, 32 << 10]))
+        monkeypatch.setattr(mcomp._storage._transfer, "_REQUEST_BYTES", cases.choice([0, 32 << 10]))
         monkeypatch.setattr(
-            mcomp._array._mask, "MAX_POSITIONS", cases.choice([max(local.size // 20, 1), 1 << 18])
+            mcomp._storage._mask, "MAX_POSITIONS", cases.choice([max(local.size // 20, 1), 1 << 18])
         )
-        monkeypatch.setattr(mcomp._array._mask, "_CHUNK_ELEMENTS", cases.choice([5, 300]))
+        monkeypatch.setattr(mcomp._storage._mask, "_CHUNK_ELEMENTS", cases.choice([5, 300]))
         for _ in range(20):
             index, compare = (
                 cases.index(local),

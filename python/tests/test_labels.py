@@ -8,7 +8,7 @@ import mcomp
 import ml_dtypes
 import numpy as np
 import pytest
-from mcomp import _values
+from mcomp import _named_bytes
 from support import command
 
 DIMS = ("time", "länge")
@@ -132,7 +132,7 @@ def test_an_object_takes_no_labels(name):
 )
 def test_a_forged_label_raises_but_leaves_the_elements_readable(cluster, name, key, text):
     layout = "array", '{"dtype":"|u1","itemsize":1,"shape":[1],"order":"C"}'
-    _values.store(cluster._core, name, b"\7", 1, (layout, (key, text)))
+    _named_bytes.store(cluster._core, name, b"\7", 1, (layout, (key, text)))
     array = mcomp.attach(name)
     with pytest.raises(ValueError, match=f"invalid {key} label"):
         getattr(array, key)
@@ -185,7 +185,9 @@ def test_ls_describes_arrays():
         for dtype in "?", "u1", "c16", "M8[s]", ">i2", "U3", "i1,i1", "bfloat16":
             mcomp.create(dtype, (), dtype)
         mcomp.create("growing", (0, 180), "f4", maxshape=(1000, 180))
-        _values.store(cluster._core, "forged", None, 1, (("array", growing), ("dims", '["x"]')))
+        _named_bytes.store(
+            cluster._core, "forged", None, 1, (("array", growing), ("dims", '["x"]'))
+        )
         mcomp.create("fortran", (2, 3), "f4", order="F")
         header, *lines = command("ls").splitlines()
         _, *matches = command("ls", "fo").splitlines()

@@ -12,7 +12,7 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
-from mcomp._array import _label
+from mcomp._storage import _label
 from numpy.testing import assert_array_equal
 from support import ROOT, TIMEOUT, run
 
@@ -101,7 +101,10 @@ def test_valid_labels(name):
             forge(name, label, max(size, 1))
             array = mcomp.attach(name)
             assert list(array.maxshape) == label.get("shape", label.get("maxshape"))
-            assert list((array._capacity or array._whole).strides) == example["strides"]
+            assert (
+                list((array._storage.capacity or array._storage.whole).strides)
+                == example["strides"]
+            )
             written = _label.new_layout(array.dtype, (), "C").label
             assert json.loads(written)["dtype"] == label["dtype"]
             if "shared_length" in label:
@@ -171,7 +174,10 @@ def check_languages_agree(specs):
             array = mcomp.attach(f"python/{at}")
             shards = shards_of(array.name)
             for name in f"c/{at}", f"rust/{at}":
-                assert mcomp.attach(name)._allocation.labels == array._allocation.labels, spec
+                assert (
+                    mcomp.attach(name)._storage.allocation.labels
+                    == array._storage.allocation.labels
+                ), spec
                 assert mcomp.attach(name).shape == tuple(spec["shape"])
                 assert shards_of(name) == shards, spec
             assert in_rust[at] == shards, spec
@@ -197,7 +203,9 @@ def test_an_array_is_the_same_in_each_language_and_after_a_resume(tmp_path, serv
 
     with mcomp.scratch(later, "32MiB", resume=tmp_path):
         check_languages_agree(specs)
-        split = [at for at in range(20) if mcomp.attach(f"python/{at}")._allocation.is_split]
+        split = [
+            at for at in range(20) if mcomp.attach(f"python/{at}")._storage.allocation.is_split
+        ]
         assert any(specs[at]["maxshape"] for at in split)
         for at in split:
             create(f"new/{at}", specs[at], True)

@@ -11,7 +11,7 @@ import pandas as pd
 import pytest
 import xarray as xr
 from distributed import Client
-from mcomp._jobs import _once
+from mcomp import _keys
 
 SHAPE = (6, 5, 4)
 IDS = np.array([5, 0, 5, -1, 2, 2, 0])
@@ -203,7 +203,7 @@ def test_a_key_needs_a_shuffle_that_can_be_repeated(name):
 
 def test_forget_stops_the_late_chunks_of_a_failed_call(name):
     hits = mcomp.create(name, 2, "i8")
-    with _once.chunk_keys(hits, "key", ((1, 1),), 2) as keys:
+    with _keys.chunk_keys(hits._storage, "key", ((1, 1),), 2) as keys:
         hits.add_at(0, 1, once=keys[0])
     hits.forget()
     for _ in ("without tables", "with those of the next round"):

@@ -8,7 +8,7 @@ import operator
 import signal
 import sys
 
-import mcomp._array._transfer
+import mcomp._storage._transfer
 import ml_dtypes
 import numpy as np
 import pandas as pd
@@ -236,7 +236,7 @@ def test_put_accepts_values_that_stay(name):
 @pytest.mark.parametrize("part", [8192, 64 << 20])
 def test_source_and_target_may_overlap(name, part, monkeypatch):
     monkeypatch.setattr(mcomp._display, "PART", part)
-    monkeypatch.setattr(mcomp._array._transfer, "_MAX_OFFSETS", 1000)
+    monkeypatch.setattr(mcomp._storage._transfer, "_MAX_OFFSETS", 1000)
     local = np.arange(600_000)
     array = mcomp.put(name, local)
     early, late = slice(None, -1), slice(1, None)
@@ -253,7 +253,7 @@ def test_source_and_target_may_overlap(name, part, monkeypatch):
                 local[target] = local[source]
                 assert np.array_equal(array[...], local)
         mcomp.raw.write((name, 8), memory[early])
-        mcomp.raw.read_into(array._allocation.addr, memory[late])
+        mcomp.raw.read_into(array._storage.allocation.addr, memory[late])
         local[2:], local[1] = local[:-2], local[0]
         assert np.array_equal(memory, local)
 
@@ -273,7 +273,8 @@ def look(value, depth):
 
 array = mcomp.create(sys.argv[1], (1000, 1000))
 with array.map() as memory, mcomp.lock(sys.argv[1]) as held:
-    values = [array, memory, held, mcomp.batch(), mcomp.connect(), *mcomp._mappings._all.values()]
+    values = [array, memory, held, mcomp.batch(), mcomp.connect()]
+    values += mcomp._mapping_registry._all.values()
 try:
     array[...] = [1, 2]
 except ValueError as error:

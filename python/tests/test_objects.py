@@ -22,7 +22,7 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
-from mcomp import _values
+from mcomp import _named_bytes
 from mcomp._objects import _codec
 from mcomp.shared_memory import SharedMemory
 from support import memory_below, program, run
@@ -155,7 +155,7 @@ def test_get_reads_arrays_lists_of_numbers_and_plain_bytes(name):
     for numbers in [1, -(2**63)], [[0.5], [ODD_NAN]], [[True]] * 2:
         assert mcomp.put(name, numbers, replace=True).shape == np.shape(numbers)
         assert_same(mcomp.get(name), numbers)
-    _values.store(mcomp._default._core, name, b"", 0, replace=True)
+    _named_bytes.store(mcomp._default._core, name, b"", 0, replace=True)
     assert mcomp.get(name) == b""
 
 

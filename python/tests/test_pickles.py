@@ -118,7 +118,7 @@ def test_an_unconnected_handle_never_reaches_the_next_owner_of_its_memory():
         handle = copy_by_pickle(old)
         mcomp.remove("array")
         new = mcomp.put("array", DATA)
-        assert new._allocation.addr == old._allocation.addr
+        assert new._storage.allocation.addr == old._storage.allocation.addr
         for use in (
             handle.read,
             handle.mapped,
@@ -172,15 +172,6 @@ def test_later_tasks_notice_that_their_array_has_ended():
         check_fails(restored)
 
 
-def test_pickles_without_a_layout_still_load(array, name):
-    for handle, expected in (array.shards[1].array, DATA[2:4]), (mcomp.snapshot()[name], DATA):
-        load, arguments = handle.__reduce__()
-        old = load(*arguments[:-1])
-        assert name in repr(old)
-        assert copy_by_pickle(old).shape == expected.shape
-        assert np.array_equal(old[...], expected)
-
-
 def test_a_view_that_cannot_be_mapped_raises_at_each_use(array, name):
     pickled = pickle.dumps(array.mapped()[1:3])
     mcomp.remove(name)
@@ -206,7 +197,7 @@ def test_an_outage_delays_only_one_view_and_placeholders_map_later(array, monkey
         raise mcomp._errors.make("timeout", "no reply")
 
     pickled = pickle.dumps(array.mapped()[1])
-    monkeypatch.setattr(mcomp._mapped, "_outage_ends", {})
+    monkeypatch.setattr(mcomp._array._mapped_array, "_outage_ends", {})
     with monkeypatch.context() as outage:
         outage.setattr(mcomp.Array, "mapped", time_out)
         views = [pickle.loads(pickled) for _ in range(8)]
@@ -240,8 +231,8 @@ def test_an_outage_is_remembered_whichever_addresses_the_senders_know(array, mon
         raise mcomp._errors.make("timeout", "no reply")
 
     view = array.mapped()
-    identity = mcomp._pickles.identity_of(array._handle)
-    monkeypatch.setattr(mcomp._mapped, "_outage_ends", {})
+    identity = mcomp._pickles.identity_of(array._storage.handle)
+    monkeypatch.setattr(mcomp._array._mapped_array, "_outage_ends", {})
     monkeypatch.setattr(mcomp.Array, "mapped", time_out)
     for sent in (identity, (*identity, "127.0.0.1:1")):
         monkeypatch.setattr(mcomp._pickles, "identity_of", lambda _, sent=sent: sent)

@@ -11,7 +11,7 @@ import mcomp
 import numpy as np
 import pytest
 import zarr
-from mcomp import _places, _store, _values
+from mcomp import _named_bytes, _places, _put_get
 from mcomp.zarr import Store
 from support import command, program, stop
 from zarr.abc.store import SuffixByteRequest
@@ -125,7 +125,7 @@ def test_concurrent_creators_can_use_all_memory():
 
 def before_each_read(monkeypatch, action):
     """Runs `action` whenever a reader has chosen a version, and is about to read it."""
-    read_version = _values.read_version
+    read_version = _named_bytes.read_version
 
     def interrupted(core, name, read, *arguments, **options):
         def read_later(version):
@@ -134,7 +134,7 @@ def before_each_read(monkeypatch, action):
 
         return read_version(core, name, read_later, *arguments, **options)
 
-    monkeypatch.setattr(_values, "read_version", interrupted)
+    monkeypatch.setattr(_named_bytes, "read_version", interrupted)
 
 
 def replacing(put, size):
@@ -188,7 +188,7 @@ def test_other_handles_of_a_retained_version_fail(small_cluster, replicas):
 def test_a_reader_whose_session_has_ended_tries_again(monkeypatch):
     mcomp.put("value", np.zeros(3))
     others = sessions()
-    read = _store._read
+    read = _put_get._read
     steps = iter([1, 2])
 
     def interrupted(core, version):
@@ -200,7 +200,7 @@ def test_a_reader_whose_session_has_ended_tries_again(monkeypatch):
             command("session", "end", session)
         return read(core, version)
 
-    monkeypatch.setattr(_store, "_read", interrupted)
+    monkeypatch.setattr(_put_get, "_read", interrupted)
     with mcomp.connect() as reader:
         assert reader.get("value").tolist() == [2, 2, 2]
 
@@ -212,11 +212,11 @@ def read(version):
     print("retained")
     sys.stdin.readline()
     return version.read(slice(None))
-_, data = mcomp._values.read_version(mcomp._default._core, "value", read, is_contended=True)
+_, data = mcomp._named_bytes.read_version(mcomp._default._core, "value", read, is_contended=True)
 print(set(data))
 """
     mcomp.put("value", np.ones(1400 * KIB, "u1"))
-    with program("import mcomp._values\n" + code) as reader:
+    with program("import mcomp._named_bytes\n" + code) as reader:
         assert reader.stdout.readline() == "retained\n"
         end(reader)
         for _ in range(3):
@@ -239,13 +239,13 @@ def test_a_reader_that_lost_a_race_waits_once_and_without_commands(monkeypatch):
         nonlocal now
         now += 7
         mcomp.remove("value")
-        return version.read(_values.WHOLE)
+        return version.read(_named_bytes.WHOLE)
 
     clock = SimpleNamespace(monotonic=lambda: now, sleep=sleep)
-    monkeypatch.setattr(_values, "time", clock)
+    monkeypatch.setattr(_named_bytes, "time", clock)
     monkeypatch.setattr(_places, "time", clock)
     with mcomp.connect() as reader:
-        assert _values.read_version(reader._core, "value", remove_late, wait=10) is None
+        assert _named_bytes.read_version(reader._core, "value", remove_late, wait=10) is None
         assert sessions() <= before
     assert now == 10
 
@@ -255,14 +255,14 @@ def test_the_second_read_of_busy_shards_succeeds(monkeypatch):
     array = zarr.create_array(Store("z"), shape=(128,), chunks=(2,), shards=(8,), dtype="u1")
     array[:] = 1
     shard = np.frombuffer(mcomp.get("z/c/0"), "u1")
-    read = _values.Version.read
+    read = _named_bytes.Version.read
 
     def then_replace(version, part):
         data = read(version, part)
         put_chunk(version.allocation.name.removeprefix("z/"), shard)
         return data
 
-    monkeypatch.setattr(_values.Version, "read", then_replace)
+    monkeypatch.setattr(_named_bytes.Version, "read", then_replace)
     with pytest.raises(FileNotFoundError, match="read it again"):
         array[2:4]
     for _ in range(2):
@@ -287,7 +287,9 @@ def test_many_readers_beside_a_writer():
             if number == 0:
                 mcomp.put("value", np.full(100 * KIB, step, "u1"), replace=True)
             else:
-                version, [data] = _values.load(mcomp._default._core, "value", is_contended=True)
+                version, [data] = _named_bytes.load(
+                    mcomp._default._core, "value", is_contended=True
+                )
                 assert data == data[:1] * version.allocation.size
 
     mcomp.put("value", np.zeros(100 * KIB, "u1"))

@@ -8,7 +8,7 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
-import mcomp._array._transfer
+import mcomp._storage._transfer
 import numpy as np
 import pytest
 from support import run
@@ -16,7 +16,7 @@ from support import run
 
 @pytest.fixture
 def small_pieces(monkeypatch):
-    monkeypatch.setattr(mcomp._array._transfer, "_MAX_OFFSETS", 7)
+    monkeypatch.setattr(mcomp._storage._transfer, "_MAX_OFFSETS", 7)
     monkeypatch.setattr(mcomp._display, "PART", 3 * 4096)
 
 
@@ -45,9 +45,9 @@ def test_a_late_error_changes_nothing(name):
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("method", ["__setitem__", "add_at"])
 def test_an_error_after_the_first_piece_has_an_unknown_outcome(name, method, monkeypatch):
-    array, send = mcomp.create(name, 100), mcomp._array._transfer._send_piece
+    array, send = mcomp.create(name, 100), mcomp._storage._transfer._send_piece
     monkeypatch.setattr(
-        mcomp._array._transfer,
+        mcomp._storage._transfer,
         "_send_piece",
         lambda *arguments: (send(*arguments), mcomp.remove(name)),
     )
@@ -85,7 +85,7 @@ def test_aligned_rows_work_with_all_kinds_of_access(name):
     local = np.arange(15, dtype="u1").reshape(5, 3)
     mcomp.put(name, np.asfortranarray(local), align_rows=True)
     array = pickle.loads(pickle.dumps(mcomp.attach(name)))
-    assert json.loads(dict(array._allocation.labels)["array"])["row_stride"] == 4
+    assert json.loads(dict(array._storage.allocation.labels)["array"])["row_stride"] == 4
     with array.map() as memory:
         assert (memory.strides, array.nbytes) == ((4, 1), 15)
         memory[0] = local[0] = 20
@@ -113,7 +113,7 @@ def test_only_rows_inside_a_block_can_be_aligned(name):
     ("rows", "length"), [(3, 512), (5, 100), (40, 4096), (200, 400), (40, 3000)]
 )
 def test_rows_do_not_tear(name, rows, length, monkeypatch):
-    monkeypatch.setattr(mcomp._array._transfer, "_MAX_OFFSETS", 150)
+    monkeypatch.setattr(mcomp._storage._transfer, "_MAX_OFFSETS", 150)
     monkeypatch.setattr(mcomp._display, "PART", 25 * 4096)
     array = mcomp.create(name, (rows, length), "u1", align_rows=length.bit_count() > 1)
     indices = [

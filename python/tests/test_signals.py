@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 import mcomp
 import numpy as np
 import pytest
-from mcomp._array import _signals
+from mcomp._write import _signals
 from support import TIMEOUT
 
 INDICES = [

@@ -15,7 +15,7 @@ import pytest
 import xarray as xr
 import zarr
 from distributed import Client
-from mcomp._array import _transfer
+from mcomp._storage import _transfer
 from support import TIMEOUT, command, run, wait_until
 
 CUBE = np.arange(7 * 5 * 6, dtype="f4").reshape(7, 5, 6)

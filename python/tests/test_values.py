@@ -10,7 +10,7 @@ import joblib
 import mcomp
 import pytest
 import zarr
-from mcomp import _values
+from mcomp import _named_bytes
 from mcomp.shared_memory import ShareableList, SharedMemory
 from mcomp.zarr import Store
 from support import command, run, wait_until
@@ -35,7 +35,7 @@ def core(own_cluster):
 
 
 def replace(name, data):
-    _values.store(mcomp._default._core, name, data, len(data), replace=True)
+    _named_bytes.store(mcomp._default._core, name, data, len(data), replace=True)
 
 
 def in_threads(count, function):
@@ -51,15 +51,15 @@ def in_threads(count, function):
 
 def after_first_read(monkeypatch, action):
     """Runs `action` between the first read of a version and the next one."""
-    read = _values.Version.read
+    read = _named_bytes.Version.read
 
     def interrupted(version, part):
-        monkeypatch.setattr(_values.Version, "read", read)
+        monkeypatch.setattr(_named_bytes.Version, "read", read)
         data = read(version, part)
         action()
         return data
 
-    monkeypatch.setattr(_values.Version, "read", interrupted)
+    monkeypatch.setattr(_named_bytes.Version, "read", interrupted)
 
 
 def test_the_ranges_of_one_call_have_one_version(core, monkeypatch):
@@ -176,7 +176,7 @@ class Failing:
 def test_a_failed_store_leaves_one_version(core, error, call, is_done):
     replace("file", b"old")
     with pytest.raises(error):
-        _values.store(Failing(core, call, error, is_done), "file", b"new", 3, (), True)
+        _named_bytes.store(Failing(core, call, error, is_done), "file", b"new", 3, (), True)
     assert mcomp.get("file") == (b"new" if (call, is_done) == ("publish", True) else b"old")
     wait_until(lambda: command("--json", "ls").count('"addr"') == 1)
 

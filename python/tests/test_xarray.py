@@ -164,7 +164,7 @@ def test_a_slow_replacement_leaves_the_variables_of_a_later_one(name, monkeypatc
         # This can reuse the address of the old variable.
         mcomp.create(f"{name}/other", ())
 
-    monkeypatch.setattr(mcomp._values.Drafts, "publish_all", publish_and_pause)
+    monkeypatch.setattr(mcomp._named_bytes.Drafts, "publish_all", publish_and_pause)
     mcomp.xarray.put(name, xr.Dataset({"a": 2}), replace=True)
     assert_identical(mcomp.xarray.attach(name), dataset)
     assert f"{name}/other" in mcomp.ls(name)

@@ -26,20 +26,24 @@ import importlib
 import os
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _cluster, _mappings, _resident  # noqa: F401 (the native module calls _resident)
+from mcomp import (
+    _cluster,
+    _mapping_registry,
+    _resident,  # noqa: F401 (the native module calls _resident)
+)
 from mcomp import errors as errors
 from mcomp import raw as raw
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster
 from mcomp._errors import Error
-from mcomp._mappings import pin, sync
+from mcomp._mapping_registry import pin, sync
 from mcomp._objects import _copies
 
 if TYPE_CHECKING:
     from mcomp import shared_memory as shared_memory
     from mcomp import xarray as xarray
     from mcomp import zarr as zarr
-    from mcomp._array import Array
+    from mcomp._array._shared_array import Array
     from mcomp._jobs._scratch import Scratch
     from mcomp._shards import Shard
     from mcomp._snapshots import Snapshot
@@ -49,7 +53,7 @@ if TYPE_CHECKING:
 _default = _cluster.default_cluster
 atexit.register(_default.close)
 atexit.register(_copies.release)
-os.register_at_fork(after_in_child=_mappings.renew_after_fork)
+os.register_at_fork(after_in_child=_mapping_registry.renew_after_fork)
 
 
 def connect(
@@ -262,7 +266,7 @@ __all__ = [
 ]  # fmt: skip
 
 # We import these on first use, so that `import mcomp` is fast and does not require NumPy.
-_LAZY_CLASSES = {"Array": "_array", "Shard": "_shards", "Snapshot": "_snapshots"}
+_LAZY_CLASSES = {"Array": "_array._shared_array", "Shard": "_shards", "Snapshot": "_snapshots"}
 _LAZY_MODULES = ["shared_memory", "xarray", "zarr"]
 
 

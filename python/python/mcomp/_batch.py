@@ -7,24 +7,17 @@ import functools
 import numbers
 import operator
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any
 
-from mcomp import _pickles
+from mcomp import _core, _keys, _pickles
 from mcomp._client import reports_change
 from mcomp._errors import Error, make, partly_done
-from mcomp._jobs import _once
 from mcomp._places import Place, find, handle_of, locate
 
 if TYPE_CHECKING:
-    from mcomp import _core
-    from mcomp._array import Array
-
-
-class _Cluster(Protocol):
-    """What a batch needs from `mcomp.Cluster`, which imports this module."""
-
-    @property
-    def _core(self) -> _core.Cluster: ...
+    from mcomp._array._shared_array import Array
+    from mcomp._storage._storage import Storage
+    from mcomp._write._write import Operation
 
 
 class Batch:  # numpydoc ignore=PR01
@@ -61,16 +54,16 @@ class Batch:  # numpydoc ignore=PR01
     ([[4, 5], [0, 1]], [2, 2])
     """
 
-    def __init__(self, cluster: _Cluster) -> None:
+    def __init__(self, core: _core.Cluster) -> None:
         self.results: list[Any] = []
-        self._core = cluster._core
+        self._core = core
         self._has_ended = False
         self._find = functools.cache(find)
         self._items: list[_core._BatchItem] = []
         # The keys of the queued additions, each with its array's generation.
         self._keys: builtins.set[tuple[int, _core.Key]] = set()
-        # For each array that can grow, by `id`: that array, and the rows that we last saw in it.
-        self._known_rows: dict[int, tuple[Array, Array]] = {}
+        # For each array that can grow, the rows that we last saw in it.
+        self._known_rows: dict[Storage, Storage] = {}
         # For the position of each `get`, a function that returns its elements once they are read.
         self._getters: dict[int, Callable[[], Any]] = {}
 
@@ -141,11 +134,11 @@ class Batch:  # numpydoc ignore=PR01
         >>> batch.results
         [array([9, 1]), array([18,  2])]
         """
-        from mcomp._array._view import is_element
+        from mcomp._storage._view import is_element
 
         handle = self._handle_of(array)
-        view = self._rows_for(array, index)._whole.select(index)
-        found = array._zeros(view)
+        view = self._rows_for(array._storage, index).whole.select(index)
+        found = array._storage.zeros(view)
         ordered_view, ordered = view.in_memory_order(found, array.order)
         packed = ordered if ordered.flags.c_contiguous else ordered.copy("C")
         is_scalar = is_element(index, view)
@@ -187,21 +180,9 @@ class Batch:  # numpydoc ignore=PR01
         >>> grid[...].tolist()
         [[1, 0], [0, 1]]
         """
-        from mcomp._array import _index, _transfer
+        self._items.append(self._item(array, index, value, "assign", _keys.UNSET))
 
-        handle = self._handle_of(array)
-        view, data = self._rows_for(array, index)._assignment(index, value)
-        if view.kind is _index.Kind.FIELDS:
-            raise make(
-                "usage", f"a batch cannot assign the fields {index!r} at once: set() each of them"
-            )
-        if view.size > 0 and view.is_contiguous() and data.flags.c_contiguous:
-            self._items.append(("write", handle, view.offset, data.tobytes()))
-        else:
-            copy = _transfer.native_data(data, copy=True)
-            self._items.append(("write_strided", handle, view.selection(), copy))
-
-    def add_at(self, array: Array, index: Any, values: Any, *, once: Any = _once.UNSET) -> None:
+    def add_at(self, array: Array, index: Any, values: Any, *, once: Any = _keys.UNSET) -> None:
         """Queue ``array.add_at(index, values, once=once)``.
 
         A batch of only reads and `add_at` takes one round trip for up to 128 operations per server.
@@ -245,25 +226,26 @@ class Batch:  # numpydoc ignore=PR01
         >>> sums[:].tolist(), counts[:].tolist()
         ([0.5, 0.0, 3.0], [1, 0, 2])
         """
-        from mcomp._array import _accumulate, _transfer
+        item = self._item(array, index, values, "add", once)
+        if _keys.check_key(once, "add_at"):
+            identity = array._storage.allocation.generation, _core.Key(once)
+            if identity in self._keys:
+                raise make(
+                    "usage",
+                    f"the batch already adds to {array.name!r} with the key {once!r}: "
+                    "give each call its own key",
+                )
+            self._keys.add(identity)
+        self._items.append(item)
+
+    def _item(
+        self, array: Array, index: Any, value: Any, operation: Operation, key: Any
+    ) -> _core._BatchItem:
+        from mcomp._write import _updates
 
         handle = self._handle_of(array)
-        has_key = _once.check_key(once, "add_at")
-        view, data = self._rows_for(array, index)._operands("add", index, values, has_key=has_key)
-        operands = _accumulate.type_name(view), _transfer.native_data(data, copy=True)
-        if not has_key:
-            self._items.append(("add_strided", handle, view.selection(), operands))
-            return
-        keys, key = _once.resolve(handle, array._layout, once)
-        identity = array._allocation.generation, key
-        if identity in self._keys:
-            raise make(
-                "usage",
-                f"the batch already adds to {array.name!r} with the key {once!r}: "
-                "give each call its own key",
-            )
-        self._items.append(("add_once", handle, view.selection(), (keys, key, *operands)))
-        self._keys.add(identity)
+        write = _updates.write_to(self._rows_for(array._storage, index), index, operation, key)
+        return _updates.batch_item(write, value, handle)
 
     def _check_open(self) -> None:
         if self._has_ended:
@@ -275,41 +257,41 @@ class Batch:  # numpydoc ignore=PR01
 
     def _handle_of(self, array: Array) -> _core.Cluster:
         """Return a handle for the array's allocation that uses this batch's client."""
-        from mcomp._array import Array
+        from mcomp._array._shared_array import Array
 
         self._check_open()
         if not isinstance(array, Array):
             raise TypeError(
                 f"expected an Array, not a {type(array).__name__}: pass the result of attach()"
             )
-        if array._handle.name != self._core.name:
+        if array._storage.handle.name != self._core.name:
             raise make(
                 "usage",
-                f"{array.name!r} belongs to cluster {array._handle.name!r}: "
+                f"{array.name!r} belongs to cluster {array._storage.handle.name!r}: "
                 "create the batch on that cluster",
             )
-        if array._handle.fence not in (None, self._core.fence):
+        if array._storage.handle.fence not in (None, self._core.fence):
             raise make(
                 "usage",
                 f"{array.name!r} was attached under a lock: "
                 "create the batch on the client that lock() yielded",
             )
-        return handle_of(self._core, array._allocation)
+        return handle_of(self._core, array._storage.allocation)
 
-    def _rows_for(self, array: Array, index: Any) -> Array:
+    def _rows_for(self, array: Storage, index: Any) -> Storage:
         """Return an array in which `index` selects the same elements as in `array`.
 
         Indexing an array that can grow costs a round trip for its length, which would defeat the
         purpose of a batch. But it never shrinks, so we needn't ask again about a row that exists.
         """
-        if array._capacity is None:
+        if array.capacity is None:
             return array
         row = index[0] if isinstance(index, tuple) and index else index
-        _, known = self._known_rows.get(id(array), (array, None))
+        known = self._known_rows.get(array)
         is_number = isinstance(row, numbers.Integral) and not isinstance(row, bool)
-        if known is None or not (is_number and 0 <= row < len(known)):
-            known = array._frozen()
-            self._known_rows[id(array)] = array, known
+        if known is None or not (is_number and 0 <= row < known.shape[0]):
+            known = array.frozen()
+            self._known_rows[array] = known
         return known
 
 

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from mcomp import _core, _mappings, _pickles, _values
+from mcomp import _core, _mapping_registry, _named_bytes, _pickles
 from mcomp._batch import Batch
 from mcomp._client import Client, acquire_lock, open_core, reports_change
 from mcomp._core import Allocation
@@ -24,7 +24,7 @@ from mcomp._places import Place, forget_handles, locate
 if TYPE_CHECKING:
     from numpy.typing import DTypeLike, NDArray
 
-    from mcomp._array import Array
+    from mcomp._array._shared_array import Array
     from mcomp._snapshots import Snapshot
 
 
@@ -136,7 +136,7 @@ class Cluster:
         >>> mcomp.ls("temporary")
         []
         """
-        _mappings.stop_lingering()
+        _mapping_registry.stop_lingering()
         opened = self._client.opened
         if isinstance(self._client, _pickles.PickledClient):
             # All unpickled copies share one native client, so another copy might have used it. If
@@ -222,7 +222,7 @@ class Cluster:
         >>> squares[:].tolist()
         [0, 1, 4, 9]
         """
-        return Batch(self)
+        return Batch(self._core)
 
     # Arrays and other named values
 
@@ -333,25 +333,13 @@ class Cluster:
         >>> sst.dims, sst.attrs["units"], sst[:].tolist()
         (('time',), 'K', [nan, nan])
         """
-        from mcomp import _array, _shards
+        from mcomp._array._shared_array import Array
+        from mcomp._shards import Options, Placement
+        from mcomp._write import _create
 
-        placement = _shards.Placement.of(server, split)
-        return _array.create(
-            self._core,
-            name,
-            shape,
-            dtype,
-            order,
-            lifetime,
-            align_rows,
-            placement,
-            dims=dims,
-            attrs=attrs,
-            fill_value=fill_value,
-            maxshape=maxshape,
-            replace=replace,
-            exist_ok=exist_ok,
-        )
+        place = Placement.of(server, split)
+        options = Options(dtype, order, dims, attrs, maxshape, align_rows, place, replace, exist_ok)
+        return Array(_create.create(self._core, name, shape, fill_value, lifetime, options))
 
     @overload
     def put(  # numpydoc ignore=GL08
@@ -512,24 +500,12 @@ class Cluster:
         >>> mcomp.get("model")
         {'step': 7, 'weights': array([1., 1.])}
         """
-        from mcomp import _shards, _store
+        from mcomp import _put_get
+        from mcomp._shards import Options, Placement
 
-        core = self._core
-        placement = _shards.Placement.of(server, split)
-        return _store.put(
-            core,
-            name,
-            value,
-            replace,
-            allow_pickle,
-            align_rows,
-            placement,
-            dtype=dtype,
-            order=order,
-            dims=dims,
-            attrs=attrs,
-            exist_ok=exist_ok,
-        )
+        place = Placement.of(server, split)
+        options = Options(dtype, order, dims, attrs, None, align_rows, place, replace, exist_ok)
+        return _put_get.put(self._core, name, value, allow_pickle, options)
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:
         """Load the value stored under a name.
@@ -591,9 +567,9 @@ class Cluster:
         >>> mcomp.get("settings")
         {'rate': 0.5, 'layers': (64, 64)}
         """
-        from mcomp import _store
+        from mcomp import _put_get
 
-        return _store.get(self._core, name, allow_pickle, wait)
+        return _put_get.get(self._core, name, allow_pickle, wait)
 
     def attach(self, name: str, *, mode: Literal["r+", "r"] = "r+", wait: float = 0) -> Array:
         """Open an existing shared array, without copying its elements.
@@ -632,9 +608,9 @@ class Cluster:
         >>> grid.shape, grid.dtype
         ((2, 3), dtype('float32'))
         """
-        from mcomp import _array
+        from mcomp._array import _shared_array
 
-        return _array.attach(self._core, name, mode, wait)
+        return _shared_array.attach(self._core, name, mode, wait)
 
     @reports_change
     def remove(self, name: str, *, recursive: bool = False, missing_ok: bool = False) -> None:
@@ -672,9 +648,9 @@ class Cluster:
         >>> mcomp.ls()
         ['run2']
         """
-        _mappings.stop_lingering()
+        _mapping_registry.stop_lingering()
         found = None if recursive else self._core.find(name)
-        if found is not None and _values.DATASET in dict(found.labels):
+        if found is not None and _named_bytes.DATASET in dict(found.labels):
             raise make(
                 "usage", f"{name!r} is a dataset: pass recursive=True to remove its variables too"
             )

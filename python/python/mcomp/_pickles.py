@@ -7,7 +7,7 @@ tests/test_imports.py lists them.
 
 A loader only stores the reference, and the object connects at its first use. Dask unpickles a
 task's arguments outside of the task, where an exception ends the worker, and also in its scheduler,
-which might have no access to the cluster. Mapped views are an exception: see `_mapped`.
+which might have no access to the cluster. Mapped views are an exception: see `_mapped_array`.
 """
 
 from __future__ import annotations
@@ -34,6 +34,13 @@ The addresses belong to servers that the sender has learned of since it started.
 receiver find the cluster after all servers have left the addresses in the configuration.
 """
 
+JOBLIB_PROTOCOL = 3
+"""The pickle protocol that joblib uses to hash arguments.
+
+joblib offers no hook for cache keys. So when we are pickled with this protocol, we assume that
+joblib is the caller, and add a checksum of the contents to the pickle.
+"""
+
 _MAX_ADDRESSES = 3
 """One live server is enough to learn of all others, and a pickle should stay small."""
 
@@ -58,8 +65,8 @@ class Reference(NamedTuple):
     location: tuple[Any, ...]
     """The cluster and allocation of a live array, or the path and fingerprint of a snapshot."""
 
-    label: str | None
-    """The JSON text with the dtype and shape. Pickles from earlier builds lack it."""
+    label: str
+    """The JSON text with the dtype and shape."""
 
 
 class PickledClient(Client):
@@ -247,7 +254,7 @@ def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
 
 
 class Placeholder:
-    """The base class of `_mapped.UnmappedView`, for modules that must not import NumPy."""
+    """The base class of `_mapped_array.UnmappedView`, for modules that must not import NumPy."""
 
     __slots__ = ()
 

@@ -1,14 +1,14 @@
 """Where an array's rows live: the `server` and `split` arguments, and the resulting shards.
 
 The Rust client decides where a split array is cut, and which rows belong to each shard. An array in
-order "F" is split along its last axis. For such an array, "row" in `Array._rows` means one position
-along that axis, which in a matrix is a column.
+order "F" is split along its last axis. For such an array, "row" in `Storage.rows` means one
+position along that axis, which in a matrix is a column.
 """
 
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -16,7 +16,9 @@ from mcomp import _core
 from mcomp._errors import make
 
 if TYPE_CHECKING:
-    from mcomp._array import Array
+    from numpy.typing import DTypeLike
+
+    from mcomp._array._shared_array import Array
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,12 +74,12 @@ class Shard:
     @property
     def host(self) -> str:
         """The IP address of the server's machine, for placing Dask or Ray tasks there."""
-        return self.array._handle.host(self.server)
+        return self.array._storage.handle.host(self.server)
 
     @property
     def is_local(self) -> bool:
         """Whether the server runs on the same machine as this process."""
-        return self.array._handle.is_on_this_machine(self.server)
+        return self.array._storage.handle.is_on_this_machine(self.server)
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,6 +113,24 @@ class Placement:
         An empty list lets the cluster choose.
         """
         return core.split_bytes(size, self.servers) if self.servers or self.is_split else []
+
+
+ANYWHERE = Placement([], False)
+
+
+@dataclass
+class Options:
+    """The arguments that `Cluster.create` and `Cluster.put` share, and document."""
+
+    dtype: DTypeLike | None
+    order: str | None
+    dims: Iterable[str] | None
+    attrs: Mapping[str, Any] | None
+    maxshape: Any
+    align_rows: bool
+    placement: Placement
+    replace: bool
+    exist_ok: bool
 
 
 def _server_ids(split: Any) -> list[int]:

@@ -16,13 +16,13 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mcomp import _core, _display, _pickles, _store, _values
+from mcomp import _core, _display, _named_bytes, _pickles, _put_get
 from mcomp._client import Client, reports_change
 from mcomp._default_client import default_client
 from mcomp._errors import DeniedError, Error, NotFoundError, make
 
 if TYPE_CHECKING:
-    from mcomp._array import Array
+    from mcomp._array._shared_array import Array
 
 
 class _NoSuchKeyError(NotFoundError, KeyError):
@@ -185,11 +185,11 @@ class Snapshot:  # numpydoc ignore=PR01
 
     def __getitem__(self, name: str) -> Array:
         """Return the saved array with this name, without reading its elements yet."""
-        from mcomp._saved_array import SavedArray
+        from mcomp._array._saved_array import SavedArray, SavedStorage
 
         dataset = self._dataset
         try:
-            return SavedArray(dataset, name)
+            return SavedArray(SavedStorage(dataset, name))
         except NotFoundError as error:
             raise _NoSuchKeyError(*error.args) from None
 
@@ -224,17 +224,17 @@ class Snapshot:  # numpydoc ignore=PR01
         {'step': 7}
         """
         allocation = self._dataset.find(name)
-        _values.check_not_dataset(allocation)
+        _named_bytes.check_not_dataset(allocation)
         labels = dict(allocation.labels)
-        if _values.ARRAY in labels and _values.OBJECT not in labels:
-            return _store.value_of(self[name])
+        if _named_bytes.ARRAY in labels and _named_bytes.OBJECT not in labels:
+            return _put_get.value_of(self[name]._storage)
         # An anonymous mapping starts at a page boundary, which gives an object's buffers the
         # alignment they need.
         memory = mmap.mmap(-1, allocation.size, mmap.MAP_PRIVATE)
         _display.transfer(partial(self._dataset.read_into, name), 0, memory, name)
-        if _values.OBJECT in labels:
-            return _store.decode(name, memory, allow_pickle)
-        return memory[: _values.size_of(allocation)]
+        if _named_bytes.OBJECT in labels:
+            return _put_get.decode(name, memory, allow_pickle)
+        return memory[: _named_bytes.size_of(allocation)]
 
     @reports_change
     def restore(self, prefix: str, *, to: str | None = None) -> list[str]:

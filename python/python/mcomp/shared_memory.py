@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from mcomp import _core, _mappings, _pickles, _values
+from mcomp import _core, _mapping_registry, _named_bytes, _pickles
 from mcomp._cluster import Cluster, _unpickle, default_cluster
 from mcomp._errors import Error, ExistsError
 from mcomp._places import find
@@ -32,7 +32,7 @@ def _create(core: _core.Cluster, name: str | None, size: int) -> _core.Allocatio
     """Allocate zero-filled memory under `name`, or under an unused random name."""
     while True:
         try:
-            return _values.store(core, name or _make_filename(), None, size)
+            return _named_bytes.store(core, name or _make_filename(), None, size)
         except ExistsError:
             if name:
                 raise
@@ -109,7 +109,7 @@ class SharedMemory:
         self._size = allocation.size
         try:
             self._handle = core.open(allocation)
-            mapping = _mappings.new(self._handle, self._name)
+            mapping = _mapping_registry.new(self._handle, self._name)
         except BaseException:
             if create:
                 with contextlib.suppress(Error):

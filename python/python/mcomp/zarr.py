@@ -29,8 +29,7 @@ from zarr.core.buffer import Buffer, BufferPrototype
 from zarr.core.buffer.core import default_buffer_prototype
 from zarr.storage import StorePath
 
-from mcomp import _pickles, _values
-from mcomp._array import _JOBLIB_PROTOCOL
+from mcomp import _named_bytes, _pickles
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import ExistsError, NotFoundError
 
@@ -43,7 +42,7 @@ class _Index(NamedTuple):
     store: Store
     key: str
     request: ByteRequest
-    version: _values.Version
+    version: _named_bytes.Version
 
     def read(self, part: slice) -> bytes:
         """Read from the version that the index came from."""
@@ -130,7 +129,7 @@ class Store(_Store):
     __hash__ = None  # type: ignore[assignment]
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        hashed = {"_hashed": self._versions()} if protocol == _JOBLIB_PROTOCOL else {}
+        hashed = {"_hashed": self._versions()} if protocol == _pickles.JOBLIB_PROTOCOL else {}
         return object.__new__, (type(self),), self.__dict__ | hashed
 
     def __dask_tokenize__(self) -> bytes:
@@ -262,12 +261,14 @@ class Store(_Store):
 
     def _load(
         self, key: str, request: ByteRequest | None
-    ) -> tuple[_values.Version, Sequence[bytes]] | None:
+    ) -> tuple[_named_bytes.Version, Sequence[bytes]] | None:
         is_contended = time.monotonic() < _contended_until.get(self._prefix, 0)
         retain = is_contended and _might_be_index(request)
-        return _values.load(self._cluster._core, self._name(key), [_slice_of(request)], retain)
+        return _named_bytes.load(self._cluster._core, self._name(key), [_slice_of(request)], retain)
 
-    def _note_index(self, key: str, request: ByteRequest | None, version: _values.Version) -> None:
+    def _note_index(
+        self, key: str, request: ByteRequest | None, version: _named_bytes.Version
+    ) -> None:
         if _might_be_index(request):
             _LAST_INDEX.set(_Index(self, key, request, version))
             # zarr doesn't tell us when it is done with a shard, and this thread might go idle.
@@ -440,7 +441,7 @@ class Store(_Store):
         self, key: str, prototype: BufferPrototype | None, requests: Sequence[ByteRequest | None]
     ) -> Sequence[Buffer | None]:
         slices = [_slice_of(request) for request in requests]
-        found = _values.load(self._cluster._core, self._name(key), slices)
+        found = _named_bytes.load(self._cluster._core, self._name(key), slices)
         if found is None:
             return [None] * len(requests)
         _, parts = found
@@ -557,7 +558,7 @@ class Store(_Store):
         if not isinstance(value, Buffer):
             raise TypeError(f"the value of {key!r} is a {type(value).__name__}: pass a zarr Buffer")
         data = value.as_numpy_array().view("u1")
-        _values.store(self._cluster._core, self._name(key), data, data.nbytes, (), replace)
+        _named_bytes.store(self._cluster._core, self._name(key), data, data.nbytes, (), replace)
 
     async def delete(self, key: str) -> None:
         """Delete a key, if it exists.
@@ -638,7 +639,7 @@ class Store(_Store):
         allocation = await asyncio.to_thread(self._cluster._core.find, self._name(key))
         if allocation is None:
             raise NotFoundError(f"{self} has no key {key!r}")
-        return _values.size_of(allocation)
+        return _named_bytes.size_of(allocation)
 
     async def list(self) -> AsyncIterator[str]:
         """List all keys in the store.
@@ -742,7 +743,7 @@ def _might_be_index(request: ByteRequest | None) -> TypeGuard[ByteRequest]:
 def _slice_of(part: ByteRequest | None) -> slice:
     match part:
         case None:
-            return _values.WHOLE
+            return _named_bytes.WHOLE
         case RangeByteRequest(start, end):
             return slice(start, end)
         case OffsetByteRequest(offset):

@@ -22,7 +22,7 @@ def values_of(path):
 
 
 def grid(path, total):
-    cluster = total._handle.name
+    cluster = total._storage.handle.name
     if len(list(HOME.glob("runs/*"))) >= PAUSE_AFTER:
         (HOME / f"paused-{path}").touch()
         while not (HOME / "go").exists():

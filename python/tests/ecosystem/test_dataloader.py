@@ -1,6 +1,6 @@
 """An array is a dataset for the DataLoader of PyTorch."""
 
-import mcomp._array._transfer
+import mcomp._storage._transfer
 import numpy as np
 import pytest
 import torch

@@ -11,9 +11,12 @@ import math
 import operator
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
+
+if TYPE_CHECKING:
+    from mcomp._array._shared_array import Array
 
 _SHAPE_POSITIONS: dict[Any, int] = {
     np.empty_like: 4,
@@ -38,7 +41,7 @@ class Dispatcher:
 
 
 def _dispatch(
-    array: Any,
+    array: Array,
     function: Any,
     types: Collection[type],
     arguments: tuple[Any, ...],
@@ -80,7 +83,7 @@ def _leaves(values: Iterable[Any]) -> Iterator[Any]:
             yield value
 
 
-def _like(function: Any, array: Any, rest: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
+def _like(function: Any, array: Array, rest: tuple[Any, ...], keywords: dict[str, Any]) -> Any:
     """Call a function such as `numpy.zeros_like` on a small ndarray with the array's layout."""
     shape = array.shape
     # Two elements on an axis are enough to show NumPy the order.
@@ -97,12 +100,12 @@ def _like(function: Any, array: Any, rest: tuple[Any, ...], keywords: dict[str, 
 
 
 def _take(
-    array: Any, a: Any, indices: Any, axis: Any = None, out: Any = None, mode: Any = "raise"
+    array: Array, a: Any, indices: Any, axis: Any = None, out: Any = None, mode: Any = "raise"
 ) -> Any:
     """Implement `numpy.take` by indexing. Leaves trivial and invalid calls to NumPy."""
     if a is not array or mode not in ("raise", "wrap", "clip"):
         return NotImplemented
-    array = array._frozen()
+    array = type(array)(array._storage.frozen())
     if array.size <= 1:
         return NotImplemented
     if isinstance(indices, np.ndarray):
@@ -134,7 +137,7 @@ def _take(
     return np.take(found[None], 0, axis=0, out=out)
 
 
-def _compress(array: Any, condition: Any, a: Any, axis: Any = None, out: Any = None) -> Any:
+def _compress(array: Array, condition: Any, a: Any, axis: Any = None, out: Any = None) -> Any:
     """Implement `numpy.compress`, which NumPy also defines by `numpy.take`."""
     if a is not array or np.ndim(condition) != 1:
         return NotImplemented

@@ -15,13 +15,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp._array import _functions
-from mcomp._core import Unbuffered
+from mcomp._storage._storage import Stored
 
 XARRAY_ATTRIBUTES = ("coords", "isel", "sel", "to_netcdf", "to_zarr", "values")
 """What users of xarray are likely to try on an array that has dimension names."""
 
 
-class Operators(Unbuffered):
+class Operators(Stored):
     """The base class of `Array`. Each method here either behaves as on an ndarray, or raises."""
 
     __slots__ = ()
@@ -30,10 +30,6 @@ class Operators(Unbuffered):
 
     if TYPE_CHECKING:
 
-        @property
-        def shape(self) -> tuple[int, ...]: ...
-        def read(self, index: Any = ...) -> NDArray[Any]: ...
-        def _frozen(self) -> Operators: ...
         def _loop(self, step: int) -> Iterator[Any]: ...
 
     else:
@@ -49,7 +45,7 @@ class Operators(Unbuffered):
             raise AttributeError(f"a shared array has no attribute {name!r}{remedy}")
 
     def __len__(self) -> int:
-        shape = self.shape
+        shape = self._storage.shape
         if not shape:
             raise TypeError("a 0-dimensional array has no length: use a[()] to read its value")
         return shape[0]
@@ -61,13 +57,13 @@ class Operators(Unbuffered):
         return self._loop(-1)
 
     def __bool__(self) -> bool:
-        array = self._frozen()
+        array = self._storage.frozen()
         if any(length != 1 for length in array.shape):
             raise ValueError(
                 f"the truth value of an array of shape {array.shape} is ambiguous: "
                 "use a[...].any() or a.size"
             )
-        return bool(array.read())
+        return bool(array[...])
 
     def __eq__(self, other: object) -> NoReturn:
         raise TypeError("a shared array has no operators: compare a[...], or use `is`")
@@ -103,17 +99,7 @@ class Operators(Unbuffered):
 
     # By default, `copy` would go through pickling and return a second handle to the same memory.
     def __copy__(self) -> NDArray[Any]:
-        return self.read()
+        return self._storage[...]
 
     def __deepcopy__(self, memo: object) -> NDArray[Any]:
-        return self.read()
-
-
-def read_only(copy: NDArray[Any]) -> NDArray[Any]:
-    """Mark a private copy as read-only, and return it.
-
-    We use this where an ndarray would return a view. Callers would expect a store to that view to
-    reach the shared array, so it must raise rather than be silently lost.
-    """
-    copy.flags.writeable = False
-    return copy
+        return self._storage[...]

@@ -13,7 +13,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _client, _mappings
+from mcomp import _client, _mapping_registry
 
 _MAX_BYTES = 1 << 20
 _GROWTH = 4
@@ -52,7 +52,7 @@ class ReadAhead:
         change = _client.latest_change
         count = 1
         # Nothing reports a store to a mapping.
-        if can_grow and not _mappings.might_store(self._generation):
+        if can_grow and not _mapping_registry.might_store(self._generation):
             row_bytes = max(self._rows[:1].nbytes, 1)
             count = max(min(_GROWTH * len(self._rows), _MAX_BYTES // row_bytes), 1)
         first = index if self._step > 0 else max(index + 1 - count, 0)

@@ -19,9 +19,9 @@ import os
 import pickle
 import socket
 import sys
-from collections.abc import Callable
+from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Any
 
 import cloudpickle
 import dask.array
@@ -30,27 +30,17 @@ from dask.array.core import getter, normalize_chunks, slices_from_chunks
 from dask.task_spec import DataNode, Task
 from numpy.typing import NDArray
 
-from mcomp._shards import Shard
+from mcomp._named_bytes import is_instance
+from mcomp._storage import _transfer
+from mcomp._storage._storage import Storage, check_dims
 
 _MAX_SEED_CHUNKS = 100_000
 
 
-class Array(Protocol):
-    """What we need from `mcomp.Array`, which imports this module."""
-
-    @property
-    def dtype(self) -> np.dtype[Any]: ...
-    @property
-    def shape(self) -> tuple[int, ...]: ...
-    @property
-    def order(self) -> str: ...
-    def read(self, index: Any = ...) -> NDArray[Any]: ...
-    def _view_or_copy(self, index: Any) -> NDArray[Any]: ...
-
-
-def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any, copy: bool) -> dask.array.Array:
+def to_dask(array: Storage, chunks: Any, copy: bool) -> dask.array.Array:
     """Implement `Array.to_dask`."""
-    lengths = chunk_lengths(array, shards, chunks)
+    lengths = chunk_lengths(array, _chunks_by_axis(array, chunks))
+    shards = array.shards()
     # Use a random name, since a hash of the contents would not reflect later writes.
     name = f"mcomp-{os.urandom(16).hex()}"
     # A snapshot's array has no shards, and all workers read it equally fast.
@@ -63,15 +53,17 @@ def to_dask(array: Array, shards: tuple[Shard, ...], chunks: Any, copy: bool) ->
     hosts_of_shards = []
     if client is not None:
         _register_plugin(client)
-        dask_hosts = _dask_hosts(client, {shard.host for shard in shards})
-        hosts_of_shards = [dask_hosts[shard.host] for shard in shards]
+        addresses = [array.handle.host(server) for server, _ in shards]
+        dask_hosts = _dask_hosts(client, set(addresses))
+        hosts_of_shards = [dask_hosts[address] for address in addresses]
     pickled = pickle.dumps(array)
     tasks = {}
     keys = itertools.product([name], *(range(len(axis)) for axis in lengths))
     indices = slices_from_chunks(lengths)  # type: ignore[no-untyped-call]
     for key, index in zip(keys, indices, strict=True):
         nbytes = array.dtype.itemsize * math.prod(part.stop - part.start for part in index)
-        hosts = hosts_of_shards[_shard_of(index, shards)] if hosts_of_shards else frozenset()
+        shard = _shard_of(index, array.layout.split_axis, shards)
+        hosts = hosts_of_shards[shard] if hosts_of_shards else frozenset()
         source = ChunkSource(pickled, nbytes, hosts, copy)
         # Dask merges a later slice into the read only if the task calls its own `getter`.
         tasks[key] = Task(key, getter, DataNode(None, source), index)
@@ -91,48 +83,62 @@ class ChunkSource:
 
     def __getitem__(self, index: Any) -> NDArray[Any]:
         array = _load(self.pickled)
-        return array.read(index) if self.copy else array._view_or_copy(index)
+        return array[index] if self.copy else array.view_or_copy(index)
 
 
 @functools.lru_cache(16)
-def _load(pickled: bytes) -> Array:
+def _load(pickled: bytes) -> Storage:
     """Unpickle an array. We cache the result, because its first use costs an extra request."""
     return pickle.loads(pickled)
 
 
-def might_contain(lazy: dask.array.Array, judge: Callable[[Any], bool | None]) -> bool:
-    """Return whether the graph of a Dask array might contain an object that `judge` accepts.
+def arrays_in(lazy: dask.array.Array) -> list[Storage | None]:
+    """Return the shared arrays in the graph of a Dask array, with None for any unknown ones.
 
-    If `judge` returns None, we look inside the object. Pickling is the only way to visit all that a
-    task refers to, such as the variables of a closure. If it fails, we must assume the worst.
+    Pickling is the only way to visit all that a task refers to, such as the variables of a closure.
     """
-    verdicts = set()
+    found: dict[int, Storage | None] = {}
 
     class Visitor(cloudpickle.Pickler):  # type: ignore[misc]
         def persistent_id(self, value: Any) -> bool | None:
+            """Return None to look inside the value."""
             if isinstance(value, ChunkSource):
                 value = _load(value.pickled)
-            verdict = judge(value)
-            verdicts.add(verdict)
-            return verdict
+            if isinstance(value, Storage):
+                found[id(value)] = value
+                return True
+            if isinstance(value, np.ndarray):
+                if not value.dtype.hasobject and _transfer.is_mapped(value):
+                    found[0] = None
+                return True
+            # An open file can't be pickled, but it can't refer to a shared array either.
+            is_file = is_instance(value, "h5py", "Dataset")
+            return is_file or is_instance(value, "netCDF4", "Variable") or None
 
     try:
         Visitor(io.BytesIO()).dump(lazy.dask)
     except Exception:
-        return True
-    return True in verdicts
+        found[0] = None
+    return list(found.values())
 
 
-def _shard_of(index: tuple[slice, ...], shards: tuple[Shard, ...]) -> int:
+def _shard_of(index: tuple[slice, ...], axis: int, shards: list[tuple[int, slice]]) -> int:
     """Return the position of the shard with a chunk's middle, as a chunk can span shards."""
-    axis = shards[0].axis
     middle = (index[axis].start + index[axis].stop) // 2 if index else 0
-    return bisect.bisect(shards, middle, key=lambda shard: shard.span.start) - 1
+    return bisect.bisect(shards, middle, key=lambda shard: shard[1].start) - 1
 
 
-def chunk_lengths(
-    array: Array, shards: tuple[Shard, ...], chunks: Any
-) -> tuple[tuple[int, ...], ...]:
+def _chunks_by_axis(array: Storage, chunks: Any) -> Any:
+    """Convert a dict of chunk lengths to a tuple, because Dask ignores keys it doesn't know."""
+    if not isinstance(chunks, Mapping):
+        return chunks
+    axes = range(array.ndim)
+    dims = array.dims or tuple(f"dim_{axis}" for axis in axes)
+    check_dims([key for key in chunks if key not in axes], dims)
+    return tuple(chunks.get(dim, chunks.get(axis, -1)) for axis, dim in enumerate(dims))
+
+
+def chunk_lengths(array: Storage, chunks: Any) -> tuple[tuple[int, ...], ...]:
     """Return Dask's chunk lengths for each axis. Automatic chunks end at every shard boundary."""
     if not array.shape:
         return ()
@@ -150,10 +156,10 @@ def chunk_lengths(
     slowest = 0 if array.order == "C" else -1
     seed[slowest] = math.ceil(seed[slowest] / _MAX_SEED_CHUNKS)
     lengths = normalize_chunks(chunks, array.shape, dtype=array.dtype, previous_chunks=tuple(seed))  # type: ignore[no-untyped-call]
-    if not shards or not _is_automatic(chunks, shards[0].axis):
+    axis = array.layout.split_axis
+    if not _is_automatic(chunks, axis):
         return lengths
-    axis = shards[0].axis
-    borders = {0, *itertools.accumulate(lengths[axis]), *(shard.span.stop for shard in shards)}
+    borders = {0, *itertools.accumulate(lengths[axis]), *(rows.stop for _, rows in array.shards())}
     cut = tuple(stop - start for start, stop in itertools.pairwise(sorted(borders)))
     return *lengths[:axis], cut, *lengths[axis + 1 :]
 

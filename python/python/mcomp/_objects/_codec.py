@@ -44,9 +44,9 @@ from typing import Any
 
 from mcomp import _pickles
 from mcomp._errors import Error, make
+from mcomp._named_bytes import OBJECT, is_instance
 from mcomp._objects import _tables, _tensors
 from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError, aligned
-from mcomp._values import OBJECT, is_instance
 
 __all__ = ["OBJECT", "decode", "encode"]
 
@@ -267,7 +267,7 @@ class _Pickler(pickle.Pickler):
         value = _pickles.unwrap(value)
         _check_holds_its_data(value)
         if is_instance(value, "numpy", "ndarray"):
-            from mcomp._array import _transfer
+            from mcomp._storage import _transfer
 
             if _transfer.is_plain(value):
                 return sys.modules["numpy"].asarray(value).__reduce_ex__(5)

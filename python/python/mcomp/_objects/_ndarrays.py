@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._array import _label, _transfer
 from mcomp._core import Layout
 from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
+from mcomp._storage import _label, _transfer
 
 
 def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:

@@ -26,10 +26,9 @@ from typing import Any, Literal
 
 import xarray as xr
 
-from mcomp import _values
+from mcomp import _keys, _named_bytes
 from mcomp._client import reports_change
 from mcomp._cluster import Cluster, default_cluster
-from mcomp._jobs import _once
 from mcomp._shards import Placement
 from mcomp._snapshots import Snapshot
 from mcomp.xarray import _backend, _put, _update
@@ -113,7 +112,7 @@ def put(
 
 @reports_change
 def append(
-    name: str, dataset: xr.Dataset, *, once: Any = _once.UNSET, cluster: Cluster | None = None
+    name: str, dataset: xr.Dataset, *, once: Any = _keys.UNSET, cluster: Cluster | None = None
 ) -> slice:
     """Add steps to the end of a dataset that was stored with `maxshape`.
 
@@ -174,7 +173,7 @@ def append(
     array([0. , 2.5])
     """
     _check_arguments(name, dataset)
-    _once.check_key(once, "append")
+    _keys.check_key(once, "append")
     return _update.append((cluster or default_cluster)._core, name, dataset, once)
 
 
@@ -288,7 +287,7 @@ def attach(
 
 
 def _check_arguments(name: str, dataset: xr.Dataset) -> None:
-    _values.check_name(name)
+    _named_bytes.check_name(name)
     if not isinstance(dataset, xr.Dataset):
         raise TypeError(
             f"expected an xarray.Dataset, not a {type(dataset).__name__}: open a file with "

@@ -17,11 +17,11 @@ from numpy.typing import NDArray
 from xarray.backends import BackendArray, BackendEntrypoint
 from xarray.core import indexing
 
-from mcomp import _array, _pickles, _values
-from mcomp._array import Array
-from mcomp._array._variable import Form, Objects
+from mcomp import _named_bytes, _pickles
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._snapshots import Snapshot
+from mcomp._storage._storage import Storage, check_dims
+from mcomp._storage._variable import Form, Objects
 from mcomp.xarray import _encoding, _stored
 
 _MAX_UNCHUNKED_TIMES = 1 << 20
@@ -59,6 +59,8 @@ class Backend(BackendEntrypoint):
 
 def attach(cluster: Cluster | Snapshot | None, name: str, chunks: Any) -> xr.Dataset:
     """Implement `mcomp.xarray.attach`."""
+    from mcomp import _dask
+
     opened = _Opened(cluster, name)
     lengths = opened.common_chunks(chunks)
     variables = {}
@@ -66,14 +68,16 @@ def attach(cluster: Cluster | Snapshot | None, name: str, chunks: Any) -> xr.Dat
         own = opened.stored.variables[key]
         # `to_netcdf` fits the units of times and the width of strings to the values, unless they
         # are in Dask. It then rejects encodings that would have worked for the original dataset.
-        is_fitted = own.form.value_dtype.kind in "mMOSU" and array.size <= _MAX_UNCHUNKED_TIMES
+        is_fitted = (
+            own.form.value_dtype.kind in "mMOSU" and array.whole.size <= _MAX_UNCHUNKED_TIMES
+        )
         data: Any
         if own.is_coordinate:
-            data = own.form.decode(array.read())
+            data = own.form.decode(array[...])
         elif is_fitted and (chunks == "auto" or array.ndim == 0):
             data = indexing.CopyOnWriteArray(opened.lazy_data(key))
         else:
-            data = array.to_dask(tuple(lengths[dim] for dim in own.dims))
+            data = _dask.to_dask(array, tuple(lengths[dim] for dim in own.dims), copy=True)
             if isinstance(own.form, Objects):
                 data = data.map_blocks(own.form.decode, meta=np.empty((0,) * data.ndim, object))
         variables[key] = xr.Variable(own.dims, data, own.attrs, opened.encoding(key))
@@ -84,7 +88,7 @@ class _Opened:
     """A stored dataset with the length that it had when we opened it."""
 
     def __init__(self, cluster: Cluster | Snapshot | None, name: str) -> None:
-        _values.check_name(name)
+        _named_bytes.check_name(name)
         if isinstance(cluster, Snapshot):
             self.stored = _stored.open_saved(cluster, name)
         else:
@@ -112,19 +116,18 @@ class _Opened:
         variables = self.stored.variables
         dims = {dim for own in variables.values() for dim in own.dims}
         if isinstance(chunks, Mapping):
-            _array.check_dims(chunks, dims)
+            check_dims(chunks, dims)
             wanted = {dim: chunks.get(dim, -1) for dim in dims}
         else:
             wanted = dict.fromkeys(dims, chunks)
         lengths: dict[Any, Lengths] = {}
-        for key in sorted(variables, key=lambda key: -self.arrays[key].nbytes):
+        for key in sorted(variables, key=lambda key: -self.arrays[key].whole.nbytes):
             array = self.arrays[key]
             own_dims = variables[key].dims
             if all(dim in lengths for dim in own_dims):
                 continue
             asked = tuple(lengths.get(dim, wanted[dim]) for dim in own_dims)
-            # An array in a snapshot has no shards.
-            chosen = _dask.chunk_lengths(array, getattr(array, "shards", ()), asked)
+            chosen = _dask.chunk_lengths(array, asked)
             for dim, of_dim in zip(own_dims, chosen, strict=True):
                 lengths.setdefault(dim, of_dim)
         return lengths
@@ -154,7 +157,7 @@ class _ChangingVariable(xr.Variable):
 class _Reader(BackendArray):
     """Reads just the elements of an array that xarray selects."""
 
-    array: Array
+    array: Storage
     form: Form
 
     @property
@@ -170,7 +173,7 @@ class _Reader(BackendArray):
         # as in NumPy.
         if isinstance(key, indexing.OuterIndexer):
             return self.form.decode(self._read_outer(key.tuple))
-        return self.form.decode(self.array.read((*key.tuple, ...)))
+        return self.form.decode(self.array[*key.tuple, ...])
 
     def _read_outer(self, parts: tuple[Any, ...]) -> NDArray[Any]:
         """Read all combinations of the positions, as `numpy.ix_` would select them."""
@@ -185,7 +188,7 @@ class _Reader(BackendArray):
             axes = range(array_axes[0], array_axes[-1] + 1)
             positions = [np.arange(self.shape[axis])[index[axis]] for axis in axes]
             index[axes.start : axes.stop] = np.ix_(*positions)
-        return self.array.read((*index, ...)).squeeze(integer_axes)
+        return self.array[*index, ...].squeeze(integer_axes)
 
     def __dask_tokenize__(self) -> object:
         return _pickles.new_token()

@@ -11,8 +11,8 @@ from typing import Any
 import numpy as np
 from numpy.lib.format import drop_metadata
 
-from mcomp._array import _label
-from mcomp._array._variable import FILL_KEYS, is_neutral_fill
+from mcomp._storage import _label
+from mcomp._storage._variable import FILL_KEYS, is_neutral_fill
 
 _PACKING_KEYS = (
     "scale_factor", "add_offset", "_Unsigned", "least_significant_digit", "significant_digits",

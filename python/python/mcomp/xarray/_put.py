@@ -12,13 +12,15 @@ import numpy as np
 import xarray as xr
 from numpy.typing import NDArray
 
-from mcomp import _array, _core, _values
-from mcomp._array import _annotations, _label, _sources, _variable
+from mcomp import _core, _named_bytes
 from mcomp._errors import LockLostError, NotFoundError, make
-from mcomp._shards import Placement
-from mcomp._values import is_instance
+from mcomp._named_bytes import is_instance
+from mcomp._shards import ANYWHERE, Placement
+from mcomp._storage import _annotations, _label, _variable
+from mcomp._storage._storage import add_draft, check_dims
+from mcomp._write import _executor, _sources
+from mcomp._write._write import Copy, filling
 from mcomp.xarray import _encoding
-from mcomp.xarray._target import Target
 
 _LABEL_BUDGET = 48 << 10
 """How much of the 64 KiB for publishing we plan to use for names and labels."""
@@ -41,7 +43,7 @@ def put(
 
     # We allocate everything before we copy anything, so that most errors show up at once. Only
     # Python objects in Dask must wait, because their values decide how we store them.
-    with _values.Drafts(core, replace) as drafts:
+    with _named_bytes.Drafts(core, replace) as drafts:
         drafts.take_turn(name)
         builder = _Builder(drafts, name, dataset, placement, growth)
         copies = []
@@ -54,11 +56,11 @@ def put(
                 copies.append(builder.add_variable(key))
         builder.add_manifest()
         drafts.check_size()
-        with _values.filling(name):
-            computed = _sources.copy_all(copies, is_draft=True, also=list(deferred.values()))
+        with _named_bytes.filling(name):
+            computed = _executor.run(copies, also=list(deferred.values()))
         copies = list(map(builder.add_variable, deferred, computed))
-        with _values.filling(name):
-            _sources.copy_all(copies, is_draft=True)
+        with _named_bytes.filling(name):
+            _executor.run(copies)
         drafts.publish_all()
     # We identify the obsolete arrays by address and generation (an ID that is never reused),
     # because a later version of the dataset might reuse their names.
@@ -79,7 +81,7 @@ def _check_maxshape(dataset: xr.Dataset, maxshape: Mapping[str, int]) -> tuple[s
     [(dim, length)] = maxshape.items()
     if dim in dataset.coords and dim not in dataset.dims:
         raise make("usage", f"{dim!r} is no dimension yet: call expand_dims({dim!r}) first")
-    _array.check_dims([dim], [str(each) for each in dataset.dims])
+    check_dims([dim], [str(each) for each in dataset.dims])
     if not dataset.sizes[dim] <= operator.index(length) < 2**63:
         raise make(
             "usage",
@@ -114,7 +116,7 @@ class _Builder:
 
     def __init__(
         self,
-        drafts: _values.Drafts,
+        drafts: _named_bytes.Drafts,
         name: str,
         dataset: xr.Dataset,
         placement: Placement,
@@ -149,12 +151,13 @@ class _Builder:
             error.add_note(f"while storing the variable {key!r} of {self._name!r}")
             raise
 
-    def add_variable(self, key: str, computed: Any = None) -> _sources.Copy:
+    def add_variable(self, key: str, computed: Any = None) -> Copy:
         """Allocate a variable's array. `computed` replaces its values if it isn't None."""
         variable = self._dataset.variables[key]
         with self._naming(key):
             if not _holds_objects(variable):
                 source = _sources.source_of(variable)
+                source.check_shape_is_known()
                 dtype = _widened(source.dtype, variable.encoding)
                 return self._allocate(key, source, _variable.Form(dtype))
             values = variable.values if computed is None else computed
@@ -165,7 +168,7 @@ class _Builder:
     def _grows(self, variable: xr.Variable) -> bool:
         return self._growth is not None and self._growth[0] in variable.dims
 
-    def _allocate(self, key: str, source: _sources.Source, form: _variable.Form) -> _sources.Copy:
+    def _allocate(self, key: str, source: _sources.Source, form: _variable.Form) -> Copy:
         variable = self._dataset.variables[key]
         name = f"{self._name}/{key}"
         if self._growth is not None and self._grows(variable):
@@ -173,23 +176,18 @@ class _Builder:
             layout = _label.new_layout(form.dtype, maxshape, "C").with_shared_length()
         else:
             layout = _label.new_layout(form.dtype, source.shape, "C")
-        placement = self._placement
-        if key in self._dataset.coords or variable.ndim == 0:
-            placement = Placement.of(None, False)
-        parts = layout.parts(self._drafts.core, placement.servers, placement.is_split)
-        labels = self._labels(key, layout, form)
-        draft = self._drafts.add(name, layout.allocation_size, labels, parts, placement.is_flexible)
-        array = _array.open_draft(self._drafts.core, draft, name)
-        if array._capacity is not None:
-            array = array._part(array._capacity, slice(0, source.shape[0]))
-        target = Target.whole(array, _variable.Form(form.dtype))
-        return _sources.Copy(source.in_order_for(array._whole, "C"), target, name)
+        is_small = key in self._dataset.coords or variable.ndim == 0
+        placement = ANYWHERE if is_small else self._placement
+        draft = add_draft(self._drafts, name, layout, self._labels(key, layout, form), placement)
+        if layout.can_grow:
+            draft = draft.part(slice(0, source.shape[0]))
+        return Copy(filling(draft, "exact", _variable.Form(form.dtype)), source)
 
     def _labels(
         self, key: str, layout: _core.Layout, form: _variable.Form
     ) -> list[tuple[str, str]]:
         variable = self._dataset.variables[key]
-        labels = [(_values.ARRAY, layout.label), (_values.VARIABLE, f"{self._id}/{key}")]
+        labels = [(_named_bytes.VARIABLE, f"{self._id}/{key}")]
         attrs = dict(variable.attrs)
         fill = np.zeros((), form.dtype)
         if isinstance(form, _variable.Objects):
@@ -228,8 +226,8 @@ class _Builder:
         length = 0 if self._growth is None else dataset.sizes[self._growth[0]]
         state = length.to_bytes(_variable.MANIFEST_OFFSET, "little")
         contents = state + _annotations.to_json(manifest, "dataset").encode()
-        draft = self._drafts.add(self._name, len(contents), [(_values.DATASET, self._id)])
-        _values.write(self._drafts.core.open(draft), contents, self._name)
+        draft = self._drafts.add(self._name, len(contents), [(_named_bytes.DATASET, self._id)])
+        _named_bytes.write(self._drafts.core.open(draft), contents, self._name)
 
 
 def _holds_objects(variable: xr.Variable) -> bool:

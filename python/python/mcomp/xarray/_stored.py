@@ -11,12 +11,14 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, cast
 
-from mcomp import _core, _values
-from mcomp._array import Array, _annotations, _variable
-from mcomp._errors import Error, NotFoundError, UsageError, make, partly_done
+from mcomp import _core, _named_bytes
+from mcomp._array._saved_array import FileHandle
+from mcomp._errors import NotFoundError, UsageError, make
 from mcomp._places import find, handle_of, no_such_name
-from mcomp._saved_array import FileHandle
 from mcomp._snapshots import Snapshot
+from mcomp._storage import _annotations, _variable
+from mcomp._storage._storage import Storage
+from mcomp._write._executor import run_batch
 
 _OPEN_ATTEMPTS = 10
 _MAX_CACHED = 16
@@ -31,18 +33,13 @@ _cache: weakref.WeakKeyDictionary[_core.Cluster, _Recent] = weakref.WeakKeyDicti
 class StoredVariable:
     """A variable's array, and all that a dataset knows about it."""
 
-    array: Array
+    array: Storage
     dims: tuple[str, ...]
     attrs: dict[str, Any]
     encoding: dict[str, Any]
     is_coordinate: bool
     form: _variable.Form
     changed_flag: int | None
-
-    def rows(self, start: int, stop: int) -> Array:
-        """Return these rows of an array that can grow, without asking for its length."""
-        assert self.array._capacity is not None
-        return self.array._part(self.array._capacity, slice(start, stop))
 
 
 @dataclass
@@ -62,7 +59,7 @@ class StoredDataset:
     _marked: set[int] = field(default_factory=set)
     """The changed flags that we have set. Nothing ever clears one."""
 
-    def freeze(self) -> tuple[dict[str, Array], set[str]]:
+    def freeze(self) -> tuple[dict[str, Storage], set[str]]:
         """Return the arrays with the rows that exist now, and which packed ones have changed."""
         state = bytearray(_variable.CHANGED_FLAGS.start + len(self.variables))
         self.handle.read_into(0, state)
@@ -72,8 +69,8 @@ class StoredDataset:
         for key, variable in self.variables.items():
             arrays[key] = variable.array
             # The length in a snapshot never changes, so its arrays agree by themselves.
-            if self.growing_dim in variable.dims and type(variable.array) is Array:
-                arrays[key] = variable.rows(0, length)
+            if self.growing_dim in variable.dims and type(variable.array) is Storage:
+                arrays[key] = variable.array.part(slice(0, length))
             flag = variable.changed_flag
             if flag is not None and state[flag : flag + 1] != b"\0":
                 changed.add(key)
@@ -88,23 +85,6 @@ class StoredDataset:
             self._marked |= unmarked
 
 
-def run_batch(
-    client: _core.Cluster, items: list[_core._BatchItem], is_visible: bool = False
-) -> None:
-    """Run native operations with the fencing token of `client`, and raise the first error.
-
-    `is_visible` means that readers can see the effects, so an error must admit to a partial one.
-    """
-    errors = [result for result in client.batch(items) if isinstance(result, Error)]
-    if not errors:
-        return
-    has_no_effect = len(errors) == len(items) and all(each.outcome == "fail" for each in errors)
-    if has_no_effect or not is_visible:
-        raise errors[0]
-    text = f"{errors[0]}; some of the values might have been written"
-    raise partly_done(errors[0], text) from errors[0]
-
-
 def length_layout(max_length: int) -> _core.Layout:
     """Return `StoredDataset.layout` for a dataset that can grow to this length."""
     return _core.Layout('"|u1"', 1, (0, 0), (max_length, 0), "C", False)
@@ -115,7 +95,7 @@ def open_saved(snapshot: Snapshot, name: str) -> StoredDataset:
     allocation = snapshot._dataset.find(name)
     handle = cast(_core.Cluster, FileHandle(snapshot._dataset, name))
     manifest = _manifest_of(handle, allocation)
-    arrays = {key: snapshot[f"{name}/{key}"] for key in manifest["variables"]}
+    arrays = {key: snapshot[f"{name}/{key}"]._storage for key in manifest["variables"]}
     return _assemble(handle, allocation, manifest, arrays)
 
 
@@ -165,7 +145,7 @@ def open_live(core: _core.Cluster, name: str, mode: str) -> StoredDataset:
 
 def _manifest_of(handle: _core.Cluster, allocation: _core.Allocation) -> dict[str, Any]:
     """Read a dataset's manifest. We check the label first, so we never download a large array."""
-    if _values.DATASET not in dict(allocation.labels):
+    if _named_bytes.DATASET not in dict(allocation.labels):
         raise make(
             "usage", f"{allocation.name!r} is not a dataset: use mcomp.attach() or mcomp.get()"
         )
@@ -181,7 +161,7 @@ def _open_version(core: _core.Cluster, allocation: _core.Allocation, mode: str) 
         name = f"{allocation.name}/{key}"
         if name not in by_name:
             raise no_such_name(name)
-        arrays[key] = Array(core, by_name[name], mode)
+        arrays[key] = Storage(core, by_name[name], mode)
     return _assemble(handle, allocation, manifest, arrays)
 
 
@@ -189,29 +169,29 @@ def _assemble(
     handle: _core.Cluster,
     allocation: _core.Allocation,
     manifest: dict[str, Any],
-    arrays: Mapping[str, Array],
+    arrays: Mapping[str, Storage],
 ) -> StoredDataset:
     growing_dim, max_length = manifest["maxshape"] or (None, 0)
-    dataset_id = dict(allocation.labels)[_values.DATASET]
+    dataset_id = dict(allocation.labels)[_named_bytes.DATASET]
     variables = {}
     sizes = {} if growing_dim is None else {growing_dim: max_length}
     for key, array in arrays.items():
         # A program can replace a variable with any array, which the manifest then doesn't describe.
-        membership = array._membership
+        membership = array.membership
         is_original = membership is not None and membership.dataset_id == dataset_id
         variable = _variable_of(array, manifest["variables"][key], is_original)
-        pairs = zip(variable.dims, array.maxshape, strict=True)
+        pairs = zip(variable.dims, array.maximal.shape, strict=True)
         fits = all(sizes.setdefault(dim, size) == size for dim, size in pairs)
         if growing_dim in variable.dims:
-            fits = fits and is_original and array._layout.can_grow
-        if not fits or (array._layout.can_grow and variable.dims[0] != growing_dim):
+            fits = fits and is_original and array.layout.can_grow
+        if not fits or (array.layout.can_grow and variable.dims[0] != growing_dim):
             raise make(
                 "usage",
                 f"{array.name!r} doesn't have the shape of its dataset, or doesn't grow with it, "
                 "because a variable was replaced: put() the whole dataset again",
             )
         variables[key] = variable
-    if growing_dim is not None and not any(array._layout.can_grow for array in arrays.values()):
+    if growing_dim is not None and not any(array.layout.can_grow for array in arrays.values()):
         raise make("usage", f"the dataset {allocation.name!r} is damaged: put() it again")
     return StoredDataset(
         allocation.name or "",
@@ -224,8 +204,8 @@ def _assemble(
     )
 
 
-def _variable_of(array: Array, entry: dict[str, Any], is_original: bool) -> StoredVariable:
-    allocation = array._allocation
+def _variable_of(array: Storage, entry: dict[str, Any], is_original: bool) -> StoredVariable:
+    allocation = array.allocation
     if is_original and entry["attrs"] is not None:
         attrs = dict(entry["attrs"])
     else:
@@ -236,6 +216,6 @@ def _variable_of(array: Array, entry: dict[str, Any], is_original: bool) -> Stor
         attrs,
         entry["encoding"] if is_original else {},
         entry["is_coordinate"],
-        array._form(),
+        array.form(),
         _variable.changed_flag_of(allocation) if is_original else None,
     )

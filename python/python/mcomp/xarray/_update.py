@@ -7,9 +7,10 @@ Large ones that are in a file or in Dask are copied piece by piece, and so are c
 
 from __future__ import annotations
 
+import itertools
 import zlib
-from collections.abc import Collection, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, nullcontext
+from collections.abc import Collection, Mapping
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import Any
 
@@ -17,14 +18,16 @@ import numpy as np
 import xarray as xr
 from numpy.typing import NDArray
 
-from mcomp import _array, _core, _values
-from mcomp._array import Array, _exact, _extras, _growth, _label, _sources, _transfer, _variable
-from mcomp._array._sources import Source
+from mcomp import _core, _keys
+from mcomp._casts import _lossless, _masks_and_units
 from mcomp._errors import make
-from mcomp._jobs import _once
+from mcomp._storage import _transfer
+from mcomp._storage._storage import Storage, check_dims
+from mcomp._write import _checks, _executor, _growth, _sources
+from mcomp._write._sources import Source
+from mcomp._write._write import Copy, Write, naming
 from mcomp.xarray import _stored
 from mcomp.xarray._stored import StoredDataset, StoredVariable
-from mcomp.xarray._target import Target
 
 _MAX_LOADED = 64 << 20
 """Up to this total size, we load the variables that are in a file or in Dask into this process."""
@@ -53,19 +56,18 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
     fillable = {key for key in compared if key not in shared and key not in sizes}
     to_fill = _check_equal(stored, arrays, compared, region, fillable)
 
-    targets = {}
-    for key in given:
-        if key not in compared or key in to_fill:
-            own = stored.variables[key]
-            corner = tuple(region[dim].start if dim in region else 0 for dim in own.dims)
-            targets[key] = Target(arrays[key], own.form, corner)
-    with ExitStack() as cleanup:
-        sources = _prepare(stored, {key: given[key] for key in targets})
-        # As in NumPy, the result must be as if the values had been copied first.
-        if _might_read(sources, [target.array for target in targets.values()]):
-            sources = _stage(core, stored, sources, cleanup)
-        stored.before_write(targets)
-        _store(core, sources, targets, name, is_visible=True)
+    keys = [key for key in given if key not in compared or key in to_fill]
+    copies = _prepare([_copy_to(stored, arrays, key, region, given[key]) for key in keys])
+    stored.before_write(keys)
+    _executor.run(copies)
+
+
+def _copy_to(
+    stored: StoredDataset, arrays: Mapping[str, Storage], key: str, region: Region, source: Source
+) -> Copy:
+    own = stored.variables[key]
+    view = arrays[key].whole.select(tuple(region.get(dim, slice(None)) for dim in own.dims))
+    return Copy(Write(arrays[key], view, casting="exact", form=own.form), source)
 
 
 def append(core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any) -> slice:
@@ -87,35 +89,15 @@ def append(core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any) -> sl
     _check_sizes(name, given, {**_sizes(stored, arrays), dim: count})
     _check_equal(stored, arrays, {key: given[key] for key in given if key not in growing}, {})
 
+    copies = []
+    for key in growing:
+        copies.append(Copy(_growth.new_rows(arrays[key], stored.variables[key].form), given[key]))
     with ExitStack() as cleanup:
-        # Computing under the lock could deadlock, because all of Dask's threads might be running
-        # tasks that wait for the same lock.
-        sources = _prepare(stored, {key: given[key] for key in growing})
-        sources = _stage(core, stored, sources, cleanup)
-        append_key = None
-        if _once.is_key(once):
-            keys, native_key = _once.resolve(stored.handle, stored.layout, once)
-            append_key = keys.append_key(native_key, count, _checksums(sources))
-        reservation = _growth.new_rows(
-            stored.handle, stored.layout, name, count, is_total=False, key=append_key
-        )
-        with _once.naming(once), reservation as rows:
-            if count > 0 and not rows.is_repeated:
-                stored.before_write(growing)
-                _store_rows(stored, sources, rows)
-    return slice(*rows.rows)
-
-
-def _store_rows(stored: StoredDataset, sources: Mapping[str, Source], rows: _core.Append) -> None:
-    """Write the new rows of all variables, with the fencing token of the append's lock."""
-    targets = {}
-    for key, source in sources.items():
-        array = stored.variables[key].rows(*rows.rows)
-        # A batch supplies the token itself, and a new handle would cost an extra request.
-        if not _fits_batch(source):
-            array._handle = rows.handle.open(array._allocation)
-        targets[key] = Target.whole(array, stored.variables[key].form)
-    _store(rows.handle, sources, targets, stored.name, is_visible=False)
+        copies = _executor.staged(_prepare(copies), cleanup)
+        contents = _checksums(copies) if _keys.is_key(once) else None
+        if count > 0:
+            stored.before_write(growing)
+        return _growth.grow(stored, copies, count, once, contents)
 
 
 def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, Source]:
@@ -129,8 +111,9 @@ def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, Source]:
                 "it with drop_vars(), or put() a dataset that has it",
             )
         own = stored.variables[key]
-        _variable.check_meaning(own.array.name, own.form.dtype, own.attrs, variable)
+        _checks.check_meaning(own.array.name, own.form.dtype, own.attrs, variable)
         source = _source_of(own, variable)
+        source.check_shape_is_known()
         if variable.dims != own.dims:
             # `isel(time=3)` leaves a scalar coordinate in place of the dimension.
             scalars = [dim for dim in own.dims if dim in dataset.coords and not dataset[dim].ndim]
@@ -146,11 +129,11 @@ def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, Source]:
     return given
 
 
-def _sizes(stored: StoredDataset, arrays: Mapping[str, Array]) -> dict[str, int]:
+def _sizes(stored: StoredDataset, arrays: Mapping[str, Storage]) -> dict[str, int]:
     """Return the length of each dimension. For an array that can grow, that is its limit."""
     sizes: dict[str, int] = {}
     for key, variable in stored.variables.items():
-        sizes.update(zip(variable.dims, arrays[key].maxshape, strict=True))
+        sizes.update(zip(variable.dims, arrays[key].maximal.shape, strict=True))
     return sizes
 
 
@@ -167,7 +150,7 @@ def _check_sizes(name: str, given: Mapping[str, Source], sizes: Mapping[str, int
 
 def _resolve_region(
     stored: StoredDataset,
-    arrays: Mapping[str, Array],
+    arrays: Mapping[str, Storage],
     given: Mapping[str, Source],
     sizes: Mapping[str, int],
     region: Any,
@@ -177,7 +160,7 @@ def _resolve_region(
         region = dict.fromkeys(dims, "auto")
     if not isinstance(region, Mapping):
         raise TypeError(f"invalid region {region!r}: pass 'auto', or a dict of slices by dimension")
-    _array.check_dims(region, dims)
+    check_dims(region, dims)
     resolved = {}
     for dim, part in region.items():
         if isinstance(part, str) and part == "auto":
@@ -199,13 +182,13 @@ def _resolve_region(
     return resolved
 
 
-def _locate(own: StoredVariable, array: Array, wanted: Source) -> slice:
+def _locate(own: StoredVariable, array: Storage, wanted: Source) -> slice:
     """Find the one place at which a stored coordinate has these labels, in this order."""
-    with _naming(own):
+    with naming(own.array.name):
         labels = own.form.encode(wanted.load())
     if labels.size == 0:
         return slice(0, 0)
-    known = array.read()
+    known = array[...]
     places = []
     for start in np.flatnonzero(known == labels[0]).tolist():
         if np.array_equal(known[start : start + labels.size], labels):
@@ -230,7 +213,7 @@ def _locate(own: StoredVariable, array: Array, wanted: Source) -> slice:
 
 def _check_equal(
     stored: StoredDataset,
-    arrays: Mapping[str, Array],
+    arrays: Mapping[str, Storage],
     given: Mapping[str, Source],
     region: Region,
     fillable: Collection[str] = (),
@@ -241,13 +224,13 @@ def _check_equal(
     """
     items: list[_core._BatchItem] = []
     found = {}
-    for key in given:
-        index = [region.get(dim, slice(None)) for dim in stored.variables[key].dims]
-        view = arrays[key]._whole.select((*index, ...))
-        found[key] = np.zeros(view.shape, view.dtype)
-        items.append(("read_strided", arrays[key]._handle, view.selection(), found[key]))
-    _stored.run_batch(stored.handle, items)
-    loaded = _load(stored, given)
+    copies = [_copy_to(stored, arrays, key, region, given[key]) for key in given]
+    loaded = {}
+    for key, (write, source) in zip(given, _executor.loaded(copies), strict=True):
+        loaded[key] = source.data
+        found[key] = np.zeros(write.view.shape, write.view.dtype)
+        items.append(("read_strided", write.target.handle, write.view.selection(), found[key]))
+    _executor.run_batch(stored.handle, items)
     with_gaps = set()
     # If a coordinate differs, that is probably why other variables do.
     for key in sorted(loaded, key=lambda key: not stored.variables[key].is_coordinate):
@@ -261,136 +244,38 @@ def _check_equal(
             remedy = "to overwrite it, pass it to write() as a data variable, with reset_coords()"
         else:
             remedy = "remove it with drop_vars(), and write() it in a call of its own"
-        _variable.check_same(own.array.name, own.form, found[key], loaded[key], remedy)
+        _checks.check_same(own.array.name, own.form, found[key], loaded[key], remedy)
     return with_gaps
 
 
 def _source_of(own: StoredVariable, variable: xr.Variable) -> Source:
-    with _naming(own):
+    with naming(own.array.name):
         # pandas has dtypes of its own, as for the strings of an index, or integers with gaps.
         if isinstance(variable, xr.IndexVariable) or not isinstance(variable.dtype, np.dtype):
-            return _sources.source_of(np.asanyarray(_extras.to_numpy(variable.data)))
+            return _sources.source_of(np.asanyarray(_masks_and_units.to_numpy(variable.data)))
         return _sources.source_of(variable)
 
 
-@contextmanager
-def _naming(own: StoredVariable) -> Iterator[None]:
-    try:
-        yield
-    except (TypeError, ValueError, OverflowError) as error:
-        error.add_note(f"while converting the values for {own.array.name!r}")
-        raise
+def _prepare(copies: list[Copy]) -> list[Copy]:
+    """Load and convert what we can, so that a refused value changes nothing."""
+    is_lazy = [not _executor.is_loaded(source) for _, source in copies]
+    if sum(source.nbytes for _, source in itertools.compress(copies, is_lazy)) <= _MAX_LOADED:
+        return _executor.loaded(copies)
+    for write, source in itertools.compress(copies, is_lazy):
+        if write.form is not None and source.nbytes > 0:
+            with naming(write.target.name):
+                _lossless.check_kinds(source.dtype, write.form.value_dtype)
+    pairs = zip(copies, is_lazy, strict=True)
+    return [copy if stays else _executor.loaded([copy])[0] for copy, stays in pairs]
 
 
-def _load(stored: StoredDataset, sources: Mapping[str, Source]) -> dict[str, NDArray[Any]]:
-    """Return the elements to store for each source. All Dask arrays are computed together."""
-    lazy = {key: source.data for key, source in sources.items() if source.is_dask}
-    computed = dict(zip(lazy, _sources.copy_all([], False, list(lazy.values())), strict=True))
-    loaded = {}
-    for key, source in sources.items():
-        values = computed[key] if key in computed else source.load()
-        with _naming(stored.variables[key]):
-            _sources.check_chunk_shape(np.shape(values), source.shape)
-            elements = stored.variables[key].form.encode(values)
-        # A mapping might be of a variable that we overwrite.
-        if _transfer.is_mapped(elements):
-            elements = _transfer.copy_of(elements)
-        loaded[key] = elements
-    return loaded
-
-
-def _prepare(stored: StoredDataset, given: Mapping[str, Source]) -> dict[str, Source]:
-    """Convert what we can. A result for which `_is_loaded` holds has the elements to store."""
-    sources = dict(given)
-    large = {key: source for key, source in sources.items() if not _is_loaded(source)}
-    if sum(source.nbytes for source in large.values()) <= _MAX_LOADED:
-        large = {}
-    for key, source in large.items():
-        if source.nbytes > 0:
-            with _naming(stored.variables[key]):
-                _exact.check_kinds(source.dtype, stored.variables[key].form.value_dtype)
-    small = {key: source for key, source in sources.items() if key not in large}
-    for key, elements in _load(stored, small).items():
-        sources[key] = _sources.source_of(elements)
-    return sources
-
-
-def _is_loaded(source: Source) -> bool:
-    return source.is_in_memory and not isinstance(source.data, np.memmap)
-
-
-def _might_read(sources: Mapping[str, Source], arrays: list[Array]) -> bool:
-    """Return whether copying the sources piece by piece might read one of the arrays."""
-    generations = {array._allocation.generation for array in arrays}
-
-    def is_target(value: Any) -> bool | None:
-        if not isinstance(value, Array):
-            return None
-        return type(value) is Array and value._allocation.generation in generations
-
-    return any(is_target(each.base) or each.might_read(is_target) for each in sources.values())
-
-
-def _stage(
-    core: _core.Cluster, stored: StoredDataset, sources: Mapping[str, Source], cleanup: ExitStack
-) -> dict[str, Source]:
-    """Replace each source that is not in memory with its elements in a temporary array."""
-    staged = dict(sources)
-    drafts = cleanup.enter_context(_values.Drafts(core, replace=True))
-    copies = []
-    for key, source in sources.items():
-        if not _is_loaded(source):
-            own = stored.variables[key]
-            layout = _label.new_layout(own.form.dtype, source.shape, "C")
-            name = own.array.name
-            draft = drafts.add(name, layout.allocation_size, [(_values.ARRAY, layout.label)])
-            array = _array.open_draft(core, draft, name)
-            copies.append(_sources.Copy(source, Target.whole(array, own.form), name))
-            staged[key] = Source(array, array.dtype, array.shape, is_seekable=True)
-    with _values.filling(stored.name):
-        _sources.copy_all(copies, is_draft=True)
-    return staged
-
-
-def _checksums(sources: Mapping[str, Source]) -> NDArray[np.uint8]:
+def _checksums(copies: list[Copy]) -> NDArray[np.uint8]:
     """Identify the elements of staged sources by the CRC-32 of each, wherever they are."""
     checksums = []
-    for source in sources.values():
-        if _is_loaded(source):
+    for _, source in copies:
+        if source.is_in_memory:
             elements = np.ascontiguousarray(source.data)
             checksums.append(zlib.crc32(_transfer.bytes_of(elements).data))
         else:
-            checksums.append(source.data._handle.checksum(0, source.nbytes))
+            checksums.append(source.data.handle.checksum(0, source.nbytes))
     return _transfer.bytes_of(np.array(checksums, "<u4"))
-
-
-def _fits_batch(source: Source) -> bool:
-    return _is_loaded(source) and source.nbytes <= _transfer.SLAB_BYTES
-
-
-def _store(
-    client: _core.Cluster,
-    sources: Mapping[str, Source],
-    targets: Mapping[str, Target],
-    name: str,
-    *,
-    is_visible: bool,
-) -> None:
-    """Copy the result of `_prepare` or `_stage`. The batch has the fencing token of `client`."""
-    items: list[_core._BatchItem] = []
-    copies = []
-    for key, source in sources.items():
-        target = targets[key]
-        if _fits_batch(source):
-            box = tuple(slice(0, length) for length in source.shape)
-            view, elements = target.in_order(box, source.data)
-            data = _transfer.native_data(elements)
-            items.append(("write_strided", target.array._handle, view.selection(), data))
-            continue
-        if _is_loaded(source) or isinstance(source.data, Array):
-            # These already hold the elements to store.
-            target = replace(target, form=_variable.Form(target.form.dtype))
-        copies.append(_sources.Copy(source, target, target.array.name))
-    _stored.run_batch(client, items, is_visible)
-    with _sources.writing_chunks(name) if is_visible else nullcontext():
-        _sources.copy_all(copies, is_draft=not is_visible)

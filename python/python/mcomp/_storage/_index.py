@@ -20,9 +20,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._array import _extras
-from mcomp._array._mask import PackedMask, is_worth_packing
-from mcomp._values import is_instance
+from mcomp._casts import _masks_and_units
+from mcomp._named_bytes import is_instance
+from mcomp._storage._mask import PackedMask, is_worth_packing
 
 
 class Kind(enum.Enum):
@@ -303,7 +303,7 @@ def unmasked(part: Any) -> NDArray[Any]:
     if type(part) is np.ndarray or type(part) is list:
         return np.asarray(part)
     array = np.asanyarray(part.compute() if is_instance(part, "dask.array", "Array") else part)
-    if hasattr(array, "mask") and _extras.has_masked_elements(array):
+    if hasattr(array, "mask") and _masks_and_units.has_masked_elements(array):
         raise IndexError(
             "the index has masked elements: leave them out, or use filled(False) for booleans"
         )

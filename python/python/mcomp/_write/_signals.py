@@ -14,17 +14,17 @@ from typing import Any
 from numpy.typing import NDArray
 
 from mcomp import _core, _display
-from mcomp._array import _transfer
-from mcomp._array._index import Kind
-from mcomp._array._view import View
 from mcomp._errors import Error, make
+from mcomp._storage import _transfer
+from mcomp._storage._index import Kind
+from mcomp._storage._view import View
 
 # A write is sent together with its increment only if it stays within these limits on its size and
 # on the number of offsets that its index arrays need.
 _MAX_BYTES = 1 << 24
 _MAX_OFFSETS = 1 << 16
 
-Counter = tuple[_core.Cluster, int]
+Counter = tuple["_core.Cluster", int]
 """A handle, and the byte offset of a 64-bit integer within its allocation."""
 
 
@@ -52,7 +52,7 @@ def parties_of(parties: int) -> int:
     return parties
 
 
-def write_long(assign: Callable[[], None], nbytes: int, name: str, counter: Counter) -> None:
+def write_long(assign: Callable[[], object], nbytes: int, name: str, counter: Counter) -> None:
     """Call `assign`, which writes `nbytes` to the array `name`, then add 1 to the counter."""
     counters, offset = counter
     # Probe the counter with a zero-timeout wait, so that we fail before writing any data if it has

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from mcomp import _core, _display, _mappings
+from mcomp import _core, _display, _mapping_registry
 from mcomp._client import reports_change
 from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, WaitError, make
 from mcomp._places import handle_of, poll
@@ -301,7 +301,7 @@ class Drafts:
     def _unmap_replaced(self) -> None:
         """Drop lingering mappings, which would keep the memory of a replaced array in use."""
         if self._replace:
-            _mappings.stop_lingering()
+            _mapping_registry.stop_lingering()
 
 
 @reports_change

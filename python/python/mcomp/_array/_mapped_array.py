@@ -18,7 +18,7 @@ import time
 import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING, Any, Literal, NamedTuple, Protocol, SupportsIndex
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, SupportsIndex
 
 import numpy as np
 from numpy.typing import NDArray
@@ -27,6 +27,8 @@ from mcomp import _core, _pickles
 from mcomp._errors import Error, make
 
 if TYPE_CHECKING:
+    from mcomp._array._shared_array import Array
+
     _PlainCopies = np.ndarray[Any, Any]
 else:
     _PlainCopies = _core.plain_copies(np.ndarray)
@@ -72,26 +74,13 @@ block the loop for a full connection timeout.
 """
 
 
-class Source(Protocol):
-    """The interface that we need from the `mcomp.Array` behind a mapping.
-
-    Pickling such an array stores a reference to it, not its contents.
-    """
-
-    @property
-    def name(self) -> str: ...
-    def mapped(self, mode: Literal["r+", "r"] = ...) -> NDArray[Any]: ...
-    def read(self) -> NDArray[Any]: ...
-    def _to_reference(self) -> _pickles.Reference: ...
-
-
 class _Place(NamedTuple):
     """Describes a view of a mapped array, so that another process can map the same elements.
 
     `offset` is in bytes from the start of the `source` array.
     """
 
-    source: Source
+    source: Array
     mode: Literal["r+", "r"]
     dtype: np.dtype[Any]
     shape: tuple[int, ...]
@@ -101,7 +90,7 @@ class _Place(NamedTuple):
     @property
     def cluster(self) -> _pickles.Identity:
         """The cluster's name and configuration, without the addresses, which vary by sender."""
-        return self.source._to_reference().location[0][:2]
+        return self.source._storage.to_reference().location[0][:2]
 
     def map(self) -> MappedArray:
         """Map the view into this process.
@@ -153,7 +142,7 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
 
     __array_priority__ = -100.0
 
-    _origin: tuple[Source, NDArray[np.uint8]]
+    _origin: tuple[Array, NDArray[np.uint8]]
     """The `mcomp.Array` that was mapped, and the mapping's bytes.
 
     Only arrays made by `new` have this attribute. Views reach it through their chain of bases.
@@ -266,7 +255,7 @@ class UnmappedView(_pickles.Placeholder):
 
 
 def new(
-    source: Source,
+    source: Array,
     memory: NDArray[np.uint8],
     dtype: np.dtype[Any],
     shape: tuple[int, ...],
@@ -279,7 +268,7 @@ def new(
     return array
 
 
-def to_dlpack(source: Source, dtype: np.dtype[Any], copy: bool | None, **options: Any) -> Any:
+def to_dlpack(source: Array, dtype: np.dtype[Any], copy: bool | None, **options: Any) -> Any:
     """Implement `Array.__dlpack__`."""
     # Pass on only the options that were set, because older NumPy versions lack some of them.
     options = {key: value for key, value in options.items() if value is not None}

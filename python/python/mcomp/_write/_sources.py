@@ -1,9 +1,9 @@
-"""Copying from *sources*: the arrays of h5py, zarr, netCDF4, Dask and xarray, and our own.
+"""`Source`, the one form in which the write path knows a value, and the conversion to it.
 
-A source can be larger than this process's memory, so we never load it at once. A Dask array is
-computed chunk by chunk, and its tasks write to the cluster themselves. We read any other source in
-*slabs*: rectangular regions made of whole chunks of the source's file, so that each chunk is
-decompressed only once.
+The arrays of h5py, zarr, netCDF4, Dask and xarray, and our own, can be larger than this process's
+memory, so we only describe them. A Dask array is later computed chunk by chunk. The others are read
+in *slabs*: rectangular regions made of whole chunks of the source's file, so that each chunk is
+decompressed only once. Any other value becomes an ndarray at once.
 
 We never import these packages to recognize their types. If the program hasn't imported a package,
 no value can be one of its arrays.
@@ -15,19 +15,19 @@ import itertools
 import math
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, replace
-from typing import Any, Literal, Protocol, TypeGuard
+from typing import Any
 
 import numpy as np
 from numpy.lib.format import drop_metadata
 from numpy.typing import NDArray
 
-from mcomp import _display
-from mcomp._array import _exact, _extras, _transfer
-from mcomp._array._view import View
-from mcomp._errors import Error, KeyReusedError, make, partly_done
-from mcomp._values import is_instance
+from mcomp._casts import _lossless, _masks_and_units
+from mcomp._errors import make
+from mcomp._named_bytes import is_instance
+from mcomp._storage import _transfer
+from mcomp._storage._storage import Storage, Stored
+from mcomp._storage._view import View
 
 _MAX_CHUNKS = 1024
 """The most chunks in a slab. HDF5 and zarr need several KiB of memory for each chunk of a read."""
@@ -42,21 +42,8 @@ _TYPES = (
     ("xarray", "Variable"),
 )
 
-Mode = Literal["assign", "exact", "add", "min", "max"]
-"""How we store values: cast as in a NumPy assignment, cast by `_exact`, or accumulated."""
-
 Box = tuple[slice, ...]
 """The position of a slab or chunk within its source, as one slice for each axis."""
-
-
-class Target(Protocol):
-    """Where we copy a source to. It is pickled if Dask workers write to it."""
-
-    @property
-    def is_fenced(self) -> bool:
-        """Whether the writes carry a lock's fencing token, which must not leave this process."""
-
-    def __setitem__(self, box: Box, values: NDArray[Any]) -> None: ...
 
 
 @dataclass
@@ -68,6 +55,7 @@ class Source:
 
     dtype: np.dtype[Any]
     shape: tuple[int, ...]
+    """As in Dask, an unknown length is NaN. Only accumulations accept that."""
 
     chunks: Sequence[int] | None = None
     """The shape of the units in which the elements are stored, or None if they are contiguous."""
@@ -81,9 +69,6 @@ class Source:
     order: str = "C"
     dims: tuple[str, ...] | None = None
     attrs: Mapping[str, Any] | None = None
-
-    is_exact: bool = False
-    """Whether an assignment of this source refuses a value that its cast would change."""
 
     target_itemsize: int = 0
     """The size of an element after its cast, which must also fit in a slab."""
@@ -113,12 +98,6 @@ class Source:
                 data = data.array
         return data
 
-    def exactly(self, dtype: np.dtype[Any]) -> Source:
-        """Return this source with `is_exact`. Raises at once if `dtype` can't hold its kind."""
-        if 0 not in self.shape:
-            _exact.check_kinds(self.dtype, dtype)
-        return replace(self, is_exact=True)
-
     def arranged(self, axes: Sequence[int | None]) -> Source:
         """Return a source with our axes in this order, and a new axis of length 1 for each None."""
         if list(axes) == list(range(len(self.shape))):
@@ -131,14 +110,9 @@ class Source:
             data = _Arranged(self, axes)
         return replace(self, data=data, shape=shape, chunks=chunks, dims=None)
 
-    def check_fits(self, view: View) -> None:
-        """Reject a source that is too large for `view` before we read any data."""
-        if math.prod(self.shape) > view.size > 0:
-            raise ValueError(f"could not broadcast shape {self.shape} into shape {view.shape}")
-
     def can_stream_to(self, view: View) -> bool:
         """Return whether assigning slab by slab has the same result as assigning all at once."""
-        if not self.shape or not view.shape:
+        if self.shape and not view.shape:
             return False
         lengths = itertools.zip_longest(self.shape[::-1], view.shape[::-1], fillvalue=1)
         if any(own not in (1, length) for own, length in lengths):
@@ -161,66 +135,37 @@ class Source:
             return replace(source, order="C", chunks=None)
         return replace(source, order=order) if self.is_seekable else source
 
-    def might_read(self, is_target: Callable[[Any], bool | None]) -> bool:
-        """Return whether computing this source might read the array that we are assigning to.
+    def inputs(self) -> list[Storage | None]:
+        """Return the shared arrays that we read piece by piece. None stands for unknown ones."""
+        if self.is_dask:
+            from mcomp import _dask
 
-        `is_target` returns whether an object is that array, or None if the object is not an
-        `mcomp.Array` at all.
-        """
-        if not self.is_dask:
-            return False
-        from mcomp import _dask
+            return _dask.arrays_in(self.data)
+        return [self.base] if isinstance(self.base, Storage) else []
 
-        def judge(value: Any) -> bool | None:
-            if isinstance(value, np.ndarray):
-                return not value.dtype.hasobject and _transfer.is_mapped(value)
-            # `might_contain` searches unknown objects by pickling them, and assumes a match if that
-            # fails. An open file cannot be pickled, but it cannot refer to the target array either,
-            # so we rule it out here.
-            if is_instance(value, "h5py", "Dataset") or is_instance(value, "netCDF4", "Variable"):
-                return False
-            return is_target(value)
-
-        return _dask.might_contain(self.data, judge)
+    def check_shape_is_known(self) -> None:
+        """Raise unless Dask knows the lengths of our chunks."""
+        if any(map(math.isnan, self.shape)):
+            text = f"the Dask array has the unknown shape {self.shape}"
+            raise make("usage", f"{text}: call compute_chunk_sizes() first")
 
     def load(self) -> NDArray[Any]:
         """Read all elements at once. The result can be a masked array."""
-        if self.is_in_memory:
+        if self.is_in_memory and self.data.shape == self.shape:
             return self.data
-        return self._read((slice(None),) * len(self.shape), self.shape)
+        return self.read((slice(None),) * len(self.shape))
 
-    def copy_to(self, target: Target, name: str, is_draft: bool) -> None:
-        """Copy all elements to `target`. `name` labels errors and the progress bar.
-
-        `is_draft` means that the target has not been published under a name yet. Otherwise, other
-        processes can see a partial copy, and an error must say so.
-        """
-        # We run a Dask graph in a single call, so that tasks which several chunks depend on run
-        # only once.
-        if self.is_dask and not target.is_fenced:
-            with nullcontext() if is_draft else writing_chunks(name):
-                self.data.store(_Checked(target), lock=False)
-            return
-        source = self
-        if self.is_dask:
-            # The fencing token must not leave this process, so Dask's workers cannot write to the
-            # target. They keep the result instead, and we fetch and write it in slabs.
-            source = replace(self, data=self.data.persist(), chunks=self.data.chunksize)
-        with _display.progress(name, self.nbytes, writes=not is_draft) as advance:
-            for box in source.slabs():
-                shape = tuple(part.stop - part.start for part in box)
-                target[box] = source._read(box, shape)
-                advance(math.prod(shape) * self.dtype.itemsize)
-
-    def _read(self, box: Box, shape: tuple[int, ...]) -> NDArray[Any]:
+    def read(self, box: Box) -> NDArray[Any]:
+        """Read one slab."""
+        shape = tuple(len(range(own)[part]) for own, part in zip(self.shape, box, strict=True))
         # An HDF5 element can itself be an array. Its axes are part of our shape, but h5py does not
         # accept an index for them.
         part = self.data[box[: self.data.ndim]]
         values = np.asanyarray(part.compute() if self.is_dask else part)
         if values.shape != shape:
             raise ValueError(
-                f"the source returned shape {values.shape} instead of {shape}: don't resize it "
-                "while it is copied"
+                f"the source returned shape {values.shape}, but declares {shape}: don't resize it "
+                "while it is copied, or correct its Dask chunks"
             )
         return values
 
@@ -283,96 +228,20 @@ def _arrange(array: Any, axes: Sequence[int | None]) -> Any:
     return transposed[tuple(None if axis is None else slice(None) for axis in axes)]
 
 
-@dataclass
-class Copy:
-    """A source, where it goes, and the name that labels errors and the progress bar."""
-
-    source: Source
-    target: Target
-    name: str
-
-
-def copy_all(copies: Sequence[Copy], is_draft: bool, also: Sequence[Any] = ()) -> list[Any]:
-    """Like `Source.copy_to` for each copy, but a Dask task that several of them need runs once.
-
-    `also` has further Dask arrays for the same computation, whose values we return.
-    """
-    lazy = [copy for copy in copies if copy.source.is_dask]
-    results: list[Any] = []
-    if lazy or also:
-        from dask.base import compute, persist
-
-        arrays = [copy.source.data for copy in lazy]
-        if any(copy.target.is_fenced for copy in lazy):
-            kept, also = persist(arrays, list(also))  # type: ignore[no-untyped-call]
-            for copy, data in zip(lazy, kept, strict=True):
-                replace(copy.source, data=data).copy_to(copy.target, copy.name, is_draft)
-            stores = []
-        else:
-            stores = [
-                data.store(_Checked(copy.target), lock=False, compute=False)
-                for copy, data in zip(lazy, arrays, strict=True)
-            ]
-        _, results = compute(stores, list(also))  # type: ignore[no-untyped-call]
-    for copy in copies:
-        if not copy.source.is_dask:
-            copy.source.copy_to(copy.target, copy.name, is_draft)
-    return results
-
-
-@contextmanager
-def writing_chunks(name: str) -> Iterator[None]:
-    """Report the failure of one Dask task as a partial write to the array `name`."""
-    try:
-        yield
-    except Exception as error:
-        text = f"other chunks might have been written to {name!r}"
-        # An unknown outcome invites a retry, which can't help if a key was reused.
-        if isinstance(error, Error) and not isinstance(error, KeyReusedError):
-            raise partly_done(error, f"{error}; {text}") from error
-        error.add_note(text)
-        raise
-
-
-@dataclass
-class _Checked:
-    """Passes Dask's chunks on to a target, unless their shape isn't what their array declares.
-
-    Dask trusts the `chunks` that a program gives to `map_blocks` or `from_delayed`. If they are
-    wrong, we would silently broadcast the real values.
-    """
-
-    target: Target
-
-    def __setitem__(self, box: Box, chunk: Any) -> None:
-        values = np.asanyarray(chunk)
-        check_chunk_shape(values.shape, tuple(part.stop - part.start for part in box))
-        self.target[box] = values
-
-
-def check_chunk_shape(shape: tuple[int, ...], declared: tuple[int, ...]) -> None:
-    """Raise unless a result of Dask has the shape that its array declares."""
-    if shape != declared:
-        raise ValueError(
-            f"a Dask chunk has shape {shape}, but its array declares {declared}: "
-            "correct the array's chunks"
-        )
-
-
 def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
     """Cast a Dask chunk to the dtype that its array declares, unless that would truncate it.
 
     Dask doesn't check such declarations. We accept the rounding of floats, because Dask often
     declares float32 for a result in float64.
     """
-    values = np.asanyarray(_extras.to_numpy(chunk))
+    values = np.asanyarray(_masks_and_units.to_numpy(chunk))
     if values is np.ma.masked or values.dtype == declared or declared.kind in "OT":
         return values
     try:
         if not np.ma.isMaskedArray(values):
-            return _exact.cast(values, declared)
+            return _lossless.cast(values, declared)
         # The placeholders of masked elements need not fit.
-        data = _exact.cast(np.ma.filled(values, np.zeros(1, values.dtype)[0]), declared)
+        data = _lossless.cast(np.ma.filled(values, np.zeros(1, values.dtype)[0]), declared)
         return np.ma.array(data, mask=np.ma.getmask(values))
     except (TypeError, ValueError, OverflowError) as error:
         raise ValueError(
@@ -382,21 +251,16 @@ def _check_dtype(chunk: Any, declared: np.dtype[Any]) -> NDArray[Any]:
 
 
 def is_source(value: Any) -> bool:
-    """Return whether a value is an array of one of the supported packages, or a `Source`."""
+    """Return whether a value is an array that we can read in pieces, or a `Source`."""
     # Every assignment passes through here, so the usual values skip the search.
     if isinstance(value, (np.ndarray, np.generic, int, float, list)):
         return False
-    return isinstance(value, Source) or any(is_instance(value, *kind) for kind in _TYPES)
+    return isinstance(value, (Source, Stored)) or any(is_instance(value, *kind) for kind in _TYPES)
 
 
 def is_xarray(value: Any) -> bool:
     """Return whether a value is a `DataArray` or a `Variable`."""
     return is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable")
-
-
-def accumulates(mode: Mode) -> TypeGuard[Literal["add", "min", "max"]]:
-    """Return whether a mode combines the values with the elements, instead of replacing those."""
-    return mode not in ("assign", "exact")
 
 
 def is_lazy(value: Any) -> bool:
@@ -407,17 +271,20 @@ def is_lazy(value: Any) -> bool:
     return hasattr(type(value), "__dask_graph__") and value.__dask_graph__() is not None
 
 
-def has_lazy(index: Any, values: Any) -> bool:
-    """Return whether Dask must compute a part of the index or the values."""
-    if isinstance(index, tuple):
-        return is_lazy(values) or any(map(is_lazy, index))
-    return is_lazy(values) or is_lazy(index)
+def source_of(value: Any, to_ndarray: Callable[[Any], NDArray[Any]] = np.asanyarray) -> Source:
+    """Convert any value to a source.
 
-
-def source_of(value: Any) -> Source:
-    """Describe an ndarray, or a value that `is_source` accepts."""
+    `to_ndarray` handles the values whose elements depend on their destination, such as a list, a
+    table, or an array with a mask.
+    """
+    if not is_source(value):
+        array = value if _transfer.is_plain(value) else to_ndarray(_with_loaded_items(value))
+        order = _transfer.order_of(array)
+        return Source(array, array.dtype, array.shape, is_seekable=True, order=order)
     if isinstance(value, Source):
         return value
+    if isinstance(value, Stored):
+        return of_storage(value._storage.frozen())
     if is_instance(value, "xarray", "DataArray"):
         return _of_xarray(value.variable)
     if is_instance(value, "xarray", "Variable"):
@@ -433,21 +300,27 @@ def source_of(value: Any) -> Source:
         names = getattr(getattr(value, "metadata", None), "dimension_names", None)
         dims = _complete_dims(names or value.attrs.get("_ARRAY_DIMENSIONS"), value.shape)
         return Source(value, value.dtype, value.shape, value.chunks, dims=dims)
-    if isinstance(value, np.ndarray):
-        order = _transfer.order_of(value)
-        return Source(value, value.dtype, value.shape, is_seekable=True, order=order)
-    _extras.refuse_units(value._meta)
-    if any(math.isnan(length) for length in value.shape):
-        raise make(
-            "usage",
-            f"the Dask array has the unknown shape {value.shape}: call compute_chunk_sizes() first",
-        )
+    _masks_and_units.refuse_units(value._meta)
     checked = value.map_blocks(_check_dtype, value.dtype, dtype=value.dtype, meta=value._meta)
-    return Source(checked, value.dtype, tuple(map(int, value.shape)))
+    shape = tuple(length if math.isnan(length) else int(length) for length in value.shape)
+    return Source(checked, value.dtype, shape)
+
+
+def of_storage(array: Storage) -> Source:
+    """Describe a shared array that is `frozen`, or an array in a snapshot."""
+    source = Source(array, array.dtype, array.shape, dims=array.dims, attrs=array.attrs)
+    return replace(source, is_seekable=type(array) is Storage, order=array.order)
+
+
+def _with_loaded_items(value: Any) -> Any:
+    """Load the sources at any depth of a sequence."""
+    if is_source(value):
+        return source_of(value).load()
+    return _masks_and_units.map_objects(value, _with_loaded_items)
 
 
 def units_of(value: Any) -> str | None:
-    """Return the "units" attribute of an `Array`, or of a value that `is_source` accepts."""
+    """Return the "units" attribute of a value that `is_source` accepts."""
     if is_instance(value, "netCDF4", "Variable"):
         return units_in({"units": getattr(value, "units", None)})
     if is_instance(value, "h5py._hl.dataset", "AbstractView"):
@@ -472,54 +345,6 @@ def _file_attrs(variable: Any) -> dict[str, str]:
     """
     units = units_of(variable)
     return {} if units is None else {"units": units}
-
-
-def in_memory(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
-    """Prepare a value for an array of `dtype`: load a source, and deal with masks and units.
-
-    In the mode "exact", the result is an ndarray of `dtype`. Otherwise the caller still casts it.
-    """
-    kind = type(value)
-    if kind not in _extras.SCALARS and (kind is not np.ndarray or value.dtype.hasobject):
-        value = _without_extras(value, dtype, mode)
-    return _exact.cast(value, dtype) if mode == "exact" else value
-
-
-def _without_extras(value: Any, dtype: np.dtype[Any], mode: Mode) -> Any:
-    if _extras.is_nested(value):
-        if not _extras.might_hide_in(value):
-            return value
-        if isinstance(value, tuple) and dtype.names and len(value) == len(dtype.names):
-            fields = zip(value, dtype.names, strict=True)
-            return tuple(in_memory(item, dtype[name].base, mode) for item, name in fields)
-        items = [in_memory(item, dtype, mode) for item in value]
-        return tuple(items) if isinstance(value, tuple) else items
-    if is_source(value):
-        value = source_of(value).load()
-    if is_instance(value, "pandas", "DataFrame") and value.size > 0:
-        # NumPy would promote all columns to one dtype, which can round integers and lose masks.
-        kinds = set(value.dtypes)
-        is_mixed = mode == "exact" and len(kinds) > 1
-        if is_mixed or not all(isinstance(kind, np.dtype) for kind in kinds):
-            return np.stack([in_memory(column, dtype, mode) for _, column in value.items()], axis=1)
-    if is_instance(value, "pyarrow", "Table") or is_instance(value, "pyarrow", "RecordBatch"):
-        return np.stack([in_memory(column, dtype, mode) for column in value.columns], axis=1)
-    if mode == "exact" and _extras.is_arrow_column(value) and getattr(value.type, "tz", None):
-        raise _exact.has_time_zone(value.type, dtype)
-    value = _extras.to_numpy(value)
-    if is_instance(value, "numpy.ma", "MaskedArray"):
-        if not _extras.has_masked_elements(value):
-            return np.asarray(value)
-        if accumulates(mode):
-            raise ValueError(
-                f"the values have masked elements, which {mode}_at cannot skip: leave them out, or "
-                "replace them with a neutral value, as with filled(0) for a sum"
-            )
-        return _extras.filled(value, dtype, is_exact=mode == "exact")
-    is_array = isinstance(value, np.ndarray) or is_instance(value, "pandas", "Series")
-    if is_array and value.dtype == object and _extras.might_hide_in(np.asarray(value).ravel()):
-        return in_memory(np.asarray(value).tolist(), dtype, mode)
-    return value
 
 
 def _of_hdf5(dataset: Any, view: Any) -> Source:
@@ -562,7 +387,7 @@ def _of_netcdf(variable: Any) -> Source:
 
 
 def _of_xarray(variable: Any) -> Source:
-    _extras.refuse_units(variable._data)
+    _masks_and_units.refuse_units(variable._data)
     # xarray has no public way to ask whether `data` would read a whole file.
     if variable.chunks is None and not variable._in_memory:
         source = Source(variable, variable.dtype, variable.shape)
@@ -573,7 +398,7 @@ def _of_xarray(variable: Any) -> Source:
     elif is_source(variable.data) or type(variable.data).__module__.startswith(("numpy", "mcomp.")):
         source = source_of(variable.data)
     elif is_instance(variable.data, "astropy.utils.masked", "Masked"):
-        source = source_of(_extras.to_numpy(variable.data))
+        source = source_of(_masks_and_units.to_numpy(variable.data))
     else:
         raise TypeError(
             f"the xarray variable holds a {type(variable.data).__name__}, which might carry more "

@@ -16,10 +16,10 @@ from typing import Any
 
 import numpy as np
 
-from mcomp._array._view import View, split_subarray
 from mcomp._core import Allocation, Layout
 from mcomp._errors import make
-from mcomp._values import OBJECT, check_not_dataset
+from mcomp._named_bytes import OBJECT, check_not_dataset
+from mcomp._storage._view import View, split_subarray
 
 _TYPE = re.compile(r"[<>|]([biufcSUV][0-9]{1,10}|[mM]8(\[([1-9][0-9]{0,9})?[A-Za-z]{1,2}\])?)")
 """Matches the strings that `dtype.str` can produce.

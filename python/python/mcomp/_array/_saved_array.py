@@ -6,20 +6,18 @@ implementation of indexing. Anything that needs a server or an address raises.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, NoReturn, SupportsIndex, cast
+from typing import Any, NoReturn, SupportsIndex, cast
 
 import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _display, _pickles
-from mcomp._array import Array, _label, _variable
-from mcomp._array._operators import XARRAY_ATTRIBUTES, read_only
-from mcomp._array._view import View
+from mcomp._array._operators import XARRAY_ATTRIBUTES
+from mcomp._array._shared_array import Array
 from mcomp._errors import make
-
-if TYPE_CHECKING:
-    import dask.array
-    from numpy.typing import NDArray
+from mcomp._storage import _label, _variable
+from mcomp._storage._storage import Storage, read_only
+from mcomp._storage._view import View
 
 
 class FileHandle:
@@ -64,37 +62,37 @@ class FileHandle:
         raise _not_in_memory("usage", self._name)
 
 
-class SavedArray(Array):
-    """An immutable array in a `Snapshot`."""
+class SavedStorage(Storage):
+    """The storage of a `SavedArray`."""
 
     __slots__ = ()
 
     def __init__(self, dataset: _core.Dataset, name: str) -> None:
-        self._name = name
-        self._mode = "r"
-        self._rows = None
-        self._reference = None
+        self.name = name
+        self.mode = "r"
+        self.rows = None
+        self.reference = None
         self._open(dataset)
-        self._set_layout(_label.layout_of(self._allocation))
+        self._set_layout(_label.layout_of(self.allocation))
 
     def _open(self, dataset: _core.Dataset) -> None:
-        self._allocation = dataset.find(self._name)
-        self._handle = FileHandle(dataset, self._name)  # type: ignore[assignment]
-        self._membership = _variable.Membership.of(self._handle, self._allocation)
+        self.allocation = dataset.find(self.name)
+        self.handle = FileHandle(dataset, self.name)  # type: ignore[assignment]
+        self.membership = _variable.Membership.of(self.handle, self.allocation)
 
     def _connect(self, reference: _pickles.Reference) -> None:
         self._open(_pickles.reopen_snapshot(*reference.location))
 
     def _current_rows(self, capacity: View) -> View:
         # The length in a file never changes, so we fill the slot and read it only once.
-        self._whole = super()._current_rows(capacity)
-        return self._whole
+        self.whole = super()._current_rows(capacity)
+        return self.whole
 
-    def _frozen(self) -> SavedArray:
+    def frozen(self) -> SavedStorage:
         return self
 
     def _location(self) -> tuple[Any, ...]:
-        dataset = cast(FileHandle, self._handle)._dataset
+        dataset = cast(FileHandle, self.handle)._dataset
         return str(dataset.path), dataset.fingerprint
 
     def _facts(self) -> dict[str, object]:
@@ -103,24 +101,32 @@ class SavedArray(Array):
             "shape": self.shape,
             **self._label_facts(),
             "file": repr(path),
-            "size": _display.size(self.nbytes),
+            "size": _display.size(self.whole.nbytes),
         }
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        location, label = self._to_reference()
-        return _unpickle, (*location, self.name, label)
-
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        return self.__reduce__()
+        return _unpickle, (*self.to_reference(), self.name)
 
     def __dask_tokenize__(self) -> tuple[object, ...]:
-        _, fingerprint = self._to_reference().location
+        _, fingerprint = self.to_reference().location
         return "mcomp.Snapshot", fingerprint, self.name
 
-    def _check_writable(self) -> NoReturn:
+    def check_writable(self) -> NoReturn:
         raise make(
             "usage", f"{self.name!r} is in a snapshot, which is read-only: restore() it to write"
         )
+
+    def shards(self) -> list[tuple[int, slice]]:
+        return []
+
+    def view_or_copy(self, index: Any) -> NDArray[Any]:
+        return read_only(self[index])
+
+
+class SavedArray(Array):
+    """An immutable array in a `Snapshot`."""
+
+    __slots__ = ()
 
     def mapped(self, mode: str = "r+", *, prefetch: bool = False) -> NoReturn:
         """Raise `mcomp.errors.MapError`. A snapshot file is compressed, so it cannot be mapped."""
@@ -136,7 +142,7 @@ class SavedArray(Array):
     local = shards
 
     def __getattr__(self, name: str) -> Any:
-        if name in Array.__slots__ or name in XARRAY_ATTRIBUTES:
+        if name in XARRAY_ATTRIBUTES:
             return super().__getattr__(name)  # type: ignore[misc]
         if name in ("shards", "local"):
             raise AttributeError(
@@ -146,15 +152,6 @@ class SavedArray(Array):
             f"a saved array has no attribute {name!r}: compute with a[...], which is a copy"
         )
 
-    def to_dask(self, chunks: Any = "auto", *, copy: bool = True) -> dask.array.Array:
-        """Wrap this array like `Array.to_dask`. Workers need the file at the same path."""
-        from mcomp import _dask
-
-        return _dask.to_dask(self, (), self._chunks_by_axis(chunks), copy)
-
-    def _view_or_copy(self, index: Any) -> NDArray[Any]:
-        return read_only(self.read(index))
-
 
 def _not_in_memory(kind: str, name: str) -> Exception:
     return make(
@@ -162,6 +159,6 @@ def _not_in_memory(kind: str, name: str) -> Exception:
     )
 
 
-def _unpickle(path: str, fingerprint: str, name: str, label: str | None = None) -> SavedArray:
-    """Load a pickled `SavedArray`. Stored pickles refer to this function by module and name."""
-    return SavedArray._unconnected(_pickles.Reference((path, fingerprint), label), name, "r", None)
+def _unpickle(location: tuple[str, str], label: str, name: str) -> SavedStorage:
+    """Load a pickled `SavedStorage`. Stored pickles refer to this function by module and name."""
+    return SavedStorage.unconnected(_pickles.Reference(location, label), name, "r", None)

@@ -25,8 +25,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _display
-from mcomp._array._index import Kind, MaskLookup
-from mcomp._array._view import MAX_AXES, View
+from mcomp._storage._index import Kind, MaskLookup
+from mcomp._storage._view import MAX_AXES, View
 
 _MAX_OFFSETS = 1 << 20
 """The maximum number of offsets in one native call, which sorts a quarter of them at a time."""

@@ -20,9 +20,10 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from mcomp._array import _index, _sources
-from mcomp._array._view import View
 from mcomp._errors import make
+from mcomp._storage import _index
+from mcomp._storage._view import View
+from mcomp._write import _sources
 
 _PLAIN_ENTRIES = frozenset({int, slice, type(...), type(None), list, np.ndarray})
 
@@ -185,14 +186,16 @@ def align(source: _sources.Source, axes: list[Axis], dims: Sequence[str] | None)
     return source.arranged([places.get(at) for at in range(min(places), len(axes))])
 
 
-def for_put(value: Any, source_dims: Sequence[Hashable] | None, dims: Sequence[str]) -> Any:
-    """Prepare a value for ``put(dims=dims)``, which can rename dimensions but not mix them up."""
+def needs_transpose(
+    value: Any, source_dims: Sequence[Hashable] | None, dims: Sequence[str]
+) -> bool:
+    """Check a value for ``put(dims=dims)``, which can rename dimensions but not mix them up."""
     own = tuple(source_dims or ())
     pairs = zip(own, dims, strict=False)
     if len(own) != len(dims) or all(old == new or new not in own for old, new in pairs):
-        return value
+        return False
     if _sources.is_xarray(value) and set(own) == set(dims):
-        return value.transpose(*dims)
+        return True
     raise make(
         "usage",
         f"the value has the dimensions {own}, so dims={tuple(dims)} would move a name to another "

@@ -1,14 +1,13 @@
 """What an array knows about the dataset of `mcomp.xarray` that it is a variable of.
 
 A variable is an ordinary array with a few more labels, so a program can attach and write it without
-xarray. Such a write must still keep the dataset's rules, which is why they live here.
+xarray. Such a write must still keep the dataset's rules, so we need to know them here.
 docs/internals/arrays.md specifies the labels, and the dataset's own allocation.
 """
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
@@ -17,9 +16,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._array import _annotations, _exact, _index, _sources, _transfer
+from mcomp._casts import _convert, _lossless
 from mcomp._errors import Error, NotFoundError, make
-from mcomp._values import VARIABLE, is_instance
+from mcomp._named_bytes import VARIABLE
+from mcomp._storage import _annotations, _transfer
 
 FORM = "form"
 """The key of the label that says how a variable stores Python objects. See `Form`."""
@@ -43,8 +43,6 @@ _WIDEN = (
     "for longer strings, put() the dataset with a dtype such as 'U64' in the variable's encoding"
 )
 
-_CALENDAR_ALIASES = {"gregorian": "standard", "365_day": "noleap", "366_day": "all_leap"}
-
 
 @dataclass
 class Form:
@@ -56,7 +54,7 @@ class Form:
     def encode(self, values: Any) -> NDArray[Any]:
         """Return the elements for these values. Raises if `decode` would not give them back."""
         try:
-            elements = _sources.in_memory(values, self.dtype, "exact")
+            elements = _convert.convert(values, self.dtype, "exact")
         except ValueError as error:
             if self.dtype.kind in "SU":
                 error.add_note(_WIDEN)
@@ -67,9 +65,9 @@ class Form:
             _transfer.clear_padding(elements)
         return elements
 
-    def in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
-        """Like `_sources.in_memory`, for a value that a program writes to the array itself."""
-        return _sources.in_memory(value, dtype, mode)
+    def convert(self, value: Any, dtype: np.dtype[Any], casting: _convert.Casting) -> Any:
+        """Like `_convert.convert`, for the variable's elements or one of their fields."""
+        return self.encode(value) if casting == "exact" else _convert.convert(value, dtype, casting)
 
     def decode(self, elements: NDArray[Any]) -> NDArray[Any]:
         """Return the values of these elements."""
@@ -100,13 +98,13 @@ class Objects(Form):
             elements[is_present] = self._encode_present(objects[is_present].tolist())
         return elements
 
-    def in_memory(self, value: Any, dtype: np.dtype[Any], mode: _sources.Mode) -> Any:
-        if _sources.accumulates(mode):
-            return super().in_memory(value, dtype, mode)
-        value = _sources.in_memory(value, self.value_dtype, "assign")
+    def convert(self, value: Any, dtype: np.dtype[Any], casting: _convert.Casting) -> Any:
+        if casting != "unsafe":
+            return super().convert(value, dtype, casting)
+        value = _convert.convert(value, self.value_dtype, "unsafe")
         # The array returns stored elements, so it must also accept them.
         if isinstance(value, (np.ndarray, np.generic)) and value.dtype.kind == dtype.kind:
-            return _exact.cast(value, dtype)
+            return _lossless.cast(value, dtype)
         return self.encode(value)
 
     def decode(self, elements: NDArray[Any]) -> NDArray[Any]:
@@ -155,7 +153,7 @@ class Strings(Objects):
                 )
             if item == self.missing:
                 raise ValueError(f"{item!r} marks the variable's missing strings: use another one")
-        return _exact.cast(np.array(items, object), self.dtype)
+        return _lossless.cast(np.array(items, object), self.dtype)
 
     def _decode_present(self, elements: NDArray[Any]) -> NDArray[Any]:
         return elements
@@ -197,7 +195,7 @@ class Dates(Objects):
             ):
                 raise self._wrong_type(repr(item))
         numbers = cftime.date2num(items, self.UNITS, self.calendar, self.has_year_zero)
-        return _exact.cast(np.asarray(numbers), self.dtype)
+        return _lossless.cast(np.asarray(numbers), self.dtype)
 
     def _decode_present(self, elements: NDArray[Any]) -> NDArray[Any]:
         import cftime
@@ -220,7 +218,7 @@ def width_of(dtype: np.dtype[Any]) -> int:
 
 def to_objects(values: Any) -> NDArray[Any]:
     """Convert values to an array of Python objects, with None for masked elements."""
-    values = _sources.in_memory(values, np.dtype(object), "assign")
+    values = _convert.convert(values, np.dtype(object), "unsafe")
     if isinstance(values, np.ndarray) and values.dtype.kind in "mM":
         # A cast would turn some of these into plain integers.
         return np.array(list(values.flat), object).reshape(values.shape)
@@ -234,106 +232,9 @@ def find_missing(objects: NDArray[Any]) -> NDArray[np.bool_]:
     return np.array(flags, bool).reshape(objects.shape)
 
 
-def check_same(
-    name: str, form: Form, stored: NDArray[Any], given: NDArray[Any], remedy: str
-) -> None:
-    """Raise unless the given elements equal those that the variable `name` has in their place."""
-    # Only NaN and NaT differ from themselves.
-    is_same = (stored == given) | ((stored != stored) & (given != given))
-    if not is_same.all():
-        ours = form.decode(stored[~is_same][:1])[0]
-        theirs = form.decode(given[~is_same][:1])[0]
-        raise make("usage", f"{name!r} is {ours} where the values have {theirs}: {remedy}")
-
-
-def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], given: Any) -> None:
-    """Raise if the attributes of a given array give its numbers another meaning than ours.
-
-    The other arguments describe the stored variable. We know the attributes of the CF conventions.
-    """
-    for key in "units", "calendar", "scale_factor", "add_offset", "_Unsigned", *FILL_KEYS:
-        ours = _meaning(attrs, key)
-        theirs = _meaning(given.attrs, key)
-        is_unit = key in ("units", "calendar")
-        if theirs is None:
-            # xarray moves an attribute to the encoding when it applies it. Arithmetic drops that.
-            is_scaling = key in ("scale_factor", "add_offset")
-            is_unpacked = given.dtype.kind == "f" and (is_scaling or dtype.kind in "iu")
-            is_applied = key in getattr(given, "encoding", {}) or (is_unpacked and not is_unit)
-            differs = ours is not None and is_applied
-        elif ours is None:
-            differs = not is_unit
-        else:
-            differs = not np.array_equal(ours, theirs)
-        if differs:
-            remedy = "decode the values, and put() a decoded dataset, as xarray opens it by default"
-            if is_unit and theirs is not None:
-                remedy = "convert them"
-            raise make(
-                "usage", f"{name!r} has the {key} {ours}, but the values have {theirs}: {remedy}"
-            )
-
-
-def _meaning(attrs: Mapping[str, Any], key: str) -> Any:
-    """Return an attribute in a form that we can compare, or None if it has no effect."""
-    value = attrs.get(key)
-    if isinstance(value, bytes) and key not in FILL_KEYS:
-        value = value.decode(errors="surrogateescape")
-    if key == "calendar" and " since " in str(attrs.get("units")):
-        value = str(value or "standard").lower()
-        return _CALENDAR_ALIASES.get(value, value)
-    return None if key in FILL_KEYS and is_neutral_fill(value) else value
-
-
 def is_neutral_fill(value: Any) -> bool:
     """Return whether a fill value is absent or NaN, and so hides no other value."""
     return value is None or (isinstance(value, (float, np.floating)) and bool(np.isnan(value)))
-
-
-def check_source(array: Any, index: Any, value: Any) -> None:
-    """Refuse a value that contradicts ``array[index]``, which is part of a dataset."""
-    if _sources.is_xarray(value) or isinstance(value, type(array)):
-        # If we store dates, the attributes that describe our integers only apply to numbers.
-        attrs = array._own_attrs() if value.dtype == object else array.attrs
-        check_meaning(array.name, array.dtype, attrs, value)
-    if not is_instance(value, "xarray", "DataArray"):
-        return
-    # An integer drops its axis, but the value can still have a scalar coordinate for it.
-    entries = []
-    for entry in index if isinstance(index, tuple) else (index,):
-        part = (
-            None if _sources.is_lazy(entry) or isinstance(entry, str) else _index.normalize(entry)
-        )
-        entries.append(slice(part, part + 1 or None) if type(part) is int else entry)
-    index = tuple(entries) if len(entries) != 1 else entries[0]
-    for axis in array._selected_axes(index):
-        dim = None if axis.origin is None else array.dims[axis.origin]
-        if dim not in value.coords or value[dim].dims not in ((), (dim,)):
-            continue
-        coordinate = None if _sources.is_lazy(axis.entry) else _coordinate_of(array, dim)
-        if coordinate is None:
-            continue
-        if array._rows is not None and axis.origin == 0:
-            coordinate = coordinate._with_rows(slice(*array._rows))
-        stored = coordinate.read(axis.entry)
-        # Other lengths either fail later, or repeat one step on purpose.
-        if value[dim].size == stored.size:
-            form = coordinate._form()
-            check_meaning(coordinate.name, form.dtype, coordinate._own_attrs(), value[dim])
-            given = form.encode(value[dim].values.ravel())
-            remedy = f"sort the values, or store them by position with drop_vars({dim!r})"
-            check_same(coordinate.name, form, stored, given, remedy)
-
-
-def _coordinate_of(array: Any, dim: Any) -> Any:
-    """Open the labels of one of a variable's dimensions, unless they are that variable itself."""
-    membership = array._membership
-    prefix = array._allocation.name.removesuffix(membership.key)
-    allocation = None if dim == membership.key else array._handle.find(f"{prefix}{dim}")
-    if allocation is None or (VARIABLE, f"{membership.dataset_id}/{dim}") not in allocation.labels:
-        return None
-    coordinate = type(array)(array._handle, allocation, "r")
-    return coordinate._frozen() if coordinate.dims == (dim,) else None
 
 
 def form_of(allocation: _core.Allocation, layout: _core.Layout, dtype: np.dtype[Any]) -> Form:

@@ -11,14 +11,14 @@ import array
 import datetime
 import itertools
 import sys
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._array import _exact
-from mcomp._values import is_instance
+from mcomp._casts import _lossless
+from mcomp._named_bytes import is_instance
 
 SCALARS = frozenset(
     {bool, int, float, complex, str, bytes, datetime.date, datetime.datetime, datetime.timedelta}
@@ -26,8 +26,6 @@ SCALARS = frozenset(
     | set(np.sctypeDict.values())
 )
 """The usual types of single elements, none of which has a mask or units."""
-
-_PACKAGES = "numpy.ma", "astropy", "pandas", "pint", "pyarrow", "unyt"
 
 _MISSING = {"f": np.nan, "c": np.nan, "m": "NaT", "M": "NaT", "S": "", "U": "", "O": None}
 """What a masked element becomes, by `dtype.kind`.
@@ -49,11 +47,14 @@ def is_nested(value: Any) -> bool:
     return not is_flat and isinstance(value, Sequence) and not hasattr(value, "__array__")
 
 
-def might_hide_in(items: Iterable[Any]) -> bool:
-    """Return whether a nested list might contain a value with a mask or a unit."""
-    if type(items) is PlainList or sys.modules.keys().isdisjoint(_PACKAGES):
-        return False
-    return has_objects(items)
+def map_objects(value: Any, function: Callable[[Any], Any]) -> Any:
+    """Apply a function to each item of a sequence that `has_objects`. Other values stay."""
+    if not is_nested(value):
+        return value
+    if not has_objects(value):
+        return PlainList(value) if type(value) is list else value
+    items = list(map(function, value))
+    return tuple(items) if isinstance(value, tuple) else items
 
 
 def has_objects(items: Iterable[Any]) -> bool:
@@ -62,7 +63,9 @@ def has_objects(items: Iterable[Any]) -> bool:
     We compare the types of a whole nesting level at once, because a list can hold millions of
     numbers.
     """
-    for _ in range(_exact.MAX_DIMENSIONS):
+    if type(items) is PlainList:
+        return False
+    for _ in range(_lossless.MAX_DIMENSIONS):
         kinds = set(map(type, items)) - SCALARS
         for kind in kinds - {list, tuple, np.ndarray}:
             # The times of pandas are subclasses of these.
@@ -151,7 +154,7 @@ def has_masked_elements(value: Any) -> bool:
 def filled(value: Any, dtype: np.dtype[Any], *, is_exact: bool) -> NDArray[Any]:
     """Cast a masked array to `dtype`, with NaN, NaT or "" in place of its masked elements."""
     if value.dtype.names is not None:
-        _exact.check_kinds(value.dtype, dtype)
+        _lossless.check_kinds(value.dtype, dtype)
     kind = "f" if dtype.name == "bfloat16" else dtype.kind
     if kind not in _MISSING:
         raise ValueError(
@@ -163,5 +166,5 @@ def filled(value: Any, dtype: np.dtype[Any], *, is_exact: bool) -> NDArray[Any]:
     is_present = ~value.mask
     present = np.asarray(value)[is_present]
     if present.size > 0:
-        result[is_present] = _exact.cast(present, dtype) if is_exact else present
+        result[is_present] = _lossless.cast(present, dtype) if is_exact else present
     return result

@@ -1,8 +1,8 @@
-"""`add_at`, `min_at` and `max_at` with Dask arrays as index or values.
+"""Running writes on Dask's workers, if their values or index arrays are Dask arrays.
 
 We cut the selection into *chunks*, and run one task for each. The index arrays and the values are
 the *operands*. Each is broadcast to some axes of the selection, so we rechunk them until they agree
-on every axis. A task then accumulates its own chunk of each operand with an ordinary call. Dask can
+on every axis. A task then passes its own chunk of each operand to `Write.apply`. Dask can
 run a task twice, so an addition carries an idempotency key.
 
 Dask doesn't know the chunk lengths of `df.column.values` or `x[mask]`. Like Dask's own arithmetic,
@@ -18,18 +18,22 @@ import os
 import re
 from collections.abc import Sequence
 from contextlib import ExitStack
-from dataclasses import dataclass
-from typing import Any
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
 
 import dask.array
 import numpy as np
 from dask.base import compute, persist
 from dask.highlevelgraph import HighLevelGraph
-from dask.task_spec import Task, TaskRef
+from dask.task_spec import List, Task, TaskRef
 
-from mcomp._array import _accumulate, _dimensions, _extras, _index, _sources
-from mcomp._array._view import View
-from mcomp._jobs import _once
+from mcomp import _keys
+from mcomp._casts import _masks_and_units
+from mcomp._storage import _index
+from mcomp._storage._view import View
+from mcomp._write import _sources
+from mcomp._write._sources import Source, source_of
+from mcomp._write._write import Copy, Write
 
 Lengths = tuple[Any, ...]
 """The lengths of the chunks along one axis. As in Dask, an unknown length is NaN."""
@@ -55,54 +59,127 @@ class _Operand:
         """Return each axis of `data` that is not broadcast, with its axis of the selection."""
         return [(own, axis) for own, axis in enumerate(self.axes) if self.data.shape[own] != 1]
 
+    def block(self, position: tuple[int, ...], chunks: tuple[Lengths, ...]) -> _Block:
+        """Return our chunk for the chunk of the selection at `position`."""
+        own_position = [0] * len(self.axes)
+        lengths: list[tuple[int | None, Any]] = [(None, 1)] * len(self.axes)
+        for own, axis in self.varying_axes():
+            own_position[own] = position[axis]
+            lengths[own] = axis, chunks[axis][position[axis]]
+        return _Block(tuple(own_position), lengths)
 
-def accumulate(
-    array: Any, operation: _accumulate.Operation, index: Any, values: Any, once: Any
-) -> None:
-    """Implement `add_at`, `min_at` or `max_at` for an `Array` that doesn't grow."""
-    array._check_writable()
-    parts = _index_parts(array.shape, index)
-    operands, view, index_axes = _index_operands(array._whole, parts)
-    if not _is_dask(values):
-        values = array._aligned(index, values)
-    elif _dimensions.has_labels(index):
-        array._selected_axes(index)  # raises if the labels conflict
-    values = _values_for(array, operation, view, values)
+
+class _Block(NamedTuple):
+    """One chunk of an operand."""
+
+    position: tuple[int, ...]
+    lengths: list[tuple[int | None, Any]]
+    """For each axis, that of the selection (None if it is broadcast) and the declared length."""
+
+
+class Plan(NamedTuple):
+    """The tasks of one write, and the Dask arrays whose chunks are their arguments."""
+
+    write: Write
+    operands: list[Any]
+    tasks: list[_ChunkTask]
+
+
+def checked(write: Write, source: Source) -> Copy:
+    """Check an accumulation of Dask arrays, and leave its index arrays to the tasks."""
+    parts = []
+    if write.has_lazy_index or write.view.lookups:
+        parts = _index_parts(write.target.shape, write.index)
+        write = replace(write, view=write.target.whole, index=tuple(parts), has_lazy_index=True)
+    if source.is_dask:
+        write.convert(np.empty(0, source.dtype))
+    else:
+        source = source_of(write.convert(source.load()))
+    _check_row_order([*parts, source.data], _keys.is_key(write.key))
+    return Copy(write, source)
+
+
+def plan(copy: Copy, cleanup: ExitStack) -> Plan:
+    """Divide a write into tasks. `cleanup` finishes or frees their keys."""
+    write, source = copy
+    parts = write.index if write.has_lazy_index else ()
+    operands, view, index_axes = _index_operands(write.view, parts)
+    values = source.data
     ndim = len(view.shape)
     if values.ndim > ndim:
-        raise ValueError(f"could not broadcast shape {values.shape} into {ndim} dimensions")
+        if write.operation != "assign":
+            raise ValueError(f"could not broadcast shape {values.shape} into {ndim} dimensions")
+        # An assignment allows extra leading axes of length 1.
+        values = values[(0,) * (values.ndim - ndim)]
     operands.append(_Operand(values, range(ndim - values.ndim, ndim), None))
-    _check_row_order(operands, _once.is_key(once))
-
-    with ExitStack() as cleanup:
+    while (chunks := _common_chunks(operands, view.shape, index_axes)) is None:
         for operand in operands:
-            operand.data = _isolate(array, operation, operand.data, cleanup)
-        chunks = _common_chunks(operands, view.shape, index_axes)
-        if chunks is None:
-            for operand in operands:
-                operand.data = _with_known_chunks(operand.data)
-            chunks = _common_chunks(operands, view.shape, index_axes)
-            assert chunks is not None
-        for operand in operands:
-            operand.data = _rechunk(operand, chunks)
+            operand.data = with_known_chunks(operand.data)
 
-        count = math.prod(map(len, chunks))
-        keys: Any = [False] * count
-        if operation == "add":
-            keys = cleanup.enter_context(_once.chunk_keys(array, once, chunks, count))
-        # Once Dask runs, any error might follow a partial write. So check now that we exist.
-        array._handle.checksum(0, 1)
-        with _sources.writing_chunks(array.name):
-            _run(array, operation, parts, operands, chunks, index_axes, keys)
+    count = math.prod(map(len, chunks))
+    keys: Any = [False] * count
+    if write.operation == "add":
+        keys = cleanup.enter_context(_keys.chunk_keys(write.target, write.key, chunks, count))
+    if write.is_visible:
+        # Once Dask runs, any error might follow a partial write. So check now that the array
+        # exists.
+        write.target.handle.checksum(0, 1)
+    # Each task fills in its own chunks of the index arrays.
+    write = replace(write, index=[None if _is_array(part) else part for part in parts])
+    places = [operand.place for operand in operands[:-1]]
+    borders = [[0, *itertools.accumulate(lengths)] for lengths in chunks]
+    tasks = []
+    for key, position in zip(keys, np.ndindex(*map(len, chunks)), strict=True):
+        box = []
+        for axis, at in enumerate(position):
+            box.append(slice(None) if axis in index_axes else slice(*borders[axis][at : at + 2]))
+        blocks = [operand.block(position, chunks) for operand in operands]
+        tasks.append(_ChunkTask(write, key, places, tuple(box), blocks))
+    return Plan(write, [_rechunk(operand, chunks) for operand in operands], tasks)
 
 
-def _is_dask(value: Any) -> bool:
-    return isinstance(value, dask.array.Array)
+def run(plans: Sequence[Plan], also: Sequence[Any]) -> list[Any]:
+    """Run all tasks in one computation, and return the values of the Dask arrays in `also`."""
+    if any(plan.write.target.handle.fence is not None for plan in plans):
+        return _run_here(plans, also)
+    # The name is random, because Dask would run two equal calls only once.
+    name = f"write-{os.urandom(16).hex()}"
+    graph: dict[Any, Task] = {}
+    for _, operands, tasks in plans:
+        for task in tasks:
+            key = name, len(graph)
+            pairs = zip(operands, task.blocks, strict=True)
+            arguments = [TaskRef((data.name, *block.position)) for data, block in pairs]
+            graph[key] = Task(key, task, *arguments)
+    inputs = [operand for plan in plans for operand in plan.operands]
+    # As an array, the graph is optimized together with the others, and so shares their tasks.
+    graph[name,] = Task((name,), _finish, List(*map(TaskRef, graph)))
+    layers = HighLevelGraph.from_collections(name, graph, inputs)
+    result = dask.array.Array(layers, name, (), object)  # type: ignore[no-untyped-call]
+    return compute(result, list(also))[1]  # type: ignore[no-untyped-call]
 
 
-def _to_dask_array(value: Any) -> Any:
+def _finish(_results: list[None]) -> None:
+    """Do nothing. This task only exists to depend on all chunks."""
+
+
+def _run_here(plans: Sequence[Plan], also: Sequence[Any]) -> list[Any]:
+    """Like `run` under a lock of the user, whose fencing token must not leave this process.
+
+    Dask keeps the operands instead, and we fetch one chunk at a time.
+    """
+    kept, also = persist([plan.operands for plan in plans], list(also))  # type: ignore[no-untyped-call]
+    for plan, operands in zip(plans, kept, strict=True):
+        for task in plan.tasks:
+            pairs = zip(operands, task.blocks, strict=True)
+            lazy = [data.blocks[block.position] if data.ndim else data for data, block in pairs]
+            task(*compute(*lazy))  # type: ignore[no-untyped-call]
+    return list(compute(*also))  # type: ignore[no-untyped-call]
+
+
+def to_dask_array(value: Any) -> Any:
     """Convert a value that `is_lazy` accepts."""
-    if _is_dask(value):
+    if isinstance(value, dask.array.Array):
         return value
     if _sources.is_xarray(value):
         return value.data
@@ -110,25 +187,28 @@ def _to_dask_array(value: Any) -> Any:
         if value.ndim == 0:
             return dask.array.asarray(value.compute())  # type: ignore[no-untyped-call]
         return value.to_dask_array()
-    _extras.refuse_units(value)
+    _masks_and_units.refuse_units(value)
     raise TypeError(f"a {type(value).__name__} has no shape: convert it to a Dask array")
 
 
-def _with_known_chunks(data: Any) -> Any:
+def from_array(data: Any, chunks: tuple[Lengths, ...]) -> Any:
+    """Wrap a `Storage` or an ndarray. Dask copies the latter, in case it is a mapping."""
+    return dask.array.from_array(data, chunks, name=False)  # type: ignore[no-untyped-call]
+
+
+def with_known_chunks(data: Any) -> Any:
     """Compute the chunk lengths of a Dask array if necessary, without changing the original."""
     return data.copy().compute_chunk_sizes() if math.isnan(data.size) else data
 
 
 def _index_parts(shape: tuple[int, ...], index: Any) -> list[Any]:
     """Return the entries of an index, with integer arrays in place of each mask."""
-    if isinstance(index, str):
-        return [index]
     parts = []
     for part in index if isinstance(index, tuple) else (index,):
         if not _sources.is_lazy(part):
             parts.append(_index.normalize(part))
             continue
-        lazy = _to_dask_array(part)
+        lazy = to_dask_array(part)
         if lazy.dtype.kind not in "biu":
             raise IndexError(
                 f"cannot index with an array of {lazy.dtype}: use integers or booleans"
@@ -145,7 +225,7 @@ def _index_parts(shape: tuple[int, ...], index: Any) -> list[Any]:
         if part is ...:
             end += _index.unused_dimensions(parts, len(shape))
         if _is_array(part) and part.dtype == bool:
-            mask = _with_known_chunks(part)
+            mask = with_known_chunks(part)
             if mask.shape != shape[axis:end]:
                 raise IndexError(
                     f"a mask of shape {mask.shape} does not match the indexed dimensions "
@@ -154,7 +234,7 @@ def _index_parts(shape: tuple[int, ...], index: Any) -> list[Any]:
             positions = mask.nonzero()
             # The chunks of a mask's positions have nothing to do with those of another index array.
             if sum(map(_is_array, parts)) > 1:
-                positions = map(_with_known_chunks, positions)
+                positions = map(with_known_chunks, positions)
             result += positions
         else:
             result.append(part)
@@ -167,17 +247,12 @@ def _is_array(part: Any) -> bool:
     return getattr(part, "ndim", 0) > 0
 
 
-def _select(whole: View, parts: Sequence[Any]) -> View:
-    # The name of a field is only valid outside a tuple.
-    return whole.select(parts[0] if len(parts) == 1 else tuple(parts))
-
-
-def _index_operands(whole: View, parts: list[Any]) -> tuple[list[_Operand], View, range]:
+def _index_operands(whole: View, parts: Sequence[Any]) -> tuple[list[_Operand], View, range]:
     """Return the index arrays, the selection if they were empty, and their axes in it."""
 
     def select(shape: tuple[int, ...]) -> View:
         empty = np.empty(shape, np.intp)
-        return _select(whole, [empty if _is_array(part) else part for part in parts])
+        return whole.select(tuple(empty if _is_array(part) else part for part in parts))
 
     ndim = max((part.ndim for part in parts if _is_array(part)), default=0)
     view = select((0,) * ndim)
@@ -194,29 +269,15 @@ def _index_operands(whole: View, parts: list[Any]) -> tuple[list[_Operand], View
     return operands, view, range(start, end)
 
 
-def _values_for(array: Any, operation: _accumulate.Operation, view: View, values: Any) -> Any:
-    """Return the values as a Dask array or an ndarray. Raises if `view` rejects their dtype."""
-    if isinstance(values, _sources.Source) and values.is_dask:
-        values = values.data
-    if not _sources.is_lazy(values):
-        return _accumulate.cast(operation, view, array._in_memory(values, view.dtype, operation))
-    lazy = _to_dask_array(values)
-    _extras.refuse_units(lazy._meta)
-    _accumulate.cast(operation, view, np.empty(0, lazy.dtype))
-    return lazy
-
-
-def _check_row_order(operands: list[_Operand], has_key: bool) -> None:
+def _check_row_order(operands: list[Any], has_key: bool) -> None:
     """Reject operands whose rows might be in different orders.
 
     Dask optimizes each column of a DataFrame separately when it becomes an array. Every column then
     gets a shuffle of its own, and we would silently add the values of other rows.
     """
     shuffles = set()
-    for operand in operands:
-        if _is_dask(operand.data):
-            graph = operand.data.dask
-            shuffles.add(frozenset(key for key in graph if _UNORDERED_SHUFFLE.search(str(key))))
+    for lazy in filter(_sources.is_lazy, operands):
+        shuffles.add(frozenset(key for key in lazy.dask if _UNORDERED_SHUFFLE.search(str(key))))
     if len(shuffles - {frozenset()}) > 1:
         raise ValueError(
             "the arguments come from separate shuffles of a DataFrame, so their rows can be in "
@@ -227,20 +288,6 @@ def _check_row_order(operands: list[_Operand], has_key: bool) -> None:
             "Dask's shuffle on disk orders the rows differently each time, so a call with a key "
             "could not be repeated: pass shuffle_method='tasks', or use a distributed Client"
         )
-
-
-def _isolate(array: Any, operation: _accumulate.Operation, data: Any, cleanup: ExitStack) -> Any:
-    """Copy an operand that might read `array`, so that no task sees the results of another."""
-    if not _is_dask(data):
-        # An ndarray might be a mapping of `array`, but `from_array` copies it before any task runs.
-        return data
-    if not _sources.Source(data, data.dtype, data.shape).might_read(array._is_same_memory):
-        return data
-    data = _with_known_chunks(data)
-    # The copy would turn masked elements into NaN, so we must refuse them on the way.
-    checked = data.map_blocks(_sources.in_memory, data.dtype, operation, meta=data._meta)
-    copy = cleanup.enter_context(array._temporary_copy(_sources.source_of(checked), data.dtype))
-    return dask.array.from_array(copy.data, data.chunks, name=False)  # type: ignore[no-untyped-call]
 
 
 def _common_chunks(
@@ -260,7 +307,7 @@ def _common_chunks(
             # The values are broadcast to the index arrays, and never the other way round.
             if operand.place is None and not cuts[axis]:
                 cuts[axis].append((1,))
-            cuts[axis].append(data.chunks[own] if _is_dask(data) else (data.shape[own],))
+            cuts[axis].append(data.chunks[own] if _sources.is_lazy(data) else (data.shape[own],))
 
     chunks = []
     for axis, of_axis in enumerate(cuts):
@@ -293,103 +340,44 @@ def _rechunk(operand: _Operand, chunks: tuple[Lengths, ...]) -> Any:
     wanted: list[Lengths] = [(1,)] * data.ndim
     for own, axis in operand.varying_axes():
         wanted[own] = chunks[axis]
-    if not _is_dask(data):
-        return dask.array.from_array(data, tuple(wanted), name=False)  # type: ignore[no-untyped-call]
+    if not _sources.is_lazy(data):
+        return from_array(data, tuple(wanted))
     known = {own: lengths for own, lengths in enumerate(wanted) if not math.isnan(sum(lengths))}
     # We only split chunks, which needs no shuffle.
     return data.rechunk(known, method="tasks")
 
 
-def _run(
-    array: Any,
-    operation: _accumulate.Operation,
-    parts: list[Any],
-    operands: list[_Operand],
-    chunks: tuple[Lengths, ...],
-    index_axes: range,
-    keys: Any,
-) -> None:
-    """Accumulate all chunks. Each operand must be a Dask array that agrees with `chunks`."""
-    inputs = [operand.data for operand in operands]
-    is_fenced = array._handle.fence is not None
-    if is_fenced:
-        # The fencing token must not leave this process, so Dask's workers cannot accumulate. They
-        # keep the operands instead, and we fetch one chunk at a time.
-        inputs = list(persist(*inputs))  # type: ignore[no-untyped-call]
-    template = [None if _is_array(part) else part for part in parts]
-    places = [operand.place for operand in operands[:-1]]
-    borders = [[0, *itertools.accumulate(lengths)] for lengths in chunks]
-    # The name is random, because Dask would run two equal calls only once.
-    name = f"{operation}_at-{os.urandom(16).hex()}"
-    tasks: dict[Any, Task] = {}
-    for number, position in enumerate(np.ndindex(*map(len, chunks))):
-        box = []
-        for axis, at in enumerate(position):
-            box.append(slice(None) if axis in index_axes else slice(*borders[axis][at : at + 2]))
-        blocks = []
-        expected = []
-        for operand in operands:
-            block = [0] * len(operand.axes)
-            lengths: list[tuple[int | None, Any]] = [(None, 1)] * len(operand.axes)
-            for own, axis in operand.varying_axes():
-                block[own] = position[axis]
-                lengths[own] = axis, chunks[axis][position[axis]]
-            blocks.append(tuple(block))
-            expected.append(lengths)
-        call = _ChunkCall(array, operation, template, places, tuple(box), expected, keys[number])
-        pairs = zip(inputs, blocks, strict=True)
-        if is_fenced:
-            lazy = [data.blocks[block] if block else data for data, block in pairs]
-            call(*compute(*lazy))  # type: ignore[no-untyped-call]
-        else:
-            references = [TaskRef((data.name, *block)) for data, block in pairs]
-            tasks[name, number] = Task((name, number), call, *references)
-    if not is_fenced:
-        graph = HighLevelGraph.from_collections(name, tasks, inputs)
-        dask.array.Array(graph, name, ((1,) * len(tasks),), bool).compute()  # type: ignore[no-untyped-call]
-
-
 @dataclass
-class _ChunkCall:
+class _ChunkTask:
     """The task for one chunk of the selection. Its arguments are the chunks of the operands."""
 
-    array: Any
-    operation: _accumulate.Operation
-    template: list[Any]
-    """The entries of the index, without its arrays."""
-
+    write: Write
+    key: Any
     places: list[Any]
-    """The position of each index array in `template`."""
+    """The position of each index array in the index."""
 
     box: tuple[slice, ...]
     """The part of the selection that the chunk covers, on the axes that slices produce."""
 
-    expected: list[list[tuple[int | None, Any]]]
-    """For each axis of each operand, the selection's axis (None if broadcast) and the length."""
+    blocks: list[_Block]
 
-    key: Any
-
-    def __call__(self, *operands: Any) -> Any:
+    def __call__(self, *operands: Any) -> None:
         self._check_shapes(operands)
         *index_arrays, values = operands
-        parts = list(self.template)
+        parts = list(self.write.index)
         for place, chunk in zip(self.places, index_arrays, strict=True):
             parts[place] = _index.unmasked(chunk)
             if parts[place].size == 0:
                 parts[place] = parts[place].astype(np.intp)
             elif parts[place].dtype == bool:
                 raise IndexError("a Dask chunk is a mask, but its array declares integers")
-        view = _select(self.array._whole, parts).piece(self.box)
-        if self.operation == "add":
-            self.array._add_once(view, values, self.key)
-        else:
-            self.array._store(view, ..., values, self.operation)
-        return np.ones(1, bool)
+        view = self.write.view.select(tuple(parts)) if parts else self.write.view
+        replace(self.write, view=view, key=self.key).piece(self.box).apply(values)
 
     def _check_shapes(self, operands: Sequence[Any]) -> None:
         """Reject chunks that we would otherwise broadcast silently, or pair with the wrong ones."""
         found: dict[int | None, int] = {}
-        for chunk, expected in zip(operands, self.expected, strict=True):
+        for chunk, (_, expected) in zip(operands, self.blocks, strict=True):
             shape = np.shape(chunk)
             wanted = [length for _, length in expected]
             for own, (axis, length) in enumerate(expected[: len(shape)]):
@@ -397,6 +385,6 @@ class _ChunkCall:
                     wanted[own] = found.setdefault(axis, shape[own])
             if shape != tuple(wanted):
                 raise ValueError(
-                    f"a Dask chunk has shape {shape} instead of {tuple(wanted)}: correct its "
-                    "array's chunks, or call compute_chunk_sizes() if they are unknown"
+                    f"a Dask chunk has shape {shape}, but its array declares {tuple(wanted)}: "
+                    "correct its chunks, or call compute_chunk_sizes() if they are unknown"
                 )

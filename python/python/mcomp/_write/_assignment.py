@@ -11,9 +11,9 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._array import _transfer
-from mcomp._array._index import Kind
-from mcomp._array._view import View, is_element
+from mcomp._storage import _transfer
+from mcomp._storage._index import Kind
+from mcomp._storage._view import View, is_element
 
 _MAX_EXPANDED_BYTES = 1024
 """Up to this size of a selection, repeating a value is cheaper than describing its repetition."""

@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._array import _index, _mask
-from mcomp._array._index import Kind, Lookup, MaskLookup
+from mcomp._storage import _index, _mask
+from mcomp._storage._index import Kind, Lookup, MaskLookup
 
 MAX_AXES = 8
 """The maximum number of strided axes in a request."""

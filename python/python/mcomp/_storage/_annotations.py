@@ -15,7 +15,6 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._array import _sources
 from mcomp._core import Allocation, Layout
 from mcomp._errors import make
 
@@ -51,30 +50,6 @@ def encode(
                 "an array: put() large values under a name of their own",
             )
     return labels
-
-
-def fill_element(dtype: np.dtype[Any], fill_value: Any) -> NDArray[Any]:
-    """Convert a fill value to a 0-dimensional array.
-
-    Programs find unwritten elements by comparing with this value. A cast that wraps or truncates
-    the value could make it look like real data, so we raise an error where an assignment would cast
-    silently.
-    """
-    element = np.zeros((), dtype)
-    # The default of 0 means the same as in `numpy.zeros`. For a string dtype, that is "", not "0".
-    # h5py, zarr and netCDF4 spell their default as None.
-    if fill_value is None or (type(fill_value) is int and fill_value == 0):
-        return element
-    if dtype.names is not None and not isinstance(fill_value, (tuple, np.void, np.ndarray)):
-        # As in NumPy, a scalar fills all fields of a record.
-        for name in dtype.names:
-            element[name] = fill_element(dtype[name].base, fill_value)
-        return element
-    try:
-        element[()] = _sources.in_memory(fill_value, dtype, "exact")
-    except (ValueError, OverflowError) as error:
-        raise make("usage", f"invalid fill_value: {error}") from None
-    return element
 
 
 def attrs_of(allocation: Allocation) -> dict[str, Any]:

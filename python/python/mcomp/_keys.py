@@ -8,17 +8,13 @@ import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, NamedTuple, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from mcomp import _core
 from mcomp._errors import Error, KeyReusedError, RerunWarning, make
 
-
-class _Array(Protocol):
-    """What we need from `mcomp.Array`, which imports this module."""
-
-    _handle: _core.Cluster
-    _layout: _core.Layout
+if TYPE_CHECKING:
+    from mcomp._storage._storage import Storage
 
 
 class Unset(enum.Enum):
@@ -110,15 +106,15 @@ def naming(once: Any) -> Iterator[None]:
 
 @contextmanager
 def chunk_keys(
-    array: _Array, once: Any, chunking: tuple[Any, ...], count: int
+    array: Storage, once: Any, chunking: tuple[Any, ...], count: int
 ) -> Iterator[list[Any]]:
     """Yield a picklable key for each of the `count` chunks of a parallel addition.
 
     If `once` is a key, it is bound to `chunking`, and finishes with the `with` block. Otherwise the
     keys are in a private table, which we free afterwards, so that a late rerun can't add again.
     """
-    handle = array._handle
-    keys = keys_of(handle, array._layout)
+    handle = array.handle
+    keys = keys_of(handle, array.layout)
     if is_key(once):
         try:
             group = keys.begin_group(_core.Key(once), repr((chunking, count)).encode())

@@ -1,0 +1,181 @@
+"""Comparing what a value says about itself with its destination, before we read any of it.
+
+That covers its shape and dtype, its dimension names and units (`_dimensions`), and for a variable
+of a dataset also its coordinates and the attributes of the CF conventions.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping
+from typing import Any
+
+import numpy as np
+from numpy.typing import NDArray
+
+from mcomp import _named_bytes
+from mcomp._casts import _lossless, _masks_and_units
+from mcomp._errors import make
+from mcomp._named_bytes import is_instance
+from mcomp._storage import _index
+from mcomp._storage._storage import Storage, Stored
+from mcomp._storage._variable import FILL_KEYS, Form, is_neutral_fill
+from mcomp._write import _accumulate, _dimensions, _sources
+from mcomp._write._sources import Source, source_of
+from mcomp._write._write import Copy, Write
+
+_CALENDAR_ALIASES = {"gregorian": "standard", "365_day": "noleap", "366_day": "all_leap"}
+
+
+def checked(write: Write, value: Any) -> Copy:
+    """Pair a write with its value, arranged so that it broadcasts correctly by position."""
+    if write.operation != "assign":
+        # An unsupported target explains an error better than a failed cast would.
+        _accumulate.type_name(write.view, write.operation)
+    if write.has_lazy_index or (write.operation != "assign" and _sources.is_lazy(value)):
+        from mcomp._write import _chunks
+
+        if _sources.is_lazy(value) and not _sources.is_source(value):
+            value = _chunks.to_dask_array(value)
+        return _chunks.checked(write, _aligned(write, value))
+    source = _aligned(write, value)
+    if not source.is_in_memory:
+        source.check_shape_is_known()
+        if write.casting == "exact" and 0 not in source.shape:
+            _lossless.check_kinds(source.dtype, write.view.dtype)
+        if write.is_visible and math.prod(source.shape) > write.view.size > 0:
+            shapes = f"shape {source.shape} into shape {write.view.shape}"
+            raise ValueError(f"could not broadcast {shapes}")
+    return Copy(write, source)
+
+
+def _aligned(write: Write, value: Any) -> Source:
+    if _sources.is_source(value):
+        return _aligned_array(write, value, is_row=False)
+    return source_of(_aligned_items(write, value), write.to_ndarray)
+
+
+def _aligned_array(write: Write, value: Any, *, is_row: bool) -> Source:
+    """Check and arrange one array. `is_row` means that it is an item of a sequence."""
+    target = write.target
+    _dimensions.check_units(value, target.attrs)
+    if target.membership is not None:
+        _check_variable(target, write.index, value)
+    source = source_of(value)
+    dims = target.dims
+    if not source.dims or not (dims or _dimensions.has_labels(write.index)):
+        return source
+    axes = _dimensions.selected_axes(target.maximal, write.index, dims)
+    # A row can only lie along the last axes.
+    return _dimensions.align(source, axes[-len(source.dims) :] if is_row else axes, dims)
+
+
+def _aligned_items(write: Write, value: Any, *, is_field: bool = False) -> Any:
+    """Check and arrange the arrays at any depth of a sequence."""
+    if _sources.is_source(value):
+        if not is_field:
+            return _aligned_array(write, value, is_row=True)
+        # The axes within a record's field have no names.
+        _dimensions.check_units(value, write.target.attrs)
+    is_field |= isinstance(value, tuple) and write.view.dtype.names is not None
+    return _masks_and_units.map_objects(
+        value, lambda item: _aligned_items(write, item, is_field=is_field)
+    )
+
+
+def _check_variable(array: Storage, index: Any, value: Any) -> None:
+    """Refuse a value that contradicts ``array[index]``, which is part of a dataset."""
+    if _sources.is_xarray(value) or isinstance(value, Stored):
+        # If we store dates, the attributes that describe our integers only apply to numbers.
+        attrs = array.own_attrs() if value.dtype == object else array.attrs
+        check_meaning(array.name, array.dtype, attrs, value)
+    dims = array.dims
+    if not (dims and is_instance(value, "xarray", "DataArray")):
+        return
+    # An integer drops its axis, but the value can still have a scalar coordinate for it.
+    entries = []
+    for entry in index if isinstance(index, tuple) else (index,):
+        is_opaque = _sources.is_lazy(entry) or isinstance(entry, str)
+        part = None if is_opaque else _index.normalize(entry)
+        entries.append(slice(part, part + 1 or None) if type(part) is int else entry)
+    index = tuple(entries) if len(entries) != 1 else entries[0]
+    for axis in _dimensions.selected_axes(array.whole, index, dims):
+        dim = None if axis.origin is None else dims[axis.origin]
+        if dim is None or dim not in value.coords or value[dim].dims not in ((), (dim,)):
+            continue
+        coordinate = None if _sources.is_lazy(axis.entry) else _sibling(array, dim)
+        if coordinate is None or coordinate.dims != (dim,):
+            continue
+        if array.rows is not None and axis.origin == 0:
+            coordinate = coordinate.part(slice(*array.rows))
+        stored = coordinate[axis.entry]
+        # Other lengths either fail later, or repeat one step on purpose.
+        if value[dim].size == stored.size:
+            form = coordinate.form()
+            check_meaning(coordinate.name, form.dtype, coordinate.own_attrs(), value[dim])
+            given = form.encode(value[dim].values.ravel())
+            remedy = f"sort the values, or store them by position with drop_vars({dim!r})"
+            check_same(coordinate.name, form, stored, given, remedy)
+
+
+def _sibling(array: Storage, key: str) -> Storage | None:
+    """Open another variable of an array's dataset, if it has one with this key."""
+    membership = array.membership
+    if membership is None or key == membership.key:
+        return None
+    allocation = array.handle.find(array.name.removesuffix(membership.key) + key)
+    label = _named_bytes.VARIABLE, f"{membership.dataset_id}/{key}"
+    if allocation is None or label not in allocation.labels:
+        return None
+    return Storage(array.handle, allocation, "r")
+
+
+def check_same(
+    name: str, form: Form, stored: NDArray[Any], given: NDArray[Any], remedy: str
+) -> None:
+    """Raise unless the given elements equal those that the variable `name` has in their place."""
+    # Only NaN and NaT differ from themselves.
+    is_same = (stored == given) | ((stored != stored) & (given != given))
+    if not is_same.all():
+        ours = form.decode(stored[~is_same][:1])[0]
+        theirs = form.decode(given[~is_same][:1])[0]
+        raise make("usage", f"{name!r} is {ours} where the values have {theirs}: {remedy}")
+
+
+def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], given: Any) -> None:
+    """Raise if the attributes of a given array give its numbers another meaning than ours.
+
+    The other arguments describe the stored variable. We know the attributes of the CF conventions.
+    """
+    for key in "units", "calendar", "scale_factor", "add_offset", "_Unsigned", *FILL_KEYS:
+        ours = _meaning(attrs, key)
+        theirs = _meaning(given.attrs, key)
+        is_unit = key in ("units", "calendar")
+        if theirs is None:
+            # xarray moves an attribute to the encoding when it applies it. Arithmetic drops that.
+            is_scaling = key in ("scale_factor", "add_offset")
+            is_unpacked = given.dtype.kind == "f" and (is_scaling or dtype.kind in "iu")
+            is_applied = key in getattr(given, "encoding", {}) or (is_unpacked and not is_unit)
+            differs = ours is not None and is_applied
+        elif ours is None:
+            differs = not is_unit
+        else:
+            differs = not np.array_equal(ours, theirs)
+        if differs:
+            remedy = "decode the values, and put() a decoded dataset, as xarray opens it by default"
+            if is_unit and theirs is not None:
+                remedy = "convert them"
+            raise make(
+                "usage", f"{name!r} has the {key} {ours}, but the values have {theirs}: {remedy}"
+            )
+
+
+def _meaning(attrs: Mapping[str, Any], key: str) -> Any:
+    """Return an attribute in a form that we can compare, or None if it has no effect."""
+    value = attrs.get(key)
+    if isinstance(value, bytes) and key not in FILL_KEYS:
+        value = value.decode(errors="surrogateescape")
+    if key == "calendar" and " since " in str(attrs.get("units")):
+        value = str(value or "standard").lower()
+        return _CALENDAR_ALIASES.get(value, value)
+    return None if key in FILL_KEYS and is_neutral_fill(value) else value

@@ -1,0 +1,77 @@
+"""Builds the writes to existing elements: assignments and accumulations, also for a batch."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import numpy as np
+
+from mcomp import _core, _keys
+from mcomp._casts import _convert, _masks_and_units
+from mcomp._storage import _transfer
+from mcomp._storage._storage import Storage
+from mcomp._write import (
+    _checks,
+    _dimensions,
+    _executor,
+    _signals,
+    _sources,
+)
+from mcomp._write._write import Operation, Write
+
+_CASTINGS: dict[Operation, _convert.Casting] = {"assign": "unsafe", "add": "same_kind"}
+
+_PLAIN_TYPES = _masks_and_units.SCALARS | {np.ndarray}
+"""The values that need no check and no executor. They take the fast path to `Write.apply`."""
+
+
+def write_to(array: Storage, index: Any, operation: Operation, key: Any = _keys.UNSET) -> Write:
+    """Check an index, and return the write to the elements that it selects."""
+    array.check_writable()
+    target = array.frozen()
+    if type(index) is not int and _dimensions.has_labels(index):
+        # This raises if the labels of the index contradict the array's.
+        _dimensions.selected_axes(target.whole, index, target.dims)
+    # An assignment computes its index here, because the last of several values must win.
+    entries = index if isinstance(index, tuple) else (index,)
+    is_lazy = operation != "assign" and any(map(_sources.is_lazy, entries))
+    view = target.whole if is_lazy else target.whole.select(index)
+    casting = _CASTINGS.get(operation, "in_range")
+    form = None if target.membership is None else target.form()
+    return Write(target, view, index, operation, casting, key, form, is_lazy)
+
+
+def update(
+    array: Storage, index: Any, value: Any, operation: Operation, key: Any = _keys.UNSET
+) -> None:
+    """Implement an assignment, `add_at`, `min_at` or `max_at`."""
+    write = write_to(array, index, operation, key)
+    if operation == "add" and not (write.has_lazy_index or _sources.is_lazy(value)):
+        _keys.check_key(key, "add_at")
+    if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
+        write.apply(value)
+    else:
+        _executor.run([_checks.checked(write, value)])
+
+
+def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
+    """Implement `Array.write` with a signal."""
+    copy = _checks.checked(write_to(array, index, "assign"), value)
+    write, source = copy
+    if source.nbytes > _transfer.SLAB_BYTES:
+        _signals.write_long(lambda: _executor.run([copy]), source.nbytes, array.name, counter)
+    else:
+        view, data = write.in_memory_order(write.convert(source.load()))
+        _signals.write(array.handle, view, data, array.name, counter)
+
+
+def batch_item(write: Write, value: Any, handle: _core.Cluster) -> _core._BatchItem:
+    """Return a write as the operation of a `Batch`, with a private copy of its value."""
+    if write.has_lazy_index or (write.operation == "add" and _sources.is_lazy(value)):
+        raise TypeError(
+            "a batch can't add Dask arrays, because their chunks are added on the workers: "
+            "call the array's own add_at()"
+        )
+    if type(value) not in _PLAIN_TYPES:
+        value = _checks.checked(write, value).source.load()
+    return write.batch_item(handle, value, copy=True)

@@ -53,6 +53,10 @@ pub use spec::ArraySpec;
 
 use crate::{Cluster, Error, RenewedSession, Session, Status};
 
+/// How often an append with a key tries again after its fencing token was rejected. There is a limit
+/// because another program's lease on the array causes the same error.
+const MAX_LOST_TURNS: u32 = 10;
+
 /// The keys of all labels that belong to an array, and which [`summary`] replaces in a listing.
 pub const LABELS: [&str; 7] = [
     LABEL,
@@ -269,7 +273,7 @@ impl Array {
 
     /// Like [`Array::append`], but adds the rows only once, however many threads and processes make
     /// this call with this key. All of them get the same positions. If no rows are added, the key
-    /// stays unused.
+    /// stays unused. If this process is paused until it loses its turn, the call tries again.
     ///
     /// # Errors
     ///
@@ -291,10 +295,19 @@ impl Array {
         key: Key,
     ) -> Result<Range<u64>, Error> {
         let key = self.keys.append_key(key, count, rows);
-        self.run_append(
-            |session| Append::begin_once(&self.handle, &self.layout, session, &key),
-            |selection| selection.write_packed(rows),
-        )
+        let attempt = || {
+            self.run_append(
+                |session| Append::begin_once(&self.handle, &self.layout, session, &key),
+                |selection| selection.write_packed(rows),
+            )
+        };
+        for _ in 0..MAX_LOST_TURNS {
+            match attempt() {
+                Err(error) if growth::is_lock_lost(&error) => {}
+                result => return result,
+            }
+        }
+        attempt()
     }
 
     /// Returns, for each key, whether its call has yet to finish, so that a job which is run again
@@ -362,8 +375,18 @@ impl Array {
         }
         // Before the commit, no failure has an effect: nobody will ever see the rows.
         let append = self.session.run(begin).map_err(Error::of_unsent_request)?;
-        if !append.is_repeated() {
-            write(&append.selection()?).map_err(Error::of_unsent_request)?;
+        if append.is_repeated() {
+            return append.commit();
+        }
+        let written = write(&append.selection()?);
+        if let Err(error) = written {
+            // If some of the rows were written, the error doesn't tell why the others weren't.
+            if matches!(error, Error::Unknown(_)) && append.abort() {
+                let message = format!("lost the turn to append to {:?}: try again", self.name());
+                let status = Status::Fenced;
+                return Err(Error::Metadata { status, message });
+            }
+            return Err(error.of_unsent_request());
         }
         append.commit()
     }

@@ -205,7 +205,11 @@ impl Cluster {
     }
 
     pub(crate) fn query(&self, query: &Query) -> Result<QueryResult, Error> {
-        let deadline = Instant::now() + self.pool(0).timeout();
+        self.query_within(query, self.pool(0).timeout())
+    }
+
+    fn query_within(&self, query: &Query, timeout: Duration) -> Result<QueryResult, Error> {
+        let deadline = Instant::now() + timeout;
         self.call_metadata(
             Kind::Query,
             || control::encode(query),

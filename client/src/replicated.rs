@@ -93,7 +93,10 @@ impl Cluster {
 
     /// Returns the servers that replicate the address range of the server `home`, starting with
     /// `home` itself. Fails if `home` has been removed from the address space.
-    fn replicas_of(&self, home: u32) -> Result<impl Iterator<Item = u32> + use<>, Error> {
+    pub(crate) fn replicas_of(
+        &self,
+        home: u32,
+    ) -> Result<impl Iterator<Item = u32> + use<>, Error> {
         let placement = self.list().records().placement;
         if home >= placement.shape().n {
             return Err(self.explain_removal(self.pool(home).label().removed()));

@@ -252,6 +252,12 @@ impl Append {
         self.handle.access(py, |_| append.commit().map(drop))
     }
 
+    /// Like `discard`, but returns whether we had already lost the lock.
+    fn abort(&self, py: Python<'_>) -> PyResult<bool> {
+        let append = self.take();
+        call(py, || Ok(append.is_some_and(array::Append::abort)))
+    }
+
     /// Releases the lock without adding the rows. After a commit, this does nothing.
     fn discard(&self, py: Python<'_>) -> PyResult<()> {
         let append = self.take();

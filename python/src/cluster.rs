@@ -10,7 +10,7 @@ use mcomp_client::{
     AccumulateOp, Cluster as Client, ElementType, Error, Options, Outcome, RenewedSession, Session,
     Signal, Status, UserfaultLevel, ask_seeds,
 };
-use mcomp_config::{Config, HostPort, Search, parse_seeds};
+use mcomp_config::{Config, HostPort, Search, is_scratch_name, parse_seeds};
 use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -304,6 +304,34 @@ impl Cluster {
         servers: Vec<u32>,
     ) -> PyResult<Vec<(u32, u64)>> {
         call(py, || self.client.split_rows(size, 1, &servers))
+    }
+
+    /// The number of servers that store each block.
+    #[getter]
+    fn replicas(&self) -> u32 {
+        self.client.replicas()
+    }
+
+    /// Whether the cluster saves snapshots by itself, on a schedule or when it ends.
+    #[getter]
+    fn saves(&self) -> bool {
+        let snapshot = self.settings.snapshot();
+        // A scratch cluster only has a key file if the user has given it a folder.
+        snapshot.every.is_some() || (is_scratch_name(&self.name) && snapshot.key_file.is_some())
+    }
+
+    /// Returns a clone whose requests carry a fencing token, which [`Lock`] has encoded.
+    fn with_token(&self, token: [u8; Fence::LEN]) -> Cluster {
+        let (fence, _) = Fence::parse(&token).expect("the token has the right length");
+        self.fenced(fence)
+    }
+
+    /// Returns the allocation's last child, waiting for at most `timeout` seconds. The children of
+    /// an array are its key tables.
+    fn last_child(&self, py: Python<'_>, timeout: f64) -> PyResult<Option<Allocation>> {
+        let timeout = duration(timeout)?;
+        let child = self.access(py, |client| client.last_child_within(timeout))?;
+        Ok(child.map(Allocation))
     }
 
     /// Returns the servers that store the allocation, in the order of its contents.

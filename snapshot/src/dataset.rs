@@ -120,10 +120,7 @@ impl Dataset {
     }
 
     /// Returns the children of one of the snapshot's allocations, in the order of their creation.
-    pub(crate) fn children(
-        &self,
-        parent: &Allocation,
-    ) -> impl Iterator<Item = &Allocation> + use<'_> {
+    pub fn children(&self, parent: &Allocation) -> impl Iterator<Item = &Allocation> + use<'_> {
         self.children
             .range((parent.addr, 0)..=(parent.addr, u32::MAX))
             .map(|(_, child)| child)

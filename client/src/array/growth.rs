@@ -168,7 +168,8 @@ impl Append {
         if end > limit {
             return Err(Error::Usage(format!(
                 "{end} rows would exceed the maxshape of {name:?}, which allows {limit}: make a \
-                 copy with a larger maxshape"
+                 copy with a larger maxshape. A copy has no idempotency keys, so first ask which \
+                 keys are pending, and append only those"
             )));
         }
         append.rows.end = end;
@@ -216,6 +217,14 @@ impl Append {
         Ok(self.rows)
     }
 
+    /// Gives up after a failed write of the rows. Returns whether we had lost the lock, which
+    /// explains the failure: this process was paused, and can simply try again.
+    pub fn abort(self) -> bool {
+        self.lock
+            .revoke(&[])
+            .is_err_and(|error| is_lock_lost(&error))
+    }
+
     fn commit_length(&self) -> Result<(), Error> {
         let Range { start, end } = self.rows;
         let remedy = "check what these rows contain before you repeat the call";
@@ -252,6 +261,11 @@ impl Append {
         );
         Error::Unknown(error)
     }
+}
+
+/// Whether a request was rejected because our session, and with it the lock, has expired.
+pub(super) fn is_lock_lost(error: &Error) -> bool {
+    matches!(error.kind(), "fenced" | "no_session")
 }
 
 fn wait_for_lock(session: &Session, name: &str) -> Result<Lock, Error> {

@@ -215,7 +215,7 @@ impl<'a> Selection<'a> {
 
     /// Like [`Selection::add_once`], with operands in the packed form.
     pub fn add_packed_once(&self, operands: &[u8], key: Key) -> Result<(), Error> {
-        self.packed_addition(operands, key)?.run()
+        self.packed_addition(operands, key)?.run().map(drop)
     }
 
     /// Prepares [`Selection::add_packed_once`], so that it can share its round trips with others

@@ -707,7 +707,7 @@ impl Cluster {
         Duration::from_secs(bytes / ZEROED_PER_SECOND).min(MAX_ZEROING_TIME)
     }
 
-    fn short_timeout(&self, server: u32) -> Duration {
+    pub(super) fn short_timeout(&self, server: u32) -> Duration {
         let max = if self.replicas() > 1 {
             HOME_TIMEOUT
         } else {

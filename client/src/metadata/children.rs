@@ -1,6 +1,6 @@
 //! Child allocations: unnamed allocations that live exactly as long as their parent.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mcomp_wire::Status;
 use mcomp_wire::meta::{
@@ -21,15 +21,15 @@ impl Cluster {
     /// - [`Status::NotFound`]: this handle's allocation no longer exists.
     /// - [`Error::Usage`]: this is not a handle.
     pub fn children(&self) -> Result<Vec<Allocation>, Error> {
-        let mut page = self.children_page(0)?;
+        let mut page = self.children_page(0, Duration::MAX)?;
         let mut children = std::mem::take(&mut page.children);
         while !page.is_last {
             let version = page.version;
-            page = self.children_page(children.len() as u32)?;
+            page = self.children_page(children.len() as u32, Duration::MAX)?;
             if page.version != version {
                 // The list has changed since our previous page, so start again.
                 children.clear();
-                page = self.children_page(0)?;
+                page = self.children_page(0, Duration::MAX)?;
             }
             children.append(&mut page.children);
         }
@@ -42,7 +42,13 @@ impl Cluster {
     ///
     /// The errors of [`Cluster::children`].
     pub fn last_child(&self) -> Result<Option<Allocation>, Error> {
-        Ok(self.children_page(u32::MAX)?.children.pop())
+        self.last_child_within(Duration::MAX)
+    }
+
+    /// Like [`Cluster::last_child`], but gives up after `timeout`, if that is shorter than the
+    /// client's.
+    pub fn last_child_within(&self, timeout: Duration) -> Result<Option<Allocation>, Error> {
+        Ok(self.children_page(u32::MAX, timeout)?.children.pop())
     }
 
     /// Allocates zeroed memory as the next *child* of this [handle](Cluster::open)'s allocation, if
@@ -72,7 +78,7 @@ impl Cluster {
         // children are freed. A delayed copy of the command would then add its child a second time.
         let ChildrenPage {
             version, children, ..
-        } = self.children_page(u32::MAX)?;
+        } = self.children_page(u32::MAX, Duration::MAX)?;
         if children.last().map(|child| child.generation) != after {
             return Ok(false);
         }
@@ -104,9 +110,10 @@ impl Cluster {
         Ok(())
     }
 
-    fn children_page(&self, from: u32) -> Result<ChildrenPage, Error> {
+    fn children_page(&self, from: u32, timeout: Duration) -> Result<ChildrenPage, Error> {
         let parent = self.parent_id()?;
-        match self.query(&Query::Children { parent, from })? {
+        let timeout = timeout.min(self.pool(0).timeout());
+        match self.query_within(&Query::Children { parent, from }, timeout)? {
             QueryResult::Children(Some(page)) => Ok(page),
             QueryResult::Children(None) => Err(Error::not_found(parent.gone_message())),
             _ => Err(self.unexpected_reply()),

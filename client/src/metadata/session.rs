@@ -44,6 +44,9 @@ const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
 /// When a mapping is dropped, we tell the servers that they can reuse its memory. This is how long
 /// the drop waits for their reply before the heartbeat thread takes over.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long [`Lock::revoke`] waits for the metadata log, and then for each server. That is enough
+/// for a Raft election or a restart, but doesn't hold up a Ctrl-C for long.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that dropping a session waits for servers that are running, but have no majority.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest that a command is allowed to wait for a lock or at a barrier.
@@ -922,21 +925,57 @@ impl Lock {
 
     /// Releases the lock. Fails if the session had already lost it. If the servers don't reply, the
     /// call fails too, but the session keeps retrying in the background.
-    pub fn unlock(mut self) -> Result<(), Error> {
+    pub fn unlock(self) -> Result<(), Error> {
+        let timeout = self.session.cluster.pool(0).timeout();
+        self.unlock_within(timeout).map(drop)
+    }
+
+    /// Like [`Lock::unlock`], but returns only when the servers of these
+    /// [handles](Cluster::open) have finished all requests with the lock's fencing token, and
+    /// reject further ones. Use it after you have passed the token on to other processes.
+    ///
+    /// This waits for a few seconds at most. After an error, a server that lags behind the metadata
+    /// log might still accept the token.
+    pub fn revoke(self, handles: &[&Cluster]) -> Result<(), Error> {
+        let cluster = self.session.cluster.clone();
+        let timeout = REVOKE_TIMEOUT.min(cluster.pool(0).timeout());
+        let index = self.unlock_within(timeout)?;
+        let mut servers = BTreeSet::new();
+        for shard in handles.iter().flat_map(|handle| handle.shards()) {
+            servers.extend(cluster.replicas_of(shard.server)?);
+        }
+        for server in servers {
+            // A cluster with replicas keeps working without a server, so we must not wait long.
+            let timeout = if cluster.replicas() > 1 {
+                cluster.short_timeout(server)
+            } else {
+                timeout
+            };
+            let request = control::AwaitApplied::within(index, Vec::new());
+            cluster.await_applied(server, request, timeout)?;
+        }
+        Ok(())
+    }
+
+    /// Returns the index of the log entry that has released the lock.
+    fn unlock_within(mut self, timeout: Duration) -> Result<u64, Error> {
         self.is_held = false;
+        self.session.check_process()?;
         let unlock = self.unlock_command();
-        let result = self.session.command(unlock.clone(), Duration::ZERO);
+        let deadline = Instant::now() + timeout;
+        let result = self
+            .session
+            .command_until(unlock.clone(), deadline, Purpose::Call);
         // If we couldn't reach any server, we still hold the lock, and the session can outlive the
         // outage. Nobody else would ever release it, so we leave that to the heartbeat thread. An
         // unlock with an unknown outcome has been queued for that thread already.
         if let Err(error) = &result
             && error.outcome() == Outcome::Fail
             && !matches!(error, Error::Metadata { .. })
-            && self.session.check_process().is_ok()
         {
             self.session.send_later(unlock);
         }
-        result.map(drop)
+        result.map(|(_, reply)| reply.index)
     }
 
     /// Keeps the lock until its session is closed or expires.

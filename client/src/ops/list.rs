@@ -19,6 +19,9 @@ use crate::{Cluster, Error};
 
 /// The number of bits in a row's position within its piece. Larger pieces have more rows in each
 /// block, but no longer fit in the processor's cache while we sort them.
+///
+/// This and [`MAX_PIECE_BYTES`] decide the order in which the progress records of idempotency keys
+/// count elements. Snapshots contain those records, so both values are part of a stored format.
 const POSITION_BITS: u32 = 18;
 /// The maximum size of a piece's rows in bytes, unless a single row is larger.
 const MAX_PIECE_BYTES: u64 = 64 << 20;

@@ -82,7 +82,9 @@ class Batch:  # numpydoc ignore=PR01
         self._find.cache_clear()
         if exception is not None:
             return
-        self.results = self._core.batch(items)
+        results = self._core.batch(items)
+        # False stands for an addition that its key has made unnecessary.
+        self.results = [None if result is False else result for result in results]
         for position, getter in getters.items():
             if self.results[position] is None:
                 self.results[position] = getter()

@@ -92,6 +92,12 @@ impl Keys {
 
 #[pymethods]
 impl Keys {
+    #[getter]
+    fn were_in_use(&self) -> bool {
+        self.keys.were_in_use()
+    }
+
+    /// Returns whether an earlier call with the key had finished, so that nothing was added.
     fn add(
         &self,
         py: Python<'_>,
@@ -99,7 +105,7 @@ impl Keys {
         dtype: &str,
         selection: Selection,
         data: Data,
-    ) -> PyResult<()> {
+    ) -> PyResult<bool> {
         let element = named(ElementType::ALL, dtype)?;
         let Selection(starts, layout) = &selection;
         let starts = &starts[..];
@@ -178,6 +184,11 @@ impl Group {
     #[getter]
     fn round(&self) -> u64 {
         self.0.round()
+    }
+
+    #[getter]
+    fn is_new(&self) -> bool {
+        self.0.is_new()
     }
 
     #[getter]

@@ -13,11 +13,15 @@ pub(crate) struct Lock {
     /// `None` once the lock has been released.
     lock: Mutex<Option<mcomp_client::Lock>>,
     cluster: Py<Cluster>,
+    /// The encoded fencing token, for `Cluster.with_token` in another process.
+    #[pyo3(get)]
+    token: Vec<u8>,
 }
 
 impl Lock {
     pub(crate) fn new(lock: mcomp_client::Lock, cluster: Py<Cluster>) -> Lock {
         Lock {
+            token: lock.fence().emit().to_vec(),
             lock: Mutex::new(Some(lock)),
             cluster,
         }
@@ -44,6 +48,15 @@ impl Lock {
     fn release(&self, py: Python<'_>) -> PyResult<()> {
         match self.take() {
             Some(lock) => call(py, || lock.unlock()),
+            None => Ok(()),
+        }
+    }
+
+    /// Releases the lock, and waits until the servers of these handles reject its fencing token.
+    fn revoke(&self, py: Python<'_>, handles: Vec<Bound<'_, Cluster>>) -> PyResult<()> {
+        let clients: Vec<_> = handles.iter().map(|handle| &handle.get().client).collect();
+        match self.take() {
+            Some(lock) => call(py, || lock.revoke(&clients)),
             None => Ok(()),
         }
     }

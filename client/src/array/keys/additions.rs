@@ -97,9 +97,13 @@ impl Keys {
     pub fn begin_group(&self, key: Key, description: &[u8]) -> Result<Group, Error> {
         self.array.check_mutable()?;
         let request = self.request(key, Digest::of_group(description));
-        let slot = match claim_all(&self.array.whole(), &[request]).remove(0)? {
-            Claimed::Finished => None,
-            Claimed::Unfinished { slot, .. } => Some(slot),
+        let (slot, is_new) = match claim_all(&self.array.whole(), &[request]).remove(0)? {
+            Claimed::Finished => (None, false),
+            Claimed::Unfinished {
+                slot,
+                has_won,
+                frozen,
+            } => (Some(slot), has_won && frozen.is_empty()),
         };
         let round = match &slot {
             Some(slot) => slot.table().round(),
@@ -114,6 +118,7 @@ impl Keys {
             keys: self.clone(),
             claim: request.claim,
             slot,
+            is_new,
         })
     }
 
@@ -133,12 +138,18 @@ pub struct Group {
     claim: Claim,
     slot: Option<Slot>,
     round: u64,
+    is_new: bool,
 }
 
 impl Group {
     /// Returns an ID that changes when the array's keys are forgotten, for [`Keys::in_round`].
     pub fn round(&self) -> u64 {
         self.round
+    }
+
+    /// Whether this is the first attempt, so that none of the group's calls can have finished.
+    pub fn is_new(&self) -> bool {
+        self.is_new
     }
 
     /// Whether an earlier attempt had finished the group before this one began.
@@ -159,8 +170,9 @@ impl Group {
 
 impl Addition<'_> {
     /// Adds whatever earlier attempts haven't added. See
-    /// [`Selection::add_once`](crate::array::Selection::add_once).
-    pub fn run(self) -> Result<(), Error> {
+    /// [`Selection::add_once`](crate::array::Selection::add_once). Returns whether it
+    /// [is repeated](Claims::is_repeated).
+    pub fn run(self) -> Result<bool, Error> {
         let array = &self.request.keys.array;
         let list = self.list;
         let mut claims = Claims::acquire(&array.whole(), vec![self]);
@@ -168,7 +180,9 @@ impl Addition<'_> {
             Ok(Step::Apply(_, progress)) => array.change_list_from(list, progress),
             _ => Ok(()),
         };
-        claims.finish(vec![applied]).remove(0)
+        let is_repeated = claims.is_repeated(0);
+        claims.finish(vec![applied]).remove(0)?;
+        Ok(is_repeated)
     }
 
     fn step_after(&self, claimed: Claimed) -> Result<Step, Error> {
@@ -243,6 +257,11 @@ impl<'a> Claims<'a> {
             // An empty read sends nothing, and keeps the positions of the later items.
             _ => batch.read(0, 0),
         };
+    }
+
+    /// Whether an earlier attempt has finished the addition at `index`, so that it changes nothing.
+    pub fn is_repeated(&self, index: usize) -> bool {
+        matches!(self.steps[index], Ok(Step::Nothing))
     }
 
     /// Takes the result of each addition's batch item, and returns the final results.
@@ -330,7 +349,7 @@ impl Request<'_> {
     fn interrupted(self) -> Error {
         self.unknown(
             "has not finished. With replicas, nobody can tell how much of it was added, so it \
-             can't be resumed: if its process has died, reset the array, forget its keys, and run \
+             can't be resumed: if its process has died, forget the array's keys, reset it, and run \
              the job again",
         )
     }

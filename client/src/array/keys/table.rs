@@ -166,7 +166,7 @@ impl Table {
         if find_label(allocation, LOST.0) == Some(LOST.1) {
             return Err(Error::Usage(format!(
                 "the keys of {:?} no longer tell what it contains, because memory or metadata was \
-                 lost: reset the array, forget its keys, and run the job again",
+                 lost: forget its keys, reset the array, and run the job again",
                 name_of(array)
             )));
         }

@@ -16,9 +16,10 @@ import itertools
 import math
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, NamedTuple
 
 import dask.array
@@ -29,14 +30,18 @@ from dask.task_spec import List, Task, TaskRef
 
 from mcomp import _keys
 from mcomp._casts import _masks_and_units
+from mcomp._errors import Error
 from mcomp._storage import _index
 from mcomp._storage._view import View
-from mcomp._write import _sources
+from mcomp._write import _fence, _sources
 from mcomp._write._sources import Source, source_of
 from mcomp._write._write import Copy, Write
 
 Lengths = tuple[Any, ...]
 """The lengths of the chunks along one axis. As in Dask, an unknown length is NaN."""
+
+_MAX_PAUSES = 3
+"""How often a call starts again after its fencing token has expired."""
 
 _UNORDERED_SHUFFLE = re.compile("zpartd|shuffle-transfer|hash-join-transfer")
 """Finds the tasks of those DataFrame shuffles that leave rows in the order of their arrival."""
@@ -138,25 +143,42 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
     return Plan(write, [_rechunk(operand, chunks) for operand in operands], tasks)
 
 
-def run(plans: Sequence[Plan], also: Sequence[Any]) -> list[Any]:
-    """Run all tasks in one computation, and return the values of the Dask arrays in `also`."""
-    if any(plan.write.target.handle.fence is not None for plan in plans):
+def run(plans: Sequence[Plan], also: Sequence[Any] = ()) -> list[Any]:
+    """Run all tasks in one computation, and return the values of the Dask arrays in `also`.
+
+    Once we have returned or raised, no task writes any more, unless the exception says so.
+    """
+    handles = [plan.write.target.handle for plan in plans if plan.tasks]
+    if not handles:
+        return _compute(*also)
+    if handles[0].fence is not None:
         return _run_here(plans, also)
-    # The name is random, because Dask would run two equal calls only once.
-    name = f"write-{os.urandom(16).hex()}"
-    graph: dict[Any, Task] = {}
-    for _, operands, tasks in plans:
-        for task in tasks:
-            key = name, len(graph)
-            pairs = zip(operands, task.blocks, strict=True)
-            arguments = [TaskRef((data.name, *block.position)) for data, block in pairs]
-            graph[key] = Task(key, task, *arguments)
-    inputs = [operand for plan in plans for operand in plan.operands]
-    # As an array, the graph is optimized together with the others, and so shares their tasks.
-    graph[name,] = Task((name,), _finish, List(*map(TaskRef, graph)))
-    layers = HighLevelGraph.from_collections(name, graph, inputs)
-    result = dask.array.Array(layers, name, (), object)  # type: ignore[no-untyped-call]
-    return compute(result, list(also))[1]  # type: ignore[no-untyped-call]
+    pauses = 0
+    while True:
+        fence = _fence.Fence(handles)
+        try:
+            with fence as token:
+                return _run_on_workers(plans, also, token)
+        except BaseException as error:
+            # If we were paused until our token expired, we can safely run the tasks again.
+            pauses += 1
+            if isinstance(error, Error) and fence.has_expired and pauses <= _MAX_PAUSES:
+                continue
+            if _must_finish(plans[0].write):
+                error.add_note("with replicas, chunks that had begun might still be added")
+            raise
+
+
+def _must_finish(write: Write) -> bool:
+    """Return whether a chunk that is cut off halfway could never be resumed under its key."""
+    return _keys.is_key(write.key) and write.target.handle.replicas > 1
+
+
+def _run_on_workers(plans: Sequence[Plan], also: Sequence[Any], token: bytes) -> list[Any]:
+    chunks = _graph(plans, lambda task: partial(task, token))
+    name = f"finish-{chunks.name}"
+    last = Task((name,), _finish, List(*map(TaskRef, chunks.__dask_keys__())))
+    return _compute(_collection(name, {(name,): last}, [chunks], ()), *also)[1:]
 
 
 def _finish(_results: list[None]) -> None:
@@ -166,15 +188,42 @@ def _finish(_results: list[None]) -> None:
 def _run_here(plans: Sequence[Plan], also: Sequence[Any]) -> list[Any]:
     """Like `run` under a lock of the user, whose fencing token must not leave this process.
 
-    Dask keeps the operands instead, and we fetch one chunk at a time.
+    Dask keeps the arguments of the tasks instead, and we fetch them one at a time.
     """
-    kept, also = persist([plan.operands for plan in plans], list(also))  # type: ignore[no-untyped-call]
-    for plan, operands in zip(plans, kept, strict=True):
-        for task in plan.tasks:
+    kept, *rest = persist(_graph(plans, lambda _: _as_tuple), *also)  # type: ignore[no-untyped-call]
+    tasks = [task for plan in plans for task in plan.tasks]
+    for task, arguments in zip(tasks, kept.to_delayed(optimize_graph=False), strict=True):
+        task(None, *arguments.compute())
+    return _compute(*rest)
+
+
+def _as_tuple(*operands: Any) -> tuple[Any, ...]:
+    return operands
+
+
+def _graph(plans: Sequence[Plan], function_for: Callable[[_ChunkTask], Any]) -> Any:
+    """Return a Dask array with one chunk for each task: the result of a call with its operands."""
+    # The name is random, because Dask would run two equal calls only once.
+    name = f"write-{os.urandom(16).hex()}"
+    layer: dict[Any, Task] = {}
+    for _, operands, tasks in plans:
+        for task in tasks:
+            key = name, len(layer)
             pairs = zip(operands, task.blocks, strict=True)
-            lazy = [data.blocks[block.position] if data.ndim else data for data, block in pairs]
-            task(*compute(*lazy))  # type: ignore[no-untyped-call]
-    return list(compute(*also))  # type: ignore[no-untyped-call]
+            arguments = [TaskRef((data.name, *block.position)) for data, block in pairs]
+            layer[key] = Task(key, function_for(task), *arguments)
+    inputs = [operand for plan in plans for operand in plan.operands]
+    return _collection(name, layer, inputs, ((1,) * len(layer),))
+
+
+def _collection(name: str, layer: dict[Any, Task], inputs: list[Any], chunks: Any) -> Any:
+    """Wrap tasks as an array, which Dask optimizes together with other arrays."""
+    graph = HighLevelGraph.from_collections(name, layer, inputs)
+    return dask.array.Array(graph, name, chunks, object)  # type: ignore[no-untyped-call]
+
+
+def _compute(*arrays: Any) -> list[Any]:
+    return list(compute(*arrays))  # type: ignore[no-untyped-call]
 
 
 def to_dask_array(value: Any) -> Any:
@@ -361,7 +410,7 @@ class _ChunkTask:
 
     blocks: list[_Block]
 
-    def __call__(self, *operands: Any) -> None:
+    def __call__(self, token: bytes | None, *operands: Any) -> None:
         self._check_shapes(operands)
         *index_arrays, values = operands
         parts = list(self.write.index)
@@ -372,7 +421,13 @@ class _ChunkTask:
             elif parts[place].dtype == bool:
                 raise IndexError("a Dask chunk is a mask, but its array declares integers")
         view = self.write.view.select(tuple(parts)) if parts else self.write.view
-        replace(self.write, view=view, key=self.key).piece(self.box).apply(values)
+        handle = self.write.target.handle
+        if token is not None and _must_finish(self.write):
+            # We can only check that the call hasn't ended before this chunk begins.
+            _fence.fenced(handle, token).checksum(0, 1)
+        elif token is not None:
+            handle = _fence.fenced(handle, token)
+        replace(self.write, view=view, key=self.key).piece(self.box).apply(values, handle)
 
     def _check_shapes(self, operands: Sequence[Any]) -> None:
         """Reject chunks that we would otherwise broadcast silently, or pair with the wrong ones."""

@@ -93,7 +93,7 @@ def _write_here(copy: Copy) -> None:
     """Read a source in this process, and write it."""
     write, source = copy
     if not _needs_slabs(copy):
-        write.apply(source.load())
+        write.apply(source.load(), write.target.handle)
         return
     source = source.in_order_for(write.view, write.target.order)
     if write.operation != "assign" and _is_worth_a_trial(copy):
@@ -108,7 +108,7 @@ def _write_here(copy: Copy) -> None:
             for axis in range(-min(len(place), len(box)), 0):
                 if source.shape[axis] > 1:
                     place[axis] = box[axis]
-            write.piece(tuple(place)).apply(source.read(box))
+            write.piece(tuple(place)).apply(source.read(box), write.target.handle)
             advance(math.prod(part.stop - part.start for part in box) * source.dtype.itemsize)
 
 
@@ -122,7 +122,7 @@ def _is_worth_a_trial(copy: Copy) -> bool:
 def _write_batch(copies: Sequence[Copy]) -> None:
     items = []
     for write, source in copies:
-        items.append(write.batch_item(write.target.handle, source.data, copy=False))
+        items.append(write.batch_item(source.data, write.target.handle, copy=False))
     first = copies[0].write
     run_batch(first.target.handle, items, first.is_visible)
 
@@ -149,13 +149,15 @@ def _reporting_partial(names: Sequence[str]) -> Iterator[None]:
     """Report a failure as a partial write to the arrays with these names, if there are any."""
     try:
         yield
-    except Exception as error:
+    except BaseException as error:
         if not names:
             raise
         text = f"other chunks might have been written to {', '.join(map(repr, names))}"
         # An unknown outcome invites a retry, which can't help if a key was reused.
         if isinstance(error, Error) and not isinstance(error, KeyReusedError):
-            raise partly_done(error, f"{error}; {text}") from error
+            raise partly_done(
+                error, "; ".join([str(error), text, *getattr(error, "__notes__", ())])
+            ) from error
         error.add_note(text)
         raise
 

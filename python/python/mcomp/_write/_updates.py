@@ -49,7 +49,7 @@ def update(
     if operation == "add" and not (write.has_lazy_index or _sources.is_lazy(value)):
         _keys.check_key(key, "add_at")
     if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
-        write.apply(value)
+        write.apply(value, array.handle)
     else:
         _executor.run([_checks.checked(write, value)])
 
@@ -74,4 +74,4 @@ def batch_item(write: Write, value: Any, handle: _core.Cluster) -> _core._BatchI
         )
     if type(value) not in _PLAIN_TYPES:
         value = _checks.checked(write, value).source.load()
-    return write.batch_item(handle, value, copy=True)
+    return write.batch_item(value, handle, copy=True)

@@ -78,32 +78,32 @@ class Write:
         data = np.broadcast_to(converted, view.shape)
         return view.in_memory_order(data, order, by_columns=by_columns)
 
-    def apply(self, values: Any) -> None:
-        """Write an ndarray, a scalar, or a chunk that Dask has computed."""
+    def apply(self, values: Any, handle: _core.Cluster) -> None:
+        """Write a value that is in memory. `handle` is the target's, or a fenced clone of that."""
         target = self.target
         if self.operation != "assign":
-            self._accumulate(values)
+            self._accumulate(values, handle)
             return
         values = self.convert(values)
         if _assignment.is_large(self.view, values) and not self._might_overlap(values):
             data = _assignment.broadcast(self.view, np.asarray(values))
             view, data = self.view.in_memory_order(data, target.order)
-            _transfer.write_large(target.handle, view, data, target.name)
+            _transfer.write_large(handle, view, data, target.name)
         else:
-            _transfer.write(target.handle, *self.in_memory_order(values), target.name)
+            _transfer.write(handle, *self.in_memory_order(values), target.name)
 
-    def _accumulate(self, values: Any) -> None:
+    def _accumulate(self, values: Any, handle: _core.Cluster) -> None:
         target = self.target
         type_name = _accumulate.type_name(self.view, self.operation)
         view, data = self.in_memory_order(self.convert(values))
         if _keys.is_key(self.key):
             # This is a single native call, so that all languages cut it into the same pieces.
-            keys, key = _keys.resolve(target.handle, target.layout, self.key)
+            keys, key = _keys.resolve(handle, target.layout, self.key)
             native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
             with _keys.naming(self.key):
                 keys.add(key, type_name, view.selection(), native)
         elif view.size > 0:
-            call = partial(target.handle.accumulate, self.operation, type_name)
+            call = partial(handle.accumulate, self.operation, type_name)
             _transfer.send(call, view, data, target.name, view.dtype.itemsize)
 
     def _might_overlap(self, values: NDArray[Any]) -> bool:
@@ -112,7 +112,7 @@ class Write:
         generation = self.target.allocation.generation
         return _transfer.is_mapped(values) and _mapping_registry.might_map(address, generation)
 
-    def batch_item(self, handle: _core.Cluster, values: Any, *, copy: bool) -> _core._BatchItem:
+    def batch_item(self, values: Any, handle: _core.Cluster, *, copy: bool) -> _core._BatchItem:
         """Like `apply`, but returns the operation for a batch. `copy` detaches it from `values`."""
         type_name = _accumulate.type_name(self.view, "add") if self.operation == "add" else None
         view, data = self.in_memory_order(self.convert(values))

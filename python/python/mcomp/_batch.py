@@ -9,7 +9,7 @@ import operator
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
-from mcomp import _core, _keys, _pickles
+from mcomp import _core, _keys, _pickles, _tasks
 from mcomp._client import reports_change
 from mcomp._errors import Error, make, partly_done
 from mcomp._places import Place, find, handle_of, locate
@@ -66,6 +66,8 @@ class Batch:  # numpydoc ignore=PR01
         self._known_rows: dict[Storage, Storage] = {}
         # For the position of each `get`, a function that returns its elements once they are read.
         self._getters: dict[int, Callable[[], Any]] = {}
+        # For the position of each modification, what it changes, and its argument `once`.
+        self._writes: dict[int, tuple[str, Any]] = {}
 
     def __enter__(self) -> Batch:
         self._has_ended = False
@@ -76,6 +78,8 @@ class Batch:  # numpydoc ignore=PR01
         self._has_ended = True
         items = self._items
         getters = self._getters
+        writes = self._writes
+        self._writes = {}
         self._items = []
         self._getters = {}
         self._keys = set()
@@ -85,6 +89,8 @@ class Batch:  # numpydoc ignore=PR01
         results = self._core.batch(items)
         # False stands for an addition that its key has made unnecessary.
         self.results = [None if result is False else result for result in results]
+        for position, (name, once) in writes.items():
+            _tasks.note_write(name, may_repeat=once is False or results[position] is False)
         for position, getter in getters.items():
             if self.results[position] is None:
                 self.results[position] = getter()
@@ -182,7 +188,7 @@ class Batch:  # numpydoc ignore=PR01
         >>> grid[...].tolist()
         [[1, 0], [0, 1]]
         """
-        self._items.append(self._item(array, index, value, "assign", _keys.UNSET))
+        self._queue_write(self._item(array, index, value, "assign", _keys.UNSET), array.name)
 
     def add_at(self, array: Array, index: Any, values: Any, *, once: Any = _keys.UNSET) -> None:
         """Queue ``array.add_at(index, values, once=once)``.
@@ -238,6 +244,10 @@ class Batch:  # numpydoc ignore=PR01
                     "give each call its own key",
                 )
             self._keys.add(identity)
+        self._queue_write(item, array.name, once)
+
+    def _queue_write(self, item: _core._BatchItem, name: str, once: Any = _keys.UNSET) -> None:
+        self._writes[len(self._items)] = name, once
         self._items.append(item)
 
     def _item(
@@ -374,7 +384,7 @@ class RawBatch:
         """
         data = memoryview(_pickles.unwrap(data)).tobytes()
         handle, addr, _ = self._batch._locate(place, len(data))
-        self._batch._items.append(("write", handle, addr, data))
+        self._batch._queue_write(("write", handle, addr, data), str(place))
 
     def add(self, place: Place, delta: int) -> None:
         """Queue an atomic addition, like `mcomp.raw.add`. Its result is the old value.
@@ -403,4 +413,4 @@ class RawBatch:
         [0]
         """
         handle, addr, _ = self._batch._locate(place, 8)
-        self._batch._items.append(("add", handle, addr, operator.index(delta) % 2**64))
+        self._batch._queue_write(("add", handle, addr, operator.index(delta) % 2**64), str(place))

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, Self, overload
 
-from mcomp import _core, _mapping_registry, _named_bytes, _pickles
+from mcomp import _core, _mapping_registry, _named_bytes, _pickles, _tasks
 from mcomp._batch import Batch
 from mcomp._client import Client, acquire_lock, open_core, reports_change
 from mcomp._core import Allocation
@@ -654,6 +654,7 @@ class Cluster:
             raise make(
                 "usage", f"{name!r} is a dataset: pass recursive=True to remove its variables too"
             )
+        _tasks.note_write(name)
         children = self.ls(name.removesuffix("/") + "/") if recursive else []
         try:
             self._core.free_named(name)
@@ -987,6 +988,7 @@ class Raw:
         """
         data = _pickles.unwrap(data)
         handle, addr, _ = locate(self._cluster._core, place, memoryview(data).nbytes)
+        _tasks.note_write(str(place))
         handle.write(addr, data)
 
     @reports_change
@@ -1019,6 +1021,7 @@ class Raw:
         b'xxxx'
         """
         handle, addr, length = locate(self._cluster._core, place, length)
+        _tasks.note_write(str(place))
         handle.fill(addr, length, byte)
 
     @reports_change
@@ -1053,6 +1056,7 @@ class Raw:
         (0, 1)
         """
         handle, addr, _ = locate(self._cluster._core, place, 8)
+        _tasks.note_write(str(place))
         return handle.add(addr, operator.index(delta) % 2**64)
 
     @reports_change
@@ -1091,6 +1095,7 @@ class Raw:
         False
         """
         handle, addr, _ = locate(self._cluster._core, place, 8)
+        _tasks.note_write(str(place))
         swapped, _ = handle.compare_exchange(addr, expected, new)
         return swapped
 

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import sys
+import warnings
+from types import FrameType
+
 from mcomp._core import printable
 
 
@@ -144,7 +148,7 @@ class OverlapWarning(RuntimeWarning):
 
 
 class RerunWarning(RuntimeWarning):
-    """A task adds or appends without ``once=``, so it counts twice if Dask or Ray runs it again."""
+    """A write has no key in ``once=`` to protect it if its task or job runs again."""
 
 
 _CLASSES = {
@@ -223,3 +227,16 @@ def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     if kind in ("exceeds_cluster", "snapshot_full"):
         kind = "full"
     return make(kind, message, is_unknown)
+
+
+def warn(warning: Warning) -> None:
+    """Issue a warning that points at the user's call into this package."""
+    frame: FrameType | None = sys._getframe()
+    level = 1
+    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (
+        "mcomp",
+        "contextlib",
+    ):
+        frame = frame.f_back
+        level += 1
+    warnings.warn(warning, stacklevel=level)

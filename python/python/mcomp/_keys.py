@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import enum
-import sys
-import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from mcomp import _core
+from mcomp import _core, _tasks
 from mcomp._errors import Error, KeyReusedError, RerunWarning, make
 
 if TYPE_CHECKING:
@@ -156,14 +154,8 @@ def _reused_chunk(once: Any, was_finished: bool) -> KeyReusedError:
 
 def _warn_in_task(operation: str) -> None:
     global _has_warned
-    if _is_in_dask_task():
-        # This also shows the warning at the Dask client, where the user is looking.
-        warn = sys.modules["distributed"].warn
-        scheduler = "Dask"
-    elif _is_in_ray_task():
-        warn = warnings.warn
-        scheduler = "Ray"
-    else:
+    scheduler = _tasks.scheduler()
+    if scheduler is None:
         return
     _has_warned = True
     message = (
@@ -171,18 +163,4 @@ def _warn_in_task(operation: str) -> None:
         "again if its worker dies, and the call then counts twice: pass once=key with a key that "
         "identifies the task, or once=False if that does not matter"
     )
-    warn(message, RerunWarning, stacklevel=4)
-
-
-def _is_in_dask_task() -> bool:
-    state = getattr(sys.modules.get("distributed.worker"), "thread_state", None)
-    return hasattr(state, "key") and not getattr(state, "actor", False)
-
-
-def _is_in_ray_task() -> bool:
-    """Return whether we are in a task that Ray retries. By default, it doesn't retry actors."""
-    ray = sys.modules.get("ray")
-    if ray is None or not hasattr(ray, "get_runtime_context") or not ray.is_initialized():
-        return False
-    context = ray.get_runtime_context()
-    return context.worker.mode == ray.WORKER_MODE and context.get_actor_id() is None
+    _tasks.warn(RerunWarning(message))

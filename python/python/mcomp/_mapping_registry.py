@@ -18,17 +18,15 @@ from __future__ import annotations
 import sys
 import threading
 import time
-import warnings
 import weakref
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
-from types import FrameType
 from typing import Any, NamedTuple
 
 from mcomp import _core, _display, _pickles
 from mcomp._client import report_change
-from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make
+from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make, warn
 
 
 class _Key(NamedTuple):
@@ -346,16 +344,3 @@ def _mapping_of(memory: Any) -> _core.Mapping | None:
         f"this {type(memory).__name__} is private memory: "
         "pass the result of map() or mapped(), or a view of it",
     )
-
-
-def warn(warning: Warning) -> None:
-    """Issue a warning that points at the user's call into this package."""
-    frame: FrameType | None = sys._getframe()
-    level = 1
-    while frame is not None and frame.f_globals.get("__name__", "").partition(".")[0] in (
-        "mcomp",
-        "contextlib",
-    ):
-        frame = frame.f_back
-        level += 1
-    warnings.warn(warning, stacklevel=level)

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, TypeVar
 
-from mcomp import _core, _display, _mapping_registry
+from mcomp import _core, _display, _mapping_registry, _tasks
 from mcomp._client import reports_change
 from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, WaitError, make
 from mcomp._places import handle_of, poll
@@ -282,7 +282,7 @@ class Drafts:
     def publish(self) -> _core.Allocation:
         """Give the only draft its name, and return the published allocation."""
         [publication] = self._publications
-        self._unmap_replaced()
+        self._before_publishing()
         allocation = self.core.publish(*publication, self._replace)
         self._needs_discard = False
         return allocation
@@ -294,13 +294,15 @@ class Drafts:
     @reports_change
     def publish_all(self) -> None:
         """Give all drafts their names."""
-        self._unmap_replaced()
+        self._before_publishing()
         self.core.publish_all(self._publications, self._replace)
         self._needs_discard = False
 
-    def _unmap_replaced(self) -> None:
-        """Drop lingering mappings, which would keep the memory of a replaced array in use."""
+    def _before_publishing(self) -> None:
+        _, name, _ = self._publications[-1]
+        _tasks.note_write(name)
         if self._replace:
+            # Lingering mappings would keep the memory of a replaced array in use.
             _mapping_registry.stop_lingering()
 
 

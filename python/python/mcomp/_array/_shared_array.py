@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import numpy as np
 
-from mcomp import _core, _display, _keys, _mapping_registry, _pickles, _shards
+from mcomp import _core, _display, _keys, _mapping_registry, _pickles, _shards, _tasks
 from mcomp._array import _collate, _mapped_array
 from mcomp._array._operators import Operators
 from mcomp._array._read_ahead import ReadAhead
@@ -729,6 +729,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         check_mode(mode)
         if mode == self._storage.mode == "r+":
             self._storage.check_writable()
+            # We can't see the stores, so only `sync` tells us that there were any.
+            _tasks.note_write(self.name, may_repeat=True)
         if self.size == 0:
             return self._storage.zeros(self._storage.whole)
         # `frombuffer` keeps our memoryview as the array's base, so if that view is read-only,
@@ -795,6 +797,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         [[0, 7], [0, 7]]
         """
         self._storage.check_writable()
+        _tasks.note_write(self.name)
         frozen = self._storage.frozen()
         start, end = frozen.bounds()
         memory = self._storage.handle.map_release(start, end - start)
@@ -942,6 +945,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         [2]
         """
         self._storage.check_writable()
+        _tasks.note_write(self.name)
         _keys.keys_of(self._storage.handle, self._storage.layout).forget()
 
     @reports_change
@@ -1046,6 +1050,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         (0, 1)
         """
         self._storage.check_writable()
+        _tasks.note_write(self.name)
         view = self._integer(index)
         return _from_bits(
             view, self._storage.handle.add(view.offset, operator.index(value) % 2**64)
@@ -1085,6 +1090,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         (True, False)
         """
         self._storage.check_writable()
+        _tasks.note_write(self.name)
         view = self._integer(index)
         swapped, _ = self._storage.handle.compare_exchange(
             view.offset, _to_bits(view, expected), _to_bits(view, new)

@@ -28,7 +28,7 @@ from dask.base import compute, persist
 from dask.highlevelgraph import HighLevelGraph
 from dask.task_spec import List, Task, TaskRef
 
-from mcomp import _keys
+from mcomp import _keys, _tasks
 from mcomp._casts import _masks_and_units
 from mcomp._errors import Error
 from mcomp._storage import _index
@@ -140,6 +140,8 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
             box.append(slice(None) if axis in index_axes else slice(*borders[axis][at : at + 2]))
         blocks = [operand.block(position, chunks) for operand in operands]
         tasks.append(_ChunkTask(write, key, places, tuple(box), blocks))
+    may_repeat = write.key is False or not write.is_visible or not tasks
+    _tasks.note_write(write.target.name, may_repeat=may_repeat)
     return Plan(write, [_rechunk(operand, chunks) for operand in operands], tasks)
 
 

@@ -12,11 +12,12 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from mcomp import _core, _mapping_registry, _named_bytes
+from mcomp import _core, _named_bytes
 from mcomp._casts import _convert
 from mcomp._errors import (
     OrderWarning,
     make,
+    warn,
 )
 from mcomp._shards import Options
 from mcomp._storage import _annotations, _label, _transfer
@@ -61,7 +62,7 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options, is_list: b
         options = replace(options, order="C" if options.align_rows else source.order)
         # An `Array` has that order on purpose.
         if options.order == "F" and not isinstance(value, Stored):
-            _mapping_registry.warn(
+            warn(
                 OrderWarning(
                     f"{name!r} keeps the order 'F' of its value, which makes reading and writing "
                     "rows slow: pass order='C' for fast rows, or order='F' for fast columns"

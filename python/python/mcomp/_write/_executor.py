@@ -15,7 +15,7 @@ from typing import Any
 
 import numpy as np
 
-from mcomp import _core, _display, _keys, _named_bytes
+from mcomp import _core, _display, _keys, _named_bytes, _tasks
 from mcomp._errors import Error, FullError, KeyReusedError, partly_done
 from mcomp._named_bytes import is_instance
 from mcomp._shards import ANYWHERE
@@ -124,6 +124,7 @@ def _write_batch(copies: Sequence[Copy]) -> None:
     for write, source in copies:
         items.append(write.batch_item(source.data, write.target.handle, copy=False))
     first = copies[0].write
+    _tasks.note_write(first.target.name, may_repeat=not first.is_visible)
     run_batch(first.target.handle, items, first.is_visible)
 
 

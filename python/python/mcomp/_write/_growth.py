@@ -10,7 +10,7 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core, _keys
+from mcomp import _core, _keys, _tasks
 from mcomp._errors import Error, KeyReusedError, make
 from mcomp._storage import _transfer, _variable
 from mcomp._storage._storage import Storage
@@ -108,6 +108,7 @@ def grow(
             error.add_note(f"no rows were added to {owner.name!r}")
             raise
         _commit(append, owner.name)
+    _tasks.note_write(owner.name, may_repeat=append.is_repeated or once is False or count == 0)
     return slice(*append.rows)
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 import numpy as np
 
-from mcomp import _core, _keys
+from mcomp import _core, _keys, _tasks
 from mcomp._casts import _convert, _masks_and_units
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage
@@ -62,6 +62,7 @@ def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.
         _signals.write_long(lambda: _executor.run([copy]), source.nbytes, array.name, counter)
     else:
         view, data = write.in_memory_order(write.convert(source.load()))
+        _tasks.note_write(array.name)
         _signals.write(array.handle, view, data, array.name, counter)
 
 

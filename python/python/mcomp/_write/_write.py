@@ -11,7 +11,7 @@ from typing import Any, Literal, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core, _keys, _mapping_registry
+from mcomp import _core, _keys, _mapping_registry, _tasks
 from mcomp._casts import _convert
 from mcomp._errors import make
 from mcomp._storage import _index, _transfer, _variable
@@ -81,6 +81,10 @@ class Write:
     def apply(self, values: Any, handle: _core.Cluster) -> None:
         """Write a value that is in memory. `handle` is the target's, or a fenced clone of that."""
         target = self.target
+        # We only learn from the servers whether a key covers the write.
+        _tasks.note_write(
+            target.name, may_repeat=self.key is not _keys.UNSET or not self.is_visible
+        )
         if self.operation != "assign":
             self._accumulate(values, handle)
             return
@@ -101,7 +105,8 @@ class Write:
             keys, key = _keys.resolve(handle, target.layout, self.key)
             native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
             with _keys.naming(self.key):
-                keys.add(key, type_name, view.selection(), native)
+                is_repeated = keys.add(key, type_name, view.selection(), native)
+            _tasks.note_write(target.name, may_repeat=is_repeated)
         elif view.size > 0:
             call = partial(handle.accumulate, self.operation, type_name)
             _transfer.send(call, view, data, target.name, view.dtype.itemsize)

@@ -235,7 +235,7 @@ class Batch:  # numpydoc ignore=PR01
         ([0.5, 0.0, 3.0], [1, 0, 2])
         """
         item = self._item(array, index, values, "add", once)
-        if _keys.check_key(once, "add_at"):
+        if _keys.is_key(once):
             identity = array._storage.allocation.generation, _core.Key(once)
             if identity in self._keys:
                 raise make(
@@ -257,7 +257,7 @@ class Batch:  # numpydoc ignore=PR01
 
         handle = self._handle_of(array)
         write = _updates.write_to(self._rows_for(array._storage, index), index, operation, key)
-        return _updates.batch_item(write, value, handle)
+        return _updates.batch_item(array._storage, write, value, handle)
 
     def _check_open(self) -> None:
         if self._has_ended:

@@ -139,6 +139,10 @@ class CopyWarning(RuntimeWarning):
     """`mcomp.get` made a private copy of an object, because it could not share one."""
 
 
+class KeysWarning(RuntimeWarning):
+    """An array's keys from ``once=`` no longer match its values, or might come not to."""
+
+
 class OrderWarning(RuntimeWarning):
     """`mcomp.put` kept the column-major order of a value, in which rows are slow."""
 

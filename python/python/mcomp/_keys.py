@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import enum
+import json
+import math
 import weakref
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any, NamedTuple
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from mcomp import _core, _tasks
 from mcomp._errors import Error, KeyReusedError, RerunWarning, make
@@ -29,6 +32,8 @@ UNSET = Unset.UNSET
 _keys: weakref.WeakKeyDictionary[_core.Cluster, _core.Keys] = weakref.WeakKeyDictionary()
 """The keys of each array, by its handle. Tasks that unpickle the same array share the handle."""
 
+_T = TypeVar("_T")
+
 _CHUNK_TAG = b"\0mcomp.chunk"
 
 _has_warned = False
@@ -46,10 +51,27 @@ class GroupKey(NamedTuple):
     """The key of one chunk of a parallel addition that has the key `once`."""
 
     round: int
-    """Dask doesn't stop running tasks when a call fails. This makes `forget` stop them."""
+    """Changes with each `forget`, so that a call's chunks never count in a later round."""
 
     once: Any
     chunk: int
+
+    def as_tuple(self) -> tuple[Any, ...]:
+        """Return the stored key. Its tag keeps it apart from a user's, such as ``(path, step)``."""
+        return _CHUNK_TAG, self.once, self.chunk
+
+
+@dataclass
+class ChunkKeys:
+    """The keys of the chunks of a parallel addition."""
+
+    keys: list[Any]
+
+    finished: list[int] = field(default_factory=list)
+    """The numbers of the chunks that an earlier attempt has added."""
+
+    has_begun: bool = False
+    """Whether this attempt has started on the other chunks."""
 
 
 def keys_of(handle: _core.Cluster, layout: _core.Layout) -> _core.Keys:
@@ -60,6 +82,15 @@ def keys_of(handle: _core.Cluster, layout: _core.Layout) -> _core.Keys:
     if keys is None:
         keys = _keys.setdefault(handle, layout.keys(handle))
     return keys
+
+
+def pending(handle: _core.Cluster, layout: _core.Layout, keys: Iterable[_T]) -> list[_T]:
+    """Return the keys whose calls on an array or a dataset have not finished."""
+    if isinstance(keys, (str, bytes)):
+        raise TypeError(f"{keys!r} is a single key: pass a list of keys")
+    keys = list(keys)
+    flags = keys_of(handle, layout).pending(keys)
+    return [key for key, is_pending in zip(keys, flags, strict=True) if is_pending]
 
 
 def is_key(once: Any) -> bool:
@@ -78,8 +109,7 @@ def resolve(handle: _core.Cluster, layout: _core.Layout, once: Any) -> tuple[_co
     """Return the tables in which a key belongs, and the native key."""
     keys = keys_of(handle, layout)
     if isinstance(once, GroupKey):
-        # The tag keeps these keys apart from the user's own, such as ``(path, step)``.
-        return keys.in_round(once.round), _core.Key((_CHUNK_TAG, once.once, once.chunk))
+        return keys.in_round(once.round), _core.Key(once.as_tuple())
     if not isinstance(once, ChunkKey):
         return keys, _core.Key(once)
     table = handle.find_at(once.table_address)
@@ -105,7 +135,7 @@ def naming(once: Any) -> Iterator[None]:
 @contextmanager
 def chunk_keys(
     array: Storage, once: Any, chunking: tuple[Any, ...], count: int
-) -> Iterator[list[Any]]:
+) -> Iterator[ChunkKeys]:
     """Yield a picklable key for each of the `count` chunks of a parallel addition.
 
     If `once` is a key, it is bound to `chunking`, and finishes with the `with` block. Otherwise the
@@ -115,39 +145,48 @@ def chunk_keys(
     keys = keys_of(handle, array.layout)
     if is_key(once):
         try:
-            group = keys.begin_group(_core.Key(once), repr((chunking, count)).encode())
+            group = keys.begin_group(_core.Key(once), _describe(chunking))
         except KeyReusedError as error:
             error.add_note(f"the key is {once!r}; to resume its call, pass the same chunks as then")
             raise
+        chunks = ChunkKeys([GroupKey(group.round, once, chunk) for chunk in range(count)])
+        if not group.is_new:
+            flags = keys.pending([key.as_tuple() for key in chunks.keys])
+            chunks.finished = [chunk for chunk, is_pending in enumerate(flags) if not is_pending]
         try:
-            yield [GroupKey(group.round, once, chunk) for chunk in range(count)]
+            yield chunks
         except KeyReusedError as error:
-            raise _reused_chunk(once, group.was_finished) from error
+            raise _reused_chunk(once, group.was_finished, chunks.has_begun) from error
         group.finish()
         return
     table = keys.create_private(count)
     try:
-        yield [ChunkKey(table.addr, table.generation, chunk) for chunk in range(count)]
+        yield ChunkKeys([ChunkKey(table.addr, table.generation, chunk) for chunk in range(count)])
     finally:
         # If this fails, the table is freed with our session.
         with suppress(Error):
             handle.free(table.addr, table.generation)
 
 
-def _reused_chunk(once: Any, was_finished: bool) -> KeyReusedError:
+def _describe(chunking: tuple[Any, ...]) -> bytes:
+    """Encode the chunk lengths of each axis. This is stored: see docs/internals/arrays.md."""
+    axes = [[None if math.isnan(length) else int(length) for length in axis] for axis in chunking]
+    return json.dumps(axes, separators=(",", ":")).encode()
+
+
+def _reused_chunk(once: Any, was_finished: bool, has_begun: bool) -> KeyReusedError:
     """Build the error for a chunk that differs from the same chunk of an earlier attempt."""
-    if was_finished:
-        effect = "finished call with another index or other values, so nothing was changed:"
-    else:
+    effect = "so nothing was changed:"
+    if has_begun:
         effect = (
-            "unfinished call with another index or other values, and the array might now contain "
-            "chunks of both calls: reset it, forget its keys, and"
+            "and the array might now contain chunks of both calls: forget its keys, reset it, and"
         )
     error = KeyReusedError(
-        f"the key {once!r} belongs to an earlier, {effect} make the computation deterministic"
+        f"the key {once!r} belongs to an earlier, {'finished' if was_finished else 'unfinished'} "
+        f"call with another index or other values, {effect} make the computation deterministic"
     )
     error.kind = "key_reused"
-    error.outcome = "fail" if was_finished else "unknown"
+    error.outcome = "unknown" if has_begun else "fail"
     error.is_complete = was_finished
     return error
 

@@ -308,9 +308,13 @@ class Drafts:
 
 @reports_change
 def create(
-    core: _core.Cluster, name: str, fill: Callable[[Drafts], None], replace: bool, exist_ok: bool
+    core: _core.Cluster,
+    name: str,
+    publish: Callable[[Drafts], _core.Allocation],
+    replace: bool,
+    exist_ok: bool,
 ) -> tuple[_core.Allocation, bool]:
-    """Publish the draft that `fill` adds for `name`. With `exist_ok`, prefer an existing value.
+    """Call `publish` to store a value as `name`. With `exist_ok`, prefer an existing value.
 
     Returns the allocation that has the name, and whether it is our draft.
     """
@@ -324,10 +328,9 @@ def create(
             with Drafts(core, replace) as drafts:
                 if exist_ok:
                     drafts.take_turn(name)
-                fill(drafts)
-                return drafts.publish(), True
+                return publish(drafts), True
         except ExistsError:
-            # The error might also come from the source that `fill` reads.
+            # The error might also come from the source that `publish` reads.
             if not exist_ok or (is_retry and core.find(name) is None):
                 raise
         except (NotFoundError, LockLostError):

@@ -66,13 +66,14 @@ def put(
             f"a {type(value).__name__} has no rows to align: omit align_rows, or put an ndarray",
         )
 
-    def copy_object(drafts: _named_bytes.Drafts) -> None:
+    def copy_object(drafts: _named_bytes.Drafts) -> _core.Allocation:
         pieces = _codec.encode(value, allow_pickle)
         labels = (_named_bytes.OBJECT, os.urandom(16).hex()), _named_bytes.IMMUTABLE
         size = sum(map(len, pieces))
         parts = placement.parts_of_bytes(core, size)
         draft = drafts.add(name, size, labels, parts, placement.is_flexible)
         _named_bytes.write(core.open(draft), pieces, name)
+        return drafts.publish()
 
     allocation, _ = _named_bytes.create(core, name, copy_object, options.replace, options.exist_ok)
     if _named_bytes.OBJECT not in dict(allocation.labels):

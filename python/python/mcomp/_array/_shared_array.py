@@ -17,6 +17,7 @@ from mcomp._array._read_ahead import ReadAhead
 from mcomp._client import reports_change
 from mcomp._errors import MapError, NotFoundError, make
 from mcomp._places import find
+from mcomp._storage import _variable
 from mcomp._storage._storage import Storage, check_mode, read_only
 from mcomp._storage._view import View, is_element
 from mcomp._write import (
@@ -552,7 +553,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         mcomp.errors.KeyReusedError
             If the key belongs to a call with other rows.
         mcomp.errors.LockLostError
-            If this process was stopped for so long that it lost its turn. No rows were added.
+            If this process was stopped for so long that it lost its turn. No rows were added. A
+            call with a key tries again instead.
         mcomp.errors.UnknownOutcomeError
             If a server failed at the last step, so that the rows may or may not have been added.
             After any other `mcomp.Error`, they were not.
@@ -907,6 +909,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         ------
         TypeError
             If a key has an unsupported type, or `keys` is a single string.
+        ValueError
+            If a key belongs to an append to this array's dataset. Use `mcomp.xarray.pending`.
 
         Examples
         --------
@@ -915,11 +919,19 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> total.pending(["a.nc", "b.nc"])
         ['b.nc']
         """
-        if isinstance(keys, (str, bytes)):
-            raise TypeError(f"{keys!r} is a single key: pass a list of keys")
-        keys = list(keys)
-        flags = _keys.keys_of(self._storage.handle, self._storage.layout).pending(keys)
-        return [key for key, is_pending in zip(keys, flags, strict=True) if is_pending]
+        array = self._storage
+        found = _keys.pending(array.handle, array.layout, keys)
+        if array.membership is not None and array.layout.can_grow:
+            # We can't answer for the dataset, because an `add_at` here might use the same key.
+            handle, dataset = array.membership.dataset()
+            layout = _variable.length_layout(array.layout.maxshape[0])
+            if len(_keys.pending(handle, layout, found)) < len(found):
+                raise make(
+                    "usage",
+                    f"some of these keys belong to appends to the dataset of {self.name!r}: call "
+                    f"mcomp.xarray.pending({dataset.name!r}, keys), and give add_at other keys",
+                )
+        return found
 
     @reports_change
     def forget(self) -> None:

@@ -265,6 +265,11 @@ def _invalid_label(allocation: _core.Allocation, key: str) -> Error:
     return make("usage", f"{allocation.name!r} has an invalid {key} label: put() its dataset again")
 
 
+def length_layout(max_length: int) -> _core.Layout:
+    """Describe a dataset's allocation as an array of up to this many empty rows."""
+    return _core.Layout('"|u1"', 1, (0, 0), (max_length, 0), "C", False)
+
+
 def read_manifest(handle: _core.Cluster, dataset: _core.Allocation) -> dict[str, Any]:
     """Load and validate the description of a dataset, which any client could have written."""
     text = bytearray(max(dataset.size - MANIFEST_OFFSET, 0))

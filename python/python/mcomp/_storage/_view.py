@@ -137,9 +137,6 @@ class View:
 
         A column is then one strided range, instead of an offset for each of its elements. But the
         server visits a block once for each column, so there must not be many columns in a block.
-
-        The choice enters the digest of a call with a key. If we change it, repeating such a call
-        from an older snapshot raises `KeyReusedError`.
         """
         rows = 1
         columns = 1

@@ -40,6 +40,9 @@ from mcomp._write._write import Copy, Write
 Lengths = tuple[Any, ...]
 """The lengths of the chunks along one axis. As in Dask, an unknown length is NaN."""
 
+_CHECKED_CHUNKS = 4
+"""How many finished chunks a repeated call computes again."""
+
 _MAX_PAUSES = 3
 """How often a call starts again after its fencing token has expired."""
 
@@ -122,7 +125,7 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
             operand.data = with_known_chunks(operand.data)
 
     count = math.prod(map(len, chunks))
-    keys: Any = [False] * count
+    keys = _keys.ChunkKeys([False] * count)
     if write.operation == "add":
         keys = cleanup.enter_context(_keys.chunk_keys(write.target, write.key, chunks, count))
     if write.is_visible:
@@ -134,15 +137,31 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
     places = [operand.place for operand in operands[:-1]]
     borders = [[0, *itertools.accumulate(lengths)] for lengths in chunks]
     tasks = []
-    for key, position in zip(keys, np.ndindex(*map(len, chunks)), strict=True):
+    for key, position in zip(keys.keys, np.ndindex(*map(len, chunks)), strict=True):
         box = []
         for axis, at in enumerate(position):
             box.append(slice(None) if axis in index_axes else slice(*borders[axis][at : at + 2]))
         blocks = [operand.block(position, chunks) for operand in operands]
         tasks.append(_ChunkTask(write, key, places, tuple(box), blocks))
-    may_repeat = write.key is False or not write.is_visible or not tasks
+    remaining = _without_finished(
+        Plan(write, [_rechunk(each, chunks) for each in operands], tasks), keys
+    )
+    may_repeat = write.key is False or not write.is_visible or not remaining.tasks
     _tasks.note_write(write.target.name, may_repeat=may_repeat)
-    return Plan(write, [_rechunk(operand, chunks) for operand in operands], tasks)
+    return remaining
+
+
+def _without_finished(plan: Plan, keys: _keys.ChunkKeys) -> Plan:
+    """Drop the chunks that an earlier attempt has added, after repeating a few of them.
+
+    Those raise if their values differ, and so expose a reused key before we add anything.
+    """
+    count = len(keys.finished)
+    places = np.linspace(0, count - 1, min(count, _CHECKED_CHUNKS), dtype=int)
+    run([plan._replace(tasks=[plan.tasks[keys.finished[place]] for place in places])])
+    keys.has_begun = True
+    finished = set(keys.finished)
+    return plan._replace(tasks=[task for at, task in enumerate(plan.tasks) if at not in finished])
 
 
 def run(plans: Sequence[Plan], also: Sequence[Any] = ()) -> list[Any]:

@@ -23,7 +23,7 @@ from mcomp._shards import Options
 from mcomp._storage import _annotations, _label, _transfer
 from mcomp._storage._storage import Storage, Stored, add_draft
 from mcomp._storage._view import split_subarray
-from mcomp._write import _dimensions, _executor
+from mcomp._write import _dimensions, _executor, _key_checks
 from mcomp._write._sources import Source, source_of
 from mcomp._write._write import Copy, filling
 
@@ -80,6 +80,8 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options, is_list: b
     labels = _annotations.encode(layout, source.dims if dims is None else dims, attrs, fill)
     if is_list:
         labels.append(_named_bytes.IMMUTABLE)
+    if options.replace:
+        _key_checks.check_replacement(name, [source])
     return _publish(core, name, layout, labels, source.shape, source, options)
 
 
@@ -105,7 +107,7 @@ def _publish(
 ) -> Storage:
     """Create an array from a source or with zeros. With `exist_ok`, prefer an existing one."""
 
-    def fill(drafts: _named_bytes.Drafts) -> None:
+    def fill(drafts: _named_bytes.Drafts) -> _core.Allocation:
         draft = add_draft(drafts, name, layout, labels, options.placement)
         with _named_bytes.filling(name):
             if layout.can_grow:
@@ -114,6 +116,7 @@ def _publish(
                     layout.set_initial_length(draft.handle, shape[0])
             if source is not None:
                 _executor.run([Copy(filling(draft, "unsafe"), source)])
+        return drafts.publish()
 
     allocation, is_new = _named_bytes.create(core, name, fill, options.replace, options.exist_ok)
     if is_new:

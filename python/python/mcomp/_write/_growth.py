@@ -11,13 +11,16 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _keys, _tasks
-from mcomp._errors import Error, KeyReusedError, make
+from mcomp._errors import Error, KeyReusedError, LockLostError, make
 from mcomp._storage import _transfer, _variable
 from mcomp._storage._storage import Storage
 from mcomp._storage._view import View
 from mcomp._write import _checks, _executor
 from mcomp._write._sources import source_of
 from mcomp._write._write import Copy, Write
+
+_MAX_LOST_TURNS = 10
+"""How often an append with a key tries again, as in client/src/array.rs."""
 
 
 class Owner(Protocol):
@@ -93,12 +96,31 @@ def grow(
     if _keys.is_key(once):
         keys, native_key = _keys.resolve(owner.handle, owner.layout, once)
         key = keys.append_key(native_key, count, contents)
-    with _keys.naming(once), ExitStack() as cleanup:
+    # Under a lock of the user, a lost turn means that this lock is lost too.
+    retries = _MAX_LOST_TURNS if key is not None and owner.handle.fence is None else 0
+    while True:
+        try:
+            with _keys.naming(once):
+                append = _take_turn(owner, copies, count, is_total, key)
+            break
+        except LockLostError:
+            if retries == 0:
+                raise
+            retries -= 1
+    _tasks.note_write(owner.name, may_repeat=append.is_repeated or once is False or count == 0)
+    return slice(*append.rows)
+
+
+def _take_turn(
+    owner: Owner, copies: Sequence[Copy], count: int, is_total: bool, key: _core.AppendKey | None
+) -> _core.Append:
+    """Lock the owner, write the rows unless an earlier call with `key` has, and commit them."""
+    with ExitStack() as cleanup:
         try:
             append = owner.layout.begin_append(owner.handle, count, is_total, key)
             cleanup.callback(append.discard)
             if not append.is_repeated:
-                _executor.run([_in_turn(copy, append) for copy in copies])
+                _write_rows(copies, append)
         except KeyReusedError:
             raise
         except Error as error:
@@ -108,8 +130,17 @@ def grow(
             error.add_note(f"no rows were added to {owner.name!r}")
             raise
         _commit(append, owner.name)
-    _tasks.note_write(owner.name, may_repeat=append.is_repeated or once is False or count == 0)
-    return slice(*append.rows)
+    return append
+
+
+def _write_rows(copies: Sequence[Copy], append: _core.Append) -> None:
+    try:
+        _executor.run([_in_turn(copy, append) for copy in copies])
+    except Error as error:
+        # If some of the rows were written, the error's kind doesn't tell why the others weren't.
+        if error.kind == "unknown" and append.abort():
+            raise make("fenced", "this process has lost its turn: try again") from error
+        raise
 
 
 def _in_turn(copy: Copy, append: _core.Append) -> Copy:

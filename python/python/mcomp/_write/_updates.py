@@ -14,6 +14,7 @@ from mcomp._write import (
     _checks,
     _dimensions,
     _executor,
+    _key_checks,
     _signals,
     _sources,
 )
@@ -46,18 +47,21 @@ def update(
 ) -> None:
     """Implement an assignment, `add_at`, `min_at` or `max_at`."""
     write = write_to(array, index, operation, key)
-    if operation == "add" and not (write.has_lazy_index or _sources.is_lazy(value)):
-        _keys.check_key(key, "add_at")
+    if operation == "add":
+        _key_checks.check_addition(write, write.has_lazy_index or _sources.is_lazy(value))
     if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
         write.apply(value, array.handle)
     else:
         _executor.run([_checks.checked(write, value)])
+    if operation == "assign":
+        _key_checks.check_reset(array, write, value, shares_round_trip=False)
 
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
     copy = _checks.checked(write_to(array, index, "assign"), value)
     write, source = copy
+    _key_checks.check_reset(array, write, value, shares_round_trip=True)
     if source.nbytes > _transfer.SLAB_BYTES:
         _signals.write_long(lambda: _executor.run([copy]), source.nbytes, array.name, counter)
     else:
@@ -66,13 +70,17 @@ def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.
         _signals.write(array.handle, view, data, array.name, counter)
 
 
-def batch_item(write: Write, value: Any, handle: _core.Cluster) -> _core._BatchItem:
-    """Return a write as the operation of a `Batch`, with a private copy of its value."""
+def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) -> _core._BatchItem:
+    """Return a write to `array` as the operation of a `Batch`, with a copy of its value."""
     if write.has_lazy_index or (write.operation == "add" and _sources.is_lazy(value)):
         raise TypeError(
             "a batch can't add Dask arrays, because their chunks are added on the workers: "
             "call the array's own add_at()"
         )
+    if write.operation == "add":
+        _key_checks.check_addition(write, is_lazy=False)
+    else:
+        _key_checks.check_reset(array, write, value, shares_round_trip=True)
     if type(value) not in _PLAIN_TYPES:
         value = _checks.checked(write, value).source.load()
     return write.batch_item(value, handle, copy=True)

@@ -72,9 +72,8 @@ class Write:
         order = self.target.order
         if self.operation == "assign":
             return view.in_memory_order(_assignment.elements(view, self.index, converted), order)
-        # With a key, the order of the elements is part of the format. Rows in order "F" must be
-        # listed as Rust and C list them, however few they are.
-        by_columns = not (_keys.is_key(self.key) and order == "F")
+        # The order of the elements enters a key's digest, so no optimization may influence it.
+        by_columns = not _keys.is_key(self.key)
         data = np.broadcast_to(converted, view.shape)
         return view.in_memory_order(data, order, by_columns=by_columns)
 

@@ -22,18 +22,20 @@ Examples
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import Any, Literal
+from typing import Any, Literal, TypeVar
 
 import xarray as xr
 
-from mcomp import _keys, _named_bytes
+from mcomp import _keys, _named_bytes, _tasks
 from mcomp._client import reports_change
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._shards import Placement
 from mcomp._snapshots import Snapshot
-from mcomp.xarray import _backend, _put, _update
+from mcomp.xarray import _backend, _put, _stored, _update
 
-__all__ = ["append", "attach", "put", "write"]
+__all__ = ["append", "attach", "forget", "pending", "put", "write"]
+
+_T = TypeVar("_T")
 
 
 def put(
@@ -43,6 +45,7 @@ def put(
     maxshape: Mapping[str, int] | None = None,
     split: bool | Iterable[int] = False,
     replace: bool = False,
+    exist_ok: bool = False,
     cluster: Cluster | None = None,
 ) -> None:
     """Copy a dataset into the cluster, as one shared array for each variable.
@@ -65,14 +68,17 @@ def put(
         never split.
     replace : bool, default False
         Atomically replace an existing dataset. The cluster briefly needs room for both. Variables
-        that only the old dataset has are removed afterwards.
+        that only the old dataset has are removed afterwards. The new dataset has no keys.
+    exist_ok : bool, default False
+        If the dataset exists, keep it with its keys, and don't read the values of `dataset`. It
+        must have the same variables, dimensions, dtypes and `maxshape`, and can have grown.
     cluster : mcomp.Cluster, optional
         The cluster to use instead of the default one.
 
     Raises
     ------
     FileExistsError
-        If one of the names is taken and `replace` is false.
+        If one of the names is taken, unless `replace` or `exist_ok` allows that.
     MemoryError
         If there is not enough free memory.
     TypeError
@@ -107,7 +113,7 @@ def put(
     """
     _check_arguments(name, dataset)
     core = (cluster or default_cluster)._core
-    _put.put(core, name, dataset, Placement.of(None, split), maxshape, replace)
+    _put.put(core, name, dataset, Placement.of(None, split), maxshape, replace, exist_ok)
 
 
 @reports_change
@@ -178,6 +184,81 @@ def append(
 
 
 @reports_change
+def pending(name: str, keys: Iterable[_T], *, cluster: Cluster | None = None) -> list[_T]:
+    """Return the keys whose `append` has not finished, so that a job can skip the rest.
+
+    Parameters
+    ----------
+    name : str
+        The name of the stored dataset.
+    keys : iterable
+        Keys as for `once`. They need not have been used.
+    cluster : mcomp.Cluster, optional
+        The cluster to use instead of the default one.
+
+    Returns
+    -------
+    list
+        Those of `keys` with which no steps have been added, in their order.
+
+    Raises
+    ------
+    FileNotFoundError
+        If the dataset does not exist.
+    TypeError
+        If a key has an unsupported type, or `keys` is a single string.
+
+    Examples
+    --------
+    >>> import xarray as xr
+    >>> day = xr.Dataset({"rain": ("day", [2.5])})
+    >>> mcomp.xarray.put("weather", day.isel(day=[]), maxshape={"day": 366})
+    >>> _ = mcomp.xarray.append("weather", day, once="monday.nc")
+    >>> mcomp.xarray.pending("weather", ["monday.nc", "tuesday.nc"])
+    ['tuesday.nc']
+    """
+    _named_bytes.check_name(name)
+    stored = _stored.open_for_writing((cluster or default_cluster)._core, name)
+    return _keys.pending(stored.handle, stored.layout, keys)
+
+
+@reports_change
+def forget(name: str, *, cluster: Cluster | None = None) -> None:
+    """Drop the keys of a dataset's appends and of its variables, like `mcomp.Array.forget`.
+
+    The steps stay, so an `append` with an old key then adds its steps a second time.
+
+    Parameters
+    ----------
+    name : str
+        The name of the stored dataset.
+    cluster : mcomp.Cluster, optional
+        The cluster to use instead of the default one.
+
+    Raises
+    ------
+    FileNotFoundError
+        If the dataset does not exist.
+
+    Examples
+    --------
+    >>> import xarray as xr
+    >>> day = xr.Dataset({"rain": ("day", [2.5])})
+    >>> mcomp.xarray.put("weather", day.isel(day=[]), maxshape={"day": 366})
+    >>> _ = mcomp.xarray.append("weather", day, once="latest.nc")
+    >>> mcomp.xarray.forget("weather")
+    >>> mcomp.xarray.append("weather", day, once="latest.nc")
+    slice(1, 2, None)
+    """
+    _named_bytes.check_name(name)
+    stored = _stored.open_for_writing((cluster or default_cluster)._core, name)
+    _tasks.note_write(name)
+    _keys.keys_of(stored.handle, stored.layout).forget()
+    for variable in stored.variables.values():
+        _keys.keys_of(variable.array.handle, variable.array.layout).forget()
+
+
+@reports_change
 def write(
     name: str,
     dataset: xr.Dataset,
@@ -188,7 +269,7 @@ def write(
     """Overwrite a region of a stored dataset, like ``to_zarr(region=...)``.
 
     Regions need not be aligned with anything, and processes that write different regions need no
-    lock. Repeating a call does no harm. It is not atomic, so a reader can see a part of it.
+    lock. The call is not atomic, so a reader can see a part of it.
 
     Parameters
     ----------

@@ -18,9 +18,9 @@ from mcomp._named_bytes import is_instance
 from mcomp._shards import ANYWHERE, Placement
 from mcomp._storage import _annotations, _label, _variable
 from mcomp._storage._storage import add_draft, check_dims
-from mcomp._write import _executor, _sources
+from mcomp._write import _executor, _key_checks, _sources
 from mcomp._write._write import Copy, filling
-from mcomp.xarray import _encoding
+from mcomp.xarray import _encoding, _stored
 
 _LABEL_BUDGET = 48 << 10
 """How much of the 64 KiB for publishing we plan to use for names and labels."""
@@ -36,6 +36,7 @@ def put(
     placement: Placement,
     maxshape: Mapping[str, int] | None,
     replace: bool,
+    exist_ok: bool,
 ) -> None:
     """Implement `mcomp.xarray.put`."""
     growth = None if maxshape is None else _check_maxshape(dataset, maxshape)
@@ -43,7 +44,7 @@ def put(
 
     # We allocate everything before we copy anything, so that most errors show up at once. Only
     # Python objects in Dask must wait, because their values decide how we store them.
-    with _named_bytes.Drafts(core, replace) as drafts:
+    def publish(drafts: _named_bytes.Drafts) -> _core.Allocation:
         drafts.take_turn(name)
         builder = _Builder(drafts, name, dataset, placement, growth)
         copies = []
@@ -54,20 +55,54 @@ def put(
                 deferred[key] = variable.data
             else:
                 copies.append(builder.add_variable(key))
-        builder.add_manifest()
+        manifest = builder.add_manifest()
         drafts.check_size()
+        if replace:
+            _key_checks.check_replacement(name, [source for _, source in copies])
         with _named_bytes.filling(name):
             computed = _executor.run(copies, also=list(deferred.values()))
         copies = list(map(builder.add_variable, deferred, computed))
         with _named_bytes.filling(name):
             _executor.run(copies)
         drafts.publish_all()
+        return manifest
+
+    existing, is_new = _named_bytes.create(core, name, publish, replace, exist_ok)
+    if not is_new and (problem := _difference(core, existing, dataset, growth)):
+        raise _named_bytes.mismatch(existing, problem)
     # We identify the obsolete arrays by address and generation (an ID that is never reused),
     # because a later version of the dataset might reuse their names.
     for allocation in obsolete:
         # If the array is gone and its address has been reused, the error is `LockLostError`.
         with suppress(NotFoundError, LockLostError):
             core.free(allocation.addr, allocation.generation)
+
+
+def _difference(
+    core: _core.Cluster, existing: _core.Allocation, new: xr.Dataset, growth: tuple[str, int] | None
+) -> str | None:
+    """Say why an existing value can't stand in for a new dataset, as `exist_ok` asks."""
+    if _named_bytes.DATASET not in dict(existing.labels):
+        return "is not a dataset"
+    stored = _stored.open_live(core, existing.name or "", "r")
+    if set(stored.variables) != set(new.variables):
+        return f"has the variables {list(stored.variables)}, not {list(new.variables)}"
+    maxshape = {} if stored.growing_dim is None else {stored.growing_dim: stored.layout.maxshape[0]}
+    if maxshape != dict([growth] if growth else []):
+        return f"has the maxshape {maxshape or None}"
+    arrays, _ = stored.freeze()
+    for key, own in stored.variables.items():
+        variable = new.variables[key]
+        shape = arrays[key].shape
+        # Other processes might have appended steps already.
+        if own.dims == variable.dims and stored.growing_dim in own.dims:
+            shape = min(shape[0], variable.shape[0]), *shape[1:]
+        if (own.dims, shape) != (variable.dims, variable.shape):
+            return f"its {key!r} has the dimensions {own.dims} and the shape {arrays[key].shape}"
+        dtype = np.dtype(object) if _holds_objects(variable) else variable.dtype
+        if own.form.value_dtype != _widened(dtype, variable.encoding):
+            return f"its {key!r} has dtype {own.form.value_dtype}, not {dtype}"
+    return None
 
 
 def _check_maxshape(dataset: xr.Dataset, maxshape: Mapping[str, int]) -> tuple[str, int]:
@@ -202,7 +237,7 @@ class _Builder:
         dims: Any = variable.dims
         return labels + _annotations.encode(layout, dims, attrs, fill)
 
-    def add_manifest(self) -> None:
+    def add_manifest(self) -> _core.Allocation:
         """Allocate and fill the dataset's own allocation."""
         dataset = self._dataset
         entries = {}
@@ -228,6 +263,7 @@ class _Builder:
         contents = state + _annotations.to_json(manifest, "dataset").encode()
         draft = self._drafts.add(self._name, len(contents), [(_named_bytes.DATASET, self._id)])
         _named_bytes.write(self._drafts.core.open(draft), contents, self._name)
+        return draft
 
 
 def _holds_objects(variable: xr.Variable) -> bool:

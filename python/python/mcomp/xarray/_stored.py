@@ -85,11 +85,6 @@ class StoredDataset:
             self._marked |= unmarked
 
 
-def length_layout(max_length: int) -> _core.Layout:
-    """Return `StoredDataset.layout` for a dataset that can grow to this length."""
-    return _core.Layout('"|u1"', 1, (0, 0), (max_length, 0), "C", False)
-
-
 def open_saved(snapshot: Snapshot, name: str) -> StoredDataset:
     """Open a dataset in a snapshot."""
     allocation = snapshot._dataset.find(name)
@@ -200,7 +195,7 @@ def _assemble(
         manifest["encoding"],
         variables,
         growing_dim,
-        length_layout(max_length),
+        _variable.length_layout(max_length),
     )
 
 

@@ -351,6 +351,7 @@ class Cluster:
         order: Literal["C", "F"] | None = None,
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
+        maxshape: int | tuple[int, ...] | None = None,
         replace: bool = False,
         exist_ok: bool = False,
         align_rows: bool = False,
@@ -368,6 +369,7 @@ class Cluster:
         order: Literal["C", "F"] | None = None,
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
+        maxshape: int | tuple[int, ...] | None = None,
         replace: bool = False,
         exist_ok: bool = False,
         allow_pickle: bool = False,
@@ -385,6 +387,7 @@ class Cluster:
         order: Literal["C", "F"] | None = None,
         dims: Iterable[str] | None = None,
         attrs: Mapping[str, Any] | None = None,
+        maxshape: int | tuple[int, ...] | None = None,
         replace: bool = False,
         exist_ok: bool = False,
         allow_pickle: bool = False,
@@ -400,6 +403,9 @@ class Cluster:
         type becomes a read-only `Array`. Any other value, including a container of arrays, becomes
         an immutable object, which you load with `get`.
 
+        With `dtype`, `dims`, `maxshape` or `split`, you get a mutable `Array` of any value that
+        `Array.write` takes, such as a list, a masked array, a tensor or a table of numbers.
+
         An `Array`, a `numpy.memmap`, and the arrays of h5py, zarr, netCDF4, Dask and xarray are
         copied piece by piece, so they need not fit in this process's memory. For a whole
         `xarray.Dataset`, use `mcomp.xarray.put`.
@@ -412,24 +418,27 @@ class Cluster:
             An array, a CPU tensor, an Arrow table, a DataFrame or Series, bytes, a JSON or NumPy
             scalar, or nested dicts, lists and tuples of these, such as a PyTorch checkpoint.
         dtype : data-type, optional
-            Cast the elements as `numpy.ndarray.astype` does, one piece at a time. Only valid if the
-            value becomes an `Array`. Defaults to the value's dtype, including its byte order. The
-            servers only compute in native byte order, so convert big-endian data for
-            `Array.add_at`.
+            Cast the elements as `numpy.ndarray.astype` does, one piece at a time. Defaults to the
+            value's dtype, including its byte order. The servers only compute in native byte order,
+            so convert big-endian data for `Array.add_at`.
         order : {"C", "F"}, optional
             As in `create`. Only valid if the value becomes an `Array`. Defaults to "F" if the value
             is Fortran-contiguous, like the result of ``DataFrame.to_numpy()``, and otherwise "C".
         dims : tuple of str, optional
-            As in `create`. Only valid if the value becomes an `Array`. Defaults to the dimension
-            names of `value`, if it has a name for every axis. New names rename its axes, but its
-            own names in another order transpose an array of xarray, and are otherwise refused.
+            As in `create`. Defaults to the dimension names of `value`, if it has a name for every
+            axis. New names rename its axes, but its own names in another order transpose an array
+            of xarray, and are otherwise refused.
         attrs : dict, optional
-            As in `create`, with the same restriction as `dims`. Defaults to the attributes of an
-            `Array` or an `xarray.DataArray`. From h5py and netCDF4, only "units" is copied, and
-            from zarr nothing, because attributes like "scale_factor" describe the packed values.
+            As in `create`. Only valid if the value becomes an `Array`. Defaults to the attributes
+            of an `Array` or an `xarray.DataArray`. From h5py and netCDF4, only "units" is copied,
+            and from zarr nothing, because attributes like "scale_factor" describe the packed
+            values.
+        maxshape : int or tuple of int, optional
+            Let the array grow up to this shape, as in `create`.
         replace : bool, default False
             Atomically replace an existing value with this name. The cluster briefly needs room for
             both. Handles to a replaced array raise `FileNotFoundError`, and must attach again.
+            The new array has no keys from ``once=``.
         exist_ok : bool, default False
             If the name is taken, keep its value and don't read `value`. An array must have the
             shape and dtype that the copy would have, and any object stands in for an object.
@@ -443,7 +452,8 @@ class Cluster:
         server : int, optional
             As in `create`.
         split : bool or iterable of int, default False
-            As in `create`. An object is split by bytes instead of rows.
+            As in `create`. Bytes, a dict, a pickle, and any other value that can't become an array
+            are stored as an object, which is split by bytes instead of rows.
 
         Returns
         -------
@@ -469,6 +479,8 @@ class Cluster:
         OrderWarning
             If an ndarray's order "F" is kept although `order` was not given. The elements of each
             row are then far apart, which makes ``a[ids]`` slow.
+        KeysWarning
+            If an array with keys is replaced by a copy of itself or of its snapshot.
 
         Notes
         -----
@@ -504,7 +516,7 @@ class Cluster:
         from mcomp._shards import Options, Placement
 
         place = Placement.of(server, split)
-        options = Options(dtype, order, dims, attrs, None, align_rows, place, replace, exist_ok)
+        options = Options(dtype, order, dims, attrs, maxshape, align_rows, place, replace, exist_ok)
         return _put_get.put(self._core, name, value, allow_pickle, options)
 
     def get(self, name: str, *, allow_pickle: bool = False, wait: float = 0) -> Any:

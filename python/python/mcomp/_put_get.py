@@ -1,7 +1,7 @@
 """`put` and `get`, which choose among three ways of storing a value.
 
 - An ndarray, an existing `Array`, or an array of another package (`_write._sources`) is copied into
-  a new mutable `Array`.
+  a new mutable `Array`. So is any value that an assignment takes, if an option asks for an array.
 - A list of numbers of one type becomes an immutable `Array`, which `get` turns back into a list.
 - Anything else becomes an immutable object (`_objects._codec`), which is loaded through a copy
   shared by the processes on each machine (`_objects._copies`).
@@ -13,6 +13,7 @@ import functools
 import importlib.util
 import os
 import sys
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from mcomp import _core, _named_bytes, _pickles
@@ -24,6 +25,7 @@ if TYPE_CHECKING:
     from mcomp._array._shared_array import Array
     from mcomp._shards import Options
     from mcomp._storage._storage import Storage
+    from mcomp._write._sources import Source
 
 _MAX_DIMENSIONS = 32
 
@@ -34,13 +36,12 @@ def put(
     """Implement `Cluster.put`."""
     _named_bytes.check_name(name)
     value = _pickles.unwrap(value)
-    is_list = _is_list_of_numbers(value)
-    if is_list or _is_array(value):
-        from mcomp._array._shared_array import Array
-        from mcomp._write import _create
-
-        return Array(_create.put(core, name, value, options, is_list))
     placement = options.placement
+    asks_for_array = any(
+        each is not None for each in (options.dtype, options.dims, options.maxshape)
+    )
+    is_list = not (asks_for_array or placement.is_split) and _is_list_of_numbers(value)
+    is_array = is_list or _is_array(value, allow_pickle)
     if isinstance(value, (str, os.PathLike)) and (placement.is_split or options.dims is not None):
         raise make(
             "usage",
@@ -48,23 +49,55 @@ def put(
             "np.load(), h5py, zarr or netCDF4, or pass the result of xarray.open_dataset() to "
             "mcomp.xarray.put()",
         )
-    if options.dims is not None or options.attrs is not None:
-        raise make(
-            "usage",
-            f"a {type(value).__name__} is stored as an object, which has no dims or attrs: "
-            "omit them, or put an ndarray",
-        )
-    if options.dtype is not None or options.order is not None:
-        raise make(
-            "usage",
-            f"a {type(value).__name__} is stored as an object, which has no dtype or order: "
-            "omit them, or put an ndarray that doesn't contain Python objects",
-        )
-    if options.align_rows:
-        raise make(
-            "usage",
-            f"a {type(value).__name__} has no rows to align: omit align_rows, or put an ndarray",
-        )
+    source = None
+    if is_array or (asks_for_array and not isinstance(value, Mapping)):
+        source = _source_of(value, options)
+    elif placement.is_split and not allow_pickle:
+        source = _source_to_split(value, options)
+    if source is None:
+        _put_object(core, name, value, allow_pickle, options)
+        return None
+    from mcomp._array._shared_array import Array
+    from mcomp._write import _create
+
+    return Array(_create.put(core, name, value, source, options, is_list))
+
+
+def _source_of(value: Any, options: Options) -> Source:
+    from mcomp._write import _create
+
+    return _create.source_for_put(value, options.dtype)
+
+
+def _source_to_split(value: Any, options: Options) -> Source | None:
+    """Convert a value to an array if it can be one. An object can be split too, by its bytes."""
+    if isinstance(value, (Mapping, bytes, bytearray)):
+        return None
+    try:
+        source = _source_of(value, options)
+    except ValueError:
+        # It might be a ragged list, such as the layers of a model.
+        if isinstance(value, (list, tuple)):
+            return None
+        raise
+    return None if source.dtype.hasobject else source
+
+
+def _put_object(
+    core: _core.Cluster, name: str, value: Any, allow_pickle: bool, options: Options
+) -> None:
+    for what, is_given in [
+        ("dims or attrs", options.dims is not None or options.attrs is not None),
+        ("dtype or order", options.dtype is not None or options.order is not None),
+        ("rows to align or append", options.align_rows or options.maxshape is not None),
+    ]:
+        if is_given:
+            raise make(
+                "usage",
+                f"a {type(value).__name__} is stored as an object, which has no {what}: omit that "
+                "option, or put an ndarray",
+            )
+    placement = options.placement
 
     def copy_object(drafts: _named_bytes.Drafts) -> _core.Allocation:
         pieces = _codec.encode(value, allow_pickle)
@@ -78,7 +111,6 @@ def put(
     allocation, _ = _named_bytes.create(core, name, copy_object, options.replace, options.exist_ok)
     if _named_bytes.OBJECT not in dict(allocation.labels):
         raise _named_bytes.mismatch(allocation, "is not an object")
-    return None
 
 
 def get(core: _core.Cluster, name: str, allow_pickle: bool, wait: float) -> Any:
@@ -123,8 +155,8 @@ def value_of(array: Storage) -> Any:
     return copy.tolist() if _named_bytes.IMMUTABLE in array.allocation.labels else copy
 
 
-def _is_array(value: Any) -> bool:
-    """Return whether a value should be stored as a mutable array.
+def _is_array(value: Any, allow_pickle: bool) -> bool:
+    """Return whether a value becomes a mutable array without an option that asks for one.
 
     ndarrays of Python objects don't qualify, since they can only be pickled.
     """
@@ -132,11 +164,15 @@ def _is_array(value: Any) -> bool:
         return False
     import numpy as np
 
+    from mcomp._casts import _protocols
     from mcomp._storage import _transfer
     from mcomp._write import _sources
 
     if _sources.is_source(value):
         return True
+    if _protocols.exports_dlpack(value):
+        # As an object, a tensor or a pickle comes back with its own type.
+        return not (allow_pickle or _named_bytes.is_instance(value, "torch", "Tensor"))
     is_array = _transfer.is_plain(value) or type(value) in (np.matrix, np.recarray)
     return is_array and not value.dtype.hasobject
 

@@ -7,7 +7,8 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._casts import _lossless, _masks_and_units
+from mcomp._casts import _lossless, _masks_and_units, _protocols
+from mcomp._casts._masks_and_units import has_objects
 from mcomp._named_bytes import is_instance
 
 Casting = Literal["unsafe", "exact", "same_kind", "in_range"]
@@ -37,49 +38,73 @@ def convert(value: Any, dtype: np.dtype[Any], casting: Casting) -> Any:
     return _cast_same_kind(value, dtype, casting)
 
 
-def _unwrapped(value: Any, dtype: np.dtype[Any], casting: Casting) -> Any:
+def to_new_array(value: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
+    """Return what an assignment would store in an array of `dtype`, or of the value's own dtype.
+
+    An ndarray keeps its dtype in any case, so that the caller can cast it in slabs.
+    """
+    if dtype is not None and (dtype.itemsize == 0 or dtype.name in ("datetime64", "timedelta64")):
+        # The length or the unit of time depends on the values.
+        return np.asarray(_unwrapped(value, None, "unsafe"), dtype)
+    value = _unwrapped(value, dtype, "unsafe")
+    if dtype is None or isinstance(value, np.ndarray):
+        return np.asarray(value)
+    converted = np.asarray(value, dtype)
+    if dtype.names is None:
+        return converted
+    # NumPy leaves the padding of records uninitialized.
+    records = np.zeros(converted.shape, dtype)
+    records[...] = converted
+    return records
+
+
+def _unwrapped(value: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any:
+    """Reduce a value to one that NumPy understands, and that loses nothing in NumPy's hands."""
     if _masks_and_units.is_nested(value):
-        if not _masks_and_units.has_objects(value):
+        if not has_objects(value):
             return value
-        if isinstance(value, tuple) and dtype.names and len(value) == len(dtype.names):
-            fields = zip(value, dtype.names, strict=True)
-            return tuple(convert(item, dtype[name].base, casting) for item, name in fields)
-        items = [convert(item, dtype, casting) for item in value]
+        if isinstance(value, tuple) and dtype is not None and len(value) == len(dtype.names or ()):
+            return tuple(convert(item, dtype[at].base, casting) for at, item in enumerate(value))
+        items = [_converted_part(item, dtype, casting) for item in value]
         return tuple(items) if isinstance(value, tuple) else items
     if is_instance(value, "pandas", "DataFrame") and value.size > 0:
-        # NumPy would promote all columns to one dtype, which can round integers and lose masks.
         kinds = set(value.dtypes)
-        is_mixed = casting == "exact" and len(kinds) > 1
-        if is_mixed or not all(isinstance(kind, np.dtype) for kind in kinds):
-            return np.stack(
-                [convert(column, dtype, casting) for _, column in value.items()], axis=1
-            )
-    if is_instance(value, "pyarrow", "Table") or is_instance(value, "pyarrow", "RecordBatch"):
-        return np.stack([convert(column, dtype, casting) for column in value.columns], axis=1)
-    if (
-        casting == "exact"
-        and _masks_and_units.is_arrow_column(value)
-        and getattr(value.type, "tz", None)
-    ):
-        raise _lossless.has_time_zone(value.type, dtype)
+        if len(kinds) > 1 or not isinstance(kinds.pop(), np.dtype):
+            return _stacked([column for _, column in value.items()], dtype, casting)
+    if _protocols.exports_arrow(value):
+        value = _protocols.from_arrow(value)
+        if is_instance(value.type, "pyarrow", "StructType"):
+            return _stacked(value.flatten(), dtype, casting)
+        if casting == "exact" and getattr(value.type, "tz", None):
+            raise _lossless.has_time_zone(value.type, np.dtype(dtype))
     value = _masks_and_units.to_numpy(value)
     if is_instance(value, "numpy.ma", "MaskedArray"):
-        if not _masks_and_units.has_masked_elements(value):
-            return np.asarray(value)
-        if casting in ("same_kind", "in_range"):
-            raise ValueError(
-                "the values have masked elements, which the servers cannot skip: leave them out, "
-                "or replace them with a neutral value, as with filled(0) for a sum"
-            )
-        return _masks_and_units.filled(value, dtype, is_exact=casting == "exact")
+        return _filled(value, value.dtype if dtype is None else dtype, casting)
     is_array = isinstance(value, np.ndarray) or is_instance(value, "pandas", "Series")
-    if (
-        is_array
-        and value.dtype == object
-        and _masks_and_units.has_objects(np.asarray(value).ravel())
-    ):
-        return convert(np.asarray(value).tolist(), dtype, casting)
+    if is_array and value.dtype == object and has_objects(np.asarray(value).ravel()):
+        return _converted_part(np.asarray(value).tolist(), dtype, casting)
     return value
+
+
+def _converted_part(part: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any:
+    return _unwrapped(part, None, casting) if dtype is None else convert(part, dtype, casting)
+
+
+def _stacked(columns: list[Any], dtype: np.dtype[Any] | None, casting: Casting) -> NDArray[Any]:
+    """Join the columns of a table. NumPy would first promote them, which can round integers."""
+    converted = [_converted_part(column, dtype, casting) for column in columns]
+    return np.stack(converted, axis=1, dtype=dtype, casting="unsafe")
+
+
+def _filled(masked: Any, dtype: np.dtype[Any], casting: Casting) -> NDArray[Any]:
+    if not _masks_and_units.has_masked_elements(masked):
+        return np.asarray(masked)
+    if casting in ("same_kind", "in_range"):
+        raise ValueError(
+            "the values have masked elements, which the servers cannot skip: leave them out, or "
+            "replace them with a neutral value, as with filled(0) for a sum"
+        )
+    return _masks_and_units.filled(masked, dtype, is_exact=casting == "exact")
 
 
 def _cast_same_kind(values: Any, dtype: np.dtype[Any], casting: Casting) -> NDArray[Any]:

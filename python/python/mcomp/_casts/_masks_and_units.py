@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._casts import _lossless
+from mcomp._casts import _lossless, _protocols
 from mcomp._named_bytes import is_instance
 
 SCALARS = frozenset(
@@ -115,8 +115,10 @@ def to_numpy(value: Any) -> Any:
         return to_numpy(value.table[[value.index]]).reshape(())
     if is_instance(value, "astropy.nddata", "NDData"):
         return np.ma.array(value.data, mask=False if value.mask is None else value.mask)
-    if is_arrow_column(value) and value.null_count > 0:
-        return _with_gaps(np.asarray(value.drop_null()), np.asarray(value.is_null()))
+    if _protocols.exports_arrow(value):
+        return _from_arrow_column(_protocols.from_arrow(value))
+    if _protocols.exports_dlpack(value):
+        return _protocols.from_dlpack(value)
     pandas = sys.modules.get("pandas")
     if pandas is None:
         return value
@@ -133,16 +135,22 @@ def to_numpy(value: Any) -> Any:
     return _with_gaps(np.asarray(value[~mask]), mask)
 
 
-def is_arrow_column(value: Any) -> bool:
-    """Return whether a value is a 1-dimensional array of pyarrow."""
-    return is_instance(value, "pyarrow", "Array") or is_instance(value, "pyarrow", "ChunkedArray")
+def _from_arrow_column(column: Any) -> Any:
+    """Convert nulls to a mask, and lists of a fixed size to a further axis."""
+    present = column.drop_null() if column.null_count > 0 else column
+    if hasattr(column.type, "list_size"):
+        items = to_numpy(present.combine_chunks().flatten())
+        values = items.reshape(len(present), column.type.list_size, *items.shape[1:])
+    else:
+        values = np.asarray(present)
+    return _with_gaps(values, np.asarray(column.is_null())) if column.null_count > 0 else values
 
 
-def _with_gaps(present: NDArray[Any], mask: NDArray[np.bool_]) -> Any:
+def _with_gaps(present: NDArray[Any], is_missing: NDArray[np.bool_]) -> Any:
     """Rebuild a nullable column. Converting it as a whole would round its integers to floats."""
-    data = np.zeros(mask.shape, present.dtype)
-    data[~mask] = present
-    return np.ma.array(data, mask=mask)
+    column = np.ma.array(np.zeros((len(is_missing), *present.shape[1:]), present.dtype), mask=True)
+    column[~is_missing] = present
+    return column
 
 
 def has_masked_elements(value: Any) -> bool:

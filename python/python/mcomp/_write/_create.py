@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import operator
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from mcomp import _core, _named_bytes
-from mcomp._casts import _convert
+from mcomp._casts import _convert, _masks_and_units
 from mcomp._errors import (
     OrderWarning,
     make,
@@ -23,7 +23,7 @@ from mcomp._shards import Options
 from mcomp._storage import _annotations, _label, _transfer
 from mcomp._storage._storage import Storage, Stored, add_draft
 from mcomp._storage._view import split_subarray
-from mcomp._write import _dimensions, _executor, _key_checks
+from mcomp._write import _checks, _dimensions, _executor, _key_checks, _sources
 from mcomp._write._sources import Source, source_of
 from mcomp._write._write import Copy, filling
 
@@ -47,19 +47,23 @@ def create(
     return _publish(core, name, layout, labels, shape + inner, source, options)
 
 
-def put(core: _core.Cluster, name: str, value: Any, options: Options, is_list: bool) -> Storage:
-    """Implement `Cluster.put` for a value that becomes an array, immutable if it `is_list`."""
-    dtype = options.dtype
-    if dtype is not None and np.dtype(dtype).kind in "iu" and is_list:
-        # Unlike a cast from int64, this rejects a Python integer that is out of range.
-        value = np.array(value, dtype)
-    source = source_of(value, np.asarray)
+def source_for_put(value: Any, dtype: DTypeLike | None) -> Source:
+    """Convert a value as an assignment to an array of `dtype` would."""
+    element = None if dtype is None else np.dtype(dtype).base
+    return source_of(value, partial(_convert.to_new_array, dtype=element))
+
+
+def put(
+    core: _core.Cluster, name: str, value: Any, source: Source, options: Options, is_list: bool
+) -> Storage:
+    """Implement `Cluster.put` for a value and its source. The array is immutable if it `is_list`."""
     source.check_shape_is_known()
     dims = tuple(options.dims) if isinstance(options.dims, Iterator) else options.dims
     if isinstance(dims, (list, tuple)) and _dimensions.needs_transpose(value, source.dims, dims):
         source = source_of(value.transpose(*dims))
-    if options.order is None:
-        options = replace(options, order="C" if options.align_rows else source.order)
+    has_order = isinstance(value, np.ndarray) or _sources.is_source(value)
+    if options.order is None and has_order and not options.align_rows and options.maxshape is None:
+        options = replace(options, order=source.order)
         # An `Array` has that order on purpose.
         if options.order == "F" and not isinstance(value, Stored):
             warn(
@@ -68,7 +72,7 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options, is_list: b
                     "rows slow: pass order='C' for fast rows, or order='F' for fast columns"
                 )
             )
-    dtype = source.dtype if dtype is None else _cast_dtype(source.dtype, dtype)
+    dtype = source.dtype if options.dtype is None else _cast_dtype(source.dtype, options.dtype)
     layout = _layout(dtype, source.shape, options)
     fill = np.zeros((), dtype)
     if isinstance(source.data, Storage):
@@ -82,7 +86,10 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options, is_list: b
         labels.append(_named_bytes.IMMUTABLE)
     if options.replace:
         _key_checks.check_replacement(name, [source])
-    return _publish(core, name, layout, labels, source.shape, source, options)
+    # As in an assignment, the arrays within a sequence must match our names and units.
+    has_arrays = _masks_and_units.is_nested(value) and _masks_and_units.has_objects(value)
+    contents = value if has_arrays and (dims or attrs) else source
+    return _publish(core, name, layout, labels, source.shape, contents, options)
 
 
 def _layout(dtype: np.dtype[Any], shape: tuple[int, ...], options: Options) -> _core.Layout:
@@ -102,10 +109,10 @@ def _publish(
     layout: _core.Layout,
     labels: list[tuple[str, str]],
     shape: tuple[int, ...],
-    source: Source | None,
+    contents: Source | Sequence[Any] | None,
     options: Options,
 ) -> Storage:
-    """Create an array from a source or with zeros. With `exist_ok`, prefer an existing one."""
+    """Create an array with these contents, or zeros. With `exist_ok`, prefer an existing one."""
 
     def fill(drafts: _named_bytes.Drafts) -> _core.Allocation:
         draft = add_draft(drafts, name, layout, labels, options.placement)
@@ -114,8 +121,11 @@ def _publish(
                 draft = draft.part(slice(0, shape[0]))
                 if shape[0] > 0:
                     layout.set_initial_length(draft.handle, shape[0])
-            if source is not None:
-                _executor.run([Copy(filling(draft, "unsafe"), source)])
+            write = filling(draft, "unsafe")
+            if isinstance(contents, Source):
+                _executor.run([Copy(write, contents)])
+            elif contents is not None:
+                _executor.run([_checks.checked(write, contents)])
         return drafts.publish()
 
     allocation, is_new = _named_bytes.create(core, name, fill, options.replace, options.exist_ok)

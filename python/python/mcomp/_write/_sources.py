@@ -316,6 +316,9 @@ def _with_loaded_items(value: Any) -> Any:
     """Load the sources at any depth of a sequence."""
     if is_source(value):
         return source_of(value).load()
+    if is_lazy(value) and hasattr(type(value), "to_dask_array"):
+        # The columns of a Dask DataFrame can have several dtypes, and nulls.
+        return value.compute()
     return _masks_and_units.map_objects(value, _with_loaded_items)
 
 

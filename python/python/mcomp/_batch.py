@@ -25,7 +25,7 @@ class Batch:  # numpydoc ignore=PR01
 
     Create one with `mcomp.batch`. A batch saves round trips, but it is not a transaction: each
     operation succeeds or fails on its own. If the `with` block raises, nothing is sent. Queuing an
-    operation after the block has ended raises `ValueError`.
+    operation outside the block raises `ValueError`.
 
     Attributes
     ----------
@@ -57,7 +57,7 @@ class Batch:  # numpydoc ignore=PR01
     def __init__(self, core: _core.Cluster) -> None:
         self.results: list[Any] = []
         self._core = core
-        self._has_ended = False
+        self._is_open = False
         self._find = functools.cache(find)
         self._items: list[_core._BatchItem] = []
         # The keys of the queued additions, each with its array's generation.
@@ -70,12 +70,12 @@ class Batch:  # numpydoc ignore=PR01
         self._writes: dict[int, tuple[str, Any]] = {}
 
     def __enter__(self) -> Batch:
-        self._has_ended = False
+        self._is_open = True
         return self
 
     @reports_change
     def __exit__(self, exception: type[BaseException] | None, *_: object) -> None:
-        self._has_ended = True
+        self._is_open = False
         items = self._items
         getters = self._getters
         writes = self._writes
@@ -260,8 +260,12 @@ class Batch:  # numpydoc ignore=PR01
         return _updates.batch_item(array._storage, write, value, handle)
 
     def _check_open(self) -> None:
-        if self._has_ended:
-            raise make("usage", "this batch has ended: queue operations inside its `with` block")
+        if not self._is_open:
+            raise make(
+                "usage",
+                "this batch has ended or has not begun, so it would never be sent: queue "
+                "operations inside `with mcomp.batch() as batch:`",
+            )
 
     def _locate(self, place: Place, length: int | None) -> tuple[_core.Cluster, int, int]:
         self._check_open()

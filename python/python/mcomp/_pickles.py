@@ -20,12 +20,13 @@ import sys
 import weakref
 from collections.abc import Callable
 from pathlib import Path
+from types import FrameType
 from typing import Any, NamedTuple
 
 from mcomp import _core
 from mcomp._client import Client, open_core
 from mcomp._default_client import default_client
-from mcomp._errors import Error, NotFoundError, make
+from mcomp._errors import Error, NotFoundError, make, warn
 
 Identity = tuple[str, ...]
 """How a pickle refers to a cluster: by its name, its `Cluster.config`, and optional addresses.
@@ -43,6 +44,15 @@ joblib is the caller, and add a checksum of the contents to the pickle.
 
 _MAX_ADDRESSES = 3
 """One live server is enough to learn of all others, and a pickle should stay small."""
+
+_SAVERS = {
+    "dump": "joblib.numpy_pickle",
+    "save": "torch.serialization",
+    "write_array": "numpy.lib.",
+    "_dump": "numpy.",
+    "to_pickle": "pandas.io.pickle",
+}
+"""The functions that pickle in order to save a file, each with a prefix of its module's name."""
 
 _SEEDS = "seeds:"
 
@@ -84,6 +94,29 @@ class PickledClient(Client):
             opened = client_of(*self.identity).core
             self.opened = opened
         return opened
+
+
+def is_saving() -> bool:
+    """Return whether a pickle is meant to keep an array's values, instead of referring to it.
+
+    An object can't ask who is pickling it, so we look at the callers.
+    """
+    is_for_file = False
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        function = frame.f_code.co_name
+        if function in _SAVERS:
+            is_for_file |= frame.f_globals.get("__name__", "").startswith(_SAVERS[function])
+        elif is_for_file and function == "dump_item":
+            # On a hit in joblib's cache, the program would otherwise write to a private copy.
+            warn(
+                RuntimeWarning(
+                    "joblib.Memory caches only a reference to a shared array: return a copy"
+                )
+            )
+            return False
+        frame = frame.f_back
+    return is_for_file
 
 
 def new_token() -> bytes:

@@ -152,6 +152,9 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         place = _place(self)
         if place is None:
             return np.asarray(self).__reduce__()
+        if _pickles.is_saving():
+            # We make a copy, because a system call can fail on mapped memory.
+            return np.asarray, (np.array(self),)
         return _map_again, tuple(place)
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
@@ -209,10 +212,10 @@ class UnmappedView(_pickles.Placeholder):
         return f"<unmapped view of {self._place.source.name!r} shape={self.shape}>"
 
     def __reduce__(self) -> Any:
-        if self._view is not None:
+        if self._view is not None or _pickles.is_saving():
             # Pickle the mapped array rather than `_place`, because the user might have made the
             # array read-only since we mapped it.
-            return self._view.__reduce__()
+            return self._mapped().__reduce__()
         return _map_again, tuple(self._place)
 
     def __dask_tokenize__(self) -> bytes:

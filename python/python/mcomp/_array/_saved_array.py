@@ -107,7 +107,7 @@ class SavedStorage(Storage):
             "size": _display.size(self.whole.nbytes),
         }
 
-    def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+    def _reduce_to_reference(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         return _unpickle, (*self.to_reference(), self.name)
 
     def __dask_tokenize__(self) -> tuple[object, ...]:

@@ -336,6 +336,11 @@ class Storage:
         return facts
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
+        if _pickles.is_saving():
+            return np.asarray, (self[...],)
+        return self._reduce_to_reference(protocol)
+
+    def _reduce_to_reference(self, protocol: SupportsIndex) -> tuple[Any, ...]:
         cache_key: object = _pickles.token_nonce()
         if protocol == _pickles.JOBLIB_PROTOCOL:
             frozen = self.frozen()

@@ -6,8 +6,10 @@ of a dataset also its coordinates and the attributes of the CF conventions.
 
 from __future__ import annotations
 
+import importlib
 import math
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Any
 
 import numpy as np
@@ -19,10 +21,16 @@ from mcomp._errors import make
 from mcomp._named_bytes import is_instance
 from mcomp._storage import _index
 from mcomp._storage._storage import Storage, Stored
-from mcomp._storage._variable import FILL_KEYS, Form, is_neutral_fill
+from mcomp._storage._variable import FILL_KEYS, is_neutral_fill
 from mcomp._write import _accumulate, _dimensions, _sources
 from mcomp._write._sources import Source, source_of
 from mcomp._write._write import Copy, Write
+
+_GRID_MAPPING_KEYS = frozenset({"grid_mapping_name", "crs_wkt", "spatial_ref"})
+"""The attributes that mark a variable as a map projection (CF conventions, section 5.6)."""
+
+_NOT_PROJECTION_KEYS = frozenset({"GeoTransform", "comment", "history", "long_name"})
+"""The attributes of such a variable in which tiles of the same projection can differ."""
 
 _CALENDAR_ALIASES = {"gregorian": "standard", "365_day": "noleap", "366_day": "all_leap"}
 
@@ -92,6 +100,9 @@ def _check_variable(array: Storage, index: Any, value: Any) -> None:
     dims = array.dims
     if not (dims and is_instance(value, "xarray", "DataArray")):
         return
+    for key, given in value.coords.variables.items():
+        if not _GRID_MAPPING_KEYS.isdisjoint(given.attrs) and (own := _sibling(array, str(key))):
+            _check_projection(own.name, own.attrs, given.attrs)
     # An integer drops its axis, but the value can still have a scalar coordinate for it.
     entries = []
     for entry in index if isinstance(index, tuple) else (index,):
@@ -115,7 +126,7 @@ def _check_variable(array: Storage, index: Any, value: Any) -> None:
             check_meaning(coordinate.name, form.dtype, coordinate.own_attrs(), value[dim])
             given = form.encode(value[dim].values.ravel())
             remedy = f"sort the values, or store them by position with drop_vars({dim!r})"
-            check_same(coordinate.name, form, stored, given, remedy)
+            check_same(coordinate, stored, given, remedy, value[dim].dtype)
 
 
 def _sibling(array: Storage, key: str) -> Storage | None:
@@ -131,15 +142,72 @@ def _sibling(array: Storage, key: str) -> Storage | None:
 
 
 def check_same(
-    name: str, form: Form, stored: NDArray[Any], given: NDArray[Any], remedy: str
+    array: Storage,
+    stored: NDArray[Any],
+    given: NDArray[Any],
+    remedy: str,
+    rounded_to: np.dtype[Any] | None,
 ) -> None:
-    """Raise unless the given elements equal those that the variable `name` has in their place."""
+    """Raise unless the given elements equal those that a variable has in their place.
+
+    For a coordinate, `rounded_to` is the original dtype of the given labels.
+    """
     # Only NaN and NaT differ from themselves.
     is_same = (stored == given) | ((stored != stored) & (given != given))
+    if not is_same.all() and rounded_to is not None:
+        labels = array[...] if array.ndim == 1 else stored
+        is_same |= are_close(stored, given, rounding_error(labels, rounded_to))
     if not is_same.all():
-        ours = form.decode(stored[~is_same][:1])[0]
-        theirs = form.decode(given[~is_same][:1])[0]
-        raise make("usage", f"{name!r} is {ours} where the values have {theirs}: {remedy}")
+        ours = array.form().decode(stored[~is_same][:1])[0]
+        theirs = array.form().decode(given[~is_same][:1])[0]
+        raise make("usage", f"{array.name!r} is {ours} where the values have {theirs}: {remedy}")
+
+
+def rounding_error(labels: NDArray[Any], other: np.dtype[Any]) -> float:
+    """Return by how much a label of dtype `other` can differ from one of these, and still mean it.
+
+    A raster's labels are computed from its corner, which can be far away, so we also allow a tiny
+    part of a pixel. We never allow so much that a label could match two of ours.
+    """
+    if labels.dtype.kind != "f":
+        return 0
+    finite = np.unique(labels[np.isfinite(labels)]).astype("f8")
+    precisions = [np.finfo(dtype).eps for dtype in (labels.dtype, other) if dtype.kind == "f"]
+    error = max(*map(float, precisions), 16 * np.finfo("f8").eps) * np.abs(finite).max(initial=0)
+    if labels.ndim != 1 or len(finite) < 2:
+        return float(error)
+    pixel = np.diff(finite).min()
+    return float(np.clip(error, pixel * 1e-6, pixel / 4))
+
+
+def are_close(stored: NDArray[Any], given: Any, error: float) -> NDArray[np.bool_]:
+    """Compare labels, allowing for a result of `rounding_error`."""
+    return np.isclose(stored, given, rtol=0, atol=error) if error else stored == given
+
+
+def _check_projection(name: str, ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:
+    """Raise if these are the attributes of two different grid mappings."""
+    if _GRID_MAPPING_KEYS.isdisjoint(ours) or _GRID_MAPPING_KEYS.isdisjoint(theirs):
+        return
+    keys = ours.keys() & theirs.keys()
+    if _GRID_MAPPING_KEYS.isdisjoint(keys):
+        keys = ours.keys() | theirs.keys()
+    compared = sorted(keys - _NOT_PROJECTION_KEYS)
+    different = [
+        key for key in compared if not np.array_equal(ours.get(key, ()), theirs.get(key, ()))
+    ]
+    if not different:
+        return
+    # Versions of GDAL spell the same projection in different ways, which only PROJ can compare.
+    with suppress(ImportError, RuntimeError, KeyError):
+        parse = importlib.import_module("pyproj").CRS.from_cf
+        if parse(dict(ours)).equals(parse(dict(theirs)), ignore_axis_order=True):
+            return
+    raise make(
+        "usage",
+        f"the values have another grid mapping than {name!r}, with other {different}: reproject "
+        "them, or remove that variable with drop_vars() if both mean the same",
+    )
 
 
 def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], given: Any) -> None:
@@ -147,6 +215,7 @@ def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], giv
 
     The other arguments describe the stored variable. We know the attributes of the CF conventions.
     """
+    _check_projection(name, attrs, given.attrs)
     for key in "units", "calendar", "scale_factor", "add_offset", "_Unsigned", *FILL_KEYS:
         ours = _meaning(attrs, key)
         theirs = _meaning(given.attrs, key)

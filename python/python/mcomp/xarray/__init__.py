@@ -100,7 +100,8 @@ def put(
 
     **A variable's encoding** keeps the type, packing, fill value, time units and compression that
     it has in a file, but not its chunks. Once Python has written to a variable, it is opened
-    without a narrower type, packing or fill value, with which ``to_netcdf`` could alter it.
+    without a narrower type or packing, with which ``to_netcdf`` could alter it. The fill value of
+    floats then becomes NaN.
 
     Examples
     --------
@@ -278,9 +279,9 @@ def write(
     dataset : xarray.Dataset
         Some or all of the variables, in memory, in a file, or in Dask. Dimensions are matched by
         name, and a scalar coordinate counts as a dimension of length 1. Coordinates must equal
-        the stored ones in the region, and only fill their missing values. A variable that has none
-        of the dimensions which the region divides must also be equal, and is not written. A growing
-        dimension always counts as divided.
+        the stored ones in the region, up to rounding, and only fill their missing values. A
+        variable that has none of the dimensions which the region divides must also be equal, and is
+        not written. A growing dimension always counts as divided.
     region : dict or "auto", optional
         Maps a dimension to a slice of positions, or to "auto" in order to look up the labels of its
         coordinate. These must be adjacent and in the stored order. "auto" alone applies to all
@@ -293,8 +294,9 @@ def write(
     FileNotFoundError
         If the dataset does not exist.
     TypeError, ValueError or OverflowError
-        If a variable has other dimensions, coordinates, units or packing attributes than the stored
-        one, or a value would change in the stored dtype. Floats can be rounded to a narrower type.
+        If a variable has other dimensions, coordinates, units, grid mapping or packing than the
+        stored one, or a value would change in the stored dtype. Floats can be rounded to a narrower
+        type.
     mcomp.errors.UnknownOutcomeError
         If a server failed, so that some values might have been written. Repeat the call.
 

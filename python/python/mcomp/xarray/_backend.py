@@ -97,7 +97,9 @@ class _Opened:
 
     def encoding(self, key: str) -> dict[str, Any]:
         encoding = _encoding.from_manifest(self.stored.variables[key].encoding)
-        return _encoding.unpacked(encoding) if key in self._changed else encoding
+        if key in self._changed:
+            return _encoding.unpacked(encoding, self.arrays[key].dtype)
+        return encoding
 
     def lazy_data(self, key: str) -> Any:
         reader = _Reader(self.arrays[key], self.stored.variables[key].form)

@@ -77,16 +77,23 @@ def _hides_a_number(fill_value: Any) -> bool:
     return not (is_neutral_fill(fill_value) or isinstance(fill_value, (str, bytes)))
 
 
-def unpacked(encoding: Mapping[str, Any]) -> dict[str, Any]:
-    """Return an encoding with which a file holds any value that a packed variable can have."""
+def unpacked(encoding: Mapping[str, Any], dtype: np.dtype[Any]) -> dict[str, Any]:
+    """Return an encoding with which a file holds any value of a packed variable of `dtype`."""
     result = {key: value for key, value in encoding.items() if key not in _PACKING_KEYS}
-    for key in FILL_KEYS:
-        if _hides_a_number(result.get(key)):
-            del result[key]
     in_file = np.dtype(result.pop("dtype", "f8"))
     # xarray only moves "units" to the encoding when it decodes times. We keep them, because other
     # programs misread a time axis whose bounds have other units.
     if "units" in encoding:
         is_integer = in_file.kind in "iu" and "scale_factor" not in encoding
-        result["dtype"] = np.dtype("i8" if is_integer else "f8")
+        dtype = np.dtype("i8" if is_integer else "f8")
+        result["dtype"] = dtype
+    # A variable must keep some fill value, or a GeoTIFF would show its gaps as valid pixels. We
+    # choose one that hides no value. Integers have none, and mark their gaps with the old one.
+    for key in FILL_KEYS:
+        if not _hides_a_number(result.get(key)):
+            continue
+        if dtype.kind == "f":
+            result[key] = np.nan
+        elif "units" in encoding:
+            result[key] = np.iinfo("i8").min
     return result

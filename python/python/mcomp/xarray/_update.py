@@ -191,18 +191,23 @@ def _locate(own: StoredVariable, array: Storage, wanted: Source) -> slice:
     if labels.size == 0:
         return slice(0, 0)
     known = array[...]
+    error = _checks.rounding_error(known, wanted.dtype)
     places = []
-    for start in np.flatnonzero(known == labels[0]).tolist():
-        if np.array_equal(known[start : start + labels.size], labels):
+    for start in np.flatnonzero(_checks.are_close(known, labels[0], error)).tolist():
+        part = known[start : start + labels.size]
+        if part.size == labels.size and _checks.are_close(part, labels, error).all():
             places.append(slice(start, start + labels.size))
     if len(places) == 1:
         return places[0]
-    is_unknown = ~np.isin(labels, known)
+    unequal = np.flatnonzero(~np.isin(labels, known))
+    unknown = next(
+        (at for at in unequal if not _checks.are_close(known, labels[at], error).any()), None
+    )
     if places:
         problem = "has these labels more than once: pass a slice as the region"
-    elif is_unknown.any():
+    elif unknown is not None:
         problem = (
-            f"has no label {own.form.decode(labels[is_unknown])[0]}: give the values "
+            f"has no label {own.form.decode(labels[[unknown]])[0]}: give the values "
             "the stored labels, or append() them if they are new steps"
         )
     else:
@@ -246,7 +251,8 @@ def _check_equal(
             remedy = "to overwrite it, pass it to write() as a data variable, with reset_coords()"
         else:
             remedy = "remove it with drop_vars(), and write() it in a call of its own"
-        _checks.check_same(own.array.name, own.form, found[key], loaded[key], remedy)
+        rounded_to = given[key].dtype if own.is_coordinate else None
+        _checks.check_same(arrays[key], found[key], loaded[key], remedy, rounded_to)
     return with_gaps
 
 

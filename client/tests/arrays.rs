@@ -4,8 +4,8 @@ use std::fs;
 use std::sync::Barrier;
 use std::thread;
 
-use mcomp_client::array::{Array, ArraySpec, Dtype, Growth, Layout, Order, Placement};
-use mcomp_client::{AccumulateOp, Error};
+use mcomp_client::array::{Array, ArraySpec, Dtype, Growth, Key, Keys, Layout, Order, Placement};
+use mcomp_client::{AccumulateOp, ElementType, Error, Pattern};
 use ndarray::{ArrayD, Axis, IxDyn, Slice};
 use serde_json::Value;
 
@@ -288,5 +288,66 @@ fn only_one_creator_of_a_name_needs_the_memory() {
     assert_eq!(errors.len(), THREADS - 1);
     for error in errors {
         assert_eq!(error.kind(), "exists", "{error}");
+    }
+}
+
+fn key_of(value: &Value) -> Key {
+    match value {
+        Value::String(text) => text.as_str().into(),
+        Value::Array(parts) => Key::tuple(&parts.iter().map(key_of).collect::<Vec<_>>()),
+        number => number.as_i64().unwrap().into(),
+    }
+}
+
+/// Snapshots contain claims, so a change here would break resumed jobs. Python tests the same calls.
+#[test]
+fn calls_store_the_pinned_claims() {
+    let servers = TestCluster::start(1 << 20, 1, "");
+    let cluster = servers.client();
+    let text = include_str!("../../tests/data/key-claims.json");
+    for example in serde_json::from_str::<Vec<Value>>(text).unwrap() {
+        let numbers = |list: &Value| serde_json::from_value::<Vec<u64>>(list.clone()).ok();
+        let counting = |shape: &[u64]| Vec::from_iter(0..shape.iter().product::<u64>() as i32);
+        let shape = numbers(&example["shape"]).unwrap();
+        let spec = ArraySpec {
+            order: example["order"].as_str().unwrap_or("C").parse().unwrap(),
+            maxshape: numbers(&example["maxshape"]),
+            replace: true,
+            ..ArraySpec::of::<i32>(&shape)
+        };
+        let array = Array::create(&cluster, "array", &spec).unwrap();
+        let keys = Keys::new(array.handle(), array.layout());
+        let key = key_of(&example["key"]);
+        if let Some(start) = numbers(&example["patch"][0]) {
+            let count = numbers(&example["patch"][1]).unwrap();
+            let patch = array.patch(&start, &count).unwrap();
+            patch.add_once(&counting(&count), key).unwrap();
+        } else if let Some(rows) = numbers(&example["rows"]) {
+            let rows = array.rows(&rows).unwrap();
+            rows.add_once(&counting(rows.shape()), key).unwrap();
+        } else if let Some(columns) = numbers(&example["columns"]) {
+            let mut starts = Vec::new();
+            for row in 0..shape[0] {
+                starts.extend(columns.iter().map(|column| 4 * (row * shape[1] + column)));
+            }
+            let values = Vec::from_iter((0..starts.len() as i32).flat_map(i32::to_le_bytes));
+            let element = Pattern::new(4, &[]).unwrap();
+            let addition =
+                keys.addition(key, ElementType::I32, &starts, &element, values[..].into());
+            addition.unwrap().run().unwrap();
+        } else if let Some(chunks) = example.get("chunks") {
+            let group = keys.begin_group(key, chunks.to_string().as_bytes());
+            group.unwrap().finish().unwrap();
+        } else {
+            array.append_once(&counting(&shape), key).unwrap();
+        }
+        let table = array.handle().last_child().unwrap().unwrap();
+        let mut stored = Vec::new();
+        for handle in [array.handle(), &cluster.open_allocation(&table).unwrap()] {
+            stored.extend(handle.read_vec(0, handle.size()).unwrap());
+        }
+        let claim = u128::from_str_radix(example["claim"].as_str().unwrap(), 16).unwrap();
+        let is_stored = stored.windows(16).any(|bytes| bytes == claim.to_le_bytes());
+        assert!(is_stored, "{example}");
     }
 }

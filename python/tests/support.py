@@ -101,6 +101,13 @@ def stop(process):
     os.waitpid(process.pid, os.WUNTRACED)
 
 
+def stop_server(pid):
+    """Like `stop`, for a process that is not our child."""
+    os.kill(pid, signal.SIGSTOP)
+    threads = list(Path(f"/proc/{pid}/task").iterdir())
+    wait_until(lambda: all("(stopped)" in (each / "status").read_text() for each in threads))
+
+
 def check_ctrl_c_ends(call):
     """The call must be one that would otherwise wait for longer than `TIMEOUT`."""
     main = threading.main_thread().ident

@@ -17,14 +17,13 @@ import h5py
 import joblib
 import mcomp
 import numpy as np
-import psutil
 import pytest
 import xarray
 from dask.base import tokenize
 from mcomp._storage import _storage
 from mcomp.errors import LockLostError, UnknownOutcomeError
 from numpy.testing import assert_array_equal
-from support import TIMEOUT, command, program, wait_until
+from support import TIMEOUT, command, program, stop_server, wait_until
 
 WIDTH = 700
 """The int64 elements in a row that spans two or three blocks, and so could tear."""
@@ -389,12 +388,6 @@ def test_a_stopped_server_never_causes_a_wrong_outcome(monkeypatch):
         settled = [2] * array.append([]).stop
         array.append(3)
         assert array[...].tolist() == [*settled, 3]
-
-
-def stop_server(pid):
-    os.kill(pid, signal.SIGSTOP)
-    threads = psutil.Process(pid).threads()
-    wait_until(lambda: all(psutil.Process(each.id).status() == "stopped" for each in threads))
 
 
 @pytest.fixture(scope="class", params=[1, 3])

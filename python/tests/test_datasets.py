@@ -275,14 +275,14 @@ def test_bare_writes_keep_strings_dates_and_coordinates(name):
     site[:] = site[:]
     issued[:2] = np.ma.array(dates[1:], mask=[False, True])
     too_long = np.array(["Trondheim"], object)
-    with mcomp.lock(name) as fenced:
+    with mcomp.lock(name) as fenced, mcomp.batch() as batch:
         reads_itself = site.to_dask()[2:].map_blocks(np.char.add, "fjord", dtype="U9")
         for call in (
             lambda: site.write(0, "Trondheim"),
             lambda: site.write(0, too_long.astype(str)),
             lambda: site.write(slice(1), dask.array.from_array(too_long, 1)),
             lambda: fenced.attach(site.name).write(slice(1), reads_itself),
-            lambda: mcomp.batch().set(site, 0, "Trondheim"),
+            lambda: batch.set(site, 0, "Trondheim"),
             lambda: site.write(0, 1.5),
             lambda: issued.write(0, np.datetime64("2024-01-01", "ns")),
             lambda: issued.write(0, cftime.Datetime360Day(2024, 1, 1)),
@@ -391,15 +391,13 @@ def append_days(name, numbers, module=None, function=None, fault=None):
         original = getattr(module, function)
 
         def fail_first(*arguments, **options):
+            setattr(module, function, original)
             os.kill(os.getpid(), fault)
             return original(*arguments, **options)
 
         setattr(module, function, fail_first)
-    try:
-        for number in numbers:
-            append(name, days(number), once=number)
-    except LockLostError:
-        os._exit(3)
+    for number in numbers:
+        append(name, days(number), once=number)
 
 
 def test_values_keep_their_dates_when_appenders_are_killed_and_paused(name):
@@ -413,6 +411,7 @@ def test_values_keep_their_dates_when_appenders_are_killed_and_paused(name):
     processes = []
     try:
         # This one holds the lock, and will write its rows long after others have committed theirs.
+        # That is rejected, so it takes another turn.
         paused = start([100], _executor, "_write_batch", signal.SIGSTOP)
         os.waitid(os.P_PID, paused.pid, os.WSTOPPED | os.WEXITED | os.WNOWAIT)
         healthy = [start(range(1, 11)), start(range(5, 21))]
@@ -423,11 +422,38 @@ def test_values_keep_their_dates_when_appenders_are_killed_and_paused(name):
         start([200], _growth, "_commit", signal.SIGKILL).join(TIMEOUT)
         os.kill(paused.pid, signal.SIGCONT)
         paused.join(TIMEOUT)
-        assert [process.exitcode for process in processes] == [3, 0, 0, -signal.SIGKILL]
+        assert [process.exitcode for process in processes] == [0, 0, 0, -signal.SIGKILL]
     finally:
         for process in processes:
             process.kill()
     snapshots.append(mcomp.snapshot())
-    assert sorted(numbers_of(load(name))) == list(range(21))
+    assert sorted(numbers_of(load(name))) == [*range(21), 100]
     assert numbers_of(load(name, snapshots[1])) == numbers_of(load(name))
     assert set(numbers_of(load(name, snapshots[0]))) <= set(range(21))
+
+
+def raster(x, meridian=-75):
+    projection = {"grid_mapping_name": "transverse_mercator", "GeoTransform": str(x[0])}
+    projection["longitude_of_central_meridian"] = meridian
+    dataset = xr.Dataset({"red": ("x", np.ones(len(x)))}, {"x": x, "crs": ((), 0, projection)})
+    dataset.red.encoding = {"dtype": "i2", "_FillValue": -9999}
+    return dataset
+
+
+@pytest.mark.parametrize(("corner", "pixel"), [(500_000, 30.1), (-0.4, 0.1)])
+def test_a_tile_is_matched_by_its_place(name, corner, pixel):
+    x = corner + pixel * np.arange(8)
+    put(name, raster(x))
+    for store in (
+        lambda tile: write(name, tile, "auto"),
+        lambda tile: write(name, tile, {"x": slice(4, 8)}),
+        lambda tile: mcomp.attach(f"{name}/red").write(slice(4, 8), tile.red),
+    ):
+        for rounded in np.nextafter(x[4:], 1), x[4:] + 180 - 180, x[4:].astype("f4"):
+            store(raster(rounded))
+        with pytest.raises(ValueError, match="no label|where the values have"):
+            store(raster(x[4:] + pixel / 100))
+        with pytest.raises(ValueError, match="another grid mapping"):
+            store(raster(x[4:], -69))
+    assert np.array_equal(load(name).x, x)
+    assert np.isnan(load(name).red.encoding["_FillValue"])

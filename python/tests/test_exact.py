@@ -162,8 +162,8 @@ def calls_of(array):
         return call
 
     def add_once(index, values):
-        array.forget()
         array.add_at(index, values, once="key")
+        array.forget()
 
     assignments = [array.write, functools.partial(array.write, signal=(ready, 0)), in_batch("set")]
     return assignments, [array.add_at, array.max_at, add_once, in_batch("add_at")]

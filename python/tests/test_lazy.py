@@ -177,17 +177,19 @@ def test_wrong_arguments_change_nothing(name):
     assert not array[:].any()
 
 
-def test_other_values_for_an_interrupted_call_have_an_unknown_outcome(name):
+def test_other_values_for_a_concurrent_call_have_an_unknown_outcome(name):
     hits = mcomp.create(name, 4, "i8")
-    with dask.config.set(scheduler="synchronous"):
-        # Whichever chunk Dask runs first, one of these calls adds a chunk before it fails.
-        for index in ([0, 1, 2, 99], [99, 1, 2, 3]):
-            with pytest.raises(IndexError):
-                hits.add_at(da.from_array(np.array(index), 2), 1, once="key")
-            if hits[:].any():
-                break
-        with pytest.raises(mcomp.errors.KeyReusedError, match="chunks of both") as caught:
-            hits.add_at(da.arange(4, chunks=2), 7, once="key")
+    ids = da.arange(4, chunks=2)
+
+    def after_the_other_call(chunk):
+        hits.add_at(ids, 1, once="key")
+        return chunk
+
+    with (
+        dask.config.set(scheduler="synchronous"),
+        pytest.raises(mcomp.errors.KeyReusedError, match="chunks of both") as caught,
+    ):
+        hits.add_at(ids.map_blocks(after_the_other_call, meta=ids._meta), 7, once="key")
     assert (caught.value.outcome, caught.value.is_complete) == ("unknown", False)
 
 
@@ -203,12 +205,12 @@ def test_a_key_needs_a_shuffle_that_can_be_repeated(name):
 
 def test_forget_stops_the_late_chunks_of_a_failed_call(name):
     hits = mcomp.create(name, 2, "i8")
-    with _keys.chunk_keys(hits._storage, "key", ((1, 1),), 2) as keys:
-        hits.add_at(0, 1, once=keys[0])
+    with _keys.chunk_keys(hits._storage, "key", ((1, 1),), 2) as chunks:
+        hits.add_at(0, 1, once=chunks.keys[0])
     hits.forget()
     for _ in ("without tables", "with those of the next round"):
         with pytest.raises(ValueError, match="keys were forgotten"):
-            hits.add_at(1, 1, once=keys[1])
+            hits.add_at(1, 1, once=chunks.keys[1])
         hits.add_at(0, 0, once="next")
     assert hits[:].tolist() == [1, 0]
 

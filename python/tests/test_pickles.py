@@ -9,10 +9,12 @@ import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
+import joblib
 import mcomp
 import mcomp.zarr
 import numpy as np
 import pytest
+import xarray as xr
 from support import TIMEOUT, command, run
 
 DATA = np.arange(6 * 1024).reshape(6, 1024)
@@ -317,3 +319,26 @@ def test_an_array_says_that_its_scratch_cluster_has_ended():
     with pytest.raises(ValueError, match=r"^cluster 'scratch-.*' has ended") as raised:
         pickle.loads(pickled).read()
     assert "another user" not in str(raised.value.__cause__)
+
+
+def test_a_dumped_array_keeps_its_values(array, name, tmp_path):
+    view = array.mapped()
+    state = {
+        "array": array,
+        "view": view,
+        "saved": mcomp.snapshot()[name],
+        "xarray": xr.DataArray(view),
+    }
+    joblib.dump(state, tmp_path / "state.pkl")
+    np.save(tmp_path / "state.npy", state)
+    reference = pickle.dumps(view)
+    array[...] = -1
+    assert (pickle.loads(reference) == -1).all()
+    for path, load in [
+        (tmp_path / "state.pkl", joblib.load),
+        (tmp_path / "state.npy", lambda path: np.load(path, allow_pickle=True).item()),
+    ]:
+        assert b"mcomp" not in path.read_bytes()
+        assert all(np.array_equal(value, DATA) for value in load(path).values())
+    with pytest.warns(RuntimeWarning, match="only a reference"):
+        joblib.Memory(tmp_path, verbose=0).cache(lambda: array)()

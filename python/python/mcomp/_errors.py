@@ -63,8 +63,8 @@ class KeyReusedError(UsageError):
     """The key in ``once=`` belongs to a call with another index or other values.
 
     Each call needs its own key, and a task that is run again must compute the same values. Nothing
-    was changed, unless `outcome` is "unknown": a call with Dask arrays learns chunk by chunk that
-    it differs from an interrupted one.
+    was changed, unless `outcome` is "unknown": a call with Dask arrays can learn halfway that it
+    differs from an interrupted one.
 
     Attributes
     ----------
@@ -140,7 +140,7 @@ class CopyWarning(RuntimeWarning):
 
 
 class KeysWarning(RuntimeWarning):
-    """An array's keys from ``once=`` no longer match its values, or might come not to."""
+    """An array's keys from ``once=`` no longer match its values, or can't protect them."""
 
 
 class OrderWarning(RuntimeWarning):

@@ -24,7 +24,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from mcomp import _core, _display, _pickles
+from mcomp import _core, _display, _pickles, _tasks
 from mcomp._client import report_change
 from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make, warn
 
@@ -98,6 +98,8 @@ def sync(memory: Any) -> None:
     """
     mapping = _mapping_of(_pickles.unwrap(memory))
     if mapping is not None:
+        if not mapping.is_read_only:
+            _tasks.note_write("a mapping")
         mapping.sync()
 
 

@@ -69,14 +69,11 @@ def process(path, fault=None):
         if once and fault == "hang":
             Path(f"{path}.hangs").touch()
             threading.Event().wait()
-        row = [int(path.stem), values.sum()]
-        try:
-            log.append(row, once=once)
-        except mcomp.errors.LockLostError:
-            # The pause has hit us while it was our turn to append, so no row was added.
-            log.append(row, once=once)
+        log.append([int(path.stem), values.sum()], once=once)
     if signaller is not None:
         signaller.wait()
+    # Without a result, Dask would never run a finished task again.
+    return path
 
 
 def signal_soon(path, fault):

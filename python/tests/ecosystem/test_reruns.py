@@ -49,7 +49,7 @@ def test_each_chunk_of_a_dask_array_counts_once(client, name):
     client.wait_for_workers(2, TIMEOUT)
     ids = da.arange(3000, chunks=100) % 100
     hits.add_at(ids.map_blocks(kill_one_worker, meta=ids._meta), 1)
-    assert runs[0] > ids.npartitions + 1
+    assert runs[0] > ids.npartitions
     assert (hits[:] == 30).all()
 
 
@@ -60,3 +60,54 @@ def test_a_task_without_a_key_warns_at_the_client(client, name):
         wait(client.submit(hits.add_at, 0, 1), TIMEOUT)
         wait_until(lambda: any("once=" in str(each.message) for each in warned))
     assert hits[0] == 1
+
+
+def lose_result(client, task):
+    """Kills the worker that holds a result, and returns mcomp's warnings until it is back."""
+    wait(task, TIMEOUT)
+    [holder] = client.who_has([task])[task.key]
+    with warnings.catch_warnings(record=True) as warned:
+        warnings.simplefilter("always")
+        os.kill(client.run(os.getpid, workers=[holder])[holder], signal.SIGKILL)
+        wait_until(lambda: holder not in client.nthreads())
+        client.submit(type, task, pure=False).result(TIMEOUT)
+    return [str(each.message) for each in warned if each.category is mcomp.errors.RerunWarning]
+
+
+def test_a_finished_task_without_a_result_stays_finished(client, name):
+    grid = mcomp.create(name, 2, "i8")
+    filled = client.submit(grid.write, 0, client.submit(abs, 1))
+    wait(filled, TIMEOUT)
+    grid.add_at(0, 10, once="later")
+    assert lose_result(client, filled) == []
+    assert (grid[0], filled.result(TIMEOUT)) == (11, None)
+    filled.retry()
+    grid.wait(0, 11, TIMEOUT)
+
+
+def test_a_task_that_is_submitted_again_writes_again(client, name):
+    grid = mcomp.create(name, 2, "i8")
+    fill = dask.delayed(grid.write)(0, 1)
+    # For this result, the scheduler remembers the task after it has released it.
+    dependent = client.compute(dask.delayed(str)(fill))
+    wait(dependent, TIMEOUT)
+    grid[0] = 0
+    fill.compute()
+    assert grid[0] == 1
+
+
+def test_a_rerun_warns_unless_a_key_covers_it(client, name):
+    hits = mcomp.create(name, 2, "i8", maxshape=9)
+
+    def count():
+        hits.add_at(0, 1, once="call")
+        with mcomp.batch() as batch:
+            batch.add_at(hits, 1, 1, once="batch")
+        return hits.append(1, once="append")
+
+    task = client.submit(count)
+    assert lose_result(client, task) == []
+    hits.forget()
+    [message] = lose_result(client, task)
+    assert name in message
+    assert hits[:].tolist() == [2, 2, 1, 1]

@@ -230,3 +230,13 @@ def test_a_forged_tensor_is_rejected():
     ]:  # fmt: skip
         with pytest.raises(mcomp.errors.UsageError):
             decode(**changes)
+
+
+def test_a_tensor_is_a_value_and_torch_save_keeps_an_array(name, tmp_path):
+    weights = torch.nn.Parameter(torch.arange(4.0))
+    array = mcomp.put(name, weights, split=True)
+    array.add_at(..., weights)
+    torch.save([array, array.mapped()], tmp_path / "saved.pt")
+    array[:] = 0
+    for saved in torch.load(tmp_path / "saved.pt", weights_only=False):
+        assert saved.tolist() == [0, 2, 4, 6]

@@ -448,8 +448,9 @@ class Array(Operators):  # numpydoc ignore=PR01
             Any NumPy index. If it repeats an element, the last value wins.
         values : array_like
             Broadcast to the selection, and cast as in a NumPy assignment. This can also be another
-            `Array`, or an array of h5py, zarr, netCDF4, Dask or xarray. If both have dimension
-            names, it goes by name, as in xarray. Masked elements become NaN, NaT or empty strings.
+            `Array`, an array of h5py, zarr, netCDF4, Dask or xarray, or anything that exports Arrow
+            or DLPack. If both have dimension names, it goes by name, as in xarray. Masked elements
+            become NaN, NaT or empty strings.
         signal : tuple of (Array, index), optional
             One int64 or uint64 element that is incremented, exactly once, after the write. A
             process that sees the new count also sees all the values, and an incomplete write never
@@ -467,6 +468,11 @@ class Array(Operators):  # numpydoc ignore=PR01
             represent, have a dimension that the selection lacks, or have a "units" attribute that
             differs from the array's.
 
+        Warns
+        -----
+        KeysWarning
+            If you assign to all of an array that has keys from ``once=``. Call `forget` first.
+
         Notes
         -----
         When the call returns, the values are visible to every process. An invalid index, or an
@@ -478,7 +484,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         **Large values** need not fit in this process's memory. An `Array`, a `numpy.memmap` or an
         array of another library is copied and cast in slabs of 8 MiB, as in `mcomp.put`, so a
         failure halfway leaves the slabs that were already written. Only a Dask array is loaded at
-        once, if the index contains an array or a mask.
+        once, if the index contains an array or a mask. After a call with a Dask array has raised,
+        also at Ctrl-C, the servers reject its remaining chunks. If they could not confirm that, the
+        exception says so.
 
         **Overlaps** give NumPy's result. If the value is an `Array` that overlaps the selection, or
         a Dask array that reads this array, it is first copied to a temporary array in the cluster.
@@ -863,9 +871,10 @@ class Array(Operators):  # numpydoc ignore=PR01
         **Dask arrays** can be the index, parts of it, or the values, and so can the columns of a
         Dask DataFrame. The call then returns when the workers have added all chunks, and counts
         each chunk once without needing `once`. With `once`, an interrupted call can be repeated, if
-        its chunks are the same. If one chunk fails, others might have been added. Chunks of unknown
-        length are paired by position, as in Dask's arithmetic; if the arguments differ in their
-        number, Dask first computes the lengths.
+        its chunks are the same, and then skips all but four of the finished ones. So a task, or a
+        job that saves snapshots, still needs a key. If one chunk fails, others might have been
+        added. Chunks of unknown length are paired by position, as in Dask's arithmetic; if the
+        arguments differ in their number, Dask first computes the lengths.
 
         Prefer that to calling `add_at` in ``map_blocks`` or ``map_partitions``. Unless you pass
         ``meta``, Dask first calls your function on invented data to learn the type of its result,
@@ -940,8 +949,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         """Drop all keys of `add_at` and `append`, so that they can be used again.
 
         Call it between two rounds of a job. The elements stay as they are, and conversely,
-        ``a[:] = 0`` keeps the keys. An `add_at` with a key that is running meanwhile can fail half
-        done.
+        ``a[:] = 0`` keeps the keys, and warns. An `add_at` with a key that is running meanwhile can
+        fail half done.
 
         Raises
         ------

@@ -8,14 +8,14 @@ from __future__ import annotations
 
 import importlib
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _named_bytes
+from mcomp import _core, _named_bytes
 from mcomp._casts import _lossless, _masks_and_units
 from mcomp._errors import make
 from mcomp._named_bytes import is_instance
@@ -100,9 +100,16 @@ def _check_variable(array: Storage, index: Any, value: Any) -> None:
     dims = array.dims
     if not (dims and is_instance(value, "xarray", "DataArray")):
         return
-    for key, given in value.coords.variables.items():
-        if not _GRID_MAPPING_KEYS.isdisjoint(given.attrs) and (own := _sibling(array, str(key))):
-            _check_projection(own.name, own.attrs, given.attrs)
+    coords = value.coords.variables
+    projections = [key for key in coords if not _GRID_MAPPING_KEYS.isdisjoint(coords[key].attrs)]
+    find: Callable[[str], _core.Allocation | None] = array.handle.find
+    if projections:
+        # One request finds them along with the other coordinates.
+        listed = array.handle.with_prefix(array.name.rpartition("/")[0] + "/")
+        find = {allocation.name: allocation for allocation in listed}.get
+    for key in projections:
+        if own := _sibling(array, str(key), find):
+            _check_projection(own.name, own.attrs, coords[key].attrs)
     # An integer drops its axis, but the value can still have a scalar coordinate for it.
     entries = []
     for entry in index if isinstance(index, tuple) else (index,):
@@ -114,7 +121,7 @@ def _check_variable(array: Storage, index: Any, value: Any) -> None:
         dim = None if axis.origin is None else dims[axis.origin]
         if dim is None or dim not in value.coords or value[dim].dims not in ((), (dim,)):
             continue
-        coordinate = None if _sources.is_lazy(axis.entry) else _sibling(array, dim)
+        coordinate = None if _sources.is_lazy(axis.entry) else _sibling(array, dim, find)
         if coordinate is None or coordinate.dims != (dim,):
             continue
         if array.rows is not None and axis.origin == 0:
@@ -129,12 +136,14 @@ def _check_variable(array: Storage, index: Any, value: Any) -> None:
             check_same(coordinate, stored, given, remedy, value[dim].dtype)
 
 
-def _sibling(array: Storage, key: str) -> Storage | None:
+def _sibling(
+    array: Storage, key: str, find: Callable[[str], _core.Allocation | None]
+) -> Storage | None:
     """Open another variable of an array's dataset, if it has one with this key."""
     membership = array.membership
     if membership is None or key == membership.key:
         return None
-    allocation = array.handle.find(array.name.removesuffix(membership.key) + key)
+    allocation = find(array.name.removesuffix(membership.key) + key)
     label = _named_bytes.VARIABLE, f"{membership.dataset_id}/{key}"
     if allocation is None or label not in allocation.labels:
         return None

@@ -56,7 +56,7 @@ def source_for_put(value: Any, dtype: DTypeLike | None) -> Source:
 def put(
     core: _core.Cluster, name: str, value: Any, source: Source, options: Options, is_list: bool
 ) -> Storage:
-    """Implement `Cluster.put` for a value and its source. The array is immutable if it `is_list`."""
+    """Implement `Cluster.put` for a value and its source. `is_list` makes the array immutable."""
     source.check_shape_is_known()
     dims = tuple(options.dims) if isinstance(options.dims, Iterator) else options.dims
     if isinstance(dims, (list, tuple)) and _dimensions.needs_transpose(value, source.dims, dims):

@@ -37,7 +37,7 @@ class Fence:
         return self._lock.token
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        doubt = "chunks of this call might still be written: let its Dask tasks end before you write again"
+        doubt = "chunks of this call might still be written, so let its Dask tasks end first"
         try:
             self._revoke()
         except Error as failure:

@@ -100,7 +100,7 @@ def check_replacement(name: str, sources: Iterable[Source]) -> None:
                 owners[dataset.generation] = handle
     if any(handle.last_child(math.inf) for handle in owners.values()):
         message = (
-            f"{name!r} is replaced by a copy without its keys, so finished calls would count again: "
+            f"{name!r} is replaced by a copy without its keys, so finished calls count again: "
             "ask pending() beforehand, and run only those. To go back to a snapshot with its keys, "
             "use the snapshot's restore()"
         )

@@ -1,0 +1,156 @@
+"""An array's keys and its values stay together, or the user is told."""
+
+import json
+from concurrent.futures import ThreadPoolExecutor
+
+import dask
+import dask.array as da
+import mcomp
+import numpy as np
+import pytest
+import xarray as xr
+from mcomp.errors import KeyReusedError, KeysWarning, RerunWarning
+from support import ROOT
+
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+
+EXAMPLES = json.loads((ROOT / "tests/data/key-claims.json").read_text())
+
+
+@pytest.fixture
+def name(name):
+    yield name
+    mcomp.remove(name, recursive=True, missing_ok=True)
+
+
+def day(number):
+    return xr.Dataset({"rain": ("day", [0.5])}, {"day": [number]})
+
+
+@pytest.mark.parametrize("example", EXAMPLES, ids=lambda example: str(example["key"]))
+def test_a_call_stores_the_pinned_claim(name, example):
+    """Snapshots contain claims, so a change here would break resumed jobs."""
+    options = {"order": example.get("order", "C"), "maxshape": example.get("maxshape")}
+    array = mcomp.create(name, example["shape"], "i4", **options)
+    key = tuple(example["key"]) if isinstance(example["key"], list) else example["key"]
+    match example:
+        case {"patch": [starts, counts]}:
+            index = tuple(slice(at, at + count) for at, count in zip(starts, counts, strict=True))
+        case {"rows": rows}:
+            index = rows
+        case {"columns": columns}:
+            index = slice(None), columns
+        case _:
+            index = ...
+    shape = array[index].shape
+    values = np.arange(np.prod(shape), dtype="i4").reshape(shape)
+    if "maxshape" in example:
+        array.append(values, once=key)
+    elif "chunks" in example:
+        array.add_at(index, da.from_array(values, example["chunks"]), once=key)
+    else:
+        array.add_at(index, values, once=key)
+    stored = mcomp.raw.read(name) + mcomp.raw.read(array._storage.handle.last_child(60))
+    assert int(example["claim"], 16).to_bytes(16, "little") in stored
+
+
+def zero_in_a_batch(array):
+    with mcomp.batch() as batch:
+        batch.set(array, ..., 0)
+
+
+@pytest.mark.parametrize(
+    "reset",
+    [
+        lambda array: array.write(slice(None), 0),
+        lambda array: array.write(..., np.zeros(4)),
+        lambda array: array.write(..., da.zeros(4, chunks=2)),
+        lambda array: mcomp.xarray.write(array.name[:-2], xr.Dataset({"v": ("x", np.zeros(4))})),
+        zero_in_a_batch,
+    ],
+)
+def test_a_reset_warns_of_the_keys_of_any_client(name, reset):
+    mcomp.xarray.put(name, xr.Dataset({"v": ("x", np.zeros(4))}))
+    array = mcomp.attach(f"{name}/v")
+    with mcomp.connect() as other:
+        other.attach(array.name).add_at(0, 1, once="key")
+    array[1:] = 0
+    with pytest.warns(KeysWarning, match=r"forget\(\)"):
+        reset(array)
+    assert array.pending(["key"]) == []
+    array.forget()
+    reset(array)
+
+
+def test_a_copy_in_place_of_an_array_warns_of_its_keys(name):
+    for copy_of in lambda a: a, lambda a: a.to_dask() + 0, lambda _: mcomp.snapshot()[name]:
+        array = mcomp.create(name, 0, maxshape=1, replace=True)
+        array.append(1, once="key")
+        with pytest.raises(ValueError, match="no idempotency keys"):
+            array.append(2, once="next")
+        with pytest.warns(KeysWarning, match="without its keys"):
+            array = mcomp.put(name, copy_of(array), maxshape=2, replace=True)
+        mcomp.put(name, copy_of(array), replace=True)
+
+
+def test_a_dataset_has_keys_like_an_array(name):
+    def ingest(number):
+        mcomp.xarray.put(name, day(0).isel(day=[]), maxshape={"day": 9}, exist_ok=True)
+        for key in mcomp.xarray.pending(name, [number % 4]):
+            mcomp.xarray.append(name, day(key), once=key)
+
+    with ThreadPoolExecutor(16) as pool:
+        list(pool.map(ingest, range(16)))
+    assert sorted(mcomp.get(f"{name}/day")) == [0, 1, 2, 3]
+    assert mcomp.xarray.pending(name, range(5)) == [4]
+    with pytest.raises(ValueError, match="mcomp.xarray.pending"):
+        mcomp.attach(f"{name}/rain").pending(range(5))
+    for other, length in (day(0), 10), (day(0).astype("f4"), 9), (day(0).drop_vars("day"), 9):
+        with pytest.raises(FileExistsError):
+            mcomp.xarray.put(name, other, maxshape={"day": length}, exist_ok=True)
+    mcomp.xarray.forget(name)
+    assert mcomp.xarray.append(name, day(0), once=0) == slice(4, 5)
+    with pytest.warns(KeysWarning, match="without its keys"):
+        mcomp.xarray.put(name, mcomp.xarray.attach(name), maxshape={"day": 20}, replace=True)
+
+
+def test_dask_arrays_need_a_key_in_a_cluster_that_saves(tmp_path):
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
+        hits = mcomp.create("hits", 4)
+        with pytest.warns(RerunWarning, match="saves"):
+            hits.add_at(da.arange(4), 1)
+        hits.add_at(da.arange(4), 1, once=False)
+        hits.add_at(da.arange(4), 1, once="key")
+
+
+def test_the_first_key_with_replicas_warns():
+    with mcomp.scratch(3, "1MiB", replicas=3):
+        hits = mcomp.create("hits", 4, maxshape=5)
+        hits.append(0, once="append")
+        with pytest.warns(KeysWarning, match="has replicas"):
+            hits.add_at(0, 1, once=1)
+        hits.add_at(0, 1, once=2)
+
+
+def test_a_repeated_dask_call_skips_its_finished_chunks(name):
+    hits = mcomp.create(name, 50, "i8")
+    computed = []
+
+    def read(chunk):
+        computed.append(chunk)
+        if len(computed) == 41:
+            raise InterruptedError
+        return chunk
+
+    ids = da.arange(50, chunks=1).map_blocks(read, meta=np.empty(0, int))
+    with dask.config.set(scheduler="sync"):
+        with pytest.raises(InterruptedError):
+            hits.add_at(ids, 1, once="key")
+        with pytest.raises(KeyReusedError, match="nothing was changed"):
+            hits.add_at(ids, 2, once="key")
+        assert hits[:].sum() == 40
+        for expected in 10 + 4, 4:
+            computed.clear()
+            hits.add_at(ids, 1, once="key")
+            assert len(computed) == expected
+    assert (hits[:] == 1).all()

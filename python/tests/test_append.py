@@ -261,7 +261,7 @@ def test_rows_beyond_the_length_are_out_of_bounds(name):
         lambda: array.add_at([2], 1),
         lambda: array.fetch_add(2, 1),
         lambda: array.wait(2, 1),
-        lambda: mcomp.batch().set(array, 2, 1),
+        lambda: mcomp.batch().__enter__().set(array, 2, 1),
     ):
         with pytest.raises(IndexError):
             call()

@@ -30,11 +30,19 @@ def note_write(name: str, *, may_repeat: bool = False) -> None:
     `may_repeat` means that the write is no reason to warn about a rerun: its key has made it
     unnecessary, the user has passed ``once=False``, or nobody can see it yet.
     """
-    task = _dask_task()
-    if task is not None:
-        from mcomp._jobs import _dask_reruns
+    module = sys.modules.get("distributed.worker")
+    if module is None or not (
+        workers := getattr(getattr(module, "Worker", None), "_instances", ())
+    ):
+        return
+    from mcomp._jobs import _dask_reruns
 
+    if (task := _dask_task()) is not None:
         _dask_reruns.note_write(task.execution_state["worker"], task.key, name, may_repeat)
+        return
+    for worker in list(workers):
+        if hasattr(worker, "state"):
+            _dask_reruns.note_write(worker, None, name, may_repeat)
 
 
 def _dask_task() -> Any:

@@ -3,6 +3,7 @@
 import os
 import signal
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 
 import binning
 import dask
@@ -17,6 +18,8 @@ from support import TIMEOUT, wait_until
 def client(tmp_path_factory):
     with (
         dask.config.set(temporary_directory=str(tmp_path_factory.mktemp("dask"))),
+        # The scheduler checks that our plugin keeps its state consistent.
+        dask.config.set({"distributed.scheduler.validate": True}),
         Client(n_workers=2, threads_per_worker=1, dashboard_address=None) as client,
     ):
         yield client
@@ -111,3 +114,23 @@ def test_a_rerun_warns_unless_a_key_covers_it(client, name):
     [message] = lose_result(client, task)
     assert name in message
     assert hits[:].tolist() == [2, 2, 1, 1]
+
+
+def test_the_ancestors_of_a_finished_task_do_not_run_for_its_sake(client, name):
+    grid = mcomp.create(name, 2, "i8")
+
+    def zero():
+        grid[:] = 0
+        return grid
+
+    def fill_from_a_thread(array):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(array.write, 0, 1).result()
+
+    filled = dask.delayed(fill_from_a_thread)(dask.delayed(zero)())
+    # By the time of the loss, Dask has released all results but the last.
+    last = client.compute(dask.delayed(str)(filled))
+    wait(last, TIMEOUT)
+    grid.add_at(..., 10)
+    assert lose_result(client, last) == []
+    assert grid[:].tolist() == [11, 10]

@@ -72,6 +72,7 @@ def zero_in_a_batch(array):
 def test_a_reset_warns_of_the_keys_of_any_client(name, reset):
     mcomp.xarray.put(name, xr.Dataset({"v": ("x", np.zeros(4))}))
     array = mcomp.attach(f"{name}/v")
+    reset(array)
     with mcomp.connect() as other:
         other.attach(array.name).add_at(0, 1, once="key")
     array[1:] = 0
@@ -83,13 +84,18 @@ def test_a_reset_warns_of_the_keys_of_any_client(name, reset):
 
 
 def test_a_copy_in_place_of_an_array_warns_of_its_keys(name):
-    for copy_of in lambda a: a, lambda a: a.to_dask() + 0, lambda _: mcomp.snapshot()[name]:
+    for copy_of, maxshape in [
+        (lambda a: a, None),
+        (lambda a: a.to_dask() + 0, None),
+        (lambda _: mcomp.snapshot()[name], None),
+        (lambda a: a[:], 2),
+    ]:
         array = mcomp.create(name, 0, maxshape=1, replace=True)
         array.append(1, once="key")
         with pytest.raises(ValueError, match="no idempotency keys"):
             array.append(2, once="next")
         with pytest.warns(KeysWarning, match="without its keys"):
-            array = mcomp.put(name, copy_of(array), maxshape=2, replace=True)
+            array = mcomp.put(name, copy_of(array), maxshape=maxshape, replace=True)
         mcomp.put(name, copy_of(array), replace=True)
 
 

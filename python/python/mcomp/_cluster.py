@@ -610,8 +610,8 @@ class Cluster:
         Notes
         -----
         Looking up a name needs a majority of the voting servers, of which there are up to five. So
-        do `create`, `remove` and `Array.map`. Once attached, an array needs only the servers that
-        hold it.
+        do `create`, `remove`, `Array.map`, and writes of Dask arrays. Otherwise, once attached, an
+        array needs only the servers that hold it.
 
         Examples
         --------

@@ -47,12 +47,16 @@ def is_nested(value: Any) -> bool:
     return not is_flat and isinstance(value, Sequence) and not hasattr(value, "__array__")
 
 
+def marked_if_plain(value: Any) -> Any:
+    """Return a list of numbers and ndarrays as a `PlainList`, and any other value as it is."""
+    return PlainList(value) if type(value) is list and not has_objects(value) else value
+
+
 def map_objects(value: Any, function: Callable[[Any], Any]) -> Any:
     """Apply a function to each item of a sequence that `has_objects`. Other values stay."""
-    if not is_nested(value):
+    value = marked_if_plain(value)
+    if not (is_nested(value) and has_objects(value)):
         return value
-    if not has_objects(value):
-        return PlainList(value) if type(value) is list else value
     items = list(map(function, value))
     return tuple(items) if isinstance(value, tuple) else items
 
@@ -67,7 +71,9 @@ def has_objects(items: Iterable[Any]) -> bool:
         return False
     for _ in range(_lossless.MAX_DIMENSIONS):
         kinds = set(map(type, items)) - SCALARS
-        for kind in kinds - {list, tuple, np.ndarray}:
+        if not kinds:
+            return False
+        for kind in kinds - {list, PlainList, tuple, np.ndarray}:
             # The times of pandas are subclasses of these.
             if not issubclass(kind, (datetime.date, datetime.timedelta)):
                 return True

@@ -9,23 +9,26 @@ import math
 import time
 import weakref
 from collections.abc import Iterable
-from typing import Any
+from contextlib import suppress
 
 from mcomp import _core, _keys, _tasks
-from mcomp._casts._masks_and_units import SCALARS
-from mcomp._errors import Error, KeysWarning, RerunWarning
+from mcomp._errors import Error, KeysWarning, NotFoundError, RerunWarning, UsageError
+from mcomp._named_bytes import ARRAY
+from mcomp._storage._index import Kind
 from mcomp._storage._storage import Storage
-from mcomp._write._sources import Source
+from mcomp._write._sources import Source, of_storage
 from mcomp._write._write import Write
 
 _LOOKUP_SECONDS = 3
 """How long a write waits to learn whether there are keys. The write itself needs no Raft quorum."""
 
-_RECHECK_SECONDS = 1
+_BURST = 16
+"""How often in a row we look up an array's keys. After that, we do so once a second."""
+
 _OUTAGE_SECONDS = 60
 
-_looked_up_at: weakref.WeakKeyDictionary[_core.Cluster, float] = weakref.WeakKeyDictionary()
-"""When we last asked for the keys of each handle. During an outage, when we will ask again."""
+_paid_until: weakref.WeakKeyDictionary[_core.Cluster, float] = weakref.WeakKeyDictionary()
+"""A leaky bucket for each handle: the time at which its recent lookups no longer count."""
 
 _warned_of_replicas: weakref.WeakSet[_core.Cluster] = weakref.WeakSet()
 
@@ -51,40 +54,59 @@ def check_addition(write: Write, is_lazy: bool) -> None:
         _tasks.warn(RerunWarning(message))
 
 
-def check_reset(array: Storage, write: Write, value: Any, *, shares_round_trip: bool) -> None:
+def check_reset(array: Storage, write: Write, *, may_ask: bool) -> None:
     """Warn if an assignment covers all of an array that has keys.
 
-    Only the Raft leader knows the keys of other processes. We always ask it about a fill with a
-    scalar. A simulation can assign other values in each step, though, so for those we ask once a
-    second, and not at all if the call `shares_round_trip` with others in order to save time.
+    Only the Raft leader knows the keys of other processes, so we limit the rate of our lookups: a
+    simulation might overwrite an array in each step. Without `may_ask`, we only notice keys that
+    this process has seen.
     """
     view = write.view
-    if array.rows is not None or view.lookups or not 0 < write.target.whole.size <= view.size:
+    # Index arrays can repeat an element, so their size proves nothing.
+    if view.kind is Kind.ARRAYS or not view.shape and array.ndim > 0:
         return
-    is_element = not view.shape and array.ndim > 0
-    if _keys.keys_of(array.handle, array.layout).were_in_use or (
-        type(value) in SCALARS and not is_element
-    ):
-        interval = 0
-    elif is_element or shares_round_trip:
+    if view.size != write.target.whole.size or view.size == 0 or array.rows is not None:
         return
+    now = time.monotonic()
+    debt = max(_paid_until.get(array.handle, now) - now, 0)
+    if _keys.keys_of(array.handle, array.layout).were_in_use:
+        # Only an outage leaves more debt than this.
+        if debt > _BURST + 1:
+            return
+    elif may_ask and debt < _BURST:
+        _paid_until[array.handle] = now + debt + 1
     else:
-        interval = _RECHECK_SECONDS
-    if time.monotonic() < _looked_up_at.get(array.handle, -math.inf) + interval:
         return
-    _looked_up_at[array.handle] = time.monotonic()
     try:
         if array.handle.last_child(_LOOKUP_SECONDS) is None:
             return
         finding = "keeps its keys, so calls with those keys will add nothing"
-    except (ConnectionError, TimeoutError, BlockingIOError) as error:
-        _looked_up_at[array.handle] += _OUTAGE_SECONDS
-        finding = f"keeps any keys that it has, which could not be looked up ({error})"
+    except (ConnectionError, TimeoutError, BlockingIOError):
+        _paid_until[array.handle] = now + _BURST + _OUTAGE_SECONDS
+        finding = "keeps any keys that it has, which could not be looked up without a Raft leader"
     except Error:
         # The array is gone, and its keys with it.
         return
     remedy = "to start again, call its forget() first"
     _tasks.warn(KeysWarning(f"all of {array.name!r} is overwritten, but it {finding}: {remedy}"))
+
+
+def outgrown(
+    core: _core.Cluster, old: _core.Allocation | None, length: int, max_length: int
+) -> list[Source]:
+    """Return the replaced array as a source, if its successor has its length but more room.
+
+    The successor is then a copy, even if the program has loaded its values in between.
+    """
+    if old is None or ARRAY not in dict(old.labels):
+        return []
+    # A damaged array must stay replaceable.
+    with suppress(UsageError, NotFoundError):
+        array = Storage(core, old, "r")
+        if array.capacity and 0 < length <= array.capacity.shape[0] < max_length:
+            source = of_storage(array.frozen())
+            return [source] if source.shape[0] == length else []
+    return []
 
 
 def check_replacement(name: str, sources: Iterable[Source]) -> None:

@@ -22,7 +22,7 @@ from mcomp._write._write import Operation, Write
 
 _CASTINGS: dict[Operation, _convert.Casting] = {"assign": "unsafe", "add": "same_kind"}
 
-_PLAIN_TYPES = _masks_and_units.SCALARS | {np.ndarray}
+_PLAIN_TYPES = _masks_and_units.SCALARS | {np.ndarray, _masks_and_units.PlainList}
 """The values that need no check and no executor. They take the fast path to `Write.apply`."""
 
 
@@ -49,19 +49,21 @@ def update(
     write = write_to(array, index, operation, key)
     if operation == "add":
         _key_checks.check_addition(write, write.has_lazy_index or _sources.is_lazy(value))
+    value = _masks_and_units.marked_if_plain(value)
     if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
         write.apply(value, array.handle)
     else:
         _executor.run([_checks.checked(write, value)])
     if operation == "assign":
-        _key_checks.check_reset(array, write, value, shares_round_trip=False)
+        _key_checks.check_reset(array, write, may_ask=True)
 
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
     copy = _checks.checked(write_to(array, index, "assign"), value)
     write, source = copy
-    _key_checks.check_reset(array, write, value, shares_round_trip=True)
+    # A signal exists to save a round trip.
+    _key_checks.check_reset(array, write, may_ask=False)
     if source.nbytes > _transfer.SLAB_BYTES:
         _signals.write_long(lambda: _executor.run([copy]), source.nbytes, array.name, counter)
     else:
@@ -80,7 +82,15 @@ def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) 
     if write.operation == "add":
         _key_checks.check_addition(write, is_lazy=False)
     else:
-        _key_checks.check_reset(array, write, value, shares_round_trip=True)
+        # A batch exists to save round trips, so we only spend one on a fill.
+        _key_checks.check_reset(array, write, may_ask=_is_fill(write, value))
+    value = _masks_and_units.marked_if_plain(value)
     if type(value) not in _PLAIN_TYPES:
         value = _checks.checked(write, value).source.load()
     return write.batch_item(value, handle, copy=True)
+
+
+def _is_fill(write: Write, value: Any) -> bool:
+    if type(value) is np.ndarray and value.shape == write.target.shape:
+        return not np.count_nonzero(value)
+    return type(value) in _masks_and_units.SCALARS

@@ -40,7 +40,13 @@ def put(
 ) -> None:
     """Implement `mcomp.xarray.put`."""
     growth = None if maxshape is None else _check_maxshape(dataset, maxshape)
-    obsolete = _obsolete_arrays(core, name, dataset) if replace else []
+    old = _old_variables(core, name) if replace else {}
+    obsolete = [allocation for key, allocation in old.items() if key not in dataset.variables]
+    originals = []
+    if growth is not None:
+        dim, max_length = growth
+        first = next(key for key, variable in dataset.variables.items() if dim in variable.dims)
+        originals = _key_checks.outgrown(core, old.get(str(first)), dataset.sizes[dim], max_length)
 
     # We allocate everything before we copy anything, so that most errors show up at once. Only
     # Python objects in Dask must wait, because their values decide how we store them.
@@ -58,7 +64,7 @@ def put(
         manifest = builder.add_manifest()
         drafts.check_size()
         if replace:
-            _key_checks.check_replacement(name, [source for _, source in copies])
+            _key_checks.check_replacement(name, originals + [source for _, source in copies])
         with _named_bytes.filling(name):
             computed = _executor.run(copies, also=list(deferred.values()))
         copies = list(map(builder.add_variable, deferred, computed))
@@ -133,17 +139,15 @@ def _check_maxshape(dataset: xr.Dataset, maxshape: Mapping[str, int]) -> tuple[s
     return dim, operator.index(length)
 
 
-def _obsolete_arrays(core: _core.Cluster, name: str, new: xr.Dataset) -> list[_core.Allocation]:
-    """Find the variables of any earlier version of the dataset that its new version lacks."""
-    obsolete = []
+def _old_variables(core: _core.Cluster, name: str) -> dict[str, _core.Allocation]:
+    """Find the variables of any earlier version of the dataset, by their keys."""
+    variables = {}
     for allocation in core.with_prefix(f"{name}/"):
         membership = _variable.Membership.of(core, allocation)
-        if membership is None or membership.key in new.variables:
-            continue
         # A dataset can have another one below its name.
-        if allocation.name == f"{name}/{membership.key}":
-            obsolete.append(allocation)
-    return obsolete
+        if membership is not None and allocation.name == f"{name}/{membership.key}":
+            variables[membership.key] = allocation
+    return variables
 
 
 class _Builder:

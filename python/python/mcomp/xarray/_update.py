@@ -61,7 +61,7 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
     stored.before_write(keys)
     _executor.run(copies)
     for key, copy in zip(keys, copies, strict=True):
-        _key_checks.check_reset(stored.variables[key].array, *copy, shares_round_trip=False)
+        _key_checks.check_reset(stored.variables[key].array, copy.write, may_ask=True)
 
 
 def _copy_to(

@@ -27,6 +27,7 @@ import sys
 import tempfile
 import textwrap
 import types
+import warnings
 from pathlib import Path
 
 # pytest kills us after 180 s, and we need time to clean up before that.
@@ -186,7 +187,9 @@ def run(page, cleanup):
     os.environ["DASK_TEMPORARY_DIRECTORY"] = folder
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     # Another program may be using the port of Dask's dashboard.
-    os.environ["PYTHONWARNINGS"] = "ignore:Port 8787"
+    os.environ["PYTHONWARNINGS"] = "ignore:Port 8787,error::RuntimeWarning"
+    # No example may cause one of our warnings, here or in a worker.
+    warnings.simplefilter("error", RuntimeWarning)
     # A Dask worker logs an error if its heartbeat coincides with the shutdown of its scheduler.
     os.environ["DASK_LOGGING"] = repr({"distributed.worker": "critical"})
     # The reader has no cluster yet. An inherited variable could make us purge a real one.

@@ -27,7 +27,7 @@ def test_old_handles_leave_the_next_array_alone(replicas):
         old = mcomp.create("grid", SIZE, "i8")
         allocation, fenced = mcomp._default._core.find("grid"), held.attach("grid")
         assert (old[0], mcomp.raw.read(allocation, 1)) == (0, b"\0")
-        release, batch = old.map_release(), mcomp.batch()
+        release, batch = old.map_release(), mcomp.batch().__enter__()
         release.__enter__()[5] = 1
         batch.set(old, 5, 1)
         batch.raw.write("grid", b"\1")
@@ -84,7 +84,7 @@ def test_an_open_array_needs_no_majority():
 def test_a_batch_keeps_the_token_of_a_lock(name):
     mcomp.create(name, 1)
     with mcomp.lock(name) as held:
-        fenced, batch = held.attach(name), held.batch()
+        fenced, batch = held.attach(name), held.batch().__enter__()
         fenced[0] = 1
         batch.set(mcomp.attach(name), 0, 2)
         with pytest.raises(ValueError, match="lock"):

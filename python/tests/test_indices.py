@@ -385,7 +385,7 @@ def test_a_batch_keeps_its_order_and_reports_each_failure(servers):
         pass
     ids = np.random.default_rng(SEED).permutation(len(table))
     ones = np.ones(table.shape)
-    batch = servers.batch()
+    batch = servers.batch().__enter__()
     for _ in range(2):
         batch.add_at(table, ids, ones)
         batch.add_at(removed, 0, 1)

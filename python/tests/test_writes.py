@@ -21,7 +21,7 @@ from mcomp.xarray import _update
 from numpy.testing import assert_array_equal
 from support import stop_server, wait_until
 
-pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning", "ignore:.* has replicas")
 
 VALUES = np.array([1.0, 2, 3, 4])
 
@@ -193,7 +193,6 @@ def test_a_failed_call_stays_failed(client, name, call, fault, tmp_path, monkeyp
     assert_array_equal(mcomp.get(array.name), VALUES)
 
 
-@pytest.mark.filterwarnings("ignore::mcomp.errors.KeysWarning")
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_late_chunks_and_concurrent_calls_on_threads(replicas, tmp_path):
     with mcomp.scratch(3, "4MiB", replicas=replicas), dask.config.set(scheduler="threads"):
@@ -260,6 +259,7 @@ def test_a_call_goes_on_after_its_session_has_ended(name):
     [
         (pa.chunked_array([[1], [None]]), [1, np.nan]),
         (pa.chunked_array([pa.DictionaryArray.from_arrays([0, 1], [1, None])]), [1, np.nan]),
+        (pa.chunked_array([pa.RunEndEncodedArray.from_arrays([1, 2], [1, None])]), [1, np.nan]),
         (pa.table({"a": [1, None], "b": [True, False]}), [[1, 1], [np.nan, 0]]),
         (
             pa.chunked_array([[[1, None], None]], pa.list_(pa.int8(), 2)),
@@ -294,8 +294,20 @@ def test_put_keeps_other_values_as_they_are(name):
         assert type(mcomp.get(name)) is type(value)
     for value in frame.assign(b="text"), b"bytes", {"a": 1}, [np.ones(2), np.ones(3)]:
         assert mcomp.put(name, value, replace=True, split=True) is None
+    for value in frame.assign(a=2**60 + 1, b=0.5), [1, "a"]:
+        assert mcomp.put(name, value, replace=True, split=True) is None
     exporter = Exports(VALUES, "__dlpack__", "__dlpack_device__")
     assert_array_equal(mcomp.put(name, exporter, replace=True)[...], VALUES)
+
+
+def test_arrow_tensors_keep_their_shape_and_columns_fill_fields(name):
+    tensors = np.arange(48.0).reshape(2, 2, 3, 4).transpose(0, 2, 1, 3)
+    column = pa.FixedShapeTensorArray.from_numpy_ndarray(tensors)
+    assert_array_equal(mcomp.put(name, column, dtype="f8")[...], tensors)
+    records = mcomp.put(name, pa.table({"f1": [0.5], "f0": [1]}), dtype="i4,f8", replace=True)
+    assert records[:].tolist() == [(1, 0.5)]
+    with pytest.raises(TypeError, match="not the fields"):
+        records[:] = pd.DataFrame({"a": [1]})
 
 
 def test_put_matches_the_names_of_the_arrays_in_a_list(name):

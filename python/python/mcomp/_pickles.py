@@ -99,7 +99,8 @@ class PickledClient(Client):
 def is_saving() -> bool:
     """Return whether a pickle is meant to keep an array's values, instead of referring to it.
 
-    An object can't ask who is pickling it, so we look at the callers.
+    An object can't ask who is pickling it, so we look at the callers. Warns if one of them saves a
+    reference.
     """
     is_for_file = False
     frame: FrameType | None = sys._getframe(1)
@@ -108,7 +109,8 @@ def is_saving() -> bool:
         if function in _SAVERS:
             is_for_file |= frame.f_globals.get("__name__", "").startswith(_SAVERS[function])
         elif is_for_file and function == "dump_item":
-            # On a hit in joblib's cache, the program would otherwise write to a private copy.
+            # This is `joblib.Memory`. On a cache hit, the program would otherwise write to a
+            # private copy.
             warn(
                 RuntimeWarning(
                     "joblib.Memory caches only a reference to a shared array: return a copy"

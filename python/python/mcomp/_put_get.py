@@ -53,6 +53,7 @@ def put(
     if is_array or (asks_for_array and not isinstance(value, Mapping)):
         source = _source_of(value, options)
     elif placement.is_split and not allow_pickle:
+        # With `allow_pickle`, the caller wants the value back with its own type.
         source = _source_to_split(value, options)
     if source is None:
         _put_object(core, name, value, allow_pickle, options)
@@ -75,11 +76,9 @@ def _source_to_split(value: Any, options: Options) -> Source | None:
         return None
     try:
         source = _source_of(value, options)
-    except ValueError:
-        # It might be a ragged list, such as the layers of a model.
-        if isinstance(value, (list, tuple)):
-            return None
-        raise
+    except (TypeError, ValueError, OverflowError):
+        # No single dtype holds all of it, or it is ragged like the layers of a model.
+        return None
     return None if source.dtype.hasobject else source
 
 

@@ -47,9 +47,13 @@ def to_new_array(value: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
         # The length or the unit of time depends on the values.
         return np.asarray(_unwrapped(value, None, "unsafe"), dtype)
     value = _unwrapped(value, dtype, "unsafe")
-    if dtype is None or isinstance(value, np.ndarray):
+    if isinstance(value, np.ndarray):
         return np.asarray(value)
     converted = np.asarray(value, dtype)
+    if dtype is None:
+        # NumPy's common dtype can round an integer, or turn a number into a string.
+        is_promoted = _masks_and_units.is_nested(value) and not converted.dtype.hasobject
+        return _lossless.cast(value, converted.dtype) if is_promoted else converted
     if dtype.names is None:
         return converted
     # NumPy leaves the padding of records uninitialized.
@@ -69,12 +73,14 @@ def _unwrapped(value: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any
         return tuple(items) if isinstance(value, tuple) else items
     if is_instance(value, "pandas", "DataFrame") and value.size > 0:
         kinds = set(value.dtypes)
-        if len(kinds) > 1 or not isinstance(kinds.pop(), np.dtype):
-            return _stacked([column for _, column in value.items()], dtype, casting)
+        is_record = dtype is not None and dtype.names is not None
+        if is_record or len(kinds) > 1 or not isinstance(kinds.pop(), np.dtype):
+            return _stacked(list(value.items()), dtype, casting)
     if _protocols.exports_arrow(value):
         value = _protocols.from_arrow(value)
         if is_instance(value.type, "pyarrow", "StructType"):
-            return _stacked(value.flatten(), dtype, casting)
+            names = [field.name for field in value.type]
+            return _stacked(list(zip(names, value.flatten(), strict=True)), dtype, casting)
         if casting == "exact" and getattr(value.type, "tz", None):
             raise _lossless.has_time_zone(value.type, np.dtype(dtype))
     value = _masks_and_units.to_numpy(value)
@@ -90,10 +96,26 @@ def _converted_part(part: Any, dtype: np.dtype[Any] | None, casting: Casting) ->
     return _unwrapped(part, None, casting) if dtype is None else convert(part, dtype, casting)
 
 
-def _stacked(columns: list[Any], dtype: np.dtype[Any] | None, casting: Casting) -> NDArray[Any]:
-    """Join the columns of a table. NumPy would first promote them, which can round integers."""
-    converted = [_converted_part(column, dtype, casting) for column in columns]
-    return np.stack(converted, axis=1, dtype=dtype, casting="unsafe")
+def _stacked(
+    columns: list[tuple[Any, Any]], dtype: np.dtype[Any] | None, casting: Casting
+) -> NDArray[Any]:
+    """Join the named columns of a table to a matrix, or to records.
+
+    We cast each column by itself, because promoting them first can round integers.
+    """
+    if dtype is not None and dtype.names is not None:
+        if sorted(str(name) for name, _ in columns) != sorted(dtype.names):
+            raise TypeError(f"the table's columns are not the fields {dtype.names}: rename them")
+        records = np.zeros(len(columns[0][1]), dtype)
+        for name, column in columns:
+            records[str(name)].T[...] = np.asarray(
+                convert(column, dtype[str(name)].base, casting)
+            ).T
+        return records
+    parts = [np.asarray(_converted_part(column, dtype, casting)) for _, column in columns]
+    if dtype is None and not (common := np.result_type(*{part.dtype for part in parts})).hasobject:
+        parts = [_lossless.cast(part, common) for part in parts]
+    return np.stack(parts, axis=1, dtype=dtype, casting="unsafe")
 
 
 def _filled(masked: Any, dtype: np.dtype[Any], casting: Casting) -> NDArray[Any]:

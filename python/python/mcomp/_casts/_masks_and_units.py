@@ -142,7 +142,12 @@ def to_numpy(value: Any) -> Any:
 
 
 def _from_arrow_column(column: Any) -> Any:
-    """Convert nulls to a mask, and lists of a fixed size to a further axis."""
+    """Convert nulls to a mask, and lists or tensors of a fixed size to further axes."""
+    if is_instance(column.type, "pyarrow", "FixedShapeTensorType"):
+        shape = column.type.shape
+        tensors = to_numpy(column.combine_chunks().storage).reshape(len(column), *shape)
+        axes = column.type.permutation or range(len(shape))
+        return tensors.transpose(0, *(axis + 1 for axis in axes))
     present = column.drop_null() if column.null_count > 0 else column
     if hasattr(column.type, "list_size"):
         items = to_numpy(present.combine_chunks().flatten())

@@ -38,11 +38,11 @@ def from_arrow(value: Any) -> Any:
             "install pyarrow, or convert the value to an ndarray"
         ) from None
     column = pyarrow.chunked_array(value)
+    if pyarrow.types.is_run_end_encoded(column.type):
+        column = importlib.import_module("pyarrow.compute").run_end_decode(column)
     if pyarrow.types.is_dictionary(column.type):
         # The dictionary itself can contain a null.
         column = column.cast(column.type.value_type)
-    if isinstance(column.type, pyarrow.BaseExtensionType):
-        column = column.cast(column.type.storage_type)
     # pyarrow can't drop the nulls of these types.
     views = {"string_view": pyarrow.large_string(), "binary_view": pyarrow.large_binary()}
     return column.cast(views[str(column.type)]) if str(column.type) in views else column

@@ -30,6 +30,7 @@ from dask.array.core import getter, normalize_chunks, slices_from_chunks
 from dask.task_spec import DataNode, Task
 from numpy.typing import NDArray
 
+from mcomp import _pickles
 from mcomp._named_bytes import is_instance
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage, check_dims
@@ -81,6 +82,12 @@ class ChunkSource:
 
     copy: bool = True
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        if _pickles.is_saving():
+            # The chunks share one storage, so its values are saved once.
+            return np.asarray, (_load(self.pickled),)
+        return ChunkSource, (self.pickled, self.chunk_bytes, self.hosts, self.copy)
+
     def __getitem__(self, index: Any) -> NDArray[Any]:
         array = _load(self.pickled)
         return array[index] if self.copy else array.view_or_copy(index)
@@ -97,7 +104,7 @@ def arrays_in(lazy: dask.array.Array) -> list[Storage | None]:
 
     Pickling is the only way to visit all that a task refers to, such as the variables of a closure.
     """
-    found: dict[int, Storage | None] = {}
+    found: set[Storage | None] = set()
 
     class Visitor(cloudpickle.Pickler):  # type: ignore[misc]
         def persistent_id(self, value: Any) -> bool | None:
@@ -105,11 +112,11 @@ def arrays_in(lazy: dask.array.Array) -> list[Storage | None]:
             if isinstance(value, ChunkSource):
                 value = _load(value.pickled)
             if isinstance(value, Storage):
-                found[id(value)] = value
+                found.add(value)
                 return True
             if isinstance(value, np.ndarray):
                 if not value.dtype.hasobject and _transfer.is_mapped(value):
-                    found[0] = None
+                    found.add(None)
                 return True
             # An open file can't be pickled, but it can't refer to a shared array either.
             is_file = is_instance(value, "h5py", "Dataset")
@@ -118,8 +125,8 @@ def arrays_in(lazy: dask.array.Array) -> list[Storage | None]:
     try:
         Visitor(io.BytesIO()).dump(lazy.dask)
     except Exception:
-        found[0] = None
-    return list(found.values())
+        found.add(None)
+    return list(found)
 
 
 def _shard_of(index: tuple[slice, ...], axis: int, shards: list[tuple[int, slice]]) -> int:

@@ -8,6 +8,8 @@ from __future__ import annotations
 
 import importlib
 import math
+import operator
+import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any
@@ -165,33 +167,38 @@ def check_same(
     is_same = (stored == given) | ((stored != stored) & (given != given))
     if not is_same.all() and rounded_to is not None:
         labels = array[...] if array.ndim == 1 else stored
-        is_same |= are_close(stored, given, rounding_error(labels, rounded_to))
+        is_same |= matcher(labels, rounded_to)(stored, given)
     if not is_same.all():
         ours = array.form().decode(stored[~is_same][:1])[0]
         theirs = array.form().decode(given[~is_same][:1])[0]
         raise make("usage", f"{array.name!r} is {ours} where the values have {theirs}: {remedy}")
 
 
-def rounding_error(labels: NDArray[Any], other: np.dtype[Any]) -> float:
-    """Return by how much a label of dtype `other` can differ from one of these, and still mean it.
+def matcher(labels: NDArray[Any], other: np.dtype[Any]) -> Callable[[Any, Any], NDArray[np.bool_]]:
+    """Return a function that compares some of these labels with others, up to rounding.
 
-    A raster's labels are computed from its corner, which can be far away, so we also allow a tiny
-    part of a pixel. We never allow so much that a label could match two of ours.
+    `other` is the dtype that the others had. A raster's labels are computed from its corner, which
+    can be far away, so we also allow a tiny part of a pixel, but never so much that a label could
+    match two of ours.
     """
     if labels.dtype.kind != "f":
-        return 0
-    finite = np.unique(labels[np.isfinite(labels)]).astype("f8")
-    precisions = [np.finfo(dtype).eps for dtype in (labels.dtype, other) if dtype.kind == "f"]
-    error = max(*map(float, precisions), 16 * np.finfo("f8").eps) * np.abs(finite).max(initial=0)
-    if labels.ndim != 1 or len(finite) < 2:
-        return float(error)
-    pixel = np.diff(finite).min()
-    return float(np.clip(error, pixel * 1e-6, pixel / 4))
+        return operator.eq
+    epsilon = max(float(np.finfo(each).eps) for each in (labels.dtype, other) if each.kind == "f")
+    pixels = np.diff(np.unique(labels[np.isfinite(labels)]).astype("f8"))
+    if labels.ndim == 1 and pixels.size > 0:
+        bounds = pixels.min() * 1e-6, pixels.min() / 4
+    else:
+        # Without a pixel size, the next float32 might be a label of its own.
+        epsilon /= 2
+        bounds = 0, math.inf
+    epsilon = max(epsilon, 16 * sys.float_info.epsilon)
 
+    def are_close(ours: Any, theirs: Any) -> NDArray[np.bool_]:
+        with np.errstate(invalid="ignore"):
+            tolerance = np.clip(epsilon * np.abs(ours), *bounds)
+            return (ours == theirs) | (np.isfinite(ours) & (np.abs(ours - theirs) <= tolerance))
 
-def are_close(stored: NDArray[Any], given: Any, error: float) -> NDArray[np.bool_]:
-    """Compare labels, allowing for a result of `rounding_error`."""
-    return np.isclose(stored, given, rtol=0, atol=error) if error else stored == given
+    return are_close
 
 
 def _check_projection(name: str, ours: Mapping[str, Any], theirs: Mapping[str, Any]) -> None:

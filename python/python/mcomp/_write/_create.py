@@ -25,7 +25,7 @@ from mcomp._storage._storage import Storage, Stored, add_draft
 from mcomp._storage._view import split_subarray
 from mcomp._write import _checks, _dimensions, _executor, _key_checks, _sources
 from mcomp._write._sources import Source, source_of
-from mcomp._write._write import Copy, filling
+from mcomp._write._write import Copy, write_to_draft
 
 
 def create(
@@ -126,7 +126,7 @@ def _publish(
                 draft = draft.part(slice(0, shape[0]))
                 if shape[0] > 0:
                     layout.set_initial_length(draft.handle, shape[0])
-            write = filling(draft, "unsafe")
+            write = write_to_draft(draft, "unsafe")
             if isinstance(contents, Source):
                 _executor.run([Copy(write, contents)])
             elif contents is not None:

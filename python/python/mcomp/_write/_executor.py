@@ -1,6 +1,7 @@
 """Runs checked writes: at once, in one batch, slab by slab, or on Dask's workers.
 
-This is the only place that knows about overlapping sources, progress and partial failure.
+We isolate sources that overlap their target, show progress, and report a partial failure.
+`Write.apply` and `_transfer` do the same within a single ndarray.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from mcomp._storage import _label, _transfer
 from mcomp._storage._storage import Storage, add_draft
 from mcomp._write import _sources
 from mcomp._write._sources import Source, source_of
-from mcomp._write._write import Copy, Write, filling
+from mcomp._write._write import Copy, Write, write_to_draft
 
 
 def run(copies: Sequence[Copy], also: Sequence[Any] = ()) -> list[Any]:
@@ -85,6 +86,7 @@ def _needs_slabs(copy: Copy) -> bool:
     if not source.is_in_memory:
         return True
     # `Write.apply` casts an assigned ndarray in slabs by itself, and keeps each block atomic.
+    # Nobody reads the blocks of an invisible write, whose exact cast would need a whole copy.
     accumulates_file = write.operation != "assign" and not is_loaded(source)
     return source.dtype != write.view.dtype and (accumulates_file or not write.is_visible)
 
@@ -192,7 +194,7 @@ def staged(copies: Sequence[Copy], cleanup: ExitStack) -> list[Copy]:
         if not is_loaded(source):
             layout = _label.new_layout(write.view.dtype, source.shape, "C")
             draft = add_draft(drafts, write.target.name, layout, [], ANYWHERE)
-            fills.append(Copy(filling(draft, write.casting, write.form), source))
+            fills.append(Copy(write_to_draft(draft, write.casting, write.form), source))
             write = replace(write, form=None)
             source = _sources.of_storage(draft)
         results.append(Copy(write, source))
@@ -227,6 +229,7 @@ def _isolated(copies: Sequence[Copy], cleanup: ExitStack) -> Sequence[Copy]:
 def _isolated_entry(write: Write, entry: Any, cleanup: ExitStack) -> Any:
     if not (_sources.is_lazy(entry) and _reads(source_of(entry), [write])):
         return entry
+    # A temporary array gets the dtype of its write's view, which must be that of the index here.
     as_integers = replace(write, view=replace(write.view, dtype=entry.dtype), form=None)
     return _staged_for_dask([Copy(as_integers, source_of(entry))], cleanup)[0].source.data
 

@@ -60,7 +60,7 @@ class Write:
             return self.form.convert(values, self.view.dtype, self.casting)
 
     def to_ndarray(self, values: Any) -> NDArray[Any]:
-        """Convert any value in memory to an ndarray that has the same effect."""
+        """Convert any value in memory to an ndarray. Converting that again changes nothing."""
         values = self.convert(values)
         if _transfer.is_plain(values):
             return values
@@ -141,10 +141,10 @@ class Copy(NamedTuple):
     source: Source
 
 
-def filling(
+def write_to_draft(
     target: Storage, casting: _convert.Casting, form: _variable.Form | None = None
 ) -> Write:
-    """Return the write to all of a draft, or to rows that are not part of their array yet."""
+    """Return the write to all of a draft, which nobody can see yet."""
     return Write(target, target.whole, casting=casting, form=form, is_visible=False)
 
 

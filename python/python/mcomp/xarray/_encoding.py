@@ -88,7 +88,7 @@ def unpacked(encoding: Mapping[str, Any], dtype: np.dtype[Any]) -> dict[str, Any
         dtype = np.dtype("i8" if is_integer else "f8")
         result["dtype"] = dtype
     # A variable must keep some fill value, or a GeoTIFF would show its gaps as valid pixels. We
-    # choose one that hides no value. Integers have none, and mark their gaps with the old one.
+    # choose one that hides no value. A variable of integers has no NaN, so it keeps its fill value.
     for key in FILL_KEYS:
         if not _hides_a_number(result.get(key)):
             continue

@@ -19,7 +19,7 @@ from mcomp._shards import ANYWHERE, Placement
 from mcomp._storage import _annotations, _label, _variable
 from mcomp._storage._storage import add_draft, check_dims
 from mcomp._write import _executor, _key_checks, _sources
-from mcomp._write._write import Copy, filling
+from mcomp._write._write import Copy, write_to_draft
 from mcomp.xarray import _encoding, _stored
 
 _LABEL_BUDGET = 48 << 10
@@ -220,7 +220,7 @@ class _Builder:
         draft = add_draft(self._drafts, name, layout, self._labels(key, layout, form), placement)
         if layout.can_grow:
             draft = draft.part(slice(0, source.shape[0]))
-        return Copy(filling(draft, "exact", _variable.Form(form.dtype)), source)
+        return Copy(write_to_draft(draft, "exact", _variable.Form(form.dtype)), source)
 
     def _labels(
         self, key: str, layout: _core.Layout, form: _variable.Form

@@ -191,18 +191,16 @@ def _locate(own: StoredVariable, array: Storage, wanted: Source) -> slice:
     if labels.size == 0:
         return slice(0, 0)
     known = array[...]
-    error = _checks.rounding_error(known, wanted.dtype)
+    are_close = _checks.matcher(known, wanted.dtype)
     places = []
-    for start in np.flatnonzero(_checks.are_close(known, labels[0], error)).tolist():
+    for start in np.flatnonzero(are_close(known, labels[0])).tolist():
         part = known[start : start + labels.size]
-        if part.size == labels.size and _checks.are_close(part, labels, error).all():
+        if part.size == labels.size and are_close(part, labels).all():
             places.append(slice(start, start + labels.size))
     if len(places) == 1:
         return places[0]
     unequal = np.flatnonzero(~np.isin(labels, known))
-    unknown = next(
-        (at for at in unequal if not _checks.are_close(known, labels[at], error).any()), None
-    )
+    unknown = next((at for at in unequal if not are_close(known, labels[at]).any()), None)
     if places:
         problem = "has these labels more than once: pass a slice as the region"
     elif unknown is not None:

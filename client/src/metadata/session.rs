@@ -944,6 +944,7 @@ impl Lock {
         for shard in handles.iter().flat_map(|handle| handle.shards()) {
             servers.extend(cluster.replicas_of(shard.server)?);
         }
+        let mut result = Ok(());
         for server in servers {
             // A cluster with replicas keeps working without a server, so we must not wait long.
             let timeout = if cluster.replicas() > 1 {
@@ -952,9 +953,13 @@ impl Lock {
                 timeout
             };
             let request = control::AwaitApplied::within(index, Vec::new());
-            cluster.await_applied(server, request, timeout)?;
+            // The servers after an unresponsive one still matter, because clients fail over.
+            match cluster.await_applied(server, request, timeout) {
+                Err(error) if cluster.replicas() > 1 => result = Err(error),
+                applied => applied?,
+            }
         }
-        Ok(())
+        result
     }
 
     /// Returns the index of the log entry that has released the lock.

@@ -53,8 +53,8 @@ pub use spec::ArraySpec;
 
 use crate::{Cluster, Error, RenewedSession, Session, Status};
 
-/// How often an append with a key tries again after its fencing token was rejected. There is a limit
-/// because another program's lease on the array causes the same error.
+/// How often an append with a key tries again after its fencing token was rejected. There is a
+/// limit because another program's lease on the array causes the same error.
 const MAX_LOST_TURNS: u32 = 10;
 
 /// The keys of all labels that belong to an array, and which [`summary`] replaces in a listing.

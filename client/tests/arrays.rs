@@ -299,7 +299,8 @@ fn key_of(value: &Value) -> Key {
     }
 }
 
-/// Snapshots contain claims, so a change here would break resumed jobs. Python tests the same calls.
+/// Snapshots contain claims, so a change here would break resumed jobs. Python tests the same
+/// calls.
 #[test]
 fn calls_store_the_pinned_claims() {
     let servers = TestCluster::start(1 << 20, 1, "");

@@ -182,7 +182,7 @@ def test_other_values_for_a_concurrent_call_have_an_unknown_outcome(name):
     ids = da.arange(4, chunks=2)
 
     def after_the_other_call(chunk):
-        hits.add_at(ids, 1, once="key")
+        mcomp.attach(name).add_at(ids, 1, once="key")
         return chunk
 
     with (

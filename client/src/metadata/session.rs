@@ -294,9 +294,13 @@ fn send_encoded(
                 unknown(message)
             }
             // The session is gone, but an earlier attempt might have been executed while it still
-            // existed. That doesn't matter for heartbeats or for closing the session.
+            // existed. That doesn't matter for heartbeats or for closing the session, nor for a
+            // lock, which has ended with the session.
             MetadataCallError::RejectedLate(Status::NoSession, message)
-                if !matches!(command, Command::CloseSession | Command::KeepAlive) =>
+                if !matches!(
+                    command,
+                    Command::CloseSession | Command::KeepAlive | Command::Acquire { .. }
+                ) =>
             {
                 unknown(message)
             }

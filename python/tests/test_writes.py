@@ -294,8 +294,9 @@ def test_put_keeps_other_values_as_they_are(name):
         assert type(mcomp.get(name)) is type(value)
     for value in frame.assign(b="text"), b"bytes", {"a": 1}, [np.ones(2), np.ones(3)]:
         assert mcomp.put(name, value, replace=True, split=True) is None
-    for value in frame.assign(a=2**60 + 1, b=0.5), [1, "a"]:
-        assert mcomp.put(name, value, replace=True, split=True) is None
+    assert mcomp.put(name, [1, "a"], replace=True, split=True) is None
+    with pytest.raises(ValueError, match="pass dtype="):
+        mcomp.put(name, frame.assign(a=2**60 + 1, b=0.5), replace=True, split=True)
     exporter = Exports(VALUES, "__dlpack__", "__dlpack_device__")
     assert_array_equal(mcomp.put(name, exporter, replace=True)[...], VALUES)
 

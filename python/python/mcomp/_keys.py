@@ -162,6 +162,9 @@ def chunk_keys(
     table = keys.create_private(count)
     try:
         yield ChunkKeys([ChunkKey(table.addr, table.generation, chunk) for chunk in range(count)])
+    except BaseException as error:
+        error.add_note("without a key in once=, repeating the call adds its finished chunks again")
+        raise
     finally:
         # If this fails, the table is freed with our session.
         with suppress(Error):

@@ -200,7 +200,8 @@ def _find_client(name: str, config: str, addresses: tuple[str, ...]) -> Client:
         if name.startswith("scratch-"):
             text = (
                 f"cluster {name!r} has ended, or this machine has not joined it: use its arrays, "
-                "and compute Dask results from them, before the scratch() block ends"
+                "and compute Dask results from them, before the scratch() block ends. To keep an "
+                "array's values in a file, pickle a[...]"
             )
         else:
             text = (

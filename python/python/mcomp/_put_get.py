@@ -76,9 +76,15 @@ def _source_to_split(value: Any, options: Options) -> Source | None:
         return None
     try:
         source = _source_of(value, options)
-    except (TypeError, ValueError, OverflowError):
-        # No single dtype holds all of it, or it is ragged like the layers of a model.
+    except TypeError:
+        # No single dtype holds these kinds of values.
         return None
+    except ValueError as error:
+        # A list can be ragged, like the layers of a model.
+        if isinstance(value, (list, tuple)):
+            return None
+        error.add_note("pass dtype= to convert the values, or omit split= to store them unchanged")
+        raise
     return None if source.dtype.hasobject else source
 
 

@@ -81,8 +81,8 @@ def _unwrapped(value: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any
         if is_instance(value.type, "pyarrow", "StructType"):
             names = [field.name for field in value.type]
             return _stacked(list(zip(names, value.flatten(), strict=True)), dtype, casting)
-        if casting == "exact" and getattr(value.type, "tz", None):
-            raise _lossless.has_time_zone(value.type, np.dtype(dtype))
+        if (casting == "exact" or dtype is None) and getattr(value.type, "tz", None):
+            raise _lossless.has_time_zone(value.type, np.dtype("M8" if dtype is None else dtype))
     value = _masks_and_units.to_numpy(value)
     if is_instance(value, "numpy.ma", "MaskedArray"):
         return _filled(value, value.dtype if dtype is None else dtype, casting)

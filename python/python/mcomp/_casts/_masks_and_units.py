@@ -178,7 +178,8 @@ def filled(value: Any, dtype: np.dtype[Any], *, is_exact: bool) -> NDArray[Any]:
     if kind not in _MISSING:
         raise ValueError(
             f"the values have masked elements, but dtype {dtype} has no NaN: store them in an "
-            "array of floats, or keep the markers with filled() or netCDF4's set_auto_mask(False)"
+            "array of floats, or choose a marker with filled(), fillna(), fill_null() or "
+            "netCDF4's set_auto_mask(False)"
         )
     result = np.full(value.shape, _MISSING[kind], dtype)
     # We only cast the other elements, because a placeholder need not fit in `dtype`.

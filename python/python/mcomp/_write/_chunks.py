@@ -30,7 +30,7 @@ from dask.task_spec import List, Task, TaskRef
 
 from mcomp import _keys, _tasks
 from mcomp._casts import _masks_and_units
-from mcomp._errors import Error
+from mcomp._errors import Error, NotFoundError, make
 from mcomp._storage import _index
 from mcomp._storage._view import View
 from mcomp._write import _fence, _sources
@@ -182,9 +182,12 @@ def run(plans: Sequence[Plan], also: Sequence[Any] = ()) -> list[Any]:
                 return _run_on_workers(plans, also, token)
         except BaseException as error:
             # If we were paused until our token expired, we can safely run the tasks again.
-            pauses += 1
-            if isinstance(error, Error) and fence.has_expired and pauses <= _MAX_PAUSES:
+            if isinstance(error, Error) and fence.has_expired and pauses < _MAX_PAUSES:
+                pauses += 1
                 continue
+            if pauses > 0 and isinstance(error, NotFoundError):
+                text = "this process was paused until it lost its session and its temporary arrays"
+                raise make("no_session", text) from error
             if _must_finish(plans[0].write):
                 error.add_note("with replicas, chunks that had begun might still be added")
             raise

@@ -209,6 +209,11 @@ def might_map(address: int, generation: int) -> bool:
     return not any(mapping.contains(address) for mapping in _of_other_allocations(generation))
 
 
+def has_writable() -> bool:
+    """Return whether this process has any writable mapping."""
+    return any(not mapping.is_read_only for mapping in _living())
+
+
 def might_store(generation: int) -> bool:
     """Return whether this process might have a writable mapping of the allocation `generation`."""
     others = set(map(id, _of_other_allocations(generation)))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 import threading
+from collections.abc import Callable
 from typing import Any
 
 from mcomp import _errors
@@ -30,19 +31,32 @@ def note_write(name: str, *, may_repeat: bool = False) -> None:
     `may_repeat` means that the write is no reason to warn about a rerun: its key has made it
     unnecessary, the user has passed ``once=False``, or nobody can see it yet.
     """
-    module = sys.modules.get("distributed.worker")
-    if module is None or not (
-        workers := getattr(getattr(module, "Worker", None), "_instances", ())
-    ):
+    if "distributed.worker" not in sys.modules:
         return
-    from mcomp._jobs import _dask_reruns
+    task = _dask_task()
+    for worker in _dask_workers() if task is None else [task.execution_state["worker"]]:
+        from mcomp._jobs import _dask_reruns
 
-    if (task := _dask_task()) is not None:
-        _dask_reruns.note_write(task.execution_state["worker"], task.key, name, may_repeat)
-        return
-    for worker in list(workers):
-        if hasattr(worker, "state"):
-            _dask_reruns.note_write(worker, None, name, may_repeat)
+        _dask_reruns.note_write(worker, None if task is None else task.key, name, may_repeat)
+
+
+def note_mapping(might_store: Callable[[], bool]) -> None:
+    """Treat this process's Dask tasks as writers while `might_store` holds.
+
+    We can't see the stores to a mapping, nor which task a view is unpickled for.
+    """
+    for worker in _dask_workers():
+        from mcomp._jobs import _dask_reruns
+
+        _dask_reruns.note_mapping(worker, might_store)
+
+
+def _dask_workers() -> list[Any]:
+    """Return the workers that are running in this process."""
+    kind = getattr(sys.modules.get("distributed.worker"), "Worker", None)
+    if kind is None or not kind._instances:
+        return []
+    return [worker for worker in list(kind._instances) if worker.status.name != "closed"]
 
 
 def _dask_task() -> Any:

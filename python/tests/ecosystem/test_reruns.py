@@ -20,6 +20,8 @@ def client(tmp_path_factory):
         dask.config.set(temporary_directory=str(tmp_path_factory.mktemp("dask"))),
         # The scheduler checks that our plugin keeps its state consistent.
         dask.config.set({"distributed.scheduler.validate": True}),
+        # Otherwise the cluster soon stops replacing the workers that we kill.
+        dask.config.set({"distributed.deploy.lost-worker-timeout": "1h"}),
         Client(n_workers=2, threads_per_worker=1, dashboard_address=None) as client,
     ):
         yield client
@@ -116,21 +118,36 @@ def test_a_rerun_warns_unless_a_key_covers_it(client, name):
     assert hits[:].tolist() == [2, 2, 1, 1]
 
 
-def test_the_ancestors_of_a_finished_task_do_not_run_for_its_sake(client, name):
+@pytest.mark.parametrize("is_mapped", [False, True])
+def test_a_task_can_write_from_a_thread_or_to_a_mapping(client, name, is_mapped):
+    grid = mcomp.create(name, 2, "i8")
+
+    def fill(array):
+        with ThreadPoolExecutor(1) as pool:
+            pool.submit(array.__setitem__, 0, 1).result()
+
+    # By the time of the loss, Dask has released the writer's own result.
+    filled = dask.delayed(fill)(grid.mapped() if is_mapped else grid)
+    last = client.compute(dask.delayed(str)(filled))
+    wait(last, TIMEOUT)
+    wait_until(
+        lambda: (
+            "mcomp-finished-writes"
+            in client.run_on_scheduler(lambda dask_scheduler: list(dask_scheduler.plugins))
+        )
+    )
+    grid.add_at(0, 10)
+    assert lose_result(client, last) == []
+    assert grid[0] == 11
+
+
+def test_a_task_is_repeated_if_its_input_has_undone_it(client, name):
     grid = mcomp.create(name, 2, "i8")
 
     def zero():
         grid[:] = 0
-        return grid
+        return 0
 
-    def fill_from_a_thread(array):
-        with ThreadPoolExecutor(1) as pool:
-            pool.submit(array.write, 0, 1).result()
-
-    filled = dask.delayed(fill_from_a_thread)(dask.delayed(zero)())
-    # By the time of the loss, Dask has released all results but the last.
-    last = client.compute(dask.delayed(str)(filled))
-    wait(last, TIMEOUT)
-    grid.add_at(..., 10)
-    assert lose_result(client, last) == []
-    assert grid[:].tolist() == [11, 10]
+    filled = client.compute(dask.delayed(grid.write)(dask.delayed(zero)(), 1))
+    assert "'zero'" in lose_result(client, filled)[0]
+    assert grid[:].tolist() == [1, 0]

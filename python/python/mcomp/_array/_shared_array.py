@@ -741,8 +741,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         check_mode(mode)
         if mode == self._storage.mode == "r+":
             self._storage.check_writable()
-            # We can't see the stores, so only `sync` tells us that there were any.
-            _tasks.note_write(self.name, may_repeat=True)
+            _tasks.note_mapping(_mapping_registry.has_writable)
         if self.size == 0:
             return self._storage.zeros(self._storage.whole)
         # `frombuffer` keeps our memoryview as the array's base, so if that view is read-only,

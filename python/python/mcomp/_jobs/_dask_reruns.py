@@ -4,9 +4,12 @@ Dask assumes that tasks have no side effects. When a worker is lost, it recomput
 were there, even after later steps of the job, whose work a repeated assignment would then undo.
 
 A task that writes says so in its metadata, which the worker sends to the scheduler along with the
-task's completion. If its result is None, our scheduler plugin replaces the task by that constant
-whenever Dask wants to recompute it. Any other result has to be recomputed, so we can only warn if
+task's completion. If its result is None, our scheduler plugin replaces the task by that constant.
+Any other result has to be recomputed, so we can only warn if
 that changes an array again.
+
+The constant keeps the task's dependencies, although Dask then recomputes them for nothing. The
+workers remember those edges too, and would wait forever for one that we had removed.
 """
 
 from __future__ import annotations
@@ -14,11 +17,14 @@ from __future__ import annotations
 import asyncio
 import pickle
 import weakref
+from collections.abc import Callable
 from concurrent import futures
+from dataclasses import dataclass
 from typing import Any
 
 from dask.task_spec import DataNode
-from distributed import Scheduler, SchedulerPlugin, Worker
+from distributed import Scheduler, SchedulerPlugin, Worker, WorkerPlugin
+from distributed.core import Status
 from distributed.scheduler import TaskState
 
 from mcomp._errors import RerunWarning
@@ -28,9 +34,7 @@ _WRITES = "mcomp.writes"
 
 _REGISTER_SECONDS = 30
 
-_registrations: weakref.WeakKeyDictionary[Worker, futures.Future[None]] = (
-    weakref.WeakKeyDictionary()
-)
+_registered: weakref.WeakSet[Worker] = weakref.WeakSet()
 
 
 def note_write(worker: Worker, key: Any, name: str, may_repeat: bool) -> None:
@@ -43,12 +47,35 @@ def note_write(worker: Worker, key: Any, name: str, may_repeat: bool) -> None:
     for task in tasks:
         if task is not None and not task.metadata.get(_WRITES):
             task.metadata[_WRITES] = "" if may_repeat or len(tasks) > 1 else repr(name)
-    if tasks and worker not in _registrations:
+    if tasks and worker not in _registered:
         loop = worker.loop.asyncio_loop  # type: ignore[attr-defined]
-        _registrations[worker] = asyncio.run_coroutine_threadsafe(_register(worker), loop)
+        _registered.add(worker)
+        registration = asyncio.run_coroutine_threadsafe(_register(worker), loop)
         # Any other thread might be the one that runs the event loop.
         if key is not None:
-            futures.wait([_registrations[worker]], _REGISTER_SECONDS)
+            futures.wait([registration], _REGISTER_SECONDS)
+
+
+def note_mapping(worker: Worker, might_store: Callable[[], bool]) -> None:
+    """Implement `_tasks.note_mapping` for one worker."""
+
+    def install() -> None:
+        worker.plugins.setdefault("mcomp-mappings", _MappingWatcher(worker, might_store))
+        note_write(worker, None, "", may_repeat=True)
+
+    worker.loop.add_callback(install)
+
+
+@dataclass
+class _MappingWatcher(WorkerPlugin):
+    """Marks each task that starts while its worker has a writable mapping."""
+
+    worker: Worker
+    might_store: Callable[[], bool]
+
+    def transition(self, key: Any, start: str, finish: str, **_: Any) -> None:
+        if finish == "executing" and self.might_store():
+            note_write(self.worker, None, "", may_repeat=True)
 
 
 async def _register(worker: Worker) -> None:
@@ -57,7 +84,12 @@ async def _register(worker: Worker) -> None:
         await worker.scheduler.register_scheduler_plugin(
             plugin=pickle.dumps(FinishedWrites()), name=FinishedWrites.name, idempotent=True
         )
+    except OSError:
+        # The worker is closing, or has lost its connection. Its next write tries again.
+        _registered.discard(worker)
     except Exception as error:
+        if worker.status in (Status.closing, Status.closed):
+            return
         _warn_clients(
             worker,
             f"Dask's scheduler did not accept mcomp's plugin ({error!r}), so it will repeat the "
@@ -78,76 +110,60 @@ class FinishedWrites(SchedulerPlugin):
 
     async def start(self, scheduler: Scheduler) -> None:
         self._scheduler = scheduler
-        tasks = scheduler.tasks
-        self._finished = {key for key in tasks if _WRITES in (tasks[key].metadata or ())}
-        # The original `run_spec` and dependencies of each task that is a constant at the moment.
-        self._replaced: dict[TaskState, tuple[Any, list[TaskState]]] = {}
+        # The original `run_spec` of each such task, by key.
+        self._finished: dict[Any, Any] = {}
         self._latest_submission: str | None = None
+        for task in scheduler.tasks.values():
+            self._note_result(task, task.metadata)
 
     def restart(self, scheduler: Scheduler) -> None:
         self._finished.clear()
-        self._replaced.clear()
 
     def update_graph(self, scheduler: Scheduler, *, stimulus_id: str, **_: Any) -> None:
         self._latest_submission = stimulus_id
-        for task in [task for task in self._replaced if task.state == "released"]:
-            self._restore(task)
 
     def transition(
         self, key: Any, start: str, finish: str, *_: Any, stimulus_id: str, **details: Any
     ) -> None:
         task = self._scheduler.tasks[key]
-        if finish == "forgotten":
-            self._finished.discard(key)
-            self._replaced.pop(task, None)
-            return
-        if finish in ("memory", "erred", "released"):
-            self._restore(task)
         if finish == "memory":
-            self._note_result(task, (details.get("metadata") or {}).get(_WRITES))
-        elif stimulus_id == self._latest_submission or stimulus_id.startswith("stimulus-retry"):
-            # The program asks for this run. Only the ancestors of a retried task deserve a warning.
-            if finish == "waiting" and (task.who_wants or stimulus_id == self._latest_submission):
-                self._finished.discard(key)
-        elif finish == "released" and (task.who_wants or task.waiters):
-            self._replace(task)
-        elif finish == "waiting":
-            # Dask is about to recompute the dependencies that it has released.
-            for dependency in task.dependencies:
-                self._replace(dependency)
+            self._note_result(task, details.get("metadata"))
+        elif finish == "forgotten":
+            self._finished.pop(key, None)
+        elif finish == "waiting" and key in self._finished:
+            # If the program itself submits or retries the task, it wants the writes again. It might
+            # not expect that of a retried task's ancestors, though, so those still cause a warning.
+            is_retry = stimulus_id.startswith("stimulus-retry")
+            if stimulus_id == self._latest_submission or (is_retry and task.who_wants):
+                task.run_spec = self._finished.pop(key)
+            elif is_retry:
+                task.run_spec = self._finished[key]
 
-    def _replace(self, task: TaskState) -> None:
-        """Make a released task a constant, if it has written and returned None.
-
-        It also loses its dependencies, or else Dask would run those again for nothing.
-        """
-        is_eligible = task.key in self._finished and task.type == "NoneType"
-        if not is_eligible or task.state != "released" or task in self._replaced:
+    def _note_result(self, task: TaskState, metadata: dict[str, Any] | None) -> None:
+        changed = (metadata or {}).get(_WRITES)
+        if changed is None:
             return
-        self._replaced[task] = task.run_spec, list(task.dependencies)
-        task.run_spec = DataNode(task.key, None)
-        for dependency in task.dependencies:
-            dependency.dependents.discard(task)
-        task.dependencies.clear()
-
-    def _restore(self, task: TaskState) -> None:
-        """Undo `_replace`, so that the program can still submit or retry the real task."""
-        if task not in self._replaced:
-            return
-        task.run_spec, dependencies = self._replaced.pop(task)
-        for dependency in dependencies:
-            if dependency.state == "forgotten":
-                task.has_lost_dependencies = True
-            else:
-                task.add_dependency(dependency)
-
-    def _note_result(self, task: TaskState, changed: str | None) -> None:
         if changed and task.key in self._finished:
             _warn_clients(
                 self._scheduler,
                 f"Dask needed the result of a finished task {task.prefix.name!r} and has run it "
-                f"again, which has changed {changed} a second time: check that array. A task that "
-                "returns None is not repeated when a worker is lost",
+                f"again, which has changed {changed} a second time: check that array. A task whose "
+                "whole result is None is not repeated when a worker is lost",
             )
-        if changed is not None:
-            self._finished.add(task.key)
+            self._redo_descendants(task, changed)
+        self._finished.setdefault(task.key, task.run_spec)
+        if task.type == "NoneType":
+            task.run_spec = DataNode(task.key, None)
+
+    def _redo_descendants(self, task: TaskState, changed: str) -> None:
+        """Let the tasks that wait for this one write again, if it has just undone their work."""
+        unvisited = [task]
+        seen = set()
+        while unvisited:
+            for waiter in unvisited.pop().waiters or ():
+                if waiter in seen:
+                    continue
+                seen.add(waiter)
+                unvisited.append(waiter)
+                if waiter.key in self._finished and (waiter.metadata or {}).get(_WRITES) == changed:
+                    waiter.run_spec = self._finished[waiter.key]

@@ -71,7 +71,7 @@ def _unwrapped(value: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any
             return tuple(convert(item, dtype[at].base, casting) for at, item in enumerate(value))
         items = [_converted_part(item, dtype, casting) for item in value]
         return tuple(items) if isinstance(value, tuple) else items
-    if is_instance(value, "pandas", "DataFrame") and value.size > 0:
+    if is_instance(value, "pandas", "DataFrame") and len(value.columns) > 0:
         kinds = set(value.dtypes)
         is_record = dtype is not None and dtype.names is not None
         if is_record or len(kinds) > 1 or not isinstance(kinds.pop(), np.dtype):
@@ -81,6 +81,9 @@ def _unwrapped(value: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any
         if is_instance(value.type, "pyarrow", "StructType"):
             names = [field.name for field in value.type]
             return _stacked(list(zip(names, value.flatten(), strict=True)), dtype, casting)
+        if hasattr(value.type, "scale") and casting in ("same_kind", "in_range"):
+            # The sums of DuckDB are decimals, which NumPy only knows as objects.
+            value = value.cast("int64" if value.type.scale == 0 else "float64")
         if (casting == "exact" or dtype is None) and getattr(value.type, "tz", None):
             raise _lossless.has_time_zone(value.type, np.dtype("M8" if dtype is None else dtype))
     value = _masks_and_units.to_numpy(value)

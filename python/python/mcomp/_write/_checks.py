@@ -184,13 +184,16 @@ def matcher(labels: NDArray[Any], other: np.dtype[Any]) -> Callable[[Any, Any], 
     if labels.dtype.kind != "f":
         return operator.eq
     epsilon = max(float(np.finfo(each).eps) for each in (labels.dtype, other) if each.kind == "f")
-    pixels = np.diff(np.unique(labels[np.isfinite(labels)]).astype("f8"))
+    finite = np.unique(labels[np.isfinite(labels)]).astype("f8")
+    pixels = np.diff(finite)
+    # A label near zero has the errors of the larger numbers that it was computed from.
+    typical = 4 * np.median(np.abs(finite)) if finite.size > 2 else 0
     if labels.ndim == 1 and pixels.size > 0:
-        bounds = pixels.min() * 1e-6, pixels.min() / 4
+        bounds = max(pixels.min() * 1e-6, epsilon * typical), pixels.min() / 4
     else:
         # Without a pixel size, the next float32 might be a label of its own.
         epsilon /= 2
-        bounds = 0, math.inf
+        bounds = 16 * sys.float_info.epsilon * typical, math.inf
     epsilon = max(epsilon, 16 * sys.float_info.epsilon)
 
     def are_close(ours: Any, theirs: Any) -> NDArray[np.bool_]:

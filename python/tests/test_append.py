@@ -23,7 +23,7 @@ from dask.base import tokenize
 from mcomp._storage import _storage
 from mcomp.errors import LockLostError, UnknownOutcomeError
 from numpy.testing import assert_array_equal
-from support import TIMEOUT, command, program, stop, stop_server, wait_until
+from support import TIMEOUT, command, program, stop_server, wait_until
 
 WIDTH = 700
 """The int64 elements in a row that spans two or three blocks, and so could tear."""
@@ -476,24 +476,23 @@ class TestConcurrentAppenders:
             assert_array_equal(rows, expected[: len(rows)])
 
 
+WAITS = """
+import os, signal, threading
+
+mcomp.create(sys.argv[1] + "/alive", 1, lifetime="process")
+# By then, the servers have told the appender at least once to keep waiting.
+threading.Timer(3, os.kill, (os.getpid(), signal.SIGSTOP)).start()
+print(mcomp.attach(sys.argv[1]).append(2, once=2).start)
+"""
+
+
 def test_an_appender_goes_on_if_its_session_expires_while_it_waits(name):
     array = mcomp.create(name, 0, "i8", maxshape=5)
-    waiter = "print(mcomp.attach(sys.argv[1]).append(2, once=2).start)"
-    lock = f"mcomp.append/{array._storage.allocation.generation}"
-
-    def waiters():
-        return sum(
-            len(each["waiting"])
-            for each in json.loads(command("locks", "--json"))
-            if each["name"] == lock
-        )
-
     with contextlib.ExitStack() as processes:
-        with mcomp.lock(lock):
-            process = processes.enter_context(program(waiter, name))
-            wait_until(lambda: waiters() == 1)
-            stop(process)
-            wait_until(lambda: waiters() == 0, 1)
+        with mcomp.lock(f"mcomp.append/{array._storage.allocation.generation}"):
+            process = processes.enter_context(program(WAITS, name))
+            os.waitpid(process.pid, os.WUNTRACED)
+            wait_until(lambda: not mcomp.ls(f"{name}/alive"))
         process.send_signal(signal.SIGCONT)
         assert process.stdout.readline() == "0\n"
     assert array[:].tolist() == [2]

@@ -141,13 +141,14 @@ def test_a_task_can_write_from_a_thread_or_to_a_mapping(client, name, is_mapped)
     assert grid[0] == 11
 
 
-def test_a_task_is_repeated_if_its_input_has_undone_it(client, name):
-    grid = mcomp.create(name, 2, "i8")
+def test_an_input_that_writes_and_has_a_result_causes_a_warning(client, name):
+    runs = mcomp.create(name, 2, "i8")
 
-    def zero():
-        grid[:] = 0
-        return 0
+    def prepare():
+        return runs.fetch_add(0, 1)
 
-    filled = client.compute(dask.delayed(grid.write)(dask.delayed(zero)(), 1))
-    assert "'zero'" in lose_result(client, filled)[0]
-    assert grid[:].tolist() == [1, 0]
+    def finish(_prepared):
+        runs.fetch_add(1, 1)
+
+    [message] = lose_result(client, client.compute(dask.delayed(finish)(dask.delayed(prepare)())))
+    assert ("'prepare'" in message, runs[:].tolist()) == (True, [2, 1])

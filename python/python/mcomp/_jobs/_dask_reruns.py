@@ -150,20 +150,6 @@ class FinishedWrites(SchedulerPlugin):
                 f"again, which has changed {changed} a second time: check that array. A task whose "
                 "whole result is None is not repeated when a worker is lost",
             )
-            self._redo_descendants(task, changed)
         self._finished.setdefault(task.key, task.run_spec)
         if task.type == "NoneType":
             task.run_spec = DataNode(task.key, None)
-
-    def _redo_descendants(self, task: TaskState, changed: str) -> None:
-        """Let the tasks that wait for this one write again, if it has just undone their work."""
-        unvisited = [task]
-        seen = set()
-        while unvisited:
-            for waiter in unvisited.pop().waiters or ():
-                if waiter in seen:
-                    continue
-                seen.add(waiter)
-                unvisited.append(waiter)
-                if waiter.key in self._finished and (waiter.metadata or {}).get(_WRITES) == changed:
-                    waiter.run_spec = self._finished[waiter.key]

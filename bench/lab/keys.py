@@ -61,6 +61,35 @@ def count_traffic(key_count):
     ]
 
 
+def write_traffic(is_quick):
+    """Round trips of the writes that look for keys, or that shut out late Dask chunks."""
+    lab.start_cluster("64MiB", encrypt=False)
+    return lab.on(1, count_write_traffic).result()
+
+
+def count_write_traffic():
+    import dask.array
+
+    dask.config.set(scheduler="synchronous")
+    relay = Relay()
+    array = mcomp.connect(relay.config).create("data", 9)
+
+    def assign(index, value):
+        return relay.round_trips(lambda: array.write(index, value))
+
+    one, four = (assign(slice(8), dask.array.ones(8, chunks=size)) for size in (8, 2))
+    return [
+        Row("filling part of an array: round trips", assign(slice(8), 0), at_most=1),
+        Row("filling all of it: round trips", assign(..., 0), at_most=2),
+        Row(
+            "a Dask chunk: round trips",
+            (four - one) / 3,
+            f"a call with one chunk: {one}",
+            at_most=3,
+        ),
+    ]
+
+
 def key_times(is_quick):
     """Machine 2 adds to random elements of an array that is split over machines 0 and 1."""
     lab.start_cluster("64MiB", servers=2)
@@ -115,4 +144,4 @@ def measure_many_keys(count):
     ]
 
 
-CASES = [key_traffic, key_times, many_keys]
+CASES = [key_traffic, write_traffic, key_times, many_keys]

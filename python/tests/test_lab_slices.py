@@ -60,6 +60,11 @@ def test_a_key_costs_three_round_trips_and_its_repetition_no_data():
     assert [str(row) for row in rows if row.value > row.at_most] == []
 
 
+def test_the_checks_of_a_write_stay_within_their_round_trips():
+    rows = lab.run(keys.write_traffic, True, machines=2)
+    assert [str(row) for row in rows if row.value > row.at_most] == []
+
+
 def test_ten_variables_cost_at_most_twice_the_round_trips_of_one_array():
     rows = lab.run(datasets.dataset_traffic, True, machines=2)
     assert [str(row) for row in rows if row.value > row.at_most] == []

@@ -20,6 +20,15 @@ if TYPE_CHECKING:
     from mcomp._write._write import Operation
 
 
+@functools.cache
+def _array_code() -> tuple[type[Array], Any]:
+    """Import what needs NumPy. Repeating that would slow a small operation by a fifth."""
+    from mcomp._array._shared_array import Array
+    from mcomp._write import _updates
+
+    return Array, _updates
+
+
 class Batch:  # numpydoc ignore=PR01
     """Operations that are queued during a `with` block and sent together when it exits.
 
@@ -253,11 +262,10 @@ class Batch:  # numpydoc ignore=PR01
     def _item(
         self, array: Array, index: Any, value: Any, operation: Operation, key: Any
     ) -> _core._BatchItem:
-        from mcomp._write import _updates
-
+        _, updates = _array_code()
         handle = self._handle_of(array)
-        write = _updates.write_to(self._rows_for(array._storage, index), index, operation, key)
-        return _updates.batch_item(array._storage, write, value, handle)
+        write = updates.write_to(self._rows_for(array._storage, index), index, operation, key)
+        return updates.batch_item(array._storage, write, value, handle)
 
     def _check_open(self) -> None:
         if not self._is_open:
@@ -273,10 +281,9 @@ class Batch:  # numpydoc ignore=PR01
 
     def _handle_of(self, array: Array) -> _core.Cluster:
         """Return a handle for the array's allocation that uses this batch's client."""
-        from mcomp._array._shared_array import Array
-
+        array_type, _ = _array_code()
         self._check_open()
-        if not isinstance(array, Array):
+        if not isinstance(array, array_type):
             raise TypeError(
                 f"expected an Array, not a {type(array).__name__}: pass the result of attach()"
             )

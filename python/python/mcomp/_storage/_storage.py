@@ -99,7 +99,11 @@ class Storage:
         """Select a range along the split axis. A 0-dimensional array counts as one row."""
         if not view.shape:
             view = view.select(None)  # like np.newaxis
-        return view.select((slice(None),) * self.layout.split_axis + (rows,))
+        axis = self.layout.split_axis
+        start, stop, _ = rows.indices(view.shape[axis])
+        shape = (*view.shape[:axis], stop - start, *view.shape[axis + 1 :])
+        offset = start * view.strides[axis] if stop > start else 0
+        return View(view.dtype, shape, view.strides, view.offset + offset)
 
     def _current_rows(self, capacity: View) -> View:
         """Read the length of an array that can grow, and return the view of that many rows."""

@@ -451,7 +451,9 @@ class _ChunkTask:
             _fence.fenced(handle, token).checksum(0, 1)
         elif token is not None:
             handle = _fence.fenced(handle, token)
-        replace(self.write, view=view, key=self.key).piece(self.box).apply(values, handle)
+        replace(self.write, view=view.piece(self.box), index=..., key=self.key).apply(
+            values, handle
+        )
 
     def _check_shapes(self, operands: Sequence[Any]) -> None:
         """Reject chunks that we would otherwise broadcast silently, or pair with the wrong ones."""

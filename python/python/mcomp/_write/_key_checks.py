@@ -14,7 +14,6 @@ from contextlib import suppress
 from mcomp import _core, _keys, _tasks
 from mcomp._errors import Error, KeysWarning, NotFoundError, RerunWarning, UsageError
 from mcomp._named_bytes import ARRAY
-from mcomp._storage._index import Kind
 from mcomp._storage._storage import Storage
 from mcomp._write._sources import Source, of_storage
 from mcomp._write._write import Write
@@ -54,19 +53,13 @@ def check_addition(write: Write, is_lazy: bool) -> None:
         _tasks.warn(RerunWarning(message))
 
 
-def check_reset(array: Storage, write: Write, *, may_ask: bool) -> None:
-    """Warn if an assignment covers all of an array that has keys.
+def check_reset(array: Storage, *, may_ask: bool) -> None:
+    """Warn if an array that an assignment overwrites completely has keys.
 
     Only the Raft leader knows the keys of other processes, so we limit the rate of our lookups: a
     simulation might overwrite an array in each step. Without `may_ask`, we only notice keys that
     this process has seen.
     """
-    view = write.view
-    # Index arrays can repeat an element, so their size proves nothing.
-    if view.kind is Kind.ARRAYS or not view.shape and array.ndim > 0:
-        return
-    if view.size != write.target.whole.size or view.size == 0 or array.rows is not None:
-        return
     now = time.monotonic()
     debt = max(_paid_until.get(array.handle, now) - now, 0)
     if _keys.keys_of(array.handle, array.layout).were_in_use:

@@ -29,13 +29,15 @@ _PLAIN_TYPES = _masks_and_units.SCALARS | {np.ndarray, _masks_and_units.PlainLis
 def write_to(array: Storage, index: Any, operation: Operation, key: Any = _keys.UNSET) -> Write:
     """Check an index, and return the write to the elements that it selects."""
     array.check_writable()
-    target = array.frozen()
-    if type(index) is not int and _dimensions.has_labels(index):
-        # This raises if the labels of the index contradict the array's.
-        _dimensions.selected_axes(target.whole, index, target.dims)
-    # An assignment computes its index here, because the last of several values must win.
-    entries = index if isinstance(index, tuple) else (index,)
-    is_lazy = operation != "assign" and any(map(_sources.is_lazy, entries))
+    target = array if array.capacity is None else array.frozen()
+    is_lazy = False
+    if type(index) not in (int, slice, np.ndarray):
+        if _dimensions.has_labels(index):
+            # This raises if the labels of the index contradict the array's.
+            _dimensions.selected_axes(target.whole, index, target.dims)
+        # An assignment computes its index here, because the last of several values must win.
+        entries = index if isinstance(index, tuple) else (index,)
+        is_lazy = operation != "assign" and any(map(_sources.is_lazy, entries))
     view = target.whole if is_lazy else target.whole.select(index)
     casting = _CASTINGS.get(operation, "in_range")
     form = None if target.membership is None else target.form()
@@ -54,22 +56,25 @@ def update(
         write.apply(value, array.handle)
     else:
         _executor.run([_checks.checked(write, value)])
-    if operation == "assign":
-        _key_checks.check_reset(array, write, may_ask=True)
+    if operation == "assign" and write.covers(array):
+        _key_checks.check_reset(array, may_ask=True)
 
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
-    copy = _checks.checked(write_to(array, index, "assign"), value)
-    write, source = copy
-    # A signal exists to save a round trip.
-    _key_checks.check_reset(array, write, may_ask=False)
-    if source.nbytes > _transfer.SLAB_BYTES:
-        _signals.write_long(lambda: _executor.run([copy]), source.nbytes, array.name, counter)
-    else:
-        view, data = write.in_memory_order(write.convert(source.load()))
-        _tasks.note_write(array.name)
-        _signals.write(array.handle, view, data, array.name, counter)
+    write = write_to(array, index, "assign")
+    if write.covers(array):
+        # A signal exists to save a round trip.
+        _key_checks.check_reset(array, may_ask=False)
+    if type(value) not in _PLAIN_TYPES or getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
+        copy = _checks.checked(write, value)
+        nbytes = copy.source.nbytes
+        if nbytes > _transfer.SLAB_BYTES:
+            _signals.write_long(lambda: _executor.run([copy]), nbytes, array.name, counter)
+            return
+        value = copy.source.load()
+    _tasks.note_write(array.name)
+    _signals.write(array.handle, *write.in_memory_order(write.convert(value)), array.name, counter)
 
 
 def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) -> _core._BatchItem:
@@ -81,16 +86,16 @@ def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) 
         )
     if write.operation == "add":
         _key_checks.check_addition(write, is_lazy=False)
-    else:
+    elif write.covers(array):
         # A batch exists to save round trips, so we only spend one on a fill.
-        _key_checks.check_reset(array, write, may_ask=_is_fill(write, value))
+        _key_checks.check_reset(array, may_ask=_is_fill(value))
     value = _masks_and_units.marked_if_plain(value)
     if type(value) not in _PLAIN_TYPES:
         value = _checks.checked(write, value).source.load()
     return write.batch_item(value, handle, copy=True)
 
 
-def _is_fill(write: Write, value: Any) -> bool:
-    if type(value) is np.ndarray and value.shape == write.target.shape:
+def _is_fill(value: Any) -> bool:
+    if type(value) is np.ndarray:
         return not np.count_nonzero(value)
     return type(value) in _masks_and_units.SCALARS

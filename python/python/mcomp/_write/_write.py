@@ -48,6 +48,15 @@ class Write:
     is_visible: bool = True
     """Whether readers can see a partial write. They can't in a draft, or beyond the length."""
 
+    def covers(self, array: Storage) -> bool:
+        """Return whether slices or a mask select all of the array that `target` was frozen from."""
+        view = self.view
+        # Index arrays can repeat an element, so their size proves nothing.
+        if type(self.index) is int or view.kind is _index.Kind.ARRAYS or array.rows is not None:
+            return False
+        is_element = not view.shape and array.ndim > 0
+        return not is_element and view.size == self.target.whole.size > 0
+
     def piece(self, box: Box) -> Write:
         """Return the write for a part of the selection."""
         return replace(self, view=self.view.piece(box), index=...)

@@ -61,7 +61,9 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
     stored.before_write(keys)
     _executor.run(copies)
     for key, copy in zip(keys, copies, strict=True):
-        _key_checks.check_reset(stored.variables[key].array, copy.write, may_ask=True)
+        array = stored.variables[key].array
+        if copy.write.covers(array):
+            _key_checks.check_reset(array, may_ask=True)
 
 
 def _copy_to(

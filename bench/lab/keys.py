@@ -77,14 +77,14 @@ def count_write_traffic():
     def assign(index, value):
         return relay.round_trips(lambda: array.write(index, value))
 
-    one, four = (assign(slice(8), dask.array.ones(8, chunks=size)) for size in (8, 2))
+    one, two = (assign(slice(8), dask.array.ones(8, chunks=size)) for size in (8, 4))
     return [
         Row("filling part of an array: round trips", assign(slice(8), 0), at_most=1),
         Row("filling all of it: round trips", assign(..., 0), at_most=2),
         Row(
             "a Dask chunk: round trips",
-            (four - one) / 3,
-            f"a call with one chunk: {one}",
+            max(one, two / 2),
+            f"a call with one: {one}; with two: {two}",
             at_most=3,
         ),
     ]

@@ -227,7 +227,7 @@ def test_the_error_says_if_late_chunks_cannot_be_shut_out():
             stop_server(server)
             raise OSError("a damaged file")
 
-        values = da.ones(4).map_blocks(stop_the_server, meta=VALUES[:0])
+        values = da.ones(4, chunks=2).map_blocks(stop_the_server, meta=VALUES[:0])
         try:
             with (
                 dask.config.set(scheduler="sync"),

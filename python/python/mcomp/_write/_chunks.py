@@ -31,7 +31,7 @@ from dask.task_spec import List, Task, TaskRef
 from mcomp import _keys, _tasks
 from mcomp._casts import _masks_and_units
 from mcomp._errors import Error, NotFoundError, make
-from mcomp._storage import _index
+from mcomp._storage import _index, _transfer
 from mcomp._storage._view import View
 from mcomp._write import _fence, _sources
 from mcomp._write._sources import Source, source_of
@@ -172,7 +172,11 @@ def run(plans: Sequence[Plan], also: Sequence[Any] = ()) -> list[Any]:
     handles = [plan.write.target.handle for plan in plans if plan.tasks]
     if not handles:
         return _compute(*also)
-    if handles[0].fence is not None:
+    # Fetching one small chunk is cheaper than the three round trips of a fence.
+    nbytes = sum(operand.nbytes for plan in plans for operand in plan.operands)
+    is_tiny = sum(len(plan.tasks) for plan in plans) == 1 and nbytes <= _transfer.SLAB_BYTES
+    # The fencing token of a user's lock must not leave this process.
+    if is_tiny or handles[0].fence is not None:
         return _run_here(plans, also)
     pauses = 0
     while True:
@@ -210,10 +214,7 @@ def _finish(_results: list[None]) -> None:
 
 
 def _run_here(plans: Sequence[Plan], also: Sequence[Any]) -> list[Any]:
-    """Like `run` under a lock of the user, whose fencing token must not leave this process.
-
-    Dask keeps the arguments of the tasks instead, and we fetch them one at a time.
-    """
+    """Like `run`, but Dask only keeps the arguments, and we fetch them for one task at a time."""
     kept, *rest = persist(_graph(plans, lambda _: _as_tuple), *also)  # type: ignore[no-untyped-call]
     tasks = [task for plan in plans for task in plan.tasks]
     for task, arguments in zip(tasks, kept.to_delayed(optimize_graph=False), strict=True):

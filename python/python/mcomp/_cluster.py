@@ -495,8 +495,8 @@ class Cluster:
         `xarray.DataArray` loses its coordinates.
 
         **Dask arrays** are computed once, and the workers write their chunks directly to the
-        cluster. Through the client that `lock` yields, Dask keeps the whole result instead, and
-        this process copies it.
+        cluster. For a single small chunk, or through the client that `lock` yields, Dask keeps the
+        whole result instead, and this process copies it.
 
         **Objects** come back exactly, including their dict keys, NaN, large integers, tied tensors
         and bfloat16. A PyTorch checkpoint can hold the state dicts of the model, optimizer,

@@ -79,7 +79,7 @@ def _source_to_split(value: Any, options: Options) -> Source | None:
     except TypeError:
         # No single dtype holds these kinds of values.
         return None
-    except ValueError as error:
+    except (ValueError, OverflowError) as error:
         # A list can be ragged, like the layers of a model.
         if isinstance(value, (list, tuple)):
             return None

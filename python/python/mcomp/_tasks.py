@@ -45,6 +45,7 @@ def note_mapping(might_store: Callable[[], bool]) -> None:
 
     We can't see the stores to a mapping, nor which task a view is unpickled for.
     """
+    note_write("", may_repeat=True)
     for worker in _dask_workers():
         from mcomp._jobs import _dask_reruns
 

@@ -16,7 +16,7 @@ import weakref
 from collections.abc import Iterable, Sequence
 from typing import Any
 
-from mcomp import _core, _mapping_registry, _named_bytes, _pickles
+from mcomp import _core, _mapping_registry, _named_bytes, _pickles, _tasks
 from mcomp._cluster import Cluster, _unpickle, default_cluster
 from mcomp._errors import Error, ExistsError
 from mcomp._places import find
@@ -110,6 +110,7 @@ class SharedMemory:
         try:
             self._handle = core.open(allocation)
             mapping = _mapping_registry.new(self._handle, self._name)
+            _tasks.note_mapping(_mapping_registry.has_writable)
         except BaseException:
             if create:
                 with contextlib.suppress(Error):

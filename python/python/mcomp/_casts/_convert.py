@@ -83,9 +83,13 @@ def _unwrapped(value: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any
             return _stacked(list(zip(names, value.flatten(), strict=True)), dtype, casting)
         if hasattr(value.type, "scale") and casting in ("same_kind", "in_range"):
             # The sums of DuckDB are decimals, which NumPy only knows as objects.
-            value = value.cast("int64" if value.type.scale == 0 else "float64")
-        if (casting == "exact" or dtype is None) and getattr(value.type, "tz", None):
-            raise _lossless.has_time_zone(value.type, np.dtype("M8" if dtype is None else dtype))
+            kind = np.dtype(dtype).kind if value.type.scale == 0 else "f"
+            value = value.cast({"i": "int64", "u": "uint64"}.get(kind, "float64"))
+        if getattr(value.type, "tz", None):
+            if dtype is None:
+                raise TypeError(f"no dtype can hold {value.type}: pass dtype= to store it as UTC")
+            if casting == "exact":
+                raise _lossless.has_time_zone(value.type, dtype)
     value = _masks_and_units.to_numpy(value)
     if is_instance(value, "numpy.ma", "MaskedArray"):
         return _filled(value, value.dtype if dtype is None else dtype, casting)

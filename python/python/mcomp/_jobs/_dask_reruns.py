@@ -5,8 +5,7 @@ were there, even after later steps of the job, whose work a repeated assignment 
 
 A task that writes says so in its metadata, which the worker sends to the scheduler along with the
 task's completion. If its result is None, our scheduler plugin replaces the task by that constant.
-Any other result has to be recomputed, so we can only warn if
-that changes an array again.
+Any other result has to be recomputed, so we can only warn if that changes an array again.
 
 The constant keeps the task's dependencies, although Dask then recomputes them for nothing. The
 workers remember those edges too, and would wait forever for one that we had removed.
@@ -41,7 +40,7 @@ def note_write(worker: Worker, key: Any, name: str, may_repeat: bool) -> None:
     """Implement `_tasks.note_write`. `key` is None unless we are in a task's own thread.
 
     zarr writes from threads of its own, for example. We then mark all running tasks, which is safe
-    because Dask itself assumes that a task is as good as its result.
+    because Dask itself assumes that tasks are pure, and can be replaced by their results.
     """
     tasks = worker.state.all_running_tasks if key is None else {worker.state.tasks.get(key)}
     for task in tasks:
@@ -51,7 +50,8 @@ def note_write(worker: Worker, key: Any, name: str, may_repeat: bool) -> None:
         loop = worker.loop.asyncio_loop  # type: ignore[attr-defined]
         _registered.add(worker)
         registration = asyncio.run_coroutine_threadsafe(_register(worker), loop)
-        # Any other thread might be the one that runs the event loop.
+        # Any other thread might be the one that runs the event loop, so waiting there could
+        # deadlock.
         if key is not None:
             futures.wait([registration], _REGISTER_SECONDS)
 

@@ -186,9 +186,11 @@ def matcher(labels: NDArray[Any], other: np.dtype[Any]) -> Callable[[Any, Any], 
     epsilon = max(float(np.finfo(each).eps) for each in (labels.dtype, other) if each.kind == "f")
     finite = np.unique(labels[np.isfinite(labels)]).astype("f8")
     pixels = np.diff(finite)
-    # A label near zero has the errors of the larger numbers that it was computed from.
+    # A label near zero has the errors of the larger numbers that it was computed from. We estimate
+    # those from the median, which ignores an outlier such as 1e20 among several labels.
     typical = 4 * np.median(np.abs(finite)) if finite.size > 2 else 0
     if labels.ndim == 1 and pixels.size > 0:
+        # If these bounds cross, `numpy.clip` takes the upper one.
         bounds = max(pixels.min() * 1e-6, epsilon * typical), pixels.min() / 4
     else:
         # Without a pixel size, the next float32 might be a label of its own.

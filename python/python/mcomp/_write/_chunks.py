@@ -82,7 +82,7 @@ class _Block(NamedTuple):
 
     position: tuple[int, ...]
     lengths: list[tuple[int | None, Any]]
-    """For each axis, that of the selection (None if it is broadcast) and the declared length."""
+    """For each axis, the selection's matching axis (None if broadcast) and the declared length."""
 
 
 class Plan(NamedTuple):
@@ -172,11 +172,11 @@ def run(plans: Sequence[Plan], also: Sequence[Any] = ()) -> list[Any]:
     handles = [plan.write.target.handle for plan in plans if plan.tasks]
     if not handles:
         return _compute(*also)
-    # Fetching one small chunk is cheaper than the three round trips of a fence.
+    # A fence costs three round trips, which we don't spend on one chunk that fits in a slab.
     nbytes = sum(operand.nbytes for plan in plans for operand in plan.operands)
-    is_tiny = sum(len(plan.tasks) for plan in plans) == 1 and nbytes <= _transfer.SLAB_BYTES
+    is_one_slab = sum(len(plan.tasks) for plan in plans) == 1 and nbytes <= _transfer.SLAB_BYTES
     # The fencing token of a user's lock must not leave this process.
-    if is_tiny or handles[0].fence is not None:
+    if is_one_slab or handles[0].fence is not None:
         return _run_here(plans, also)
     pauses = 0
     while True:
@@ -214,7 +214,7 @@ def _finish(_results: list[None]) -> None:
 
 
 def _run_here(plans: Sequence[Plan], also: Sequence[Any]) -> list[Any]:
-    """Like `run`, but Dask only keeps the arguments, and we fetch them for one task at a time."""
+    """Compute the chunks with Dask, then fetch and write them in this process, one at a time."""
     kept, *rest = persist(_graph(plans, lambda _: _as_tuple), *also)  # type: ignore[no-untyped-call]
     tasks = [task for plan in plans for task in plan.tasks]
     for task, arguments in zip(tasks, kept.to_delayed(optimize_graph=False), strict=True):

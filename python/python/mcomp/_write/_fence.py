@@ -1,9 +1,10 @@
 """Shutting out the chunks of a Dask call that has ended.
 
 Dask doesn't stop running tasks when another one fails, or at Ctrl-C. A worker that it has given up
-on can also wake up much later. So each call holds a lock of its own, whose only purpose is the
-fencing token that its chunks carry. Once we have released that lock, or our process has died, the
-servers reject those chunks, however long they were paused. A chunk needs no extra request for this.
+on can also wake up much later. So a call whose chunks the workers write holds a lock of its own,
+whose only purpose is the fencing token that its chunks carry. Once we have released that lock, or
+our process has died, the servers reject those chunks, however long they were paused. A chunk needs
+no extra request for this.
 """
 
 from __future__ import annotations

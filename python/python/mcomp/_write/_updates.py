@@ -64,7 +64,7 @@ def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.
     """Implement `Array.write` with a signal."""
     write = write_to(array, index, "assign")
     if write.covers(array):
-        # A signal exists to save a round trip.
+        # A signal exists to save a round trip, so we don't spend one on looking up keys.
         _key_checks.check_reset(array, may_ask=False)
     if type(value) not in _PLAIN_TYPES or getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
         copy = _checks.checked(write, value)
@@ -96,6 +96,7 @@ def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) 
 
 
 def _is_fill(value: Any) -> bool:
+    """Return whether a value is a scalar, or an ndarray of zeros."""
     if type(value) is np.ndarray:
         return not np.count_nonzero(value)
     return type(value) in _masks_and_units.SCALARS

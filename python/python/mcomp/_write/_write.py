@@ -51,7 +51,8 @@ class Write:
     def covers(self, array: Storage) -> bool:
         """Return whether slices or a mask select all of the array that `target` was frozen from."""
         view = self.view
-        # Index arrays can repeat an element, so their size proves nothing.
+        # Writing one row is no reset, even if there is no other. Index arrays can repeat an
+        # element, so their size proves nothing.
         if type(self.index) is int or view.kind is _index.Kind.ARRAYS or array.rows is not None:
             return False
         is_element = not view.shape and array.ndim > 0
@@ -114,7 +115,9 @@ class Write:
             native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
             with _keys.naming(self.key):
                 is_repeated = keys.add(key, type_name, view.selection(), native)
-            _tasks.note_write(target.name, may_repeat=is_repeated)
+            # A private chunk key says nothing about reruns of the call that it belongs to.
+            is_private = isinstance(self.key, _keys.ChunkKey)
+            _tasks.note_write(target.name, may_repeat=is_repeated or is_private)
         elif view.size > 0:
             call = partial(handle.accumulate, self.operation, type_name)
             _transfer.send(call, view, data, target.name, view.dtype.itemsize)

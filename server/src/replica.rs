@@ -27,7 +27,7 @@
 //! | `Timer::state`, `ReplicaSender::queue`, `PendingRequest::state` | deadlines; outgoing frames; results | nothing |
 //! | `Replicas::progress`, the locks in `QuiesceGate`, `LocalPeers::segments` | rebuild progress; snapshot cut state; mapped segments | nothing |
 //! | `Replicas::allocated`, `Replicas::restored` | which blocks are allocated | nothing |
-//! | `Throttle::blocks` | the number of blocks that scattered requests are working on | nothing |
+//! | the locks in `Throttle` | the number of blocks that throttled requests are working on; congestion | nothing |
 //! | `FreeList::items`, `FullPages` | reusable buffers; the operation history of all shards | nothing |
 
 mod block_buffer;
@@ -47,6 +47,7 @@ mod rebuild;
 mod receive;
 mod relocate;
 mod replica_transport;
+mod resend;
 mod retry_id;
 mod shard;
 mod shortcut;
@@ -59,7 +60,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mcomp_config::Config;
 use mcomp_quorum::{Incarnation, OpId, ReplicaSet};
@@ -94,8 +95,6 @@ use throttle::Throttle;
 use timer::Timer;
 use written::AllocatedBlocks;
 
-/// We resend a message that has had no reply for this long.
-const RESEND_AFTER: Duration = Duration::from_millis(40);
 /// Range of the random backoff after losing a Paxos round to another coordinator, in microseconds.
 const BACK_OFF_US: std::ops::Range<u64> = 1000..5000;
 /// The shorter backoff range for a block's home server. It coordinates most of the block's

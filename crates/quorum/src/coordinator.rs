@@ -341,8 +341,18 @@ impl<O: Object> Coordinator<O> {
     /// stops waiting and writes the newest value back. We also abandon a round whose operations
     /// have all been cancelled.
     pub fn resend(&mut self, local: &mut impl Replica<Value = Register<O>>) {
+        self.resend_lost(local, self.group.others());
+    }
+
+    /// Like [`Coordinator::resend`], but a Prepare or an Accept goes only to the replicas in
+    /// `lost`, because it or its reply can carry a large value. Returns the replicas left out.
+    pub fn resend_lost(
+        &mut self,
+        local: &mut impl Replica<Value = Register<O>>,
+        lost: ReplicaSet,
+    ) -> ReplicaSet {
         let has_caller = match &self.round {
-            Round::Idle | Round::BackedOff => return,
+            Round::Idle | Round::BackedOff => return ReplicaSet::default(),
             Round::Query(query) => !query.reads.is_empty(),
             Round::Prepare(prepare) => !prepare.reads.is_empty() || !self.writes.is_empty(),
             Round::Accept(accept) => {
@@ -359,7 +369,8 @@ impl<O: Object> Coordinator<O> {
         };
         if !has_caller {
             self.round = Round::Idle;
-            return self.start_next_round(local);
+            self.start_next_round(local);
+            return ReplicaSet::default();
         }
         let was_rejected = match &self.round {
             Round::Prepare(prepare) => !prepare.rejected.from().is_empty(),
@@ -376,18 +387,20 @@ impl<O: Object> Coordinator<O> {
             Round::Idle | Round::BackedOff | Round::Query(_) => false,
         };
         if was_rejected {
-            return self.back_off();
+            self.back_off();
+            return ReplicaSet::default();
         }
         let attempt = self.attempt;
         let others = self.group.others();
         let (replied, ask) = match &mut self.round {
-            Round::Idle | Round::BackedOff => return,
+            Round::Idle | Round::BackedOff => return ReplicaSet::default(),
             Round::Query(query) => {
                 let replied = ReplicaSet::of(self.group.me)
                     .union(query.agree.from())
                     .union(query.differ.from());
                 if replied.len() >= self.group.majority() {
-                    return self.write_back(local);
+                    self.write_back(local);
+                    return ReplicaSet::default();
                 }
                 query.asked = others;
                 (replied, ReplicaRequest::GetBallot)
@@ -401,11 +414,17 @@ impl<O: Object> Coordinator<O> {
                 (replied, accept.request(|| local.value()))
             }
         };
-        let to = others.without(replied);
+        let silent = others.without(replied);
+        let skipped = match ask {
+            ReplicaRequest::GetBallot => ReplicaSet::default(),
+            _ => silent.without(lost),
+        };
+        let to = silent.without(skipped);
         if !to.is_empty() {
             self.actions
                 .push(CoordinatorAction::Send { to, attempt, ask });
         }
+        skipped
     }
 
     /// Starts a new round after a [`CoordinatorAction::BackOff`].

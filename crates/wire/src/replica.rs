@@ -166,6 +166,11 @@ pub enum ReplicaMessage<'a> {
     /// The reply to `GetShortcut`. It echoes the request's ballot and operation ID, and adds what
     /// the search of the history found.
     Shortcut(u64, RetryId, BlockShortcut<'a>),
+    /// Asks for a [`ReplicaMessage::ProbeReply`]. Messages are handled in order, so that reply
+    /// shows that earlier requests without a reply were lost, and are not merely queued.
+    Probe(u64),
+    /// The reply to `Probe`, which echoes its number.
+    ProbeReply(u64),
 }
 
 impl ReplicaMessage<'_> {
@@ -191,6 +196,8 @@ impl ReplicaMessage<'_> {
             | ReplicaMessage::MissingParent
             | ReplicaMessage::GetDigest
             | ReplicaMessage::DigestValue(_)
+            | ReplicaMessage::Probe(_)
+            | ReplicaMessage::ProbeReply(_)
             // These ballots are only search keys, and no replica ever stores them.
             | ReplicaMessage::GetShortcut(..)
             | ReplicaMessage::Shortcut(..) => None,
@@ -467,6 +474,8 @@ const PROMISED: u8 = 17;
 const ACCEPT_CHANGE: u8 = 18;
 const ACCEPT_CHANGE_LAZY: u8 = 19;
 const MISSING_PARENT: u8 = 20;
+const PROBE: u8 = 21;
+const PROBE_REPLY: u8 = 22;
 
 impl BlockMessage<'_> {
     /// The minimum encoded length of a message in bytes.
@@ -492,7 +501,9 @@ impl BlockMessage<'_> {
                 | ReplicaMessage::AcceptChangeLazy(_, change) => 8 + change.size(),
                 ReplicaMessage::Ballot(_)
                 | ReplicaMessage::Nack(_)
-                | ReplicaMessage::DigestValue(_) => 8,
+                | ReplicaMessage::DigestValue(_)
+                | ReplicaMessage::Probe(_)
+                | ReplicaMessage::ProbeReply(_) => 8,
                 ReplicaMessage::Accept(_, value)
                 | ReplicaMessage::AcceptLazy(_, value)
                 | ReplicaMessage::Promise(_, value) => 8 + value_len(value),
@@ -552,6 +563,8 @@ impl BlockMessage<'_> {
             ReplicaMessage::Nack(ballot) => (NACK, &[*ballot], None),
             ReplicaMessage::GetDigest => (GET_DIGEST, &[], None),
             ReplicaMessage::DigestValue(digest) => (DIGEST_VALUE, &[*digest], None),
+            ReplicaMessage::Probe(number) => (PROBE, &[*number], None),
+            ReplicaMessage::ProbeReply(number) => (PROBE_REPLY, &[*number], None),
             ReplicaMessage::GetShortcut(ballot, id) => {
                 (GET_SHORTCUT, &[*ballot, id.session, id.number], None)
             }
@@ -767,6 +780,8 @@ impl<'a> BodyReader<'a> {
             NACK => ReplicaMessage::Nack(self.ballot()?),
             GET_DIGEST => ReplicaMessage::GetDigest,
             DIGEST_VALUE => ReplicaMessage::DigestValue(self.u64()?),
+            PROBE => ReplicaMessage::Probe(self.u64()?),
+            PROBE_REPLY => ReplicaMessage::ProbeReply(self.u64()?),
             GET_SHORTCUT => ReplicaMessage::GetShortcut(self.ballot()?, self.retry_id()?),
             SHORTCUT => {
                 ReplicaMessage::Shortcut(self.ballot()?, self.retry_id()?, self.shortcut(results)?)
@@ -1065,6 +1080,8 @@ mod tests {
             ReplicaMessage::Nack(11),
             ReplicaMessage::GetDigest,
             ReplicaMessage::DigestValue(u64::MAX),
+            ReplicaMessage::Probe(3),
+            ReplicaMessage::ProbeReply(u64::MAX),
         ]
     }
 
@@ -1189,7 +1206,7 @@ mod tests {
         );
         assert_eq!(item(PREPARE, 1, 0), Err(Malformed::Reserved));
         assert_eq!(item(ACCEPT, 0, 2), Err(Malformed::Reserved));
-        assert_eq!(item(21, 0, 0), Err(Malformed::Kind(21)));
+        assert_eq!(item(23, 0, 0), Err(Malformed::Kind(23)));
         assert_eq!(Envelope::parse(&[0; 31]).map(drop), Err(Malformed::Short));
     }
 }

@@ -156,6 +156,10 @@ impl Replicas {
             }
             Request::Write { addr, data } => {
                 let parts = self.parts(addr, data.len() as u64)?;
+                // On a congested network, each block counts as a range of its own.
+                let is_throttled = parts.len() > FEW && self.throttle.is_congested();
+                let ranges = if is_throttled { parts.len() } else { 1 };
+                let _admitted = self.admit(ranges, parts.len())?;
                 let ops = parts.iter().map(|part| write_op(request, part, requester));
                 write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
             }
@@ -171,12 +175,13 @@ impl Replicas {
         }
     }
 
-    /// Throttles a request that is scattered over many ranges (or batch items) and blocks. Fails if
-    /// it can't start in time.
+    /// Throttles a request with this many ranges (or batch items) and blocks. Fails if it can't
+    /// start in time.
     fn admit(&self, ranges: usize, blocks: usize) -> Result<Admitted<'_>, RequestError> {
-        self.throttle
-            .admit(ranges, blocks, Instant::now() + OP_TIMEOUT)
-            .ok_or_else(unavailable)
+        let began = Instant::now();
+        let admitted = self.throttle.admit(ranges, blocks, began + OP_TIMEOUT);
+        self.throttle.note_finished(blocks, began);
+        admitted.ok_or_else(unavailable)
     }
 
     /// Starts writing the bytes at `received[data]` to `addr`. Whole blocks aren't copied; they
@@ -188,6 +193,10 @@ impl Replicas {
         data: Range<usize>,
         requester: Requester,
     ) -> Result<StartedOps, RequestError> {
+        // The ordinary path can wait for the throttle.
+        if self.throttle.is_congested() {
+            return Err(unavailable());
+        }
         let request = Request::Write {
             addr,
             data: &received[data.clone()],

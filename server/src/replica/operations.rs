@@ -18,11 +18,12 @@ use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 use super::block_contents::{BlockContents, BlockOpReply, is_known};
 use super::local_replica::LocalReplica;
 use super::receive::with_request;
+use super::resend::InFlight;
 use super::shard::Shard;
 use super::timer::WakeReason;
 use super::{
-    BACK_OFF_US, BlockOp, HOME_BACK_OFF_US, IDLE_COORDINATORS, Membership, OutgoingBatch,
-    RESEND_AFTER, Replicas, rebuild,
+    BACK_OFF_US, BlockOp, HOME_BACK_OFF_US, IDLE_COORDINATORS, Membership, OutgoingBatch, Replicas,
+    rebuild,
 };
 
 /// The outcome of an operation on one block.
@@ -89,6 +90,7 @@ pub(crate) struct StartedOps {
     request: Arc<PendingRequest>,
     /// The block and ID of each operation.
     ops: Vec<(u64, u64)>,
+    began: Instant,
     deadline: Instant,
 }
 
@@ -168,7 +170,7 @@ impl PendingResults {
 
 impl PendingOp {
     /// Returns whether the timer thread should cancel this operation.
-    fn is_overdue(&self, now: Instant) -> bool {
+    pub(super) fn is_overdue(&self, now: Instant) -> bool {
         self.request
             .deadline
             .is_some_and(|deadline| now >= deadline)
@@ -280,6 +282,7 @@ impl Replicas {
         ops: impl ExactSizeIterator<Item = (u64, BlockOp)>,
         deadline: Instant,
     ) -> StartedOps {
+        let began = Instant::now();
         let request = PendingRequest::new(ops.len());
         let mut started = Vec::with_capacity(ops.len());
         self.begin_ops(&membership, ops, &request, |block, id| {
@@ -288,6 +291,7 @@ impl Replicas {
         StartedOps {
             request,
             ops: started,
+            began,
             deadline,
         }
     }
@@ -298,6 +302,7 @@ impl Replicas {
         let StartedOps {
             request,
             ops,
+            began,
             deadline,
         } = started;
         for index in request.wait(deadline) {
@@ -309,6 +314,7 @@ impl Replicas {
                 op.end(result);
             }
         }
+        self.throttle.note_finished(ops.len(), began);
         request.take()
     }
 
@@ -386,7 +392,7 @@ impl Replicas {
             idle,
             history,
             ops,
-            in_flight,
+            resent,
             ..
         } = shard;
         let mut replica = self
@@ -409,6 +415,7 @@ impl Replicas {
         });
         let suspected = out.suspected(home, me);
         coordinator.suspect(suspected);
+        let earlier_attempt = (!coordinator.is_idle()).then(|| coordinator.attempt());
         step(coordinator, &mut replica);
         for gap in &replica.gaps {
             self.request_shortcut(home, block, *gap, out);
@@ -468,12 +475,17 @@ impl Replicas {
             }
         }
         if !coordinator.is_idle() {
-            let due = out.began + RESEND_AFTER;
-            if in_flight.is_empty() {
-                self.timer.set_about(due, block, WakeReason::Resend);
+            let attempt = coordinator.attempt();
+            if earlier_attempt != Some(attempt) {
+                let request = InFlight {
+                    block,
+                    attempt,
+                    checks: 0,
+                };
+                self.schedule_resend(shard, request, out.began);
             }
-            in_flight.push_back((due, block, coordinator.attempt()));
         } else if let Some(coordinator) = coordinators.remove(&block) {
+            resent.remove(&block);
             if coordinator.can_skip_prepare() {
                 self.prepared.insert(replica.block);
             }
@@ -503,32 +515,6 @@ impl Replicas {
                 }
                 WakeReason::BackOff => {}
                 WakeReason::Resend => self.resend(&membership, &mut shard, &mut out),
-            }
-        }
-    }
-
-    /// Resends the shard's messages that have had no reply in time. Also cancels overdue operations
-    /// that no thread is waiting for.
-    fn resend(&self, membership: &Membership, shard: &mut Shard, out: &mut OutgoingBatch<'_>) {
-        let overdue = shard.ops.iter().filter(|(_, op)| op.is_overdue(out.began));
-        let overdue: Vec<u64> = overdue.map(|(id, _)| *id).collect();
-        out.results
-            .extend(overdue.into_iter().filter_map(|id| shard.cancel(id)));
-        let count = shard
-            .in_flight
-            .partition_point(|(due, ..)| *due <= out.began);
-        let due: Vec<_> = shard.in_flight.drain(..count).collect();
-        if let Some((next, block, _)) = shard.in_flight.front() {
-            self.timer.set_about(*next, *block, WakeReason::Resend);
-        }
-        for (_, block, attempt) in due {
-            let Some(coordinator) = shard.coordinators.get(&block) else {
-                continue;
-            };
-            if coordinator.attempt() == attempt && !coordinator.is_idle() {
-                self.coordinate(membership, shard, block, out, |coordinator, replica| {
-                    coordinator.resend(replica)
-                });
             }
         }
     }

@@ -24,7 +24,7 @@ use crate::memory::RequestError;
 /// Number of blocks that we request at a time, which amounts to about a megabyte of replies from
 /// each other replica.
 const WINDOW: usize = 256;
-/// We request blocks again if they haven't arrived after this long.
+/// We request the missing blocks again if none has arrived for this long.
 const RESEND_AFTER: Duration = Duration::from_millis(200);
 /// How often we check that we are still a member of the replica set.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -294,12 +294,11 @@ impl Replicas {
                 }
                 let before = self.progress.lock().blocks;
                 self.request_blocks(&missing);
-                let deadline = Instant::now() + RESEND_AFTER;
                 let mut progress = self.progress.lock();
                 while progress.blocks < before + missing.len() as u64 {
                     if self
                         .progressed
-                        .wait_until(&mut progress, deadline)
+                        .wait_for(&mut progress, RESEND_AFTER)
                         .timed_out()
                     {
                         break;

@@ -57,6 +57,9 @@ impl Replicas {
             // them.
             match &message {
                 Ok(message) if is_deferred && message.payload.changes_replica() => {}
+                // A reply would make the sender take the postponed requests for lost.
+                Ok(message)
+                    if is_deferred && matches!(message.payload, ReplicaMessage::Probe(_)) => {}
                 Ok(message) => self.handle(&membership, &envelope, message, &mut out),
                 Err(error) => return Err(malformed(error)),
             }
@@ -93,6 +96,19 @@ impl Replicas {
             return;
         }
         match incoming(&message.payload) {
+            IncomingMessage::Probe(number) => {
+                let payload = ReplicaMessage::ProbeReply(number);
+                out.push(
+                    envelope.from,
+                    &BlockMessage {
+                        payload,
+                        ..*message
+                    },
+                );
+            }
+            IncomingMessage::ProbeReply(number) => {
+                self.on_probe_reply(membership, from, message, number, out);
+            }
             IncomingMessage::GetDigest => {
                 if let Some(digest) = self.digest(membership, block) {
                     let attempt = message.attempt;
@@ -293,14 +309,16 @@ enum IncomingMessage<'a> {
     Reply(ReplicaReply<Register<BlockContents>>),
     GetDigest,
     Digest(u64),
+    Probe(u64),
+    ProbeReply(u64),
     GetShortcut(Gap),
     Shortcut(Gap, &'a BlockShortcut<'a>),
 }
 
 fn incoming<'a>(payload: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
     use IncomingMessage::{
-        Accept, AcceptChange, AcceptFromSegment, Digest, GetDigest, GetShortcut, Reply, Request,
-        Shortcut,
+        Accept, AcceptChange, AcceptFromSegment, Digest, GetDigest, GetShortcut, Probe, ProbeReply,
+        Reply, Request, Shortcut,
     };
     let ballot = |bits: u64| Ballot::from_bits(bits);
     match payload {
@@ -339,6 +357,8 @@ fn incoming<'a>(payload: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
         ReplicaMessage::Nack(at) => Reply(ReplicaReply::Nack(ballot(*at))),
         ReplicaMessage::GetDigest => GetDigest,
         ReplicaMessage::DigestValue(digest) => Digest(*digest),
+        ReplicaMessage::Probe(number) => Probe(*number),
+        ReplicaMessage::ProbeReply(number) => ProbeReply(*number),
         ReplicaMessage::GetShortcut(at, id) => GetShortcut(shortcut::gap_at(*at, *id)),
         ReplicaMessage::Shortcut(at, id, found) => Shortcut(shortcut::gap_at(*at, *id), found),
     }

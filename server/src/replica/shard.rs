@@ -5,11 +5,12 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
-use mcomp_quorum::{Coordinator, Rebuild, Register};
+use mcomp_quorum::{Coordinator, MAX_REPLICAS, Rebuild, Register};
 
 use super::block_contents::BlockContents;
 use super::history::History;
 use super::operations::PendingOp;
+use super::resend::InFlight;
 
 /// The state of a group of blocks that share one lock.
 #[derive(Debug, Default)]
@@ -22,10 +23,12 @@ pub(super) struct Shard {
     pub(super) history: History,
     /// Operations in progress, by ID.
     pub(super) ops: IdMap<PendingOp>,
-    /// Messages that we will resend unless they get a reply, as (deadline, block, attempt). They
+    /// Messages that we will resend unless they get a reply, each with its deadline. They
     /// are only roughly sorted by deadline, because each thread reads the clock before it locks the
     /// shard.
-    pub(super) in_flight: VecDeque<(Instant, u64, u64)>,
+    pub(super) in_flight: VecDeque<(Instant, InFlight)>,
+    /// How often a block's current coordinator has resent a request to each replica, if ever.
+    pub(super) resent: IdMap<[u64; MAX_REPLICAS as usize]>,
     /// The blocks that we are currently rebuilding from other replicas.
     pub(super) rebuilds: HashMap<u64, Rebuild<Register<BlockContents>>>,
 }

@@ -1,12 +1,15 @@
-//! Applies backpressure to scattered requests, by limiting how many blocks they work on
+//! Applies backpressure to large requests, by limiting how many blocks they work on
 //! concurrently.
 //!
 //! A short list of ranges or batch items can touch a thousand blocks, and each of them takes a
-//! Paxos round with the other replicas. With many such requests, replies would take longer than
-//! `RESEND_AFTER`, and the resulting retransmissions would crowd out useful messages. So we make
-//! these requests queue here, where waiting is free. Small or contiguous requests never wait.
+//! Paxos round with the other replicas. With many such requests, replies would come late, and
+//! the resulting retransmissions and probes would crowd out useful messages. So we make
+//! these requests queue here, where waiting is free. Small requests never wait.
+//!
+//! Contiguous writes are fastest when many overlap, so they queue only while the network is
+//! *congested*. Otherwise they would all share a slow link, and all miss their deadlines.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
@@ -16,12 +19,18 @@ const MAX_BLOCKS: usize = 256;
 /// A request is throttled only if it has more than this many ranges (or batch items) and also
 /// touches more than this many blocks. Clients rely on this value.
 pub(super) const FEW: usize = 8;
+/// If the rounds of a large request take this long, we consider the network congested.
+const SLOW: Duration = Duration::from_millis(500);
+/// How long we do so after the last sign of congestion.
+const CONGESTION: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
     /// Number of blocks that throttled requests are working on. Leaf lock.
     blocks: Mutex<usize>,
     has_room: Condvar,
+    /// Leaf lock.
+    congested_until: Mutex<Option<Instant>>,
 }
 
 /// A permit from the throttle. Its blocks count as in progress until it is dropped.
@@ -31,6 +40,19 @@ pub(super) struct Admitted<'a> {
 }
 
 impl Throttle {
+    pub(super) fn is_congested(&self) -> bool {
+        self.congested_until
+            .lock()
+            .is_some_and(|until| Instant::now() < until)
+    }
+
+    /// Records the end of a request's rounds, or of its wait for a permit.
+    pub(super) fn note_finished(&self, blocks: usize, began: Instant) {
+        if blocks > FEW && began.elapsed() > SLOW {
+            *self.congested_until.lock() = Some(Instant::now() + CONGESTION);
+        }
+    }
+
     /// Waits until a request with this many ranges and blocks is allowed to start. Returns `None`
     /// if the deadline passes first.
     pub(super) fn admit(
@@ -72,5 +94,21 @@ impl Drop for Admitted<'_> {
         if *in_progress < MAX_BLOCKS {
             self.throttle.has_room.notify_one();
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_large_slow_request_is_a_sign_of_congestion() {
+        let throttle = Throttle::default();
+        let long_ago = Instant::now() - 2 * SLOW;
+        throttle.note_finished(FEW, long_ago);
+        throttle.note_finished(MAX_BLOCKS, Instant::now() + CONGESTION);
+        assert!(!throttle.is_congested());
+        throttle.note_finished(MAX_BLOCKS, long_ago);
+        assert!(throttle.is_congested());
     }
 }

@@ -32,8 +32,8 @@ pub(crate) enum Rule {
     HoldKind(Kind),
     /// Data requests of a client wait until the rule changes, and other messages arrive.
     HoldData,
-    /// Those on connections from before this instant wait until the rule changes, as in a proxy that
-    /// is stuck. They arrive then, even if their sender has reset the connection.
+    /// Those on connections from before this instant wait until the rule changes, as in a proxy
+    /// that is stuck. They arrive then, even if their sender has reset the connection.
     HoldOpenedBefore(Instant),
     /// They are lost, and the connection stays open.
     Lose,
@@ -76,6 +76,8 @@ struct NetworkState {
     held: usize,
     /// Number of bytes that have been forwarded.
     received: u64,
+    /// Number of bytes that have been dropped.
+    lost: u64,
     stopped: bool,
 }
 
@@ -89,6 +91,7 @@ impl Network {
             sockets: Vec::new(),
             held: 0,
             received: 0,
+            lost: 0,
             stopped: false,
         });
         let shared = Arc::new(NetworkShared {
@@ -211,6 +214,11 @@ impl Network {
         self.shared.lock().received
     }
 
+    /// Number of bytes that the rules have dropped so far.
+    pub(crate) fn lost_bytes(&self) -> u64 {
+        self.shared.lock().lost
+    }
+
     /// Removes all faults.
     pub(crate) fn heal(&self) {
         self.split(
@@ -321,6 +329,7 @@ impl NetworkShared {
                 _ => false,
             };
             if is_lost || !self.arrives(from, to) {
+                self.lock().lost += frame.len() as u64;
                 continue;
             }
             self.lock().received += frame.len() as u64;

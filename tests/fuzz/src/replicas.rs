@@ -123,6 +123,8 @@ pub fn replica_message_seeds() -> Vec<Seed> {
         ("refused", ReplicaMessage::Nack(11)),
         ("digest", ReplicaMessage::GetDigest),
         ("digested", ReplicaMessage::DigestValue(u64::MAX)),
+        ("probe", ReplicaMessage::Probe(0)),
+        ("probed", ReplicaMessage::ProbeReply(0)),
     ];
     let frame = |payload: ReplicaMessage<'_>| {
         let mut body = Vec::new();

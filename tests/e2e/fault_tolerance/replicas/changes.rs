@@ -135,6 +135,58 @@ fn a_replica_that_has_missed_a_change_gets_the_whole_block() {
     assert!(stored_at(&cluster, 1, 0).1 == expected);
 }
 
+/// Writes through server 0, without the retries of a client.
+fn write_once(cluster: &Cluster, data: &[u8]) -> Status {
+    let hello = raw::hello(cluster, 0, Role::Client);
+    let mut peer = Peer::open(&raw::tcp(cluster, 0), &hello);
+    let body = raw::body(&Request::Write { addr: 0, data });
+    peer.call(Kind::Write as u8, 2, &body).status()
+}
+
+/// Writes until server 0 can skip the prepare phase, so that its next message has the blocks.
+fn prepare_blocks(cluster: &Cluster, len: usize) {
+    wait_until("a write succeeds", || {
+        write_once(cluster, &vec![1; len]) == Status::Ok
+    });
+}
+
+#[test]
+fn blocks_are_not_resent_while_their_replies_are_queued() {
+    let cluster = start("1MiB");
+    let data = vec![2; MIB as usize / 4];
+    prepare_blocks(&cluster, data.len());
+    for server in [1, 2] {
+        cluster
+            .network()
+            .set_rule(server, 0, Rule::HoldKind(Kind::Replicas));
+    }
+    let traffic = traffic_of(&cluster, || {
+        assert_eq!(write_once(&cluster, &data), Status::Unknown)
+    });
+    // Two copies, the probes, and perhaps a late copy of the first write.
+    assert!(traffic < 5 * data.len() as u64, "{traffic} bytes");
+}
+
+#[test]
+fn a_lost_block_is_resent() {
+    let cluster = start("1MiB");
+    let data = vec![2; BLOCK as usize];
+    // On a busy machine, the write might time out before we heal the network.
+    wait_until("a write outlasts the loss", || {
+        prepare_blocks(&cluster, data.len());
+        cluster.network().split(&[&[0], &[1, 2]], Rule::LoseBlocks);
+        let before = cluster.network().lost_bytes();
+        std::thread::scope(|scope| {
+            let write = scope.spawn(|| write_once(&cluster, &data));
+            wait_until("both copies are lost", || {
+                cluster.network().lost_bytes() - before > 2 * BLOCK
+            });
+            cluster.network().heal();
+            write.join().expect("a reply") == Status::Ok
+        })
+    });
+}
+
 /// Ranges are zeroed from back to front, so the ballot of a range's first block changes last.
 #[test]
 fn a_small_allocation_overtakes_a_large_one() {

@@ -9,6 +9,7 @@
 //! replica might have executed it, or still might. It is then
 //! [abandoned](crate::transport::abandoned), so that the client's next call settles it.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{Backoff, CallError, HelperThreads, ReceivedFrame};
@@ -17,7 +18,7 @@ use mcomp_wire::timeouts::{REPLICA_TIMEOUT, SLOW_REPLICA_TIMEOUT};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
 use crate::error::ServerLabel;
-use crate::transport::pipeline::{Pipeline, is_for_other_replica, replica_timeout};
+use crate::transport::pipeline::{Pipeline, is_for_other_replica, replica_timeout, transfer_time};
 use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::retry_ids::RetryIds;
@@ -28,6 +29,8 @@ use crate::{Cause, Cluster, Error, Outcome};
 /// waiting clients doesn't take the CPU away from restarting servers.
 const BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(25), Duration::from_millis(200)).with_jitter(0.8);
+/// The longest backoff on a congested network, as a multiple of the request's transfer time.
+const CONGESTION_BACKOFF: u32 = 5;
 /// Replicas deduplicate a resent request by looking it up in their history of results. If that
 /// history has a gap, a replica can't tell whether the request was executed, and answers "retry ID
 /// expired". Trying again can help, because each attempt makes the replica fill one more gap from
@@ -176,6 +179,7 @@ impl Cluster {
         let mut expired_rounds = 0;
         let mut rounds = 0;
         let mut slow_servers = Vec::new();
+        let mut stalled_servers = BTreeSet::new();
         loop {
             let mut last = None;
             let mut has_expired = false;
@@ -184,6 +188,7 @@ impl Cluster {
             let mut is_alive = false;
             for server in self.replicas_to_try(home)? {
                 let pool = self.pool(server);
+                let attempt_began = Instant::now();
                 let attempt = match self.checkout(server, reconnect_epoch) {
                     Ok(connection) => {
                         request.retry_id.get_or_insert_with(|| retry_ids.next());
@@ -249,6 +254,13 @@ impl Cluster {
                     }
                 }
                 self.check_replicas_not_lost(home)?;
+                if attempt_began.elapsed() > REPLICA_TIMEOUT {
+                    stalled_servers.insert(server);
+                    // A minority might be down, but a slow majority suggests a congested network.
+                    if stalled_servers.len() > self.replicas() as usize / 2 {
+                        self.yield_network(request, deadline)?;
+                    }
+                }
                 if Instant::now() >= deadline {
                     break;
                 }
@@ -271,6 +283,16 @@ impl Cluster {
             }
             rounds += 1;
         }
+    }
+
+    /// Backs off in proportion to the request's size, because resending large requests at once
+    /// would keep the network congested.
+    fn yield_network(&self, request: &OutgoingRequest<'_>, deadline: Instant) -> Result<(), Error> {
+        let left = deadline.saturating_duration_since(Instant::now());
+        let longest = (transfer_time(request) * CONGESTION_BACKOFF).min(left / 2);
+        Ok(self
+            .cancellation()
+            .sleep(longest.mul_f64(fastrand::f64()))?)
     }
 
     /// Whether a replica to which a call has failed to connect since `began` might be running

@@ -816,16 +816,19 @@ pub(crate) fn checked_body<'b>(
 /// than its size suggests. Accumulations are often contended, because many clients add to the same
 /// few blocks.
 pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
-    let (request_len, reply_len) = request.frame_lens();
     let is_slow = request.is_scattered || request.kind == Kind::Accumulate;
     let base = if is_slow {
         SLOW_REPLICA_TIMEOUT
     } else {
         REPLICA_TIMEOUT
     };
-    base + Duration::from_micros(
-        (request_len + reply_len) as u64 * 1_000_000 / MIN_BYTES_PER_SECOND,
-    )
+    base + transfer_time(request)
+}
+
+/// Returns how long `request` and its reply can take to cross a slow network.
+pub(crate) fn transfer_time(request: &OutgoingRequest<'_>) -> Duration {
+    let (request_len, reply_len) = request.frame_lens();
+    Duration::from_micros((request_len + reply_len) as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
 }
 
 /// Whether a request that one replica rejected with this status might succeed on another replica.

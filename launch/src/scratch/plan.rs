@@ -8,7 +8,7 @@ use std::path::Path;
 
 use mcomp_config::{Config, ConfigError, Overrides, format_size};
 use mcomp_server::segment_spec;
-use mcomp_snapshot::SNAPSHOT_KEY_NAME;
+use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME};
 use mcomp_wire::timeouts::scan_allowance;
 
 use super::channel::FreeMemory;
@@ -118,12 +118,16 @@ impl ScratchPlan {
     pub(super) fn fit(&mut self, machine: usize, free: &FreeMemory) -> Result<(), Error> {
         let servers = self.ids_of(machine).len() as u64;
         let mut needed = servers.saturating_mul(self.server_bytes()?);
-        // A resumed job probably needs the room that it had before.
-        if self.snapshots.resume.is_some() && needed <= free.bytes - free.bytes / 8 {
-            return Ok(());
-        }
+        let resume = self.snapshots.resume.as_ref();
+        let earlier_size = resume.map_or(0, |resume| earlier_size(resume, self.servers));
         while needed > free.bytes / 2 && self.size_bytes > self.min_size_bytes {
-            let smaller = (self.size_bytes - self.size_bytes / 8 - 1) / MIB * MIB;
+            let mut smaller = (self.size_bytes - self.size_bytes / 8 - 1) / MIB * MIB;
+            if self.size_bytes > earlier_size {
+                smaller = smaller.max(earlier_size);
+            } else if needed <= free.bytes - free.bytes / 8 {
+                // A resumed job probably needs the room that it had before.
+                break;
+            }
             self.size_bytes = smaller.max(self.min_size_bytes);
             needed = servers.saturating_mul(self.server_bytes()?);
         }
@@ -265,12 +269,13 @@ fn acceptable_sizes(
             format_size(needed.next_multiple_of(MIB)),
         ))),
         Some(size) => Ok(size..=size),
-        None => {
-            // On fewer servers, the job should still get as much memory in total as it had.
-            let same_total = resume.total_bytes().div_ceil(u64::from(servers) * MIB) * MIB;
-            Ok(needed..=needed.max(same_total).max(DEFAULT_SIZE))
-        }
+        None => Ok(needed..=needed.max(earlier_size(resume, servers)).max(DEFAULT_SIZE)),
     }
+}
+
+/// Returns the size at which `servers` have as much memory in total as the saved cluster had.
+fn earlier_size(resume: &Resume, servers: u32) -> u64 {
+    resume.total_bytes().div_ceil(u64::from(servers) * MIB) * MIB
 }
 
 fn argument_of(key: &str) -> &str {

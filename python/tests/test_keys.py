@@ -69,6 +69,7 @@ def zero_in_a_batch(array):
         lambda array: array.write(..., da.zeros(4, chunks=2)),
         lambda array: mcomp.xarray.write(array.name[:-2], xr.Dataset({"v": ("x", np.zeros(4))})),
         lambda array: array.write([3, 0, -3, 2], 0),
+        lambda array: array.write(..., np.full(4, np.nan)),
         zero_in_a_batch,
     ],
 )
@@ -76,6 +77,9 @@ def test_a_reset_warns_of_the_keys_of_any_client(name, reset):
     mcomp.xarray.put(name, xr.Dataset({"v": ("x", np.zeros(4))}))
     array = mcomp.attach(f"{name}/v")
     reset(array)
+    # These use up the lookups for new data, but a reset must still look.
+    for _ in range(40):
+        array[:] = np.arange(4)
     with mcomp.connect() as other:
         other.attach(array.name).add_at(0, 1, once="key")
     array[1:] = 0
@@ -93,6 +97,8 @@ def test_a_copy_in_place_of_an_array_warns_of_its_keys(name):
         (lambda a: a.to_dask() + 0, None),
         (lambda _: mcomp.snapshot()[name], None),
         (lambda a: a[:], None),
+        (lambda a: a.read(), None),
+        (lambda a: a.__copy__(), None),
         (lambda _: mcomp.get(name), None),
         (lambda _: mcomp.snapshot()[name][...], None),
         (lambda a: a[:].copy(), 2),

@@ -28,25 +28,9 @@ from mcomp import _core, _display, _mapping_registry, _named_bytes, _pickles
 from mcomp._errors import Error, MapError, UsageError, make
 from mcomp._places import find_again, handle_of
 from mcomp._shards import Placement
-from mcomp._storage import _annotations, _label, _transfer, _variable
+from mcomp._storage import _annotations, _label, _loaded, _transfer, _variable
 from mcomp._storage._index import Kind
 from mcomp._storage._view import View
-
-_MAX_WHOLE_READS = 4096
-
-_whole_reads: dict[tuple[str, int], tuple[int, bytes]] = {}
-"""By name and size, the `_fingerprint` of the latest result that might be a whole array."""
-
-
-def was_read_from(name: str, value: NDArray[Any]) -> bool:
-    """Return whether an ndarray is the latest result of reading all of the array `name`."""
-    return _whole_reads.get((name, value.size)) == _fingerprint(value)
-
-
-def _fingerprint(value: NDArray[Any]) -> tuple[int, bytes]:
-    # Python reuses IDs. A weak reference would be exact, but would make `ndarray.resize` fail.
-    start = value.ravel("K")[: 64 // (value.itemsize or 1)].tobytes() if value.flags.forc else b""
-    return id(value), start
 
 
 class Storage:
@@ -275,21 +259,14 @@ class Storage:
     def read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
         """Read the elements of a view into `out`, and return that."""
         _transfer.read(self.handle, *view.in_memory_order(out, self.order), self.name)
-        # Asking for the length of an array that can grow would cost a round trip.
-        capacity = self.capacity
-        if capacity is None:
-            might_be_whole = view.shape == self.whole.shape
-        else:
-            might_be_whole = view.offset == capacity.offset and view.shape[1:] == capacity.shape[1:]
-        if might_be_whole:
-            if len(_whole_reads) >= _MAX_WHOLE_READS:
-                _whole_reads.clear()
-            _whole_reads[self.name, out.size] = _fingerprint(out)
         return out
 
     def __getitem__(self, index: Any) -> NDArray[Any]:
         view = self.whole.select(index)
-        return self.read(view, self.zeros(view))
+        found = self.read(view, self.zeros(view))
+        if index is ...:
+            _loaded.remember(self.name, found)
+        return found
 
     def mapped_bytes(self, mode: str, *, prefetch: bool) -> memoryview:
         """Map our bytes into this process, or reuse an existing mapping."""

@@ -16,17 +16,24 @@ import numpy as np
 from mcomp import _core, _keys, _tasks
 from mcomp._errors import Error, KeysWarning, NotFoundError, RerunWarning, UsageError
 from mcomp._named_bytes import ARRAY
-from mcomp._storage._storage import Storage, was_read_from
+from mcomp._storage import _loaded, _transfer
+from mcomp._storage._storage import Storage
 from mcomp._write._sources import Source, of_storage
 from mcomp._write._write import Write
 
 _LOOKUP_SECONDS = 3
 """How long a write waits to learn whether there are keys. The write itself needs no Raft quorum."""
 
-_BURST = 16
-"""How often in a row we look up an array's keys. After that, we do so once a second."""
-
 _OUTAGE_SECONDS = 60
+"""How long we make no more lookups for an array after one has failed."""
+
+_BURST = 16
+"""How often in a row we look up keys after an update that is no reset. Then it is once a second."""
+
+_SAMPLED_ELEMENTS = 61
+"""A prime, so that the samples of a table rarely all come from its first column."""
+
+_failed_at: weakref.WeakKeyDictionary[_core.Cluster, float] = weakref.WeakKeyDictionary()
 
 _paid_until: weakref.WeakKeyDictionary[_core.Cluster, float] = weakref.WeakKeyDictionary()
 """A leaky bucket for each handle: the time at which its recent lookups no longer count."""
@@ -55,35 +62,45 @@ def check_addition(write: Write, is_lazy: bool) -> None:
         _tasks.warn(RerunWarning(message))
 
 
-def check_reset(array: Storage, *, may_ask: bool) -> None:
-    """Warn if an array that an assignment overwrites completely has keys.
+def check_reset(array: Storage, value: object, *, may_sample: bool = True) -> None:
+    """Warn if an array that has been overwritten completely with `value` has keys.
 
-    Only the Raft leader knows the keys of other processes, so we limit the rate of our lookups: a
-    simulation might overwrite an array in each step. Without `may_ask`, we only notice keys that
-    this process has seen.
+    Only the Raft leader knows the keys of other processes. We ask it after each reset. But a
+    simulation might store new data in each step, so for such values we limit the rate of our
+    lookups. Without `may_sample`, they only warn of keys that this process has seen.
     """
     now = time.monotonic()
-    debt = max(_paid_until.get(array.handle, now) - now, 0)
-    if _keys.keys_of(array.handle, array.layout).were_in_use:
-        # Only an outage leaves more debt than this.
-        if debt > _BURST + 1:
-            return
-    elif may_ask and debt < _BURST:
-        _paid_until[array.handle] = now + debt + 1
-    else:
+    if now < _failed_at.get(array.handle, -math.inf) + _OUTAGE_SECONDS:
         return
+    if _is_new_data(value) and not _keys.keys_of(array.handle, array.layout).were_in_use:
+        debt = max(_paid_until.get(array.handle, now) - now, 0)
+        if not may_sample or debt >= _BURST:
+            return
+        _paid_until[array.handle] = now + debt + 1
     try:
         if array.handle.last_child(_LOOKUP_SECONDS) is None:
             return
         finding = "keeps its keys, so calls with those keys will add nothing"
     except (ConnectionError, TimeoutError, BlockingIOError):
-        _paid_until[array.handle] = now + _BURST + _OUTAGE_SECONDS
+        _failed_at[array.handle] = now
         finding = "keeps any keys that it has, which could not be looked up without a Raft leader"
     except Error:
         # The array is gone, and its keys with it.
         return
     remedy = "to start again, call its forget() first"
     _tasks.warn(KeysWarning(f"all of {array.name!r} is overwritten, but it {finding}: {remedy}"))
+
+
+def _is_new_data(value: object) -> bool:
+    """Return whether a value is an ndarray that doesn't repeat one element, as a reset would."""
+    if not isinstance(value, np.ndarray) or value.size < 2:
+        return False
+    # Comparing every element would slow down large writes. A miss only costs a lookup.
+    sample = np.asarray(value).squeeze().flat[:: value.size // _SAMPLED_ELEMENTS + 1]
+    if sample.dtype.char in "gGV" and not sample.dtype.hasobject:
+        sample = _transfer.copy_of(sample)
+        _transfer.clear_padding(sample)
+    return sample[1:].tobytes() != sample[:-1].tobytes()
 
 
 def outgrown(
@@ -106,7 +123,7 @@ def outgrown(
 
 def loaded_from(core: _core.Cluster, name: str, value: object) -> list[Source]:
     """Return the replaced array as a source, if `value` came from reading all of that name."""
-    if type(value) is not np.ndarray or not was_read_from(name, value):
+    if type(value) is not np.ndarray or not _loaded.is_copy_of(name, value):
         return []
     # Zeros are a fresh start, wherever they came from.
     if np.count_nonzero(value) and (old := core.find(name)) is not None:

@@ -57,15 +57,15 @@ def update(
     else:
         _executor.run([_checks.checked(write, value)])
     if operation == "assign" and write.covers(array):
-        _key_checks.check_reset(array, may_ask=True)
+        _key_checks.check_reset(array, value)
 
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
     write = write_to(array, index, "assign")
     if write.covers(array):
-        # A signal exists to save a round trip, so we don't spend one on looking up keys.
-        _key_checks.check_reset(array, may_ask=False)
+        # A signal exists to save a round trip, so we only spend one on a reset.
+        _key_checks.check_reset(array, value, may_sample=False)
     if type(value) not in _PLAIN_TYPES or getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
         copy = _checks.checked(write, value)
         nbytes = copy.source.nbytes
@@ -87,16 +87,9 @@ def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) 
     if write.operation == "add":
         _key_checks.check_addition(write, is_lazy=False)
     elif write.covers(array):
-        # A batch exists to save round trips, so we only spend one on a fill.
-        _key_checks.check_reset(array, may_ask=_is_fill(value))
+        # A batch exists to save round trips, so we only spend one on a reset.
+        _key_checks.check_reset(array, value, may_sample=False)
     value = _masks_and_units.marked_if_plain(value)
     if type(value) not in _PLAIN_TYPES:
         value = _checks.checked(write, value).source.load()
     return write.batch_item(value, handle, copy=True)
-
-
-def _is_fill(value: Any) -> bool:
-    """Return whether a value is a scalar, or an ndarray of zeros."""
-    if type(value) is np.ndarray:
-        return not np.count_nonzero(value)
-    return type(value) in _masks_and_units.SCALARS

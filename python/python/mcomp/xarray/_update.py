@@ -63,7 +63,7 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
     for key, copy in zip(keys, copies, strict=True):
         array = stored.variables[key].array
         if copy.write.covers(array):
-            _key_checks.check_reset(array, may_ask=True)
+            _key_checks.check_reset(array, copy.source.data)
 
 
 def _copy_to(

@@ -1185,7 +1185,7 @@ mod tests {
             .1
             .filter_map(Result::ok)
             .collect();
-        assert_eq!(whole.len(), 20);
+        assert_eq!(whole.len(), payloads(&value).len() - 1);
     }
 
     #[test]

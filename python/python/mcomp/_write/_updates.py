@@ -63,9 +63,9 @@ def update(
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
     write = write_to(array, index, "assign")
-    if write.covers(array):
-        # A signal exists to save a round trip, so we only spend one on a reset.
-        _key_checks.check_reset(array, value, may_sample=False)
+    # A signal exists to save a round trip, so we only spend one if this process has seen keys.
+    if write.covers(array) and _keys.keys_of(array.handle, array.layout).were_in_use:
+        _key_checks.check_reset(array, value)
     if type(value) not in _PLAIN_TYPES or getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
         copy = _checks.checked(write, value)
         nbytes = copy.source.nbytes

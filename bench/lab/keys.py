@@ -72,7 +72,14 @@ def count_write_traffic():
 
     dask.config.set(scheduler="synchronous")
     relay = Relay()
-    array = mcomp.connect(relay.config).create("data", 9)
+    cluster = mcomp.connect(relay.config)
+    array = cluster.create("data", 9)
+    layers = [cluster.create(f"layer{number}", 9) for number in range(20)]
+
+    def fill_layers():
+        with cluster.batch() as batch:
+            for layer in layers:
+                batch.set(layer, ..., 0)
 
     def assign(index, value):
         return relay.round_trips(lambda: array.write(index, value))
@@ -81,6 +88,7 @@ def count_write_traffic():
     return [
         Row("filling part of an array: round trips", assign(slice(8), 0), at_most=1),
         Row("filling all of it: round trips", assign(..., 0), at_most=2),
+        Row("filling 20 arrays in a batch: round trips", relay.round_trips(fill_layers), at_most=2),
         Row(
             "a Dask chunk: round trips",
             max(one, two / 2),

@@ -336,12 +336,28 @@ impl Cluster {
         self.fenced(fence)
     }
 
-    /// Returns the allocation's last child, waiting for at most `timeout` seconds. The children of
-    /// an array are its key tables.
-    fn last_child(&self, py: Python<'_>, timeout: f64) -> PyResult<Option<Allocation>> {
-        let timeout = duration(timeout)?;
-        let child = self.access(py, |client| client.last_child_within(timeout))?;
+    /// Returns the allocation's last child. The children of an array are its key tables.
+    fn last_child(&self, py: Python<'_>) -> PyResult<Option<Allocation>> {
+        let child = self.access(py, Client::last_child)?;
         Ok(child.map(Allocation))
+    }
+
+    /// Returns whether each allocation has children, waiting for at most `timeout` seconds.
+    fn have_children(
+        &self,
+        py: Python<'_>,
+        allocations: Vec<PyRef<'_, Allocation>>,
+        timeout: f64,
+    ) -> PyResult<Vec<bool>> {
+        let timeout = duration(timeout)?;
+        let mut parents = Vec::new();
+        for allocation in allocations {
+            parents.push(meta::ParentId {
+                addr: allocation.0.addr,
+                generation: allocation.0.generation,
+            });
+        }
+        self.access(py, |client| client.have_children(&parents, timeout))
     }
 
     /// Returns the servers that store the allocation, in the order of its contents.

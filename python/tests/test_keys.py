@@ -1,18 +1,21 @@
 """An array's keys and its values stay together, or the user is told."""
 
+import itertools
 import json
 import threading
+import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import dask
 import dask.array as da
 import mcomp
 import numpy as np
+import pandas as pd
 import pytest
 import xarray as xr
 from mcomp._write._write import Write
 from mcomp.errors import KeyReusedError, KeysWarning, RerunWarning
-from support import ROOT
+from support import ROOT, command, wait_until
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
 
@@ -52,13 +55,18 @@ def test_a_call_stores_the_pinned_claim(name, example):
         array.add_at(index, da.from_array(values, example["chunks"]), once=key)
     else:
         array.add_at(index, values, once=key)
-    stored = mcomp.raw.read(name) + mcomp.raw.read(array._storage.handle.last_child(60))
+    stored = mcomp.raw.read(name) + mcomp.raw.read(array._storage.handle.last_child())
     assert int(example["claim"], 16).to_bytes(16, "little") in stored
 
 
-def zero_in_a_batch(array):
+def reset_in_a_batch(array):
     with mcomp.batch() as batch:
-        batch.set(array, ..., 0)
+        batch.set(array, ..., np.arange(4))
+
+
+def reset_and_signal(array):
+    ready = mcomp.create(f"{array.name[:-2]}-ready", 1, "i8", exist_ok=True)
+    array.write(..., np.arange(4), signal=(ready, 0))
 
 
 @pytest.mark.parametrize(
@@ -69,17 +77,16 @@ def zero_in_a_batch(array):
         lambda array: array.write(..., da.zeros(4, chunks=2)),
         lambda array: mcomp.xarray.write(array.name[:-2], xr.Dataset({"v": ("x", np.zeros(4))})),
         lambda array: array.write([3, 0, -3, 2], 0),
-        lambda array: array.write(..., np.full(4, np.nan)),
-        zero_in_a_batch,
+        lambda array: array.write(..., np.arange(4)),
+        reset_in_a_batch,
+        reset_and_signal,
     ],
 )
 def test_a_reset_warns_of_the_keys_of_any_client(name, reset):
     mcomp.xarray.put(name, xr.Dataset({"v": ("x", np.zeros(4))}))
     array = mcomp.attach(f"{name}/v")
-    reset(array)
-    # These use up the lookups for new data, but a reset must still look.
     for _ in range(40):
-        array[:] = np.arange(4)
+        reset(array)
     with mcomp.connect() as other:
         other.attach(array.name).add_at(0, 1, once="key")
     array[1:] = 0
@@ -89,6 +96,78 @@ def test_a_reset_warns_of_the_keys_of_any_client(name, reset):
     assert array.pending(["key"]) == []
     array.forget()
     reset(array)
+
+
+@pytest.mark.parametrize("order", "CF")
+@pytest.mark.parametrize("shape", [(1,), (2,), (1, 2), (2, 2), (2, 2, 2)], ids=str)
+def test_an_index_warns_exactly_if_it_selects_every_element(name, shape, order):
+    array = mcomp.create(name, shape, order=order)
+    array.add_at(0, 1, once="key")
+    basic = [0, np.int64(-1), ..., None, slice(1), slice(None, None, -1)]
+    lists = [[0, 0], [1, -1], [-1, 0], [[0], [1]], [0, 0, 1, 1], [0, 1, 0, 1], pd.Index([1, 0])]
+    masks = [True, [True, True], [True, False], np.ones((2, 2), bool)]
+    parts = basic + lists + masks
+    for index in [*parts, *itertools.product(parts, parts)]:
+        is_selected = np.zeros(shape, bool)
+        try:
+            is_selected[index] = True
+        except IndexError:
+            continue
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            array[index] = 0
+        assert len(caught) == is_selected.all(), index
+
+
+def test_only_all_fields_together_are_a_reset(name):
+    records = mcomp.create(name, 0, [("x", "f8"), ("y", "f8", 3)], maxshape=2)
+    records.append(np.zeros(1, records.dtype), once="key")
+    for index in 0, "x", "y", ["y"]:
+        records[index] = 0
+    with pytest.warns(KeysWarning):
+        records[["y", "x"]] = 0
+
+
+def test_a_batch_warns_once_of_each_reset_array_with_earlier_keys(name):
+    unused, old, new = (mcomp.create(f"{name}/{end}", 4) for end in ("unused", "old", "new"))
+    old.add_at(0, 1, once="key")
+
+    def reset_and_add():
+        with mcomp.batch() as batch:
+            for array in unused, old, new, old:
+                batch.set(array, ..., 0)
+            batch.add_at(new, 0, 1, once="key")
+
+    with pytest.warns(KeysWarning, match=old.name) as caught:
+        reset_and_add()
+    assert len(caught) == 1
+
+
+def test_resets_from_many_threads_find_no_keys(name):
+    array = mcomp.create(name, 4)
+    with ThreadPoolExecutor(64) as pool:
+        list(pool.map(reset_in_a_batch, [array] * 1000))
+    assert array[:].tolist() == [0, 1, 2, 3]
+
+
+def test_without_a_raft_leader_each_reset_is_written_and_warns():
+    with mcomp.scratch(3, "1MiB"):
+        array = mcomp.create("sums", 4, server=0)
+        array.add_at(0, 1, once="key")
+        command("kill", "1")
+        command("kill", "2")
+        for value in 7, 8:
+            with pytest.warns(KeysWarning, match="could not be looked up"):
+                array[:] = value
+            assert array[:].tolist() == [value] * 4
+        command("start", "1")
+        array.forget()
+
+        def resets_quietly():
+            with warnings.catch_warnings(record=True, action="always") as caught:
+                array[:] = 0
+            return not caught
+
+        wait_until(resets_quietly)
 
 
 def test_a_copy_in_place_of_an_array_warns_of_its_keys(name):

@@ -31,17 +31,19 @@ def fewest_round_trips(call):
 
 def signal_and_meet():
     near, counters = (
-        mcomp.create("near", (256, 512), "f8", server=0),
+        mcomp.create("near", (257, 512), "f8", server=0),
         mcomp.create("counters", 2, "i8", server=0),
     )
     far = mcomp.create("far", (256, 512), "f8", server=1)
+    small = mcomp.create("small", 8, server=0)
     # Without its session, the process sends no heartbeats.
     mcomp._default.close()
     with ThreadPoolExecutor(PARTIES) as pool:
         calls = {
             "row": lambda: near.write(0, np.ones(512), signal=(counters, 0)),
             "column": lambda: near.write((..., 0), 1, signal=(counters, 0)),
-            "1 MiB": lambda: near.write(..., 1, signal=(counters, 0)),
+            "1 MiB": lambda: near.write(slice(256), 1, signal=(counters, 0)),
+            "whole array": lambda: small.write(..., 1, signal=(counters, 0)),
             "two servers": lambda: far.write(0, 1, signal=(counters, 0)),
             "wait": lambda: counters.wait(0, 0, TIMEOUT),
             "barrier": lambda: list(
@@ -62,11 +64,12 @@ def test_signals_take_one_round_trip_and_barriers_two(monkeypatch):
         os.environ.get("MCOMP_TEST_LIBRARIES", str(ROOT / "target/debug")),
         prepend=os.pathsep,
     )
-    # The last party of a barrier does not wait.
+    # The last party of a barrier does not wait. Overwriting a whole array looks for its keys.
     assert lab.run(serve) == {
         "row": 1,
         "column": 1,
         "1 MiB": 1,
+        "whole array": 2,
         "two servers": 2,
         "wait": 1,
         "barrier": 2 * PARTIES - 1,

@@ -112,11 +112,6 @@ impl Keys {
         Ok(keys.iter().map(is_pending).collect())
     }
 
-    /// Whether the array had keys when this process last used them. This sends no message.
-    pub fn were_in_use(&self) -> bool {
-        !self.known.load().0.is_empty()
-    }
-
     /// Returns the number of keys in use, whether or not their calls have finished. This reads all
     /// slots, which is about 50 bytes for each key.
     pub fn count(&self) -> Result<u64, Error> {

@@ -12,6 +12,9 @@ use uuid::Uuid;
 use super::session::send_command;
 use crate::{Cluster, Error};
 
+/// An encoded [`ParentId`] has at most 20 bytes, so this many fit into one control message.
+const PARENTS_PER_QUERY: usize = 2048;
+
 impl Cluster {
     /// Returns the children of this [handle](Cluster::open)'s allocation, in the order of their
     /// creation. The list is linearizable. Use [`Cluster::open_allocation`] to access a child.
@@ -21,15 +24,15 @@ impl Cluster {
     /// - [`Status::NotFound`]: this handle's allocation no longer exists.
     /// - [`Error::Usage`]: this is not a handle.
     pub fn children(&self) -> Result<Vec<Allocation>, Error> {
-        let mut page = self.children_page(0, Duration::MAX)?;
+        let mut page = self.children_page(0)?;
         let mut children = std::mem::take(&mut page.children);
         while !page.is_last {
             let version = page.version;
-            page = self.children_page(children.len() as u32, Duration::MAX)?;
+            page = self.children_page(children.len() as u32)?;
             if page.version != version {
                 // The list has changed since our previous page, so start again.
                 children.clear();
-                page = self.children_page(0, Duration::MAX)?;
+                page = self.children_page(0)?;
             }
             children.append(&mut page.children);
         }
@@ -42,13 +45,34 @@ impl Cluster {
     ///
     /// The errors of [`Cluster::children`].
     pub fn last_child(&self) -> Result<Option<Allocation>, Error> {
-        self.last_child_within(Duration::MAX)
+        Ok(self.children_page(u32::MAX)?.children.pop())
     }
 
-    /// Like [`Cluster::last_child`], but gives up after `timeout`, if that is shorter than the
-    /// client's.
-    pub fn last_child_within(&self, timeout: Duration) -> Result<Option<Allocation>, Error> {
-        Ok(self.children_page(u32::MAX, timeout)?.children.pop())
+    /// Returns, for each allocation, whether it still exists and has children. This takes one round
+    /// trip for up to 2,048 allocations, and each flag is linearizable.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no Raft leader answers within `timeout`, or the client's if that is shorter.
+    pub fn have_children(
+        &self,
+        parents: &[ParentId],
+        timeout: Duration,
+    ) -> Result<Vec<bool>, Error> {
+        let timeout = timeout.min(self.pool(0).timeout());
+        let mut flags = Vec::new();
+        for page in parents.chunks(PARENTS_PER_QUERY) {
+            let query = Query::HaveChildren {
+                parents: page.to_vec(),
+            };
+            match self.query_within(&query, timeout)? {
+                QueryResult::HaveChildren(found) if found.len() == page.len() => {
+                    flags.extend(found)
+                }
+                _ => return Err(self.unexpected_reply()),
+            }
+        }
+        Ok(flags)
     }
 
     /// Allocates zeroed memory as the next *child* of this [handle](Cluster::open)'s allocation, if
@@ -78,7 +102,7 @@ impl Cluster {
         // children are freed. A delayed copy of the command would then add its child a second time.
         let ChildrenPage {
             version, children, ..
-        } = self.children_page(u32::MAX, Duration::MAX)?;
+        } = self.children_page(u32::MAX)?;
         if children.last().map(|child| child.generation) != after {
             return Ok(false);
         }
@@ -110,10 +134,9 @@ impl Cluster {
         Ok(())
     }
 
-    fn children_page(&self, from: u32, timeout: Duration) -> Result<ChildrenPage, Error> {
+    fn children_page(&self, from: u32) -> Result<ChildrenPage, Error> {
         let parent = self.parent_id()?;
-        let timeout = timeout.min(self.pool(0).timeout());
-        match self.query_within(&Query::Children { parent, from }, timeout)? {
+        match self.query(&Query::Children { parent, from })? {
             QueryResult::Children(Some(page)) => Ok(page),
             QueryResult::Children(None) => Err(Error::not_found(parent.gone_message())),
             _ => Err(self.unexpected_reply()),

@@ -92,6 +92,10 @@ impl MetadataState {
             Query::Children { parent, from } => {
                 QueryResult::Children(self.children_page(*parent, *from))
             }
+            Query::HaveChildren { parents } => {
+                let flags = parents.iter().map(|parent| self.has_children(*parent));
+                QueryResult::HaveChildren(flags.collect())
+            }
             Query::Changes { from, all_until } => {
                 QueryResult::Changes(self.changes(*from, *all_until))
             }
@@ -145,6 +149,10 @@ impl MetadataState {
             children,
             is_last: addrs.next().is_none(),
         })
+    }
+
+    fn has_children(&self, parent: ParentId) -> bool {
+        self.find_parent(parent).is_ok() && self.child_count(parent.addr) > 0
     }
 
     /// Takes as many allocations from `addrs` as fit into one reply.

@@ -942,6 +942,11 @@ pub enum Query {
         /// child.
         from: u32,
     },
+    /// Asks which of several allocations have children.
+    HaveChildren {
+        /// The allocations. One that no longer exists has no children.
+        parents: Vec<ParentId>,
+    },
 }
 
 /// The reply to a [`Query`].
@@ -989,6 +994,8 @@ pub enum QueryResult {
     Snapshots(SnapshotRecords),
     /// One page of an allocation's children, or `None` if that allocation no longer exists.
     Children(Option<ChildrenPage>),
+    /// One flag for each allocation of [`Query::HaveChildren`], in the same order.
+    HaveChildren(Vec<bool>),
 }
 
 /// One page of an allocation's children, in reply to [`Query::Children`].

@@ -77,6 +77,8 @@ class Batch:  # numpydoc ignore=PR01
         self._getters: dict[int, Callable[[], Any]] = {}
         # For the position of each modification, what it changes, and its argument `once`.
         self._writes: dict[int, tuple[str, Any]] = {}
+        # The arrays that an operation overwrites completely, by their generations.
+        self._overwritten: dict[int, Storage] = {}
 
     def __enter__(self) -> Batch:
         self._is_open = True
@@ -88,6 +90,8 @@ class Batch:  # numpydoc ignore=PR01
         items = self._items
         getters = self._getters
         writes = self._writes
+        overwritten = list(self._overwritten.values())
+        self._overwritten = {}
         self._writes = {}
         self._items = []
         self._getters = {}
@@ -95,6 +99,11 @@ class Batch:  # numpydoc ignore=PR01
         self._find.cache_clear()
         if exception is not None:
             return
+        # We look for keys first, because the batch itself might use new ones after the reset.
+        if overwritten:
+            from mcomp._write import _key_checks
+
+            _key_checks.check_reset(overwritten)
         results = self._core.batch(items)
         # False stands for an addition that its key has made unnecessary.
         self.results = [None if result is False else result for result in results]
@@ -187,6 +196,12 @@ class Batch:  # numpydoc ignore=PR01
         ValueError
             If the array is read-only, or in the same cases as `get`.
 
+        Warns
+        -----
+        KeysWarning
+            On leaving the `with` block, as in `Array.write`. All assignments to whole arrays share
+            one more round trip, which looks for their keys.
+
         Examples
         --------
         >>> grid = mcomp.create("grid", (2, 2), "i4")
@@ -264,8 +279,12 @@ class Batch:  # numpydoc ignore=PR01
     ) -> _core._BatchItem:
         _, updates = _array_code()
         handle = self._handle_of(array)
-        write = updates.write_to(self._rows_for(array._storage, index), index, operation, key)
-        return updates.batch_item(array._storage, write, value, handle)
+        storage = array._storage
+        write = updates.write_to(self._rows_for(storage, index), index, operation, key)
+        item = updates.batch_item(write, value, handle)
+        if operation == "assign" and write.covers(storage):
+            self._overwritten[storage.allocation.generation] = storage
+        return item
 
     def _check_open(self) -> None:
         if not self._is_open:

@@ -92,11 +92,6 @@ impl Keys {
 
 #[pymethods]
 impl Keys {
-    #[getter]
-    fn were_in_use(&self) -> bool {
-        self.keys.were_in_use()
-    }
-
     /// Returns whether an earlier call with the key had finished, so that nothing was added.
     fn add(
         &self,

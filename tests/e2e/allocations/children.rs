@@ -5,9 +5,10 @@ use std::fs;
 use std::path::Path;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
 use mcomp_client::array::{Array, ArraySpec, Placement};
-use mcomp_client::meta::{Allocation, AllocationSpec, LOST};
+use mcomp_client::meta::{Allocation, AllocationSpec, LOST, ParentId};
 use mcomp_client::{Cluster as Client, Error, Status};
 use mcomp_snapshot::file::Chain;
 use serde_json::Value;
@@ -245,4 +246,26 @@ fn an_array_refuses_keys_after_an_accepted_loss_until_it_forgets_them() {
     array.forget().unwrap();
     add(&array).unwrap();
     assert_eq!(array.all().unwrap().to_vec::<i64>().unwrap(), [1; 1024]);
+}
+
+#[test]
+fn one_call_tells_which_of_many_allocations_have_children() {
+    let cluster = setup().start();
+    let handle = create_parent(&cluster);
+    let child = add_child(&handle, "text");
+    let id = |addr, generation| ParentId { addr, generation };
+    let parent = handle.allocation().unwrap();
+    let mut ids = vec![
+        id(parent.addr, parent.generation),
+        id(child.addr, child.generation),
+        id(parent.addr, parent.generation + 1),
+    ];
+    // These have the longest encoding, and need several queries.
+    ids.resize(5000, id(u64::MAX, u64::MAX));
+    ids.push(ids[0]);
+
+    let flags = handle.have_children(&ids, Duration::MAX).unwrap();
+
+    let expected: Vec<bool> = ids.iter().map(|id| *id == ids[0]).collect();
+    assert_eq!(flags, expected);
 }

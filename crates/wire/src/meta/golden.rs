@@ -470,6 +470,15 @@ fn golden_children() {
         &[&[10], &[1], &[4], &[1], &allocation_bytes(), &[1]],
     );
     same(&QueryResult::Children(None), &[&[10], &[0]]);
+    let parents = vec![parent];
+    same(
+        &Query::HaveChildren { parents },
+        &[&[15], &[1], &[0xac, 2, 9]],
+    );
+    same(
+        &QueryResult::HaveChildren(vec![true, false]),
+        &[&[11], &[2], &[1, 0]],
+    );
 }
 
 #[test]

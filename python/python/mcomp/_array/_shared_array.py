@@ -478,6 +478,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         -----
         KeysWarning
             If you assign to all of an array that has keys from ``once=``. Call `forget` first.
+            Looking for keys costs each assignment to a whole array one more round trip, even if
+            the array has only one element.
 
         Notes
         -----
@@ -508,12 +510,12 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Examples
         --------
-        >>> halo = mcomp.create("halo", 3)
+        >>> halo = mcomp.create("halo", (2, 3))
         >>> ready = mcomp.create("ready", 1, "i8")
-        >>> halo.write(..., 1.5, signal=(ready, 0))
+        >>> halo.write(0, 1.5, signal=(ready, 0))
         >>> ready.wait(0, seen=0, timeout=60)  # usually in another process
         1
-        >>> halo[:]
+        >>> halo[0]
         array([1.5, 1.5, 1.5])
         """
         if signal is None:

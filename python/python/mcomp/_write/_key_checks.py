@@ -8,15 +8,23 @@ from __future__ import annotations
 import math
 import time
 import weakref
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 
 import numpy as np
 
 from mcomp import _core, _keys, _tasks
-from mcomp._errors import Error, KeysWarning, NotFoundError, RerunWarning, UsageError
+from mcomp._errors import (
+    ClusterLostError,
+    Error,
+    KeysWarning,
+    NotFoundError,
+    RerunWarning,
+    RestoredError,
+    UsageError,
+)
 from mcomp._named_bytes import ARRAY
-from mcomp._storage import _loaded, _transfer
+from mcomp._storage import _loaded
 from mcomp._storage._storage import Storage
 from mcomp._write._sources import Source, of_storage
 from mcomp._write._write import Write
@@ -24,19 +32,14 @@ from mcomp._write._write import Write
 _LOOKUP_SECONDS = 3
 """How long a write waits to learn whether there are keys. The write itself needs no Raft quorum."""
 
-_OUTAGE_SECONDS = 60
-"""How long we make no more lookups for an array after one has failed."""
+_OUTAGE_LOOKUP_SECONDS = 0.05
+"""How long it waits during an outage, so that a program without a quorum keeps running."""
 
-_BURST = 16
-"""How often in a row we look up keys after an update that is no reset. Then it is once a second."""
+_OUTAGE_SECONDS = 20
+"""How long we assume an outage after a failed lookup, unless another one succeeds."""
 
-_SAMPLED_ELEMENTS = 61
-"""A prime, so that the samples of a table rarely all come from its first column."""
-
-_failed_at: weakref.WeakKeyDictionary[_core.Cluster, float] = weakref.WeakKeyDictionary()
-
-_paid_until: weakref.WeakKeyDictionary[_core.Cluster, float] = weakref.WeakKeyDictionary()
-"""A leaky bucket for each handle: the time at which its recent lookups no longer count."""
+_outage_ends: dict[str, float] = {}
+"""The monotonic time until which we assume an outage, by the name of the cluster."""
 
 _warned_of_replicas: weakref.WeakSet[_core.Cluster] = weakref.WeakSet()
 
@@ -62,45 +65,43 @@ def check_addition(write: Write, is_lazy: bool) -> None:
         _tasks.warn(RerunWarning(message))
 
 
-def check_reset(array: Storage, value: object, *, may_sample: bool = True) -> None:
-    """Warn if an array that has been overwritten completely with `value` has keys.
+def check_reset(arrays: Sequence[Storage]) -> None:
+    """Warn about those arrays that have keys, because a call overwrites them completely.
 
-    Only the Raft leader knows the keys of other processes. We ask it after each reset. But a
-    simulation might store new data in each step, so for such values we limit the rate of our
-    lookups. Without `may_sample`, they only warn of keys that this process has seen.
+    Any process might have used a key, so we ask the metadata, in one round trip for all arrays.
     """
-    now = time.monotonic()
-    if now < _failed_at.get(array.handle, -math.inf) + _OUTAGE_SECONDS:
+    if not arrays:
         return
-    if _is_new_data(value) and not _keys.keys_of(array.handle, array.layout).were_in_use:
-        debt = max(_paid_until.get(array.handle, now) - now, 0)
-        if not may_sample or debt >= _BURST:
-            return
-        _paid_until[array.handle] = now + debt + 1
+    finding = "keeps its keys, so calls with those keys will add nothing"
+    flags = _have_keys(arrays)
+    if flags is None:
+        finding = "keeps any keys that it has, which could not be looked up (see mcomp.status())"
+        flags = [True] * len(arrays)
+    for array, might_have_keys in zip(arrays, flags, strict=True):
+        if might_have_keys:
+            message = (
+                f"all of {array.name!r} is being overwritten, but it {finding}: to start again, "
+                "call its forget() first"
+            )
+            _tasks.warn(KeysWarning(message))
+
+
+def _have_keys(arrays: Sequence[Storage]) -> list[bool] | None:
+    """Return whether each of a cluster's arrays has keys, or None if we could not find out."""
+    handle = arrays[0].handle
+    is_outage = time.monotonic() < _outage_ends.get(handle.name, -math.inf)
+    timeout = _OUTAGE_LOOKUP_SECONDS if is_outage else _LOOKUP_SECONDS
     try:
-        if array.handle.last_child(_LOOKUP_SECONDS) is None:
-            return
-        finding = "keeps its keys, so calls with those keys will add nothing"
-    except (ConnectionError, TimeoutError, BlockingIOError):
-        _failed_at[array.handle] = now
-        finding = "keeps any keys that it has, which could not be looked up without a Raft leader"
+        flags = handle.have_children([array.allocation for array in arrays], timeout)
+    except (ClusterLostError, RestoredError):
+        # The keys no longer matter, and a warning would distract from the error of the next write.
+        return [False] * len(arrays)
     except Error:
-        # The array is gone, and its keys with it.
-        return
-    remedy = "to start again, call its forget() first"
-    _tasks.warn(KeysWarning(f"all of {array.name!r} is overwritten, but it {finding}: {remedy}"))
-
-
-def _is_new_data(value: object) -> bool:
-    """Return whether a value is an ndarray that doesn't repeat one element, as a reset would."""
-    if not isinstance(value, np.ndarray) or value.size < 2:
-        return False
-    # Comparing every element would slow down large writes. A miss only costs a lookup.
-    sample = np.asarray(value).squeeze().flat[:: value.size // _SAMPLED_ELEMENTS + 1]
-    if sample.dtype.char in "gGV" and not sample.dtype.hasobject:
-        sample = _transfer.copy_of(sample)
-        _transfer.clear_padding(sample)
-    return sample[1:].tobytes() != sample[:-1].tobytes()
+        if not is_outage:
+            _outage_ends[handle.name] = time.monotonic() + _OUTAGE_SECONDS
+        return None
+    _outage_ends.pop(handle.name, None)
+    return flags
 
 
 def outgrown(
@@ -144,7 +145,7 @@ def check_replacement(name: str, sources: Iterable[Source]) -> None:
             if array.name != name and array.membership is not None:
                 handle, dataset = array.membership.dataset()
                 owners[dataset.generation] = handle
-    if any(handle.last_child(math.inf) for handle in owners.values()):
+    if any(handle.last_child() for handle in owners.values()):
         message = (
             f"{name!r} is replaced by a copy without its keys, so finished calls count again: "
             "ask pending() beforehand, and run only those. To go back to a snapshot with its keys, "

@@ -51,21 +51,23 @@ def update(
     write = write_to(array, index, operation, key)
     if operation == "add":
         _key_checks.check_addition(write, write.has_lazy_index or _sources.is_lazy(value))
+    # We decide this first, because the index might be a mapping of the array that we overwrite.
+    is_reset = operation == "assign" and write.covers(array)
     value = _masks_and_units.marked_if_plain(value)
     if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
         write.apply(value, array.handle)
     else:
         _executor.run([_checks.checked(write, value)])
-    if operation == "assign" and write.covers(array):
-        _key_checks.check_reset(array, value)
+    if is_reset:
+        _key_checks.check_reset([array])
 
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
     write = write_to(array, index, "assign")
-    # A signal exists to save a round trip, so we only spend one if this process has seen keys.
-    if write.covers(array) and _keys.keys_of(array.handle, array.layout).were_in_use:
-        _key_checks.check_reset(array, value)
+    # We look first, because the receiver of the signal might start to use keys at once.
+    if write.covers(array):
+        _key_checks.check_reset([array])
     if type(value) not in _PLAIN_TYPES or getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
         copy = _checks.checked(write, value)
         nbytes = copy.source.nbytes
@@ -77,8 +79,8 @@ def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.
     _signals.write(array.handle, *write.in_memory_order(write.convert(value)), array.name, counter)
 
 
-def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) -> _core._BatchItem:
-    """Return a write to `array` as the operation of a `Batch`, with a copy of its value."""
+def batch_item(write: Write, value: Any, handle: _core.Cluster) -> _core._BatchItem:
+    """Return a write as the operation of a `Batch`, with a copy of its value."""
     if write.has_lazy_index or (write.operation == "add" and _sources.is_lazy(value)):
         raise TypeError(
             "a batch can't add Dask arrays, because their chunks are added on the workers: "
@@ -86,9 +88,6 @@ def batch_item(array: Storage, write: Write, value: Any, handle: _core.Cluster) 
         )
     if write.operation == "add":
         _key_checks.check_addition(write, is_lazy=False)
-    elif write.covers(array):
-        # A batch exists to save round trips, so we only spend one on a reset.
-        _key_checks.check_reset(array, value, may_sample=False)
     value = _masks_and_units.marked_if_plain(value)
     if type(value) not in _PLAIN_TYPES:
         value = _checks.checked(write, value).source.load()

@@ -15,6 +15,7 @@ from mcomp import _core, _keys, _mapping_registry, _tasks
 from mcomp._casts import _convert
 from mcomp._errors import make
 from mcomp._storage import _index, _transfer, _variable
+from mcomp._storage._index import Kind
 from mcomp._storage._storage import Storage
 from mcomp._storage._view import View
 from mcomp._write import _accumulate, _assignment
@@ -50,28 +51,19 @@ class Write:
 
     def covers(self, array: Storage) -> bool:
         """Return whether we select all of the array that `target` was frozen from."""
+        whole = self.target.whole
+        if array.rows is not None:
+            return False
+        # One row is not all of an array that can grow, even while there is no other.
+        is_row = type(self.index) is int or isinstance(self.index, np.integer)
+        if is_row and (whole.shape[:1] != (1,) or array.capacity is not None):
+            return False
         view = self.view
-        # Writing one row is no reset, even if there is no other.
-        if type(self.index) is int or array.rows is not None:
+        if not view.nbytes >= whole.nbytes > 0:
             return False
-        if view.kind is _index.Kind.ARRAYS:
-            # Index arrays can repeat an element, so their size alone proves nothing.
-            return view.size >= self.target.whole.size > 0 and self._lists_all_rows()
-        is_element = not view.shape and array.ndim > 0
-        return not is_element and view.size == self.target.whole.size > 0
-
-    def _lists_all_rows(self) -> bool:
-        first, *rest = self.index if isinstance(self.index, tuple) else (self.index,)
-        has_whole_rows = all(
-            part is ... or (type(part) is slice and part == np.s_[:]) for part in rest
-        )
-        if not (has_whole_rows and isinstance(first, (list, range, np.ndarray))):
-            return False
-        is_listed = np.zeros(self.target.shape[:1], bool)
-        rows = np.asarray(first)
-        if rows.dtype.kind in "iu":
-            is_listed[rows] = True
-        return bool(is_listed.all())
+        if view.kind is Kind.FIELDS:
+            return view.dtype.fields == whole.dtype.fields
+        return view.distinct_size() * view.dtype.itemsize == whole.nbytes
 
     def piece(self, box: Box) -> Write:
         """Return the write for a part of the selection."""

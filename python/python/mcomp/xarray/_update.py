@@ -60,10 +60,12 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
     copies = _prepare([_copy_to(stored, arrays, key, region, given[key]) for key in keys])
     stored.before_write(keys)
     _executor.run(copies)
+    overwritten = []
     for key, copy in zip(keys, copies, strict=True):
         array = stored.variables[key].array
         if copy.write.covers(array):
-            _key_checks.check_reset(array, copy.source.data)
+            overwritten.append(array)
+    _key_checks.check_reset(overwritten)
 
 
 def _copy_to(

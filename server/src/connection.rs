@@ -174,6 +174,9 @@ impl ServedConnection {
         match end {
             ConnectionEnd::Peer => {
                 self.report(&io::ErrorKind::UnexpectedEof.into());
+                // A peer that has closed only its sending half still waits for the replies that we
+                // have just collected. If the peer is gone, there is nobody to tell of the error.
+                let _ = self.flush();
             }
             ConnectionEnd::Rejected => self.drain_and_close(),
             ConnectionEnd::Stopping => self.announce_stop(),

@@ -5,12 +5,15 @@
 
 use std::time::{Duration, Instant};
 
-use mcomp_client::meta::AllocationSpec;
+use mcomp_client::meta::{AllocationSpec, Command, CommandRequest};
 use mcomp_client::{Cluster as Client, Error, Options, Session};
+use mcomp_wire::{Kind, Role, Status, control};
+use uuid::Uuid;
 
 use super::leader::{leader_of, min_duration, one_leader, stable_leader};
 use super::{allocation_table, session_of};
 use crate::harness::{Cluster, Rule, Setup, TIMEOUT, pause_between_polls, wait_until};
+use crate::raw::{Frame, Peer, hello, tcp};
 
 const K: u64 = 64 << 10;
 
@@ -254,4 +257,21 @@ fn a_leader_that_cannot_send_is_replaced() {
             }
         });
     }
+}
+
+/// The server only starts to wait for the command's result when it reads the end of the requests.
+#[test]
+fn a_half_closed_connection_learns_that_its_command_timed_out() {
+    let cluster = Setup::new(3, "64KiB").start_servers();
+    cluster.wait_until_serving();
+    let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));
+    cluster.freeze_server(1);
+    cluster.freeze_server(2);
+    let command = CommandRequest::without_session(Command::OpenSession {
+        token: Uuid::new_v4(),
+        ttl_ms: 10_000,
+    });
+    peer.request(Kind::Command as u8, 2, &control::encode(&command));
+    let statuses: Vec<Status> = peer.finish().iter().map(Frame::status).collect();
+    assert_eq!(statuses, [Status::Unavailable]);
 }

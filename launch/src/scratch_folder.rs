@@ -443,7 +443,10 @@ impl Drop for Presence {
         self.unlink_segments();
         // Release our lock first, or the cluster would still look alive. If the folder was deleted
         // since the last repair, we create it again so that the cleanup below runs.
-        drop(self.folder.create());
+        if let Ok((node_daemons, _)) = self.folder.create() {
+            // Closing isn't enough, because the child of a concurrent fork shares the lock.
+            let _ = node_daemons.unlock();
+        }
         let _ = self.node_daemons.unlock();
         let _ = self.folder.try_remove(TIMEOUT, || {
             if !self.spares_pagers {

@@ -74,6 +74,13 @@ impl Job {
             .collect())
     }
 
+    /// Waits until all servers reply. We ask for a checksum, because a read would copy from the
+    /// segments, which outlive their servers.
+    pub(super) fn await_servers(&self) -> Result<(), Error> {
+        let pairs = self.pairs.handle();
+        pairs.checksum(0, pairs.size()).map(drop)
+    }
+
     /// Checks that the shared counts equal a serial count of the part of `file` that the first
     /// `tasks` tasks cover. Returns the number of pairs.
     pub(super) fn check(&self, file: &[u8], tasks: u64) -> anyhow::Result<u64> {

@@ -30,6 +30,10 @@ const KILLED_SERVER: u32 = 1;
 const TASKS_BEFORE: u64 = 20;
 const TASKS_DURING: u64 = 24;
 
+/// Settings of both clusters. By default, the snapshot processes and pagers give up on a server
+/// after a few seconds, and a busy machine can stall a process for that long.
+const SECTIONS: &str = "[client]\ntimeout = \"30s\"\nconnect_timeout = \"30s\"\n";
+
 /// How many bytes of the stored file we compare at a time.
 const PART_BYTES: u64 = 1 << 20;
 
@@ -137,6 +141,7 @@ impl<'a> DemoSteps<'a> {
             size: Some(input::server_bytes(file_bytes, servers)),
             snapshots: Some(folder.path().to_owned()),
             resume,
+            sections: SECTIONS.to_owned(),
             ..ScratchOptions::default()
         };
         let scratch = ScratchCluster::start(&options)?;
@@ -181,6 +186,8 @@ impl<'a> DemoSteps<'a> {
         kill_process(server, Signal::KILL)
             .map_err(|error| CliError::io("kill a server", &error.into()))?;
         running.pool.wait()?;
+        // The workers might have finished before the kill, and a snapshot fails without the server.
+        running.job.await_servers()?;
         let pairs = running.job.check(&self.file, TASKS_BEFORE)?;
 
         let text = format!("its byte pairs into a shared array: {TASKS_BEFORE} of {TASKS} tasks");

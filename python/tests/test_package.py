@@ -5,8 +5,10 @@ scripts/packaging/wheel also compiles and installs them.
 
 import re
 import shutil
+import subprocess
 import sys
 
+from mcomp import _command
 from support import ROOT, command, run
 
 
@@ -23,7 +25,7 @@ def test_the_source_package_has_all_files_of_the_build(tmp_path):
     ]
     assert included
     assert [file for file in included if not file.is_file()] == []
-    for file in ["backend/mcomp_build.py", "run/preload/Cargo.toml"]:
+    for file in ["backend/mcomp_build.py", "python/_mcomp_command.py", "run/preload/Cargo.toml"]:
         assert list(tmp_path.glob(f"*/{file}"))
 
 
@@ -42,3 +44,13 @@ def test_the_command_of_the_package_shares_memory_of_other_programs():
         )
         == "hello"
     )
+
+
+def test_the_command_starts_without_importing_the_package():
+    # Every process of a cluster would pay for that import.
+    line = [sys.executable, "-X", "importtime", _command.path(), "--version"]
+    result = subprocess.run(line, capture_output=True, text=True, check=True)
+    assert result.stdout.startswith("mcomp ")
+    imported = re.findall(r"\| +(\S+)$", result.stderr, re.MULTILINE)
+    assert "_mcomp_command" in imported
+    assert "mcomp" not in imported

@@ -39,12 +39,12 @@ impl ServerHealth {
     /// Returns `true` if the server is unresponsive and a probe is due. The caller must then probe
     /// the server in the background. Only one caller per interval gets `true`.
     pub(crate) fn take_probe(&self) -> bool {
+        !self.is_healthy() && self.take_probe_at(now_ms())
+    }
+
+    fn take_probe_at(&self, now: u64) -> bool {
         let at = self.probe_at_ms.load(Ordering::Relaxed);
-        if at == 0 {
-            return false;
-        }
-        let now = now_ms();
-        if now < at {
+        if at == 0 || now < at {
             return false;
         }
         let next = now + PROBE_INTERVAL_MS;
@@ -75,10 +75,12 @@ mod tests {
     fn a_failed_server_is_avoided_until_it_replies() {
         let health = ServerHealth::default();
         assert!(health.is_healthy() && !health.take_probe());
+        let too_early = now_ms() + PROBE_INTERVAL_MS - 1;
         health.record_failure();
-        assert!(!health.is_healthy() && !health.take_probe());
+        assert!(!health.is_healthy() && !health.take_probe_at(too_early));
         health.probe_at_ms.store(1, Ordering::Relaxed);
-        assert_eq!([health.take_probe(), health.take_probe()], [true, false]);
+        assert!(health.take_probe());
+        assert!(!health.take_probe_at(too_early));
         assert!(!health.is_healthy(), "the probe has no reply yet");
         health.record_reply();
         assert!(health.is_healthy());

@@ -63,7 +63,7 @@ use cleanup::{CleanupReport, ExistingSegments};
 use control::ControlServer;
 use local_processes::LocalProcesses;
 use run::RunLoop;
-use supervisor::{Launch, Supervisor, SupervisorEvent};
+use supervisor::{Launch, STOP_TIMEOUT, Supervisor, SupervisorEvent};
 use wait_ready::{ClusterReadiness, NotReady};
 
 /// How long a starting child can go without [progress](StartProgress). We add some time for each
@@ -175,6 +175,7 @@ fn launch(config: &Config, child_flags: &[OsString], messages: Messages) -> Resu
         flags,
         messages,
         ignores_job_signals: false,
+        stop_timeout: STOP_TIMEOUT,
     })
 }
 

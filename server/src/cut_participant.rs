@@ -710,8 +710,10 @@ impl Control {
 
 #[cfg(test)]
 mod tests {
+    use mcomp_test_support::wait::TIMEOUT;
+
     use super::*;
-    use crate::test_support::{DEADLOCK, Scratch};
+    use crate::test_support::Scratch;
 
     const MASTER: u64 = 1;
 
@@ -722,8 +724,8 @@ mod tests {
             None,
             Arc::default(),
             LogControl::without_driver(),
-            DEADLOCK,
-            DEADLOCK,
+            TIMEOUT,
+            TIMEOUT,
         )
     }
 

@@ -433,8 +433,10 @@ fn stale_epoch(restore_epoch: u64, epoch: u64) -> RequestError {
 mod tests {
     use std::sync::mpsc::channel;
 
+    use mcomp_test_support::wait::TIMEOUT;
+
     use super::*;
-    use crate::test_support::{DEADLOCK, Scratch, enter};
+    use crate::test_support::{Scratch, enter};
 
     const RESTORE: Uuid = Uuid::from_u128(1);
 
@@ -611,7 +613,7 @@ mod tests {
                     .send(restores.admit(other_id, true).is_err())
                     .unwrap();
             });
-            let is_rejected = results.recv_timeout(DEADLOCK);
+            let is_rejected = results.recv_timeout(TIMEOUT);
             // Ends the restore's wait, even if the request got no reply.
             other.busy.end();
             assert_eq!(

@@ -36,7 +36,7 @@ const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_HANDSHAKES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping server waits for the connection threads to exit after it has shut their
 /// sockets down.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a new server waits for the previous one to exit and release the segment.
 const PREVIOUS_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -499,7 +499,7 @@ fn open_memory(
     spec: &SegmentSpec,
 ) -> Result<(Segment, Opened), StartError> {
     SavedMemory::beside(&config.metadata_file(options.id)).load(spec)?;
-    let (segment, opened) = open_segment(spec)?;
+    let (segment, opened) = open_segment(spec, PREVIOUS_EXIT_TIMEOUT)?;
     let (segment, opened) = discard_if_torn(spec, segment, opened)?;
     if options.is_invited {
         segment.retire_and_unlink()?;
@@ -508,10 +508,10 @@ fn open_memory(
     Ok((segment, opened))
 }
 
-/// Opens the segment. If another process holds it, waits briefly, because that may be a server that
-/// was just stopped or killed and is still exiting.
-fn open_segment(spec: &SegmentSpec) -> Result<(Segment, Opened), StartError> {
-    let deadline = Instant::now() + PREVIOUS_EXIT_TIMEOUT;
+/// Opens the segment. If another process holds it, waits up to `timeout`, because that may be a
+/// server that was just stopped or killed and is still exiting.
+fn open_segment(spec: &SegmentSpec, timeout: Duration) -> Result<(Segment, Opened), StartError> {
+    let deadline = Instant::now() + timeout;
     loop {
         match Segment::open(spec) {
             // `Segment::open` sleeps while it waits for the lock, so this loop does not spin.
@@ -588,6 +588,7 @@ fn start_http(
 #[cfg(test)]
 mod tests {
     use mcomp_test_support::scratch::Shape;
+    use mcomp_test_support::wait::TIMEOUT;
 
     use super::*;
     use crate::test_support::{Running, one_server};
@@ -649,7 +650,7 @@ mod tests {
         let spec = segment_spec(&cluster.config(), 0);
         let previous = Segment::open(&spec).unwrap();
         std::thread::scope(|scope| {
-            let next = scope.spawn(|| open_segment(&spec));
+            let next = scope.spawn(|| open_segment(&spec, TIMEOUT));
             // Hold the segment for longer than a single `Segment::open` waits for it.
             let attempt = Segment::open(&spec);
             assert!(matches!(attempt, Err(ShmError::Busy { .. })));

@@ -1,14 +1,14 @@
 //! Segments and servers for the tests of this crate, which delete their files.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use mcomp_config::Config;
 use mcomp_net::{
     ConnectError, Connection, Credentials, Endpoint, PeerOrigin, Timeouts, Watchdog, WatchdogLimits,
 };
-use mcomp_shm::{Segment, SegmentSpec};
+use mcomp_shm::{MemoryState, Segment, SegmentSpec};
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
+use mcomp_test_support::wait::{TIMEOUT, wait_until};
 use mcomp_wire::Role;
 use mcomp_wire::control::Hello;
 use uuid::Uuid;
@@ -19,9 +19,6 @@ use crate::{Server, ServerOptions};
 
 /// Size of each memory.
 pub(crate) const K_BYTES: u64 = 64 << 10;
-
-/// Timeout that is long enough for any machine. A test that reaches it has found a deadlock.
-pub(crate) const DEADLOCK: Duration = Duration::from_secs(60);
 
 /// A segment without replicas.
 pub(crate) struct Scratch {
@@ -50,18 +47,22 @@ impl Scratch {
 /// Configures a cluster of one server, and starts nothing.
 pub(crate) fn one_server() -> ScratchCluster {
     let cluster = ScratchCluster::create().expect("a scratch cluster");
-    cluster.write_config(&Shape::new(1, K_BYTES));
+    // With the default limits, the server would disconnect a test that stalls for a few seconds.
+    let mut shape = Shape::new(1, K_BYTES).with("[limits]");
+    for key in ["handshake_timeout", "frame_timeout", "write_timeout"] {
+        shape = shape.with(&format!("{key} = \"{}s\"", TIMEOUT.as_secs()));
+    }
+    cluster.write_config(&shape);
     cluster
 }
 
 /// Adds a connection of a user.
 pub(crate) fn enter(connections: &Arc<Connections>) -> ConnectionGuard {
-    let limit = DEADLOCK;
     let limits = WatchdogLimits {
-        handshake: limit,
-        frame: limit,
-        write: limit,
-        request: limit,
+        handshake: TIMEOUT,
+        frame: TIMEOUT,
+        write: TIMEOUT,
+        request: TIMEOUT,
     };
     let watchdog = Watchdog::start(limits).expect("a thread");
     connections
@@ -89,6 +90,10 @@ impl Running {
         let cluster = one_server();
         let config = cluster.config();
         let server = Server::start_with(&config, options, spawn).expect("a server");
+        // The start waits only briefly for the metadata log, which has to accept the new memory.
+        wait_until("the memory is open", || {
+            server.context.memory_state() == MemoryState::Accepted
+        });
         Running {
             config,
             server,
@@ -130,8 +135,8 @@ impl Running {
             endpoint,
             &hello,
             Timeouts {
-                connect: DEADLOCK,
-                request: DEADLOCK,
+                connect: TIMEOUT,
+                request: TIMEOUT,
             },
             Credentials::default(),
         )

@@ -38,6 +38,7 @@ pub(crate) fn spawn(name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<Jo
 /// The threads that serve a server's connections.
 pub(crate) struct ThreadPool {
     spawn: SpawnThread,
+    idle_timeout: Duration,
     /// The idle threads and their jobs. No other lock is acquired while this one is held.
     state: Mutex<ThreadPoolState>,
     /// Signalled when a job is queued, and at shutdown.
@@ -56,8 +57,13 @@ struct ThreadPoolState {
 
 impl ThreadPool {
     pub(crate) fn new(spawn: SpawnThread) -> Arc<ThreadPool> {
+        ThreadPool::with_idle_timeout(spawn, IDLE_TIMEOUT)
+    }
+
+    fn with_idle_timeout(spawn: SpawnThread, idle_timeout: Duration) -> Arc<ThreadPool> {
         Arc::new(ThreadPool {
             spawn,
+            idle_timeout,
             state: Mutex::default(),
             changed: Condvar::new(),
         })
@@ -99,7 +105,7 @@ impl ThreadPool {
             return None;
         }
         state.idle += 1;
-        let deadline = Instant::now() + IDLE_TIMEOUT;
+        let deadline = Instant::now() + self.idle_timeout;
         while state.jobs.is_empty() && !state.is_shut_down {
             if self.changed.wait_until(&mut state, deadline).timed_out() {
                 break;
@@ -120,19 +126,24 @@ impl fmt::Debug for ThreadPool {
 mod tests {
     use std::sync::Barrier;
     use std::sync::mpsc::channel;
-    use std::thread::{ThreadId, current, yield_now};
+    use std::thread::{ThreadId, current};
+
+    use mcomp_test_support::wait::wait_until;
 
     use super::*;
 
+    /// A pool whose idle threads don't exit until it is shut down.
+    fn patient_pool() -> Arc<ThreadPool> {
+        ThreadPool::with_idle_timeout(spawn, Duration::from_secs(3600))
+    }
+
     fn wait_for_idle(pool: &ThreadPool, count: usize) {
-        while pool.state.lock().idle != count {
-            yield_now();
-        }
+        wait_until("the threads are idle", || pool.state.lock().idle == count);
     }
 
     #[test]
     fn successive_connections_share_a_thread() {
-        let pool = ThreadPool::new(spawn);
+        let pool = patient_pool();
         let (sender, ids) = channel();
         let threads: Vec<ThreadId> = (0..3)
             .map(|_| {
@@ -148,15 +159,13 @@ mod tests {
         assert_eq!(threads, [threads[0]; 3]);
         pool.shut_down();
         // Each thread holds a reference to the pool until it ends.
-        while Arc::strong_count(&pool) > 1 {
-            yield_now();
-        }
+        wait_until("the thread has exited", || Arc::strong_count(&pool) == 1);
     }
 
     /// Each connection ends only when all are served, and some threads are idle when they arrive.
     #[test]
     fn no_connection_waits_for_another_to_end() {
-        let pool = ThreadPool::new(spawn);
+        let pool = patient_pool();
         for count in [MAX_IDLE / 2, 4 * MAX_IDLE] {
             let all = Arc::new(Barrier::new(count + 1));
             for _ in 0..count {

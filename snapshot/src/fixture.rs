@@ -4,18 +4,15 @@ use std::io::Write;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Sender, channel};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
 use mcomp_net::{
     Connection, Credentials, Endpoint, Listener, ReceiveBuffer, Stream, Timeouts, begin_frame,
     finish_frame,
 };
+use mcomp_test_support::wait::TIMEOUT;
 use mcomp_wire::control::{self, Hello, Welcome};
 use mcomp_wire::{Header, Role, flags, limits};
 use uuid::Uuid;
-
-/// Long enough for any machine. A test that waits for so long has found a deadlock.
-const DEADLOCK: Duration = Duration::from_secs(60);
 
 /// A server or snapshot process that serves one connection. It keeps the connection open until it
 /// is dropped.
@@ -32,7 +29,8 @@ pub(crate) struct PeerEnd {
 }
 
 impl TestPeer {
-    /// Calls `serve` with the first request after the handshake.
+    /// Calls `serve` with the first request after the handshake. A test that gives up at a time
+    /// limit may close the connection before it sends one, and then `serve` isn't called.
     pub(crate) fn start(serve: impl FnOnce(&mut PeerEnd, Header) + Send + 'static) -> TestPeer {
         static NEXT: AtomicU32 = AtomicU32::new(1);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
@@ -48,10 +46,11 @@ impl TestPeer {
                 stream,
                 input: ReceiveBuffer::new(limits::MAX_BODY),
             };
-            let hello = peer.receive();
+            let hello = peer.receive().expect("the test sends HELLO");
             peer.reply(hello, &control::encode(&welcome()));
-            let request = peer.receive();
-            serve(&mut peer, request);
+            if let Some(request) = peer.receive() {
+                serve(&mut peer, request);
+            }
             // The connection stays open until the peer is dropped.
             let _ = left.recv();
         });
@@ -76,8 +75,8 @@ impl TestPeer {
             socket_users: None,
         };
         let timeouts = Timeouts {
-            connect: DEADLOCK,
-            request: DEADLOCK,
+            connect: TIMEOUT,
+            request: TIMEOUT,
         };
         Connection::open(&self.endpoint, &hello, timeouts, Credentials::default())
             .expect("the peer listens")
@@ -119,15 +118,14 @@ impl PeerEnd {
         self.stream.write_all(&out).expect("the test reads");
     }
 
-    fn receive(&mut self) -> Header {
+    /// Returns the header of the next frame, or `None` if the test has closed the connection.
+    fn receive(&mut self) -> Option<Header> {
         loop {
-            match self.input.take().expect("a frame") {
-                Some(frame) => return frame.header,
-                None => assert_ne!(
-                    self.input.fill(&mut self.stream).expect("bytes"),
-                    0,
-                    "the test has closed the connection"
-                ),
+            if let Some(frame) = self.input.take().expect("a frame") {
+                return Some(frame.header);
+            }
+            if self.input.fill(&mut self.stream).expect("bytes") == 0 {
+                return None;
             }
         }
     }

@@ -174,6 +174,8 @@ mod tests {
         let later = now + Duration::from_secs(2);
         a.span = Some((now + Duration::from_secs(1), later));
         b.span = Some((now, now));
+        // The clock might not have ticked between the failures above.
+        a.first_error.as_mut().unwrap().0 = later;
         a.merge(b);
         assert_eq!(
             (a.reads, a.writes, a.operations(), a.errors()),

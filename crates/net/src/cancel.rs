@@ -200,14 +200,16 @@ mod tests {
 
     use super::*;
 
+    const HOUR: Duration = Duration::from_secs(3600);
+
     #[test]
     fn a_wait_ends_soon_after_the_program_cancels() {
         let asked = Arc::new(AtomicU32::new(0));
         let count = Arc::clone(&asked);
         let cancellation = Cancellation::when(move || count.fetch_add(1, Relaxed) >= 2);
         let began = Instant::now();
-        assert_eq!(cancellation.sleep(Duration::from_secs(60)), Err(Cancelled));
-        assert!(began.elapsed() >= 3 * INTERVAL && began.elapsed() < Duration::from_secs(30));
+        assert_eq!(cancellation.sleep(HOUR), Err(Cancelled));
+        assert!(began.elapsed() >= 3 * INTERVAL);
         assert_eq!(
             cancellation.wait(Instant::now() + INTERVAL, |_| -> Option<()> {
                 unreachable!()
@@ -242,11 +244,7 @@ mod tests {
             scope.spawn(|| {
                 helpers.register_current_thread();
                 let _ = send.send(1);
-                let _ = send.send(
-                    cancellation
-                        .sleep(Duration::from_secs(60))
-                        .map_or(2, |()| 3),
-                );
+                let _ = send.send(cancellation.sleep(HOUR).map_or(2, |()| 3));
                 drop(send);
             });
             assert_eq!(

@@ -174,9 +174,9 @@ pub fn own_user() -> u32 {
 mod tests {
     use std::net::{TcpListener, TcpStream};
     use std::os::unix::net::UnixStream;
-    use std::time::Duration;
 
     use mcomp_test_support::skip::is_root_or_skip;
+    use mcomp_test_support::wait::TIMEOUT;
     use rustix::process::Uid;
     use rustix::thread::set_thread_res_uid;
 
@@ -226,7 +226,7 @@ mod tests {
             let endpoint = listener
                 .tcp_address()
                 .map_or(endpoint, |address| Endpoint::Tcp(address.to_string()));
-            let stream = Stream::connect(&endpoint, Duration::from_secs(10)).unwrap();
+            let stream = Stream::connect(&endpoint, TIMEOUT).unwrap();
             let error = check_server_user(&stream, Credentials::default()).unwrap_err();
             assert!(
                 error.to_string().contains("belongs to user 65534"),

@@ -187,6 +187,7 @@ mod tests {
 
     use mcomp_test_support::skip::is_root_or_skip;
     use mcomp_test_support::stranger::{Grip, hold_name};
+    use mcomp_test_support::wait::TIMEOUT;
 
     use super::*;
 
@@ -317,7 +318,7 @@ mod tests {
         );
         std::thread::scope(|scope| {
             scope.spawn(|| listener.accept().unwrap());
-            within(Duration::from_secs(60)).unwrap();
+            within(TIMEOUT).unwrap();
         });
     }
 }

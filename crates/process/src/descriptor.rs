@@ -194,14 +194,17 @@ mod tests {
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream;
 
+    use mcomp_test_support::wait::TIMEOUT;
+
     use super::*;
 
     #[test]
     fn a_drop_closes_the_own_file() {
         let (near, mut far) = UnixStream::pair().unwrap();
-        far.set_nonblocking(true).unwrap();
+        // A process that another test is starting can hold a copy of `near` for a moment.
+        far.set_read_timeout(Some(TIMEOUT)).unwrap();
         drop(Descriptor::from(near));
-        assert_eq!(far.read(&mut [0]).unwrap(), 0);
+        assert_eq!(far.read_to_end(&mut Vec::new()).unwrap(), 0);
     }
 
     #[test]

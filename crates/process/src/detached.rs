@@ -182,7 +182,8 @@ fn check(result: c_int) -> io::Result<c_int> {
 mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
-    use std::time::Duration;
+
+    use mcomp_test_support::wait::TIMEOUT;
 
     use super::*;
 
@@ -190,7 +191,7 @@ mod tests {
         let (near, far) = UnixStream::pair()?;
         spawn_detached(program.as_ref(), arguments, far.as_fd())?;
         drop(far);
-        near.set_read_timeout(Some(Duration::from_secs(30)))?;
+        near.set_read_timeout(Some(TIMEOUT))?;
         io::read_to_string(near)
     }
 

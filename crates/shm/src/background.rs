@@ -52,9 +52,19 @@ const MAX_WAIT_RATIO: u32 = 20;
 ///
 /// We need a separate thread because a thread can't raise its priority again. If that thread
 /// starves or can't be spawned, the calling thread runs the remaining steps itself.
-pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<T> + Send) -> T {
+pub fn in_background<T: Send>(bytes: u64, step: impl FnMut() -> ControlFlow<T> + Send) -> T {
+    in_background_with(bytes, read_schedstat, step)
+}
+
+/// Like [`in_background`]. The low-priority thread calls `schedstat` before each step, to get its
+/// scheduler statistics.
+fn in_background_with<T: Send>(
+    bytes: u64,
+    schedstat: impl FnMut() -> String + Send,
+    mut step: impl FnMut() -> ControlFlow<T> + Send,
+) -> T {
     if bytes >= MIN_BYTES
-        && let Some(done) = run_at_low_priority(&mut step)
+        && let Some(done) = run_at_low_priority(schedstat, &mut step)
     {
         return done;
     }
@@ -67,10 +77,13 @@ pub fn in_background<T: Send>(bytes: u64, mut step: impl FnMut() -> ControlFlow<
 
 /// Calls `step` on a new low-priority thread. Returns `None` if that thread starves before the work
 /// is done, or cannot be spawned.
-fn run_at_low_priority<T: Send>(mut step: impl FnMut() -> ControlFlow<T> + Send) -> Option<T> {
+fn run_at_low_priority<T: Send>(
+    mut schedstat: impl FnMut() -> String + Send,
+    mut step: impl FnMut() -> ControlFlow<T> + Send,
+) -> Option<T> {
     let steps = move || {
         lower_priority();
-        while !is_starved() {
+        while !is_starved(&schedstat()) {
             if let ControlFlow::Break(done) = step() {
                 return Some(done);
             }
@@ -87,13 +100,17 @@ fn run_at_low_priority<T: Send>(mut step: impl FnMut() -> ControlFlow<T> + Send)
     })
 }
 
-/// Whether the calling thread is getting almost no CPU time. If the kernel provides no scheduler
+/// Returns the calling thread's scheduler statistics, which are empty if the kernel provides none.
+fn read_schedstat() -> String {
+    fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default()
+}
+
+/// Whether a thread with these scheduler statistics is getting almost no CPU time. Without
 /// statistics, we assume that it is starved.
-fn is_starved() -> bool {
+fn is_starved(schedstat: &str) -> bool {
     // The file starts with the time spent running and the time spent in the run queue, both in
     // nanoseconds.
-    let times = fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
-    let mut times = times
+    let mut times = schedstat
         .split_whitespace()
         .map_while(|time| time.parse().ok())
         .map(Duration::from_nanos);
@@ -139,10 +156,7 @@ pub fn lower_priority() {
 
 #[cfg(test)]
 mod tests {
-    use std::hint::spin_loop;
-    use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
-
-    use mcomp_test_support::stop::StopOnDrop;
+    use mcomp_test_support::skip::skip;
 
     use super::*;
 
@@ -163,43 +177,43 @@ mod tests {
         assert_eq!(count, 10);
     }
 
-    /// Busy threads of normal priority use all cores, and the work still ends.
     #[test]
     fn starved_work_continues_at_normal_priority() {
         let priority = || {
             rustix::process::getpriority_process(None).expect("a thread can read its own priority")
         };
         let usual = priority();
-        let mut began_lower = false;
-        let is_done = AtomicBool::new(false);
-        scope(|scope| {
-            let _stop = StopOnDrop(&is_done);
-            for _ in 0..4 * std::thread::available_parallelism().map_or(1, usize::from) {
-                scope.spawn(|| {
-                    while !is_done.load(Relaxed) {
-                        spin_loop();
-                    }
-                });
-            }
-            // The thread can be starved before its first step. Such an attempt shows nothing.
-            for _ in 0..50 {
-                in_background(MIN_BYTES, || {
-                    began_lower |= priority() > usual;
-                    for _ in 0..10_000 {
-                        spin_loop();
-                    }
-                    if priority() == usual {
-                        ControlFlow::Break(())
-                    } else {
-                        ControlFlow::Continue(())
-                    }
-                });
-                if began_lower {
-                    break;
-                }
+        let low = (usual + NICE).min(19);
+        // The thread first waits only briefly, then competes with other background threads, and
+        // finally with a busy thread of normal priority.
+        let mut times_ms = [(0, 100), (30, 300), (30, 900)].into_iter();
+        let schedstat = || {
+            let (ran, waited) = times_ms.next().expect("a starved thread exits");
+            format!("{} {} 7\n", ran * 1_000_000, waited * 1_000_000)
+        };
+        let mut priorities = Vec::new();
+        in_background_with(MIN_BYTES, schedstat, || {
+            priorities.push(priority());
+            if priorities.len() == 4 {
+                ControlFlow::Break(())
+            } else {
+                ControlFlow::Continue(())
             }
         });
-        assert!(began_lower, "the work began at normal priority");
+        assert_eq!(priorities, [low, low, usual, usual]);
+    }
+
+    /// Otherwise every thread would count as starved, and no work would run at low priority.
+    #[test]
+    fn scheduler_statistics_are_readable() {
+        if !fs::exists("/proc/self/schedstat").unwrap() {
+            return skip("this kernel provides no scheduler statistics");
+        }
+        let schedstat = read_schedstat();
+        let numbers = schedstat
+            .split_whitespace()
+            .map_while(|number| number.parse::<u64>().ok());
+        assert!(numbers.count() >= 2, "{schedstat:?}");
     }
 
     #[test]

@@ -106,6 +106,8 @@ mod tests {
     use std::os::fd::AsFd;
     use std::os::unix::net::UnixStream;
 
+    use mcomp_test_support::wait::TIMEOUT;
+
     use crate::tests::Scratch;
 
     #[test]
@@ -117,8 +119,7 @@ mod tests {
             .write(segment.span(0, bytes.len() as u64).unwrap(), &bytes)
             .unwrap();
         let (near, mut far) = UnixStream::pair().unwrap();
-        far.set_read_timeout(Some(std::time::Duration::from_secs(30)))
-            .unwrap();
+        far.set_read_timeout(Some(TIMEOUT)).unwrap();
         for (offset, len) in [(0, bytes.len()), (5, 1_000_000), (4095, 2), (77, 0)] {
             let span = segment.span(offset as u64, len as u64).unwrap();
             let received = std::thread::scope(|scope| {

@@ -1,9 +1,9 @@
 //! Tests of whole segments.
 //!
-//! Each test has its own cluster, named after the process and a counter, so that any number of test
-//! runs can run in parallel. A guard removes the segments, also after a panic.
+//! Each test has its own cluster with a random name, so it meets neither the segments of a parallel
+//! run nor those that a killed run has left. A guard removes the segments, also after a panic.
 
-use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
+use uuid::Uuid;
 
 use crate::{Opened, Segment, SegmentSpec};
 
@@ -27,10 +27,8 @@ pub(crate) struct Scratch {
 
 impl Scratch {
     pub(crate) fn new() -> Scratch {
-        static NEXT: AtomicU32 = AtomicU32::new(0);
-        let number = NEXT.fetch_add(1, Relaxed);
         Scratch {
-            cluster: format!("test-{}-{number}", std::process::id()),
+            cluster: format!("test-{}", Uuid::new_v4().simple()),
         }
     }
 

@@ -278,9 +278,9 @@ impl Incoming {
 
 #[cfg(test)]
 mod tests {
-    use std::sync::atomic::{AtomicBool, Ordering};
     use std::thread;
-    use std::time::Instant;
+
+    use mcomp_test_support::wait::wait_until;
 
     use super::*;
 
@@ -334,19 +334,13 @@ mod tests {
         }
         assert_eq!(acceptor.waiting.len(), WAITING_MAX);
 
-        let is_accepted = AtomicBool::new(false);
         thread::scope(|scope| {
             scope.spawn(|| {
-                let deadline = Instant::now() + TIMEOUT;
-                while !is_accepted.load(Ordering::SeqCst) && Instant::now() < deadline {
-                    is_accepted.store(
-                        acceptor.poll(PROBE_INTERVAL / 1000).is_some(),
-                        Ordering::SeqCst,
-                    );
-                }
+                wait_until("the controller is accepted", || {
+                    acceptor.poll(Duration::ZERO).is_some()
+                });
             });
             connect(TcpStream::connect(address).unwrap(), &secret).unwrap();
         });
-        assert!(is_accepted.into_inner());
     }
 }

@@ -53,7 +53,14 @@ pub(super) fn run(
     // workers.
     let mut addresses = cluster.probe_addresses.clone();
     fastrand::shuffle(&mut addresses);
-    let mut ask = || probe::ask(&mut addresses, &cluster.controller_probe, keyring);
+    let mut ask = || {
+        probe::ask(
+            &mut addresses,
+            &cluster.controller_probe,
+            keyring,
+            probe::TIMEOUT,
+        )
+    };
     if ask() == ClusterState::Ended {
         console.line(ENDED)?;
         return Ok(NodeDaemonEnd::TooLate);

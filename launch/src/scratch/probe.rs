@@ -14,7 +14,8 @@ use mcomp_net::auth::Keyring;
 
 use super::channel;
 
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a node daemon gets to accept a probe, and then again to answer it.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(1);
 /// The pause after a failed `accept`, so that we don't spin if we are out of file descriptors.
 const ACCEPT_DELAY: Duration = Duration::from_millis(5);
 const REPLY_BYTES_MAX: u64 = 8192;
@@ -64,10 +65,11 @@ pub(super) fn ask(
     addresses: &mut [SocketAddr],
     of_controller: &SocketAddr,
     keyring: &Keyring,
+    timeout: Duration,
 ) -> ClusterState {
     let mut state = ClusterState::Ended;
     for index in 0..addresses.len() {
-        match ask_one(&addresses[index], keyring) {
+        match ask_one(&addresses[index], keyring, timeout) {
             Ok(lost_servers) => {
                 addresses.rotate_left(index);
                 return ClusterState::Running { lost_servers };
@@ -80,15 +82,15 @@ pub(super) fn ask(
             }
         }
     }
-    match ask_one(of_controller, keyring) {
+    match ask_one(of_controller, keyring, timeout) {
         Ok(lost_servers) => ClusterState::Running { lost_servers },
         Err(_) => state,
     }
 }
 
-fn ask_one(address: &SocketAddr, keyring: &Keyring) -> io::Result<Vec<u32>> {
-    let connection = TcpStream::connect_timeout(address, TIMEOUT)?;
-    connection.set_read_timeout(Some(TIMEOUT))?;
+fn ask_one(address: &SocketAddr, keyring: &Keyring, timeout: Duration) -> io::Result<Vec<u32>> {
+    let connection = TcpStream::connect_timeout(address, timeout)?;
+    connection.set_read_timeout(Some(timeout))?;
     let mut reply = Vec::new();
     connection.take(REPLY_BYTES_MAX).read_to_end(&mut reply)?;
     match reply.split_first_chunk() {
@@ -104,6 +106,8 @@ fn ask_one(address: &SocketAddr, keyring: &Keyring) -> io::Result<Vec<u32>> {
 mod tests {
     use std::net::Ipv4Addr;
 
+    use mcomp_test_support::wait;
+
     use super::*;
 
     #[test]
@@ -118,7 +122,7 @@ mod tests {
         });
         let lost_servers = vec![1];
         assert_eq!(
-            ask(&mut [stranger], &own, &keyrings[1]),
+            ask(&mut [stranger], &own, &keyrings[1], wait::TIMEOUT),
             ClusterState::Running { lost_servers }
         );
     }

@@ -428,6 +428,8 @@ fn mention_mid_step(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
+    use mcomp_test_support::wait::TIMEOUT;
+
     use super::*;
 
     #[test]
@@ -438,7 +440,7 @@ mod tests {
         assert!(lock(File::try_lock).is_err());
         drop(saving);
         // A process that another test has just forked can hold our closed files for a moment.
-        let _resuming = super::lock(folder.path(), File::try_lock, LOCK_TIMEOUT).unwrap();
+        let _resuming = super::lock(folder.path(), File::try_lock, TIMEOUT).unwrap();
         assert!(lock(File::try_lock_shared).is_err());
 
         // The holder might be another user if the file isn't private.

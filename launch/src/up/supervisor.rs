@@ -58,6 +58,8 @@ pub(super) struct Launch {
     /// Whether the children must survive a SIGTERM or SIGINT that is sent to a whole batch job.
     /// That is the case in a scratch cluster.
     pub(super) ignores_job_signals: bool,
+    /// How long the children get to stop gracefully. This is [`STOP_TIMEOUT`], except in tests.
+    pub(super) stop_timeout: Duration,
 }
 
 impl Launch {
@@ -123,7 +125,7 @@ impl StopDeadline {
         let timeout = if saved_bytes > 0 {
             SAVE_TIMEOUT
         } else {
-            STOP_TIMEOUT + Duration::from_secs(segment_bytes / UNMAPPED_BYTES_PER_SECOND)
+            launch.stop_timeout + Duration::from_secs(segment_bytes / UNMAPPED_BYTES_PER_SECOND)
         };
         StopDeadline {
             at: Instant::now() + timeout,
@@ -264,7 +266,7 @@ impl<'e> Supervisor<'e> {
         self.thaw_all();
         for kind in ChildKind::STOP_ORDER {
             self.signal(kind, self.launch.stop_signal());
-            if !self.wait_gone(kind) {
+            if !self.wait_gone(kind, StopDeadline::new(&self.launch)) {
                 let left = self.running().filter(|(role, _)| role.kind() == kind);
                 let left: Vec<(Role, u32)> = left.collect();
                 self.killed.extend(left);
@@ -309,7 +311,8 @@ impl<'e> Supervisor<'e> {
     fn wait_ready(&mut self, timeout: Duration) -> Result<(), LaunchError> {
         let children: Vec<(Role, u32)> = self.running().collect();
         for (role, pid) in children {
-            self.wait_child_ready(role, pid, timeout)?;
+            let mut progress = StartProgress::of(pid);
+            self.wait_child_ready(role, pid, timeout, || progress.has_advanced())?;
         }
         Ok(())
     }
@@ -319,12 +322,12 @@ impl<'e> Supervisor<'e> {
         role: Role,
         pid: u32,
         timeout: Duration,
+        mut has_advanced: impl FnMut() -> bool,
     ) -> Result<(), LaunchError> {
-        let mut progress = StartProgress::of(pid);
         let mut deadline = Instant::now() + timeout;
         while self.state_of(pid) == Some(ChildState::Starting) {
             let Some(event) = self.events.next_before(deadline) else {
-                if !progress.has_advanced() {
+                if !has_advanced() {
                     return Err(LaunchError::Timeout {
                         role,
                         pid,
@@ -428,11 +431,10 @@ impl<'e> Supervisor<'e> {
 
     /// Waits until all children of this kind have exited. Returns false on a timeout, or if we
     /// receive a signal.
-    fn wait_gone(&mut self, kind: ChildKind) -> bool {
+    fn wait_gone(&mut self, kind: ChildKind, mut deadline: StopDeadline) -> bool {
         let mut began = Instant::now();
         let of_kind = self.running().filter(|(role, _)| role.kind() == kind);
         let mut children = Vec::from_iter(of_kind.map(|(_, pid)| StartProgress::of(pid)));
-        let mut deadline = StopDeadline::new(&self.launch);
         while self.is_any_running(kind) {
             match self.next_before(deadline.at) {
                 None if deadline.extend(&self.launch) => {}

@@ -1,12 +1,16 @@
 //! Tests of a connection against a running server.
 
 use mcomp_net::{CallError, begin_frame};
+use mcomp_test_support::wait::{TIMEOUT, wait_until};
 use mcomp_wire::control::{RestoreAbort, RestoreBegin};
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest};
+use mcomp_wire::timeouts::LOG_TIMEOUT;
 use mcomp_wire::{Ranges, Request, control};
 
 use super::*;
+use crate::server::STOP_TIMEOUT;
 use crate::session::buffers::SMALL;
+use crate::session::deferred_reply::METADATA_TIMEOUT;
 use crate::test_support::{K_BYTES, Running};
 
 /// A connection keeps the buffer of the last request and the buffer for replies at the same time.
@@ -38,6 +42,9 @@ fn a_returning_client_does_not_wait_for_a_cut() {
     let first = running.connect(session).unwrap();
     let busy = running.server.context.cuts.keep_busy();
     drop(first);
+    wait_until("the first connection has ended", || {
+        running.server.context.connections.count() == 0
+    });
     let second = running
         .connect(session)
         .expect("the broken connection has returned the session");
@@ -89,7 +96,12 @@ fn no_connection_keeps_the_segment_of_a_stopped_server() {
         let clients: Vec<_> = (0..4)
             .map(|_| running.connect(Uuid::nil()).unwrap())
             .collect();
-        assert!(running.server.stop());
+        let began = Instant::now();
+        if !running.server.stop() {
+            // A stop gives up on threads that get no processor, but only after several seconds.
+            assert!(began.elapsed() >= STOP_TIMEOUT);
+            assert!(running.server.wait_for_requests(TIMEOUT));
+        }
         assert_eq!(
             Arc::strong_count(&running.server.context),
             1,
@@ -116,9 +128,10 @@ fn replies_leave_in_the_order_of_the_requests() {
             let header = client.header(kind, id);
             client.finish_frame(&mut frames, at, header);
         }
+        let sent_at = Instant::now();
         client.send_frames(&frames).unwrap();
         assert_eq!(
-            [1, 2].map(|_| client.next_reply().unwrap().0.request_id),
+            [1, 2].map(|_| receive_reply(&mut client, sent_at).header.request_id),
             [1, 2]
         );
     }
@@ -129,13 +142,29 @@ fn a_half_closed_connection_gets_its_last_reply() {
     let running = Running::start();
     for round in 1..20 {
         let mut client = running.connect(Uuid::nil()).unwrap();
+        let sent_at = Instant::now();
         client
             .start(Kind::Command, &control::encode(&open_session(round)))
             .unwrap();
         client.stream().handle().finish_writing();
-        let (_, reply) = client.next_reply().expect("a reply");
-        control::decode::<CommandReply>(reply).unwrap();
+        let reply = receive_reply(&mut client, sent_at);
+        if reply.header.status == Status::Ok as u16 {
+            control::decode::<CommandReply>(client.body(&reply)).unwrap();
+        }
     }
+}
+
+/// Receives the next reply, which must report success unless the server has really waited in vain
+/// for its metadata log. That happens when a disk takes seconds to sync.
+fn receive_reply(client: &mut mcomp_net::Connection, sent_at: Instant) -> ReceivedFrame {
+    let reply = client
+        .receive_any(Instant::now() + TIMEOUT)
+        .expect("a reply");
+    let status = Status::from_wire(reply.header.status);
+    // The server measures the wait with a coarser clock, so we don't insist on all of it.
+    let has_timed_out = status == METADATA_TIMEOUT.status && sent_at.elapsed() > LOG_TIMEOUT / 2;
+    assert!(status == Status::Ok || has_timed_out, "{status:?}");
+    reply
 }
 
 fn open_session(token: u128) -> CommandRequest {

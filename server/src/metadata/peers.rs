@@ -41,8 +41,10 @@ pub(crate) struct PeerStates {
     changed: Condvar,
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct PeerTable {
+    /// Returns the current time.
+    clock: fn() -> Instant,
     /// What we have heard directly, indexed by server ID. The entry of a newly linked server starts
     /// out from the leader's health list, and our own entry holds the state that we report.
     heard: Vec<LastHeard>,
@@ -90,9 +92,17 @@ impl Liveness {
 
 impl PeerStates {
     pub(super) fn new(own: u32, n: u32) -> PeerStates {
+        PeerStates::with_clock(own, n, Instant::now)
+    }
+
+    fn with_clock(own: u32, n: u32, clock: fn() -> Instant) -> PeerStates {
         let known = Mutex::new(PeerTable {
+            clock,
             heard: vec![LastHeard::default(); n as usize],
-            ..PeerTable::default()
+            list: None,
+            listed_at: None,
+            links: Links::default(),
+            has_changed: false,
         });
         PeerStates {
             own,
@@ -186,11 +196,12 @@ impl PeerStates {
             return;
         }
         let mut known = self.known.lock();
+        let now = known.now();
         let before = known.reported_directly(server);
         let Some(heard) = known.heard.get_mut(server as usize) else {
             return;
         };
-        heard.at = Some(Instant::now());
+        heard.at = Some(now);
         heard.state = state.or(heard.state);
         if heard.state != before {
             self.signal(&mut known);
@@ -222,7 +233,7 @@ impl PeerStates {
         }
         let list = Some((from, states));
         let had_list = known.recent_list().is_some();
-        known.listed_at = Some(Instant::now());
+        known.listed_at = Some(known.now());
         if known.list != list || !had_list {
             known.list = list;
             self.signal(&mut known);
@@ -244,8 +255,9 @@ impl PeerStates {
                 && known.reported_directly(server).is_none()
                 && let Some(listed) = known.listed(server)
             {
+                let now = known.now();
                 let heard = &mut known.heard[server as usize];
-                heard.at = Some(Instant::now());
+                heard.at = Some(now);
                 heard.state = Some(PeerState {
                     is_whole: false,
                     ..listed
@@ -285,6 +297,10 @@ impl PeerStates {
 }
 
 impl PeerTable {
+    fn now(&self) -> Instant {
+        (self.clock)()
+    }
+
     /// Yields each server's liveness, in the order of the server IDs.
     fn states(&self, own: u32) -> impl Iterator<Item = Liveness> {
         let sender = self.recent_list().map(|(sender, _)| *sender);
@@ -313,12 +329,12 @@ impl PeerTable {
     /// too long.
     fn reported_directly(&self, server: u32) -> Option<PeerState> {
         let heard = self.heard.get(server as usize)?;
-        let is_recent = heard.at?.elapsed() < self.pace(server).gone_after;
+        let is_recent = self.now() - heard.at? < self.pace(server).gone_after;
         if is_recent { heard.state } else { None }
     }
 
     fn recent_list(&self) -> Option<&(u32, Vec<Option<PeerState>>)> {
-        let is_recent = self.listed_at?.elapsed() < OF_LEARNERS.gone_after;
+        let is_recent = self.now() - self.listed_at? < OF_LEARNERS.gone_after;
         if is_recent { self.list.as_ref() } else { None }
     }
 
@@ -338,12 +354,20 @@ impl PeerTable {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::LazyLock;
+
     use super::*;
 
     const REBUILDING: PeerState = PeerState {
         is_whole: false,
         has_memory: false,
     };
+
+    /// A clock that stands still, so that no report expires during a test.
+    fn frozen_clock() -> Instant {
+        static NOW: LazyLock<Instant> = LazyLock::new(Instant::now);
+        *NOW
+    }
 
     /// The links of a learner.
     fn following(leader: Option<u32>) -> Links {
@@ -356,7 +380,7 @@ mod tests {
 
     #[test]
     fn a_learner_believes_only_the_list_of_its_leader() {
-        let states = PeerStates::new(4, 5);
+        let states = PeerStates::with_clock(4, 5, frozen_clock);
         states.set_links(&following(Some(0)));
         states.heard_from(0, Some(HEALTHY));
         assert_eq!(
@@ -382,7 +406,7 @@ mod tests {
 
     #[test]
     fn a_new_leader_calls_no_server_whole_before_its_report() {
-        let states = PeerStates::new(1, 4);
+        let states = PeerStates::with_clock(1, 4, frozen_clock);
         states.set_own(HEALTHY);
         states.set_links(&following(Some(0)));
         states.receive_list(0, 4, &[(3, None)]);

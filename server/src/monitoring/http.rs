@@ -88,19 +88,22 @@ fn readiness(problems: &[Problem]) -> HttpResponse {
 mod tests {
     use std::io::{Read, Write};
     use std::net::TcpStream;
+    use std::time::Instant;
+
+    use mcomp_test_support::scratch::ScratchCluster;
+    use mcomp_test_support::wait::TIMEOUT;
 
     use super::*;
     use crate::test_support::{Running, one_server};
     use crate::threads::spawn;
 
-    /// Starts an endpoint at a free port.
-    fn start() -> (Http, String) {
-        let listener = Listener::bind(&mcomp_net::Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
-        let address = listener.tcp_address().unwrap().to_string();
-        (
-            Http::start(listener, one_server().config().limits(), spawn).unwrap(),
-            address,
-        )
+    /// Starts an endpoint at the cluster's own address, which no other test can take after the
+    /// endpoint has closed it.
+    fn start(cluster: &ScratchCluster) -> (Http, String) {
+        let address = cluster.address(0);
+        let listener = Listener::bind(&mcomp_net::Endpoint::Tcp(address.clone())).unwrap();
+        let http = Http::start(listener, cluster.config().limits(), spawn).unwrap();
+        (http, address)
     }
 
     fn get(address: &str, path: &str) -> String {
@@ -115,7 +118,8 @@ mod tests {
 
     #[test]
     fn a_server_that_does_not_serve_is_alive_but_not_ready() {
-        let (http, address) = start();
+        let cluster = one_server();
+        let (http, address) = start(&cluster);
         let is_unready = |reason: &str| {
             let response = get(&address, "/readyz");
             assert!(
@@ -127,7 +131,8 @@ mod tests {
         is_unready("this server is starting");
         let mut running = Running::start();
         http.attach(&running.server.context);
-        assert_eq!(running.server.ready_wait().until(None), []);
+        let deadline = Instant::now() + TIMEOUT;
+        assert_eq!(running.server.ready_wait().until(Some(deadline)), []);
         assert!(get(&address, "/readyz").starts_with("HTTP/1.1 200 "));
         running.server.context.segment.set_restoring(true);
         is_unready("a restore was interrupted");
@@ -143,8 +148,9 @@ mod tests {
 
     #[test]
     fn the_endpoint_ends_without_waiting_for_clients() {
+        let cluster = one_server();
         for round in 0..20 {
-            let (http, address) = start();
+            let (http, address) = start(&cluster);
             let idle: Vec<_> = (0..round % 8)
                 .map(|_| TcpStream::connect(&address).unwrap())
                 .collect();

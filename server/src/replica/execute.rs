@@ -157,7 +157,7 @@ impl Replicas {
             Request::Write { addr, data } => {
                 let parts = self.parts(addr, data.len() as u64)?;
                 // On a congested network, each block counts as a range of its own.
-                let is_throttled = parts.len() > FEW && self.throttle.is_congested();
+                let is_throttled = parts.len() > FEW && self.throttle.is_congested(Instant::now);
                 let ranges = if is_throttled { parts.len() } else { 1 };
                 let _admitted = self.admit(ranges, parts.len())?;
                 let ops = parts.iter().map(|part| write_op(request, part, requester));
@@ -180,7 +180,7 @@ impl Replicas {
     fn admit(&self, ranges: usize, blocks: usize) -> Result<Admitted<'_>, RequestError> {
         let began = Instant::now();
         let admitted = self.throttle.admit(ranges, blocks, began + OP_TIMEOUT);
-        self.throttle.note_finished(blocks, began);
+        self.throttle.note_finished(blocks, began, Instant::now);
         admitted.ok_or_else(unavailable)
     }
 
@@ -194,7 +194,7 @@ impl Replicas {
         requester: Requester,
     ) -> Result<StartedOps, RequestError> {
         // The ordinary path can wait for the throttle.
-        if self.throttle.is_congested() {
+        if self.throttle.is_congested(Instant::now) {
             return Err(unavailable());
         }
         let request = Request::Write {

@@ -314,7 +314,7 @@ impl Replicas {
                 op.end(result);
             }
         }
-        self.throttle.note_finished(ops.len(), began);
+        self.throttle.note_finished(ops.len(), began, Instant::now);
         request.take()
     }
 

@@ -40,16 +40,16 @@ pub(super) struct Admitted<'a> {
 }
 
 impl Throttle {
-    pub(super) fn is_congested(&self) -> bool {
+    pub(super) fn is_congested(&self, now: impl Fn() -> Instant) -> bool {
         self.congested_until
             .lock()
-            .is_some_and(|until| Instant::now() < until)
+            .is_some_and(|until| now() < until)
     }
 
     /// Records the end of a request's rounds, or of its wait for a permit.
-    pub(super) fn note_finished(&self, blocks: usize, began: Instant) {
-        if blocks > FEW && began.elapsed() > SLOW {
-            *self.congested_until.lock() = Some(Instant::now() + CONGESTION);
+    pub(super) fn note_finished(&self, blocks: usize, began: Instant, now: impl Fn() -> Instant) {
+        if blocks > FEW && now() - began > SLOW {
+            *self.congested_until.lock() = Some(now() + CONGESTION);
         }
     }
 
@@ -104,11 +104,13 @@ mod tests {
     #[test]
     fn only_a_large_slow_request_is_a_sign_of_congestion() {
         let throttle = Throttle::default();
-        let long_ago = Instant::now() - 2 * SLOW;
-        throttle.note_finished(FEW, long_ago);
-        throttle.note_finished(MAX_BLOCKS, Instant::now() + CONGESTION);
-        assert!(!throttle.is_congested());
-        throttle.note_finished(MAX_BLOCKS, long_ago);
-        assert!(throttle.is_congested());
+        let began = Instant::now();
+        let late = began + 2 * SLOW;
+        throttle.note_finished(FEW, began, || late);
+        throttle.note_finished(MAX_BLOCKS, began, || began + SLOW);
+        assert!(!throttle.is_congested(|| late));
+        throttle.note_finished(MAX_BLOCKS, began, || late);
+        assert!(throttle.is_congested(|| late));
+        assert!(!throttle.is_congested(|| late + CONGESTION));
     }
 }

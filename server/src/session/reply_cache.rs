@@ -324,6 +324,8 @@ impl ReplyCaches {
 mod tests {
     use std::os::unix::net::UnixStream;
 
+    use mcomp_test_support::wait::wait_until;
+
     use super::*;
 
     const ORIGIN: PeerOrigin = PeerOrigin::User(1);
@@ -387,7 +389,7 @@ mod tests {
 
     #[test]
     fn a_session_survives_a_broken_connection() {
-        let reply_caches = ReplyCaches::new(Duration::from_secs(60));
+        let reply_caches = ReplyCaches::new(Duration::MAX);
         let id = Uuid::from_u128(1);
         let (mut replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
         assert!(!resumed);
@@ -414,6 +416,8 @@ mod tests {
             .unwrap();
         replies.remember(1, Status::Ok, b"x");
         reply_caches.release(Uuid::from_u128(1), replies, ORIGIN, false);
+        let released = Instant::now();
+        wait_until("the clock has advanced", || Instant::now() > released);
         assert!(
             !reply_caches
                 .take(Uuid::from_u128(1), ORIGIN, stream())
@@ -435,7 +439,7 @@ mod tests {
 
     #[test]
     fn an_origin_displaces_its_own_sessions_first() {
-        let reply_caches = ReplyCaches::new(Duration::from_secs(60));
+        let reply_caches = ReplyCaches::new(Duration::MAX);
         let leave = |id: usize, origin| {
             let (replies, was_known) = reply_caches
                 .take(Uuid::from_u128(id as u128), origin, stream())

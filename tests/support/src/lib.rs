@@ -11,3 +11,4 @@ pub mod scratch;
 pub mod skip;
 pub mod stop;
 pub mod stranger;
+pub mod wait;

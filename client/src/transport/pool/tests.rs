@@ -1,9 +1,9 @@
 //! Rules of the pool, tested in one thread. The server only performs handshakes.
 
-use std::net::TcpListener;
 use std::thread::JoinHandle;
 
 use mcomp_net::{Endpoint, Listener, ReceiveBuffer, Stream, begin_frame, finish_frame};
+use mcomp_test_support::wait::TIMEOUT;
 use mcomp_wire::control::{self, Hello, Welcome};
 use mcomp_wire::{BLOCK_SIZE, Header, Space, flags, limits};
 
@@ -18,10 +18,8 @@ struct HandshakeServer {
 
 impl HandshakeServer {
     fn start() -> (HandshakeServer, Options) {
-        let socket = TcpListener::bind("127.0.0.1:0").unwrap();
-        let address = socket.local_addr().unwrap().to_string();
-        drop(socket);
-        let listener = Arc::new(Listener::bind(&Endpoint::Tcp(address.clone())).unwrap());
+        let listener = Arc::new(Listener::bind(&Endpoint::Tcp("127.0.0.1:0".into())).unwrap());
+        let address = listener.tcp_address().unwrap().to_string();
         let thread_listener = Arc::clone(&listener);
         let thread = std::thread::spawn(move || {
             let mut streams = Vec::new();
@@ -87,7 +85,9 @@ fn shake_hands(mut stream: Stream) -> Stream {
 /// A pool of at most `max` connections, and its server.
 fn pool(max: usize) -> (HandshakeServer, Pool) {
     let (server, mut options) = HandshakeServer::start();
-    (options.max_connections, options.timeout) = (max, Duration::from_millis(200));
+    options.max_connections = max;
+    options.timeout = TIMEOUT;
+    options.connect_timeout = TIMEOUT;
     (
         server,
         Pool::new(
@@ -168,14 +168,15 @@ fn a_call_from_before_a_reconnect_takes_no_new_connection() {
 
 #[test]
 fn no_connection_is_cached_while_a_thread_waits() {
-    let (_server, pool) = pool(1);
+    let (_server, mut pool) = pool(1);
     let connection = pool.checkout(0).unwrap();
     pool.waiters.fetch_add(1, Ordering::Relaxed);
     drop(connection);
     assert!(pool.thread_cache.take().is_none());
     assert_eq!((counts(&pool), pool.state.lock().reserved), ((1, 1), 1));
     // A later call waits as well, and gets the reserved connection only because no other thread
-    // takes it.
+    // takes it. Nothing wakes that call, so it looks for the connection when its wait expires.
+    pool.timeout = Duration::from_millis(1);
     let connection = pool.checkout(0).unwrap();
     assert_eq!((counts(&pool), pool.state.lock().reserved), ((0, 1), 0));
     pool.waiters.fetch_sub(1, Ordering::Relaxed);

@@ -241,6 +241,7 @@ mod tests {
     use std::sync::Mutex;
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    use mcomp_test_support::wait::TIMEOUT;
     use mcomp_wire::Kind;
 
     use super::*;
@@ -312,9 +313,8 @@ mod tests {
     }
 
     fn connect(endpoint: &Endpoint) -> Stream {
-        let timeout = Duration::from_secs(60);
-        let stream = Stream::connect(endpoint, timeout).unwrap();
-        stream.set_timeout(Some(timeout)).unwrap();
+        let stream = Stream::connect(endpoint, TIMEOUT).unwrap();
+        stream.set_timeout(Some(TIMEOUT)).unwrap();
         stream
     }
 

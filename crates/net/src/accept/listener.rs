@@ -381,10 +381,9 @@ mod tests {
     use std::net::TcpListener;
 
     use mcomp_test_support::skip::skip;
+    use mcomp_test_support::wait::TIMEOUT;
 
     use super::*;
-
-    const TIMEOUT: Duration = Duration::from_secs(60);
 
     #[test]
     fn other_machines_reach_all_but_loopback() {

@@ -1,20 +1,23 @@
 //! Frames that a connection sends by itself, received by a listener that plays the server.
 
+use std::io::IoSliceMut;
+use std::os::fd::AsFd;
+use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use mcomp_test_support::stranger::{Grip, try_hold_name};
-use rustix::net::sockopt::set_tcp_cork;
+use mcomp_test_support::wait::TIMEOUT;
 
 use super::*;
 use crate::auth::Keyring;
-use crate::tls::Tls;
+use crate::tls::{ClientHello, HandshakeStep, Tls};
 use crate::{
     Credentials, Dialer, Listener, PeerAddress, Sockets, Stream, begin_frame, error_frame,
     finish_frame, unix_name,
 };
 
 /// Receives one frame.
-fn receive(input: &mut ReceiveBuffer, stream: &mut Stream) -> ReceivedFrame {
+fn receive(input: &mut ReceiveBuffer, stream: &mut impl Read) -> ReceivedFrame {
     loop {
         match input.take().unwrap() {
             Some(frame) => return frame,
@@ -37,6 +40,12 @@ fn accept_one(listener: &Listener) -> Header {
 
 /// Receives a HELLO, and grants all features that it requests.
 fn send_welcome(input: &mut ReceiveBuffer, stream: &mut Stream) {
+    let reply = reply_to_hello(input, stream);
+    stream.write_all(&reply).unwrap();
+}
+
+/// Receives a HELLO, and returns the WELCOME frame that grants all features that it requests.
+fn reply_to_hello(input: &mut ReceiveBuffer, stream: &mut impl Read) -> Vec<u8> {
     let frame = receive(input, stream);
     let Hello {
         server, features, ..
@@ -67,12 +76,12 @@ fn send_welcome(input: &mut ReceiveBuffer, stream: &mut Stream) {
         },
         false,
     );
-    stream.write_all(&reply).unwrap();
+    reply
 }
 
 const TIMEOUTS: Timeouts = Timeouts {
-    connect: Duration::from_secs(5),
-    request: Duration::from_secs(5),
+    connect: TIMEOUT,
+    request: TIMEOUT,
 };
 
 fn hello(features: u32) -> Hello {
@@ -139,6 +148,33 @@ fn a_dialer_prefers_the_unix_socket_while_it_listens() {
     check(Sockets::UnixIfLocal, &tcp);
 }
 
+/// Performs the server's handshake, and sends the encrypted WELCOME and a plaintext STOPPING in a
+/// single write, so that they arrive together. `TCP_CORK` would wait for only 200 ms.
+fn welcome_and_stop(mut stream: Stream, tls: &Tls) {
+    let client_hello = ClientHello::read(&mut stream, None).unwrap().unwrap();
+    let mut session = client_hello.answer(tls, &mut stream).unwrap();
+    while let HandshakeStep::Pending = session.continue_handshake(stream.as_fd()).unwrap() {}
+    let mut hello = [0; 4096];
+    let len = session
+        .read(stream.as_fd(), &mut [IoSliceMut::new(&mut hello)])
+        .unwrap();
+    let welcome = reply_to_hello(
+        &mut ReceiveBuffer::new(limits::MAX_BODY),
+        &mut &hello[..len],
+    );
+
+    // The session encrypts only into a socket, so we collect its record from a socket pair.
+    let (near, mut far) = UnixStream::pair().unwrap();
+    session
+        .write(near.as_fd(), &[IoSlice::new(&welcome)])
+        .unwrap();
+    drop(near);
+    let mut reply = Vec::new();
+    far.read_to_end(&mut reply).unwrap();
+    error_frame(&mut reply, Kind::Error as u8, 0, Status::Stopping, "");
+    stream.write_all(&reply).unwrap();
+}
+
 #[test]
 fn a_dialer_connects_again_if_plaintext_arrives_with_the_last_tls_record() {
     let listener = Listener::bind(&Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
@@ -147,19 +183,11 @@ fn a_dialer_connects_again_if_plaintext_arrives_with_the_last_tls_record() {
     let server_tls = Tls::new(&keyring, false);
     // The thread is not scoped, because it waits forever if the dialer gives up.
     let server = std::thread::spawn(move || {
-        for is_stopping in [true, false] {
-            let mut stream = listener.accept().unwrap();
-            stream.accept_tls(&server_tls).unwrap();
-            // Hold the WELCOME back until the socket closes, so that both frames arrive together.
-            set_tcp_cork(&stream, true).unwrap();
-            send_welcome(&mut ReceiveBuffer::new(limits::MAX_BODY), &mut stream);
-            stream.stop_encrypting().unwrap();
-            if is_stopping {
-                let mut frame = Vec::new();
-                error_frame(&mut frame, Kind::Error as u8, 0, Status::Stopping, "");
-                stream.write_all(&frame).unwrap();
-            }
-        }
+        welcome_and_stop(listener.accept().unwrap(), &server_tls);
+        let mut stream = listener.accept().unwrap();
+        stream.accept_tls(&server_tls).unwrap();
+        send_welcome(&mut ReceiveBuffer::new(limits::MAX_BODY), &mut stream);
+        stream.stop_encrypting().unwrap();
     });
     let credentials = Credentials {
         tls: Some(&Tls::new(&keyring, false)),

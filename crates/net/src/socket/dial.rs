@@ -27,6 +27,18 @@ pub fn resolve(
     deadline: Instant,
     cancellation: &Cancellation,
 ) -> io::Result<Vec<SocketAddr>> {
+    resolve_with(address, deadline, cancellation, |name| {
+        name.to_socket_addrs().map(Vec::from_iter)
+    })
+}
+
+/// Like [`resolve`], with `look_up` as the name service.
+fn resolve_with(
+    address: &str,
+    deadline: Instant,
+    cancellation: &Cancellation,
+    look_up: fn(&str) -> io::Result<Vec<SocketAddr>>,
+) -> io::Result<Vec<SocketAddr>> {
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }
@@ -34,7 +46,7 @@ pub fn resolve(
     let name = address.to_owned();
     thread::spawn(c"mcomp-resolve", move || {
         // Sending fails only if the caller has timed out or been cancelled.
-        let _ = send.send(name.to_socket_addrs().map(Vec::from_iter));
+        let _ = send.send(look_up(&name));
     })?;
     let found = cancellation.wait(deadline, |time| match receive.recv_timeout(time) {
         Err(RecvTimeoutError::Timeout) => None,
@@ -65,11 +77,7 @@ pub(crate) fn tcp(
                 None if pending.is_empty() => return Err(last),
                 None => {}
             }
-            // Shorten the delay if necessary, so that every remaining address is tried before the
-            // deadline.
-            let share =
-                deadline.saturating_duration_since(Instant::now()) / (addresses.len() as u32 + 1);
-            next_at = Instant::now() + NEXT_ADDRESS.min(share);
+            next_at = next_attempt(Instant::now(), deadline, addresses.len());
             if pending.is_empty() {
                 continue;
             }
@@ -87,6 +95,13 @@ pub(crate) fn tcp(
             None => {}
         }
     }
+}
+
+/// Returns when to try the next of the `remaining` addresses. We shorten the delay if necessary, so
+/// that all of them are tried before the deadline.
+fn next_attempt(now: Instant, deadline: Instant, remaining: usize) -> Instant {
+    let share = deadline.saturating_duration_since(now) / (remaining as u32 + 1);
+    now + NEXT_ADDRESS.min(share)
 }
 
 /// Starts a non-blocking connect. The socket becomes writable when the attempt has succeeded or
@@ -164,6 +179,7 @@ fn open(domain: Domain) -> io::Result<Descriptor<Socket>> {
 mod tests {
     use std::net::{TcpListener, TcpStream};
 
+    use mcomp_test_support::wait::TIMEOUT;
     use socket2::SockRef;
 
     use super::*;
@@ -183,49 +199,61 @@ mod tests {
         // `localhost` may also be ::1, where no process listens.
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = format!("localhost:{}", listener.local_addr().unwrap().port());
-        let stream = connect(&address, Duration::from_secs(10)).unwrap();
+        let stream = connect(&address, TIMEOUT).unwrap();
         assert_eq!(
             stream.peer_addr().unwrap(),
             listener.local_addr().unwrap().into()
         );
     }
 
-    /// With the usual delay for each address, the last one would be tried after the deadline.
+    /// Returns a listener that answers no further peer, and the connection that fills its queue.
+    /// The kernel drops the packets of other peers while the queue is full.
+    fn silent_listener() -> (TcpListener, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        SockRef::from(&listener).listen(0).unwrap();
+        let queued = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
+        // `connect` can return before the connection has entered the queue.
+        poll(&mut [PollFd::new(&listener, PollFlags::IN)], None).unwrap();
+        (listener, queued)
+    }
+
     #[test]
     fn silent_addresses_leave_time_for_the_others() {
-        let [silent, listener] = [(); 2].map(|()| TcpListener::bind("127.0.0.1:0").unwrap());
-        let [silent_address, address] =
-            [&silent, &listener].map(|listener| listener.local_addr().unwrap());
-        // The kernel drops the packets of further peers while the queue is full.
-        SockRef::from(&silent).listen(0).unwrap();
-        let _queued = TcpStream::connect(silent_address).unwrap();
-        let addresses = [vec![silent_address; 8], vec![address]].concat();
-        let attempt = |_| {
-            tcp(
-                addresses.clone(),
-                Instant::now() + 4 * NEXT_ADDRESS,
-                &Cancellation::default(),
-            )
-            .ok()
-        };
-        // On a loaded machine, an attempt may get too little time.
-        let stream = (0..20).find_map(attempt).unwrap();
+        // With the usual delay for each address, the last one would be tried after the deadline.
+        let mut now = Instant::now();
+        let deadline = now + 4 * NEXT_ADDRESS;
+        for remaining in (1..=8).rev() {
+            now = next_attempt(now, deadline, remaining);
+        }
+        assert!(now + NEXT_ADDRESS / 4 < deadline);
+        assert_eq!(next_attempt(now, now + TIMEOUT, 8), now + NEXT_ADDRESS);
+
+        let (silent, _queued) = silent_listener();
+        let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        let addresses = vec![silent.local_addr().unwrap(), address];
+        let stream = tcp(
+            addresses,
+            Instant::now() + TIMEOUT,
+            &Cancellation::default(),
+        )
+        .unwrap();
         assert_eq!(stream.peer_addr().unwrap(), address.into());
     }
 
     #[test]
     fn names_and_silent_addresses_have_a_deadline() {
-        let limit = Duration::from_millis(100);
-        let began = Instant::now();
-        // The first address is reserved for documentation (RFC 5737). Some networks reject packets
-        // to it at once.
-        for address in ["192.0.2.1:7401", "no-such-name.invalid:7401"] {
-            connect(address, limit).unwrap_err();
-        }
-        assert!(
-            began.elapsed() < Duration::from_secs(5),
-            "{:?}",
-            began.elapsed()
-        );
+        let limit = Duration::from_millis(20);
+        let (silent, _queued) = silent_listener();
+        let error = connect(&silent.local_addr().unwrap().to_string(), limit).unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::TimedOut);
+        assert_eq!(error.raw_os_error(), None, "we give up before the kernel");
+
+        let never = Cancellation::default();
+        let found = resolve_with("slow.invalid:7401", Instant::now() + limit, &never, |_| {
+            std::thread::sleep(TIMEOUT);
+            Ok(Vec::new())
+        });
+        assert_eq!(found.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

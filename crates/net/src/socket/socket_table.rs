@@ -284,14 +284,11 @@ mod tests {
             let accepted = listener.accept().unwrap();
             assert_eq!(peer_user(local, peer).unwrap(), Some(own_user()));
             assert_eq!(peer_user(peer, local).unwrap(), Some(own_user()));
-            drop((stream, accepted, listener));
-            assert_eq!(
-                (
-                    listener_user(peer).unwrap(),
-                    peer_user(peer, local).unwrap()
-                ),
-                (None, None)
-            );
+            // The accepted socket keeps the port, so that no other test can listen on it.
+            drop(listener);
+            assert_eq!(listener_user(peer).unwrap(), None);
+            drop((stream, accepted));
+            assert_eq!(peer_user(peer, local).unwrap(), None);
         }
     }
 }

@@ -4,14 +4,13 @@
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use mcomp_test_support::wait::TIMEOUT;
 use mcomp_wire::{Kind, Status};
 
 use super::*;
 use crate::{Cancellation, SocketState, Stream, WriteProgress, error_frame};
-
-const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn socket_pair() -> (Stream, Stream) {
     let (near, far) = UnixStream::pair().unwrap();
@@ -258,21 +257,21 @@ fn trickling_a_record_does_not_extend_the_timeout() {
     let (mut client, mut server) = connected();
     let record = intercept(&mut client, &server, &[0; 16_000]);
     server.set_timeout(Some(Duration::from_millis(50))).unwrap();
-    let began = Instant::now();
+    // The whole record takes so long that the read can't succeed, however late it starts.
+    let pause = TIMEOUT / record.len() as u32;
     thread::scope(|scope| {
         scope.spawn(|| {
             for byte in record {
                 if client.handle().write_all(&[byte]).is_err() {
                     return;
                 }
-                thread::sleep(Duration::from_millis(2));
+                thread::sleep(pause);
             }
         });
         let result = server.read(&mut [0]);
         server.shutdown();
         assert!(crate::cancel::is_timeout(&result.unwrap_err()));
     });
-    assert!(began.elapsed() < TIMEOUT);
 }
 
 #[test]

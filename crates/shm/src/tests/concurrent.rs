@@ -2,9 +2,10 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed, Ordering::SeqCst};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mcomp_test_support::stop::StopOnDrop;
+use mcomp_test_support::wait::{TIMEOUT, wait_until};
 
 use super::Scratch;
 use crate::{Mutant, Segment, SegmentReader};
@@ -118,7 +119,7 @@ fn cut_and_check(
     let epoch = segment.epoch() + 1;
     let before = [done[0].load(SeqCst), done[1].load(SeqCst)];
     segment.switch(epoch).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(60);
+    let deadline = Instant::now() + TIMEOUT;
     let blocks: Vec<(u64, u64)> = (0..2 * CHAIN)
         .map(|block| cut_pair(reader, block, epoch, deadline))
         .collect::<Result<_, _>>()?;
@@ -227,11 +228,10 @@ fn cuts_during_writes_are_exact() {
 /// The test above finds the mutant that copies the current blocks.
 #[test]
 fn mutant_without_shadow_pages_is_found() {
-    let result = cut_during_writes(20_000, Mutant::NaiveCopy);
-    assert!(
-        result.is_err(),
-        "20,000 copies without shadow pages passed for exact cuts"
-    );
+    // The bug only shows if a write falls into a copy, and the scheduler decides how soon one does.
+    wait_until("a copy without shadow pages is inexact", || {
+        cut_during_writes(400, Mutant::NaiveCopy).is_err()
+    });
 }
 
 /// `end_cut` frees shadow pages while writers save blocks in them.

@@ -3,7 +3,9 @@
 
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
+
+use mcomp_test_support::wait::TIMEOUT;
 
 use super::Scratch;
 use crate::slot::RedoSlot;
@@ -236,6 +238,6 @@ fn repeated_write_counts_as_a_change() {
     let next = segment.epoch() + 1;
     segment.switch(next).unwrap();
     let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(20);
+    let deadline = Instant::now() + TIMEOUT;
     assert!(reader.cut_meta(0, next, deadline).unwrap().change_epoch >= 5);
 }

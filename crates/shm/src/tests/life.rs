@@ -3,9 +3,10 @@
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::mem::offset_of;
 use std::os::unix::fs::{FileExt, MetadataExt, PermissionsExt};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use mcomp_test_support::skip::is_root_or_skip;
+use mcomp_test_support::wait::TIMEOUT;
 
 use super::{SLOTS_BYTES, Scratch};
 use crate::layout::{BlockEntry, RegionTable, SegmentHeader};
@@ -61,7 +62,7 @@ fn all_mappings_are_found() {
 }
 
 fn deadline() -> Instant {
-    Instant::now() + Duration::from_secs(20)
+    Instant::now() + TIMEOUT
 }
 
 #[test]

@@ -66,10 +66,12 @@ impl LineStream {
 mod tests {
     use std::os::unix::net::UnixStream;
 
+    use mcomp_test_support::wait::TIMEOUT;
+
     use super::*;
 
     fn soon() -> Instant {
-        Instant::now() + Duration::from_secs(60)
+        Instant::now() + TIMEOUT
     }
 
     fn lines() -> (LineStream, UnixStream) {

@@ -46,7 +46,7 @@ impl ControlServer {
             while !listener.is_closed() {
                 match listener.accept() {
                     // An error affects only this connection, so we ignore it and accept the next.
-                    Ok(stream) => drop(serve(stream, &events)),
+                    Ok(stream) => drop(serve(stream, &events, LINE_TIMEOUT)),
                     Err(_) => thread::sleep(ACCEPT_RETRY_DELAY),
                 }
             }
@@ -66,7 +66,7 @@ impl Drop for ControlServer {
 
 /// Serves the requests on one connection until it is closed. Rejects clients that run as another
 /// user.
-fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
+fn serve(stream: Stream, events: &Sender<ProcessEvent>, line_timeout: Duration) -> io::Result<()> {
     let peer = PeerProcess::of(&stream)?;
     let mut lines = LineStream::new(stream);
     if !peer.is_own_user() {
@@ -74,7 +74,7 @@ fn serve(stream: Stream, events: &Sender<ProcessEvent>) -> io::Result<()> {
         return lines.send(&ControlReply::fail(&Error::Denied(text)));
     }
     loop {
-        let line = match lines.next(Instant::now() + LINE_TIMEOUT) {
+        let line = match lines.next(Instant::now() + line_timeout) {
             Ok(Some(line)) => line,
             Ok(None) => return Ok(()),
             Err(error) => {
@@ -105,13 +105,15 @@ mod tests {
     use std::os::unix::net::UnixStream;
     use std::sync::mpsc::channel;
 
+    use mcomp_test_support::wait::TIMEOUT;
+
     use super::*;
 
     /// Replies to `lines`. Requests with an id below 10 are answered, the others are dropped.
     fn replies(lines: &str) -> Vec<String> {
         let (near, mut far) = UnixStream::pair().unwrap();
         let (events, received) = channel();
-        let server = thread::spawn(move || serve(Stream::from(near), &events));
+        let server = thread::spawn(move || serve(Stream::from(near), &events, TIMEOUT));
         let owner = thread::spawn(move || {
             for event in received {
                 let ProcessEvent::Control(pending) = event else {

@@ -2,10 +2,13 @@
 
 use std::path::Path;
 
+use mcomp_test_support::wait::{TIMEOUT, wait_until};
+
 use super::*;
 
-/// Longer than any test needs.
-const TIMEOUT: Duration = Duration::from_secs(60);
+/// A timeout that a test expects to expire.
+const SHORT_TIMEOUT: Duration = Duration::from_millis(10);
+
 const WELL_BEHAVED: &str = "echo ready; exec sleep 600";
 const STUBBORN: &str = "trap '' TERM; echo ready; exec sleep 600";
 
@@ -22,6 +25,7 @@ fn supervisor<'e>(events: &'e Events, scripts: &[(Role, &str)]) -> Supervisor<'e
         flags: Vec::new(),
         messages: Messages::Stored(Default::default()),
         ignores_job_signals: false,
+        stop_timeout: TIMEOUT,
     };
     let mut supervisor = Supervisor::new(events, launch);
     for (role, script) in scripts {
@@ -98,13 +102,28 @@ fn silent_child_times_out() {
 
 #[test]
 fn a_working_child_outlasts_the_timeout() {
-    let events = events();
+    let folder = tempfile::tempdir().unwrap();
+    let finished = folder.path().join("finished");
     let script = format!(
-        "trap 'finished=1' USR1; (sleep 1.5; kill -USR1 $$) & \
-         until [ $finished ]; do :; done; {WELL_BEHAVED}"
+        "until [ -e '{}' ]; do :; done; {WELL_BEHAVED}",
+        finished.display()
     );
+    let events = events();
     let mut supervisor = supervisor(&events, &[(Role::Server(0), &script)]);
-    supervisor.wait_ready(Duration::from_secs(1)).unwrap();
+    let pid = pids(&supervisor)[0];
+    let mut progress = StartProgress::of(pid);
+    // A loaded machine might not run the child during the timeout, so we wait until it has. Only
+    // then do we let it become ready.
+    let has_advanced = || {
+        if !finished.exists() {
+            wait_until("the child has worked", || progress.has_advanced());
+            std::fs::write(&finished, "").unwrap();
+        }
+        true
+    };
+    supervisor
+        .wait_child_ready(Role::Server(0), pid, SHORT_TIMEOUT, has_advanced)
+        .unwrap();
 }
 
 #[test]
@@ -155,33 +174,39 @@ fn second_signal_kills_stubborn_children() {
 
 #[test]
 fn a_server_is_not_killed_while_its_segment_grows() {
-    let cluster = format!("supervisor-{}", std::process::id());
-    let (file, seconds) = (
-        format!("/dev/shm/mcomp.{cluster}.0"),
-        STOP_TIMEOUT.as_secs() + 1,
-    );
-    let slow_move =
-        format!("for step in $(seq {seconds}); do echo >> {file}; sleep 1; done; exit 0");
-    let script = format!("trap '{slow_move}' TERM; echo ready; while :; do sleep 0.1; done");
+    let script = "trap 'sleep 0.2; exit 0' TERM; echo ready; while :; do sleep 0.1; done";
     let events = events();
-    let mut supervisor = supervisor(&events, &[(Role::Server(0), &script)]);
-    supervisor.launch.cluster = cluster;
+    let mut supervisor = supervisor(&events, &[(Role::Server(0), script)]);
+    supervisor.launch.cluster = format!("supervisor-{}", std::process::id());
     supervisor.wait_ready(TIMEOUT).unwrap();
-    supervisor.stop();
-    std::fs::remove_file(file).unwrap();
-    assert!(supervisor.killed().is_empty());
+
+    // The deadline passes, but the segment has grown since it was set.
+    let mut deadline = StopDeadline::new(&supervisor.launch);
+    deadline.at = Instant::now();
+    let segment = mcomp_shm::segment_path(&supervisor.launch.cluster, 0);
+    std::fs::write(&segment, "bytes").unwrap();
+    supervisor.signal(ChildKind::Server, Signal::TERM);
+    let has_exited = supervisor.wait_gone(ChildKind::Server, deadline);
+    std::fs::remove_file(segment).unwrap();
+    assert!(has_exited);
 }
 
 /// Stops a snapshot process that runs the shell command `snapshot` as its final snapshot. Returns
 /// whether the supervisor killed it.
 fn is_killed_during(snapshot: &str) -> bool {
-    let line = r#""{\"saving\":0}""#;
     let script = format!(
-        "trap 'echo {line}; {snapshot}; exit 0' TERM; echo ready; while :; do sleep 0.1; done"
+        "trap '{snapshot}; exit 0' TERM; echo ready; echo '{{\"saving\":0}}'; \
+         while :; do sleep 0.1; done"
     );
     let events = events();
     let mut supervisor = supervisor(&events, &[(Role::Snapshotter(0), &script)]);
     supervisor.wait_ready(TIMEOUT).unwrap();
+    // The snapshot must be announced before the short timeout expires. So the child announces it in
+    // advance, and we put that event back into the channel for `stop` to find.
+    let saving = events.next_before(Instant::now() + TIMEOUT).unwrap();
+    assert!(matches!(saving, ProcessEvent::Saving { .. }), "{saving:?}");
+    events.sender().send(saving).unwrap();
+    supervisor.launch.stop_timeout = SHORT_TIMEOUT;
     let began = Instant::now();
     supervisor.stop();
     assert!(began.elapsed() < FINAL_SNAPSHOT_TIMEOUT);
@@ -190,8 +215,7 @@ fn is_killed_during(snapshot: &str) -> bool {
 
 #[test]
 fn a_slow_final_snapshot_finishes() {
-    let seconds = STOP_TIMEOUT.as_secs() + 1;
-    assert!(!is_killed_during(&format!("sleep {seconds}")));
+    assert!(!is_killed_during("sleep 0.2"));
 }
 
 #[test]

@@ -55,10 +55,9 @@ impl Drop for Janitor {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
-
     use super::*;
     use crate::scratch::ScratchCluster;
+    use crate::wait::{TIMEOUT, wait_until};
 
     /// Variable of the process that is killed.
     const VICTIM: &str = "MCOMP_TEST_VICTIM";
@@ -67,10 +66,12 @@ mod tests {
     fn be_killed() {
         let cluster = ScratchCluster::create().unwrap();
         std::fs::write(cluster.segment_path(0), "").unwrap();
-        let script = r#"printf '\n%s' "$@"; kill -KILL $PPID; sleep 30; echo survived"#;
+        let seconds = TIMEOUT.as_secs();
+        let script =
+            format!(r#"printf '\n%s' "$@"; kill -KILL $PPID; sleep {seconds}; echo survived"#);
         let mut shell = Command::new("sh");
         shell
-            .args(["-c", script, "sh"])
+            .args(["-c", &script, "sh"])
             .arg(cluster.dir.path())
             .arg(cluster.segment_path(0));
         shell.status().unwrap();
@@ -92,10 +93,8 @@ mod tests {
             .filter(|path| path.is_absolute())
             .collect();
         assert_eq!(paths.len(), 2, "{printed}");
-        let deadline = Instant::now() + Duration::from_secs(30);
-        while paths.iter().any(|path| path.exists()) {
-            assert!(Instant::now() < deadline, "{paths:?} remain");
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        wait_until(&format!("{paths:?} are removed"), || {
+            !paths.iter().any(|path| path.exists())
+        });
     }
 }

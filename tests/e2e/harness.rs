@@ -13,6 +13,7 @@
 //! - Dropping a cluster, also after a panic, kills its processes and removes its segments and
 //!   files.
 //! - To wait for an event, use [`wait_until`] and never a fixed time.
+//! - A test that expects no timeout to expire uses [`Setup::patient`], as the smoke tests do.
 //! - A random test takes its length from [`scaled`], and its seed from [`seed`].
 //! - Threads that poll a flag are ended by a [`StopOnDrop`], so that a panic cannot make the test
 //!   hang.
@@ -34,7 +35,7 @@ mod process;
 /// The target of a move, on a machine of its own.
 mod target;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub(crate) use cluster::{Cluster, ReplacedServer, Setup};
 pub(crate) use job::Job;
@@ -44,6 +45,7 @@ pub(crate) use mcomp_test_support::skip::{
     has_or_skip, has_private_networks_or_skip, is_root_or_skip, skip,
 };
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
+pub(crate) use mcomp_test_support::wait::{TIMEOUT, pause_between_polls, wait_at_most, wait_until};
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
     Process, as_stranger, await_blocked, await_frozen, copy_program, freeze, lines_of, mcomp,
@@ -53,32 +55,6 @@ pub(crate) use target::{Target, fixed_client};
 
 /// The binary under test.
 pub(crate) const MCOMP: &str = env!("CARGO_BIN_EXE_mcomp");
-
-/// Time limit for every event that a test waits for. It is long, because the machine may be loaded.
-pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Waits until `event` returns true. Panics with `what` after [`TIMEOUT`].
-pub(crate) fn wait_until(what: &str, event: impl FnMut() -> bool) {
-    wait_at_most(TIMEOUT, what, event);
-}
-
-/// Like [`wait_until`], with a longer time for the last of several events.
-pub(crate) fn wait_at_most(timeout: Duration, what: &str, mut event: impl FnMut() -> bool) {
-    let deadline = Instant::now() + timeout;
-    while !event() {
-        assert!(
-            Instant::now() < deadline,
-            "waited {timeout:?} in vain until {what}"
-        );
-        pause_between_polls();
-    }
-}
-
-/// Leaves the processor to the processes that a test polls. Without it, polling uses a third of the
-/// time of all tests.
-pub(crate) fn pause_between_polls() {
-    std::thread::sleep(Duration::from_micros(500));
-}
 
 /// Duration of a test: the seconds in this variable, or `default`. CONTRIBUTING.md lists the
 /// variables.

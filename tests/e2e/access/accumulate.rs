@@ -125,7 +125,7 @@ fn floats_are_added_in_one_order() {
 
 #[test]
 fn smoke_rows_and_scattered_elements_take_one_request_for_each_server() {
-    let cluster = Setup::new(2, "1MiB").start_servers();
+    let cluster = Setup::new(2, "1MiB").patient().start_servers();
     let client = connect(patient(&cluster));
     let rows: Vec<u64> = (0..1024).map(|row| row * 2048).collect();
     add(&client, &rows, 512, &vec![1.0; 1024 * 64]).expect("no fault");

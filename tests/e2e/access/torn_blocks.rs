@@ -14,6 +14,8 @@ const BLOCK: usize = 4096;
 const BLOCKS: u64 = 4;
 const WRITERS: usize = 32;
 const READERS: usize = 6;
+/// The writers go on until the readers have made this many checks beside them.
+const CHECKS_MIN: usize = 101;
 
 /// A client that connects over the Unix socket or TCP.
 fn client(cluster: &Cluster, unix: bool) -> Client {
@@ -85,7 +87,7 @@ fn check_uniform(bytes: &[u8]) {
 fn smoke_concurrent_writes_never_tear_a_block() {
     let writes = scaled(300).max(50);
     let seed = seed();
-    let cluster = Setup::new(2, "64KiB").start_servers();
+    let cluster = Setup::new(2, "64KiB").patient().start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];
     let sums: Vec<u32> = (0..=u8::MAX)
         .map(|byte| crc32fast::hash(&[byte; BLOCK]))
@@ -102,9 +104,15 @@ fn smoke_concurrent_writes_never_tear_a_block() {
                     for _ in 0..writes {
                         write_block(client, &mut random).expect("a block is written")
                     }
+                    while checks.load(Ordering::Relaxed) < CHECKS_MIN
+                        && !stop.load(Ordering::Relaxed)
+                    {
+                        write_block(client, &mut random).expect("a block is written")
+                    }
                 }));
             } else {
                 scope.spawn(move || {
+                    let _stop_writers = StopOnDrop(stop);
                     while !stop.load(Ordering::Relaxed) {
                         check_blocks(client, &mut random, sums);
                         checks.fetch_add(1, Ordering::Relaxed);
@@ -116,11 +124,6 @@ fn smoke_concurrent_writes_never_tear_a_block() {
             writer.join().expect("a writer");
         }
     });
-    let checks = checks.load(Ordering::Relaxed);
-    assert!(
-        checks > 100,
-        "only {checks} checks during {writes} writes by each of {WRITERS} threads"
-    );
     let end = clients[0]
         .read_vec(0, BLOCKS * BLOCK as u64)
         .expect("the end is read");

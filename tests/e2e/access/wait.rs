@@ -2,7 +2,7 @@
 
 use std::io::{BufRead, BufReader};
 use std::process::Stdio;
-use std::sync::atomic::Ordering::SeqCst;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ use mcomp_client::{
     Pattern, Signal,
 };
 use mcomp_wire::control::{Until, Wait, encode};
-use mcomp_wire::{BatchItems, Kind, Request, Role, Status, emit_item, set_batch_stops};
+use mcomp_wire::{BatchItems, Kind, Request, Role, Status, emit_item, limits, set_batch_stops};
 
 use crate::harness::{Cluster, Setup, TIMEOUT, lines_of, wait_for_exit, wait_until};
 use crate::raw::{Peer, hello, tcp};
@@ -103,38 +103,42 @@ const INCREMENTS: [Increment; 8] = [
 
 #[test]
 fn smoke_each_change_wakes_its_waiters() {
-    // Two clients take turns. Each lost wake costs a second.
+    // Two clients take turns. After a lost wake, the server lets the waiter sleep for as long as it
+    // allows. So we count the waits that took that long: a stall of the machine, whatever its
+    // length, adds at most one for each client.
     const TURNS: u64 = 24;
-    const LIMIT: Duration = Duration::from_secs(10);
+    const SLOW_WAITS_MAX: usize = 9;
+    const FULL_SLEEP: Duration = Duration::from_millis(limits::MAX_SLEEP_MS);
     for replicas in [1, 3] {
-        let cluster = servers(replicas);
-        let on_the_machine = Options {
-            timeout: TIMEOUT,
-            ..Options::from_config(&cluster.config())
-        };
-        let clients = [
-            patient_client(&cluster),
-            Client::with_options(on_the_machine).expect("valid options"),
-        ];
+        let cluster = Setup::new(replicas, "64KiB")
+            .replicated(replicas)
+            .patient()
+            .start_servers();
+        cluster.wait_until_serving();
+        let clients = [cluster.remote_client(), cluster.client()];
         for (number, increment) in (0..).zip(INCREMENTS) {
+            let slow_waits = AtomicUsize::new(0);
             let play = |player: u64| {
                 let client = &clients[player as usize];
                 for turn in (number * TURNS + player..(number + 1) * TURNS).step_by(2) {
+                    let began = Instant::now();
                     assert_eq!(
                         client.wait_at_least(WORD, turn, TIMEOUT).expect("a wait"),
                         Some(turn)
                     );
+                    if began.elapsed() >= FULL_SLEEP {
+                        slow_waits.fetch_add(1, SeqCst);
+                    }
                     increment(client, turn).expect("an increment");
                 }
             };
-            let began = Instant::now();
             thread::scope(|scope| {
                 for player in 0..2 {
                     drop(scope.spawn(move || play(player)));
                 }
             });
             assert!(
-                began.elapsed() < LIMIT,
+                slow_waits.load(SeqCst) <= SLOW_WAITS_MAX,
                 "call {number} does not wake, with {replicas} replicas"
             );
         }

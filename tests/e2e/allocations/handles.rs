@@ -226,9 +226,9 @@ fn no_call_of_an_old_handle_reaches_the_next_owner() {
 
 #[test]
 fn smoke_addresses_of_a_handle_are_offsets() {
-    let cluster = servers(1);
+    let cluster = Setup::new(3, &K.to_string()).patient().start_servers();
     let (client, size) = (cluster.client(), K + 8);
-    let session = client.session().expect("a session");
+    let session = client.session_with_ttl(TIMEOUT).expect("a session");
     let [_, handle] = ["first", "second"].map(|name| filled(&session, name, size, 0));
     assert_eq!((handle.size(), handle.address_of(0) > 0), (size, true));
     handle.write_at(size - 8, b"the last").expect("a write");
@@ -339,9 +339,9 @@ fn items_of_a_batch_and_both_sides_of_a_copy_are_checked() {
 
 #[test]
 fn smoke_local_reads_need_one_request_after_each_free() {
-    let cluster = Setup::new(1, "1MiB").start_servers();
+    let cluster = Setup::new(1, "1MiB").patient().start_servers();
     let client = cluster.client();
-    let session = client.session().expect("a session");
+    let session = client.session_with_ttl(TIMEOUT).expect("a session");
     let handles: Vec<Client> = (0..20)
         .map(|byte| filled(&session, &format!("n{byte}"), 8, byte))
         .collect();

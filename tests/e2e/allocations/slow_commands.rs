@@ -27,7 +27,7 @@ const SMALL: u64 = 64;
 const BUFFER: u64 = 4 << 20;
 /// Flags of a process whose requests pass the network. Its time limit is longer than that of the
 /// test.
-const REMOTE: [&str; 3] = ["--remote", "--timeout", "60s"];
+const REMOTE: [&str; 3] = ["--remote", "--timeout", "2min"];
 
 #[test]
 fn with_one_replica() {

@@ -376,7 +376,7 @@ fn up_reports_memory_without_metadata() {
 
 #[test]
 fn smoke_memory_survives_ctrl_c_and_sigterm_until_a_purge() {
-    let cluster = setup().prepare();
+    let cluster = setup().patient().prepare();
     let folder = cluster.dir.path();
     for (round, signal) in [Signal::INT, Signal::TERM, Signal::INT]
         .into_iter()
@@ -401,7 +401,8 @@ fn smoke_memory_survives_ctrl_c_and_sigterm_until_a_purge() {
         assert_eq!(up.ended().code(), Some(0), "{signal:?}");
         assert_eq!(processes(folder), NO_PROCESSES, "{signal:?}: {ready}");
         assert_eq!(segments_of(&cluster), 2, "the memory stays");
-        let log = fs::read_to_string(log).expect("a log");
+        // The path is quoted if $TMPDIR has special characters.
+        let log = fs::read_to_string(log).expect("a log").replace('\'', "");
         let name = if signal == Signal::INT {
             "SIGINT (2)"
         } else {

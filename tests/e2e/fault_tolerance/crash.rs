@@ -35,8 +35,12 @@ const BLOCK: u64 = 4096;
 
 /// Three servers with random contents.
 fn full_of_noise() -> (Cluster, Vec<u8>) {
+    start_with_noise(Setup::new(N, "64KiB"))
+}
+
+fn start_with_noise(setup: Setup) -> (Cluster, Vec<u8>) {
     let mut random = fastrand::Rng::with_seed(seed());
-    let cluster = Setup::new(N, "64KiB").start_servers();
+    let cluster = setup.start_servers();
     let noise: Vec<u8> = (0..u64::from(N) * K).map(|_| random.u8(..)).collect();
     cluster
         .client()
@@ -75,7 +79,7 @@ fn segment(cluster: &Cluster, id: u32) -> PathBuf {
 
 #[test]
 fn smoke_a_killed_server_restarts_with_all_its_data() {
-    let (mut cluster, noise) = full_of_noise();
+    let (mut cluster, noise) = start_with_noise(Setup::new(N, "64KiB").patient());
     for id in [0, 1, 2, 1] {
         let before = incarnation(&cluster, id);
         cluster.kill_server(id);

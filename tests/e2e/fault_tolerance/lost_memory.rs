@@ -51,12 +51,17 @@ fn message(output: &Output) -> String {
 
 #[test]
 fn smoke_lost_memory_is_an_error_until_a_restore() {
-    let mut cluster = Setup::new(2, "64KiB").start();
+    let mut cluster = Setup::new(2, "64KiB").patient().start();
     cluster.ok(&["write", "0", "first"]);
     cluster.ok(&["write", &SECOND.to_string(), "second"]);
     let snapshot = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
     lose_memory(&mut cluster, 1);
     let read = ["read", &SECOND.to_string(), "6"];
+    // The server doesn't serve its new memory even before the metadata log has told it of the loss.
+    cluster.exits(69, &read);
+    wait_until("server 1 knows of the loss", || {
+        state(&cluster, 1) == "memory lost"
+    });
     for _ in 0..2 {
         let error = message(&cluster.exits(69, &read));
         assert!(
@@ -65,7 +70,10 @@ fn smoke_lost_memory_is_an_error_until_a_restore() {
         );
         cluster.exits(69, &["write", &SECOND.to_string(), "x"]);
         assert_eq!(state(&cluster, 1), "memory lost");
-        assert!(message(&cluster.exits(0, &["ls"])).contains("server 1, memory_lost"));
+        // `ls` leaves out the warning if the server takes more than a second to report its state.
+        wait_until("`ls` warns of the loss", || {
+            message(&cluster.exits(0, &["ls"])).contains("server 1, memory_lost")
+        });
         assert_eq!(
             cluster.ok(&["read", "0", "5"]),
             b"first",
@@ -85,6 +93,7 @@ fn smoke_lost_memory_is_an_error_until_a_restore() {
         assert_eq!(cluster.ok(&read), b"second");
         cluster.stop_server(1);
         cluster.start_server(1);
+        cluster.wait_until_serving();
     }
 }
 

@@ -66,7 +66,11 @@ fn setup() -> Setup {
 
 #[test]
 fn smoke_reads_and_writes_succeed_with_any_server_down() {
-    let mut cluster = setup().start_servers();
+    // A connection to the frozen server is meant to time out.
+    let mut cluster = setup()
+        .with("[client]\nconnect_timeout = '2s'")
+        .patient()
+        .start_servers();
     // Until all servers have joined, the death of one leaves no majority.
     cluster.wait_until_serving();
     let client = cluster.client();

@@ -102,6 +102,7 @@ fn keys_are_exported_by_role_and_never_printed() {
 fn smoke_all_commands_work_with_a_secret() {
     let cluster = Setup::new(2, "64KiB")
         .secret(&Keyring::random().unwrap())
+        .patient()
         .start();
     run(&cluster, &["write", "100", "hello"], 0);
     assert_eq!(run(&cluster, &["read", "100", "5"], 0), "hello");

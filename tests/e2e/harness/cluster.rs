@@ -16,6 +16,16 @@ use rustix::process::Signal;
 use super::process::{freeze, mcomp, send_signal, wait_for_exit, with_prefix};
 use super::{Network, TIMEOUT, pause_between_polls, wait_until};
 
+/// The timeouts that [`Setup::patient`] raises, by section and key of mcomp.cfg.
+const RAISED_TIMEOUTS: [(&str, &str); 6] = [
+    ("client", "timeout"),
+    ("client", "connect_timeout"),
+    ("limits", "handshake_timeout"),
+    ("limits", "frame_timeout"),
+    ("limits", "write_timeout"),
+    ("snapshot", "hold_max"),
+];
+
 /// The configuration of a cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct Setup {
@@ -24,6 +34,7 @@ pub(crate) struct Setup {
     secret: Option<Keyring>,
     has_network: bool,
     has_disk: bool,
+    is_patient: bool,
 }
 
 impl Setup {
@@ -39,6 +50,7 @@ impl Setup {
             secret: None,
             has_network: false,
             has_disk: true,
+            is_patient: false,
         }
     }
 
@@ -73,6 +85,16 @@ impl Setup {
         self
     }
 
+    /// Raises the timeouts of clients, commands, servers and snapshots to [`TIMEOUT`], so that a
+    /// stalled process fails no call. Timeouts that [`Setup::with`] sets keep their values. The
+    /// cluster stays patient when it grows or is reset.
+    ///
+    /// This is not the default, because many tests wait for a call to time out.
+    pub(crate) fn patient(mut self) -> Setup {
+        self.is_patient = true;
+        self
+    }
+
     /// An environment variable for all processes of the cluster.
     pub(crate) fn env(mut self, name: &str, value: &str) -> Setup {
         self.env.push((name.to_owned(), value.to_owned()));
@@ -101,10 +123,27 @@ impl Setup {
     }
 }
 
+/// Adds those of the [`RAISED_TIMEOUTS`] that the lines of a mcomp.cfg don't set yet.
+fn raise_timeouts(sections: &mut String) {
+    for (section, key) in RAISED_TIMEOUTS {
+        let assignment = format!("{key} = ");
+        if sections.lines().any(|line| line.starts_with(&assignment)) {
+            continue;
+        }
+        // TOML allows each header only once.
+        let header = format!("[{section}]\n");
+        if !sections.contains(&header) {
+            sections.push_str(&header);
+        }
+        *sections = sections.replace(&header, &format!("{header}{assignment}\"{TIMEOUT:?}\"\n"));
+    }
+}
+
 /// A cluster of real processes. Its name, folder, addresses and mcomp.cfg are those of a
 /// [`ScratchCluster`].
 pub(crate) struct Cluster {
     pub(crate) n: u32,
+    is_patient: bool,
     env: Vec<(String, String)>,
     servers: Vec<Option<Child>>,
     snapshotters: Vec<Option<Child>>,
@@ -136,6 +175,7 @@ impl Cluster {
         let env = setup.env.clone();
         let mut cluster = Cluster {
             n: 0,
+            is_patient: setup.is_patient,
             env,
             servers: Vec::new(),
             snapshotters: Vec::new(),
@@ -151,10 +191,14 @@ impl Cluster {
         self.n = setup.shape.n;
         self.servers.resize_with(self.n as usize, || None);
         self.snapshotters.resize_with(self.n as usize, || None);
-        self.write_config(&setup.shape);
+        let mut shape = setup.shape.clone();
+        if self.is_patient {
+            raise_timeouts(&mut shape.sections);
+        }
+        self.write_config(&shape);
         if self.network.is_some() {
             for id in 0..self.n {
-                self.write_config_of_server(id, &setup.shape);
+                self.write_config_of_server(id, &shape);
             }
         }
         if let Some(keyring) = &setup.secret {
@@ -325,7 +369,9 @@ impl Cluster {
         for id in 0..self.n {
             self.start_server(id);
         }
-        if self.n > 1 {
+        // A single server is normally ready when it prints its first line. After a stall, that line
+        // can say "not ready", so a patient test asks as well.
+        if self.n > 1 || self.is_patient {
             self.wait_until_ready();
         }
     }

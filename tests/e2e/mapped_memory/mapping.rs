@@ -52,7 +52,7 @@ const K: u64 = 1 << 20;
 
 /// Two servers, with a lease and timeouts that a loaded machine does not reach.
 fn setup() -> Setup {
-    Setup::new(2, "1MiB").with("[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"30s\"")
+    Setup::new(2, "1MiB").with("[mapping]\nlease = \"2min\"\n[client]\ntimeout = \"30s\"")
 }
 
 fn read_word(client: &Client, addr: u64) -> Result<u64, mcomp_client::Error> {
@@ -251,7 +251,7 @@ fn litmus_tests_show_only_what_one_processor_allows() {
 #[test]
 fn a_mapping_may_be_larger_than_the_cache() {
     use std::os::unix::fs::MetadataExt;
-    let setup = Setup::new(1, "32MiB").with("[mapping]\nlease = \"60s\"\ncache = \"4MiB\"");
+    let setup = Setup::new(1, "32MiB").with("[mapping]\nlease = \"2min\"\ncache = \"4MiB\"");
     let mut machines = Machines::named(setup.start_servers());
     let mut program = machines.program(1);
     program.ok("fill 8192 1");

@@ -10,12 +10,19 @@ use crate::harness::{Cluster, Setup, TIMEOUT, seed, wait_until};
 
 /// Three servers, and the allocation `grid`.
 fn with_grid(replicas: u32, bytes: usize) -> Cluster {
+    start_with_grid(setup(replicas), bytes)
+}
+
+fn setup(replicas: u32) -> Setup {
     let lines = "[client]\ntimeout = \"30s\"\n[snapshot]\nhold_max = \"2s\"";
-    let cluster = Setup::new(3, "1MiB")
+    Setup::new(3, "1MiB")
         .replicated(replicas)
         .with(lines)
         .without_disk()
-        .start_servers();
+}
+
+fn start_with_grid(setup: Setup, bytes: usize) -> Cluster {
+    let cluster = setup.start_servers();
     cluster.wait_until_serving();
     cluster.ok(&["alloc", &bytes.to_string(), "--name", "grid"]);
     cluster
@@ -70,7 +77,7 @@ fn writers_of_neighbouring_bytes_meet_at_barriers() {
 #[test]
 fn smoke_counters_under_locks_are_exact() {
     for replicas in [1, 3] {
-        let cluster = with_grid(replicas, 32);
+        let cluster = start_with_grid(setup(replicas).patient(), 32);
         let client = cluster.client();
         let session = client.session_with_ttl(TIMEOUT).expect("a session");
         in_threads(16, |thread| {

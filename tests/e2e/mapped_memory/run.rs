@@ -32,5 +32,5 @@ fn setup() -> Setup {
 }
 
 fn setup_of_size(k: &str) -> Setup {
-    Setup::new(1, k).with("[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"30s\"")
+    Setup::new(1, k).with("[mapping]\nlease = \"2min\"\n[client]\ntimeout = \"30s\"")
 }

@@ -16,7 +16,7 @@ const K: u64 = 128 << 10;
 /// Servers with timeouts that a loaded machine does not reach.
 fn setup(n: u32, replicas: u32) -> Setup {
     let lines =
-        "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"60s\"\n[snapshot]\nhold_max = \"5s\"";
+        "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"2min\"\n[snapshot]\nhold_max = \"5s\"";
     Setup::new(n, "128KiB").replicated(replicas).with(lines)
 }
 

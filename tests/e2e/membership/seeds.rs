@@ -224,7 +224,7 @@ fn running_programs_use_an_added_server() {
 #[test]
 fn a_snapshot_outlasts_the_restart_of_a_server() {
     let mut cluster = Setup::new(1, "64KiB")
-        .with("[client]\ntimeout = \"60s\"")
+        .with("[client]\ntimeout = \"2min\"")
         .start();
     cluster.wait_until_ready();
     cluster.stop_server(0);

@@ -133,11 +133,30 @@ fn a_busy_cluster_has_no_problems() {
     });
 }
 
+/// Waits until `health` or `ok-to-stop` exits with `code`, and returns its output. The verdict is
+/// rightly worse during an election, which a killed leader or a stall of a second can start.
+fn await_verdict(cluster: &Cluster, code: i32, args: &[&str]) -> String {
+    let mut printed = String::new();
+    wait_until(&format!("mcomp {args:?} exits with {code}"), || {
+        let output = cluster.run(args);
+        let text = String::from_utf8(output.stdout).expect("text");
+        if text != printed {
+            eprint!("{text}");
+            printed = text;
+        }
+        output.status.code() == Some(code)
+    });
+    printed
+}
+
 #[test]
 fn smoke_health_and_ok_to_stop_name_the_reasons() {
+    const GONE: &str = "another server is gone";
+    const BACK: &str = "another server is back";
     let mut cluster = Setup::new(3, "64KiB")
         .replicated(3)
         .with("[snapshot]\nevery = \"off\"")
+        .patient()
         .start_servers();
     let text = |output: std::process::Output| String::from_utf8(output.stdout).expect("text");
     let client = cluster.client();
@@ -148,46 +167,57 @@ fn smoke_health_and_ok_to_stop_name_the_reasons() {
             .is_ok_and(|status| status.is_ready())
     };
     wait_until("all servers are ready", || (0..3).all(is_ready));
-    assert!(text(cluster.exits(0, &["health"])).starts_with("OK: "));
+    let found = await_verdict(&cluster, 0, &["health"]);
+    assert!(found.starts_with("OK: "), "{found}");
     for id in 0..3 {
-        drop(cluster.exits(0, &["ok-to-stop", &id.to_string()]));
+        await_verdict(&cluster, 0, &["ok-to-stop", &id.to_string()]);
     }
 
     cluster.kill_server(1);
     wait_until("the others notice it", || !is_ready(0) && !is_ready(2));
-    let found = text(cluster.exits(1, &["health"]));
+    assert!(!cluster.run(&["health"]).status.success());
+    let found = await_verdict(&cluster, 1, &["health"]);
     assert!(
         found.starts_with("DEGRADED: ") && found.contains("server 1, unreachable: "),
         "{found}"
     );
+    // The path is quoted if $TMPDIR has special characters.
+    let found = found.replace('\'', "");
     assert!(found.contains("`mcomp server --id 1 --config /"), "{found}");
-    let found = text(cluster.exits(75, &["ok-to-stop", "0"]));
-    assert!(
-        found.contains("the memory of server 0 has 1 of 3 copies"),
-        "{found}"
-    );
-    assert!(found.contains("the metadata have 1 of 3 voters"), "{found}");
-    cluster.exits(0, &["ok-to-stop", "1"]);
+    // During an election, server 2 doesn't count as a voter either.
+    wait_until("only server 2 would be left to vote", || {
+        let found = text(cluster.exits(75, &["ok-to-stop", "0"]));
+        assert!(
+            found.contains("the memory of server 0 has 1 of 3 copies"),
+            "{found}"
+        );
+        found.contains("the metadata have 1 of 3 voters")
+    });
+    await_verdict(&cluster, 0, &["ok-to-stop", "1"]);
 
-    // The monitor looks once a second, so it may miss a shorter absence.
-    let lines = |cluster: &Cluster, what: &str| {
-        cluster
-            .log("server", 0)
-            .lines()
-            .filter(|line| line.contains(what) && line.contains("server=1"))
-            .count()
+    // What server 0 has logged about server 1, in order.
+    let changes = |cluster: &Cluster| -> Vec<&'static str> {
+        let log = cluster.log("server", 0);
+        log.lines()
+            .filter(|line| line.contains("server=1"))
+            .filter_map(|line| [GONE, BACK].into_iter().find(|what| line.contains(what)))
+            .collect()
     };
+    // The monitor looks once a second, so it may miss a shorter absence.
     wait_until("server 0 logs the loss", || {
-        lines(&cluster, "another server is gone") > 0
+        changes(&cluster).last() == Some(&GONE)
     });
     cluster.start_server(1);
     wait_until("all servers are ready", || (0..3).all(is_ready));
     wait_until("server 0 logs the return", || {
-        lines(&cluster, "another server is back") > 0
+        changes(&cluster).last() == Some(&BACK)
     });
-    assert_eq!(
-        ["another server is gone", "another server is back"].map(|what| lines(&cluster, what)),
-        [1, 1]
+    // Each change is logged once. A stall of server 1 counts as another absence.
+    let logged = changes(&cluster);
+    assert_eq!(logged[0], GONE);
+    assert!(
+        logged.windows(2).all(|pair| pair[0] != pair[1]),
+        "{logged:?}"
     );
 
     cluster.kill_server(1);

@@ -127,7 +127,7 @@ fn the_program_of_the_rust_page_is_an_example() {
 /// other tests of the C library, but the first tier must not need Python.
 #[test]
 fn smoke_a_c_program_shares_memory_through_pointers() {
-    let cluster = Setup::new(2, "64KiB").start_servers();
+    let cluster = Setup::new(2, "64KiB").patient().start_servers();
     let folder = cluster.dir.path();
     let library = folder.join("libmcomp.so.1");
     let test_binary = std::env::current_exe().expect("the test binary");

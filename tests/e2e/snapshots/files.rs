@@ -33,10 +33,12 @@ struct FileInMemory {
 
 impl FileInMemory {
     fn new() -> FileInMemory {
+        FileInMemory::with(Setup::new(N, "64KiB"))
+    }
+
+    fn with(setup: Setup) -> FileInMemory {
         let mut random = fastrand::Rng::with_seed(seed());
-        let cluster = Setup::new(N, "64KiB")
-            .with("[snapshot]\nfull_every = 10")
-            .start();
+        let cluster = setup.with("[snapshot]\nfull_every = 10").start();
         let bytes: Vec<u8> = (0..FILE_LEN).map(|_| random.u8(..)).collect();
         let file = cluster.dir.path().join("file.bin");
         fs::write(&file, &bytes).expect("a scratch file is written");
@@ -179,7 +181,7 @@ fn a_file_survives_the_loss_of_every_server() {
 
 #[test]
 fn smoke_an_incremental_chain_survives_the_loss_of_every_server() {
-    let mut memory_file = FileInMemory::new();
+    let mut memory_file = FileInMemory::with(Setup::new(N, "64KiB").patient());
     let mut chain = vec![(memory_file.snapshot(false), memory_file.memory.clone())];
     for _ in 0..3 {
         memory_file.change();

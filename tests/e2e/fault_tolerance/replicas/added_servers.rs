@@ -11,7 +11,9 @@ use serde_json::{Value, json};
 
 use super::replaced_servers::add_repeatedly;
 use super::{BLOCK, K, SERVERS, lose_memory, setup};
-use crate::harness::{Cluster, Setup, StopOnDrop, config_at, mcomp, scaled, seed, wait_until};
+use crate::harness::{
+    Cluster, Setup, StopOnDrop, TIMEOUT, config_at, mcomp, scaled, seed, wait_until,
+};
 
 /// Bytes of memory in each server.
 const K_BYTES: u64 = 64 << 10;
@@ -282,11 +284,11 @@ fn invalid_additions_are_rejected_without_an_effect() {
 /// and restores all of it.
 #[test]
 fn smoke_a_cluster_without_replicas_grows_to_three_servers() {
-    let mut cluster = Setup::new(1, K).start();
+    let mut cluster = Setup::new(1, K).patient().start();
     let old_config = cluster.dir.path().join("old.cfg");
     fs::copy(cluster.config_path(), &old_config).expect("mcomp.cfg is there");
     let client = cluster.client();
-    let session = client.session().expect("a session");
+    let session = client.session_with_ttl(TIMEOUT).expect("a session");
     let allocation = session.allocate(bytes(K_BYTES / 2)).expect("half of it");
     client
         .write_at(allocation.addr, b"before")

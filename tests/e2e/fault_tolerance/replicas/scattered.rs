@@ -102,5 +102,7 @@ fn a_batch_without_a_majority_does_not_wait_for_each_item() {
         batch.write(block * BLOCK, b"word");
     }
     assert!(batch.run().into_iter().all(|outcome| outcome.is_err()));
-    assert!(began.elapsed() < TIMEOUT, "{:?}", began.elapsed());
+    // A timeout for each item would add up to 90 s.
+    let took = began.elapsed();
+    assert!(took < Duration::from_secs(30), "{took:?}");
 }

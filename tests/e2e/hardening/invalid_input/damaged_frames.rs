@@ -388,8 +388,7 @@ const MAX_GROWTH: u64 = 64 << 20;
 
 /// Long timeouts, because the attacking threads have a low priority and may wait for a core.
 fn with_long_timeouts() -> Setup {
-    let limits =
-        "[limits]\nhandshake_timeout = \"60s\"\nframe_timeout = \"60s\"\nwrite_timeout = \"60s\"";
+    let limits = "[limits]\nhandshake_timeout = \"2min\"\nframe_timeout = \"2min\"\nwrite_timeout = \"2min\"";
     Setup::new(2, "64KiB").with(limits)
 }
 

@@ -23,7 +23,7 @@ fn short_lease() -> Setup {
 
 /// One server that reuses freed memory at once.
 pub(super) fn setup_of_one_server() -> Setup {
-    Setup::new(1, "1MiB").with("[mapping]\nlease = \"60s\"")
+    Setup::new(1, "1MiB").with("[mapping]\nlease = \"2min\"")
 }
 
 /// The stores of a mapping in place would go to the removed file. Those of other machines reach the
@@ -357,7 +357,7 @@ fn a_server_with_a_shorter_lease_honours_the_earlier_one() {
         path,
         std::fs::read_to_string(path)
             .expect("mcomp.cfg")
-            .replace("60s", "1s"),
+            .replace("2min", "1s"),
     )
     .expect("mcomp.cfg");
     machines.cluster.start_server(0);

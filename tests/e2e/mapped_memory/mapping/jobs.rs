@@ -24,7 +24,7 @@ use crate::harness::{
 /// heartbeat.
 const BEFORE_EXPIRY: Duration = Duration::from_secs(6);
 /// A lease and a timeout that a loaded machine does not reach.
-const PATIENT: &str = "[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"60s\"";
+const PATIENT: &str = "[mapping]\nlease = \"2min\"\n[client]\ntimeout = \"2min\"";
 
 fn start_in(job: &Job, command: Command) -> Program {
     Program::start(&mut job.around(command))

@@ -321,7 +321,7 @@ fn a_writer_that_dies_has_not_taken_the_part_of_its_neighbour() {
 
 #[test]
 fn a_wait_can_have_a_limit() {
-    let mut machines = machines("wait_max = \"1s\"\nlease = \"60s\"");
+    let mut machines = machines("wait_max = \"1s\"\nlease = \"2min\"");
     // The limit is short for a machine with other load, so there is no access before.
     let programs = [0, 1].map(|machine| machines.program(machine));
     machines.cluster.kill_server(0);

@@ -30,7 +30,7 @@ fn resources(pid: u32) -> [usize; 2] {
 fn a_thousand_mappings_cost_one_thread_and_outlive_a_restart() {
     let mut machines = Machines::named(
         Setup::new(1, "4MiB")
-            .with("[mapping]\nlease = \"60s\"")
+            .with("[mapping]\nlease = \"2min\"")
             .start_servers(),
     );
     let mut programs = [0, 1, 1].map(|machine| machines.program(machine));

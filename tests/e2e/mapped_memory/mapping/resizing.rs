@@ -38,7 +38,7 @@ fn a_replicated_cluster_grows_moves_and_shrinks_under_load() {
 fn grow_move_and_shrink(replicas: u32) {
     let Some(_) = private_mounts() else { return };
     let lines =
-        "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"60s\"\n[snapshot]\nhold_max = \"10s\"";
+        "[client]\ntimeout = \"30s\"\n[mapping]\nlease = \"2min\"\n[snapshot]\nhold_max = \"10s\"";
     let setup = Setup::new(FIRST, "128KiB")
         .replicated(replicas)
         .without_disk()

@@ -237,7 +237,7 @@ fn snapshots_have_the_stores_of_all_machines() {
 fn a_drain_pauses_no_writer_for_longer_than_its_master_lives() {
     let machines = Machines::named(
         Setup::new(2, "8MiB")
-            .with("[mapping]\nlease = \"60s\"")
+            .with("[mapping]\nlease = \"2min\"")
             .start_servers(),
     );
     let (cluster, mut writer) = (&machines.cluster, machines.program(1));

@@ -20,7 +20,7 @@ use crate::monitoring::metrics::with_http;
 /// A program that waits for a part of this timeout fails its test.
 fn setup() -> Setup {
     Setup::new(1, "1MiB").with(
-        "[mapping]\nlease = \"60s\"\n[client]\ntimeout = \"1h\"\n[limits]\nmax_connections = 50",
+        "[mapping]\nlease = \"2min\"\n[client]\ntimeout = \"1h\"\n[limits]\nmax_connections = 50",
     )
 }
 

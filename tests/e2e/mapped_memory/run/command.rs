@@ -123,8 +123,11 @@ fn smoke_the_stores_are_at_the_server_when_the_command_returns() {
     if mcomp_client::available_userfault().is_err() {
         return skip("`mcomp run` needs userfaultfd");
     }
+    if library().to_string_lossy().contains([' ', ':', '$']) {
+        return skip("$LD_PRELOAD can't name a library in a folder with this checkout's path");
+    }
     let (site, program) = (
-        Site::with(super::setup_of_size("9MiB")),
+        Site::with(super::setup_of_size("9MiB").patient()),
         c_program("objects"),
     );
     site.start(1, SHARE, &[&program, "leave_objects"])

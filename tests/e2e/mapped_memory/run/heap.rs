@@ -13,7 +13,7 @@ use crate::harness::{
 
 const COPY: &[&str] = &["--heap-fork", "copy"];
 const SMALL_CACHE: &str =
-    "[mapping]\ncache = \"4MiB\"\nlease = \"60s\"\n[client]\ntimeout = \"30s\"";
+    "[mapping]\ncache = \"4MiB\"\nlease = \"2min\"\n[client]\ntimeout = \"30s\"";
 /// Time within which only the keeper can have freed a heap. A session expires later.
 const BEFORE_EXPIRY: Duration = Duration::from_secs(6);
 

@@ -15,6 +15,7 @@ pub struct LogEntry {
     pub term: u64,
     /// The encoded [`mcomp_meta::Entry`]. Empty for a membership change, and for the no-op entry
     /// that starts a leader's term.
+    #[serde(with = "serde_bytes")]
     pub data: Vec<u8>,
     /// The membership change, if this entry is one.
     pub change: Option<VoterChange>,

@@ -1,6 +1,7 @@
 //! Tests of the client library with real servers, and with one that fails on purpose.
 
 /// Arrays: their labels, selections and appends.
+#[cfg(feature = "ndarray")]
 mod arrays;
 /// Calls that the program cancels.
 mod cancel;

@@ -37,8 +37,8 @@ add_torch() {
 }
 
 build_libraries() {
-    # With a test among the targets, all crates have the features of scripts/test, so its build is reused.
-    cargo build --workspace --lib --examples --test client --test lab --locked --quiet
+    # With a test among the targets, all crates are built as for the second tier of scripts/test, so the two share a build.
+    cargo build --profile test --workspace --all-features --lib --examples --test client --test lab --locked --quiet
 }
 
 # enter_environment ENVIRONMENT GROUP: like enter_group, and installs a new wheel of a debug build.

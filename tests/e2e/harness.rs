@@ -18,7 +18,7 @@
 //! - Threads that poll a flag are ended by a [`StopOnDrop`], so that a panic cannot make the test
 //!   hang.
 //! - A test that cannot run on every machine calls [`skip`]. One that needs an external program
-//!   calls [`has_or_skip`].
+//!   calls [`has_or_skip`], and one that injects a bug or a fault calls [`has_mutants_or_skip`].
 
 /// A cluster, its configuration, and its servers and snapshot processes.
 mod cluster;
@@ -55,6 +55,15 @@ pub(crate) use target::{Target, fixed_client};
 
 /// The binary under test.
 pub(crate) const MCOMP: &str = env!("CARGO_BIN_EXE_mcomp");
+
+/// Whether the binary under test obeys the variables that inject bugs, pauses and disk faults.
+/// Otherwise calls [`skip`]. The first tier is built without them, like the demo.
+pub(crate) fn has_mutants_or_skip() -> bool {
+    if !cfg!(feature = "mutants") {
+        skip("it needs `cargo test --features mutants`");
+    }
+    cfg!(feature = "mutants")
+}
 
 /// Duration of a test: the seconds in this variable, or `default`. CONTRIBUTING.md lists the
 /// variables.

@@ -3,7 +3,8 @@
 //!
 //! The tests named `smoke_*` belong to the first tier of scripts/test, and together they touch each
 //! capability once. Such a test must be quick, and pass in a default container: without root,
-//! namespaces, userfaultfd or optional programs, and with 64 MiB of /dev/shm for three of them.
+//! namespaces, userfaultfd or optional programs, and with 64 MiB of /dev/shm for three of them. It
+//! can't use the feature `mutants`, and must not depend on the speed of the machine.
 
 /// Clusters of real processes, and how to wait for them.
 mod harness;

@@ -11,7 +11,7 @@ use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Accumulation, Kind, Role, Source, Status, StridedRange};
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Setup, TIMEOUT, seed_or, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, has_mutants_or_skip, seed_or, wait_until};
 use crate::raw::{self, Peer};
 
 /// Sorted lists: what they select, and what a server rejects.
@@ -328,12 +328,18 @@ fn a_batch_with_an_accumulation_waits_for_the_server_of_a_read() {
 /// its server is dead. We do that through the segment's file.
 #[test]
 fn an_interrupted_strided_request_and_its_recovery_leave_the_gaps_alone() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let pattern = Pattern::new(8, &[(8, BLOCK), (2, 16)]).expect("a pattern");
     check_gaps(&[0], &pattern);
 }
 
 #[test]
 fn an_interrupted_list_and_its_recovery_leave_the_gaps_alone() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let starts: Vec<u64> = (0..16).map(|at| at % 8 * BLOCK + at / 8 * 16).collect();
     check_gaps(&starts, &Pattern::new(8, &[]).expect("a pattern"));
 }
@@ -375,6 +381,9 @@ fn check_gaps(starts: &[u64], pattern: &Pattern) {
 
 #[test]
 fn an_interrupted_call_continues_only_with_its_record() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let (result, sums) = interrupted_call(|_| {});
     assert!(result.is_ok() && sums == [1.0; 8], "{result:?}, {sums:?}");
     // The records lie before the shadow area: docs/internals/segment.md.

@@ -8,7 +8,7 @@ use mcomp_wire::control::{self, CutPrepare, CutRelease, CutSwitch, Hello, featur
 use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed};
+use crate::harness::{Cluster, Setup, StopOnDrop, has_mutants_or_skip, scaled, seed};
 use crate::raw::{Peer, body, hello, tcp};
 
 const BLOCK: u64 = 4096;
@@ -59,6 +59,9 @@ fn first_mixed_block(cluster: &Cluster, reads: u64) -> Option<String> {
 
 #[test]
 fn large_reads_contain_no_torn_block() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     assert_eq!(
         first_mixed_block(&slow_writers().start_servers(), scaled(300)),
         None
@@ -67,6 +70,9 @@ fn large_reads_contain_no_torn_block() {
 
 #[test]
 fn missing_corrections_are_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let found = first_mixed_block(
         &slow_writers()
             .env("MCOMP_MUTANT", "uncorrected")

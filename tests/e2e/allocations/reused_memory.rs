@@ -36,7 +36,7 @@ use fastrand::Rng;
 
 use self::faults::{ServerFaults, WorkerProcess};
 use self::tally::{Event, Tally, Violation};
-use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed};
+use crate::harness::{Cluster, Setup, StopOnDrop, has_mutants_or_skip, scaled, seed};
 
 const SERVERS: u32 = 3;
 /// Bytes of each server: two frames of the maximum size.
@@ -79,6 +79,9 @@ fn arrays_keep_their_bytes_with_three_replicas() {
 
 #[test]
 fn servers_that_ignore_generations_are_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     for replicas in [1, 3] {
         let found = torture(
             setup()

@@ -19,7 +19,7 @@ use mcomp_wire::replica::RetryId;
 use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
 
-use crate::harness::{Network, Rule, Setup, TIMEOUT, wait_until};
+use crate::harness::{Network, Rule, Setup, TIMEOUT, has_mutants_or_skip, wait_until};
 use crate::raw::{self, Peer};
 
 const BLOCK: u64 = 4096;
@@ -134,6 +134,9 @@ fn an_interrupted_batch_fails_only_the_items_whose_results_are_lost() {
 /// the segment's file, as if another client had been quicker than the resent request.
 #[test]
 fn an_interrupted_assignment_continues_where_it_stopped() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     type Call = fn(&Client) -> Result<(), Error>;
     let calls: [Call; 3] = [
         |client| client.write_at(0, &[7; 8 * BLOCK as usize]),

@@ -10,7 +10,9 @@ use mcomp_client::{Cluster as Client, Options, Outcome};
 use rustix::process::Signal;
 use serde_json::json;
 
-use crate::harness::{Cluster, Setup, TIMEOUT, scaled, seed, wait_at_most, wait_until};
+use crate::harness::{
+    Cluster, Setup, TIMEOUT, has_mutants_or_skip, scaled, seed, wait_at_most, wait_until,
+};
 use crate::raw::{self, Frame, Peer};
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{Kind, Problem, Request, Role, Status, control};
@@ -672,6 +674,9 @@ fn check_late_requests(setup: Setup, seed: u64) -> Result<(), String> {
 
 #[test]
 fn an_abandoned_call_takes_effect_before_the_next_one_or_never() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let seed = seed();
     for replicas in [1, 3] {
         let setup = || Setup::new(SERVERS, K).replicated(replicas);
@@ -849,6 +854,9 @@ fn writes_to_parts_of_a_block_do_not_conflict() {
 /// complete, with its ballot.
 #[test]
 fn a_replica_killed_in_a_copy_has_no_torn_block() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let max = scaled(400).max(100);
     let seed = seed();
     let mut cluster = setup().env("MCOMP_STRETCH_COPY_US", "300").start_servers();

@@ -797,14 +797,14 @@ fn no_release_enables_the_features_of_tests() {
             .filter(|section| !section.starts_with("dev-dependencies]"));
         for line in sections
             .flat_map(str::lines)
-            .filter(|line| !line.starts_with('#'))
+            .filter(|line| !line.starts_with('#') && !line.starts_with("required-features"))
         {
             let is_declared = TEST_FEATURES
                 .iter()
-                .any(|feature| line == format!("{feature} = []"));
+                .any(|feature| line.starts_with(&format!("{feature} = [")));
             let is_named = TEST_FEATURES
                 .iter()
-                .any(|feature| line.contains(&format!("\"{feature}\"")));
+                .any(|feature| line.contains(&format!("{feature}\"")));
             assert!(
                 is_declared || !is_named,
                 "{folder} enables a feature of tests: {line}"

@@ -19,7 +19,7 @@ use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed, wait_until};
+use crate::harness::{Cluster, Setup, StopOnDrop, has_mutants_or_skip, scaled, seed, wait_until};
 
 const SERVERS: usize = 3;
 const BLOCK: usize = 4096;
@@ -227,6 +227,9 @@ fn setup() -> Setup {
 
 #[test]
 fn cuts_are_consistent_while_snapshot_processes_fail() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let cuts = scaled(500);
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = setup().env("MCOMP_STRETCH_SWITCH_US", "200").start();
@@ -251,6 +254,9 @@ fn cuts_are_consistent_while_snapshot_processes_fail() {
 /// are killed at random.
 #[test]
 fn cuts_are_consistent_while_a_replica_is_down() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let cuts = scaled(150);
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = setup()
@@ -290,12 +296,18 @@ fn cuts_are_consistent_while_a_replica_is_down() {
 
 #[test]
 fn a_replicated_cut_without_a_hold_is_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     check_detection_in(setup().replicated(3), "colour-only");
 }
 
 /// A server that was down lacks writes until its copy is brought up to date.
 #[test]
 fn a_snapshot_of_a_stale_replica_is_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = setup()
         .replicated(3)
         .env("MCOMP_MUTANT", "unsettled")
@@ -432,11 +444,17 @@ fn the_errors_of_a_substitute_end_with_the_return_of_the_master() {
 
 #[test]
 fn copying_live_blocks_is_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     check_detection("naive-copy");
 }
 
 #[test]
 fn replies_during_a_cut_are_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     check_detection("colour-only");
 }
 
@@ -444,6 +462,9 @@ fn replies_during_a_cut_are_detected() {
 #[test]
 fn segment_reads_that_ignore_the_hold_are_detected() {
     const MUTANT: &str = "MCOMP_MUTANT";
+    if !has_mutants_or_skip() {
+        return;
+    }
     let is_child = std::env::var_os(MUTANT).is_some();
     if is_child {
         return check_detection("none");

@@ -7,8 +7,7 @@
 //! - The command reports what happened, and no server remains in a cut.
 //! - The next snapshot succeeds, and removes unfinished files.
 //!
-//! Needs a binary with the feature `faults`, which the one under test has. Leaves out data that a
-//! disk loses in a power failure.
+//! These tests need the feature `mutants`. They leave out data that a disk loses in a power failure.
 
 mod commands;
 mod folder;
@@ -18,7 +17,7 @@ use std::process::Output;
 
 use mcomp_snapshot::create;
 
-use crate::harness::{scaled, seed};
+use crate::harness::{has_mutants_or_skip, scaled, seed};
 use folder::{FaultyCluster, FolderState};
 
 /// Each kind of call with its faults. Killing the process before a read would test nothing new.
@@ -194,6 +193,9 @@ fn check_met(hits: &BTreeMap<&str, u32>, unused: &[&str]) {
 
 #[test]
 fn the_first_snapshot_survives_a_fault_at_every_call() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     let hits = test_every_fault(&mut cluster, FolderState::NoFolder);
     check_met(&hits, &["unlink"]);
@@ -202,6 +204,9 @@ fn the_first_snapshot_survives_a_fault_at_every_call() {
 
 #[test]
 fn a_full_snapshot_survives_a_fault_at_every_call() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     let hits = test_every_fault(&mut cluster, FolderState::Full);
     check_met(&hits, &["mkdir"]);
@@ -210,6 +215,9 @@ fn a_full_snapshot_survives_a_fault_at_every_call() {
 
 #[test]
 fn an_incremental_snapshot_survives_a_fault_at_every_call() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     let hits = test_every_fault(&mut cluster, FolderState::Chain);
     check_met(&hits, &["mkdir"]);
@@ -219,6 +227,9 @@ fn an_incremental_snapshot_survives_a_fault_at_every_call() {
 /// The tests cannot take the power away, but they can check the order of the calls.
 #[test]
 fn files_are_synced_before_the_rename_and_folders_after() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     cluster.begin_traced(FolderState::Full);
     check_created(&cluster, &cluster.create(FolderState::Full), "no fault");
@@ -245,6 +256,9 @@ fn files_are_synced_before_the_rename_and_folders_after() {
 /// The code that handles one fault may meet another.
 #[test]
 fn a_snapshot_survives_two_faults() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut random = fastrand::Rng::with_seed(seed());
     let mut cluster = FaultyCluster::start();
     let mut codes = BTreeMap::new();
@@ -275,6 +289,9 @@ fn a_snapshot_survives_two_faults() {
 /// The snapshot process of another machine only copies and sends, and does not use its disk.
 #[test]
 fn only_the_master_uses_its_disk() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     cluster.start_other("any:1:kill");
     cluster.begin(FolderState::Full, "any:1000000:kill");

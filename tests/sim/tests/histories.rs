@@ -46,6 +46,19 @@ fn random_histories_keep_what_was_committed() {
 }
 
 #[test]
+fn page_tables_are_restored() {
+    let mut restores = 0;
+    // Each fourth seed has restores.
+    for seed in (4..=200).step_by(4) {
+        restores += run(seed, Mode::Safety).unwrap().restores;
+    }
+    assert!(
+        restores > 50,
+        "only {restores} allocation tables were put in force"
+    );
+}
+
+#[test]
 fn lost_disks_beside_changes_never_leave_a_cluster_stuck() {
     let Some(total) = total(200, run_with_changes) else {
         return;

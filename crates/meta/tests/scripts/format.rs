@@ -11,8 +11,8 @@
 //! - Lines that start with `#` are comments. Empty lines separate steps.
 //! - `mutant NAME` runs the script a second time with that rule broken. A reply must then differ;
 //!   messages between servers (`0 -> 1`) do not count.
-//! - `UPDATE_SCRIPTS=1 cargo test -p CRATE scripts` writes the traces anew. Read the diff before
-//!   you commit it.
+//! - `UPDATE_SCRIPTS=1 cargo test -p CRATE --all-features` writes the traces anew. Read the diff
+//!   before you commit it.
 
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};

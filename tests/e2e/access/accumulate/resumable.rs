@@ -13,7 +13,7 @@ use mcomp_wire::{
 };
 
 use super::{BLOCK, open_session};
-use crate::harness::{Cluster, Setup, wait_until};
+use crate::harness::{Cluster, Setup, has_mutants_or_skip, wait_until};
 use crate::raw::{self, Peer};
 
 const ACCUMULATE: u8 = Kind::Accumulate as u8;
@@ -173,6 +173,9 @@ fn replicas_reject_a_record() {
 
 #[test]
 fn a_killed_server_leaves_an_exact_record_and_an_intact_chain() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let [data, table] = allocate(&cluster);
     cluster.stop_server(0);

@@ -11,7 +11,9 @@ use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Options,
 
 use super::{BLOCK, add, connect, floats, patient};
 use crate::fault_tolerance::crash::connections::{StopProxy, run_proxy};
-use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed_or, wait_until};
+use crate::harness::{
+    Cluster, Setup, StopOnDrop, has_mutants_or_skip, scaled, seed_or, wait_until,
+};
 
 const SERVERS: u32 = 3;
 const K: u64 = 64 << 10;
@@ -271,12 +273,18 @@ fn kill_within_changes(mutant: &str, kills: u64) -> (Cluster, Sums) {
 
 #[test]
 fn kills_within_changes_add_nothing_twice() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let (cluster, sums) = kill_within_changes("", scaled(9).max(3));
     sums.assert_exact(&cluster);
 }
 
 #[test]
 fn a_recovery_that_does_not_count_its_part_is_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let is_detected = |_| {
         let (cluster, sums) = kill_within_changes("no-progress", 3);
         sums.wrong_floats(&cluster) > 0

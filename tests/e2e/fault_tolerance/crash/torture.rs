@@ -11,7 +11,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use mcomp_client::{Cluster as Client, Error, Outcome};
 
 use super::{BLOCK, client};
-use crate::harness::{Cluster, Setup, StopOnDrop, scaled, seed, wait_until};
+use crate::harness::{Cluster, Setup, StopOnDrop, has_mutants_or_skip, scaled, seed, wait_until};
 
 const SERVERS: u32 = 2;
 const K: u64 = 64 << 10;
@@ -294,6 +294,9 @@ fn setup() -> Setup {
 
 #[test]
 fn killed_servers_lose_no_write_and_tear_no_block() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let result = torture(setup().start_servers(), scaled(50).max(10));
     let TortureResult {
         violation,
@@ -319,10 +322,16 @@ fn check_detection(mutant: &str) {
 
 #[test]
 fn repeating_old_writes_is_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     check_detection("redo-even");
 }
 
 #[test]
 fn missing_redo_records_are_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     check_detection("no-record");
 }

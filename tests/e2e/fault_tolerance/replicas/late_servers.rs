@@ -11,7 +11,7 @@ use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
 
 use super::{BLOCK, K, SERVERS};
-use crate::harness::{Cluster, Rule, Setup, wait_until};
+use crate::harness::{Cluster, Rule, Setup, has_mutants_or_skip, wait_until};
 use crate::raw::{self, Peer};
 
 fn lease(session: &Session) -> (Allocation, Fence) {
@@ -208,6 +208,9 @@ fn an_old_handle_cannot_read_through_a_late_server() {
 
 #[test]
 fn reads_that_ignore_the_entry_of_a_block_are_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let (cluster, old) =
         reuse_behind_a_late_home(Setup::new(SERVERS, K).env("MCOMP_MUTANT", "late-read"));
     wait_until("the old handle finds the next owner's bytes", || {

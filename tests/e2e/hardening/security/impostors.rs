@@ -22,7 +22,7 @@ use rustls::{
 };
 
 use super::*;
-use crate::harness::{has_or_skip, wait_for_exit};
+use crate::harness::{has_mutants_or_skip, has_or_skip, wait_for_exit};
 
 /// The PKCS #8 encoding of an Ed25519 private key, up to its 32-byte seed.
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -173,6 +173,9 @@ fn a_server_needs_the_private_server_key() {
 /// Otherwise, the two tests above would pass without that check.
 #[test]
 fn a_missing_signature_check_is_detected() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     if !has_or_skip(&["openssl"]) {
         return;
     }

@@ -13,6 +13,7 @@ use mcomp_client::meta::AllocationSpec;
 
 use super::capture::{Capture, Flow, in_private_network};
 use super::*;
+use crate::harness::has_mutants_or_skip;
 
 const LIMIT: &str = "MCOMP_TEST_RECORDS_PER_KEY";
 /// An odd limit, so that key updates fall on different parts of a repeated exchange.
@@ -74,6 +75,9 @@ fn send_requests(client: &Client, session: &mcomp_client::Session) {
 
 #[test]
 fn pagers_fault_and_are_recalled_across_key_updates() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     const BLOCKS: usize = 64;
     in_private_network(&[(LIMIT, RECORDS_PER_KEY)], || {
         let mut capture = Capture::start();
@@ -107,6 +111,9 @@ fn pagers_fault_and_are_recalled_across_key_updates() {
 
 #[test]
 fn pooled_connections_survive_key_updates() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     in_private_network(&[(LIMIT, RECORDS_PER_KEY)], || {
         let mut capture = Capture::start();
         let cluster = setup(1, "4MiB").start_servers();
@@ -126,6 +133,9 @@ fn pooled_connections_survive_key_updates() {
 
 #[test]
 fn replicas_survive_key_updates() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     in_private_network(&[(LIMIT, RECORDS_PER_KEY)], || {
         let mut capture = Capture::start();
         // A breakable network keeps the servers off their Unix sockets.
@@ -143,6 +153,9 @@ fn replicas_survive_key_updates() {
 
 #[test]
 fn a_snapshot_is_taken_and_restored_across_key_updates() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     in_private_network(&[(LIMIT, RECORDS_PER_KEY)], || {
         let mut capture = Capture::start();
         let setup = setup(2, "2MiB").with("[snapshot]\nhold_max = '10s'");

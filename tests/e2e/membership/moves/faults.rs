@@ -11,8 +11,8 @@ use rustix::process::Signal;
 
 use super::{BLOCK, K, await_phase, pattern, setup, stderr_of};
 use crate::harness::{
-    Cluster, Process, StopOnDrop, Target, await_frozen, fixed_client, pause_between_polls,
-    send_signal, wait_for_exit, wait_until,
+    Cluster, Process, StopOnDrop, Target, await_frozen, fixed_client, has_mutants_or_skip,
+    pause_between_polls, send_signal, wait_for_exit, wait_until,
 };
 
 const FREEZE_AT: &str = "MCOMP_FREEZE_AT";
@@ -91,6 +91,9 @@ fn beside_additions(cluster: &mut Cluster, scenario: impl FnOnce(&mut Cluster)) 
 
 #[test]
 fn the_source_is_killed_at_each_step() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = setup(3).start_servers();
     let Some(mut target) = Target::new(&cluster, 1) else {
         return;
@@ -138,6 +141,9 @@ fn the_source_is_killed_at_each_step() {
 
 #[test]
 fn the_target_is_killed_at_each_step() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = setup(2).start_servers();
     let Some(mut target) = Target::new(&cluster, 1) else {
         return;
@@ -186,6 +192,9 @@ fn the_target_is_killed_at_each_step() {
 
 #[test]
 fn a_closed_source_opens_only_by_the_log() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = setup(2).start_servers();
     let Some(mut target) = Target::new(&cluster, 1) else {
         return;

@@ -8,6 +8,7 @@ use std::process::Output;
 
 use super::folder::{FaultyCluster, FolderState, files_in};
 use super::{FAULTS, MAX_CALLS};
+use crate::harness::has_mutants_or_skip;
 
 /// Runs a command with each fault that it can meet, after `before`. Calls `check` with each result,
 /// and returns the number of faults.
@@ -70,6 +71,9 @@ fn check_exit_code(output: &Output, fault: &str, effect: &str) {
 
 #[test]
 fn an_export_survives_a_fault_at_every_call() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     let newest = cluster.newest_original();
     let image = cluster.image(&newest).to_vec();
@@ -124,6 +128,9 @@ fn an_export_survives_a_fault_at_every_call() {
 
 #[test]
 fn a_prune_survives_a_fault_at_every_call() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     let args = ["snapshot", "prune", "--keep", "1"];
     let faults = test_every_fault(
@@ -160,6 +167,9 @@ fn a_prune_survives_a_fault_at_every_call() {
 
 #[test]
 fn commands_that_read_report_faults_and_change_nothing() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     let newest = cluster.newest_original();
     let reading: [&[&str]; 4] = [
@@ -186,6 +196,9 @@ fn commands_that_read_report_faults_and_change_nothing() {
 /// closed.
 #[test]
 fn a_failed_restore_leaves_no_mixed_memory() {
+    if !has_mutants_or_skip() {
+        return;
+    }
     let mut cluster = FaultyCluster::start();
     let newest = cluster.newest_original();
     let args = ["restore", &newest];

@@ -46,6 +46,8 @@ pub struct Tally {
     pub departures: u64,
     /// Logs that an operator has bootstrapped.
     pub recoveries: u64,
+    /// Restored allocation tables that were put in force.
+    pub restores: u64,
 }
 
 impl std::iter::Sum for Tally {
@@ -70,6 +72,7 @@ impl std::iter::Sum for Tally {
             cancelled_moves: sum.cancelled_moves + one.cancelled_moves,
             departures: sum.departures + one.departures,
             recoveries: sum.recoveries + one.recoveries,
+            restores: sum.restores + one.restores,
         })
     }
 }

@@ -18,6 +18,7 @@ use mcomp_wire::control::{
     self, SnapshotCollect, SnapshotCollected, SnapshotPoison, SnapshotProgress,
 };
 use mcomp_wire::{Kind, Role};
+use parking_lot::Mutex;
 
 use crate::SnapshotError;
 use crate::connect::connect_snapshot_process;
@@ -223,16 +224,24 @@ pub(crate) fn write_snapshot(
 ) -> Result<Sharing, SnapshotError> {
     let handles: Vec<Stream> = copiers.iter().map(CopyStream::handle).collect();
     let (sender, events) = sync_channel(QUEUE);
+    // If some threads can't be started, the others take over their copies when they are done.
+    let copies = Mutex::new(copiers.into_iter().zip(requests));
+    let next_copy = || copies.lock().next();
     std::thread::scope(|scope| {
         let start = || {
-            for (copier, request) in copiers.into_iter().zip(requests) {
-                let name = format!("receive-{}", request.home);
+            for index in 0..requests.len() {
                 let sender = sender.clone();
-                let receive = move || copier.receive(k, request, &sender);
-                let thread = Builder::new().name(name).stack_size(256 << 10);
-                thread
-                    .spawn_scoped(scope, receive)
-                    .map_err(SnapshotError::Thread)?;
+                let receive = move || {
+                    while let Some((copier, request)) = next_copy() {
+                        copier.receive(k, request, &sender);
+                    }
+                };
+                let thread = Builder::new().name("receive".into()).stack_size(256 << 10);
+                match thread.spawn_scoped(scope, receive) {
+                    Ok(_) => {}
+                    Err(error) if index == 0 => return Err(SnapshotError::Thread(error)),
+                    Err(_) => break,
+                }
             }
             drop(sender);
             let effort = Effort::for_snapshot(requests[0].is_urgent, k);

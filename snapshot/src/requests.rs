@@ -1,6 +1,8 @@
 //! Client requests to snapshot processes: create a snapshot, list snapshots, and get a process's
 //! status.
 
+use std::collections::HashSet;
+use std::convert::Infallible;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -13,10 +15,12 @@ use mcomp_wire::control::{
     SnapshotterStatus,
 };
 use mcomp_wire::{Kind, Problem, ProblemKind, Role, Status};
+use parking_lot::Mutex;
 
 use crate::SnapshotError;
 use crate::connect::{connect_cancellable, connect_snapshot_process, keyring};
 use crate::members::{Members, is_down, order};
+use crate::parallel::{Effort, for_each};
 use crate::s3::is_in_object_store;
 
 /// How long we wait for a scratch cluster to restart its master before we ask a stand-in.
@@ -230,18 +234,16 @@ fn problems_of_servers(config: &Config) -> Vec<(u32, Problem)> {
 /// Fails if a majority of the replicas of some memory are certainly down. The master would notice
 /// that too, but only after waiting out several timeouts in a row, and a job's grace time is short.
 fn check_servers_run(config: &Config) -> Result<(), SnapshotError> {
-    let down: Vec<bool> = std::thread::scope(|scope| {
-        let mut probes = Vec::new();
-        for server in config.servers() {
-            probes.push(std::thread::Builder::new().spawn_scoped(scope, || is_down(server))?);
+    let ids = Vec::from_iter(0..config.n());
+    let down = Mutex::new(HashSet::new());
+    let Ok(()) = for_each(&ids, Effort::Threads(ids.len()), |id, (): &mut ()| {
+        if is_down(&config.servers()[*id as usize]) {
+            down.lock().insert(*id);
         }
-        let results = probes
-            .into_iter()
-            .map(|probe| probe.join().unwrap_or(false));
-        Ok(results.collect())
-    })
-    .map_err(SnapshotError::Thread)?;
-    match find_lost_majority(config, |id| down[id as usize]) {
+        Ok::<(), Infallible>(())
+    });
+    let down = down.into_inner();
+    match find_lost_majority(config, |id| down.contains(&id)) {
         Some((home, server)) => Err(SnapshotError::unavailable(
             format!("the memory of server {home}"),
             format!("server {server} does not run"),

@@ -138,11 +138,8 @@ impl SnapshotOutput {
         let failed = |error| io_error("sync", &self.path)(error);
         let file = self.file.try_clone().map_err(failed)?;
         let thread = Builder::new().name("sync".into()).stack_size(128 << 10);
-        self.background_sync.0 = Some(
-            thread
-                .spawn(move || calls::sync_data(&file))
-                .map_err(failed)?,
-        );
+        // Without a thread, a later sync covers these bytes too.
+        self.background_sync.0 = thread.spawn(move || calls::sync_data(&file)).ok();
         self.unsynced_bytes = 0;
         Ok(())
     }

@@ -11,7 +11,8 @@
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
+use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
@@ -76,9 +77,6 @@ pub(crate) enum CollectError {
          snapshot process"
     )]
     Incomplete { left: u64 },
-    /// A thread cannot be started.
-    #[error("cannot start a thread (ulimit -u, or a limit on tasks): {0}: try again later")]
-    Thread(#[from] std::io::Error),
 }
 
 /// A running copy of one server's memory. It yields chunks in no particular order.
@@ -86,7 +84,12 @@ pub(crate) struct Collection {
     parts: Receiver<CollectedItem>,
     progress: Arc<CollectProgress>,
     spare: SpareBatches,
+    /// If no thread could be started, [`Collection::next`] runs this worker itself.
+    inline_worker: Option<Worker>,
 }
+
+/// Copies one window each time that it is called, until it breaks.
+type Worker = Box<dyn FnMut() -> ControlFlow<()> + Send>;
 
 /// Empty batches with room for a whole window. New ones would cost a page fault for each block.
 type SpareBatches = Arc<Mutex<Vec<ChunkBatch>>>;
@@ -156,20 +159,26 @@ impl Collection {
             spare: SpareBatches::default(),
         });
         let (sender, parts) = sync_channel(if fills_stripes { QUEUE } else { SHORT_QUEUE });
-        for index in 0..blocks.div_ceil(WINDOW_BLOCKS).min(effort.threads() as u64) {
+        let new_worker = || -> Worker {
             let work = Arc::clone(&work);
             let sender = sender.clone();
-            let name = format!("copy-{index}");
-            let copy = move || {
-                let mut window = vec![0; WINDOW_BYTES];
-                effort.repeat(|| work.copy_next(&mut window, &sender));
-            };
-            std::thread::Builder::new()
-                .name(name)
-                .stack_size(512 << 10)
-                .spawn(copy)?;
+            let mut window = vec![0; WINDOW_BYTES];
+            Box::new(move || work.copy_next(&mut window, &sender))
+        };
+        let wanted = blocks.div_ceil(WINDOW_BLOCKS).min(effort.threads() as u64);
+        let mut started = 0;
+        while started < wanted {
+            let worker = new_worker();
+            let thread = Builder::new()
+                .name(format!("copy-{started}"))
+                .stack_size(512 << 10);
+            if thread.spawn(move || effort.repeat(worker)).is_err() {
+                break;
+            }
+            started += 1;
         }
         Ok(Collection {
+            inline_worker: (started == 0).then(new_worker),
             parts,
             progress,
             spare: Arc::clone(&work.spare),
@@ -182,8 +191,17 @@ impl Collection {
     }
 
     /// Waits up to `timeout` for the next chunk.
-    pub(crate) fn next(&self, timeout: Duration) -> CollectedItem {
-        use std::sync::mpsc::RecvTimeoutError;
+    pub(crate) fn next(&mut self, mut timeout: Duration) -> CollectedItem {
+        if let Some(worker) = &mut self.inline_worker {
+            // The queue must be empty first, or the worker could block on it forever.
+            if let Ok(item) = self.parts.try_recv() {
+                return item;
+            }
+            if worker().is_break() {
+                self.inline_worker = None;
+            }
+            timeout = Duration::ZERO;
+        }
         match self.parts.recv_timeout(timeout) {
             Ok(item) => item,
             Err(RecvTimeoutError::Timeout) => CollectedItem::Nothing,
@@ -360,6 +378,7 @@ mod tests {
         let (_, parts) = sync_channel(1);
         Collection {
             parts,
+            inline_worker: None,
             spare: SpareBatches::default(),
             progress: Arc::new(CollectProgress {
                 done: AtomicU64::new(done),

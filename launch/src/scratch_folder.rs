@@ -132,15 +132,6 @@ impl ScratchFolder {
         self.path.join(SNAPSHOTS)
     }
 
-    /// If something has just deleted the secret, waits until a node daemon has written it again, or
-    /// has had enough time to.
-    pub(crate) fn await_repair(&self) {
-        let deadline = Instant::now() + 3 * REPAIR_INTERVAL;
-        while !self.secret().exists() && Instant::now() < deadline {
-            thread::sleep(POLL_INTERVAL);
-        }
-    }
-
     /// Registers the calling node daemon as a user of the folder. Creates the folder, unless
     /// another of this user's node daemons already has.
     pub(crate) fn enter(&self) -> Result<Presence, Error> {

@@ -11,7 +11,7 @@
 mod check;
 mod parent;
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::num::NonZeroU32;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,13 +32,13 @@ use uuid::Uuid;
 use self::check::{Checkers, Coverage};
 use self::parent::Parents;
 use crate::SnapshotError;
-use crate::connect::{ensure_snapshot_key, file_keys};
+use crate::connect::file_keys;
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
 use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
     Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_NUMBER, Meta, Parent,
     STRIPE_BYTES, SavedAllocation, SealedSnapshot, ServerRecord, SnapshotEntry, SnapshotFile,
-    SnapshotKind, SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
+    SnapshotKey, SnapshotKind, SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
 };
 use crate::gather::{CopyStream, Sharing, StripeWriters, write_snapshot};
 use crate::latest::baseline::find_unchanged;
@@ -114,6 +114,8 @@ struct FolderFaults {
     wrote_alone_at: Option<Instant>,
     /// The snapshots that have failed a check. They replace nothing, and nothing builds on them.
     damaged: HashSet<Uuid>,
+    /// Messages for the user, which the next successful snapshot delivers.
+    warnings: BTreeSet<String>,
 }
 
 /// Creates a cluster's snapshots, one at a time.
@@ -231,7 +233,11 @@ impl Master {
             let error = match attempt.run(observer) {
                 Ok(mut created) => {
                     if let Some(error) = &shared_failure {
-                        created.warning = self.keep_writing_alone(error);
+                        self.keep_writing_alone(error);
+                    }
+                    let warnings = Vec::from_iter(std::mem::take(&mut self.faults.lock().warnings));
+                    if !warnings.is_empty() {
+                        created.warning = Some(warnings.join("; "));
                     }
                     return Ok(created);
                 }
@@ -258,24 +264,19 @@ impl Master {
         }
     }
 
-    /// Remembers that we could save alone after a shared file had failed with `error`. Returns a
-    /// warning for the user, but only the first time.
-    fn keep_writing_alone(&self, error: &SnapshotError) -> Option<String> {
-        if self
-            .faults
-            .lock()
-            .wrote_alone_at
-            .replace(Instant::now())
-            .is_some()
-        {
-            return None;
+    /// Remembers that we could save alone after a shared file had failed with `error`, and warns
+    /// the user the first time.
+    fn keep_writing_alone(&self, error: &SnapshotError) {
+        let previous = self.faults.lock().wrote_alone_at.replace(Instant::now());
+        if previous.is_some() {
+            return;
         }
         let warning = format!(
             "saving through the master, which is slower, because the machines could not write the \
              file together: {error}; check how they mount the snapshot folder"
         );
         tracing::warn!("{warning}");
-        Some(warning)
+        self.faults.lock().warnings.insert(warning);
     }
 }
 
@@ -333,13 +334,6 @@ impl SnapshotAttempt<'_> {
         let begin = || {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
             folder.sweep()?;
-            // A job's folder might have been deleted along with its key, or exist only on another
-            // machine. A new key is better than leaving the memory unsaved.
-            if let SnapshotRequest::Job(..) = self.request
-                && let Some(path) = &self.config.snapshot().key_file
-            {
-                ensure_snapshot_key(path)?;
-            }
             let copiers = CopyStream::connect_all(&self.config)?;
             let options = Options {
                 role: Role::Node,
@@ -411,6 +405,20 @@ impl SnapshotAttempt<'_> {
     /// Whether the snapshot belongs to a job, whose successor will load it unattended.
     fn is_for_job(&self) -> bool {
         matches!(self.request, SnapshotRequest::Job(..)) || is_scratch_name(self.config.name())
+    }
+
+    fn warn(&self, warning: String) {
+        self.faults.lock().warnings.insert(warning);
+    }
+
+    fn signing_keys(&self) -> Result<Option<FileKeys>, SnapshotError> {
+        match &self.config.snapshot().key_file {
+            Some(path) if self.is_for_job() => {
+                let key = SnapshotKey::for_saving(path, |warning| self.warn(warning))?;
+                Ok(Some(key.file_keys()))
+            }
+            _ => file_keys(&self.config),
+        }
     }
 
     /// Returns the snapshot that the job has resumed from, if it certainly makes a new one
@@ -546,7 +554,7 @@ impl SnapshotAttempt<'_> {
         let ours = entries
             .iter()
             .filter(|entry| entry.complete_meta().is_some_and(is_ours));
-        let keys = file_keys(&self.config)?;
+        let keys = self.signing_keys()?;
         let damaged = self.faults.lock().damaged.clone();
         let parents = Parents {
             config: &self.config,
@@ -694,7 +702,7 @@ impl SnapshotAttempt<'_> {
         }
 
         check(sealed.open(), Coverage::StripeEnds)?;
-        let mut created = self.publish(plan, sealed, observer)?;
+        let created = self.publish(plan, sealed, observer)?;
         let Err(error) = check(SnapshotFile::open_in(dir, &created.name), Coverage::Stripes) else {
             return Ok(created);
         };
@@ -705,7 +713,7 @@ impl SnapshotAttempt<'_> {
             dir.remove(&created.name)?;
             return Err(error);
         }
-        created.warning = Some(format!(
+        self.warn(format!(
             "{} is saved, but was not read back in full: {error}; check it with `mcomp snapshot \
              verify`",
             created.path

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
-use mcomp_net::is_local;
+use mcomp_net::{in_effect, is_local};
 use mcomp_snapshot::SnapshotError;
 use mcomp_wire::control::{Baseline, SnapshotCreated};
 use rustix::process::{Pid, Signal, kill_process};
@@ -147,8 +147,6 @@ pub(super) struct Started {
 pub(super) struct Controller {
     plan: ScratchPlan,
     keyring: Keyring,
-    /// The contents of the snapshot folder's key file, if this machine sees it.
-    snapshot_key: Option<Vec<u8>>,
     node_daemons: Vec<NodeDaemon>,
     sender: Sender<ControllerEvent>,
     events: Receiver<ControllerEvent>,
@@ -188,7 +186,6 @@ impl Controller {
             signals: None,
             show_progress: options.show_progress.unwrap_or(|_| {}),
             total_bytes: 0,
-            snapshot_key: None,
             plan,
             keyring: Keyring::random()?,
             node_daemons,
@@ -280,7 +277,6 @@ impl Controller {
             notes: self.plan.snapshots.notes.clone(),
             join_spec: join_spec.encode(),
         };
-        self.check_for_new_key();
         if let Some(resume) = self.plan.snapshots.resume.take() {
             started.resumed = Some(resume.path().to_owned());
             let config = started.config.clone();
@@ -294,13 +290,10 @@ impl Controller {
         Ok(started)
     }
 
-    /// Whether the snapshot folder's key has changed since the previous call. Our snapshots create
-    /// a new one if the folder has disappeared.
-    pub(super) fn check_for_new_key(&mut self) -> bool {
-        let key = self.plan.snapshots.read_key();
-        let is_new = self.snapshot_key.is_some() && self.snapshot_key != key;
-        self.snapshot_key = key;
-        is_new
+    /// Makes this process connect with the secret that it holds in memory, so that it can save
+    /// whatever happens to the secret's file.
+    pub(super) fn pin_secret(&self) {
+        in_effect::set(Some((self.plan.folder.secret(), self.keyring.clone())));
     }
 
     pub(super) fn plan(&self) -> &ScratchPlan {

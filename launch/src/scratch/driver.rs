@@ -134,6 +134,8 @@ struct Driver<'a> {
     last_save: Option<Save>,
     /// The file of our last successful snapshot.
     last_path: Option<String>,
+    /// That snapshot's warning, which we don't repeat in every period.
+    last_warning: Option<String>,
     /// Why the last snapshot has failed, if it has.
     save_error: Option<SnapshotError>,
     /// The warning and the kind of error that we have reported since the last successful snapshot.
@@ -153,6 +155,7 @@ pub(super) fn run(
     started: &Started,
     job: &mut dyn Job,
 ) -> Result<Failures, Error> {
+    controller.pin_secret();
     let (sigterms, received) = mpsc::channel();
     let events = controller.sender();
     thread::Builder::new()
@@ -182,6 +185,7 @@ pub(super) fn run(
         baseline: started.baseline,
         last_save: None,
         last_path: None,
+        last_warning: None,
         save_error: None,
         warned: None,
         backoff: BACKOFF,
@@ -479,7 +483,6 @@ impl Driver<'_> {
         let cancellation = Cancellation::when(move || is_cancelled.load(Ordering::Relaxed));
         let config = self.config.clone();
         let baseline = self.baseline;
-        let folder = self.controller.plan().folder.clone();
         let events = self.controller.sender();
         let user_folder = self.controller.plan().snapshots.folder.clone();
         let ending_in = user_folder.filter(|_| !self.lifecycle.is_job_running());
@@ -491,7 +494,6 @@ impl Driver<'_> {
         };
         let save = move || {
             let _sign = ending_in.map(snapshots::ask_successor_to_wait);
-            folder.await_repair();
             let published =
                 &mut |file| drop(events.send(ControllerEvent::Published(Box::new(file))));
             let step = "saving";
@@ -553,9 +555,12 @@ impl Driver<'_> {
         self.baseline = self.baseline.filter(|baseline| baseline.cut == created.cut);
         self.inputs.push_back(Input::Saved);
 
-        if let Some(warning) = &created.warning {
+        if let Some(warning) = &created.warning
+            && created.warning != self.last_warning
+        {
             self.job.warn(warning);
         }
+        self.last_warning = created.warning;
         let path = created.path;
         let occasion = self.last_save.as_ref().map(|save| save.occasion);
         if occasion != Some(Occasion::Periodic) {
@@ -564,13 +569,6 @@ impl Driver<'_> {
                 None if self.lifecycle.is_job_running() => format!("saved a snapshot to {path}"),
                 None => format!("saved an exit snapshot to {path}"),
             });
-        }
-        if self.controller.check_for_new_key() {
-            self.job.warn(&format!(
-                "the snapshot folder or its key has disappeared during the job, so {path} has a \
-                 new key: if a file system was unmounted, move that folder away before you mount \
-                 it, and resume from there"
-            ));
         }
         self.last_path = Some(path);
     }

@@ -106,10 +106,6 @@ impl Snapshots {
         })
     }
 
-    pub(super) fn read_key(&self) -> Option<Vec<u8>> {
-        fs::read(self.folder.as_ref()?.join(SNAPSHOT_KEY_NAME)).ok()
-    }
-
     fn starting_empty(folder: PathBuf) -> Result<Snapshots, Error> {
         // We ignore errors, because the folder only has to exist on the machine that writes the
         // snapshots, which might not be this one.

@@ -4,7 +4,11 @@
 //! The key often lies next to the snapshots, in a folder that other users might be able to write
 //! to. We therefore trust it only if it is a regular file that belongs to this user and that nobody
 //! else can access. We check this on the open file, and never follow a symlink to it.
+//!
+//! Those checks protect whoever loads a snapshot. Signing with a doubtful key harms nobody, so they
+//! don't keep a job from saving.
 
+use std::fs::File;
 use std::io::{ErrorKind, Read};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -12,6 +16,7 @@ use std::path::Path;
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_net::private::UnsafeFile;
 use mcomp_wire::Role;
+use uuid::Uuid;
 
 use super::dir::parent_of;
 use super::error::io_error;
@@ -33,36 +38,12 @@ pub(crate) struct SnapshotKey(Keyring);
 
 impl SnapshotKey {
     pub(crate) fn load(path: &Path) -> Result<SnapshotKey, FileError> {
-        let untrusted = |why: String| FileError::Key {
-            path: path.to_owned(),
-            why,
-        };
-        let file = match Dir::open(parent_of(path))?.open_file(name_of(path)?) {
-            Ok(file) => file,
-            Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
-                let why = "it does not exist: copy it from the folder in which the snapshots were \
-                           taken";
-                return Err(untrusted(why.to_owned()));
-            }
-            Err(FileError::Bad { .. }) => return Err(untrusted(UnsafeFile::NotAFile.to_string())),
-            Err(error) => return Err(error),
-        };
-        let metadata = file.metadata().map_err(io_error("stat", path))?;
-        let owner = metadata.uid();
-        let ours = rustix::process::geteuid().as_raw();
-        let mode = metadata.mode() & 0o7777;
-        if !metadata.is_file() {
-            return Err(untrusted(UnsafeFile::NotAFile.to_string()));
-        }
-        if owner != ours {
-            return Err(untrusted(format!(
-                "it belongs to user {owner}, but this process runs as user {ours}: use a folder \
-                 of your own, and copy the snapshots and the key there if you trust that user"
-            )));
-        }
-        if mode & 0o077 != 0 {
-            return Err(untrusted(UnsafeFile::Exposed { mode }.to_string()));
-        }
+        let file = open(path)?;
+        check_private(&file, path)?;
+        SnapshotKey::read(&file, path)
+    }
+
+    fn read(file: &File, path: &Path) -> Result<SnapshotKey, FileError> {
         let mut bytes = Vec::new();
         let read = file.take(MAX_BYTES).read_to_end(&mut bytes);
         read.map_err(io_error("read", path))?;
@@ -72,11 +53,32 @@ impl SnapshotKey {
             Ok(keyring) if digits.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
                 Ok(SnapshotKey(keyring))
             }
-            _ => Err(untrusted(
-                "it does not consist of 64 hexadecimal digits: put the original file back"
-                    .to_owned(),
+            _ => Err(unusable(
+                path,
+                "it does not consist of 64 hexadecimal digits: put the original file back",
             )),
         }
+    }
+
+    /// Returns a key with which a job can sign its snapshot, whatever has happened to the key file
+    /// since its start, and tells `warn` about that. Only a failing disk is an error.
+    pub(crate) fn for_saving(
+        path: &Path,
+        mut warn: impl FnMut(String),
+    ) -> Result<SnapshotKey, FileError> {
+        let dir = Dir::open(parent_of(path))?;
+        match open(path).and_then(|file| SnapshotKey::read(&file, path)) {
+            Ok(_) => {}
+            Err(error) if error.is_denied() || matches!(error, FileError::Key { .. }) => {
+                warn(replace(&dir, path)?);
+            }
+            Err(error) => return Err(error),
+        }
+        let file = open(path)?;
+        if let Err(error) = check_private(&file, path) {
+            warn(format!("the snapshot is saved, but a resume {error}"));
+        }
+        SnapshotKey::read(&file, path)
     }
 
     /// Loads the key, first creating it and its folder if necessary. If several processes race to
@@ -84,15 +86,7 @@ impl SnapshotKey {
     pub(crate) fn load_or_create(path: &Path) -> Result<SnapshotKey, FileError> {
         let dir = Dir::open_or_create(parent_of(path))?;
         if path.symlink_metadata().is_err() {
-            let key = Key::random().map_err(io_error("generate", path))?;
-            let temp = TempFile::create(&dir)?;
-            let line = format!("{}\n", key.to_hex());
-            calls::write_all_at(temp.file(), line.as_bytes(), 0)
-                .map_err(io_error("write", path))?;
-            match temp.publish(name_of(path)?, Publish::New) {
-                Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => {}
-                published => published?,
-            }
+            create(&dir, path)?;
         }
         SnapshotKey::load(path)
     }
@@ -104,6 +98,82 @@ impl SnapshotKey {
     /// Returns a short hash that identifies the key without revealing it.
     pub(crate) fn fingerprint(&self) -> String {
         self.0.of(Role::Node).map(Key::fingerprint).collect()
+    }
+}
+
+fn open(path: &Path) -> Result<File, FileError> {
+    let file = match Dir::open(parent_of(path))?.open_file(name_of(path)?) {
+        Ok(file) => file,
+        Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
+            let why =
+                "it does not exist: copy it from the folder in which the snapshots were taken";
+            return Err(unusable(path, why));
+        }
+        Err(FileError::Bad { .. }) => return Err(unusable(path, UnsafeFile::NotAFile)),
+        Err(error) => return Err(error),
+    };
+    if !file.metadata().map_err(io_error("stat", path))?.is_file() {
+        return Err(unusable(path, UnsafeFile::NotAFile));
+    }
+    Ok(file)
+}
+
+fn check_private(file: &File, path: &Path) -> Result<(), FileError> {
+    let metadata = file.metadata().map_err(io_error("stat", path))?;
+    let owner = metadata.uid();
+    let ours = rustix::process::geteuid().as_raw();
+    let mode = metadata.mode() & 0o7777;
+    if owner != ours {
+        let why = format!(
+            "it belongs to user {owner}, but this process runs as user {ours}: use a folder of \
+             your own, and copy the snapshots and the key there if you trust that user"
+        );
+        return Err(unusable(path, why));
+    }
+    if mode & 0o077 != 0 {
+        return Err(unusable(path, UnsafeFile::Exposed { mode }));
+    }
+    Ok(())
+}
+
+/// Writes a random key to `path` in `dir`, unless another process is faster.
+fn create(dir: &Dir, path: &Path) -> Result<(), FileError> {
+    let key = Key::random().map_err(io_error("generate", path))?;
+    let temp = TempFile::create(dir)?;
+    let line = format!("{}\n", key.to_hex());
+    calls::write_all_at(temp.file(), line.as_bytes(), 0).map_err(io_error("write", path))?;
+    match temp.publish(name_of(path)?, Publish::New) {
+        Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::AlreadyExists => Ok(()),
+        published => published,
+    }
+}
+
+/// Creates a key in place of a missing or unreadable one, and returns a warning for the user. We
+/// keep the old file under another name, because the earlier snapshots might still need it.
+fn replace(dir: &Dir, path: &Path) -> Result<String, FileError> {
+    let name = name_of(path)?;
+    let backup = format!("{name}.{}", Uuid::new_v4().simple());
+    let folder = dir.path().display();
+    let warning = match dir.rename_over(name, &backup) {
+        Ok(()) => format!(
+            "the snapshot key could not be read, so {folder} has a new key: to use an earlier \
+             snapshot, repair the old key, which is now called {backup}"
+        ),
+        Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => format!(
+            "the snapshot folder or its key has disappeared during the job, so {folder} has a new \
+             key: if a file system was unmounted, move that folder away before you mount it, and \
+             resume from there"
+        ),
+        Err(error) => return Err(error),
+    };
+    create(dir, path)?;
+    Ok(warning)
+}
+
+fn unusable(path: &Path, why: impl ToString) -> FileError {
+    FileError::Key {
+        path: path.to_owned(),
+        why: why.to_string(),
     }
 }
 

@@ -3,7 +3,7 @@
 
 use std::ffi::OsString;
 use std::process::{Child, Command, ExitStatus};
-use std::sync::mpsc::Sender;
+use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use mcomp_config::SEEDS_VARIABLE;
@@ -20,22 +20,28 @@ use crate::{Console, Error};
 /// Tells the job which snapshot file the cluster was resumed from. It is unset after a fresh start.
 const RESUMED_VARIABLE: &str = "MCOMP_RESUMED";
 
+enum Message {
+    Note(String),
+    Warning(String),
+}
+
 struct CommandJob<'a> {
-    console: &'a dyn Console,
-    child: Child,
+    /// Another thread prints our messages, because a blocked stderr must not hold up a snapshot.
+    messages: Sender<Message>,
+    child: &'a mut Child,
 }
 
 impl Job for CommandJob<'_> {
     fn process(&self) -> JobProcess {
-        JobProcess::Command(Pid::from_child(&self.child))
+        JobProcess::Command(Pid::from_child(self.child))
     }
 
     fn tell(&mut self, text: &str) {
-        self.console.note(&format!("mcomp scratch: {text}"));
+        let _ = self.messages.send(Message::Note(text.to_owned()));
     }
 
     fn warn(&mut self, text: &str) {
-        self.console.warn(&format!("mcomp scratch: {text}"));
+        let _ = self.messages.send(Message::Warning(text.to_owned()));
     }
 
     fn on_end(&mut self) {
@@ -75,7 +81,7 @@ pub(super) fn run(
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
     }
-    let child = command.spawn().map_err(|source| Error::CannotRun {
+    let mut child = command.spawn().map_err(|source| Error::CannotRun {
         program: program.clone(),
         source,
     })?;
@@ -86,19 +92,36 @@ pub(super) fn run(
         .name("job".into())
         .spawn(move || report_exit(pid, &events))?;
 
-    let mut job = CommandJob { console, child };
-    let failures = driver::run(controller, &started, &mut job)?;
-    let status = job
-        .child
+    let failures = thread::scope(|scope| {
+        let (messages, queued) = channel();
+        thread::Builder::new()
+            .name("print".into())
+            .spawn_scoped(scope, || print_all(console, queued))?;
+        let mut job = CommandJob {
+            messages,
+            child: &mut child,
+        };
+        driver::run(controller, &started, &mut job)
+    })?;
+    let status = child
         .wait()
         .map_err(|error| Error::system("wait for the command", error))?;
     if let Some(error) = failures.memory {
         if status.success() && failures.crash_loop.is_none() {
             return Err(error);
         }
-        job.warn(&error.to_string());
+        console.warn(&format!("mcomp scratch: {error}"));
     }
     failures.crash_loop.map_or(Ok(status), Err)
+}
+
+fn print_all(console: &dyn Console, messages: Receiver<Message>) {
+    for message in messages {
+        match message {
+            Message::Note(text) => console.note(&format!("mcomp scratch: {text}")),
+            Message::Warning(text) => console.warn(&format!("mcomp scratch: {text}")),
+        }
+    }
 }
 
 /// Waits for the job to exit without reaping it. The main thread reaps it when it stops forwarding

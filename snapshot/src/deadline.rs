@@ -4,7 +4,7 @@
 //! servers and snapshot processes that are alive but stuck. The servers enforce the same limit in
 //! case the master itself is stuck.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -17,6 +17,8 @@ use crate::SnapshotError;
 pub(crate) struct SnapshotControl {
     is_stopping: AtomicBool,
     is_cancelled: AtomicBool,
+    /// The number of checkpoints that are waiting for their turn.
+    waiting_checkpoints: AtomicUsize,
     /// When a snapshot last made progress.
     advanced_at: Mutex<Option<Instant>>,
 }
@@ -36,6 +38,14 @@ impl SnapshotControl {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
+    /// Aborts every [preemptible](Deadline::preemptible) snapshot until `wait` returns.
+    pub(crate) fn preempt_during<T>(&self, wait: impl FnOnce() -> T) -> T {
+        self.waiting_checkpoints.fetch_add(1, Ordering::Relaxed);
+        let result = wait();
+        self.waiting_checkpoints.fetch_sub(1, Ordering::Relaxed);
+        result
+    }
+
     pub(crate) fn advanced_at(&self) -> Option<Instant> {
         *self.advanced_at.lock()
     }
@@ -47,7 +57,11 @@ pub(crate) struct Deadline<'a> {
     control: &'a SnapshotControl,
     began: Instant,
     time_limit: Duration,
-    can_be_cancelled: AtomicBool,
+    is_preemptible: bool,
+    /// How much memory the snapshot has saved so far.
+    saved_bytes: AtomicU64,
+    /// A cancellation aborts the snapshot as long as `saved_bytes` is below this.
+    cancellable_bytes: AtomicU64,
 }
 
 impl Deadline<'_> {
@@ -58,10 +72,18 @@ impl Deadline<'_> {
             control,
             began: Instant::now(),
             time_limit,
-            can_be_cancelled: AtomicBool::new(false),
+            is_preemptible: false,
+            saved_bytes: AtomicU64::new(0),
+            cancellable_bytes: AtomicU64::new(0),
         };
         deadline.advance();
         deadline
+    }
+
+    /// Sets whether the snapshot makes way for a checkpoint.
+    pub(crate) fn preemptible(mut self, is_preemptible: bool) -> Self {
+        self.is_preemptible = is_preemptible;
+        self
     }
 
     /// Time since the snapshot started.
@@ -78,9 +100,31 @@ impl Deadline<'_> {
         *self.control.advanced_at.lock() = Some(Instant::now());
     }
 
+    pub(crate) fn count_saved(&self, bytes: u64) {
+        self.saved_bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
     /// Sets whether a cancellation aborts the snapshot, and returns the previous setting.
     pub(crate) fn allow_cancelling(&self, is_allowed: bool) -> bool {
-        self.can_be_cancelled.swap(is_allowed, Ordering::Relaxed)
+        let was_allowed = self.can_be_cancelled();
+        self.allow_cancelling_for(if is_allowed { u64::MAX } else { 0 });
+        was_allowed
+    }
+
+    /// Lets a cancellation abort the snapshot until it has saved another `bytes` of memory.
+    pub(crate) fn allow_cancelling_for(&self, bytes: u64) {
+        let saved = self.saved_bytes.load(Ordering::Relaxed);
+        self.cancellable_bytes
+            .store(saved.saturating_add(bytes), Ordering::Relaxed);
+    }
+
+    fn can_be_cancelled(&self) -> bool {
+        self.saved_bytes.load(Ordering::Relaxed) < self.cancellable_bytes.load(Ordering::Relaxed)
+    }
+
+    /// Whether the snapshot must make way for a checkpoint.
+    pub(crate) fn is_preempted(&self) -> bool {
+        self.is_preemptible && self.control.waiting_checkpoints.load(Ordering::Relaxed) > 0
     }
 
     /// Whether a more urgent snapshot is waiting.
@@ -98,7 +142,7 @@ impl Deadline<'_> {
         if self.control.is_stopping() {
             return Err(SnapshotError::stopped());
         }
-        if self.can_be_cancelled.load(Ordering::Relaxed) && self.is_cancelled() {
+        if self.is_preempted() || (self.can_be_cancelled() && self.is_cancelled()) {
             return Err(SnapshotError::cancelled());
         }
         if self.has_expired() {

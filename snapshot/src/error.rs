@@ -261,7 +261,7 @@ impl SnapshotError {
         SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)
     }
 
-    /// The error for a periodic snapshot or a pruning that has made way for an urgent snapshot.
+    /// The error for a snapshot or a pruning that has made way for a more urgent snapshot.
     pub(crate) fn cancelled() -> SnapshotError {
         let message = "it was cancelled in favor of a more urgent snapshot";
         SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)

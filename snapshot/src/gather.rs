@@ -22,7 +22,7 @@ use parking_lot::Mutex;
 
 use crate::SnapshotError;
 use crate::connect::connect_snapshot_process;
-use crate::cut_coordinator::CopySource;
+use crate::cut_coordinator::{CopySource, CutCoordinator};
 use crate::deadline::Deadline;
 use crate::file::{BLOCK_BYTES, ChunkBatch, STRIPE_BYTES, SnapshotWriter};
 use crate::parallel::Effort;
@@ -120,14 +120,14 @@ impl CopyStream {
         self.connection.stream().handle()
     }
 
-    /// Returns the last frame of a copy, or `None` if a chunk precedes it.
-    fn await_end_without_chunks(&mut self) -> Result<Option<SnapshotCollected>, CallError> {
+    /// Returns the last frame of a dry run.
+    fn await_counts(&mut self) -> Result<SnapshotCollected, CallError> {
         loop {
             let (header, body) = self.connection.next_reply()?;
             match Kind::from_wire(header.kind) {
                 Some(Kind::SnapshotPoison | Kind::SnapshotProgress) => {}
-                Some(Kind::SnapshotCollect) => return Ok(Some(control::decode(body)?)),
-                _ => return Ok(None),
+                Some(Kind::SnapshotCollect) => return Ok(control::decode(body)?),
+                _ => return Err(CallError::BadReply(format!("unexpected frame: {header}"))),
             }
         }
     }
@@ -258,29 +258,48 @@ pub(crate) fn write_snapshot(
     })
 }
 
-/// Sends each snapshot process its request for changed blocks. Returns `None` as soon as one
-/// arrives, and otherwise the number of poisoned blocks.
-pub(crate) fn poison_if_unchanged(
-    mut copiers: Vec<CopyStream>,
-    requests: &[SnapshotCollect],
-) -> Result<Option<u64>, SnapshotError> {
-    for (copier, request) in copiers.iter_mut().zip(requests) {
+/// Numbers of blocks on all servers. Blocks that were never written don't count as unchanged.
+#[derive(Default)]
+pub(crate) struct BlockCounts {
+    pub(crate) changed: u64,
+    pub(crate) unchanged: u64,
+    pub(crate) poisoned: u64,
+}
+
+/// Compares the memory at `cut` with the beginning of the epoch `since`. The snapshot processes
+/// only read their block tables for that.
+pub(crate) fn count_blocks(
+    copiers: &mut [CopyStream],
+    cut: &CutCoordinator,
+    since: u64,
+    is_urgent: bool,
+) -> Result<BlockCounts, SnapshotError> {
+    for (home, copier) in copiers.iter_mut().enumerate() {
+        let request = SnapshotCollect {
+            home: home as u32,
+            cut: cut.id(),
+            epoch: cut.epoch(),
+            segment: cut.sources()[home].prepared.segment,
+            since,
+            is_urgent,
+            is_dry_run: true,
+            ..SnapshotCollect::default()
+        };
         let started = copier
             .connection
-            .start(Kind::SnapshotCollect, &control::encode(request));
+            .start(Kind::SnapshotCollect, &control::encode(&request));
         started.map_err(|error| SnapshotError::call(&copier.name, error))?;
     }
-    let mut poisoned_blocks = 0_u64;
-    for copier in &mut copiers {
-        match copier.await_end_without_chunks() {
-            Ok(Some(sent)) if sent.chunks == 0 => {
-                poisoned_blocks = poisoned_blocks.saturating_add(sent.poisoned_blocks);
-            }
-            Ok(_) => return Ok(None),
-            Err(error) => return Err(SnapshotError::call(&copier.name, error)),
-        }
+    let mut total = BlockCounts::default();
+    for copier in copiers {
+        let counts = copier
+            .await_counts()
+            .map_err(|error| SnapshotError::call(&copier.name, error))?;
+        total.changed = total.changed.saturating_add(counts.changed_blocks);
+        total.unchanged = total.unchanged.saturating_add(counts.unchanged_blocks);
+        total.poisoned = total.poisoned.saturating_add(counts.poisoned_blocks);
     }
-    Ok(Some(poisoned_blocks))
+    Ok(total)
 }
 
 fn write_all(
@@ -296,7 +315,17 @@ fn write_all(
     // Handles one message from the receiving threads. Returns false once they have all finished.
     let mut write_next = move || -> Result<bool, SnapshotError> {
         limit.check()?;
-        match events.recv_timeout(POLL_INTERVAL) {
+        let event = events.recv_timeout(POLL_INTERVAL);
+        if let Ok(GatherEvent::Chunks(batch) | GatherEvent::Written(_, batch)) = &event {
+            limit.count_saved(
+                batch
+                    .entries
+                    .iter()
+                    .map(|entry| u64::from(entry.length))
+                    .sum(),
+            );
+        }
+        match event {
             Ok(GatherEvent::Chunks(batch)) => writer.append(&batch)?,
             Ok(GatherEvent::StripeWanted(process, reply)) => {
                 let offset = writer.reserve_stripe()?;

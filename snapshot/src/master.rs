@@ -36,11 +36,12 @@ use crate::connect::file_keys;
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
 use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
-    Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_NUMBER, Meta, Parent,
-    STRIPE_BYTES, SavedAllocation, SealedSnapshot, ServerRecord, SnapshotEntry, SnapshotFile,
-    SnapshotKey, SnapshotKind, SnapshotState, SnapshotWriter, Unsigned, authenticate, newest_lost,
+    BLOCK_BYTES, Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_NUMBER, Meta,
+    Parent, STRIPE_BYTES, SavedAllocation, SealedSnapshot, ServerRecord, SnapshotEntry,
+    SnapshotFile, SnapshotKey, SnapshotKind, SnapshotState, SnapshotWriter, Unsigned, authenticate,
+    newest_lost,
 };
-use crate::gather::{CopyStream, Sharing, StripeWriters, write_snapshot};
+use crate::gather::{CopyStream, Sharing, StripeWriters, count_blocks, write_snapshot};
 use crate::latest::baseline::find_unchanged;
 use crate::members::Members;
 use crate::peer_folder::local_folder;
@@ -89,6 +90,25 @@ impl SnapshotRequest {
             SnapshotRequest::Scheduled => SnapshotKind::Scheduled,
             SnapshotRequest::Job(occasion, _) => SnapshotKind::of_job(occasion, work),
         }
+    }
+
+    fn is_checkpoint(self) -> bool {
+        !matches!(self, SnapshotRequest::Scheduled | SnapshotRequest::Job(..))
+    }
+
+    fn is_preemptible(self) -> bool {
+        match self {
+            SnapshotRequest::Job(Occasion::Interrupted { is_preemptible, .. }, _) => is_preemptible,
+            _ => false,
+        }
+    }
+
+    /// Whether the job might be killed at any moment.
+    fn expects_kill(self) -> bool {
+        matches!(
+            self,
+            SnapshotRequest::Job(Occasion::Interrupted { .. } | Occasion::FinalChanges, _)
+        )
     }
 
     /// Whether a job is ending or has to hurry, so that the snapshot should use all cores.
@@ -173,12 +193,22 @@ impl Master {
         if request.is_urgent() {
             self.control.cancel();
         }
-        let _guard = self
-            .queue
-            .wait_for_turn()
-            .ok_or_else(SnapshotError::queue_full)?;
-        stats.record_start();
-        let created = self.create_with_retries(request, observer);
+        let (_turn, created) = loop {
+            let turn = if request.is_checkpoint() {
+                self.control.preempt_during(|| self.queue.wait_for_turn())
+            } else {
+                self.queue.wait_for_turn()
+            };
+            let turn = turn.ok_or_else(SnapshotError::queue_full)?;
+            stats.record_start();
+            let limit =
+                Deadline::new(&self.control, self.time_limit).preemptible(request.is_preemptible());
+            let created = self.create_with_retries(request, &limit, observer);
+            // A preempted snapshot queues up again behind the checkpoint, which might fail.
+            if created.is_ok() || !limit.is_preempted() {
+                break (turn, created);
+            }
+        };
         match &created {
             Ok(created) => {
                 stats.record_success(created);
@@ -212,13 +242,13 @@ impl Master {
     fn create_with_retries(
         &self,
         request: SnapshotRequest,
+        limit: &Deadline<'_>,
         observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
         let mut restart_began = None;
         let mut shared_failure = None;
         let wrote_alone_at = self.faults.lock().wrote_alone_at;
         let can_share = wrote_alone_at.is_none_or(|at| at.elapsed() >= WRITE_ALONE_TIME);
-        let limit = Deadline::new(&self.control, self.time_limit);
         loop {
             limit.advance();
             let config = self.current_config();
@@ -226,7 +256,7 @@ impl Master {
                 shares_file: can_share && shared_failure.is_none() && config.k() >= STRIPE_BYTES,
                 config,
                 request,
-                limit: &limit,
+                limit,
                 faults: &self.faults,
                 depends_on_mounts: AtomicBool::new(false),
             };
@@ -321,6 +351,8 @@ struct SnapshotAttempt<'a> {
 /// A snapshot whose cut has been made.
 struct PlannedSnapshot<'a> {
     meta: Meta,
+    /// For a finished job's complete file: the snapshot on which its changes could build instead.
+    fallback_parent: Option<Meta>,
     table: Option<&'a [SavedAllocation]>,
     keys: Option<FileKeys>,
     folder: &'a Folder,
@@ -361,9 +393,18 @@ impl SnapshotAttempt<'_> {
                 copiers.clear();
             }
             limit.advance();
-            let copiers = CopyStream::for_sources(&self.config, copiers, cut.sources())?;
+            let mut copiers = CopyStream::for_sources(&self.config, copiers, cut.sources())?;
+            if let Some(parent) = &plan.fallback_parent {
+                // Starting over with only the changes pays off while more than those remains to be
+                // written, which is until we have written as much as is unchanged.
+                let counts = count_blocks(&mut copiers, &cut, parent.cut_epoch, true)?;
+                limit.allow_cancelling_for(counts.unchanged.saturating_mul(BLOCK_BYTES));
+            }
             let (sealed, sharing) =
                 cut.renew_during(limit, || self.write(&plan, copiers, observer))?;
+            if plan.fallback_parent.is_some() {
+                limit.allow_cancelling(false);
+            }
             Ok((plan, sealed, sharing))
         };
         let (plan, sealed, sharing) = match save() {
@@ -581,6 +622,10 @@ impl SnapshotAttempt<'_> {
         if matches!(self.request, SnapshotRequest::Job(Occasion::Periodic, _)) && parents.exist() {
             self.limit.allow_cancelling(true);
         }
+        let mut fallback_parent = None;
+        if matches!(self.request, SnapshotRequest::Job(Occasion::Finished, _)) {
+            fallback_parent = parents.choose(SnapshotRequest::Job(Occasion::FinalChanges, None));
+        }
         let number = next_number(&entries, keys.as_ref());
         let previous = ours
             .clone()
@@ -601,6 +646,7 @@ impl SnapshotAttempt<'_> {
         }
         Ok(PlannedSnapshot {
             meta,
+            fallback_parent,
             table,
             keys,
             folder,
@@ -637,6 +683,7 @@ impl SnapshotAttempt<'_> {
             is_signed: writer.is_signed(),
             is_urgent: self.request.is_urgent(),
             file: file.clone(),
+            is_dry_run: false,
         };
         let requests: Vec<SnapshotCollect> = (0..).zip(&plan.meta.servers).map(collect).collect();
         let progress = &mut |progress| observer(SnapshotUpdate::Progress(progress));
@@ -685,11 +732,7 @@ impl SnapshotAttempt<'_> {
             self.checkers(plan.folder, sharing)
                 .check(&file?, &sharing.writers, coverage)
         };
-        let is_interrupted = matches!(
-            self.request,
-            SnapshotRequest::Job(Occasion::Interrupted { .. }, _)
-        );
-        if !is_interrupted {
+        if !self.request.expects_kill() {
             // The job can also be interrupted during this check.
             let could_be_cancelled = self.limit.allow_cancelling(true);
             let checked = check(sealed.open(), Coverage::Stripes);
@@ -769,6 +812,12 @@ impl SnapshotAttempt<'_> {
             change_from_epoch: parent.map_or(0, |parent| parent.cut_epoch),
             cut_epoch: cut.epoch(),
         };
+        let kind = match self.request {
+            SnapshotRequest::Job(Occasion::FinalChanges, _) if parent.is_none() => {
+                SnapshotKind::Finished
+            }
+            request => request.kind(work),
+        };
         Meta {
             cluster: self.config.name().to_owned(),
             cluster_id: cut.cluster_ids().next().unwrap_or(0),
@@ -788,7 +837,7 @@ impl SnapshotAttempt<'_> {
                 .unwrap_or(0),
             created_us: Timestamp::now().as_microsecond(),
             number,
-            kind: self.request.kind(work),
+            kind,
             work,
             lineage,
         }

@@ -726,6 +726,7 @@ fn an_exit_snapshot_is_no_parent_and_replaces_no_checkpoint() {
 
 const INTERRUPTED: Occasion = Occasion::Interrupted {
     is_always_valid: true,
+    is_preemptible: false,
 };
 
 fn save(config: &Config, occasion: Occasion) -> Result<Chain, SnapshotError> {

@@ -639,7 +639,13 @@ pub enum Occasion {
     Interrupted {
         /// Whether the job has declared that its memory is a valid state at any instant.
         is_always_valid: bool,
+        /// Whether a checkpoint aborts this snapshot, which then starts over. That is for a job
+        /// that still runs after SIGTERM, and might be about to save its work by itself.
+        is_preemptible: bool,
     },
+    /// The job has finished, but SIGKILL might come before a complete file is written. If there is
+    /// an earlier file to build on, only the changes are saved. Otherwise this means `Finished`.
+    FinalChanges,
 }
 
 /// Describes a scratch cluster right after its resume, so that we can later prove that it still
@@ -720,6 +726,8 @@ pub struct SnapshotCollect {
     /// The name of the master's temporary file. A process that finds it in its own snapshot folder
     /// writes whole stripes there, and sends only their table entries.
     pub file: Option<String>,
+    /// Whether to only count the blocks, without reading or sending them.
+    pub is_dry_run: bool,
 }
 
 /// A frame within the streamed reply to [`SnapshotCollect`]. It lists blocks that were unreadable
@@ -740,6 +748,10 @@ pub struct SnapshotCollected {
     pub poisoned_blocks: u64,
     /// Whether the process has found the master's temporary file in its own folder.
     pub shares_folder: bool,
+    /// The number of blocks that have changed since the requested epoch.
+    pub changed_blocks: u64,
+    /// The number of blocks that were last written before that epoch.
+    pub unchanged_blocks: u64,
 }
 
 /// The body of SNAPSHOT_CHECK, which asks a snapshot process to verify parts of a file in its

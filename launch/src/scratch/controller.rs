@@ -86,6 +86,8 @@ pub(super) enum ControllerEvent {
     Notice(u64),
     /// The job's main process has received SIGTERM.
     JobTerminated,
+    /// The program that owns the cluster has caught SIGTERM, and might go on running.
+    OwnerCaughtSigterm,
     /// The job's main process has exited, or has closed the cluster.
     JobEnded(JobEnd),
 }

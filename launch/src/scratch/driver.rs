@@ -31,6 +31,7 @@ use crate::up::RespawnReport;
 use crate::{Error, forward};
 
 const GATHER_TIME: Duration = Duration::from_millis(250);
+const LINGER_TIME: Duration = Duration::from_secs(2);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// A late worker's node daemon asks for losses twice a second, and a call that is connecting to a
 /// vanished machine looks for them after two seconds.
@@ -233,6 +234,7 @@ impl Driver<'_> {
             ControllerEvent::JobTerminated => {
                 self.inputs.push_back(Input::Signal(Signal::Terminate))
             }
+            ControllerEvent::OwnerCaughtSigterm => self.inputs.push_back(Input::OwnerCaughtSigterm),
             ControllerEvent::Signal(caught) => self.on_signal(caught),
             ControllerEvent::KillForecast(kill, cleanup_at) => {
                 if let Some(at) = cleanup_at {
@@ -400,6 +402,7 @@ impl Driver<'_> {
                 }
             }
             Action::WarnNotSaved | Action::WarnKeepingMemory => self.warn_not_saved(action),
+            Action::WarnOnlyChanges => self.warn_only_changes(),
             Action::RemoveCluster => {
                 // The local node daemon would normally kill the job when we disconnect. We cancel
                 // that, because the job might need the seconds until SIGKILL to write its files.
@@ -423,6 +426,7 @@ impl Driver<'_> {
             Timer::Period if self.save_error.is_some() => every.min(PERIOD_AFTER_FAILURE),
             Timer::Period => every,
             Timer::Gather => GATHER_TIME,
+            Timer::Linger => LINGER_TIME,
             Timer::Retry => RETRY_DELAY,
             Timer::Settle => SETTLE_TIME,
             Timer::Spread => SPREAD_TIME,
@@ -462,7 +466,6 @@ impl Driver<'_> {
             StragglersStatus::Lingering(pid) => {
                 self.job
                     .tell(&format!("waiting for process {pid} of the job"));
-                self.inputs.push_back(Input::StragglersLinger);
             }
             StragglersStatus::Running => {}
         }
@@ -542,10 +545,6 @@ impl Driver<'_> {
         let created = match result {
             Ok(created) => created,
             Err(error) => {
-                // The search for changes occupies the snapshot processes for a moment.
-                if error.kind() == Status::Busy.word() {
-                    self.baseline = None;
-                }
                 self.save_error = Some(error);
                 return self.inputs.push_back(Input::SaveFailed);
             }
@@ -553,7 +552,12 @@ impl Driver<'_> {
         self.save_error = None;
         self.warned = None;
         self.baseline = self.baseline.filter(|baseline| baseline.cut == created.cut);
-        self.inputs.push_back(Input::Saved);
+        let occasion = self.last_save.as_ref().map(|save| save.occasion);
+        if occasion == Some(Occasion::FinalChanges) && !created.full {
+            self.inputs.push_back(Input::SavedOnlyChanges);
+        } else {
+            self.inputs.push_back(Input::Saved);
+        }
 
         if let Some(warning) = &created.warning
             && created.warning != self.last_warning
@@ -562,7 +566,6 @@ impl Driver<'_> {
         }
         self.last_warning = created.warning;
         let path = created.path;
-        let occasion = self.last_save.as_ref().map(|save| save.occasion);
         if occasion != Some(Occasion::Periodic) {
             self.job.tell(&match self.baseline {
                 Some(_) => format!("nothing has changed since {path}, so no snapshot was added"),
@@ -647,6 +650,18 @@ impl Driver<'_> {
         self.job.warn(&format!(
             "cannot save the exit snapshot, so the cluster keeps its memory and goes on trying: \
              {reason}. Fix that, or discard the memory with `{discard}`"
+        ));
+    }
+
+    fn warn_only_changes(&mut self) {
+        let path = self.last_path.as_deref().unwrap_or_default();
+        let reason = match &self.save_error {
+            Some(error) => error.to_string(),
+            None => "no time was left".to_owned(),
+        };
+        self.job.warn(&format!(
+            "the job's results are saved, but not in one complete file ({reason}): keep {path} \
+             together with the earlier files in its folder"
         ));
     }
 

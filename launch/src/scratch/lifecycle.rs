@@ -9,6 +9,10 @@
 //!   a process that keeps dying. Each of them is reported as an error.
 //! - A snapshot is marked as finished exactly if the job has succeeded and no signal has reached
 //!   it. No other snapshot follows that one.
+//! - SIGTERM leads to a snapshot even if the job never reacts to it. As long as the job runs, its
+//!   own checkpoints preempt that snapshot.
+//! - After SIGTERM, a finished job saves its changes before it attempts a complete file. Once they
+//!   are saved, nothing turns the job into a failure.
 //! - A machine that gives notice is only dismissed after a snapshot, or after repeated attempts.
 //!   Notices that arrive in the meantime share that snapshot.
 //! - We take one snapshot at a time, and none once memory is lost.
@@ -37,11 +41,12 @@ pub(super) struct Policy {
 pub(super) enum Input {
     /// The job's main process has exited, or has closed the cluster.
     JobEnded(JobEnd),
-    /// The job's other processes have not followed it promptly.
-    StragglersLinger,
-    /// They have exited, or we have waited long enough.
+    /// The job's other processes have exited, or we have waited long enough.
     StragglersGone,
     Signal(Signal),
+    /// The program that owns us has caught SIGTERM, although its handler might never get to run.
+    /// What the signal means is up to that program, so this is only a reason to save soon.
+    OwnerCaughtSigterm,
     /// The batch system's answer about a SIGTERM.
     KillForecast(Kill),
     /// A machine with servers might be about to leave.
@@ -50,6 +55,8 @@ pub(super) enum Input {
     /// One of the cluster's processes keeps dying.
     CrashLoop,
     Saved,
+    /// [`Occasion::FinalChanges`] has succeeded, but its file depends on earlier ones.
+    SavedOnlyChanges,
     SaveFailed,
     Revived(Diagnosis),
     Expired(Timer),
@@ -109,6 +116,8 @@ pub(super) enum Timer {
     Period,
     /// Any notices that belong to the first one have arrived.
     Gather,
+    /// A job that has received SIGTERM has had its chance to end promptly.
+    Linger,
     /// We can try a failed snapshot again.
     Retry,
     /// Our own copy of the signal that ended the job has arrived by now.
@@ -125,7 +134,8 @@ pub(super) enum Action {
     Start(Timer),
     /// Like `Start(Timer::Retry)`, with a delay that grows each time.
     BackOff,
-    /// Take a snapshot. Leads to [`Input::Saved`] or [`Input::SaveFailed`].
+    /// Take a snapshot. Leads to [`Input::Saved`], [`Input::SavedOnlyChanges`] or
+    /// [`Input::SaveFailed`].
     Save(Occasion),
     /// Ask the running snapshot to skip what it can. It still ends with one of the usual inputs.
     MakeWay,
@@ -147,6 +157,8 @@ pub(super) enum Action {
     WarnNotSaved,
     /// Warn that we keep the memory until we can save it.
     WarnKeepingMemory,
+    /// Warn that a finished job leaves only its changes, rather than a complete file.
+    WarnOnlyChanges,
     /// Remove the cluster, although the job might still be running.
     RemoveCluster,
     /// Remove the cluster and exit. This is the last action.
@@ -201,6 +213,7 @@ enum Reason {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 struct Attempt {
     reason: Reason,
+    occasion: Occasion,
     /// Whether it began after an unexplained SIGTERM, so that we must not wait for another one.
     is_last: bool,
     /// Whether we have asked it to make way.
@@ -231,6 +244,12 @@ pub(super) struct Lifecycle {
     crash_loop: Need,
     /// Whether a signal has reached the job. That counts even if the job has handled it.
     was_signaled: bool,
+    /// Whether we know of any SIGTERM, including one that only the owning program has caught.
+    has_sigterm: bool,
+    /// Whether [`Timer::Linger`] is running.
+    is_lingering: bool,
+    /// Whether a finished job's changes are saved, so that only its complete file is missing.
+    has_saved_changes: bool,
     has_stopped_job: bool,
     /// Whether the job has only just ended. A signal to our process group reaches both the job and
     /// us, and we might see the job's exit first.
@@ -251,6 +270,9 @@ impl Lifecycle {
             notice: Need::None,
             crash_loop: Need::None,
             was_signaled: false,
+            has_sigterm: false,
+            is_lingering: false,
+            has_saved_changes: false,
             has_stopped_job: false,
             is_settling: false,
             retries: 0,
@@ -269,14 +291,9 @@ impl Lifecycle {
         let mut out = Vec::new();
         match input {
             Input::JobEnded(end) => self.on_job_ended(end, &mut out),
-            Input::StragglersLinger => {
-                // The job might be killed before we are done waiting.
-                if self.kill != Kill::Unannounced {
-                    self.notice = Need::Due;
-                }
-            }
             Input::StragglersGone => self.stop_draining(),
             Input::Signal(signal) => self.on_signal(signal, &mut out),
+            Input::OwnerCaughtSigterm => self.on_sigterm(&mut out),
             Input::KillForecast(kill) => {
                 self.kill = kill;
                 self.end_pause();
@@ -293,6 +310,10 @@ impl Lifecycle {
             Input::Notice | Input::MemoryLost => {}
             Input::CrashLoop => self.on_crash_loop(&mut out),
             Input::Saved => self.on_saved(&mut out),
+            Input::SavedOnlyChanges => {
+                self.has_saved_changes = true;
+                self.conclude(Reason::Exit, &mut out);
+            }
             Input::SaveFailed => self.on_save_failed(&mut out),
             Input::Revived(diagnosis) => self.on_revived(diagnosis, &mut out),
             Input::Expired(timer) => self.on_expired(timer, &mut out),
@@ -301,7 +322,7 @@ impl Lifecycle {
             self.begin_next(&mut out);
         } else if let Activity::Saving(attempt) = self.activity
             && !attempt.is_cancelled
-            && self.is_in_the_way(attempt.reason)
+            && self.is_in_the_way(attempt)
         {
             self.activity = Activity::Saving(Attempt {
                 is_cancelled: true,
@@ -313,10 +334,12 @@ impl Lifecycle {
     }
 
     /// Whether a more urgent snapshot is waiting for the `running` one.
-    fn is_in_the_way(&self, running: Reason) -> bool {
+    fn is_in_the_way(&self, running: Attempt) -> bool {
         match self.next_reason() {
-            Some(Reason::Exit) => running != Reason::Exit,
-            Some(Reason::Notice | Reason::CrashLoop) => running == Reason::Period,
+            Some(Reason::Exit) => {
+                running.reason != Reason::Exit || running.occasion != self.occasion(Reason::Exit)
+            }
+            Some(Reason::Notice | Reason::CrashLoop) => running.reason == Reason::Period,
             Some(Reason::Period) | None => false,
         }
     }
@@ -334,6 +357,10 @@ impl Lifecycle {
         let has_background = self.policy.is_command && self.policy.saves;
         if (is_terminating || has_background) && end != JobEnd::Idle {
             out.push(Action::AwaitStragglers { is_terminating });
+            if is_terminating {
+                // The job might be killed before we are done waiting.
+                self.start_lingering(out);
+            }
         } else {
             self.stop_draining();
         }
@@ -367,6 +394,7 @@ impl Lifecycle {
                     && self.has_stopped_job
                     && (self.job == Job::Running || self.is_settling);
                 out.push(Action::AskAboutKill { is_echo });
+                self.on_sigterm(out);
             }
             (Signal::Interrupt, _) if self.is_settling => {}
             (Signal::Interrupt, Job::Over(_)) if self.policy.saves => {
@@ -377,6 +405,22 @@ impl Lifecycle {
                 self.on_job_ended(JobEnd::Failed, out);
             }
             _ => {}
+        }
+    }
+
+    fn on_sigterm(&mut self, out: &mut Vec<Action>) {
+        self.has_sigterm = true;
+        self.end_pause();
+        // Further signals must not postpone the snapshot.
+        if !self.is_lingering && !matches!(self.job, Job::Over(_)) {
+            self.start_lingering(out);
+        }
+    }
+
+    fn start_lingering(&mut self, out: &mut Vec<Action>) {
+        if self.policy.saves {
+            self.is_lingering = true;
+            out.push(Action::Start(Timer::Linger));
         }
     }
 
@@ -400,6 +444,11 @@ impl Lifecycle {
             Timer::Gather if self.notice == Need::Gathering => self.notice = Need::Due,
             Timer::Spread if self.memory == Memory::JustLost => self.memory = Memory::Lost,
             Timer::Gather | Timer::Spread => {}
+            Timer::Linger => {
+                self.is_lingering = false;
+                // All machines might be about to leave.
+                self.notice = Need::Due;
+            }
             Timer::Retry => self.end_pause(),
             Timer::Settle => self.is_settling = false,
             Timer::Cleanup => {
@@ -435,12 +484,14 @@ impl Lifecycle {
         {
             if self.policy.saves && self.memory == Memory::Intact {
                 let is_last = self.kill == Kill::Unpredictable;
+                let occasion = self.occasion(reason);
                 self.activity = Activity::Saving(Attempt {
                     reason,
+                    occasion,
                     is_last,
                     is_cancelled: false,
                 });
-                out.push(Action::Save(self.occasion(reason)));
+                out.push(Action::Save(occasion));
             } else if reason == Reason::Exit {
                 return self.exit_without_saving(out);
             } else if reason == Reason::CrashLoop && self.memory == Memory::Intact {
@@ -454,9 +505,16 @@ impl Lifecycle {
     fn occasion(&self, reason: Reason) -> Occasion {
         match (reason, self.job) {
             (Reason::Period, _) => Occasion::Periodic,
-            (_, Job::Over(JobEnd::Succeeded | JobEnd::Idle)) => Occasion::Finished,
+            (_, Job::Over(JobEnd::Succeeded | JobEnd::Idle)) => {
+                if self.has_sigterm && !self.has_saved_changes {
+                    Occasion::FinalChanges
+                } else {
+                    Occasion::Finished
+                }
+            }
             _ => Occasion::Interrupted {
                 is_always_valid: self.policy.is_periodic,
+                is_preemptible: reason == Reason::Notice && self.has_sigterm,
             },
         }
     }
@@ -489,7 +547,8 @@ impl Lifecycle {
         let Activity::Saving(attempt) = self.activity else {
             return;
         };
-        if self.memory != Memory::Intact {
+        let has_made_way_for_changes = attempt.reason == Reason::Exit && attempt.is_cancelled;
+        if self.memory != Memory::Intact || has_made_way_for_changes {
             self.activity = Activity::Idle;
         } else if attempt.reason == Reason::Period {
             // We revive nothing for a periodic snapshot, so `mcomp kill` still has its effect.
@@ -533,7 +592,7 @@ impl Lifecycle {
             // process needs, so the exit snapshot has a better chance.
             out.push(Action::WarnNotSaved);
             self.conclude(attempt.reason, out);
-        } else if attempt.is_last || diagnosis == Diagnosis::Hopeless {
+        } else if attempt.is_last || self.has_saved_changes || diagnosis == Diagnosis::Hopeless {
             self.exit(Outcome::NotSaved, out);
         } else {
             // Redis refuses to shut down in the same situation.
@@ -541,6 +600,8 @@ impl Lifecycle {
             self.activity = Activity::Pausing;
             out.push(Action::WarnKeepingMemory);
             out.push(match self.kill {
+                // SIGTERM has just arrived, and the changes might fit where this file didn't.
+                _ if self.is_in_the_way(attempt) => Action::Start(Timer::Retry),
                 Kill::Unannounced | Kill::Announced => Action::BackOff,
                 Kill::Unpredictable | Kill::Scheduled => Action::Start(Timer::Retry),
             });
@@ -569,7 +630,11 @@ impl Lifecycle {
         }
     }
 
-    fn exit(&mut self, outcome: Outcome, out: &mut Vec<Action>) {
+    fn exit(&mut self, mut outcome: Outcome, out: &mut Vec<Action>) {
+        if self.has_saved_changes && outcome != Outcome::Done {
+            out.push(Action::WarnOnlyChanges);
+            outcome = Outcome::Done;
+        }
         self.activity = Activity::Exited;
         out.push(Action::Exit(outcome));
     }

@@ -12,8 +12,10 @@
 //!    `array_note`, which the owner shows only for its first cluster.
 //! 4. The owner can send `{"notice": N}` if a machine might be about to leave. We reply
 //!    `{"acknowledged": N}` after trying to save.
-//! 5. The owner sends `{"signal": 15}` if it closes the cluster because of SIGTERM. `{"end": …}`
-//!    says which [`JobEnd`] it is if the owner goes away now. Without that, it has failed.
+//! 5. The owner sends `{"caught": 15}` as soon as SIGTERM reaches it, and `{"signal": 15}` if it is
+//!    going to die of that signal. `{"end": …}` says which [`JobEnd`] it is if the owner goes away
+//!    now. Without that, it has failed. `{"closed": true}` ends the cluster, and leaves the
+//!    connection open for a SIGTERM during the exit snapshot.
 //! 6. We print `{"note": …}` for each message to the user, or `{"warning": …}` if it can't wait
 //!    until the owner closes the cluster. Our last line is `{"ended": true}`, or an error if the
 //!    cluster or its exit snapshot has failed.
@@ -21,7 +23,7 @@
 //! While the cluster starts or ends, we also print `{"progress": …}` with a [`Progress`], or with
 //! `null` when that step is over.
 //!
-//! The cluster is removed when our stdin closes or the owner exits. We watch for both, because the
+//! The cluster also ends when our stdin closes or the owner exits. We watch for both, because the
 //! owner's forked children can keep stdin open after it has died. Once the cluster is running, we
 //! ignore SIGTERM and SIGINT, because the owner might receive them too and want to save its work.
 //!
@@ -62,12 +64,16 @@ const EARLY_NOTES_MAX: usize = 20;
 enum OwnerMessage {
     /// The output of a node daemon that the owner has started for us.
     Launched { machine: usize, output: String },
-    /// The owner has received this signal.
+    /// This signal has reached the owner, whose handler has yet to run.
+    Caught { caught: i32 },
+    /// The owner will die of this signal.
     Signaled { signal: i32 },
     /// A machine might be about to leave. The number identifies our reply.
     Notice { notice: u64 },
     /// How the owner has ended, unless it sends another such message.
     End { end: JobEnd },
+    /// The owner has closed the cluster.
+    Closed { closed: bool },
 }
 
 /// We ignore errors when printing. Printing fails if the owning program has been killed, and we
@@ -189,7 +195,11 @@ fn read_lines(events: &Sender<ControllerEvent>) {
                 ControllerEvent::Launched(machine, Output::new(Cursor::new(output)))
             }
             OwnerMessage::Signaled { signal: SIGTERM } => ControllerEvent::JobTerminated,
-            OwnerMessage::Signaled { .. } => continue,
+            OwnerMessage::Caught { caught: SIGTERM } => ControllerEvent::OwnerCaughtSigterm,
+            OwnerMessage::Closed { closed: true } => ControllerEvent::JobEnded(last_end),
+            OwnerMessage::Signaled { .. }
+            | OwnerMessage::Caught { .. }
+            | OwnerMessage::Closed { .. } => continue,
             OwnerMessage::Notice { notice } => ControllerEvent::Notice(notice),
             OwnerMessage::End { end } => {
                 last_end = end;

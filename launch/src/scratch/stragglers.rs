@@ -18,7 +18,7 @@ const TIMEOUT: Duration = Duration::from_secs(10);
 /// allow several minutes between SIGTERM and SIGKILL, which the processes might use to save work.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long a job's remaining processes can keep running before we tell the user that we are
-/// waiting for them. If the job has received SIGTERM, we also take a snapshot at that point.
+/// waiting for them.
 const ANNOUNCE_AFTER: Duration = Duration::from_secs(2);
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 

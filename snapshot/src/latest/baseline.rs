@@ -6,7 +6,7 @@
 
 use mcomp_client::Cluster;
 use mcomp_config::Config;
-use mcomp_wire::control::{Baseline, SnapshotCollect};
+use mcomp_wire::control::Baseline;
 use uuid::Uuid;
 
 use crate::SnapshotError;
@@ -16,7 +16,7 @@ use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
     Chain, Folder, SavedAllocation, Unsigned, choose_for_resume, write_allocation_table,
 };
-use crate::gather::{CopyStream, poison_if_unchanged};
+use crate::gather::{CopyStream, count_blocks};
 
 /// Describes an idle cluster that has just loaded the snapshot with the cut ID `loaded`. Returns
 /// `None` after any failure, so that the job's snapshots are then written unconditionally.
@@ -54,22 +54,11 @@ pub(crate) fn find_unchanged(
     };
     chain.authenticate(file_keys(config)?.as_ref(), Unsigned::Reject)?;
 
-    let mut requests = Vec::new();
-    for (home, source) in (0..).zip(cut.sources()) {
-        requests.push(SnapshotCollect {
-            home,
-            cut: cut.id(),
-            epoch: cut.epoch(),
-            segment: source.prepared.segment,
-            since: baseline.epoch,
-            is_urgent,
-            ..SnapshotCollect::default()
-        });
-    }
-    let copiers = CopyStream::for_sources(config, Vec::new(), cut.sources())?;
+    let mut copiers = CopyStream::for_sources(config, Vec::new(), cut.sources())?;
+    let counts = count_blocks(&mut copiers, cut, baseline.epoch, is_urgent)?;
     // Only a write removes poison, so equal counts mean that the same blocks are poisoned.
-    let poisoned = poison_if_unchanged(copiers, &requests)?;
-    Ok((poisoned == Some(chain.poisoned_blocks().count())).then_some(chain))
+    let is_unchanged = counts.changed == 0 && counts.poisoned == chain.poisoned_blocks().count();
+    Ok(is_unchanged.then_some(chain))
 }
 
 fn digest(cut: &CutCoordinator, table: &[SavedAllocation]) -> Result<[u8; 32], SnapshotError> {

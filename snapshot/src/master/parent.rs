@@ -51,7 +51,13 @@ impl Parents<'_> {
             SnapshotRequest::Scheduled | SnapshotRequest::Job(Occasion::Periodic, _) => self
                 .newest(Meta::is_scheduled)
                 .filter(|chain| self.is_short(chain)),
-            SnapshotRequest::Job(Occasion::Interrupted { is_always_valid }, _) => {
+            SnapshotRequest::Job(Occasion::FinalChanges, _) => self.newest(|_| true),
+            SnapshotRequest::Job(
+                Occasion::Interrupted {
+                    is_always_valid, ..
+                },
+                _,
+            ) => {
                 let is_automatic =
                     |meta: &Meta| meta.is_scheduled() || meta.kind == SnapshotKind::Interrupted;
                 self.newest(|meta| is_always_valid && is_automatic(meta))

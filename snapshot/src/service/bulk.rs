@@ -322,6 +322,8 @@ impl Delivery<'_> {
             self.on_disk(move || file.sync())?;
         }
         self.report()?;
+        self.sent.changed_blocks = self.collection.changed_blocks();
+        self.sent.unchanged_blocks = self.collection.unchanged_blocks();
         Ok(self
             .peer
             .reply(self.header, Kind::SnapshotCollect, 0, &self.sent)?)

@@ -101,6 +101,9 @@ pub(crate) struct CollectProgress {
     /// value is only displayed, and the final read happens after the channel has disconnected,
     /// which synchronizes with all workers.
     done: AtomicU64,
+    /// How many of those blocks were last written since the requested epoch, and before it.
+    changed: AtomicU64,
+    unchanged: AtomicU64,
     blocks: u64,
 }
 
@@ -144,8 +147,8 @@ impl Collection {
         let replicas = (reader.blocks() / blocks) as u32;
         let first = reader.part_of_replica(replica, replicas).ok_or(no_copy)? * blocks;
         let progress = Arc::new(CollectProgress {
-            done: AtomicU64::new(0),
             blocks,
+            ..CollectProgress::default()
         });
         let base = u64::from(request.home) * space.k();
         let next = AtomicU64::new(0);
@@ -215,6 +218,14 @@ impl Collection {
                 }
             }
         }
+    }
+
+    pub(crate) fn changed_blocks(&self) -> u64 {
+        self.progress.changed.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn unchanged_blocks(&self) -> u64 {
+        self.progress.unchanged.load(Ordering::Relaxed)
     }
 
     /// Returns the number of bytes processed so far, and the total.
@@ -294,6 +305,8 @@ impl CollectWork {
         let is_full = self.request.since == 0;
         let mut blocks = Vec::with_capacity(WINDOW_BLOCKS as usize);
         let mut wanted = Vec::new();
+        let mut changed = 0;
+        let mut unchanged = 0;
         for (block, bytes) in range.clone().zip(window.as_chunks_mut::<BLOCK>().0) {
             let in_segment = self.first + block;
             let deadline = Instant::now() + BLOCK_TIMEOUT;
@@ -302,7 +315,13 @@ impl CollectWork {
                 .cut_meta(in_segment, self.request.epoch, deadline)?;
             blocks.push((block, meta));
             // A block that was never written has the epoch 0, and is zero.
-            if meta.change_epoch >= self.request.since.max(1) {
+            let has_changed = meta.change_epoch >= self.request.since.max(1);
+            if has_changed {
+                changed += 1;
+            } else if meta.change_epoch > 0 {
+                unchanged += 1;
+            }
+            if has_changed && !self.request.is_dry_run {
                 self.reader
                     .cut_block(in_segment, self.request.epoch, bytes, deadline)?;
                 if !is_full || !is_zero(bytes) {
@@ -313,6 +332,10 @@ impl CollectWork {
                 bytes.fill(0);
             }
         }
+        self.progress.changed.fetch_add(changed, Ordering::Relaxed);
+        self.progress
+            .unchanged
+            .fetch_add(unchanged, Ordering::Relaxed);
 
         let mut items = Vec::new();
         let poison = self.poisoned_ranges(&blocks);
@@ -383,6 +406,7 @@ mod tests {
             progress: Arc::new(CollectProgress {
                 done: AtomicU64::new(done),
                 blocks: 8,
+                ..CollectProgress::default()
             }),
         }
     }

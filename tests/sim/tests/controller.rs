@@ -22,7 +22,8 @@ const ENDS: [JobEnd; 4] = [
     JobEnd::Idle,
     JobEnd::CallFailed,
 ];
-const TIMERS: [Timer; 6] = [
+const TIMERS: [Timer; 7] = [
+    Timer::Linger,
     Timer::Gather,
     Timer::Retry,
     Timer::Settle,
@@ -57,10 +58,17 @@ enum Mutant {
     LossIsIgnored,
     LossNeedsNoTimeToSpread,
     EndingJobDismissesMachines,
+    SigtermWaitsForJob,
+    CheckpointWaits,
+    CompleteFileComesFirst,
+    ChangesServeAsCompleteFile,
 }
 
 impl Mutant {
     fn handle(self, lifecycle: &mut Lifecycle, facts: &Facts, input: Input) -> Vec<Action> {
+        if self == Mutant::StragglerMeansUnfinished && input == Input::StragglersGone {
+            lifecycle.handle(Input::Signal(Signal::Other));
+        }
         let mut actions = lifecycle.handle(self.falsify(facts, input));
         let starts_save = |action: &mut Action| matches!(action, Action::Save(_));
         let skips_save = match self {
@@ -81,6 +89,16 @@ impl Mutant {
             (Mutant::EndingJobDismissesMachines, _) if actions == [Action::AcknowledgeNotices] => {
                 actions.push(Action::DismissMachines);
             }
+            (Mutant::CompleteFileComesFirst, _) => {
+                actions.retain(|action| *action != Action::MakeWay)
+            }
+            (Mutant::CheckpointWaits, _) => {
+                if let Some(Action::Save(Occasion::Interrupted { is_preemptible, .. })) =
+                    actions.last_mut()
+                {
+                    *is_preemptible = false;
+                }
+            }
             _ => {}
         }
         actions
@@ -91,9 +109,8 @@ impl Mutant {
         let hopeless = Input::Revived(Diagnosis::Hopeless);
         match (self, input) {
             (Mutant::HandledSignalIsForgotten, Input::Signal(Signal::Other)) => nothing,
-            (Mutant::StragglerMeansUnfinished, Input::StragglersLinger) => {
-                Input::Signal(Signal::Other)
-            }
+            (Mutant::SigtermWaitsForJob, Input::Expired(Timer::Linger)) => nothing,
+            (Mutant::ChangesServeAsCompleteFile, Input::SavedOnlyChanges) => Input::Saved,
             (Mutant::NoticeDuringSnapshotIsDropped, Input::Notice) if facts.is_saving => nothing,
             (Mutant::LossIsIgnored, Input::MemoryLost) if facts.is_set(Timer::Period) => nothing,
             (Mutant::FullDiskIsHopeless, Input::Revived(_)) => hopeless,
@@ -120,6 +137,7 @@ struct RunningSave {
     occasion: Occasion,
     began_after_job: bool,
     began_after_sigterm: bool,
+    is_cancelled: bool,
 }
 
 /// What has really happened, and which results the lifecycle is waiting for.
@@ -130,6 +148,9 @@ struct Facts {
     has_stragglers: bool,
     job_got_signal: bool,
     has_sigterm: bool,
+    /// Like `has_sigterm`, but also counts a signal that only the owning program has caught.
+    fears_kill: bool,
+    has_saved_changes: bool,
     /// If the batch system has yet to answer, whether it was only asked about echoes.
     question: Option<bool>,
     forecast: Option<Kill>,
@@ -160,17 +181,35 @@ impl Facts {
         self.timers[timer as usize]
     }
 
+    /// Whether such a snapshot is running, and has not been asked to make way.
+    fn is_writing(&self, occasion: Occasion) -> bool {
+        self.is_saving
+            && self
+                .last_save
+                .is_some_and(|save| save.occasion == occasion && !save.is_cancelled)
+    }
+
+    fn needs_changes_first(&self) -> bool {
+        self.fears_kill && !self.has_saved_changes
+    }
+
     fn possible_inputs(&self, policy: Policy) -> Vec<Input> {
         let mut inputs = Vec::new();
         if self.is_saving {
             inputs.extend([Input::Saved, Input::SaveFailed]);
+        }
+        if self.is_writing(Occasion::FinalChanges) {
+            inputs.push(Input::SavedOnlyChanges);
+        }
+        if !policy.is_command && policy.saves {
+            inputs.push(Input::OwnerCaughtSigterm);
         }
         if self.is_reviving {
             let diagnoses = [Diagnosis::Restart, Diagnosis::Fixable, Diagnosis::Hopeless];
             inputs.extend(diagnoses.map(Input::Revived));
         }
         if self.has_stragglers {
-            inputs.extend([Input::StragglersGone, Input::StragglersLinger]);
+            inputs.push(Input::StragglersGone);
         }
         let timers = TIMERS.into_iter().filter(|timer| self.is_set(*timer));
         inputs.extend(timers.map(Input::Expired));
@@ -189,7 +228,11 @@ impl Facts {
     fn observe(&mut self, policy: Policy, input: Input) {
         match input {
             Input::JobEnded(end) => self.end = Some(end),
-            Input::StragglersLinger => {}
+            Input::OwnerCaughtSigterm => self.fears_kill = true,
+            Input::SavedOnlyChanges => {
+                self.is_saving = false;
+                self.has_saved_changes = true;
+            }
             Input::StragglersGone => self.has_stragglers = false,
             Input::Signal(signal) => self.observe_signal(policy, signal),
             Input::KillForecast(kill) => {
@@ -210,7 +253,13 @@ impl Facts {
                 }
             }
             Input::Revived(_) => self.is_reviving = false,
-            Input::Expired(timer) => self.timers[timer as usize] = false,
+            Input::Expired(timer) => {
+                self.timers[timer as usize] = false;
+                // A job that outlasts SIGTERM is owed a snapshot, like a machine that gives notice.
+                if timer == Timer::Linger {
+                    self.observe(policy, Input::Notice);
+                }
+            }
         }
     }
 
@@ -219,7 +268,10 @@ impl Facts {
             self.job_got_signal = true;
         }
         match signal {
-            Signal::Terminate | Signal::TerminateDaemon => self.has_sigterm = true,
+            Signal::Terminate | Signal::TerminateDaemon => {
+                self.has_sigterm = true;
+                self.fears_kill = true;
+            }
             Signal::Hangup if self.end.is_none() && !policy.is_command => {
                 self.end = Some(JobEnd::Failed);
             }
@@ -243,6 +295,13 @@ impl Facts {
             Action::MakeWay => {
                 let is_needed = self.notice.is_some() || self.has_crash_loop || self.end.is_some();
                 ensure(self.is_saving && is_needed, "cancels without a reason")?;
+                ensure(
+                    !self.is_writing(Occasion::FinalChanges),
+                    "cancels without a reason",
+                )?;
+                if let Some(save) = &mut self.last_save {
+                    save.is_cancelled = true;
+                }
             }
             Action::Revive => self.is_reviving = true,
             Action::AskAboutKill { is_echo } => {
@@ -274,7 +333,7 @@ impl Facts {
                     "dismisses a needed machine",
                 )?;
             }
-            Action::WarnNotSaved | Action::WarnKeepingMemory => {}
+            Action::WarnNotSaved | Action::WarnKeepingMemory | Action::WarnOnlyChanges => {}
             Action::RemoveCluster => {
                 ensure(input == Input::Expired(Timer::Cleanup), "discards memory")?;
                 self.is_removed = true;
@@ -296,8 +355,17 @@ impl Facts {
         let has_finished = self.is_job_over() && (has_succeeded || self.end == Some(JobEnd::Idle));
         let is_right = match occasion {
             Occasion::Finished => has_finished,
+            Occasion::FinalChanges => has_finished && self.needs_changes_first(),
             Occasion::Periodic => policy.is_periodic && self.end.is_none(),
-            Occasion::Interrupted { is_always_valid } => {
+            Occasion::Interrupted {
+                is_always_valid,
+                is_preemptible,
+            } => {
+                let might_take_checkpoint = self.fears_kill && !self.is_job_over();
+                ensure(
+                    is_preemptible == might_take_checkpoint || self.has_crash_loop,
+                    "misjudges a checkpoint's priority",
+                )?;
                 !has_finished && is_always_valid == policy.is_periodic
             }
         };
@@ -307,6 +375,7 @@ impl Facts {
             occasion,
             began_after_job: self.is_job_over(),
             began_after_sigterm: self.forecast == Some(Kill::Unpredictable),
+            is_cancelled: false,
         });
         Ok(())
     }
@@ -314,6 +383,16 @@ impl Facts {
     fn check_exit(&self, policy: Policy, input: Input, outcome: Outcome) -> Verdict {
         let is_taken_away = self.has_crash_loop && !policy.is_command && self.end.is_none();
         ensure(self.is_job_over() || is_taken_away, "discards memory")?;
+        if self.has_saved_changes {
+            let was_attempted = self
+                .last_save
+                .is_some_and(|save| save.occasion == Occasion::Finished);
+            ensure(
+                was_attempted || self.is_lost || self.is_removed,
+                "skips the complete file",
+            )?;
+            return ensure(outcome == Outcome::Done, "fails a saved job");
+        }
         let last_save = self
             .last_save
             .filter(|save| save.began_after_job || is_taken_away);
@@ -361,6 +440,18 @@ impl World {
         for action in actions {
             self.facts.perform(policy, input, action)?;
         }
+        let facts = &self.facts;
+        let is_sigterm = matches!(
+            input,
+            Input::OwnerCaughtSigterm | Input::Signal(Signal::Terminate | Signal::TerminateDaemon)
+        );
+        if is_sigterm && policy.saves && !facts.is_job_over() {
+            ensure(facts.is_set(Timer::Linger), "hangs")?;
+        }
+        ensure(
+            !(facts.is_writing(Occasion::Finished) && facts.needs_changes_first()),
+            "risks a finished job's changes",
+        )?;
         let is_running = self.facts.end.is_none();
         ensure(
             self.lifecycle.is_job_running() == is_running,
@@ -450,6 +541,16 @@ fn each_mutant_breaks_its_guarantee() {
         (Mutant::RunningSnapshotServesAsExit, "discards memory"),
         (Mutant::PeriodicSnapshotServesNotice, "wastes a notice"),
         (Mutant::NoticeDuringSnapshotIsDropped, "hangs"),
+        (Mutant::SigtermWaitsForJob, "hangs"),
+        (Mutant::CheckpointWaits, "misjudges a checkpoint's priority"),
+        (
+            Mutant::CompleteFileComesFirst,
+            "risks a finished job's changes",
+        ),
+        (
+            Mutant::ChangesServeAsCompleteFile,
+            "skips the complete file",
+        ),
         (Mutant::FullDiskIsHopeless, "discards memory"),
         (Mutant::SigtermAllowsNoLastAttempt, "discards memory"),
         (Mutant::FirstCtrlCCancels, "discards memory"),

@@ -102,8 +102,9 @@ impl SnapshotKind {
             Occasion::Finished => SnapshotKind::Finished,
             Occasion::Interrupted {
                 is_always_valid: false,
+                ..
             } if work.has_checkpoint => SnapshotKind::MidStep,
-            Occasion::Interrupted { .. } => SnapshotKind::Interrupted,
+            Occasion::Interrupted { .. } | Occasion::FinalChanges => SnapshotKind::Interrupted,
         }
     }
 

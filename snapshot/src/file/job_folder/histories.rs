@@ -169,6 +169,7 @@ impl World {
             .lineage(job.last)
             .any(|number| self.truths[number].kind.is_checkpoint());
         let mut occasion = Occasion::Interrupted {
+            is_preemptible: false,
             is_always_valid: is_periodic,
         };
         let expected = match self.rng.u32(..8) {

@@ -11,6 +11,9 @@ use parking_lot::Mutex;
 
 use crate::SnapshotError;
 
+/// How long a job that is about to be killed waits for another machine's mount of the folder.
+pub(crate) const MOUNT_TIMEOUT: Duration = Duration::from_secs(4);
+
 /// Lets other threads observe and abort the master's running snapshot. Relaxed ordering suffices
 /// for the flags, because we poll them and they guard no other data.
 #[derive(Debug, Default)]
@@ -58,6 +61,7 @@ pub(crate) struct Deadline<'a> {
     began: Instant,
     time_limit: Duration,
     is_preemptible: bool,
+    expects_kill: bool,
     /// How much memory the snapshot has saved so far.
     saved_bytes: AtomicU64,
     /// A cancellation aborts the snapshot as long as `saved_bytes` is below this.
@@ -73,6 +77,7 @@ impl Deadline<'_> {
             began: Instant::now(),
             time_limit,
             is_preemptible: false,
+            expects_kill: false,
             saved_bytes: AtomicU64::new(0),
             cancellable_bytes: AtomicU64::new(0),
         };
@@ -83,6 +88,12 @@ impl Deadline<'_> {
     /// Sets whether the snapshot makes way for a checkpoint.
     pub(crate) fn preemptible(mut self, is_preemptible: bool) -> Self {
         self.is_preemptible = is_preemptible;
+        self
+    }
+
+    /// Sets whether the job might be killed at any moment.
+    pub(crate) fn expecting_kill(mut self, expects_kill: bool) -> Self {
+        self.expects_kill = expects_kill;
         self
     }
 
@@ -135,6 +146,19 @@ impl Deadline<'_> {
     pub(crate) fn has_expired(&self) -> bool {
         let advanced_at = self.control.advanced_at();
         advanced_at.is_none_or(|at| at.elapsed() >= self.time_limit)
+    }
+
+    /// Fails if we are short of time, and should stop waiting for the other machines' mounts.
+    ///
+    /// A busy file server looks just like a hung mount, and doing without the other machines means
+    /// repeating their work. So we wait at least as long as the snapshot has taken so far.
+    pub(crate) fn check_mounts(&self) -> Result<(), SnapshotError> {
+        let advanced_at = self.control.advanced_at().unwrap_or(self.began);
+        let timeout = MOUNT_TIMEOUT.max(advanced_at - self.began);
+        if (self.expects_kill || self.is_cancelled()) && advanced_at.elapsed() >= timeout {
+            return Err(SnapshotError::mount_hangs(timeout));
+        }
+        Ok(())
     }
 
     /// Fails if the snapshot must be aborted.

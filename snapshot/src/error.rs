@@ -261,6 +261,15 @@ impl SnapshotError {
         SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)
     }
 
+    /// The error for a snapshot process that is stuck in its part of a shared file.
+    pub(crate) fn mount_hangs(waited: Duration) -> SnapshotError {
+        let message = format!(
+            "a machine's access to the file has hung for {} s",
+            waited.as_secs()
+        );
+        SnapshotError::rejected(THIS_PROCESS, Status::LocalIo, message)
+    }
+
     /// The error for a snapshot or a pruning that has made way for a more urgent snapshot.
     pub(crate) fn cancelled() -> SnapshotError {
         let message = "it was cancelled in favor of a more urgent snapshot";

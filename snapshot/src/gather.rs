@@ -315,6 +315,9 @@ fn write_all(
     // Handles one message from the receiving threads. Returns false once they have all finished.
     let mut write_next = move || -> Result<bool, SnapshotError> {
         limit.check()?;
+        if writer.has_stripes() {
+            limit.check_mounts()?;
+        }
         let event = events.recv_timeout(POLL_INTERVAL);
         if let Ok(GatherEvent::Chunks(batch) | GatherEvent::Written(_, batch)) = &event {
             limit.count_saved(

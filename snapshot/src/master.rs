@@ -6,7 +6,8 @@
 //! starts from scratch.
 //!
 //! The snapshot processes that share our folder write most of a large file themselves. If that
-//! fails, or what they wrote doesn't read back, we start again and have them send us everything.
+//! fails or hangs, or what they wrote doesn't read back, we start again and have them send us
+//! everything.
 
 mod check;
 mod parent;
@@ -201,8 +202,9 @@ impl Master {
             };
             let turn = turn.ok_or_else(SnapshotError::queue_full)?;
             stats.record_start();
-            let limit =
-                Deadline::new(&self.control, self.time_limit).preemptible(request.is_preemptible());
+            let limit = Deadline::new(&self.control, self.time_limit)
+                .preemptible(request.is_preemptible())
+                .expecting_kill(request.expects_kill());
             let created = self.create_with_retries(request, &limit, observer);
             // A preempted snapshot queues up again behind the checkpoint, which might fail.
             if created.is_ok() || !limit.is_preempted() {
@@ -343,8 +345,8 @@ struct SnapshotAttempt<'a> {
     faults: &'a Mutex<FolderFaults>,
     /// Whether we let the snapshot processes write to the file.
     shares_file: bool,
-    /// Whether one of them has been given a stripe, or might be stuck opening the file. Relaxed,
-    /// because we read it after joining the thread that sets it.
+    /// Whether one of them has been given a stripe. Relaxed, because we read it after joining the
+    /// thread that sets it.
     depends_on_mounts: AtomicBool,
 }
 
@@ -695,9 +697,8 @@ impl SnapshotAttempt<'_> {
             self.limit,
             progress,
         );
-        let has_stalled = self.shares_file && self.limit.has_expired();
         self.depends_on_mounts
-            .store(writer.has_stripes() || has_stalled, Ordering::Relaxed);
+            .store(writer.has_stripes(), Ordering::Relaxed);
         let sharing = sharing?;
         Ok((writer.seal()?, sharing))
     }

@@ -299,7 +299,14 @@ fn request_snapshot(
         cancellation
             .check()
             .map_err(|cancelled| failed(CallError::Cancelled(cancelled)))?;
-        let (header, body) = connection.next_reply().map_err(failed)?;
+        let (header, body) = match connection.next_reply() {
+            Err(error @ CallError::TimedOut(_)) => {
+                let folder = config.snapshot().dir.display();
+                let reason = format!("{error}: check whether its access to {folder} hangs");
+                return Err(SnapshotError::unavailable(name, reason));
+            }
+            reply => reply.map_err(failed)?,
+        };
         match Kind::from_wire(header.kind) {
             Some(Kind::SnapshotProgress) => {
                 progress(control::decode(body).map_err(|error| failed(error.into()))?)

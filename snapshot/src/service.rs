@@ -52,6 +52,8 @@ pub(crate) struct Service {
     pub(crate) rejections: RejectionCounters,
     /// Limits concurrent copies from the local segment; see [`max_copies`].
     pub(crate) copies: CopyLimiter,
+    /// Limits the threads that open the master's file, which would pile up on a hung mount.
+    pub(crate) openers: CopyLimiter,
     /// Every snapshot process can act as the master. It does so when a client asks it for a
     /// snapshot, or when it is responsible for the schedule.
     pub(crate) master: Master,

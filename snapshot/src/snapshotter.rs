@@ -150,6 +150,7 @@ impl Snapshotter {
                 schedule: Schedule::new(config.clone()),
                 rejections: RejectionCounters::default(),
                 copies: CopyLimiter::new(max_copies(config.replicas())),
+                openers: CopyLimiter::new(max_copies(config.replicas())),
                 master: Master::new(config.clone()),
                 backups: Backups::start(config.clone(), id).map_err(SnapshotError::Thread)?,
                 recovery: RecoveryReport::default(),

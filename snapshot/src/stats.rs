@@ -139,6 +139,10 @@ impl CopyLimiter {
         }
     }
 
+    pub(crate) fn is_exhausted(&self) -> bool {
+        self.free.load(Ordering::Relaxed) == 0
+    }
+
     /// Acquires a permit, or returns `None` if none is available.
     pub(crate) fn try_acquire(&self) -> Option<CopyPermit<'_>> {
         let result = self

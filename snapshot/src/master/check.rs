@@ -140,6 +140,7 @@ impl Checkers<'_> {
                     if bytes > 0 {
                         self.limit.advance();
                     }
+                    self.limit.check_mounts()?;
                     self.limit.check()
                 },
             )?;

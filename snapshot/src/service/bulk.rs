@@ -9,7 +9,9 @@ use std::ops::ControlFlow;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
+use std::thread::Builder;
+use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::Rejection;
@@ -20,8 +22,9 @@ use mcomp_wire::control::{
 use mcomp_wire::{Header, Kind, Role, Space, Status, flags};
 
 use super::collect::{CollectError, CollectedItem, Collection};
-use super::{PeerConnection, RequestFailure, error_for_peer, max_copies};
+use super::{PeerConnection, RequestFailure, Service, error_for_peer, max_copies};
 use crate::SnapshotError;
+use crate::deadline::MOUNT_TIMEOUT;
 use crate::file::{
     BLOCK_BYTES, Chain, ChunkBatch, Dir, FileError, STRIPE_BYTES, SnapshotOutput, SpanBuffers,
     SpanReader,
@@ -65,14 +68,6 @@ impl PeerConnection {
                 format!("a cluster cannot have {} servers", self.n),
             )
         })?;
-        // Any failure means that we don't share the master's folder, or can't write to it.
-        let join = |name: &str| {
-            SnapshotOutput::join(&Dir::open(&config.snapshot().dir)?, name, request.cut)
-        };
-        let file = match &request.file {
-            Some(name) => self.with_progress(header, config.k(), |_| join(name).ok())?,
-            None => None,
-        };
         let too_many = || {
             let max = max_copies(config.replicas());
             Rejection::new(
@@ -82,30 +77,29 @@ impl PeerConnection {
         };
         let _permit = service.copies.try_acquire().ok_or_else(too_many)?;
         let effort = Effort::for_snapshot(request.is_urgent, config.k());
-        let shares_folder = file.is_some();
-        let file = file.filter(|_| has_memory_for_stripes(config));
+        let can_fill_stripes = request.file.is_some() && has_memory_for_stripes(config);
         let mut delivery = Delivery {
+            opening: open_masters_file(&service, &request),
             collection: Collection::start(
                 config,
                 service.id,
                 space,
                 request,
                 effort,
-                file.is_some(),
+                can_fill_stripes,
             )
             .map_err(aborted)?,
             peer: self,
             header,
-            sent: SnapshotCollected {
-                shares_folder,
-                ..SnapshotCollected::default()
-            },
+            sent: SnapshotCollected::default(),
             reported: Instant::now(),
-            file,
+            can_fill_stripes,
+            file: None,
             has_written: false,
             stripe: Vec::new(),
             stripe_bytes: 0,
         };
+        delivery.await_file()?;
         effort.repeat(|| match delivery.step() {
             Ok(ControlFlow::Continue(())) => ControlFlow::Continue(()),
             ended => ControlFlow::Break(ended.map(drop)),
@@ -201,6 +195,29 @@ impl PeerConnection {
     }
 }
 
+/// Opens the master's file on a thread that we can abandon, because our mount of the folder might
+/// hang. The channel disconnects if we don't share that folder, or can't write to it.
+fn open_masters_file(
+    service: &Arc<Service>,
+    request: &SnapshotCollect,
+) -> Receiver<SnapshotOutput> {
+    let (sender, opening) = channel();
+    if let Some(name) = request.file.clone() {
+        let service = Arc::clone(service);
+        let cut = request.cut;
+        let open = move || {
+            if let Some(_permit) = service.openers.try_acquire()
+                && let Ok(dir) = Dir::open(&service.config.snapshot().dir)
+                && let Ok(file) = SnapshotOutput::join(&dir, &name, cut)
+            {
+                let _ = sender.send(file);
+            }
+        };
+        let _ = Builder::new().name("open".into()).spawn(open);
+    }
+    opening
+}
+
 /// Opens the files that the peer has authenticated. It can name any path, so the error must not
 /// reveal what is there instead.
 fn open_chain(request: &SnapshotLoad) -> Result<Chain, FileError> {
@@ -237,7 +254,10 @@ struct Delivery<'a> {
     collection: Collection,
     sent: SnapshotCollected,
     reported: Instant,
-    /// The master's file, if we can write to it.
+    /// Yields the master's file once it is open. Until then, we send our chunks to the master.
+    opening: Receiver<SnapshotOutput>,
+    can_fill_stripes: bool,
+    /// The master's file, once it is open.
     file: Option<SnapshotOutput>,
     has_written: bool,
     /// The chunks for the next stripe.
@@ -246,10 +266,36 @@ struct Delivery<'a> {
 }
 
 impl Delivery<'_> {
+    /// Gives the master's file a few seconds to open. We use half of the master's timeout, so that
+    /// it doesn't take us for a hung writer.
+    fn await_file(&mut self) -> io::Result<()> {
+        let began = Instant::now();
+        while self.poll_file(REPORT_EVERY) == Err(RecvTimeoutError::Timeout)
+            && began.elapsed() < MOUNT_TIMEOUT / 2
+        {
+            self.report()?;
+        }
+        Ok(())
+    }
+
+    fn poll_file(&mut self, timeout: Duration) -> Result<(), RecvTimeoutError> {
+        self.file = Some(self.opening.recv_timeout(timeout)?);
+        self.sent.shares_folder = true;
+        Ok(())
+    }
+
+    /// Whether the next chunks should go into a stripe. A copy that hangs in a write keeps its
+    /// permit, so we never risk the last one.
+    fn uses_stripes(&self) -> bool {
+        self.file.is_some() && self.can_fill_stripes && !self.peer.service.copies.is_exhausted()
+    }
+
     /// Handles the next item of the copy. Breaks when the reply is complete.
     fn step(&mut self) -> Result<ControlFlow<()>, RequestFailure> {
+        // A mount that was merely slow still gets the rest of the copy.
+        let _ = self.poll_file(Duration::ZERO);
         match self.collection.next(REPORT_EVERY) {
-            CollectedItem::Chunks(batch) if self.file.is_some() => {
+            CollectedItem::Chunks(batch) if self.uses_stripes() => {
                 if self.stripe_bytes + batch.file_bytes() > STRIPE_BYTES {
                     self.write_stripe()?;
                 }
@@ -316,8 +362,8 @@ impl Delivery<'_> {
         for batch in std::mem::take(&mut self.stripe) {
             self.send(batch)?;
         }
-        if let Some(mut file) = self.file.take()
-            && self.has_written
+        if self.has_written
+            && let Some(mut file) = self.file.take()
         {
             self.on_disk(move || file.sync())?;
         }

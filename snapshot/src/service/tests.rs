@@ -35,6 +35,7 @@ fn service() -> Arc<Service> {
         stats: SnapshotStats::default(),
         rejections: RejectionCounters::default(),
         copies: CopyLimiter::new(max_copies(1)),
+        openers: CopyLimiter::new(max_copies(1)),
     })
 }
 

@@ -5,8 +5,8 @@
 //! only converts arguments, releases the global interpreter lock (GIL) during each blocking call,
 //! and turns errors into exceptions.
 //!
-//! Only `buffer.rs` and `subclass.rs` contain `unsafe` code, because they use Python's C API for
-//! buffers and classes.
+//! `buffer.rs` and `subclass.rs` contain `unsafe` code because they use Python's C API for buffers
+//! and classes, and `signals.rs` because it borrows Python's sockets.
 
 mod array;
 #[expect(
@@ -18,6 +18,8 @@ mod cluster;
 mod dataset;
 mod error;
 mod resident;
+#[expect(unsafe_code, reason = "the sockets belong to the interpreter")]
+mod signals;
 mod strided;
 #[expect(unsafe_code, reason = "a class with a slot in C")]
 mod subclass;
@@ -38,6 +40,8 @@ mod _core {
     use super::cluster::{Allocation, AppendKey, Cluster, Group, Key, Keys, Lock, SoftReference};
     #[pymodule_export]
     use super::dataset::{Created, Dataset, create_snapshot, snapshot_age};
+    #[pymodule_export]
+    use super::signals::SignalPipe;
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]

@@ -75,7 +75,10 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "gateway", "launch", "keeper", "features",
         ],
     ),
-    ("python", &["config", "client", "snapshot", "cli"]),
+    (
+        "python",
+        &["config", "process", "client", "snapshot", "cli"],
+    ),
     ("capi", &["config", "client", "snapshot", "features"]),
     ("tests/support", &["wire", "config", "net"]),
     (
@@ -161,6 +164,7 @@ fn only_shared_memory_needs_unsafe_code() {
             // ioctl.
             let exempt = [
                 "python/src/buffer.rs",
+                "python/src/signals.rs",
                 "python/src/subclass.rs",
                 "bench/src/lab/tun.rs",
             ];
@@ -281,7 +285,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "python",
-        "error resident subclass | buffer | strided | cluster | array dataset",
+        "error resident signals subclass | buffer | strided | cluster | array dataset",
     ),
     (
         "capi",

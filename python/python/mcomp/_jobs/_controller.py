@@ -52,7 +52,7 @@ def spawn_controller(flags: list[str], proxy: Sequence[str] = ()) -> tuple[socke
 
 
 class Controller:
-    """The `mcomp scratch` process. It removes the cluster when we disconnect or exit."""
+    """The `mcomp scratch` process. It removes the cluster when we close it or exit."""
 
     def __init__(self, connection: socket.socket, pid: int | None) -> None:
         self._socket = connection
@@ -182,20 +182,15 @@ class Controller:
 
     def begin_to_end(self) -> None:
         """Tell the controller that we have received SIGTERM, and that it must end the cluster."""
-        # Unlike a signal, the message certainly arrives before the request to close the cluster.
         self.send({"signal": signal.SIGTERM})
-        self._disconnect()
-        # But we can't send the message if we are closing already, and the controller might be
-        # waiting for a full disk.
-        assert self._pid is not None
-        with contextlib.suppress(ChildProcessError, ProcessLookupError):
-            # This fails if the process has been reaped, so that its ID might have been reused.
-            os.waitid(os.P_PID, self._pid, os.WEXITED | os.WNOHANG | os.WNOWAIT)
-            os.kill(self._pid, signal.SIGTERM)
+        self._request_end()
 
-    def _disconnect(self) -> None:
-        with contextlib.suppress(OSError):
-            self._socket.shutdown(socket.SHUT_WR)
+    def _request_end(self) -> None:
+        self.send({"closed": True})
+
+    def fileno(self) -> int:
+        """Return the descriptor of our connection to the controller."""
+        return self._socket.fileno()
 
     def has_exited(self) -> bool:
         """Return whether the controller has exited, without waiting."""
@@ -222,9 +217,9 @@ class Controller:
             raise failure
 
     def _await_end(self, is_saving: bool) -> Error | None:
-        """Disconnect, log the controller's notes until it exits, and return its error, if any."""
+        """End the cluster, log the controller's notes until it exits, and return any error."""
         with self._socket:
-            self._disconnect()
+            self._request_end()
             for line in self._lines():
                 message = parse(line)
                 if "note" in message:

@@ -6,8 +6,6 @@ its script ends, and the signals that it has received. At a prompt, only the las
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
 import functools
 import opcode
 import os
@@ -15,12 +13,12 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable
 from types import CodeType, FrameType
 from typing import Any, Literal
 
+from mcomp._core import SignalPipe
 from mcomp._display import ipython_shell
-from mcomp._jobs._controller import log
+from mcomp._jobs._controller import Controller, log
 
 End = Literal["succeeded", "idle", "failed", "call_failed"]
 """How a job has ended; see `JobEnd` in launch/src/scratch/lifecycle.rs."""
@@ -40,9 +38,6 @@ _STOP_SIGNALS = frozenset(
 
 _PROMPT_FILES = ("<stdin", "<python-input", "<console>", "__marimo__cell")
 """Parts of the file names that prompts give to the statements that the user has typed."""
-
-_PIPE_BYTES = 1 << 20
-"""The number of signals that we try to have room for. A DataLoader handles each SIGCHLD."""
 
 
 class Script:
@@ -72,62 +67,60 @@ class _Signals:
     A program's own signal handler can end the work early, and then leave as if nothing had
     happened. We must neither replace that handler nor miss one that is installed later, so we use
     `signal.set_wakeup_fd`, to which Python writes the number of each signal that has a handler.
+    The pipe's thread also reports SIGTERM to the controllers, even if no Python code can run.
     """
 
     def __init__(self) -> None:
-        self._users = 0
-        self._pipe: tuple[int, int] | None = None
-        self._count = 0
+        # We duplicate each controller's socket, so that it stays open while the pipe uses it.
+        self._sockets: dict[Controller, int] = {}
+        self._pipe: SignalPipe | None = None
 
-    def watch(self) -> None:
-        self._users += 1
+    def watch(self, controller: Controller) -> None:
+        self._sockets[controller] = os.dup(controller.fileno())
         if self._pipe is None:
             self.rearm()
+        self._update_sockets()
 
     def rearm(self) -> None:
         """Register our pipe if no other is. IPython's terminal unregisters it at each prompt."""
-        if self._pipe is not None:
-            _swap_wakeup_fd(-1, self._pipe[1])
-            return
-        self._pipe = os.pipe2(os.O_NONBLOCK | os.O_CLOEXEC)
-        with contextlib.suppress(OSError):
-            fcntl.fcntl(self._pipe[0], fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        if not _swap_wakeup_fd(-1, self._pipe[1]):
-            self._close_pipe()
+        pipe = self._pipe or SignalPipe()
+        if _swap_wakeup_fd(-1, pipe.fileno()):
+            self._pipe = pipe
+            self._update_sockets()
 
-    def unwatch(self) -> None:
-        self._users -= 1
+    def unwatch(self, controller: Controller) -> None:
+        socket = self._sockets.pop(controller)
+        self._update_sockets()
+        os.close(socket)
         # Only the main thread can unregister the pipe, and a registered pipe must stay open.
-        if self._users == 0 and _is_main_thread():
+        if not self._sockets and _is_main_thread():
             self._close_pipe()
 
     def forget_after_fork(self) -> None:
         """Keep a child's signals out of its parent's pipe. `Pool.terminate` sends SIGTERM."""
-        self._users = 0
         self._close_pipe()
+        for socket in self._sockets.values():
+            os.close(socket)
+        self._sockets.clear()
+
+    def _update_sockets(self) -> None:
+        if self._pipe is not None:
+            self._pipe.report_to(list(self._sockets.values()))
 
     def _close_pipe(self) -> None:
         if self._pipe is not None:
-            reader, writer = self._pipe
+            _swap_wakeup_fd(self._pipe.fileno(), -1)
             self._pipe = None
-            _swap_wakeup_fd(writer, -1)
-            os.close(reader)
-            os.close(writer)
 
     def count(self) -> int:
-        """Return the number of signals so far. A full pipe might have dropped one."""
-        if self._pipe is not None:
-            with contextlib.suppress(BlockingIOError):
-                caught = os.read(self._pipe[0], _PIPE_BYTES)
-                self._count += sum(caught.count(number) for number in _STOP_SIGNALS)
-                if len(caught) == fcntl.fcntl(self._pipe[0], fcntl.F_GETPIPE_SZ):
-                    self._count += 1
-        return self._count
+        """Return the number of signals so far."""
+        return 0 if self._pipe is None else sum(map(self._pipe.count, _STOP_SIGNALS))
 
     def might_have_missed_one(self) -> bool:
         """Return whether the program handles signals where we can't see them, as asyncio does."""
         if self._pipe is not None:
-            return _is_main_thread() and not _swap_wakeup_fd(self._pipe[1], self._pipe[1])
+            ours = self._pipe.fileno()
+            return _is_main_thread() and not _swap_wakeup_fd(ours, ours)
         harmless = (signal.SIG_DFL, signal.SIG_IGN, signal.default_int_handler)
         for number in _STOP_SIGNALS:
             handler = signal.getsignal(number)
@@ -144,9 +137,10 @@ os.register_at_fork(after_in_child=_signals.forget_after_fork)
 class Ending:
     """Watches a script from the start of a cluster until that cluster is closed."""
 
-    def __init__(self) -> None:
+    def __init__(self, controller: Controller) -> None:
+        self._controller = controller
         self._script = Script()
-        _signals.watch()
+        _signals.watch(controller)
         self._earlier_signals = _signals.count()
 
     def at_close(self) -> End:
@@ -167,7 +161,7 @@ class Ending:
 
     def close(self) -> None:
         """Stop watching."""
-        _signals.unwatch()
+        _signals.unwatch(self._controller)
 
     def _was_signaled(self) -> bool:
         return _signals.count() != self._earlier_signals
@@ -176,10 +170,9 @@ class Ending:
 class _NotebookEnding(Ending):
     """Watches IPython. A kernel is often killed, so we report each cell to the controller."""
 
-    def __init__(self, shell: Any, report: Callable[[End], None]) -> None:
-        super().__init__()
+    def __init__(self, shell: Any, controller: Controller) -> None:
+        super().__init__(controller)
         self._shell = shell
-        self._report = report
         self._earlier_error = _last_error()
         self._is_in_cell = True
         # This stays None under `ipython script.py`, which has no cells.
@@ -191,7 +184,7 @@ class _NotebookEnding(Ending):
         self._is_in_cell = True
         _signals.rearm()
         self._earlier_signals = _signals.count()
-        self._report("failed")
+        self._controller.report_end("failed")
 
     def _after_cell(self, result: Any) -> None:
         # IPython announces only the end of an empty cell.
@@ -207,7 +200,7 @@ class _NotebookEnding(Ending):
             self._after_last_cell = "failed"
         elif not is_exit or self._after_last_cell is None:
             self._after_last_cell = "idle"
-        self._report(self._after_last_cell)
+        self._controller.report_end(self._after_last_cell)
 
     def at_close(self) -> End:
         return "failed" if self._is_in_cell and self._was_signaled() else "idle"
@@ -248,9 +241,8 @@ class _Prompt(str):
 class _ReplEnding(Ending):
     """Watches any other prompt, such as Python's own, and the script of `python -i` before it."""
 
-    def __init__(self, report: Callable[[End], None]) -> None:
-        super().__init__()
-        self._report = report
+    def __init__(self, controller: Controller) -> None:
+        super().__init__(controller)
         self._is_in_script = not _is_at_prompt()
         # A Ctrl-C that only clears the input line must not change this.
         self._after_statement: End | None = None
@@ -265,14 +257,14 @@ class _ReplEnding(Ending):
         self._is_in_script = False
         self._after_statement = None
         self._earlier_signals = _signals.count()
-        self._report("failed")
+        self._controller.report_end("failed")
         if hasattr(sys, "ps1") and not isinstance(sys.ps1, _Prompt):
             sys.ps1 = _Prompt(sys.ps1)
 
     def after_statement(self) -> None:
         if self._after_statement is None and not self._is_prompt_of_script():
             self._after_statement = self.at_exit()
-            self._report(self._after_statement)
+            self._controller.report_end(self._after_statement)
 
     def _is_prompt_of_script(self) -> bool:
         """Return whether the script itself shows the prompt, as with `code.interact`."""
@@ -316,12 +308,14 @@ def _is_typed(code: CodeType) -> bool:
     return any(name in code.co_filename for name in _PROMPT_FILES)
 
 
-def watch(report: Callable[[End], None]) -> Ending:
-    """Start to watch this program. `report` learns how it would have ended if it were killed."""
+def watch(controller: Controller) -> Ending:
+    """Start to watch this program, and keep `controller` informed in case it is killed."""
     shell = ipython_shell()
     if shell is not None:
-        return _NotebookEnding(shell, report)
-    return _ReplEnding(report) if sys.flags.interactive or _is_at_prompt() else Ending()
+        return _NotebookEnding(shell, controller)
+    if sys.flags.interactive or _is_at_prompt():
+        return _ReplEnding(controller)
+    return Ending(controller)
 
 
 def is_interactive() -> bool:

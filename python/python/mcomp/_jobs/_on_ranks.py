@@ -243,8 +243,8 @@ class RankController(Controller):
                 break
         return 0
 
-    def _disconnect(self) -> None:
-        """Stay connected, because we might still have to report a SIGTERM."""
+    def _request_end(self) -> None:
+        """Do nothing, because the proxy decides when the cluster ends."""
 
     def _wait(self) -> None:
         try:

@@ -90,7 +90,7 @@ class _Proxy:
                     self._terminate(rank)
                 elif "end" in message:
                     self._ends[rank] = message["end"]
-                elif ("machine" in message or "notice" in message) and self._last is None:
+                elif not self._controller.is_closing():
                     self._controller.write(line)
         rank.close()
         self._release(rank)
@@ -133,10 +133,6 @@ class _Proxy:
 
     def _terminate(self, rank: asyncio.StreamWriter) -> None:
         """Handle a rank's report that it will die of SIGTERM once the cluster has ended."""
-        if self._last is not None:
-            # The controller's input is closed already, and it might be waiting for a full disk.
-            self._process.terminate()
-            return
         _send(self._controller, {"signal": signal.SIGTERM})
         asyncio.get_running_loop().call_later(_SIGTERM_GRACE, self._end, rank)
         self._release(rank)
@@ -154,8 +150,7 @@ class _Proxy:
         self._flush_notes(last)
         ends = {self._ends.get(rank, "failed") for rank in self._ranks}
         _send(self._controller, {"end": next(end for end in _ENDS if end in ends)})
-        with contextlib.suppress(OSError):
-            self._controller.write_eof()
+        _send(self._controller, {"closed": True})
 
     def _flush_notes(self, rank: asyncio.StreamWriter) -> None:
         if not rank.is_closing():

@@ -272,8 +272,9 @@ class Scratch(Cluster):
             if settings.snapshots is not None or settings.resume is not None:
                 controller.save_on_sigterm()
                 controller.listen()
-                self._ending = _ending.watch(controller.report_end)
-                stack.callback(self._ending.close)
+                self._ending = _ending.watch(controller)
+                # The controller must also learn of a SIGTERM during its exit snapshot.
+                sharing.callback(self._ending.close)
             sharing.enter_context(default_client.replaced_by(self._core))
             if group is None:
                 self._share(sharing, launcher, LaunchSpec(started["join_spec"]))

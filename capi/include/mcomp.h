@@ -491,7 +491,8 @@ int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_
  * checkpoint, let them wait at a barrier.
  *
  * `*path` receives the file's path on the machine that wrote it. The string belongs to the library,
- * and stays valid until the thread's next snapshot or its exit.
+ * and stays valid until the thread's next snapshot or its exit. A scratch cluster deletes the file
+ * when it ends, unless it was started with `--resume` or `--snapshots`.
  *
  * Returns MCOMP_NOT_PERMITTED unless the client has the admin role, and MCOMP_BAD_DATA if a failure
  * has left the file incomplete. A call that fails can still leave a file. */

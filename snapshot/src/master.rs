@@ -62,6 +62,9 @@ const WRITE_ALONE_TIME: Duration = Duration::from_secs(3600);
 /// Maximum number of snapshots in a listing that we send to a peer.
 const MAX_LISTED: usize = 100;
 
+const TEMPORARY_FOLDER_WARNING: &str = "this snapshot will be deleted when the scratch cluster \
+     ends: to keep it, copy its file, or give the cluster a folder with resume= (--resume)";
+
 /// The kind of snapshot to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SnapshotRequest {
@@ -627,6 +630,10 @@ impl SnapshotAttempt<'_> {
         let mut fallback_parent = None;
         if matches!(self.request, SnapshotRequest::Job(Occasion::Finished, _)) {
             fallback_parent = parents.choose(SnapshotRequest::Job(Occasion::FinalChanges, None));
+        }
+        // Only a folder that the user has given to a scratch cluster gets a key file.
+        if is_scratch_name(self.config.name()) && self.config.snapshot().key_file.is_none() {
+            self.warn(TEMPORARY_FOLDER_WARNING.to_owned());
         }
         let number = next_number(&entries, keys.as_ref());
         let previous = ours

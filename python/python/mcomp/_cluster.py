@@ -763,7 +763,8 @@ class Cluster:
         RuntimeWarning
             If a failure has left the file incomplete: some memory was lost, or a majority of the
             servers was down, so that no names could be saved. Also once if the machines share the
-            folder, but could not write the file in parallel.
+            folder, but could not write the file in parallel. Also if the file will be deleted with
+            its scratch cluster, or if something is wrong with the folder's key.
 
         Examples
         --------

@@ -677,6 +677,27 @@ def test_a_snapshot_outlasts_its_cluster_also_on_workers(client, tmp_path):
         pickle.loads(pickle.dumps(saved)).restore("rows")
 
 
+def plugins_of(client):
+    """The names of the plugins that a scheduler and its workers keep."""
+
+    def in_scheduler(dask_scheduler):
+        for_new_workers = [*dask_scheduler.worker_plugins, *dask_scheduler.nanny_plugins]
+        return [*dask_scheduler.plugins, *for_new_workers]
+
+    in_workers = client.run(lambda dask_worker: list(dask_worker.plugins))
+    return set(client.run_on_scheduler(in_scheduler)).union(*in_workers.values())
+
+
+def test_dask_forgets_a_cluster_that_has_outlived_its_client(client):
+    with (
+        Client(client.scheduler.address, set_as_default=False) as owner,
+        mcomp.scratch(1, "1MiB", workers=owner) as new,
+    ):
+        owner.close()
+        assert new.config in plugins_of(client)
+    wait_until(lambda: new.config not in plugins_of(client))
+
+
 def test_workers_of_dask_forget_the_cluster_of_a_killed_owner(cluster, client):
     code = (
         "import distributed; "
@@ -690,6 +711,7 @@ def test_workers_of_dask_forget_the_cluster_of_a_killed_owner(cluster, client):
             defaults_of_workers(client) == {(cluster.name, cluster.config)} and not remains(config)
         )
     )
+    wait_until(lambda: config not in plugins_of(client))
 
 
 def test_a_worker_that_cannot_join_does_not_use_another_cluster(cluster, client):

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import logging
 import os
+import pickle
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -70,7 +71,7 @@ class DaskLauncher(Launcher):
 @contextlib.contextmanager
 def shared(client: Any, config: str, join_spec: LaunchSpec, has_servers: bool) -> Iterator[None]:
     """Make a cluster the default in the client's present and future workers, in a `with` block."""
-    plugin = _Plugin(config, join_spec, has_servers)
+    plugin = _Plugin(config, client.id, join_spec, has_servers)
     pid = os.getpid()
     try:
         client.register_plugin(plugin)
@@ -93,15 +94,26 @@ def _batch_job() -> list[str | None]:
     return [os.getenv(name) for name in _JOB_ID_VARIABLES]
 
 
+async def _unregister_orphan(name: str, owner: str, dask_scheduler: Any) -> None:
+    """Run in the scheduler when a worker has seen the end of a cluster.
+
+    A firewall can look the same to a single worker, so the owner's Dask client must be gone too.
+    """
+    if name in dask_scheduler.worker_plugins and owner not in dask_scheduler.clients:
+        await dask_scheduler.unregister_worker_plugin(comm=None, name=name)
+
+
 class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
     """Joins a worker to a scratch cluster, and makes that cluster its default.
 
-    If the process that owns the cluster is killed, nobody unregisters the plugin. So the plugin
-    also deactivates itself when the worker's node daemon has noticed the end of the cluster.
+    The cluster's owner can't unregister the plugin if it is killed, or has closed its Dask client
+    first. So a worker does that too, once its node daemon has noticed the end of the cluster.
+    Otherwise each new worker would try to join all such clusters that its scheduler has ever seen.
     """
 
-    def __init__(self, config: str, join_spec: LaunchSpec, has_servers: bool) -> None:
+    def __init__(self, config: str, owner: str, join_spec: LaunchSpec, has_servers: bool) -> None:
         self.name = config
+        self._owner = owner
         self._has_servers = has_servers
         self._join_spec = join_spec
 
@@ -116,9 +128,9 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
         self._supply_default = self._end.enter_context(default_client.reserved())
         await self._join()
         if self._has_ended:
-            self._end.close()
+            self._deactivate(worker)
         else:
-            self._end.callback(asyncio.create_task(self._stay_joined()).cancel)
+            self._end.callback(asyncio.create_task(self._stay_joined(worker)).cancel)
 
     async def _join(self) -> None:
         """Start a node daemon. We only log a failure, because an exception would end the worker."""
@@ -136,7 +148,7 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
                 # Tasks that need the cluster must fail, instead of using another one.
                 self._supply_default(None)
 
-    async def _stay_joined(self) -> None:
+    async def _stay_joined(self, worker: Any) -> None:
         """Keep a node daemon running until the cluster has ended, and then deactivate."""
         while not self._has_ended:
             if self._membership is None:
@@ -148,8 +160,20 @@ class _Plugin(WorkerPlugin):  # type: ignore[misc, unused-ignore]
                 self._has_ended = True
             else:
                 await self._join()
+        self._deactivate(worker)
+
+    def _deactivate(self, worker: Any) -> None:
+        worker.loop.add_callback(self._report_end, worker)
         self._stop_waiting()
         self._end.close()
+
+    async def _report_end(self, worker: Any) -> None:
+        # If this fails, the next worker that starts reports the end again.
+        with contextlib.suppress(Exception):
+            await worker.scheduler.run_function(
+                function=pickle.dumps(_unregister_orphan),
+                args=pickle.dumps((self.name, self._owner)),
+            )
 
     def _stop_waiting(self) -> None:
         """Keep the ended cluster's tasks from occupying the worker until they time out."""

@@ -10,12 +10,13 @@ the cluster is healthy, and measure all processes.
 A process that is restarted every minute cannot show a leak. So after a quarter of the run we spare
 server 0 and its snapshot process, which is the master, and fill the bounded caches of the servers.
 
-The soak fails on any error, hang or wrong sum, and if a figure is not *level* over the second half.
-We divide that half into three parts. A figure is level if its median in the last part is at most
-its maximum in the first part, plus its allowance in `ALLOWANCES`. The memory of a process that was
-restarted meanwhile depends on its age, so we print it without judging it. A run of less than 20
-minutes has few samples, so it can both miss a leak and report a false one. A server's leak shows
-only once it has used up the heap that the last compaction of the Raft log has freed.
+The soak fails on any error, hang or wrong sum, and if a figure is not level over the second half,
+as soak_growth.py defines it. The memory of a process that was restarted meanwhile depends on its
+age, so we print it without judging it. A run of less than 20 minutes has few samples, so it can
+both miss a leak and report a false one. A server's leak shows only once it has used up the heap
+that the last compaction of the Raft log has freed.
+
+At the same time, soak_container.py runs a busy and an idle job under the limits of a container.
 """
 
 import argparse
@@ -26,17 +27,16 @@ import os
 import random
 import signal
 import socket
-import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
 import lab
+import soak_container
 import soak_work as work
-
-ALLOWANCES = {"KiB": 2048, "descriptors": 3, "threads": 3}
-"""KiB are anonymous memory for a process, and used space for /dev/shm."""
+from soak_growth import judge, measure_process
 
 TIMEOUT_S = 120
 """Anything that takes longer counts as a hang."""
@@ -99,48 +99,11 @@ def measure():
         shm = os.statvfs(proc_of(machine) / "root/dev/shm")
         shm_kib += (shm.f_blocks - shm.f_bfree) * shm.f_frsize // 1024
         for name, pid in find_processes(machine).items():
-            # A pager can end at any time, and its status then lacks the memory.
-            with contextlib.suppress(FileNotFoundError, ProcessLookupError, KeyError):
-                lines = Path(f"/proc/{pid}/status").read_text().splitlines()
-                status = {line.split(":")[0]: line.split()[1:] for line in lines}
-                sample[name] = {
-                    "pid": pid,
-                    "KiB": int(status["RssAnon"][0]) + int(status["VmSwap"][0]),
-                    "descriptors": len(os.listdir(f"/proc/{pid}/fd")),
-                    "threads": int(status["Threads"][0]),
-                }
+            # A pager can end at any time.
+            if figures := measure_process(pid):
+                sample[name] = figures
     sample["/dev/shm"] = {"pid": 0, "KiB": shm_kib}
     return sample
-
-
-def judge(samples, survivors):
-    """Returns a table of the second half's samples, and a list of what is wrong with them.
-    `survivors` names the processes that must have lived through that half.
-    """
-    third = len(samples) // 3
-    table = [f"{'':16}{'pids':>5}" + "".join(f"{figure:>20}" for figure in ALLOWANCES)]
-    problems = []
-    for name in survivors:
-        pids = {sample.get(name, {}).get("pid") for sample in samples}
-        if len(pids) > 1 or None in pids:
-            problems.append(f"{name} has not lived through the second half")
-    for name in sorted(set().union(*samples)):
-        first = [sample[name] for sample in samples[:third] if name in sample]
-        last = [sample[name] for sample in samples[-third:] if name in sample]
-        if not first or not last:
-            continue
-        pids = {sample[name]["pid"] for sample in samples if name in sample}
-        line = f"{name:16}{len(pids):5}"
-        for figure, allowance in ALLOWANCES.items():
-            if figure in first[0]:
-                before = max(figures[figure] for figures in first)
-                after = statistics.median_low(figures[figure] for figures in last)
-                line += f"{before:,} -> {after:,}".rjust(20)
-                is_judged = figure != "KiB" or len(pids) == 1
-                if is_judged and after > before + allowance:
-                    problems.append(f"{name} has grown from {before:,} to {after:,} {figure}")
-        table.append(line)
-    return table, problems
 
 
 class Soak:
@@ -367,22 +330,34 @@ def main():
         default=random.randrange(1 << 32),
         help="selects the operations and faults, but not their timing (default: random)",
     )
+    parser.add_argument("--only", choices=["labs", "containers"], help="run only this part")
     options = parser.parse_args()
     print(f"soaking for {options.minutes:g} minutes with --seed {options.seed}", flush=True)
     seconds = round(options.minutes * 60)
-    running = {
-        replicas: lab.start(soak, replicas, seconds, options.seed, machines=len(MACHINES))
-        for replicas in (1, 3)
-    }
+    with tempfile.TemporaryDirectory(prefix="mcomp-soak-") as folder:
+        running = {}
+        if options.only != "containers":
+            for replicas in (1, 3):
+                call = lab.start(soak, replicas, seconds, options.seed, machines=len(MACHINES))
+                running[f"replicas = {replicas}"] = call
+        if options.only != "labs":
+            for kind in ("busy", "idle"):
+                call = soak_container.start(Path(folder, kind), seconds, is_busy=kind == "busy")
+                running[f"{kind} container"] = call
+        return print_reports(running)
+
+
+def print_reports(running):
+    """Waits for each part of the soak and prints its report. Returns the exit code."""
     has_failed = False
-    for replicas, call in running.items():
+    for title, call in running.items():
         while not call.has_ended():
             time.sleep(1)
         try:
             report, problems = call.result()
         except ChildProcessError as error:
             report, problems = [], [error]
-        print(f"\nreplicas = {replicas}", *report, sep="\n")
+        print(f"\n{title}", *report, sep="\n")
         for problem in problems:
             print(f"FAILED: {problem}")
             has_failed = True

@@ -4,7 +4,8 @@
 //! servers and snapshot processes that are alive but stuck. The servers enforce the same limit in
 //! case the master itself is stuck.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
@@ -20,10 +21,27 @@ pub(crate) const MOUNT_TIMEOUT: Duration = Duration::from_secs(4);
 pub(crate) struct SnapshotControl {
     is_stopping: AtomicBool,
     is_cancelled: AtomicBool,
-    /// The number of checkpoints that are waiting for their turn.
-    waiting_checkpoints: AtomicUsize,
+    /// The checkpoints that are waiting for their turn. They abort a preemptible snapshot.
+    pub(crate) waiting_checkpoints: RequestCount,
+    /// The waiting and running requests of a job that might be killed at any moment.
+    pub(crate) expecting_kill: RequestCount,
     /// When a snapshot last made progress.
     advanced_at: Mutex<Option<Instant>>,
+}
+
+/// The number of requests that are in some state.
+#[derive(Debug, Default)]
+pub(crate) struct RequestCount(Arc<()>);
+
+impl RequestCount {
+    /// If `condition` holds, counts a request until the result is dropped.
+    pub(crate) fn include_if(&self, condition: bool) -> Option<Arc<()>> {
+        condition.then(|| Arc::clone(&self.0))
+    }
+
+    fn any(&self) -> bool {
+        Arc::strong_count(&self.0) > 1
+    }
 }
 
 impl SnapshotControl {
@@ -41,14 +59,6 @@ impl SnapshotControl {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Aborts every [preemptible](Deadline::preemptible) snapshot until `wait` returns.
-    pub(crate) fn preempt_during<T>(&self, wait: impl FnOnce() -> T) -> T {
-        self.waiting_checkpoints.fetch_add(1, Ordering::Relaxed);
-        let result = wait();
-        self.waiting_checkpoints.fetch_sub(1, Ordering::Relaxed);
-        result
-    }
-
     pub(crate) fn advanced_at(&self) -> Option<Instant> {
         *self.advanced_at.lock()
     }
@@ -61,7 +71,6 @@ pub(crate) struct Deadline<'a> {
     began: Instant,
     time_limit: Duration,
     is_preemptible: bool,
-    expects_kill: bool,
     /// How much memory the snapshot has saved so far.
     saved_bytes: AtomicU64,
     /// A cancellation aborts the snapshot as long as `saved_bytes` is below this.
@@ -77,7 +86,6 @@ impl Deadline<'_> {
             began: Instant::now(),
             time_limit,
             is_preemptible: false,
-            expects_kill: false,
             saved_bytes: AtomicU64::new(0),
             cancellable_bytes: AtomicU64::new(0),
         };
@@ -88,12 +96,6 @@ impl Deadline<'_> {
     /// Sets whether the snapshot makes way for a checkpoint.
     pub(crate) fn preemptible(mut self, is_preemptible: bool) -> Self {
         self.is_preemptible = is_preemptible;
-        self
-    }
-
-    /// Sets whether the job might be killed at any moment.
-    pub(crate) fn expecting_kill(mut self, expects_kill: bool) -> Self {
-        self.expects_kill = expects_kill;
         self
     }
 
@@ -135,7 +137,7 @@ impl Deadline<'_> {
 
     /// Whether the snapshot must make way for a checkpoint.
     pub(crate) fn is_preempted(&self) -> bool {
-        self.is_preemptible && self.control.waiting_checkpoints.load(Ordering::Relaxed) > 0
+        self.is_preemptible && self.control.waiting_checkpoints.any()
     }
 
     /// Whether a more urgent snapshot is waiting.
@@ -155,7 +157,8 @@ impl Deadline<'_> {
     pub(crate) fn check_mounts(&self) -> Result<(), SnapshotError> {
         let advanced_at = self.control.advanced_at().unwrap_or(self.began);
         let timeout = MOUNT_TIMEOUT.max(advanced_at - self.began);
-        if (self.expects_kill || self.is_cancelled()) && advanced_at.elapsed() >= timeout {
+        let is_short_of_time = self.control.expecting_kill.any() || self.is_cancelled();
+        if is_short_of_time && advanced_at.elapsed() >= timeout {
             return Err(SnapshotError::mount_hangs(timeout));
         }
         Ok(())

@@ -197,19 +197,22 @@ impl Master {
         if request.is_urgent() {
             self.control.cancel();
         }
+        let control = &self.control;
+        let _hurry = control.expecting_kill.include_if(request.expects_kill());
         let (_turn, created) = loop {
-            let turn = if request.is_checkpoint() {
-                self.control.preempt_during(|| self.queue.wait_for_turn())
-            } else {
-                self.queue.wait_for_turn()
-            };
-            let turn = turn.ok_or_else(SnapshotError::queue_full)?;
+            let waiting = control
+                .waiting_checkpoints
+                .include_if(request.is_checkpoint());
+            let turn = self
+                .queue
+                .wait_for_turn()
+                .ok_or_else(SnapshotError::queue_full)?;
+            drop(waiting);
             stats.record_start();
-            let limit = Deadline::new(&self.control, self.time_limit)
-                .preemptible(request.is_preemptible())
-                .expecting_kill(request.expects_kill());
+            let limit =
+                Deadline::new(control, self.time_limit).preemptible(request.is_preemptible());
             let created = self.create_with_retries(request, &limit, observer);
-            // A preempted snapshot queues up again behind the checkpoint, which might fail.
+            // A preempted snapshot queues up again, in case the checkpoint fails.
             if created.is_ok() || !limit.is_preempted() {
                 break (turn, created);
             }
@@ -399,15 +402,13 @@ impl SnapshotAttempt<'_> {
             }
             limit.advance();
             let mut copiers = CopyStream::for_sources(&self.config, copiers, cut.sources())?;
-            if let Some(parent) = &plan.fallback_parent {
-                // Starting over with only the changes pays off while more than those remains to be
-                // written, which is until we have written as much as is unchanged.
-                let counts = count_blocks(&mut copiers, &cut, parent.cut_epoch, true)?;
-                limit.allow_cancelling_for(counts.unchanged.saturating_mul(BLOCK_BYTES));
+            let break_even = self.break_even_blocks(&plan, &cut, &mut copiers)?;
+            if let Some(blocks) = break_even {
+                limit.allow_cancelling_for(blocks.saturating_mul(BLOCK_BYTES));
             }
             let (sealed, sharing) =
                 cut.renew_during(limit, || self.write(&plan, copiers, observer))?;
-            if plan.fallback_parent.is_some() {
+            if break_even.is_some() {
                 limit.allow_cancelling(false);
             }
             Ok((plan, sealed, sharing))
@@ -422,7 +423,7 @@ impl SnapshotAttempt<'_> {
             }
             // The snapshot is saved, so pruning can make way, and its errors are only logged.
             limit.allow_cancelling(true);
-            if let Err(error) = self.prune(&folder, &plan.meta, &sharing) {
+            if let Err(error) = self.prune(&plan, &sharing) {
                 tracing::warn!(%error, "old snapshots could not be removed");
             }
             created.took_us = limit.elapsed().as_micros() as u64;
@@ -440,6 +441,28 @@ impl SnapshotAttempt<'_> {
             Ok(conclude(created))
         });
         checked.inspect_err(|error| report_failure(&self.config, error))
+    }
+
+    /// If a more urgent snapshot of the job could replace this one, returns the number of written
+    /// blocks from which on it is better to finish than to start over.
+    fn break_even_blocks(
+        &self,
+        plan: &PlannedSnapshot<'_>,
+        cut: &CutCoordinator,
+        copiers: &mut [CopyStream],
+    ) -> Result<Option<u64>, SnapshotError> {
+        if let Some(parent) = &plan.fallback_parent {
+            // From there on, the rest of the complete file is smaller than the changes.
+            return Ok(Some(
+                count_blocks(copiers, cut, parent.cut_epoch, true)?.unchanged,
+            ));
+        }
+        if self.request.is_preemptible() {
+            // The exit snapshot can build on us, but the job might overwrite everything first.
+            let since = plan.meta.parent.map_or(0, |parent| parent.epoch);
+            return Ok(Some(count_blocks(copiers, cut, since, true)?.changed / 2));
+        }
+        Ok(None)
     }
 
     /// Whether `error` might be due to the way in which the other machines mount our folder.
@@ -851,7 +874,9 @@ impl SnapshotAttempt<'_> {
         }
     }
 
-    fn prune(&self, folder: &Folder, new: &Meta, sharing: &Sharing) -> Result<(), SnapshotError> {
+    fn prune(&self, plan: &PlannedSnapshot<'_>, sharing: &Sharing) -> Result<(), SnapshotError> {
+        let folder = plan.folder;
+        let new = &plan.meta;
         if self.faults.lock().damaged.contains(&new.cut) {
             return Ok(());
         }
@@ -864,12 +889,7 @@ impl SnapshotAttempt<'_> {
             verified
         };
         let pruned = if new.is_of_job() {
-            folder.prune_job(
-                new.cluster_id,
-                keep,
-                file_keys(&self.config)?.as_ref(),
-                verify,
-            )?
+            folder.prune_job(new.cluster_id, keep, plan.keys.as_ref(), verify)?
         } else {
             folder.prune_with(self.config.name(), keep, verify)?
         };

@@ -167,7 +167,8 @@ pub fn create_for_job(
 
 /// Asks the master to make way for a more urgent snapshot. It stops pruning, and aborts a job's
 /// periodic snapshot if there is an earlier file to build on. It aborts a finished job's complete
-/// file if saving only the changes would be quicker than writing the rest.
+/// file if saving only the changes would be quicker than writing the rest, and a preemptible
+/// snapshot during its first half.
 ///
 /// # Errors
 ///

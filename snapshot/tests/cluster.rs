@@ -771,6 +771,9 @@ fn a_job_saves_only_changed_blocks_until_it_finishes() {
     let mut saved = vec![0; 2 << 20];
     last.read_at(0, &mut saved).unwrap();
     assert!(saved == memory_of(&job));
+    let changes = save(Occasion::FinalChanges);
+    assert_eq!(parent_of(&changes), Some(last.meta().cut));
+    assert_eq!(changes.meta().kind.word(), "interrupted");
     assert_eq!(parent_of(&save(Occasion::Finished)), None);
 }
 
@@ -792,30 +795,72 @@ fn incremental_checkpoints_with_a_limit_are_replaced() {
     }
 }
 
+/// Starts a cluster that takes about a second to compress each copy of the 2 MiB that we return.
+fn slow_cluster(dir: &Path) -> (Running, Vec<u8>) {
+    let cluster = Running::start(dir, 1, 48 << 20, "[snapshot]\nlevel = 19");
+    let text = random_bytes(2 << 20, 1).into_iter().map(|byte| byte % 4);
+    (cluster, text.collect())
+}
+
+fn save_against_cancellations(config: &Config, occasion: Occasion) -> Result<Chain, SnapshotError> {
+    std::thread::scope(|scope| {
+        let saving = scope.spawn(|| save(config, occasion));
+        while !saving.is_finished() {
+            make_way(config).unwrap();
+        }
+        saving.join().unwrap()
+    })
+}
+
 #[test]
 fn a_periodic_snapshot_can_be_cancelled_unless_it_is_the_first() {
     let dir = tempfile::tempdir().unwrap();
-    // At this level, the second snapshot would take many seconds.
-    let job = Running::start(dir.path(), 1, 48 << 20, "[snapshot]\nlevel = 19");
-    let text: Vec<u8> = random_bytes(2 << 20, 1)
-        .iter()
-        .map(|byte| byte % 4)
-        .collect();
-    let save_against_cancellations = || {
-        std::thread::scope(|scope| {
-            let periodic = scope.spawn(|| save(&job.config, Occasion::Periodic));
-            while !periodic.is_finished() {
-                make_way(&job.config).unwrap();
-            }
-            periodic.join().unwrap()
-        })
-    };
+    let (job, text) = slow_cluster(dir.path());
     job.client().write_at(0, &text).unwrap();
-    save_against_cancellations().unwrap();
+    save_against_cancellations(&job.config, Occasion::Periodic).unwrap();
     job.client().write_at(0, &text.repeat(24)).unwrap();
-    let error = save_against_cancellations().unwrap_err();
+    let error = save_against_cancellations(&job.config, Occasion::Periodic).unwrap_err();
     assert!(error.to_string().contains("cancelled"), "{error}");
     assert_eq!(job.config.snapshot().dir.read_dir().unwrap().count(), 1);
+}
+
+#[test]
+fn a_complete_file_is_only_cancelled_if_the_changes_are_smaller() {
+    let dir = tempfile::tempdir().unwrap();
+    let (job, text) = slow_cluster(dir.path());
+    job.client().write_at(0, &text).unwrap();
+    let first = save(&job.config, Occasion::FinalChanges).unwrap();
+    assert!(first.meta().is_full() && first.meta().is_finished());
+    job.client().write_at(1, &text).unwrap();
+    save_against_cancellations(&job.config, Occasion::Finished).unwrap();
+    job.client().write_at(0, b"a small change").unwrap();
+    let error = save_against_cancellations(&job.config, Occasion::Finished).unwrap_err();
+    assert!(error.to_string().contains("cancelled"), "{error}");
+}
+
+#[test]
+fn a_checkpoint_preempts_the_snapshot_of_a_lingering_job() {
+    let dir = tempfile::tempdir().unwrap();
+    let (job, text) = slow_cluster(dir.path());
+    job.client().write_at(0, &text.repeat(24)).unwrap();
+    let occasion = Occasion::Interrupted {
+        is_always_valid: false,
+        is_preemptible: true,
+    };
+    std::thread::scope(|scope| {
+        let automatic = scope.spawn(|| save(&job.config, occasion));
+        mcomp_test_support::wait::wait_until("the file is being written", || {
+            job.config
+                .snapshot()
+                .dir
+                .read_dir()
+                .is_ok_and(|files| files.count() > 0)
+        });
+        job.client().fill(0, job.config.space(), 7).unwrap();
+        let checkpoint = job.create(false);
+        let automatic = automatic.join().unwrap().unwrap();
+        assert_eq!(parent_of(&automatic), Some(checkpoint.cut));
+    });
 }
 
 #[test]

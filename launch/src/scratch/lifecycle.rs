@@ -286,6 +286,10 @@ impl Lifecycle {
         self.job == Job::Running
     }
 
+    fn is_job_over(&self) -> bool {
+        matches!(self.job, Job::Over(_))
+    }
+
     /// Applies an input, and returns what must be done, in order.
     pub(super) fn handle(&mut self, input: Input) -> Vec<Action> {
         let mut out = Vec::new();
@@ -412,7 +416,7 @@ impl Lifecycle {
         self.has_sigterm = true;
         self.end_pause();
         // Further signals must not postpone the snapshot.
-        if !self.is_lingering && !matches!(self.job, Job::Over(_)) {
+        if !self.is_lingering && !self.is_job_over() {
             self.start_lingering(out);
         }
     }
@@ -444,9 +448,14 @@ impl Lifecycle {
             Timer::Gather if self.notice == Need::Gathering => self.notice = Need::Due,
             Timer::Spread if self.memory == Memory::JustLost => self.memory = Memory::Lost,
             Timer::Gather | Timer::Spread => {}
+            // An earlier notice's snapshot might lack the job's latest writes, so we don't share
+            // it, but come back later.
+            Timer::Linger if self.notice == Need::Due && !self.is_job_over() => {
+                self.start_lingering(out)
+            }
             Timer::Linger => {
                 self.is_lingering = false;
-                // All machines might be about to leave.
+                // The job has outlasted SIGTERM, so we save as if its machines had given notice.
                 self.notice = Need::Due;
             }
             Timer::Retry => self.end_pause(),
@@ -547,8 +556,8 @@ impl Lifecycle {
         let Activity::Saving(attempt) = self.activity else {
             return;
         };
-        let has_made_way_for_changes = attempt.reason == Reason::Exit && attempt.is_cancelled;
-        if self.memory != Memory::Intact || has_made_way_for_changes {
+        let has_made_way_for_exit = attempt.is_cancelled && self.is_job_over();
+        if self.memory != Memory::Intact || has_made_way_for_exit {
             self.activity = Activity::Idle;
         } else if attempt.reason == Reason::Period {
             // We revive nothing for a periodic snapshot, so `mcomp kill` still has its effect.
@@ -576,7 +585,11 @@ impl Lifecycle {
     fn retry_or_give_up(&mut self, attempt: Attempt, diagnosis: Diagnosis, out: &mut Vec<Action>) {
         let deserves_retry = match diagnosis {
             Diagnosis::Restart => true,
-            Diagnosis::Fixable => attempt.reason == Reason::Notice && self.retries < NOTICE_RETRIES,
+            // After SIGTERM, there might never be an exit snapshot to make up for this one.
+            Diagnosis::Fixable => {
+                attempt.reason == Reason::Notice
+                    && (self.has_sigterm || self.retries < NOTICE_RETRIES)
+            }
             Diagnosis::Hopeless => false,
         };
         if deserves_retry && self.retries < self.policy.retries_max {

@@ -81,6 +81,8 @@ impl Checkers<'_> {
             shares.entry(checker).or_default().extend(spans);
         }
 
+        // Our own sync of the file might have been slow, which is not the fault of the checkers.
+        self.limit.advance();
         let shares = Vec::from_iter(shares);
         for_each(
             &shares,

@@ -285,7 +285,7 @@ impl Delivery<'_> {
     }
 
     /// Whether the next chunks should go into a stripe. A copy that hangs in a write keeps its
-    /// permit, so we never risk the last one.
+    /// permit, so we never risk the last one, which the retry through the master will need.
     fn uses_stripes(&self) -> bool {
         self.file.is_some() && self.can_fill_stripes && !self.peer.service.copies.is_exhausted()
     }

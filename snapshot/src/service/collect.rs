@@ -118,6 +118,8 @@ struct CollectWork {
     /// The first block that no worker has claimed yet. Relaxed ordering suffices, because
     /// `fetch_add` returns each value only once.
     next: AtomicU64,
+    /// Workers with a higher index than this exit early.
+    last_worker: AtomicU64,
     progress: Arc<CollectProgress>,
     spare: SpareBatches,
 }
@@ -158,30 +160,38 @@ impl Collection {
             base,
             first,
             next,
+            last_worker: AtomicU64::new(u64::MAX),
             progress: Arc::clone(&progress),
             spare: SpareBatches::default(),
         });
         let (sender, parts) = sync_channel(if fills_stripes { QUEUE } else { SHORT_QUEUE });
-        let new_worker = || -> Worker {
+        let new_worker = |index: u64| -> Worker {
             let work = Arc::clone(&work);
             let sender = sender.clone();
             let mut window = vec![0; WINDOW_BYTES];
-            Box::new(move || work.copy_next(&mut window, &sender))
+            Box::new(move || {
+                if index > work.last_worker.load(Ordering::Relaxed) {
+                    return ControlFlow::Break(());
+                }
+                work.copy_next(&mut window, &sender)
+            })
         };
         let wanted = blocks.div_ceil(WINDOW_BLOCKS).min(effort.threads() as u64);
         let mut started = 0;
         while started < wanted {
-            let worker = new_worker();
+            let worker = new_worker(started);
             let thread = Builder::new()
                 .name(format!("copy-{started}"))
                 .stack_size(512 << 10);
             if thread.spawn(move || effort.repeat(worker)).is_err() {
+                // We share the limit with the job and the servers, so we give half of ours back.
+                work.last_worker.store(started / 2, Ordering::Relaxed);
                 break;
             }
             started += 1;
         }
         Ok(Collection {
-            inline_worker: (started == 0).then(new_worker),
+            inline_worker: (started == 0).then(|| new_worker(0)),
             parts,
             progress,
             spare: Arc::clone(&work.spare),

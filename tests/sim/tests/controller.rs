@@ -23,10 +23,10 @@ const ENDS: [JobEnd; 4] = [
     JobEnd::CallFailed,
 ];
 const TIMERS: [Timer; 7] = [
-    Timer::Linger,
     Timer::Gather,
     Timer::Retry,
     Timer::Settle,
+    Timer::Linger,
     Timer::Spread,
     Timer::Period,
     Timer::Cleanup,
@@ -432,6 +432,10 @@ impl World {
 
     fn step(&mut self, input: Input, mutant: Option<Mutant>) -> Verdict {
         let policy = self.policy;
+        let was_serving_notice = self.facts.is_writing(Occasion::Interrupted {
+            is_always_valid: policy.is_periodic,
+            is_preemptible: true,
+        });
         self.facts.observe(policy, input);
         let actions = match mutant {
             Some(mutant) => mutant.handle(&mut self.lifecycle, &self.facts, input),
@@ -440,12 +444,19 @@ impl World {
         for action in actions {
             self.facts.perform(policy, input, action)?;
         }
-        let facts = &self.facts;
+        let facts = &mut self.facts;
+        // No later action can be justified by this attempt, and forgetting it merges many states.
+        if !facts.is_saving && !facts.is_reviving && !facts.has_saved_changes {
+            facts.last_save = None;
+        }
         let is_sigterm = matches!(
             input,
             Input::OwnerCaughtSigterm | Input::Signal(Signal::Terminate | Signal::TerminateDaemon)
         );
-        if is_sigterm && policy.saves && !facts.is_job_over() {
+        // A job that outlasts SIGTERM needs a new snapshot, not one that was already running.
+        let is_postponed =
+            input == Input::Expired(Timer::Linger) && was_serving_notice && !facts.is_removed;
+        if (is_sigterm || is_postponed) && policy.saves && !facts.is_job_over() {
             ensure(facts.is_set(Timer::Linger), "hangs")?;
         }
         ensure(

@@ -91,6 +91,7 @@ class _Proxy:
                 elif "end" in message:
                     self._ends[rank] = message["end"]
                 elif not self._controller.is_closing():
+                    # A node daemon's output, a notice or a caught signal needs no translation.
                     self._controller.write(line)
         rank.close()
         self._release(rank)

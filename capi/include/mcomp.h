@@ -160,7 +160,7 @@ void mcomp_cancel(int is_cancelled);
  *
  * `*addr` receives a plain address in the whole cluster. Calls with plain addresses are unchecked:
  * once the allocation is freed, they reach the memory of its next owner. Prefer mcomp_open(), and
- * pass NULL for `addr`: the allocation is then split if no single free range is large enough. */
+ * pass NULL for `addr`: the allocation is then split if no single server has room for it. */
 int mcomp_alloc(const mcomp *cluster, const char *name, uint64_t size, uint64_t *addr);
 
 /** Looks up the plain address and the size of the allocation `name`. Returns MCOMP_NO if there is
@@ -211,7 +211,7 @@ int mcomp_local_server(const mcomp *cluster, uint32_t *server);
  * `dtype` is a NumPy type name (bool, int8 to int64, uint8 to uint64, float16 to float64, complex64
  * or complex128), or a short form such as "f8".
  *
- * The array is split if no single free range is large enough. */
+ * The array is split evenly if no single server has room for it. */
 int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order,
                        size_t ndim, const uint64_t *shape, mcomp **handle);
 
@@ -492,7 +492,8 @@ int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_
  *
  * `*path` receives the file's path on the machine that wrote it. The string belongs to the library,
  * and stays valid until the thread's next snapshot or its exit. A scratch cluster deletes the file
- * when it ends, unless it was started with `--resume` or `--snapshots`.
+ * when it ends, unless it was started with `--resume` or `--snapshots`. Warnings, such as that one,
+ * go to stderr.
  *
  * Returns MCOMP_NOT_PERMITTED unless the client has the admin role, and MCOMP_BAD_DATA if a failure
  * has left the file incomplete. A call that fails can still leave a file. */

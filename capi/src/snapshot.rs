@@ -2,7 +2,9 @@
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
+use std::io::{self, Write};
 
+use mcomp_client::printable;
 use mcomp_snapshot::{SnapshotCreate, create_for_program, flaw_of};
 
 use crate::arguments::{Out, required};
@@ -12,6 +14,8 @@ use crate::failure::{Failure, cancellation, code_of};
 thread_local! {
     /// The path of the calling thread's last snapshot.
     static PATH: RefCell<CString> = RefCell::default();
+    /// That snapshot's warning, which we don't repeat at every checkpoint.
+    static WARNING: RefCell<Option<String>> = RefCell::default();
 }
 
 #[unsafe(no_mangle)]
@@ -25,9 +29,15 @@ extern "C" fn mcomp_snapshot(cluster: Option<&Client>, path: Out<'_, *const c_ch
             &cancellation(),
             &mut |_| {},
         )?;
-        // C has no warnings, and a program must not mistake such a file for its checkpoint.
+        // A program must not mistake such a file for its checkpoint.
         if let Some(flaw) = flaw_of(&created) {
             return Err(Failure::bad_data(&flaw));
+        }
+        let previous = WARNING.try_with(|last| last.replace(created.warning.clone()));
+        if let Some(warning) = &created.warning
+            && previous.as_ref() != Ok(&created.warning)
+        {
+            let _ = writeln!(io::stderr(), "mcomp: {}", printable::line(warning));
         }
         // The thread-local might already be destroyed if we are called from an `atexit` handler.
         let stored = PATH.try_with(|last| {

@@ -75,13 +75,20 @@ def test_periodic_snapshots_beside_many_writers_are_exact_and_stay_few(tmp_path)
 
 
 def test_a_failed_periodic_snapshot_is_a_warning_and_the_job_goes_on(tmp_path):
-    key = tmp_path / "mcomp.snapshot-key"
-    with mcomp.scratch(1, "1MiB", resume=tmp_path, every="100ms"):
-        with pytest.warns(RuntimeWarning, match="cannot save a snapshot.*chmod") as warned:  # noqa: PT031
-            key.chmod(0o644)
+    link = tmp_path / "link"
+
+    def point_to(target):
+        (tmp_path / "next").symlink_to(target)
+        (tmp_path / "next").replace(link)
+
+    (tmp_path / "first").mkdir()
+    point_to("first")
+    with mcomp.scratch(1, "1MiB", resume=link, every="100ms"):
+        with pytest.warns(RuntimeWarning, match="cannot save a snapshot.*link") as warned:  # noqa: PT031
+            point_to("/dev/null")
             wait_until(lambda: any(warning.category is RuntimeWarning for warning in warned))
         with pytest.warns(RuntimeWarning, match="has a new key") as warned:  # noqa: PT031
-            key.unlink()
+            point_to(tmp_path)
             wait_until(lambda: any("new key" in str(warning.message) for warning in warned))
         await_new_snapshots(tmp_path, 2)
 

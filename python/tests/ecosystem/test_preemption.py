@@ -40,6 +40,22 @@ pathlib.Path(sys.argv[1] + ".working").touch()
 signal.pause()
 """
 
+# NumPy runs no signal handler during this sum, which would take days.
+IN_A_LONG_CALL = """
+import mcomp, numpy as np, pathlib
+with mcomp.scratch(on="slurm", size="1MiB", resume="computing"):
+    mcomp.put("state", np.arange(10_000), split=True)
+    endless = np.broadcast_to(1.0, (10**7, 10**8))
+    pathlib.Path("computing.working").touch()
+    endless.sum()
+"""
+
+RESUMES = """
+import mcomp, numpy as np
+with mcomp.scratch(on="slurm", resume="computing"):
+    assert np.array_equal(mcomp.get("state"), np.arange(10_000))
+"""
+
 
 def submit(name, options, *words):
     """Submits a batch job, and returns its ID."""
@@ -138,7 +154,7 @@ def end_jobs_in_each_way():
         wait_for_state(expired, "TIMEOUT")
 
         for name in "preempted", "cancelled", "expired":
-            [path] = (HOME / name).glob("*.mcs")
+            path = max((HOME / name).glob("*.mcs"))
             assert (mcomp.open_snapshot(path, unsigned=True)["state"][...] == 2).all(), name
         wait_until(lambda: not processes_of_the_user(), interval=0.25)
         assert not remains()
@@ -146,3 +162,19 @@ def end_jobs_in_each_way():
 
 def test_the_memory_outlasts_sigterm_and_nothing_outlasts_sigkill():
     run_in_lab(end_jobs_in_each_way, machines=4)
+
+
+def cancel_inside_numpy():
+    schedulers.create_user()
+    schedulers.start_slurm_daemons(nodes=2, grace_time_s=60)
+    with schedulers.logs_on_failure():
+        job = submit("computing", "--nodes=2", sys.executable, "-c", IN_A_LONG_CALL)
+        wait_until((HOME / "computing.working").exists)
+        output(0, "scancel", job)
+        wait_for_state(job, "CANCELLED")
+        assert "exit snapshot" not in (LOGS / "computing").read_text(), "Python has reacted"
+        wait_for_state(submit("next", "--nodes=1", sys.executable, "-c", RESUMES), "COMPLETED")
+
+
+def test_a_job_that_is_cancelled_inside_a_long_call_resumes_with_its_arrays():
+    run_in_lab(cancel_inside_numpy, machines=2)

@@ -17,7 +17,7 @@ from mcomp._write._write import Write
 from mcomp.errors import KeyReusedError, KeysWarning, RerunWarning
 from support import ROOT, command, wait_until
 
-pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning")
+pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning", "ignore:this snapshot will be")
 
 EXAMPLES = json.loads((ROOT / "tests/data/key-claims.json").read_text())
 

@@ -241,7 +241,8 @@ def test_ctrl_c_reaches_a_job_that_has_left_the_process_group():
 def test_a_signal_for_a_checkpoint_ends_no_process(is_command):
     """Slurm sends it to all processes of a step."""
     job = """
-import os, signal, mcomp
+import os, signal, warnings, mcomp
+warnings.filterwarnings("ignore", "this snapshot will be deleted")
 signal.signal(signal.SIGUSR1, signal.SIG_IGN)
 if "MCOMP_CONFIG" not in os.environ:
     mcomp.scratch(1, "1MiB")

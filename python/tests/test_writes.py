@@ -21,7 +21,9 @@ from mcomp.xarray import _update
 from numpy.testing import assert_array_equal
 from support import stop_server, wait_until
 
-pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning", "ignore:.* has replicas")
+pytestmark = pytest.mark.filterwarnings(
+    "error::RuntimeWarning", "ignore:.* has replicas", "ignore:this snapshot will be"
+)
 
 VALUES = np.array([1.0, 2, 3, 4])
 

@@ -48,7 +48,7 @@ pub use growth::{Append, Growth};
 pub use keys::{Addition, AppendKey, Claims, Group, Key, Keys};
 pub use layout::{LABEL, Layout, MAX_DIMS, Order};
 pub use selection::{Runs, Selection};
-pub use shards::Placement;
+pub use shards::{Placement, was_created_split};
 pub use spec::ArraySpec;
 
 use crate::{Cluster, Error, RenewedSession, Session, Status};
@@ -58,11 +58,12 @@ use crate::{Cluster, Error, RenewedSession, Session, Status};
 const MAX_LOST_TURNS: u32 = 10;
 
 /// The keys of all labels that belong to an array, and which [`summary`] replaces in a listing.
-pub const LABELS: [&str; 7] = [
+pub const LABELS: [&str; 8] = [
     LABEL,
     annotations::DIMS,
     annotations::FILL_VALUE,
     dataset::VARIABLE,
+    shards::SPLIT.0,
     "attrs",
     "form",
     "packed",
@@ -106,6 +107,9 @@ impl Array {
         let mut labels = vec![(LABEL.to_owned(), layout.label())];
         if let Some(dims) = &spec.dims {
             labels.push(dims_label(dims, &layout)?);
+        }
+        if spec.placement == Placement::Split(Vec::new()) {
+            labels.push((shards::SPLIT.0.to_owned(), shards::SPLIT.1.to_owned()));
         }
         if layout.allocation_size() == 0 {
             labels.push((EMPTY.0.to_owned(), EMPTY.1.to_owned()));

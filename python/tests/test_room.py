@@ -103,12 +103,26 @@ def test_a_scattered_array_works_like_any_other(options, replicas):
 
 @pytest.mark.parametrize(
     ("free_blocks", "expected"),
-    [(0, [(1, 150), (2, 150)]), (20, [(0, 20), (1, 140), (2, 140)])],
+    [(0, [(1, 150), (2, 150)]), (36, [(0, 20), (1, 140), (2, 140)])],
 )
 def test_other_servers_share_what_a_full_one_cannot_take(free_blocks, expected):
     mcomp.create("filler", (256 - free_blocks, 4096), "u1", server=0)
     assert rows_by_server(mcomp.create("array", (300, 4096), "u1", split=True)) == expected
     mcomp.create("tiny", (1, 4096), "u1", split=True)
+
+
+@pytest.mark.parametrize(
+    ("taken", "rows", "expected"),
+    [(1, 200, [200]), (0, 256, [86, 85, 85]), (0, 384, [128] * 3), (150, 150, [50] * 3)],
+    ids=["fits", "as large as a server", "larger", "larger than what is left"],
+)
+@pytest.mark.filterwarnings("ignore:.* has replicas")
+def test_an_array_is_divided_unless_a_server_has_room_for_it_and_its_keys(taken, rows, expected):
+    if taken:
+        mcomp.create("filler", (3 * taken, 4096), "u1", split=True)
+    array = mcomp.create("array", (rows, 512), "i8")
+    assert [count for _, count in rows_by_server(array)] == expected
+    array.add_at([0, -1], 1, once="task")
 
 
 def test_concurrent_creators_can_use_all_memory():

@@ -241,7 +241,7 @@ def test_an_array_in_order_f_may_span_servers():
     with mcomp.scratch(2, "64KiB"):
         data = np.asfortranarray(numbers(100, 100))
         array = mcomp.put("array", data, order="F")
-        assert placement(array) == [(0, 0, 82), (1, 82, 100)]
+        assert placement(array) == [(0, 0, 52), (1, 52, 100)]
         assert (array.to_dask((30, 70)).compute() == data).all()
 
 

@@ -10,14 +10,24 @@
 use std::ops::Range;
 
 use mcomp_wire::Space;
+use mcomp_wire::meta::Allocation;
 
-use super::{Layout, name_of};
+use super::{Layout, find_label, name_of};
 use crate::{Cluster, Error, split_rows};
+
+/// The label that marks an array whose creator has asked to split it among all servers.
+pub(super) const SPLIT: (&str, &str) = ("split", "all");
+
+/// Whether an array's creator has asked to split it among all servers. Its extents don't show that
+/// if the cluster had only one.
+pub fn was_created_split(allocation: &Allocation) -> bool {
+    find_label(allocation, SPLIT.0) == Some(SPLIT.1)
+}
 
 /// The servers that are to hold a new array.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Placement {
-    /// The cluster chooses, and splits the array only if no single free range is large enough.
+    /// The cluster chooses, and splits the array evenly if no single server has room for it.
     Anywhere,
     /// The server with this ID holds the whole array.
     On(u32),

@@ -117,6 +117,11 @@ impl Allocator {
         class::capacity_for(size)
     }
 
+    /// Returns the number of bytes on `server` that are not allocated.
+    pub(crate) fn free_bytes_on(&self, server: u32) -> u64 {
+        self.space_bytes / self.servers.count() as u64 - self.servers.taken_bytes(server as usize)
+    }
+
     /// Allocates at least `size` contiguous bytes.
     pub fn allocate(&mut self, size: u64, policy: FitPolicy) -> Result<Run, AllocError> {
         if size == 0 {

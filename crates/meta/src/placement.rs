@@ -5,17 +5,18 @@
 //!
 //! 1. Place the allocation as requested: each part on the server that the request names for it, or
 //!    as one contiguous range on any server if the request lists no parts.
-//! 2. If the request has the `flexible` flag, assemble the allocation from any free ranges.
+//! 2. If the request has the `flexible` flag, and step 1 has failed or has taken a server's
+//!    [headroom](shares), use another server, or else divide the allocation among all of them.
 //! 3. Reclaim freed allocations that only readers' soft references keep alive, and start over.
 //!
 //! A failed attempt leaves no trace, because the allocator's behavior depends only on what is
 //! currently allocated.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BinaryHeap};
+use std::collections::BinaryHeap;
 
 use mcomp_wire::meta::{AllocationSpec, Extent, reserved_ranges};
-use mcomp_wire::{BLOCK_SIZE, Status, limits};
+use mcomp_wire::{BLOCK_SIZE, Status, limits, shares};
 
 use crate::allocator::{AllocError, FitPolicy, Run};
 use crate::state::{ApplyContext, invalid};
@@ -84,10 +85,14 @@ impl MetadataState {
         let Ok(placed) = self.take_free_memory(spec, policy) else {
             return false;
         };
+        self.undo_placement(&placed);
+        true
+    }
+
+    fn undo_placement(&mut self, placed: &Placement) {
         for (addr, capacity) in reserved_ranges(placed.addr, placed.capacity, &placed.extents) {
             self.allocator.free(Run { addr, capacity });
         }
-        true
     }
 
     /// Reserves memory for `spec` from what is currently free, without revoking any references.
@@ -97,6 +102,7 @@ impl MetadataState {
         spec: &AllocationSpec,
         policy: FitPolicy,
     ) -> Result<Placement, CommandError> {
+        let free = self.space.size() - self.allocator.taken_bytes();
         let as_requested = match *spec.parts {
             [] => self
                 .take_anywhere(spec, policy)
@@ -105,23 +111,67 @@ impl MetadataState {
             [(server, size)] => self.allocate_on(server, size).map(Placement::from),
             _ => self.take_extents(&spec.parts),
         };
-        if as_requested.is_ok() || !spec.flexible {
+        if !spec.flexible || spec.size == 0 {
             return as_requested;
         }
-        if spec.parts.len() == 1
+        let headroom = shares::headroom(self.space, free.saturating_sub(spec.size));
+        if let Ok(placed) = as_requested {
+            if self.leaves_headroom(&placed, headroom) {
+                return Ok(placed);
+            }
+            self.undo_placement(&placed);
+        }
+        if spec.parts.len() <= 1
+            && let Some(run) = self.take_one_server(spec, policy, headroom)
+        {
+            return Ok(run.into());
+        }
+        // Leased allocations and single blocks cannot be split, so they may use the headroom.
+        if spec.lease_ms.is_some() {
+            let run = self.take_anywhere(spec, policy).map_err(alloc_error)?;
+            return Ok(run.into());
+        }
+        if spec.size <= BLOCK_SIZE
             && let Ok(run) = self.take_anywhere(spec, policy)
         {
             return Ok(run.into());
         }
-        if spec.size == 0 || spec.lease_ms.is_some() {
-            return as_requested;
-        }
         self.take_scattered(spec)
     }
 
-    /// Assembles an allocation from the largest free ranges, after the requested placement has
-    /// failed. If `spec` asked to be split into several parts, we spread it over the servers as
-    /// evenly as their free memory allows. Otherwise we use as few ranges as possible.
+    /// Whether each of the reserved ranges lies within one server, which still has `headroom` bytes
+    /// free.
+    fn leaves_headroom(&self, placed: &Placement, headroom: u64) -> bool {
+        let k = self.space.k();
+        reserved_ranges(placed.addr, placed.capacity, &placed.extents).all(|(addr, capacity)| {
+            addr % k + capacity <= k && self.allocator.free_bytes_on((addr / k) as u32) >= headroom
+        })
+    }
+
+    /// Allocates on a server that is not in `spec.avoid`, and has `headroom` bytes to spare.
+    fn take_one_server(
+        &mut self,
+        spec: &AllocationSpec,
+        policy: FitPolicy,
+        headroom: u64,
+    ) -> Option<Run> {
+        let mut servers: Vec<u32> = (0..self.space.n()).collect();
+        if policy == FitPolicy::Spread {
+            servers.sort_by_key(|server| Reverse(self.allocator.free_bytes_on(*server)));
+        }
+        for server in servers {
+            if !spec.avoid.contains(&server)
+                && self.allocator.free_bytes_on(server) >= spec.size + headroom
+                && let Ok(run) = self.allocator.allocate(spec.size, FitPolicy::On(server))
+            {
+                return Some(run);
+            }
+        }
+        None
+    }
+
+    /// Divides an allocation evenly among the servers, and assembles each server's share from its
+    /// largest free ranges.
     fn take_scattered(&mut self, spec: &AllocationSpec) -> Result<Placement, CommandError> {
         let size = spec.size;
         let free = self.space.size() - self.allocator.taken_bytes();
@@ -131,21 +181,29 @@ impl MetadataState {
                 self.space.size()
             )));
         }
-        let capacity = size.next_multiple_of(BLOCK_SIZE);
         let ranges = self.largest_free_ranges(&spec.avoid);
-        let usable: u64 = ranges.iter().map(|range| range.capacity).sum();
-        if usable < capacity {
+        let server_of = |range: &Run| (range.addr / self.space.k()) as usize;
+        let mut usable = vec![0; self.space.n() as usize];
+        for range in &ranges {
+            usable[server_of(range)] += range.capacity;
+        }
+        let Some(mut shares) = shares::divide(self.space, size, &usable) else {
+            let usable: u64 = usable.iter().sum();
             return Err(full(format!(
                 "the cluster has no room for {size} bytes: {free} bytes are free, but they are \
                  fragmented, and the {} largest ranges have only {usable} bytes",
                 ranges.len()
             )));
-        }
-        let mut runs = if spec.parts.len() > 1 {
-            even_shares(ranges, capacity, self.space.k())
-        } else {
-            leading_bytes(ranges, capacity)
         };
+        let mut runs = Vec::new();
+        for range in ranges {
+            let share = &mut shares[server_of(&range)];
+            let capacity = range.capacity.min(*share);
+            if capacity > 0 {
+                runs.push(Run { capacity, ..range });
+                *share -= capacity;
+            }
+        }
         // Sorting by address groups the ranges by server, so each server ends up storing one
         // contiguous part of the allocation's contents.
         runs.sort_by_key(|run| run.addr);
@@ -330,42 +388,4 @@ fn alloc_error(error: AllocError) -> CommandError {
         AllocError::TooLarge { .. } => CommandError::new(Status::ExceedsCluster, error.to_string()),
         AllocError::Full { .. } => full(error.to_string()),
     }
-}
-
-/// Selects `bytes` bytes from the free `ranges`, spread over the servers as evenly as possible
-/// (max-min fairness). We start with the server that has the least free memory, so that the others
-/// can make up for any shortfall. `k` is the size of each server's address range.
-fn even_shares(ranges: Vec<Run>, bytes: u64, k: u64) -> Vec<Run> {
-    let mut by_server = BTreeMap::<u64, Vec<Run>>::new();
-    for range in ranges {
-        by_server.entry(range.addr / k).or_default().push(range);
-    }
-    let total = |runs: &Vec<Run>| runs.iter().map(|run| run.capacity).sum::<u64>();
-    let mut servers: Vec<Vec<Run>> = by_server.into_values().collect();
-    servers.sort_by_key(total);
-    let mut servers_left = servers.len() as u64;
-    let mut bytes_left = bytes;
-    let mut runs = Vec::new();
-    for ranges in servers {
-        let share = (bytes_left / BLOCK_SIZE).div_ceil(servers_left) * BLOCK_SIZE;
-        let taken = leading_bytes(ranges, share);
-        bytes_left -= total(&taken);
-        servers_left -= 1;
-        runs.extend(taken);
-    }
-    runs
-}
-
-/// Truncates a list of ranges to at most `bytes` in total.
-fn leading_bytes(ranges: Vec<Run>, mut bytes: u64) -> Vec<Run> {
-    let mut runs = Vec::new();
-    for range in ranges {
-        if bytes == 0 {
-            break;
-        }
-        let capacity = range.capacity.min(bytes);
-        runs.push(Run { capacity, ..range });
-        bytes -= capacity;
-    }
-    runs
 }

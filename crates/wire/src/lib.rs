@@ -76,6 +76,7 @@ pub mod recover;
 mod remedy;
 pub mod replica;
 mod request;
+pub mod shares;
 mod space;
 mod status;
 pub mod timeouts;

@@ -579,9 +579,10 @@ pub struct AllocationSpec {
     ///
     /// `avoid` doesn't apply to these parts.
     pub parts: Vec<(u32, u64)>,
-    /// Whether any free memory will do if the requested placement has no room. `parts` is then only
-    /// a preference, and the result can be a split allocation even if `parts` is empty. Set this if
-    /// the memory is accessed through handles, not as `addr + offset`, and is never resized.
+    /// Whether any free memory will do if the requested placement has no room, or would
+    /// [fill a server](crate::shares). `parts` is then only a preference, and the result can be a
+    /// split allocation even if `parts` is empty. Set this if the memory is accessed through
+    /// handles, not as `addr + offset`, and is never resized.
     ///
     /// An allocation with a lease is never split.
     pub flexible: bool,

@@ -307,7 +307,7 @@ class Cluster:
             4 KiB. The padding is part of the bytes that `mcomp.raw.read` returns.
         server : int, optional
             ID of the server that must hold the whole array. By default, the cluster chooses, and
-            splits the array if no single free range is large enough. With replicas, this is the
+            splits the array evenly if no single server has room. With replicas, this is the
             first of the servers that store a copy.
         split : bool or iterable of int, default False
             Divide axis 0, or in order "F" the last axis, evenly among all servers (True), or among

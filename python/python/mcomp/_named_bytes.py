@@ -34,6 +34,9 @@ _EMPTY = ("length", "0")
 ARRAY = "array"
 """The key of the label that describes an array's dtype and shape."""
 
+SPLIT = ("split", "all")
+"""The label that records ``split=True``, so that a resume on more servers spreads the array."""
+
 OBJECT = "object"
 """The key of the label that marks an encoded Python object. Its value is random for each `put`."""
 

@@ -3,15 +3,16 @@
 //! We choose every address ourselves instead of leaving that to the allocator, so that we know the
 //! required size before the cluster starts. Each server is filled without gaps.
 //!
-//! 1. Each split allocation is divided evenly among all servers, as if it were created anew.
-//! 2. Raw memory of several blocks must stay contiguous, because programs can access it at
+//! 1. Raw memory of several blocks must stay contiguous, because programs can access it at
 //!    `address + offset`. Each such allocation goes to the emptiest server, largest first.
-//! 3. The others follow, largest first. Each returns to its old server (modulo the number of
-//!    servers) if that has room, and otherwise goes to the emptiest one. If no single server has
-//!    room, it is split across the emptiest ones.
+//! 2. Each split allocation is divided among all servers, as if it were created anew.
+//! 3. The others follow, largest first. Each returns to its old server, modulo the number of
+//!    servers. So does each extent of a split child allocation, because its creator has put them
+//!    next to the parent's, which might not move.
 //!
-//! A split child allocation is placed in step 3, and each of its extents returns to its old server
-//! if they all have room. Its creator has put them next to the parent's, which might not move.
+//! Steps 2 and 3 are only preferences, like the parts of a flexible request to the allocator. If a
+//! server would lose its [headroom](shares), the allocation goes to the emptiest server instead, or
+//! is divided as evenly as the free memory allows.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -19,9 +20,9 @@ use std::ops::Range;
 
 use mcomp_client::array::{self, Layout};
 use mcomp_client::{Space, split_rows};
-use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::control::LoadRange;
 use mcomp_wire::meta::{Allocation, Extent, Owner};
+use mcomp_wire::{BLOCK_SIZE, shares};
 
 /// The server ID and size in bytes of each part of an allocation, in the order of its contents.
 type Parts = Vec<(u32, u64)>;
@@ -30,15 +31,18 @@ type Parts = Vec<(u32, u64)>;
 struct Unit {
     /// Indices into the list of allocations.
     members: Vec<usize>,
-    blocks: u64,
+    /// The size of the allocation, or of the shared block.
+    size: u64,
 }
 
 /// Returns the smallest number of bytes per server for which [`relocate`] finds room.
 pub(super) fn min_server_bytes(allocations: &[Allocation], servers: u32) -> u64 {
-    let used = blocks_by_server(&place_inflexible(allocations, servers), servers);
-    let others: u64 = units(allocations).iter().map(|unit| unit.blocks).sum();
-    let average = (used.iter().sum::<u64>() + others).div_ceil(servers.into());
-    used.into_iter().fold(average, u64::max).max(1) * BLOCK_SIZE
+    let (_, used) = place_contiguous(allocations, servers);
+    let total = used.iter().sum::<u64>() + total_capacity(&units(allocations));
+    let average = total.div_ceil(servers.into()).max(1);
+    used.into_iter()
+        .fold(average, u64::max)
+        .next_multiple_of(BLOCK_SIZE)
 }
 
 /// Returns the allocations at their new addresses, in the same order, or `None` if `k` is less than
@@ -124,55 +128,56 @@ pub(super) fn copies(old: &Allocation, new: &Allocation) -> Vec<LoadRange> {
 
 /// Returns the parts of each allocation, or `None` if they don't fit.
 fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u64) -> Option<Vec<Parts>> {
-    let mut placed = place_inflexible(allocations, servers);
-    let mut free: Vec<u64> = blocks_by_server(&placed, servers)
+    let space = Space::new(k, servers)?;
+    let (mut placed, used) = place_contiguous(allocations, servers);
+    let mut free: Vec<u64> = used
         .into_iter()
-        .map(|used| (k / BLOCK_SIZE).checked_sub(used))
+        .map(|used| k.checked_sub(used))
         .collect::<Option<_>>()?;
-    for Unit { members, blocks } in units(allocations) {
-        let first = &allocations[members[0]];
-        if first.is_split()
-            && let Some(parts) = take_old_servers(first, saved_k, &mut free)
-        {
-            placed[members[0]] = parts;
-            continue;
+    let units = units(allocations);
+    let spare = free
+        .iter()
+        .sum::<u64>()
+        .checked_sub(total_capacity(&units))?;
+    let headroom = shares::headroom(space, spare);
+    for Unit { members, size } in units {
+        let mut parts = preferred_parts(&allocations[members[0]], saved_k, space);
+        if parts.len() == 1 && free_after(&parts, &free, headroom).is_none() {
+            parts = vec![(emptiest(&free), size)];
         }
-        let mut server = (first.addr / saved_k % u64::from(servers)) as usize;
-        if free[server] < blocks {
-            server = emptiest(&free);
+        if free_after(&parts, &free, headroom).is_none() {
+            parts = even_parts(space, size, &free)?;
         }
-        if free[server] < blocks {
-            // A unit of several blocks has a single member. For any other, no block is left.
-            placed[members[0]] = spread(first.size, &mut free)?;
-            continue;
-        }
-        free[server] -= blocks;
+        free = free_after(&parts, &free, 0)?;
         for member in members {
-            placed[member] = vec![(server as u32, allocations[member].size)];
+            placed[member] = match parts[..] {
+                [(server, _)] => vec![(server, allocations[member].size)],
+                _ => parts.clone(),
+            };
         }
     }
     Some(placed)
 }
 
-/// Takes each extent of a split allocation from the `free` blocks of its old server, unless one of
-/// them has too few.
-fn take_old_servers(allocation: &Allocation, saved_k: u64, free: &mut [u64]) -> Option<Parts> {
-    let mut left = free.to_vec();
-    let mut parts = Vec::new();
-    for (addr, size) in allocation.ranges() {
-        let server = (addr / saved_k % free.len() as u64) as usize;
-        left[server] = left[server].checked_sub(size.div_ceil(BLOCK_SIZE))?;
-        parts.push((server as u32, size));
+/// Returns each server's free bytes after taking whole blocks for `parts`, or `None` if that leaves
+/// one of their servers with less than `headroom`.
+fn free_after(parts: &Parts, free: &[u64], headroom: u64) -> Option<Vec<u64>> {
+    let mut free = free.to_vec();
+    for &(server, size) in parts {
+        let capacity = size.next_multiple_of(BLOCK_SIZE);
+        if free[server as usize] < capacity + headroom {
+            return None;
+        }
+        free[server as usize] -= capacity;
     }
-    free.copy_from_slice(&left);
-    Some(parts)
+    Some(free)
 }
 
-/// Places the split allocations and those that must stay contiguous, which doesn't depend on the
-/// servers' size. Returns an empty list for each other allocation.
-fn place_inflexible(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
-    let mut placed = place_split(allocations, servers);
-    let mut used = blocks_by_server(&placed, servers);
+/// Places the allocations that must stay contiguous, which doesn't depend on the servers' size.
+/// Returns their parts, with an empty list for each other allocation, and each server's used bytes.
+fn place_contiguous(allocations: &[Allocation], servers: u32) -> (Vec<Parts>, Vec<u64>) {
+    let mut placed = vec![Parts::new(); allocations.len()];
+    let mut used = vec![0; servers as usize];
     let mut contiguous: Vec<usize> = (0..allocations.len())
         .filter(|index| must_stay_contiguous(&allocations[*index]))
         .collect();
@@ -181,15 +186,15 @@ fn place_inflexible(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
         let size = allocations[index].size;
         let server = (0..servers).min_by_key(|server| used[*server as usize]);
         let server = server.expect("a cluster has a server");
-        used[server as usize] += size.div_ceil(BLOCK_SIZE);
+        used[server as usize] += size.next_multiple_of(BLOCK_SIZE);
         placed[index] = vec![(server, size)];
     }
-    placed
+    (placed, used)
 }
 
-/// Whether the allocation is to be divided evenly among all servers.
-fn must_split_evenly(allocation: &Allocation) -> bool {
-    allocation.is_split() && allocation.parent().is_none()
+/// Whether the allocation is to be divided among all servers, even if one has room for it.
+fn wants_all_servers(allocation: &Allocation) -> bool {
+    (allocation.is_split() || array::was_created_split(allocation)) && allocation.parent().is_none()
 }
 
 /// Arrays, objects and children are accessed through handles, which work with any extents.
@@ -200,43 +205,31 @@ fn must_stay_contiguous(allocation: &Allocation) -> bool {
     !is_value && !is_child && !allocation.is_split() && allocation.size > BLOCK_SIZE
 }
 
-/// Returns the parts of each allocation that we split evenly, and an empty list for each other one.
-fn place_split(allocations: &[Allocation], servers: u32) -> Vec<Parts> {
-    let space = Space::new(BLOCK_SIZE, servers).expect("a valid number of servers");
-    let parts_of = |allocation: &Allocation| {
-        if !must_split_evenly(allocation) {
-            return Vec::new();
-        }
-        if servers == 1 {
-            // Keep the extents, so that a later resume on more servers spreads it again.
-            return allocation.ranges().map(|(_, size)| (0, size)).collect();
-        }
-        let parts = match layout_to_split(allocation) {
-            Some(layout) => layout.split(space, &[]),
-            None => split_rows(space, allocation.size, 1, &[]),
-        };
-        parts.expect("the size fits into 64 bits")
-    };
-    allocations.iter().map(parts_of).collect()
+/// Returns the parts that an allocation gets if their servers have room.
+fn preferred_parts(allocation: &Allocation, saved_k: u64, space: Space) -> Parts {
+    // On a single server we keep the extents, so that a later resume spreads them again.
+    if !wants_all_servers(allocation) || space.n() == 1 {
+        let old_server = |addr| (addr / saved_k % u64::from(space.n())) as u32;
+        return allocation
+            .ranges()
+            .map(|(addr, size)| (old_server(addr), size))
+            .collect();
+    }
+    if let Ok(layout) = Layout::of(allocation)
+        && layout.allocation_size() == allocation.size
+        && let Ok(parts) = layout.split(space, &[])
+    {
+        return parts;
+    }
+    split_rows(space, allocation.size, 1, &[]).expect("the size fits into 64 bits")
 }
 
-/// Returns the allocation's layout if it is an array that can have been split by rows. An array
-/// with more extents than rows was scattered for lack of room, and its rows might not fit on a
-/// server.
-fn layout_to_split(allocation: &Allocation) -> Option<Layout> {
-    let layout = Layout::of(allocation).ok()?;
-    let rows = *layout.maxshape().get(layout.split_axis())?;
-    let is_split_by_rows =
-        rows >= allocation.extents.len() as u64 && layout.allocation_size() == allocation.size;
-    is_split_by_rows.then_some(layout)
-}
-
-/// Groups the freely placeable allocations into units of whole blocks, largest first. The
+/// Groups the freely placeable allocations into units, in the order in which we place them. The
 /// allocator lets allocations that are smaller than a block share one, if their capacity is equal.
 fn units(allocations: &[Allocation]) -> Vec<Unit> {
     let mut by_capacity = BTreeMap::<u64, Vec<usize>>::new();
     for (index, allocation) in allocations.iter().enumerate() {
-        if !must_split_evenly(allocation) && !must_stay_contiguous(allocation) {
+        if !must_stay_contiguous(allocation) {
             let equals = by_capacity.entry(allocation.capacity).or_default();
             equals.push(index);
         }
@@ -247,41 +240,39 @@ fn units(allocations: &[Allocation]) -> Vec<Unit> {
         for members in indices.chunks(per_unit as usize) {
             units.push(Unit {
                 members: members.to_vec(),
-                blocks: capacity.div_ceil(BLOCK_SIZE),
+                size: allocations[members[0]].size.max(BLOCK_SIZE),
             });
         }
     }
+    units.sort_by_key(|unit| !wants_all_servers(&allocations[unit.members[0]]));
     units
 }
 
-fn blocks_by_server(placed: &[Parts], servers: u32) -> Vec<u64> {
-    let mut blocks = vec![0; servers as usize];
-    for (server, bytes) in placed.iter().flatten() {
-        blocks[*server as usize] += bytes.div_ceil(BLOCK_SIZE);
-    }
-    blocks
+fn total_capacity(units: &[Unit]) -> u64 {
+    units
+        .iter()
+        .map(|unit| unit.size.next_multiple_of(BLOCK_SIZE))
+        .sum()
 }
 
-/// Takes `size` bytes from the servers with the most `free` blocks, if they have enough.
-fn spread(mut size: u64, free: &mut [u64]) -> Option<Parts> {
+/// Divides `size` bytes among the servers, if they have enough `free` bytes.
+fn even_parts(space: Space, size: u64, free: &[u64]) -> Option<Parts> {
     let mut parts = Vec::new();
-    while size > 0 {
-        let server = emptiest(free);
-        let bytes = size.min(free[server] * BLOCK_SIZE);
-        if bytes == 0 {
-            return None;
+    let mut left = size;
+    for (server, share) in (0..).zip(shares::divide(space, size, free)?) {
+        let bytes = share.min(left);
+        if bytes > 0 {
+            parts.push((server, bytes));
+            left -= bytes;
         }
-        free[server] -= bytes.div_ceil(BLOCK_SIZE);
-        size -= bytes;
-        parts.push((server as u32, bytes));
     }
     Some(parts)
 }
 
-fn emptiest(free: &[u64]) -> usize {
-    let servers = 0..free.len();
+fn emptiest(free: &[u64]) -> u32 {
+    let servers = 0..free.len() as u32;
     servers
-        .min_by_key(|server| Reverse(free[*server]))
+        .min_by_key(|server| Reverse(free[*server as usize]))
         .expect("a cluster has a server")
 }
 
@@ -326,6 +317,24 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn every_server_keeps_its_headroom(
+            mut allocations in prop::collection::vec(allocation(), 0..40),
+            servers in 1..6u32,
+            spare_blocks in 0..30u64,
+        ) {
+            allocations.retain(|allocation| !must_stay_contiguous(allocation));
+            let spare = spare_blocks * BLOCK_SIZE;
+            let k = min_server_bytes(&allocations, servers) + spare;
+            let space = Space::new(k, servers).unwrap();
+            let headroom = shares::headroom(space, spare * u64::from(servers));
+            for new in relocate(&allocations, SAVED_K, servers, k).unwrap() {
+                for (addr, size) in new.ranges() {
+                    prop_assert!(addr % k + size + headroom <= k, "{:?}", new);
+                }
+            }
+        }
+
         #[test]
         fn the_allocator_has_room_for_every_placement(
             allocations in prop::collection::vec(allocation(), 0..40),

@@ -378,6 +378,8 @@ def add_draft(
     """Allocate an array that stays unnamed until `drafts` publishes it as `name`."""
     parts = layout.parts(drafts.core, placement.servers, placement.is_split)
     labels = [(_named_bytes.ARRAY, layout.label), *labels]
+    if placement.is_split and placement.is_flexible:
+        labels = [*labels, _named_bytes.SPLIT]
     allocation = drafts.add(name, layout.allocation_size, labels, parts, placement.is_flexible)
     draft = Storage(drafts.core, allocation, "r+")
     draft.name = name

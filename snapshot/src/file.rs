@@ -94,7 +94,7 @@ pub(crate) use format::name::SUFFIX;
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;
-pub(crate) use job_folder::{ancestors_after_resume, choose_for_resume};
+pub(crate) use job_folder::{ancestors_after_resume, choose_for_resume, last_saver};
 pub use key::SNAPSHOT_KEY_NAME;
 pub(crate) use key::SnapshotKey;
 pub use merge::{MemoryCursor, MemoryRange, RangeContents};
@@ -105,6 +105,7 @@ pub(crate) use receipts::{RECEIPTS_FILE, Receipts};
 pub(crate) use retention::Retention;
 pub use retention::{PruneScope, newest_lost};
 pub(crate) use summary::FileSummary;
+pub use temp::Leftovers;
 pub(crate) use verify::{SpanBuffers, SpanReader};
 pub(crate) use writer::SealedSnapshot;
 pub use writer::{FinishedSnapshot, SnapshotWriter};

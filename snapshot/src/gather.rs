@@ -515,6 +515,7 @@ mod tests {
             created_us: 0,
             number: 1,
             kind: SnapshotKind::Checkpoint,
+            keep: None,
             work: Default::default(),
             lineage: Default::default(),
             cluster_id: 0,

@@ -849,6 +849,10 @@ impl SnapshotAttempt<'_> {
             }
             request => request.kind(work),
         };
+        let keep = match self.request {
+            SnapshotRequest::Job(..) => NonZeroU32::new(self.config.snapshot().keep),
+            _ => None,
+        };
         Meta {
             cluster: self.config.name().to_owned(),
             cluster_id: cut.cluster_ids().next().unwrap_or(0),
@@ -869,6 +873,7 @@ impl SnapshotAttempt<'_> {
             created_us: Timestamp::now().as_microsecond(),
             number,
             kind,
+            keep,
             work,
             lineage,
         }

@@ -8,7 +8,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use indicatif::BinaryBytes;
-use mcomp_snapshot::file::{Folder, SnapshotEntry, SnapshotState};
+use mcomp_snapshot::file::{Folder, Leftovers, SnapshotEntry, SnapshotState};
 use rustix::io::Errno;
 use rustix::process::geteuid;
 
@@ -272,20 +272,7 @@ fn contents(environment: &Environment, folder: &Folder, ours: &[&SnapshotEntry])
         }
     }
     match folder.leftovers() {
-        Ok(unfinished) if unfinished.is_empty() => {}
-        Ok(unfinished) => {
-            let sizes = unfinished
-                .iter()
-                .filter_map(|name| dir.join(name).symlink_metadata().ok());
-            let bytes = BinaryBytes(sizes.map(|stat| stat.len()).sum());
-            let what = format!(
-                "{bytes} in {} unfinished files of killed processes, which the next snapshot \
-                 deletes",
-                unfinished.len()
-            );
-            let fix = format!("mcomp snapshot create {flags}");
-            findings.push(Finding::warn(SNAPSHOTS, dir.display(), what, fix));
-        }
+        Ok(leftovers) => findings.extend(check_leftovers(dir, &leftovers, flags)),
         Err(error) => findings.push(Finding::fail(
             SNAPSHOTS,
             dir.display(),
@@ -299,6 +286,31 @@ fn contents(environment: &Environment, folder: &Folder, ours: &[&SnapshotEntry])
             ours.len()
         );
         findings.push(Finding::ok(SNAPSHOTS, dir.display(), what));
+    }
+    findings
+}
+
+fn check_leftovers(dir: &Path, leftovers: &Leftovers, flags: &str) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if !leftovers.abandoned.is_empty() {
+        let sizes = leftovers
+            .abandoned
+            .iter()
+            .filter_map(|name| dir.join(name).symlink_metadata().ok());
+        let bytes = BinaryBytes(sizes.map(|stat| stat.len()).sum());
+        let what = format!(
+            "{bytes} in {} unfinished files of killed processes, which the next snapshot deletes",
+            leftovers.abandoned.len()
+        );
+        let fix = format!("mcomp snapshot create {flags}");
+        findings.push(Finding::warn(SNAPSHOTS, dir.display(), what, fix));
+    }
+    for name in &leftovers.uncertain {
+        let what = format!(
+            "cannot lock the unfinished file {name}: unless a snapshot is being written, delete it"
+        );
+        let fix = format!("rm {}", shell_quoted(&dir.join(name)));
+        findings.push(Finding::warn(SNAPSHOTS, dir.display(), what, fix));
     }
     findings
 }

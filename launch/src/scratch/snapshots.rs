@@ -78,6 +78,7 @@ impl Snapshots {
         };
         snapshots.every = options.every;
         snapshots.notes.extend(snapshots.describe_unreplaced());
+        snapshots.notes.extend(snapshots.describe_leftovers());
         if let Some(outer_folder) = outer_folder(options) {
             snapshots.notes.push(format!(
                 "this new cluster hides the job's scratch cluster, so its values will not be \
@@ -104,6 +105,27 @@ impl Snapshots {
                 shell_quoted(path)
             )
         })
+    }
+
+    /// Tells the user about the unfinished files that our saves won't delete, because they might
+    /// still have a writer.
+    fn describe_leftovers(&self) -> Option<String> {
+        let path = self.folder.as_ref()?;
+        let folder = Folder::open(path).ok()?;
+        let names = folder.leftovers().ok()?.uncertain;
+        if names.is_empty() {
+            return None;
+        }
+        let paths: Vec<_> = names
+            .iter()
+            .map(|name| shell_quoted(&path.join(name)))
+            .collect();
+        Some(format!(
+            "cannot lock the unfinished snapshots in {} to see whether their jobs were killed: \
+             unless another job is saving there, delete them with `rm {}`",
+            path.display(),
+            paths.join(" ")
+        ))
     }
 
     fn starting_empty(folder: PathBuf) -> Result<Snapshots, Error> {

@@ -31,6 +31,7 @@ pub(crate) fn full(number: u8, k_blocks: u64) -> Meta {
         created_us: 1_767_323_045_678_901 + i64::from(number) * 1_000_000,
         number: number.into(),
         kind: SnapshotKind::Scheduled,
+        keep: None,
         work: Default::default(),
         cluster_id: 0,
         lineage: Lineage::default(),

@@ -18,8 +18,8 @@ use super::entry::sort_and_inherit;
 use super::reader::peek;
 use super::source::SnapshotSource;
 use super::{
-    Dir, FileError, FileKeys, FilePart, FileSummary, Meta, ProgressFn, PruneScope, Retention,
-    SnapshotEntry, SnapshotFile, SnapshotState, Unsigned, temp,
+    Dir, FileError, FileKeys, FilePart, FileSummary, Leftovers, Meta, ProgressFn, PruneScope,
+    Retention, SnapshotEntry, SnapshotFile, SnapshotState, Unsigned, temp,
 };
 use crate::s3::SnapshotPath;
 
@@ -335,12 +335,12 @@ impl Folder {
         temp::abandon(&self.dir)
     }
 
-    /// Returns the names of the abandoned temporary files that [`Folder::sweep`] would delete.
+    /// Lists the temporary files that [`Folder::sweep`] would delete, and those that it can't test.
     ///
     /// # Errors
     ///
     /// Returns [`FileError::Io`] if the folder can't be listed.
-    pub fn leftovers(&self) -> Result<Vec<String>, FileError> {
+    pub fn leftovers(&self) -> Result<Leftovers, FileError> {
         temp::leftovers(&self.dir)
     }
 

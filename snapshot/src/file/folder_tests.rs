@@ -106,12 +106,12 @@ fn a_sweep_removes_only_the_files_of_dead_writers() {
     }
     let writer = SnapshotWriter::create(folder.dir(), full(1, 8)).unwrap();
     assert_eq!(
-        folder.leftovers().unwrap(),
+        folder.leftovers().unwrap().abandoned,
         [stale],
         "it is listed and not removed"
     );
     assert_eq!(folder.sweep().unwrap(), [stale]);
-    assert_eq!(folder.leftovers().unwrap(), [""; 0]);
+    assert_eq!(folder.leftovers().unwrap().abandoned, [""; 0]);
     assert_eq!(names(&folder).len(), 4);
     let finished = writer.finish().unwrap();
     assert_eq!(folder.sweep().unwrap(), [""; 0]);

@@ -103,6 +103,14 @@ pub(crate) fn ancestors_after_resume(resumed: &Meta, folder: &[SnapshotEntry]) -
     ancestors
 }
 
+/// Returns the ID of the last cluster that has saved on the branch of `resumed`, whose pruning a
+/// resume makes up for. That is a later cluster if the runs since have left only mid-step files.
+pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> u64 {
+    let mut metas = oldest_first.iter().filter_map(SnapshotEntry::complete_meta);
+    let newest = metas.rfind(|meta| meta.work.branch == resumed.work.branch);
+    newest.unwrap_or(resumed).cluster_id
+}
+
 impl Folder {
     /// Like [`Folder::prune`], for the scratch cluster with this ID. It also replaces the snapshots
     /// of the jobs that it has resumed, if they are signed with `keys`.

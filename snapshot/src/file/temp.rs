@@ -8,8 +8,10 @@
 //!
 //! The writer holds an `flock` on its temporary file. If the writer is killed, the file remains but
 //! the lock is released, so [`sweep`] can safely delete any temporary file that isn't locked.
+//! Where locks don't work, we write without one, delete nothing, and tell the user what is left.
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::os::fd::AsFd;
 
 use rustix::fs::FlockOperation;
@@ -104,11 +106,13 @@ impl TempFile {
     /// already locked or deleted it, in which case the caller must create another one.
     fn lock(&self) -> Result<bool, FileError> {
         match calls::lock(&self.file) {
-            Err(Errno::WOULDBLOCK) => return Ok(false),
-            // This file system doesn't support locks. Carrying on is safe, because `sweep` only
-            // deletes files that it can lock.
-            Err(Errno::NOLCK | Errno::OPNOTSUPP | Errno::NOSYS) => return Ok(true),
-            result => result.map_err(io_error("lock", &self.path()))?,
+            Ok(()) => {}
+            // NFS reports a stale handle if another machine has deleted the file.
+            Err(Errno::WOULDBLOCK | Errno::STALE) => return Ok(false),
+            // File systems without locks report that in many ways. Carrying on is safe, because
+            // `sweep` only deletes files that it can lock. If locks work again by then, our rename
+            // fails, which is no worse than failing now.
+            Err(_) => return Ok(true),
         }
         let stat = rustix::fs::fstat(self.file.as_fd()).map_err(io_error("stat", &self.path()))?;
         Ok(stat.st_nlink > 0)
@@ -128,12 +132,13 @@ impl Drop for TempFile {
 /// Deletes the temporary files that crashed writers left behind, and returns their names. We
 /// recognize them by the absence of a lock.
 pub(super) fn sweep(dir: &Dir) -> Result<Vec<String>, FileError> {
-    let unlocked_files = unlocked_files(dir, FlockOperation::NonBlockingLockExclusive)?;
     // A file can also be unlocked because its writer has just finished and renamed it. The
     // temporary name no longer exists then, so the deletion fails harmlessly.
     let mut removed = Vec::new();
-    for (name, _locked) in unlocked_files {
-        if dir.remove(&name).is_ok() {
+    for name in temporary_names(dir)? {
+        if let Ok(Some(_locked)) = lock_if_abandoned(dir, &name)
+            && dir.remove(&name).is_ok()
+        {
             removed.push(name);
         }
     }
@@ -143,36 +148,58 @@ pub(super) fn sweep(dir: &Dir) -> Result<Vec<String>, FileError> {
 /// Deletes all temporary files that this process created, even if they are still being written.
 pub(super) fn abandon(dir: &Dir) -> Result<(), FileError> {
     let own = format!(".mcs-{}-", std::process::id());
-    let names = dir
-        .names()?
-        .into_iter()
-        .filter(|name| name.starts_with(&own) && is_temporary(name));
-    for name in names {
-        let _ = dir.remove(&name);
+    for name in temporary_names(dir)? {
+        if name.starts_with(&own) {
+            let _ = dir.remove(&name);
+        }
     }
     Ok(())
 }
 
-/// Returns the names of the abandoned temporary files that [`sweep`] would delete.
-///
-/// We test each file by briefly taking a shared lock. If that collides with a writer locking its
-/// new file, the writer simply retries under another name.
-pub(super) fn leftovers(dir: &Dir) -> Result<Vec<String>, FileError> {
-    Ok(unlocked_files(dir, FlockOperation::NonBlockingLockShared)?
-        .map(|(name, _)| name)
-        .collect())
+/// The names of a folder's temporary files, except for those that are known to be in use.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Leftovers {
+    /// The files of killed writers, which the next snapshot deletes.
+    pub abandoned: Vec<String>,
+    /// The files whose lock we couldn't test. Only the user can know whether their writers live.
+    pub uncertain: Vec<String>,
 }
 
-/// Yields each temporary file that we can lock, which means that no writer is using it. The lock is
-/// held until the returned `File` is dropped.
-fn unlocked_files(
-    dir: &Dir,
-    lock: FlockOperation,
-) -> Result<impl Iterator<Item = (String, File)>, FileError> {
-    let names = dir.names()?.into_iter().filter(|name| is_temporary(name));
-    // Skip files that we can't open. They belong to another user or have just been deleted.
-    let opened = names.filter_map(|name| dir.open_file(&name).ok().map(|file| (name, file)));
-    Ok(opened.filter(move |(_, file)| calls::lock_as(file, lock).is_ok()))
+pub(super) fn leftovers(dir: &Dir) -> Result<Leftovers, FileError> {
+    let mut leftovers = Leftovers::default();
+    for name in temporary_names(dir)? {
+        match lock_if_abandoned(dir, &name) {
+            Ok(Some(_)) => leftovers.abandoned.push(name),
+            Ok(None) => {}
+            Err(_) => leftovers.uncertain.push(name),
+        }
+    }
+    Ok(leftovers)
+}
+
+/// Locks a temporary file until the result is dropped. Returns `None` if its writer is still using
+/// it, or if it is gone. A writer that has yet to lock its new file retries under another name.
+///
+/// A shared lock is enough to conflict with the writer's. NFS would refuse an exclusive one,
+/// because we don't open the file for writing.
+fn lock_if_abandoned(dir: &Dir, name: &str) -> Result<Option<File>, FileError> {
+    let file = match dir.open_file(name) {
+        Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
+            return Ok(None);
+        }
+        opened => opened?,
+    };
+    match calls::lock_as(&file, FlockOperation::NonBlockingLockShared) {
+        Ok(()) => Ok(Some(file)),
+        Err(Errno::WOULDBLOCK) => Ok(None),
+        Err(errno) => Err(io_error("lock", &dir.path_of(name))(errno)),
+    }
+}
+
+fn temporary_names(dir: &Dir) -> Result<Vec<String>, FileError> {
+    let mut names = dir.names()?;
+    names.retain(|name| is_temporary(name));
+    Ok(names)
 }
 
 pub(super) fn is_temporary(name: &str) -> bool {

@@ -25,9 +25,10 @@ use mcomp_wire::{BLOCK_SIZE, Role, limits};
 
 use super::{baseline, placement};
 use crate::SnapshotError;
+use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, Folder, Meta, ProgressFn, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation,
-    SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume,
+    SnapshotFile, SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume, last_saver,
 };
 use crate::restore::{Installation, Restore, RestoreOptions};
 
@@ -45,6 +46,8 @@ pub struct Resume {
     is_named: bool,
     /// The ancestors of the new cluster's snapshots.
     ancestors: Vec<Position>,
+    /// The ID of the cluster on whose behalf we prune the folder.
+    last_saver: u64,
     /// The allocations that outlive their program, and their children, in address order.
     kept: Vec<Allocation>,
     /// Whether only a restore by address can reproduce the memory.
@@ -142,6 +145,7 @@ impl Resume {
         Ok(Resume {
             is_named,
             ancestors: ancestors_after_resume(chain.meta(), &neighbors),
+            last_saver: last_saver(chain.meta(), &neighbors),
             meta: chain.meta().clone(),
             fingerprint: chain.fingerprint(),
             address_end: data_end.max(newest.allocations_end()),
@@ -186,7 +190,8 @@ impl Resume {
     }
 
     /// Loads the snapshot into the cluster that `config` describes, which must be new and idle.
-    /// Clients that were already connected have to reconnect afterwards.
+    /// Clients that were already connected have to reconnect afterwards. If the snapshot was chosen
+    /// from the cluster's own folder, we then prune that folder.
     ///
     /// The result lets the cluster skip its automatic snapshots for as long as nothing changes.
     ///
@@ -223,6 +228,11 @@ impl Resume {
         };
         loaded.map_err(|error| with_remedy(&self.path, error))?;
         self.record_descent(config, &cluster)?;
+        if self.continues_branch(config)
+            && let Err(error) = self.prune(config, progress)
+        {
+            tracing::warn!(%error, "old snapshots could not be removed");
+        }
         // Only a new file can record that a named snapshot must stay.
         if self.is_named {
             return Ok(None);
@@ -230,15 +240,44 @@ impl Resume {
         Ok(baseline::take(config, &cluster, self.meta.cut))
     }
 
-    /// Records in the metadata what the cluster's snapshots inherit from ours.
-    fn record_descent(&self, config: &Config, cluster: &Cluster) -> Result<(), SnapshotError> {
-        let admin = cluster.admin();
+    /// Whether the cluster saves to the folder from which we have chosen the snapshot.
+    fn continues_branch(&self, config: &Config) -> bool {
         let real_path = |path: &Path| path.canonicalize().ok();
         let is_own_folder =
             self.path.parent().and_then(real_path) == real_path(&config.snapshot().dir);
-        let continues_branch = is_own_folder && !self.is_named;
+        is_own_folder && !self.is_named
+    }
+
+    /// Prunes on behalf of the earlier runs. A save only prunes after reading its file back, so a
+    /// job whose grace period always ends before that would otherwise fill the disk.
+    fn prune(&self, config: &Config, progress: ProgressFn<'_>) -> Result<(), SnapshotError> {
+        // Loading has verified all that a job needs of our own file. That doesn't hold for the
+        // files that it builds on, whose overwritten chunks we have skipped.
+        let verify = &mut |file: &SnapshotFile| {
+            if file.path().file_name() == self.path.file_name() {
+                return Ok(());
+            }
+            file.verify(progress)
+        };
+        let keys = file_keys(config)?;
+        let folder = Folder::open(&config.snapshot().dir)?;
+        // Our own `keep` might be a mere default, and looking at results must not thin them out.
+        let entries = folder.job_snapshots(keys.as_ref())?;
+        let metas = entries.iter().flat_map(|entry| &entry.meta);
+        let of_branch = metas.filter(|meta| meta.work.branch == self.meta.work.branch);
+        let earlier_keep = of_branch.rev().find_map(|meta| meta.keep);
+        let keep = earlier_keep
+            .map_or(u32::MAX, u32::from)
+            .max(config.snapshot().keep);
+        folder.prune_job(self.last_saver, keep as usize, keys.as_ref(), verify)?;
+        Ok(())
+    }
+
+    /// Records in the metadata what the cluster's snapshots inherit from ours.
+    fn record_descent(&self, config: &Config, cluster: &Cluster) -> Result<(), SnapshotError> {
+        let admin = cluster.admin();
         admin.record(SnapshotEvent::Continues(Work {
-            branch: if continues_branch {
+            branch: if self.continues_branch(config) {
                 self.meta.work.branch
             } else {
                 0

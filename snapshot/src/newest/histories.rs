@@ -250,6 +250,7 @@ impl World<'_> {
             created_us,
             number: serial as u64,
             kind: SnapshotKind::Scheduled,
+            keep: None,
             work: Default::default(),
             lineage,
         };

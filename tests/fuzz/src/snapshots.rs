@@ -312,6 +312,7 @@ fn facts() -> (Meta, Meta) {
         created_us: 1_767_323_045_678_901,
         number: 1,
         kind: SnapshotKind::Checkpoint,
+        keep: None,
         work: Default::default(),
         lineage: Default::default(),
         cluster_id: 0,

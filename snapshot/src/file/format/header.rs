@@ -104,6 +104,7 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         created_us: header.created_us.get(),
         number: header.number.get(),
         kind: parse_kind(flags, header.keep.get())?,
+        keep: NonZeroU32::new(header.keep.get()).filter(|_| flags & KIND_FLAGS != 0),
         work: Work {
             branch: header.branch.get(),
             has_checkpoint: flags & FLAG_HAS_CHECKPOINT != 0,
@@ -133,13 +134,13 @@ fn parse_kind(flags: u32, keep: u32) -> Result<SnapshotKind, FormatError> {
     match (flags & KIND_FLAGS, NonZeroU32::new(keep)) {
         (0, None) => Ok(SnapshotKind::Checkpoint),
         (0, Some(keep)) => Ok(SnapshotKind::Rotating(keep)),
-        (FLAG_SCHEDULED, None) => Ok(SnapshotKind::Scheduled),
-        (FLAG_FINISHED, None) => Ok(SnapshotKind::Finished),
-        (FLAG_INTERRUPTED, None) => Ok(SnapshotKind::Interrupted),
-        (FLAG_MID_STEP, None) => Ok(SnapshotKind::MidStep),
+        (FLAG_SCHEDULED, _) => Ok(SnapshotKind::Scheduled),
+        (FLAG_FINISHED, _) => Ok(SnapshotKind::Finished),
+        (FLAG_INTERRUPTED, _) => Ok(SnapshotKind::Interrupted),
+        (FLAG_MID_STEP, _) => Ok(SnapshotKind::MidStep),
         _ => Err(FormatError::new(
             FilePart::Header,
-            format!("its flags {flags:#x} and its keep of {keep} describe more than one kind"),
+            format!("its flags {flags:#x} describe more than one kind"),
         )),
     }
 }
@@ -182,6 +183,11 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     }
     if allocations_bytes.is_some() {
         flags |= FLAG_ALLOCATIONS;
+    }
+    if let Some(keep) = meta.keep
+        && !meta.kind.is_checkpoint()
+    {
+        header.keep = U32::new(keep.get());
     }
     match meta.kind {
         SnapshotKind::Checkpoint => {}

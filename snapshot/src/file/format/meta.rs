@@ -69,6 +69,8 @@ pub struct Meta {
     pub number: u64,
     /// Why the snapshot was taken.
     pub kind: SnapshotKind,
+    /// For a job's automatic snapshot, how many of those that job wanted to keep.
+    pub keep: Option<NonZeroU32>,
     /// The work that a job's snapshot belongs to.
     pub work: Work,
     /// Where the snapshot belongs in the cluster's history of snapshots and restores.

@@ -1,5 +1,6 @@
 //! Random histories of jobs in one folder. They resume from its choice or from a named file, or
 //! start empty. They take snapshots of all kinds, and the user deletes, renames and damages files.
+//! Some jobs are killed between their last save and its pruning.
 //!
 //! The kinds, the choice, the ancestors and the retention are the product code, and files are
 //! entries in a list. The oracle knows each snapshot's true predecessor.
@@ -29,6 +30,7 @@ enum Mutant {
     FinishedIsOrdinary,
     OnlyRecentAncestors,
     PruneWithoutVerifying,
+    OnlySavesPrune,
 }
 
 /// What the oracle knows about a snapshot.
@@ -148,6 +150,14 @@ impl World {
             Some(Mutant::OnlyRecentAncestors) => resumed.ancestors_after_restore(),
             _ => ancestors_after_resume(resumed, &self.entries()),
         };
+        // A damaged file fails to load, so its resume never gets to prune.
+        if job.named.is_none() && !self.truths[number].is_damaged {
+            if self.mutant != Some(Mutant::OnlySavesPrune) {
+                self.prune(last_saver(resumed, &self.entries()))?;
+            }
+            ensure(self.choice()? == choice, "deletes saved work")?;
+            self.check_size()?;
+        }
         Ok(job)
     }
 
@@ -164,6 +174,8 @@ impl World {
                 _ => continue,
             };
             self.save(&mut job, kind, kind)?;
+            self.prune(id)?;
+            self.check_size()?;
         }
         let has_checkpoint = self
             .lineage(job.last)
@@ -186,7 +198,13 @@ impl World {
             };
         }
         let kind = SnapshotKind::of_job(occasion, job.meta.work);
-        self.save(&mut job, kind, expected)
+        self.save(&mut job, kind, expected)?;
+        let is_killed = self.rng.bool();
+        if is_killed {
+            return Ok(());
+        }
+        self.prune(id)?;
+        self.check_size()
     }
 
     fn save(&mut self, job: &mut Job, kind: SnapshotKind, true_kind: SnapshotKind) -> Verdict {
@@ -225,14 +243,14 @@ impl World {
         self.truths.push(truth);
         self.folder.insert(number, entry);
         self.choice()?;
-        self.prune(job)
+        Ok(())
     }
 
-    fn prune(&mut self, job: &Job) -> Verdict {
+    fn prune(&mut self, cluster_id: u64) -> Verdict {
         let rules = Retention {
             keep: self.keep,
             scope: PruneScope::Scheduled,
-            owner: Some(job.meta.cluster_id),
+            owner: Some(cluster_id),
             head: None,
             verifies_all: false,
         };
@@ -258,6 +276,10 @@ impl World {
             ensure(self.is_replaced(number), "deletes saved work")?;
             self.folder.remove(&number);
         }
+        Ok(())
+    }
+
+    fn check_size(&self) -> Verdict {
         let has_garbage =
             self.is_tidy && self.folder.keys().any(|number| self.is_replaced(*number));
         ensure(!has_garbage, "fills the disk")
@@ -351,6 +373,7 @@ fn each_mutant_is_detected() {
         (Mutant::FinishedIsOrdinary, "deletes saved work"),
         (Mutant::OnlyRecentAncestors, "fills the disk"),
         (Mutant::PruneWithoutVerifying, "deletes saved work"),
+        (Mutant::OnlySavesPrune, "fills the disk"),
     ] {
         let found = (0..HISTORIES).find_map(|seed| run(seed, Some(mutant)).err());
         assert_eq!(found, Some(expected), "{mutant:?}");

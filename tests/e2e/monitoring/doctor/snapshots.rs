@@ -134,6 +134,7 @@ fn a_clock_before_the_newest_snapshot_is_a_warning() {
         created_us: 32_500_000_000_000_000,
         number: 1,
         kind: SnapshotKind::Checkpoint,
+        keep: None,
         work: Default::default(),
         lineage: Default::default(),
         cluster_id: 0,

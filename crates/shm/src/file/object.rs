@@ -231,7 +231,17 @@ impl SegmentFile {
     /// Tries to take the exclusive lock that marks us as the segment's server. Returns `false` if
     /// someone else holds a lock on the file.
     pub(crate) fn lock(&self) -> Result<bool, ShmError> {
-        match rustix::fs::flock(&self.file, FlockOperation::NonBlockingLockExclusive) {
+        self.lock_as(FlockOperation::NonBlockingLockExclusive)
+    }
+
+    /// Tries to take a shared lock, which is the only kind that NFS grants on a file that is open
+    /// for reading. Returns `false` if someone else holds the exclusive lock.
+    pub(crate) fn lock_shared(&self) -> Result<bool, ShmError> {
+        self.lock_as(FlockOperation::NonBlockingLockShared)
+    }
+
+    fn lock_as(&self, how: FlockOperation) -> Result<bool, ShmError> {
+        match rustix::fs::flock(&self.file, how) {
             Ok(()) => Ok(true),
             Err(Errno::WOULDBLOCK) => Ok(false),
             Err(errno) => Err(ShmError::io("lock", &self.path, errno)),

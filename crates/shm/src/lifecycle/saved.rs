@@ -81,7 +81,8 @@ impl SavedMemory {
                 .mode(0o600)
                 .custom_flags(libc::O_NOFOLLOW);
             let file = options.open(&part)?;
-            file.lock()?;
+            // We can do without the lock, because nobody deletes a file whose lock they can't test.
+            let _ = file.lock();
             write_memory(segment, header, &file)?;
             segment.retire();
             fs::rename(&part, &self.path)
@@ -148,7 +149,7 @@ impl SavedMemory {
         // An empty file may belong to a server that has just created it and is about to lock it, so
         // we must not remove it.
         let is_empty = part.file_bytes()? == 0;
-        if !part.lock()? {
+        if !part.lock_shared()? {
             return Err(ShmError::Saving { path });
         }
         if is_empty { Ok(()) } else { part.unlink() }

@@ -1,6 +1,8 @@
 """A job resumes from the snapshots of an earlier one, which had another cluster."""
 
 import contextlib
+import errno
+import fcntl
 import json
 import os
 import re
@@ -17,6 +19,7 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
+import xarray as xr
 from jupyter_client.manager import start_new_kernel
 from support import TIMEOUT, command, run, wait_until
 
@@ -65,6 +68,32 @@ def test_split_arrays_follow_the_servers_from_job_to_job(folder):
             mcomp.put("state", {"step": step + 1}, replace=True)
         assert len(set(files_in(folder)) - before) == 1
     assert len(files_in(folder)) == 3
+
+
+def test_arrays_from_one_server_spread_like_new_ones_and_have_room_for_keys(tmp_path):
+    def create(prefix):
+        mcomp.put(f"{prefix}/fixed", GRID[:300], split=True)
+        mcomp.put(f"{prefix}/growing", GRID[:250], maxshape=(300, 50), split=True)
+        mcomp.xarray.put(f"{prefix}/set", xr.Dataset({"v": (("y", "x"), GRID[:300])}), split=True)
+
+    with mcomp.scratch(1, "4MiB", resume=tmp_path):
+        create("old")
+        mcomp.create("large", (300, 512), "i8").add_at([0, -1], 1, once="first")
+        # Together, these would fill their old server.
+        for number in range(16):
+            mcomp.create(f"small/{number}", 32 << 10, "u1")
+    with mcomp.scratch(3, "1MiB", resume=tmp_path):
+        large = mcomp.attach("large")
+        assert [len(shard.array) for shard in large.shards] == [100, 100, 100]
+        for key in "first", "second":
+            large.add_at([0, -1], 1, once=key)
+        assert (large[[0, -1]] == 2).all()
+        mcomp.remove("large")
+        create("new")
+        for name in "fixed", "growing", "set/v":
+            old, new = mcomp.attach(f"old/{name}"), mcomp.attach(f"new/{name}")
+            assert rows_of(old) == rows_of(new)
+            assert np.array_equal(old[:], new[:])
 
 
 def test_a_programs_snapshot_is_preferred_to_a_later_mid_step_one_but_not_to_a_finished_one(folder):
@@ -124,6 +153,27 @@ def test_each_kind_of_snapshot_only_replaces_its_like(folder):
         mcomp.scratch(resume=folder, keep=0)
     with pytest.raises(ValueError, match="keep=0"):
         mcomp.snapshot(keep=0)
+
+
+def test_a_resume_prunes_what_earlier_runs_have_left_but_only_in_its_own_folder(folder, tmp_path):
+    for steps in [8], [9], [10, {}, 11], [12]:
+        before = {path: path.read_bytes() for path in files_in(folder)}
+        job(*steps, fails=True, resume=folder, keep=1)
+        # We undo the pruning, as if the job had been killed before it.
+        for path, content in before.items():
+            path.write_bytes(content)
+    job(resume=folder, snapshots=tmp_path / "other", keep=1)
+    assert len(files_in(folder)) == 6
+    with mcomp.scratch(1, "4MiB", resume=folder, keep=1):
+        # The files 11 and 12 are mid-step.
+        assert [step for step, _ in contents(folder)] == [7, 9, 10, 12]
+
+
+def test_a_run_that_only_reads_keeps_as_many_files_as_the_job_did(folder):
+    for step in 8, 9:
+        job(step, resume=folder)
+    job(resume=folder, keep=1)
+    assert len(files_in(folder)) == 3
 
 
 def test_other_work_stays_until_the_advised_command_deletes_it(folder, caplog):
@@ -569,3 +619,22 @@ def test_the_command_resumes_beside_the_file_of_a_killed_writer(folder):
     job = "import mcomp, os; print(mcomp.get('state'), os.environ['MCOMP_RESUMED'])"
     scratch = [*SCRATCH, f"--resume={folder}"]
     assert run(*scratch, "--", sys.executable, "-c", job) == f"{{'step': 7}} {file}"
+
+
+@pytest.mark.parametrize("error", [0, errno.ENOSYS, errno.EINVAL], ids=["NFS", "Lustre", "other"])
+def test_a_killed_writers_file_is_deleted_or_named_whatever_locks_there_are(folder, error):
+    mounted = [sys.executable, Path(__file__).with_name("network_locks.py"), folder, str(error)]
+    killed, live = (folder / f".mcs-{pid}-0123456789abcdef.tmp" for pid in (0, 1))
+    killed.touch()
+    job = [sys.executable, "-c", "import mcomp; mcomp.put('state', {'step': 8}, replace=True)"]
+    with live.open("w") as writer:
+        fcntl.flock(writer, fcntl.LOCK_EX)
+        notes = subprocess.check_output(
+            [*mounted, *SCRATCH, "--size=4MiB", f"--resume={folder}", "--", *job],
+            stderr=subprocess.STDOUT,
+            text=True,
+            timeout=TIMEOUT,
+        )
+    assert contents(folder)[-1] == (8, "finished")
+    assert live.exists()
+    assert killed.exists() == (str(killed) in notes) == bool(error)

@@ -1,7 +1,7 @@
 //! The private folder that a scratch (temporary) cluster has on each machine, and the cleanup of
 //! everything that the cluster leaves there.
 //!
-//! The folder is `/dev/shm/mcomp-CLUSTER`, and holds the configuration, the secret and the
+//! The folder is `/dev/shm/mcomp-CLUSTER`, and holds the configuration, the secret and links to the
 //! metadata. Unlike `$TMPDIR`, that path is local on every machine, and any process that can see
 //! the memory segments can see the folder too.
 //!
@@ -22,12 +22,12 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::{
-    SCRATCH_DIGITS, SCRATCH_LOCK_FILE, SCRATCH_PREFIX, is_scratch_name, scratch_folder,
+    Config, SCRATCH_DIGITS, SCRATCH_LOCK_FILE, SCRATCH_PREFIX, is_scratch_name, scratch_folder,
     scratch_names,
 };
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_net::{AtomicFile, LostServers, own_user};
-use mcomp_shm::{AnonymousSegment, segment_path};
+use mcomp_shm::{AnonymousFile, segment_path};
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
 use rustix::process::{FlockType, Signal, fcntl_getlk, kill_process};
 
@@ -75,7 +75,9 @@ pub(crate) struct Presence {
     /// The IDs of the servers that this node daemon runs.
     servers: Vec<u32>,
     /// The memory of those servers, if /dev/shm is too small for it.
-    anonymous: Vec<AnonymousSegment>,
+    anonymous: Vec<AnonymousFile>,
+    /// The metadata files of those servers.
+    metadata: Vec<AnonymousFile>,
     spares_pagers: bool,
     /// Whether the latest repair has failed, which we report only once.
     is_broken: bool,
@@ -145,6 +147,7 @@ impl ScratchFolder {
             snapshots: None,
             servers: Vec::new(),
             anonymous: Vec::new(),
+            metadata: Vec::new(),
             spares_pagers: false,
             is_broken: false,
         })
@@ -284,13 +287,38 @@ impl Presence {
     /// segments of `segment_bytes` each, we hold them as anonymous files.
     pub(crate) fn set_servers(&mut self, ids: &[u32], segment_bytes: u64) -> Result<(), Error> {
         self.servers = ids.to_vec();
-        if AnonymousSegment::is_needed(segment_bytes.saturating_mul(ids.len() as u64)) {
+        if AnonymousFile::is_needed(segment_bytes.saturating_mul(ids.len() as u64)) {
             for id in ids {
                 let path = segment_path(&self.folder.cluster, *id);
-                self.anonymous.push(AnonymousSegment::hold(path)?);
+                self.anonymous.push(AnonymousFile::hold(path)?);
             }
         }
         Ok(())
+    }
+
+    /// Holds our servers' metadata as anonymous files, so that it can be written and can grow
+    /// while another program keeps /dev/shm full. On a system that doesn't support that, the
+    /// servers create ordinary files.
+    pub(crate) fn hold_metadata(&mut self, config: &Config) -> Result<(), Error> {
+        if !AnonymousFile::is_supported() {
+            return Ok(());
+        }
+        self.create_metadata_folder()?;
+        for id in &self.servers {
+            let database = config.metadata_file(*id);
+            for path in [database.with_extension("journal"), database] {
+                self.metadata.push(AnonymousFile::hold(path)?);
+            }
+        }
+        Ok(())
+    }
+
+    fn create_metadata_folder(&self) -> io::Result<()> {
+        if self.servers.is_empty() {
+            return Ok(());
+        }
+        let path = self.folder.path.join(METADATA);
+        ignore_existing(DirBuilder::new().mode(0o700).create(path))
     }
 
     /// Returns how much memory our servers have allocated so far.
@@ -369,10 +397,7 @@ impl Presence {
         }
         // This also checks that the folder is still ours, so it must precede the other changes.
         self.configure(keyring, config)?;
-        if !self.servers.is_empty() {
-            let metadata = self.folder.path.join(METADATA);
-            ignore_existing(DirBuilder::new().mode(0o700).create(metadata))?;
-        }
+        self.create_metadata_folder()?;
         for segment in &mut self.anonymous {
             segment.renew_if_retired()?;
         }

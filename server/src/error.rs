@@ -146,7 +146,7 @@ impl StartError {
 #[non_exhaustive]
 pub enum MetadataError {
     /// The database that stores the metadata reported an error.
-    #[error("the metadata in {path} cannot be opened: {source}", path = path.display())]
+    #[error("the metadata in {path} cannot be read or written: {source}", path = path.display())]
     Store {
         /// The path of the metadata database.
         path: PathBuf,

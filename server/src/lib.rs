@@ -154,7 +154,8 @@ mod threads;
 pub use error::{MetadataError, StartError};
 pub use mcomp_meta::CorruptState;
 pub use metadata::{
-    check_log_of, check_log_opens, check_noted_version, is_reading_damage, noted_version,
+    LOG_ABANDONED, check_log_of, check_log_opens, check_noted_version, is_reading_damage,
+    noted_version,
 };
 pub use monitoring::health::ReadyWait;
 pub use options::{Callback, OnInvited, OnMoved, OnRemoved, OnResized, ServerOptions};

@@ -181,7 +181,8 @@ fn is_new_on_one_machine(config: &Config, id: u32) -> bool {
         // Check for the log before the segment, because a starting server creates them in the
         // opposite order. Otherwise we could miss its segment, see its brand-new log, and mistake
         // that for an earlier run.
-        let has_log = log.exists();
+        // A node daemon creates an empty file in advance, which doesn't count.
+        let has_log = log.exists() && (!mcomp_shm::anonymous::is_link(&log) || was_log_used(&log));
         match SegmentReader::open(config.name(), other) {
             // Check the log file too, because a server that has just recreated its segment takes a
             // moment to store the ID of its existing log there.

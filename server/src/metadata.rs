@@ -42,8 +42,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use mcomp_config::{AllocationPolicy, Config, ServerEntry};
-use mcomp_consensus::{Compaction, Node, NodeConfig, PeerMessage, RaftPeer, Random};
+use mcomp_config::{AllocationPolicy, Config, ServerEntry, is_scratch_name};
+use mcomp_consensus::{Node, NodeConfig, PeerMessage, RaftPeer, Random};
 use mcomp_meta::{CommandError, CorruptState};
 use mcomp_pager::Pager;
 use mcomp_shm::{MemoryState, ReplicaState, Segment};
@@ -70,12 +70,13 @@ use crate::threads::SpawnThread;
 
 use apply::Applier;
 use driver::DriverStatus;
+pub use driver::LOG_ABANDONED;
 use fences::FenceTable;
 pub(crate) use log_control::LogControl;
 use peers::PeerStates;
 use pending::{AppliedTracker, ReplyTarget};
 use raft_transport::RaftTransport;
-use store::LogStore;
+use store::{LogProfile, LogStore};
 pub use store::{check_log_opens, is_reading_damage};
 pub use version::{check_noted_version, noted_version};
 
@@ -247,7 +248,12 @@ impl OpenLog {
             LogStore::delete(&path)?;
         }
         check_log_of(&path, segment.log_path())?;
-        let (store, mut recovered) = LogStore::open(&path)?;
+        let profile = if is_scratch_name(config.name()) {
+            LogProfile::SCRATCH
+        } else {
+            LogProfile::DURABLE
+        };
+        let (store, mut recovered) = LogStore::open(&path, profile)?;
         let corrupt = |source| MetadataError::Corrupt {
             path: path.clone(),
             source,
@@ -289,7 +295,7 @@ impl OpenLog {
             listed: config.servers().iter().map(location_of).collect(),
             replicas: config.replicas(),
             spread: config.metadata().placement == AllocationPolicy::Spread,
-            compaction: Compaction::default(),
+            compaction: profile.compaction,
             unix_ms: unix_ms(),
         };
         let mut node = Node::new(node_config, recovered, random()).map_err(corrupt)?;

@@ -2,6 +2,7 @@
 
 use mcomp_launch::scratch::{self, NodeDaemonEnd, ScratchOptions};
 
+use super::process::raise_open_files;
 use crate::exit::Exit;
 use crate::flags::ScratchArgs;
 use crate::globals::Globals;
@@ -9,6 +10,8 @@ use crate::output::progress::show_step;
 
 pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> {
     if args.node_daemon {
+        // A node daemon keeps several pipes and anonymous files open for each server.
+        raise_open_files();
         let flags = globals.child_flags();
         return match scratch::run_node_daemon(globals, args.host.as_deref(), &flags)? {
             NodeDaemonEnd::Done => Ok(Exit::DONE),

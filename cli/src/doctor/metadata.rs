@@ -13,7 +13,7 @@ use mcomp_net::private::check_own;
 use mcomp_server::{
     MetadataError, check_log_of, check_log_opens, check_noted_version, noted_version,
 };
-use mcomp_shm::SegmentReader;
+use mcomp_shm::{SegmentReader, anonymous};
 use mcomp_wire::versions::VersionRange;
 use rustix::fs::Access;
 use rustix::io::Errno;
@@ -61,6 +61,7 @@ pub(super) fn check(environment: &Environment) -> Vec<Finding> {
             findings.extend(
                 files
                     .iter()
+                    .filter(|file| !anonymous::is_link(file))
                     .filter_map(|file| untrusted(METADATA, file))
                     .chain(damage(&path)),
             );
@@ -168,7 +169,7 @@ fn disk(dir: &Path, folder: &Path, state: &str, other_disk: &str) -> Finding {
 
 /// Checks that an existing metadata file is writable by us and private.
 fn permissions(path: &Path) -> Option<Finding> {
-    let stat = path.symlink_metadata().ok()?;
+    let stat = anonymous::metadata(path).ok()?;
     if let Err(error) = check_access(path, Access::READ_OK | Access::WRITE_OK) {
         let what = format!("it cannot be written, so its server does not start: {error}");
         return Some(Finding::fail(

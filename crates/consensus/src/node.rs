@@ -86,7 +86,8 @@ pub struct NodeConfig {
 }
 
 /// Thresholds for log compaction. We take a snapshot once the entries applied since the last
-/// snapshot reach both `log_bytes` and twice that snapshot's size.
+/// snapshot reach both `log_bytes` and twice that snapshot's size. A log that grows slowly is
+/// compacted by age instead.
 #[derive(Clone, Copy, Debug)]
 pub struct Compaction {
     /// The log is not compacted until this many bytes of new entries have been applied.
@@ -96,13 +97,12 @@ pub struct Compaction {
     pub kept_entries: u64,
 }
 
-impl Default for Compaction {
-    fn default() -> Compaction {
-        Compaction {
-            log_bytes: 4 << 20,
-            kept_entries: 1024,
-        }
-    }
+impl Compaction {
+    /// The thresholds for a log on a disk.
+    pub const DEFAULT: Compaction = Compaction {
+        log_bytes: 4 << 20,
+        kept_entries: 1024,
+    };
 }
 
 /// One server's Raft node, together with its copy of the metadata.
@@ -188,6 +188,8 @@ pub struct Node {
     proposed_time_ms: u64,
     /// Total size of the entries applied since the last snapshot.
     applied_bytes: usize,
+    /// The tick at which we last took a snapshot.
+    compacted_at: u64,
     /// Whether to take a snapshot after this batch because the Raft members, the number of servers
     /// or the cluster version changed. A restarting server reads these from the snapshot.
     needs_snapshot: bool,
@@ -271,6 +273,7 @@ impl Node {
             proposed_expiry: None,
             proposed_time_ms: 0,
             applied_bytes: 0,
+            compacted_at: 0,
             needs_snapshot: false,
         };
         if std::mem::take(&mut node.must_campaign) {

@@ -19,7 +19,7 @@ fn config(id: u32, n: u32) -> NodeConfig {
         listed,
         replicas: 1,
         spread: false,
-        compaction: Compaction::default(),
+        compaction: Compaction::DEFAULT,
         unix_ms: 0,
     }
 }
@@ -39,6 +39,8 @@ fn run(node: &mut Node, disk: &mut Recovered) -> CommittedBatch {
     while let Some(ready) = node.ready() {
         disk.snapshot = ready.persist.snapshot.or(disk.snapshot.take());
         disk.entries.extend(ready.persist.entries);
+        let forgotten = ready.persist.forget_up_to.unwrap_or(0);
+        disk.entries.retain(|entry| entry.index > forgotten);
         disk.hard_state = ready.persist.hard_state.unwrap_or(disk.hard_state);
         disk.disk = ready.persist.disk.unwrap_or(disk.disk);
         let mut batch = node.advance().unwrap();
@@ -156,6 +158,25 @@ fn kept_entries_do_not_trigger_compaction() {
         (0..1000).take_while(&mut is_busy).count() < 1000,
         "the node does not become idle"
     );
+}
+
+#[test]
+fn a_slow_log_holds_only_the_last_two_minutes() {
+    let mut node = node(config(0, 1), Recovered::default());
+    let mut disk = Recovered::default();
+    run(&mut node, &mut disk);
+    let mut lengths = Vec::new();
+    for _second in 0..600 {
+        for _ in 0..1000 / crate::TICK_MS {
+            node.tick();
+        }
+        node.submit(open());
+        run(&mut node, &mut disk);
+        lengths.push(disk.entries.len());
+    }
+    let settled = &lengths[120..];
+    assert_eq!(settled.iter().min(), Some(&60));
+    assert_eq!(settled.iter().max(), Some(&119));
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! The file in `/dev/shm` that holds a segment: opening and locking it, validating its header, and
 //! checking that the machine has room for it.
 
-pub(crate) mod anonymous;
+pub mod anonymous;
 pub(crate) mod identity;
 pub(crate) mod image;
 pub(crate) mod object;

@@ -1,5 +1,5 @@
 //! Shared memory segments. A segment is the file in `/dev/shm` that holds one server's part of the
-//! cluster's memory. Where `/dev/shm` is too small, it can be an [`AnonymousSegment`] instead.
+//! cluster's memory. Where `/dev/shm` is too small, it can be an [`AnonymousFile`] instead.
 //!
 //! The data is divided into 4 KiB *blocks*. Besides the data, the file contains a header, a table
 //! with a lock and a sequence number for each block, redo slots for crash recovery, and shadow
@@ -125,7 +125,7 @@ pub use copy::{from_shared, to_shared};
 pub use cut_read::BlockMeta;
 pub use error::{BlockError, CutError, ReadError, ShmError, StreamError, Torn};
 pub use export::{MissingProgram, PageTables};
-pub use file::anonymous::AnonymousSegment;
+pub use file::anonymous::{self, AnonymousFile};
 pub use file::object::FileId;
 pub use file::preflight::{Capacity, Limiter, capacities, cgroups, free_memory, memory_capacities};
 pub use gate::MemoryState;

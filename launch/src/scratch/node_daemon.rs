@@ -238,6 +238,7 @@ fn serve(
         config.server(*id)?;
     }
     presence.set_servers(&ids, segment_spec(&config, 0).sizes()?.start_bytes)?;
+    presence.hold_metadata(&config)?;
     presence.configure(keyring, &text)?;
     if ids.contains(&config.snapshot().master) {
         prepare_snapshots(&mut presence, &config, shared_key)?;

@@ -24,8 +24,8 @@ const LOCAL_SERVERS: u32 = 3;
 const MIB: u64 = 1 << 20;
 /// Default memory per server.
 const DEFAULT_SIZE: u64 = 64 * MIB;
-/// The private memory of an idle server and its snapshot process.
-const PROCESS_BYTES: u64 = 8 * MIB;
+/// The private memory of an idle server and its snapshot process, plus the metadata files.
+const PROCESS_BYTES: u64 = 10 * MIB;
 /// What those two processes additionally use to save or load a large segment.
 const BUFFER_BYTES: u64 = 48 * MIB;
 

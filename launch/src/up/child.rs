@@ -19,6 +19,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use mcomp_server::LOG_ABANDONED;
 use rustix::io::Errno;
 use rustix::process::{
     Pid, Signal, WaitId, WaitIdOptions, getppid, kill_process, set_parent_process_death_signal,
@@ -181,9 +182,10 @@ impl Child {
             process: Arc::clone(&process),
         };
         let watch = move || {
+            let warnings = events.clone();
             let reader = thread::Builder::new()
                 .name(format!("stderr of {role}"))
-                .spawn(move || read_messages(stderr, role, &messages));
+                .spawn(move || read_messages(stderr, role, &messages, &warnings));
             let departure = read_stdout(stdout, pid, &events);
             // Finish reading the child's stderr before we report its exit, so that its last
             // messages aren't missed.
@@ -286,10 +288,19 @@ fn read_stdout(stdout: ChildStdout, pid: u32, events: &Sender<ProcessEvent>) -> 
     departure
 }
 
-fn read_messages(stderr: ChildStderr, role: Role, messages: &Messages) {
+fn read_messages(
+    stderr: ChildStderr,
+    role: Role,
+    messages: &Messages,
+    events: &Sender<ProcessEvent>,
+) {
     for line in BufReader::new(stderr).split(b'\n') {
         let Ok(line) = line else { return };
         messages.add(role, &line);
+        if let Some((_, reason)) = String::from_utf8_lossy(&line).split_once(LOG_ABANDONED) {
+            let text = format!("{role} {LOG_ABANDONED}{reason}");
+            let _ = events.send(ProcessEvent::Warning(text));
+        }
     }
 }
 

@@ -84,6 +84,7 @@ pub(crate) fn run_servers(
                 pending.reply(reply);
             }
             Some(SupervisorEvent::Revive) => respawner.revive(&mut supervisor),
+            Some(SupervisorEvent::Warning(text)) => report(RespawnReport::Warning(text)),
             None => respawner.start_next(&mut supervisor),
         }
         respawner.report_if_revived(&supervisor);

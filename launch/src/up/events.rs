@@ -53,6 +53,8 @@ pub(crate) enum ProcessEvent {
     Control(PendingControl),
     /// The controller of a scratch cluster needs all children running, to save their memory.
     Revive,
+    /// A child has logged this message, which the user of a scratch cluster needs to see.
+    Warning(String),
     /// A signal has asked this process to stop.
     Signal { signal: i32 },
 }

@@ -43,7 +43,7 @@ impl RunLoop<'_> {
                     let reply = self.execute_and_report(supervisor, pending.request);
                     pending.reply(reply);
                 }
-                SupervisorEvent::Revive => {}
+                SupervisorEvent::Revive | SupervisorEvent::Warning(_) => {}
             }
             let has_server =
                 !self.killed.is_empty() || supervisor.running().any(|(role, _)| role.is_server());

@@ -183,6 +183,8 @@ pub(super) enum SupervisorEvent {
     Control(PendingControl),
     /// See [`ProcessEvent::Revive`].
     Revive,
+    /// See [`ProcessEvent::Warning`].
+    Warning(String),
 }
 
 impl<'e> Supervisor<'e> {
@@ -342,7 +344,12 @@ impl<'e> Supervisor<'e> {
                 Some(SupervisorEvent::Signal { signal }) => {
                     return Err(LaunchError::Signal { signal });
                 }
-                Some(SupervisorEvent::Control(_) | SupervisorEvent::Revive) | None => {}
+                Some(
+                    SupervisorEvent::Control(_)
+                    | SupervisorEvent::Revive
+                    | SupervisorEvent::Warning(_),
+                )
+                | None => {}
             }
         }
         Ok(())
@@ -354,6 +361,7 @@ impl<'e> Supervisor<'e> {
         match event {
             ProcessEvent::Control(pending) => Some(SupervisorEvent::Control(pending)),
             ProcessEvent::Revive => Some(SupervisorEvent::Revive),
+            ProcessEvent::Warning(text) => Some(SupervisorEvent::Warning(text)),
             ProcessEvent::Signal { signal } => Some(SupervisorEvent::Signal { signal }),
             ProcessEvent::Ready { pid, segment } => {
                 let (child, state) = self.living(pid)?;

@@ -74,7 +74,7 @@ def intrude_and_kill(cgroup):
         schedulers.output(0, "sh", "-c", "kill -s STOP -- -1; kill -s KILL -- -1")
         owner.kill()
         owner.wait(TIMEOUT)
-    # Only the folder with the configuration and the metadata is left.
+    # Only the folder with the configuration is left.
     wait_until(lambda: counter(cgroup, "shmem") < 8 << 20)
     schedulers.output(0, *schedulers.SCRATCH, "--", "true")
     assert not remains()

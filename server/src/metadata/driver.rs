@@ -26,7 +26,7 @@ use uuid::Uuid;
 use super::apply::ApplyBatch;
 use super::pending::{AppliedTracker, AwaitedServers, PendingRequests, ReplyTarget, ResultSender};
 use super::raft_transport::RaftTransport;
-use super::store::LogStore;
+use super::store::{LogProfile, LogStore};
 use super::version::VersionWatch;
 use super::{DriverEvent, LogStatus, MetadataContext, unix_ms};
 use crate::error::MetadataError;
@@ -47,12 +47,20 @@ const DESCRIBE_DELAY_MS: u64 = 300;
 /// After startup, client handshakes wait at most this long for our first poll of the other servers.
 const SEEDS_TIMEOUT: Duration = Duration::from_millis(300);
 
+/// What a scratch cluster's server logs when it abandons its metadata files. The node daemon looks
+/// for this text, and passes the message on to the job.
+pub const LOG_ABANDONED: &str =
+    "keeps working, but will lose its copy of the names if it is killed";
+
 /// The state of the driver thread.
 pub(super) struct Driver {
     node: Node,
     /// `None` after a failed write. The next write reopens the store.
     store: Option<LogStore>,
     path: PathBuf,
+    profile: LogProfile,
+    /// See [`Driver::abandon_store`].
+    is_store_abandoned: bool,
     /// Raft state that must be persisted before the node can continue.
     unsaved: Option<PersistBatch>,
     pending: PendingRequests,
@@ -209,6 +217,8 @@ impl Driver {
         transport.connector().set_disk(node.peer().disk);
         Driver {
             path: store.path().to_owned(),
+            profile: store.profile,
+            is_store_abandoned: false,
             store: Some(store),
             unsaved: None,
             pending: PendingRequests::new(node.state().members().shape.servers()),
@@ -299,7 +309,7 @@ impl Driver {
                     %error,
                     "this server takes no part in the metadata until its log can be written"
                 );
-                let Some(written) = self.retry_write(events) else {
+                let Some(written) = self.retry_write(events, error) else {
                     return;
                 };
                 result = written;
@@ -318,14 +328,18 @@ impl Driver {
 
     /// Retries a failed log write until it succeeds, since the disk might be full only temporarily.
     /// This is safe because we haven't acknowledged anything that isn't on disk. Meanwhile, clients
-    /// get an error. Returns `None` if the server stops.
-    fn retry_write(&mut self, events: &Receiver<DriverEvent>) -> Option<Result<(), MetadataError>> {
+    /// get an error that names the `cause`. Returns `None` if the server stops.
+    fn retry_write(
+        &mut self,
+        events: &Receiver<DriverEvent>,
+        cause: &MetadataError,
+    ) -> Option<Result<(), MetadataError>> {
         loop {
             let retry_at = Instant::now() + DISK_RETRY_DELAY;
             loop {
                 let unavailable = || CommandError {
                     status: Status::Unavailable,
-                    message: "its log cannot be written".to_owned(),
+                    message: cause.to_string(),
                 };
                 match events.recv_timeout(retry_at.saturating_duration_since(Instant::now())) {
                     Ok(DriverEvent::Stop) | Err(RecvTimeoutError::Disconnected) => return None,
@@ -803,20 +817,50 @@ impl Driver {
 
     /// Persists the pending Raft state, and then tells the node that it can advance.
     fn save(&mut self) -> Result<(), MetadataError> {
-        let Some(unsaved) = &self.unsaved else {
+        let Some(unsaved) = self.unsaved.take() else {
             return Ok(());
         };
-        let mut store = match self.store.take() {
-            Some(store) => store,
-            None => LogStore::open(&self.path)?.0,
-        };
-        store.write(unsaved)?;
-        self.store = Some(store);
-        self.unsaved = None;
+        if !self.is_store_abandoned
+            && let Err(error) = self.write(&unsaved)
+            && !self.abandon_store(&error)
+        {
+            self.unsaved = Some(unsaved);
+            return Err(error);
+        }
         self.transport.connector().set_disk(self.node.peer().disk);
         self.node.poll_time(boot_time_ms());
         let committed = self.node.advance();
         self.accept(committed)
+    }
+
+    fn write(&mut self, batch: &PersistBatch) -> Result<(), MetadataError> {
+        let mut store = match self.store.take() {
+            Some(store) => store,
+            None => LogStore::open(&self.path, self.profile)?.0,
+        };
+        store.write(batch)?;
+        self.store = Some(store);
+        Ok(())
+    }
+
+    /// Stops persisting the log if its files are expendable, and returns whether it did.
+    ///
+    /// A scratch cluster has no operator to repair the files, and its last snapshot needs a working
+    /// Raft group. The files only serve to restart a killed server, so we give that up instead.
+    /// Raft stays safe because we delete the database before we acknowledge anything that it lacks:
+    /// a restarted server has then lost its log, rather than a part of it.
+    fn abandon_store(&mut self, cause: &MetadataError) -> bool {
+        if !self.profile.is_expendable {
+            return false;
+        }
+        if let Err(error) = std::fs::remove_file(&self.path)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return false;
+        }
+        tracing::error!("this server {LOG_ABANDONED}: {cause}");
+        self.is_store_abandoned = true;
+        true
     }
 
     /// Distributes the results of newly committed entries. Fails if the cluster has moved to a

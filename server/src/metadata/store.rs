@@ -15,10 +15,12 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 
 use mcomp_consensus::wal::decode_records;
-use mcomp_consensus::{Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered};
+use mcomp_consensus::{
+    Compaction, Disk, HardState, LogEntry, PersistBatch, RaftSnapshot, Recovered,
+};
 use mcomp_meta::CorruptState;
 use mcomp_net::AtomicFile;
-use mcomp_net::private::open_own;
+use mcomp_shm::anonymous;
 use mcomp_wire::control;
 use mcomp_wire::versions::Formats;
 use redb::backends::{FileBackend, InMemoryBackend};
@@ -28,7 +30,7 @@ use redb::{
 };
 use rustix::fs::OFlags;
 
-use super::wal::WriteAheadLog;
+use super::wal::{WriteAheadLog, open_file};
 use crate::error::MetadataError;
 
 /// Raft log entries by index.
@@ -47,9 +49,43 @@ const DISK: &str = "disk";
 const LAP: &str = "lap";
 /// The file format that this build reads and writes.
 const FORMAT_VERSION: &[u8] = &[Formats::NEWEST.log];
-/// Size of redb's cache. It fits the log between two Raft snapshots, so that compaction doesn't
-/// have to read entries from disk just to delete them.
-const CACHE_BYTES: usize = 8 << 20;
+
+/// How much room a log can use, and how much we depend on its files.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct LogProfile {
+    pub(super) compaction: Compaction,
+    /// Maximum size of the write-ahead log. If a record doesn't fit, we checkpoint into the
+    /// database, which blocks all metadata changes until it is done.
+    wal_bytes: u64,
+    /// Size of redb's cache.
+    cache_bytes: usize,
+    /// Whether the server abandons files that it can't write, instead of waiting for a repair.
+    pub(super) is_expendable: bool,
+}
+
+impl LogProfile {
+    /// On a disk, room is cheap and checkpoints are slow. The cache fits the log between two Raft
+    /// snapshots, so that compaction doesn't have to read entries just to delete them.
+    pub(super) const DURABLE: LogProfile = LogProfile {
+        compaction: Compaction::DEFAULT,
+        wal_bytes: 32 << 20,
+        cache_bytes: 8 << 20,
+        is_expendable: false,
+    };
+
+    /// A scratch cluster's files take memory from its job, and need no disk sync, so we checkpoint
+    /// and compact often. Together with the 4 MiB undo log of the allocation table, the metadata
+    /// must stay below 8 MiB, plus what its names and sessions need.
+    pub(super) const SCRATCH: LogProfile = LogProfile {
+        compaction: Compaction {
+            log_bytes: 128 << 10,
+            ..Compaction::DEFAULT
+        },
+        wal_bytes: 512 << 10,
+        cache_bytes: 512 << 10,
+        is_expendable: true,
+    };
+}
 
 /// The open database and write-ahead log.
 #[derive(Debug)]
@@ -57,6 +93,7 @@ pub(crate) struct LogStore {
     path: PathBuf,
     database: OpenDatabase,
     wal: WriteAheadLog,
+    pub(super) profile: LogProfile,
 }
 
 /// A database that doesn't panic when dropped. redb writes to the file on close, and might only
@@ -86,7 +123,10 @@ impl Drop for OpenDatabase {
 
 impl LogStore {
     /// Opens or creates the log at `path`, and reads its contents.
-    pub(crate) fn open(path: &Path) -> Result<(LogStore, Recovered), MetadataError> {
+    pub(crate) fn open(
+        path: &Path,
+        profile: LogProfile,
+    ) -> Result<(LogStore, Recovered), MetadataError> {
         let folder = path.parent().unwrap_or(Path::new("."));
         let made = DirBuilder::new().recursive(true).mode(0o700).create(folder);
         made.map_err(|source| MetadataError::Folder {
@@ -94,9 +134,10 @@ impl LogStore {
             source,
         })?;
         // We create a new database under a temporary name and rename it once it is initialized, so
-        // that a crash can't leave a half-initialized file behind.
+        // that a crash can't leave a half-initialized file behind. An anonymous file can't be
+        // renamed, and needn't be: a crash this early fails the start of its scratch cluster.
         let is_new = match path.metadata() {
-            Ok(file) => file.len() == 0,
+            Ok(file) => file.len() == 0 && !anonymous::is_link(path),
             Err(error) => error.kind() == io::ErrorKind::NotFound,
         };
         let folder_error = |source| MetadataError::Folder {
@@ -107,20 +148,20 @@ impl LogStore {
         let new = new.transpose().map_err(folder_error)?;
         let file = match &new {
             Some(new) => new.file().try_clone(),
-            None => open_own(path, OFlags::empty()).map_err(io::Error::from),
+            None => open_file(path, OFlags::empty()),
         };
         let file = file.map_err(folder_error)?;
         let backend = FileBackend::new(file).map_err(|error| failed(path, error.into()))?;
         let create = || {
             Ok(Database::builder()
-                .set_cache_size(CACHE_BYTES)
+                .set_cache_size(profile.cache_bytes)
                 .create_with_backend(backend)?)
         };
         let database = OpenDatabase(Some(
             catch_panic(create).map_err(|error| failed(path, error))?,
         ));
         let wal_path = path.with_extension("journal");
-        let wal = WriteAheadLog::open(&wal_path);
+        let wal = WriteAheadLog::open(&wal_path, profile.wal_bytes);
         let wal = wal.map_err(|source| MetadataError::Folder {
             path: wal_path,
             source,
@@ -129,6 +170,7 @@ impl LogStore {
             path: path.to_owned(),
             database,
             wal,
+            profile,
         };
         let corrupt = |source| MetadataError::Corrupt {
             path: path.to_owned(),
@@ -260,7 +302,7 @@ impl LogStore {
         let is_written = self
             .wal
             .write(persist)
-            .map_err(|error| failed(&self.path, error.into()))?;
+            .map_err(|error| failed(&self.path.with_extension("journal"), error.into()))?;
         if is_written {
             Ok(())
         } else {
@@ -411,7 +453,7 @@ pub fn check_log_opens(path: &Path) -> Result<(), MetadataError> {
         // Drop the database in here, because closing it can panic too.
         drop(
             Database::builder()
-                .set_cache_size(CACHE_BYTES)
+                .set_cache_size(LogProfile::DURABLE.cache_bytes)
                 .create_with_backend(copy)?,
         );
         Ok(())
@@ -473,6 +515,10 @@ mod tests {
 
     use super::*;
 
+    fn open(path: &Path) -> Result<(LogStore, Recovered), MetadataError> {
+        LogStore::open(path, LogProfile::DURABLE)
+    }
+
     fn entry(index: u64, term: u64) -> LogEntry {
         LogEntry {
             index,
@@ -483,7 +529,7 @@ mod tests {
     }
 
     fn indices(path: &Path) -> Vec<(u64, u64)> {
-        let (_, recovered) = LogStore::open(path).unwrap();
+        let (_, recovered) = open(path).unwrap();
         recovered
             .entries
             .iter()
@@ -495,7 +541,7 @@ mod tests {
     fn written_batches_are_recovered() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("deep/one.redb");
-        let (mut store, recovered) = LogStore::open(&path).unwrap();
+        let (mut store, recovered) = open(&path).unwrap();
         assert_eq!(recovered, Recovered::default());
         let hard_state = HardState {
             term: 2,
@@ -523,7 +569,7 @@ mod tests {
             [(1, 1), (2, 2)],
             "entries of a newer leader replace older ones"
         );
-        let (mut store, recovered) = LogStore::open(&path).unwrap();
+        let (mut store, recovered) = open(&path).unwrap();
         assert_eq!(recovered.hard_state, hard_state);
         let disk = Disk {
             id: 3,
@@ -551,7 +597,7 @@ mod tests {
         store.write(&own).unwrap();
         drop(store);
         assert_eq!(indices(&path), [(2, 2)]);
-        let (mut store, recovered) = LogStore::open(&path).unwrap();
+        let (mut store, recovered) = open(&path).unwrap();
         assert_eq!(
             (recovered.snapshot, recovered.disk),
             (Some(snapshot.clone()), disk)
@@ -579,7 +625,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [path, whole, alone, old] =
             ["one", "whole", "alone", "old"].map(|name| folder.path().join(format!("{name}.redb")));
-        let (mut store, _) = LogStore::open(&path).unwrap();
+        let (mut store, _) = open(&path).unwrap();
         let write = |store: &mut LogStore, index| {
             store
                 .write(&PersistBatch {
@@ -619,7 +665,7 @@ mod tests {
     fn a_write_ahead_log_grows_and_then_begins_a_new_lap() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
-        let (mut store, _) = LogStore::open(&path).unwrap();
+        let (mut store, _) = open(&path).unwrap();
         let length = || {
             std::fs::metadata(path.with_extension("journal"))
                 .unwrap()
@@ -657,7 +703,7 @@ mod tests {
     fn entries_before_a_snapshot_never_reach_the_database() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
-        let (mut store, _) = LogStore::open(&path).unwrap();
+        let (mut store, _) = open(&path).unwrap();
         let write = |store: &mut LogStore, index, term| {
             store
                 .write(&PersistBatch {
@@ -693,7 +739,7 @@ mod tests {
         drop(store);
         assert_eq!(indices(&path), [(10, 2), (11, 2), (12, 2), (13, 2)]);
         // A Raft snapshot of the leader replaces the whole log.
-        let (mut store, _) = LogStore::open(&path).unwrap();
+        let (mut store, _) = open(&path).unwrap();
         write(&mut store, 14, 2);
         store
             .write(&PersistBatch {
@@ -712,7 +758,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let [whole, path] =
             ["whole", "damaged"].map(|name| folder.path().join(format!("{name}.redb")));
-        let (mut store, _) = LogStore::open(&whole).unwrap();
+        let (mut store, _) = open(&whole).unwrap();
         for index in 1..=300 {
             store
                 .write(&PersistBatch {
@@ -743,7 +789,7 @@ mod tests {
             std::fs::write(&path, &damaged).unwrap();
             let _ = std::fs::remove_file(path.with_extension("journal"));
             let checked = check_log_opens(&path);
-            let opened = LogStore::open(&path).map(drop);
+            let opened = open(&path).map(drop);
             errors += u32::from(checked.is_err() || opened.is_err());
         }
         assert!(errors > 0, "no damage was noticed");
@@ -753,7 +799,7 @@ mod tests {
     fn a_damaged_record_is_not_mistaken_for_the_end() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
-        let (mut store, _) = LogStore::open(&path).unwrap();
+        let (mut store, _) = open(&path).unwrap();
         for index in 1..=3 {
             store
                 .write(&PersistBatch {
@@ -775,7 +821,7 @@ mod tests {
     fn a_transaction_does_not_write_the_snapshot_again() {
         const SNAPSHOT_BYTES: usize = 4 << 20;
         let folder = tempfile::tempdir().unwrap();
-        let (mut store, _) = LogStore::open(&folder.path().join("one.redb")).unwrap();
+        let (mut store, _) = open(&folder.path().join("one.redb")).unwrap();
         let voters = Voters::default();
         let snapshot = RaftSnapshot {
             index: 1,
@@ -840,10 +886,10 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("one.redb");
         std::fs::write(&path, b"something else").unwrap();
-        let error = LogStore::open(&path).unwrap_err().to_string();
+        let error = open(&path).unwrap_err().to_string();
         assert!(error.contains("one.redb"), "{error}");
         std::fs::remove_file(&path).unwrap();
-        let (store, _) = LogStore::open(&path).unwrap();
+        let (store, _) = open(&path).unwrap();
         let transaction = store.database.begin_write().unwrap();
         transaction
             .open_table(REST)
@@ -852,10 +898,7 @@ mod tests {
             .unwrap();
         transaction.commit().unwrap();
         drop(store);
-        assert!(matches!(
-            LogStore::open(&path),
-            Err(MetadataError::Corrupt { .. })
-        ));
+        assert!(matches!(open(&path), Err(MetadataError::Corrupt { .. })));
     }
 
     #[test]

@@ -3,8 +3,8 @@
 //! A redb transaction takes a third of a millisecond of CPU time and modifies seven places in its
 //! file. Syncing those takes two or three times as long as syncing one, and every allocation would
 //! have to wait for it. So we first append each batch here as a single record, and later checkpoint
-//! thousands of them into the database at once (see `store`). Most entries never reach the
-//! database, because a Raft snapshot has replaced them by then.
+//! many of them into the database at once (see `store`). Entries that a Raft snapshot has replaced
+//! by then never reach the database.
 //!
 //! `mcomp_consensus::wal` defines the record format. The records follow a header page, which starts
 //! with the server's address and ends with the cluster version. The address lets us detect that a
@@ -18,6 +18,7 @@ use std::path::Path;
 use mcomp_consensus::PersistBatch;
 use mcomp_consensus::wal::encode_record;
 use mcomp_net::private::open_own;
+use mcomp_shm::anonymous;
 use rustix::fs::{Mode, OFlags};
 
 /// Size of the header page.
@@ -25,12 +26,8 @@ const HEADER_BYTES: u64 = 4096;
 /// File offset of the active cluster version, a `u16`. It must never change, because every release
 /// has to find it.
 const VERSION_AT: u64 = HEADER_BYTES - 2;
-/// Initial size of the file.
+/// Initial size of the file, unless its maximum size is smaller.
 const MIN_BYTES: u64 = 1 << 20;
-/// Maximum size of the file. Even under heavy load, a Raft snapshot normally empties the file
-/// before it gets this large. If a record doesn't fit, we checkpoint into the database, which
-/// blocks all metadata changes until it is done.
-const MAX_BYTES: u64 = 32 << 20;
 
 /// An open write-ahead log. We reuse the file in *laps*: once the database has absorbed all
 /// records, the next lap overwrites them from the start.
@@ -46,21 +43,23 @@ pub(super) struct WriteAheadLog {
     offset: u64,
     /// Current size of the file. We preallocate it, because writes that extend a file are slower.
     length: u64,
+    max_bytes: u64,
 }
 
 impl WriteAheadLog {
     /// Opens or creates the file. Call [`WriteAheadLog::begin_lap`] before the first write.
-    pub(super) fn open(path: &Path) -> io::Result<WriteAheadLog> {
-        let file = open_own(path, OFlags::DSYNC)?;
+    pub(super) fn open(path: &Path, max_bytes: u64) -> io::Result<WriteAheadLog> {
+        let file = open_file(path, OFlags::DSYNC)?;
         let mut log = WriteAheadLog {
             file,
             lap: 0,
             number: 0,
             offset: HEADER_BYTES,
             length: 0,
+            max_bytes,
         };
         log.length = log.file.metadata()?.len();
-        log.grow(MIN_BYTES)?;
+        log.grow(MIN_BYTES.min(max_bytes))?;
         // Sync the directory, so that a newly created file survives a crash.
         File::open(path.parent().unwrap_or(Path::new(".")))?.sync_all()?;
         Ok(log)
@@ -68,7 +67,7 @@ impl WriteAheadLog {
 
     /// Reads everything after the header, including stale records from earlier laps.
     pub(super) fn read(&self) -> io::Result<Vec<u8>> {
-        self.read_up_to(self.length.min(MAX_BYTES))
+        self.read_up_to(self.length.min(self.max_bytes))
     }
 
     /// Returns the bytes of the current lap's records, and how many records there are.
@@ -109,7 +108,7 @@ impl WriteAheadLog {
         let end = self.offset + bytes.len() as u64;
         // If the disk is too full to grow this file, the database might still have free space
         // inside its own.
-        if end > MAX_BYTES || self.grow(end).is_err() {
+        if end > self.max_bytes || self.grow(end).is_err() {
             return Ok(false);
         }
         self.file.write_all_at(&bytes, self.offset)?;
@@ -122,7 +121,7 @@ impl WriteAheadLog {
     /// a write that extends the file must also sync file system metadata.
     fn grow(&mut self, needed: u64) -> io::Result<()> {
         while self.length < needed {
-            let longer = (2 * self.length).clamp(MIN_BYTES, MAX_BYTES);
+            let longer = (2 * self.length).max(MIN_BYTES).min(self.max_bytes);
             self.file
                 .write_all_at(&vec![0; (longer - self.length) as usize], self.length)?;
             self.length = longer;
@@ -144,6 +143,16 @@ impl WriteAheadLog {
     }
 }
 
+/// Opens or creates one of the metadata's files. Follows no link except a node daemon's to an
+/// anonymous file.
+pub(super) fn open_file(path: &Path, flags: OFlags) -> io::Result<File> {
+    if anonymous::is_link(path) {
+        anonymous::open(path, flags | OFlags::RDWR)
+    } else {
+        Ok(open_own(path, flags)?)
+    }
+}
+
 /// Returns the server address recorded in the write-ahead log at `path`, if it can be read.
 pub(super) fn address_in(path: &Path) -> Option<String> {
     let mut page = vec![0; HEADER_BYTES as usize];
@@ -156,16 +165,14 @@ pub(super) fn address_in(path: &Path) -> Option<String> {
 /// errors here, since they are reported when the log is opened.
 pub(super) fn version_in(path: &Path) -> Option<u16> {
     let mut bytes = [0; 2];
-    // `NONBLOCK` keeps startup from hanging if the path is a named pipe.
-    let file = rustix::fs::open(
-        path,
-        OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC,
-        Mode::empty(),
-    )
-    .ok()?;
-    File::from(file)
-        .read_exact_at(&mut bytes, VERSION_AT)
-        .ok()?;
+    let file = if anonymous::is_link(path) {
+        anonymous::open(path, OFlags::RDONLY).ok()?
+    } else {
+        // `NONBLOCK` keeps startup from hanging if the path is a named pipe.
+        let flags = OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        rustix::fs::open(path, flags, Mode::empty()).ok()?.into()
+    };
+    file.read_exact_at(&mut bytes, VERSION_AT).ok()?;
     Some(u16::from_le_bytes(bytes)).filter(|version| *version != 0)
 }
 
@@ -174,7 +181,7 @@ pub(super) fn set_version(path: &Path, version: u16) -> io::Result<()> {
     if version_in(path) == Some(version) {
         return Ok(());
     }
-    open_own(path, OFlags::DSYNC)?.write_all_at(&version.to_le_bytes(), VERSION_AT)
+    open_file(path, OFlags::DSYNC)?.write_all_at(&version.to_le_bytes(), VERSION_AT)
 }
 
 /// Returns whether a record was ever written to the write-ahead log at `path`.

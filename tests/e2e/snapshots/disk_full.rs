@@ -118,6 +118,10 @@ fn a_server_reports_that_its_log_cannot_grow() {
     limit_file_size(cluster.server_pid(0), Some(0));
     cluster.exits(2, &["--timeout", "1s", "alloc", "8"]);
     assert_eq!(state(), mcomp_client::admin::ServerState::ServingWithoutLog);
+    let refused = cluster.exits(2, &["--timeout", "1s", "alloc", "8"]);
+    let message = String::from_utf8_lossy(&refused.stderr);
+    assert!(message.contains(".0.journal"), "{message}");
+    assert!(message.contains("File too large"), "{message}");
     cluster
         .client()
         .write_at(0, b"served")

@@ -10,7 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 use mcomp_config::Config;
-use mcomp_shm::SavedMemory;
+use mcomp_shm::{SavedMemory, anonymous};
 use serde::Serialize;
 
 use crate::exit::{CliError, ErrorReport, Exit};
@@ -83,8 +83,8 @@ pub(super) fn list(config: &Config) -> Result<Vec<MetadataFile>, CliError> {
         let id = database
             .file_name()
             .and_then(|name| id_of(name.to_str()?, config.name()));
-        // Skip symlinks, because their targets may belong to someone else.
-        if let (Some(id), Ok(stat)) = (id, path.symlink_metadata())
+        // Skip symlinks except a node daemon's, because their targets may not be ours.
+        if let (Some(id), Ok(stat)) = (id, anonymous::metadata(&path))
             && stat.is_file()
         {
             found.push(MetadataFile {

@@ -9,10 +9,16 @@ use mcomp_wire::meta::{CommandReply, MembersReport};
 use raft::StateRole;
 use raft::eraftpb::{self, EntryType};
 
-use super::{Compaction, Node};
+use super::{Compaction, Node, TICK_MS};
 use crate::message::{PeerMessage, RaftMessage, entry_of, snapshot_of};
 use crate::persist::{HardState, PersistBatch, RaftSnapshot};
 use crate::voters::{RaftPeer, VoterChange, VoterRole, Voters};
+
+/// We compact the log after this long even if it is short. Otherwise the session heartbeats of an
+/// idle cluster would make it grow for days.
+const COMPACTION_TICKS: u64 = 60_000 / TICK_MS;
+/// Taking a large snapshot stalls the node, so each this many bytes add another such interval.
+const BYTES_PER_INTERVAL: usize = 4 << 20;
 
 /// The IO that the caller must do for one batch. Send `send`, write `persist` to disk, and then
 /// call [`Node::advance`]. You can call [`Node::apply_committed`] before the write finishes.
@@ -282,22 +288,27 @@ impl Node {
         });
     }
 
-    /// Takes a snapshot if one was requested or the log has grown too long. We only count entries
-    /// applied since the last snapshot, because the older ones are kept on purpose and compacting
-    /// again would not help.
+    /// Takes a snapshot if one was requested, or the log is too long or too old. We only count
+    /// entries applied since the last snapshot, because the older ones are kept on purpose and
+    /// compacting again would not help.
     fn compact(&mut self) {
         let Compaction {
             log_bytes,
             kept_entries,
         } = self.config.compaction;
-        let snapshot_bytes = self
-            .raw
-            .store()
-            .last_snapshot()
-            .map_or(0, |snapshot| snapshot.data.len());
-        let is_requested = std::mem::take(&mut self.needs_snapshot);
-        if is_requested || self.applied_bytes >= log_bytes.max(2 * snapshot_bytes) {
+        let snapshot = self.raw.store().last_snapshot();
+        let snapshot_bytes = snapshot.map_or(0, |snapshot| snapshot.data.len());
+        let snapshot_index = snapshot.map_or(0, |snapshot| snapshot.index);
+        let max_age = COMPACTION_TICKS * (1 + snapshot_bytes / BYTES_PER_INTERVAL) as u64;
+        let is_old =
+            self.has_log() && self.applied_bytes > 0 && self.ticks - self.compacted_at >= max_age;
+        let is_long = self.applied_bytes >= log_bytes.max(2 * snapshot_bytes);
+        if std::mem::take(&mut self.needs_snapshot) {
             self.take_snapshot(kept_entries);
+        } else if is_old || is_long {
+            // Keep nothing from before the previous snapshot, so that the limits on size and age
+            // also hold for the kept entries.
+            self.take_snapshot(kept_entries.min(self.state.index() - snapshot_index));
         }
     }
 
@@ -319,6 +330,7 @@ impl Node {
         };
         let up_to = self.raw.mut_store().compact(snapshot.clone(), kept_entries);
         self.applied_bytes = 0;
+        self.compacted_at = self.ticks;
         self.to_persist.snapshot = Some(snapshot);
         self.to_persist.forget_up_to = Some(up_to);
     }

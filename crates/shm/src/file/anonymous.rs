@@ -1,9 +1,10 @@
-//! Segments in anonymous files, for machines whose `/dev/shm` is too small.
+//! Anonymous files, which hold a scratch cluster's metadata, and also its segments on machines
+//! whose `/dev/shm` is too small.
 //!
 //! A file from memfd_create(2) is the same kind of memory as one in `/dev/shm`, but doesn't count
 //! against the size of that mount. It has no name, and vanishes with its last descriptor. So a
 //! process that outlives the server, the *holder*, keeps the file open, and puts a symbolic link to
-//! `/proc/PID/fd/N` at the segment's usual path. Only the holder's user can follow that link
+//! `/proc/PID/fd/N` at the file's usual path. Only the holder's user can follow that link
 //! (proc(5)). Opening it creates a new open file description, so file locks work as usual.
 //!
 //! A client that can't see the holder, as from another PID namespace, finds no segment. It then
@@ -16,28 +17,38 @@ use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
 use rustix::fs::{MemfdFlags, Mode, OFlags, fchmod, fstat, memfd_create};
+use rustix::process::{DumpableBehavior, dumpable_behavior};
 
 use crate::error::ShmError;
 use crate::file::{identity, preflight};
 use crate::layout::{SegmentHeader, SegmentState};
 
-/// Keeps a segment's anonymous file alive while its server is killed and restarted.
+/// Keeps an anonymous file alive while its server is killed and restarted.
 #[derive(Debug)]
-pub struct AnonymousSegment {
+pub struct AnonymousFile {
     file: File,
     path: PathBuf,
 }
 
-impl AnonymousSegment {
+impl AnonymousFile {
     /// Whether new segments of this total size should be anonymous, because `/dev/shm` can't hold
     /// them along with the second copy that a snapshot might need.
     pub fn is_needed(total_bytes: u64) -> bool {
         preflight::shm_capacity().is_some_and(|shm| shm.free_bytes / 2 < total_bytes)
     }
 
-    /// Creates an empty file, in which the next server will build the segment that belongs at
-    /// `path`. The caller must eventually delete the link at that path.
-    pub fn hold(path: PathBuf) -> Result<AnonymousSegment, ShmError> {
+    /// Whether our children could open a file that we hold. That takes a working `/proc`, which
+    /// hides the descriptors of a process that isn't dumpable, such as one with file capabilities.
+    pub fn is_supported() -> bool {
+        let name = Path::new("probe");
+        let reopen = |file| open_named(&descriptor_path(&file)?, name, OFlags::RDWR);
+        dumpable_behavior() == Ok(DumpableBehavior::Dumpable)
+            && create(name).and_then(reopen).is_ok()
+    }
+
+    /// Creates an empty file for the next server to fill, and links to it from `path`. The caller
+    /// must eventually delete that link.
+    pub fn hold(path: PathBuf) -> Result<AnonymousFile, ShmError> {
         let failure = |source| ShmError::Io {
             action: "create anonymous memory for",
             path: path.clone(),
@@ -45,10 +56,11 @@ impl AnonymousSegment {
         };
         let file = create(&path).map_err(failure)?;
         link(&file, &path).map_err(failure)?;
-        Ok(AnonymousSegment { file, path })
+        Ok(AnonymousFile { file, path })
     }
 
-    /// If the segment was discarded on purpose, releases its memory and provides a new empty file.
+    /// If the file holds a segment that was discarded on purpose, releases its memory and provides
+    /// a new empty file.
     ///
     /// We don't restore a link that was merely deleted. Whatever did that has probably deleted the
     /// server's metadata too, without which the memory must not be served again.
@@ -74,13 +86,17 @@ fn create(path: &Path) -> io::Result<File> {
 }
 
 fn link(file: &File, path: &Path) -> io::Result<()> {
+    symlink(descriptor_path(file)?, path)
+}
+
+fn descriptor_path(file: &File) -> io::Result<PathBuf> {
     // If /proc belongs to an outer PID namespace, it doesn't know us by the result of getpid(2).
     let descriptors = fs::canonicalize("/proc/self/fd")?;
-    symlink(descriptors.join(file.as_raw_fd().to_string()), path)
+    Ok(descriptors.join(file.as_raw_fd().to_string()))
 }
 
 /// Whether `path` is a holder's link. Any user can create links in `/dev/shm`, so it must be ours.
-pub(crate) fn is_link(path: &Path) -> bool {
+pub fn is_link(path: &Path) -> bool {
     let is_own = |stat: fs::Metadata| stat.uid() == identity::user_id();
     path.read_link()
         .is_ok_and(|target| target.starts_with("/proc"))
@@ -88,12 +104,16 @@ pub(crate) fn is_link(path: &Path) -> bool {
 }
 
 /// Opens the file behind a holder's link. Fails with `NotFound` if we don't see that holder.
-pub(crate) fn open(path: &Path, access: OFlags) -> io::Result<File> {
+pub fn open(path: &Path, access: OFlags) -> io::Result<File> {
+    open_named(path, path, access)
+}
+
+fn open_named(path: &Path, name: &Path, access: OFlags) -> io::Result<File> {
     // The PID might belong to an unrelated process by now, so we identify the file before we really
     // open it.
     let found = rustix::fs::open(path, OFlags::PATH | OFlags::CLOEXEC, Mode::empty())?;
     let own_link = format!("/proc/self/fd/{}", found.as_raw_fd());
-    let expected = format!("/memfd:{} (deleted)", path.display());
+    let expected = format!("/memfd:{} (deleted)", name.display());
     let is_own = fstat(&found)?.st_uid == identity::user_id();
     if !is_own || fs::read_link(&own_link)? != Path::new(&expected) {
         return Err(io::ErrorKind::NotFound.into());
@@ -101,8 +121,8 @@ pub(crate) fn open(path: &Path, access: OFlags) -> io::Result<File> {
     Ok(rustix::fs::open(own_link, access | OFlags::CLOEXEC, Mode::empty())?.into())
 }
 
-/// Returns the metadata of the segment file at `path`. Follows no link except a holder's.
-pub(crate) fn metadata(path: &Path) -> io::Result<fs::Metadata> {
+/// Returns the metadata of the file at `path`. Follows no link except a holder's.
+pub fn metadata(path: &Path) -> io::Result<fs::Metadata> {
     if is_link(path) {
         open(path, OFlags::PATH)?.metadata()
     } else {

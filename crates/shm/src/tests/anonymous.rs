@@ -5,11 +5,11 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::symlink;
 
 use super::Scratch;
-use crate::{AnonymousSegment, Opened, Segment, SegmentReader, ShmError};
+use crate::{AnonymousFile, Opened, Segment, SegmentReader, ShmError};
 use crate::{list, segment_owner, segment_path};
 
-fn hold(scratch: &Scratch) -> AnonymousSegment {
-    AnonymousSegment::hold(segment_path(&scratch.cluster, 0)).unwrap()
+fn hold(scratch: &Scratch) -> AnonymousFile {
+    AnonymousFile::hold(segment_path(&scratch.cluster, 0)).unwrap()
 }
 
 #[test]

@@ -100,7 +100,7 @@ impl World {
             listed,
             replicas: 3,
             spread: false,
-            compaction: Compaction::default(),
+            compaction: Compaction::DEFAULT,
             unix_ms: 0,
         };
         self.starts += 1;

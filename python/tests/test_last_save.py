@@ -216,7 +216,7 @@ NEEDS = {
     "the files in /dev/shm": Need(
         lambda _: on_all_machines("cd /dev/shm; mkdir gone; mv mcomp[.-]* gone; rm -r gone")
     ),
-    "their permissions": Need(lambda _: on_all_machines("chmod -R a+rw /dev/shm/mcomp[.-]*")),
+    "their privacy": Need(lambda _: on_all_machines("chmod -R a+rw /dev/shm/mcomp[.-]*")),
     "running processes": Need(kill_processes),
     "the folder": Need(lambda _: shutil.rmtree(SAVED), "has a new key"),
     "the earlier files": Need(damage_earlier_file),

@@ -1,9 +1,9 @@
 //! Snapshot and restore with real servers and snapshot processes in this process. The end-to-end
 //! tests kill and freeze processes.
 
-use std::fs::{File, Permissions};
+use std::fs::File;
 use std::io::IoSliceMut;
-use std::os::unix::fs::{FileExt, PermissionsExt};
+use std::os::unix::fs::FileExt;
 use std::path::Path;
 
 use mcomp_client::{Cluster, Options};
@@ -341,9 +341,12 @@ fn a_restore_that_cannot_close_a_server_changes_nothing() {
 fn a_failed_copy_is_not_repeated() {
     let dir = tempfile::tempdir().unwrap();
     let cluster = Running::start(dir.path(), 1, 64 << 10, "");
-    // The server keeps its segment, but the snapshot process no longer trusts it.
-    let exposed = Permissions::from_mode(0o644);
-    std::fs::set_permissions(cluster.scratch.segment_path(0), exposed).unwrap();
+    // The server keeps its segment, but the snapshot process no longer recognizes its header.
+    let segment = File::options()
+        .write(true)
+        .open(cluster.scratch.segment_path(0))
+        .unwrap();
+    segment.write_all_at(b"?", 0).unwrap();
     let failed = mcomp_snapshot::create(&cluster.config, false, &mut |_| {}).unwrap_err();
     assert!(
         failed.to_string().contains("cannot read the segment"),

@@ -171,8 +171,8 @@ impl SegmentFile {
         Ok(Some(file))
     }
 
-    /// Opens a regular file through another process's descriptor `link` in `/proc`, with the same
-    /// owner and permission checks as for a segment.
+    /// Opens a regular file through another process's descriptor `link` in `/proc`, and checks its
+    /// owner. Memory that a server is serving must be saved even if other users have access to it.
     pub(crate) fn reopen(link: PathBuf) -> Option<SegmentFile> {
         if !link.is_file() {
             return None;
@@ -184,7 +184,6 @@ impl SegmentFile {
             is_anonymous: false,
         };
         file.check_owner().ok()?;
-        file.check_mode().ok()?;
         Some(file)
     }
 

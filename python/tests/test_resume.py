@@ -304,6 +304,15 @@ def test_a_task_of_a_job_array_is_told_once_that_its_cluster_is_private():
         assert task.stderr.count(b"task of a job array") == 1
 
 
+def test_a_snapshot_warns_only_if_it_ends_with_its_cluster(tmp_path, recwarn):
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
+        mcomp.snapshot()
+    assert not any("deleted" in str(warning.message) for warning in recwarn)
+    with mcomp.scratch(1, "1MiB"), pytest.warns(RuntimeWarning, match="will be deleted.*resume="):
+        path = mcomp.snapshot().path
+    assert not os.path.exists(path)
+
+
 def test_restoring_a_name_spares_its_neighbors():
     with mcomp.scratch(1, "1MiB"):
         for name in "run1", "run1/grid", "run10", "run1_sum":
@@ -324,6 +333,12 @@ ENDINGS = {
     "exit code 0": (START + "with cluster: sys.exit(0)", True),
     "unused handler": (START + HANDLER.format(None) + "cluster.close()", True),
     "terminated pool": (START + "with multiprocessing.Pool(1) as pool: pool.apply(int)", True),
+    "child that is terminated at once": (
+        "import os\nos.register_at_fork(after_in_child=lambda: os.kill(os.getpid(), 15))\n"
+        + START
+        + "os.fork() or os._exit(0)\nassert os.wait()[1] == signal.SIGTERM",
+        True,
+    ),
     "exit code 3": (START + "with cluster: sys.exit(3)", False),
     "exit code 3 without a block": (START + "sys.exit(3)", False),
     "exception without a block": (START + "1 / 0", False),
@@ -368,8 +383,7 @@ def test_a_program_has_finished_unless_a_signal_or_an_error_has_ended_it(tmp_pat
     code, is_finished = ENDINGS[ending]
     code = "import mcomp, multiprocessing, signal, subprocess, sys\n" + code
     subprocess.run([sys.executable, "-c", code, tmp_path], timeout=TIMEOUT, check=False)
-    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert saved.finished == is_finished
+    assert mcomp.open_snapshot(files_in(tmp_path)[-1]).finished == is_finished
 
 
 @pytest.mark.parametrize(

@@ -355,6 +355,8 @@ def _save_and_die(*_: object) -> None:
                 os.write(2, f"mcomp: {error}\n".encode(errors="replace"))
     finally:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+        # We might have interrupted a fork, during which the signal is blocked.
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         signal.raise_signal(signal.SIGTERM)
         # We only get here as PID 1 of a container, for which the kernel ignores a SIGTERM that has
         # no handler. Exit with the status that a shell would report for that signal.

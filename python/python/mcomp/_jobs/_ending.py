@@ -133,6 +133,28 @@ class _Signals:
 _signals = _Signals()
 os.register_at_fork(after_in_child=_signals.forget_after_fork)
 
+_deferring_threads: set[int] = set()
+"""The threads in which we have blocked SIGTERM for the duration of a fork."""
+
+
+def _defer_sigterm() -> None:
+    """Keep SIGTERM from a new child until it has dropped its parent's handler and pipe."""
+    if signal.SIGTERM not in signal.pthread_sigmask(signal.SIG_BLOCK, []):
+        _deferring_threads.add(threading.get_ident())
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM])
+
+
+def _allow_sigterm() -> None:
+    if threading.get_ident() in _deferring_threads:
+        _deferring_threads.remove(threading.get_ident())
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
+
+
+# A child runs its hooks in the order of their registration, so this one must be our last.
+os.register_at_fork(
+    before=_defer_sigterm, after_in_parent=_allow_sigterm, after_in_child=_allow_sigterm
+)
+
 
 class Ending:
     """Watches a script from the start of a cluster until that cluster is closed."""

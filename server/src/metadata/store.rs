@@ -50,7 +50,7 @@ const LAP: &str = "lap";
 /// The file format that this build reads and writes.
 const FORMAT_VERSION: &[u8] = &[Formats::NEWEST.log];
 
-/// How much room a log can use, and how much we depend on its files.
+/// The size limits of a server's Raft log, and whether the server can go on without its files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LogProfile {
     pub(super) compaction: Compaction,

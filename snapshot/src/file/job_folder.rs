@@ -103,8 +103,9 @@ pub(crate) fn ancestors_after_resume(resumed: &Meta, folder: &[SnapshotEntry]) -
     ancestors
 }
 
-/// Returns the ID of the last cluster that has saved on the branch of `resumed`, whose pruning a
-/// resume makes up for. That is a later cluster if the runs since have left only mid-step files.
+/// Returns the ID of the last cluster that saved a snapshot on the branch of `resumed`. A resume
+/// prunes on that cluster's behalf, in case it was killed before it could. It differs from the
+/// cluster that wrote `resumed` if later runs have saved only mid-step snapshots.
 pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> u64 {
     let mut metas = oldest_first.iter().filter_map(SnapshotEntry::complete_meta);
     let newest = metas.rfind(|meta| meta.work.branch == resumed.work.branch);

@@ -34,6 +34,7 @@ impl Scratch {
             n: 1,
             k_bytes: BLOCKS * BLOCK_BYTES as u64,
             registers: false,
+            is_on_demand: false,
         };
         let (segment, _) = Segment::open(&spec).expect("a segment: is there room in /dev/shm?");
         Scratch {

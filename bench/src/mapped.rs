@@ -67,6 +67,7 @@ fn with_own_segment(
         n: 1,
         k_bytes,
         registers: false,
+        is_on_demand: false,
     };
     let segment = Arc::new(Segment::open(&segment_spec)?.0);
     let measured = (|| {

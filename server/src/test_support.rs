@@ -35,6 +35,7 @@ impl Scratch {
             n: 1,
             k_bytes: K_BYTES,
             registers: false,
+            is_on_demand: false,
         };
         let (segment, _) = Segment::open(&spec).expect("a segment");
         Scratch {

@@ -154,6 +154,30 @@ pub fn lower_priority() {
     };
 }
 
+/// Runs `work` on one thread per core, including the caller's, but on at most `max_threads`.
+pub(crate) fn on_all_cores<E: Send>(
+    max_threads: u64,
+    work: impl Fn() -> Result<(), E> + Sync,
+) -> Result<(), E> {
+    if max_threads <= 1 {
+        return work();
+    }
+    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
+    std::thread::scope(|scope| {
+        let mut helpers = Vec::new();
+        for _ in 1..cores.min(max_threads) {
+            // If a thread fails to spawn, the others do its share.
+            let thread = std::thread::Builder::new().name("populate".to_owned());
+            helpers.extend(thread.spawn_scoped(scope, &work));
+        }
+        work()?;
+        for helper in helpers {
+            helper.join().expect("populating does not panic")?;
+        }
+        Ok(())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use mcomp_test_support::skip::skip;

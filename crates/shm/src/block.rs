@@ -366,7 +366,7 @@ impl SegmentWriter<'_> {
                 execution.save_old_value(old);
             }
         };
-        let mut guard = segment.lock_block(part.block);
+        let mut guard = segment.lock_reserved_block(part.block)?;
         if guard.is_exported() {
             let update = |word: &AtomicU64| {
                 slot.without_redo(|| {
@@ -463,26 +463,34 @@ pub(crate) enum ReadAttempt {
 pub(crate) unsafe fn attempt(map: &Map, part: BlockSpan, bytes: *mut u8) -> ReadAttempt {
     // SAFETY: the part lies inside its block, which is mapped. The caller guarantees that `bytes`
     // is writable.
-    attempt_copy(map, part.block, || unsafe {
-        copy::from_shared(
-            map.block(part.block).add(part.within),
-            bytes,
-            part.len_bytes,
-        )
+    attempt_copy(map, part.block, |is_reserved| unsafe {
+        if is_reserved {
+            copy::from_shared(
+                map.block(part.block).add(part.within),
+                bytes,
+                part.len_bytes,
+            );
+        } else {
+            bytes.write_bytes(0, part.len_bytes);
+        }
     })
 }
 
 /// Calls `copy` to read from `block` without its lock, and checks with the seqlock whether the
-/// result is valid.
+/// result is valid. `copy` is told whether the block has memory, and must otherwise produce zeros.
 #[inline(always)]
-pub(crate) fn attempt_copy(map: &Map, block: u64, copy: impl FnOnce()) -> ReadAttempt {
+pub(crate) fn attempt_copy(map: &Map, block: u64, copy: impl FnOnce(bool)) -> ReadAttempt {
+    if !map.has_table(block) {
+        copy(false);
+        return ReadAttempt::Done;
+    }
     let entry = map.entry(block);
     let seq = entry.seq.load(Relaxed);
     fence(Acquire);
     if seq % 2 == 1 {
         return ReadAttempt::Changing;
     }
-    copy();
+    copy(map.is_reserved(block));
     let flags = entry.flags.load(Relaxed);
     fence(Acquire);
     if entry.seq.load(Relaxed) != seq {

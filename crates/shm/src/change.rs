@@ -23,7 +23,7 @@
 //! module `holders`).
 
 use crate::copy;
-use crate::error::{BlockError, Torn};
+use crate::error::{BlockError, NoMemory, Torn};
 use crate::layout::{
     BlockEntry, FLAG_EXCLUSIVE, FLAG_FREED, FLAG_LOST, FLAG_OMITTED, FLAG_TORN, TORN_AT_CUT,
 };
@@ -65,7 +65,7 @@ impl Segment {
         part: BlockSpan,
         from: *const u8,
     ) -> Result<(), BlockError> {
-        let mut guard = self.lock_block(part.block);
+        let mut guard = self.lock_reserved_block(part.block)?;
         if guard.is_exported() {
             let store = |word: &AtomicU64| {
                 // SAFETY: this runs only if the part is exactly eight bytes long, and the caller
@@ -116,11 +116,32 @@ impl Segment {
         }
     }
 
+    /// Locks a block that has memory, which we reserve if necessary. The lock keeps it from being
+    /// released.
+    #[inline]
+    pub(crate) fn lock_reserved_block(&self, block: u64) -> Result<BlockGuard<'_>, NoMemory> {
+        loop {
+            if let Some(guard) = self.lock_block_if_reserved(block) {
+                return Ok(guard);
+            }
+            self.reserve_for_write(block..block + 1)?;
+        }
+    }
+
+    #[inline]
+    pub(crate) fn lock_block_if_reserved(&self, block: u64) -> Option<BlockGuard<'_>> {
+        if !self.map.has_table(block) {
+            return None;
+        }
+        let guard = self.lock_block(block);
+        self.map.is_reserved(block).then_some(guard)
+    }
+
     /// Locks a block and makes sure that its contents are stable and valid. This revokes the write
     /// access of any programs that map the block, and fails if the block is torn.
     #[inline]
     pub(crate) fn lock_whole_block(&self, block: u64) -> Result<BlockGuard<'_>, BlockError> {
-        let mut guard = self.lock_block(block);
+        let mut guard = self.lock_reserved_block(block)?;
         if guard.is_exported() {
             self.take_back(block, &mut guard)?;
         }
@@ -179,16 +200,18 @@ impl Segment {
             if is_cut_active {
                 let needs_shadow_page = entry.shadow_epoch.load(Relaxed) < epoch;
                 mutant!(NaiveCopy in self.mutant, needs_shadow_page = false);
-                if needs_shadow_page && self.is_change_held(block, epoch) {
-                    // A program could see this write before all servers have made the snapshot cut.
-                    // No byte has changed yet, so make `seq` even again and wait for them.
+                // A program must not see this write before all servers have made the snapshot cut.
+                let is_held = needs_shadow_page && self.is_change_held(block, epoch);
+                if is_held || (needs_shadow_page && !self.save_shadow_page(block, entry, epoch)) {
+                    // No byte has changed yet, so we can make `seq` even again while we wait.
                     seq = seq.wrapping_add(1);
                     entry.seq.store(seq, Release);
-                    wait_while(&self.header().hold, epoch);
+                    if is_held {
+                        wait_while(&self.header().hold, epoch);
+                    } else {
+                        self.yield_to_snapshot();
+                    }
                     continue;
-                }
-                if needs_shadow_page {
-                    self.save_shadow_page(block, entry, epoch);
                 }
             }
             entry.change_epoch.store(epoch, Relaxed);
@@ -207,29 +230,34 @@ impl Segment {
 
     /// Saves the block's current contents in its shadow page, so that the snapshot of `epoch` can
     /// still read them. This happens before the block's first change after that snapshot's cut.
+    /// Returns false if that change has to wait, because there is no memory for the page.
     #[cold]
-    fn save_shadow_page(&self, block: u64, entry: &BlockEntry, epoch: u64) {
+    fn save_shadow_page(&self, block: u64, entry: &BlockEntry, epoch: u64) -> bool {
         let is_torn = entry.flags.load(Relaxed) & FLAG_TORN != 0;
         let torn_bit = if is_torn { TORN_AT_CUT } else { 0 };
         let change = entry.change_epoch.load(Relaxed) | torn_bit;
         // `end_cut` can't free the shadow page while we write it, because it waits for this block's
         // `seq`, which is odd now, to change.
         if !self.write_shadow_page(block) {
+            if self.writers_yield() {
+                return false;
+            }
             // We are out of memory, so abort the snapshot and let the write proceed. A snapshot
             // reader that sees the changed block also sees the abort, because we store the block's
             // new `seq` afterwards.
             let cut = &self.header().cut;
             let _ = cut.compare_exchange((epoch << 1) | 1, epoch << 1, Relaxed, Relaxed);
-            return;
+            return true;
         }
         entry.shadow_change.store(change, Relaxed);
         entry.shadow_epoch.store(epoch, Release);
+        true
     }
 
     /// Fails if the block is torn or lost. That flag is only ever cleared under the block's lock.
     #[inline]
     pub(crate) fn reject_torn_block(&self, block: u64) -> Result<(), Torn> {
-        let is_torn = self.map.entry(block).flags.load(Relaxed) & FLAG_TORN != 0;
+        let is_torn = self.map.peek(block).flags.load(Relaxed) & FLAG_TORN != 0;
         if is_torn { Err(Torn { block }) } else { Ok(()) }
     }
 }

@@ -143,7 +143,7 @@ impl Segment {
     /// A writer that saw the snapshot cut as active had made its block's `seq` odd beforehand, so
     /// we see the odd `seq` and wait for it. Every other writer sees that the cut has ended.
     fn await_writers(&self) {
-        for block in 0..self.blocks() {
+        for block in self.map.reserved_blocks() {
             let entry = self.map.entry(block);
             let seq = entry.seq.load(SeqCst);
             if export::is_exported(entry) {

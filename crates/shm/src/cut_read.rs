@@ -100,6 +100,15 @@ impl SegmentReader {
         epoch: u64,
         bytes: Option<&mut [u8; BLOCK_BYTES]>,
     ) -> Result<Option<u64>, CutError> {
+        if !self.map.has_table(block) {
+            // The fence has the same purpose as the one below.
+            self.check_cut(epoch)?;
+            fence(SeqCst);
+            if let Some(bytes) = bytes {
+                bytes.fill(0);
+            }
+            return Ok((!self.map.has_table(block)).then_some(0));
+        }
         let entry = self.map.entry(block);
         let seq = entry.seq.load(Relaxed);
         fence(Acquire);
@@ -145,7 +154,7 @@ impl SegmentReader {
         let entry = self.map.entry(block);
         let flags = entry.flags.load(Relaxed);
         if let Some(bytes) = bytes {
-            if flags & FLAG_OMITTED != 0 {
+            if flags & FLAG_OMITTED != 0 || !self.map.is_reserved(block) {
                 bytes.fill(0);
             } else {
                 // SAFETY: the block is mapped, and `bytes` is exactly one block long.

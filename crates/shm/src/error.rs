@@ -251,6 +251,10 @@ pub enum BlockError {
     /// The block is poisoned, because it was left half-written or its contents were lost.
     #[error(transparent)]
     Torn(#[from] Torn),
+    /// The block has no memory, and there is none to reserve for it.
+    #[error(transparent)]
+    NoMemory(#[from] NoMemory),
+
     /// A program can store to the block through its own mapping, but hasn't re-registered that
     /// mapping since the server restarted. So we can't revoke its write access, and left the block
     /// unchanged.
@@ -259,6 +263,14 @@ pub enum BlockError {
         /// Index of the block in the segment.
         block: u64,
     },
+}
+
+/// An on-demand segment can't grow, because its machine or cgroup has too little free memory.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("there is no memory for another {needed_bytes} bytes")]
+pub struct NoMemory {
+    /// The size of the data that still lacks memory.
+    pub needed_bytes: u64,
 }
 
 /// Why [`crate::Segment::accumulate_once`] stopped. Positions count operand bytes from the start

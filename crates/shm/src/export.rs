@@ -260,7 +260,9 @@ impl Segment {
         mapped.sort_unstable_by_key(|blocks| blocks.start);
         let mut scanned = 0;
         for blocks in &mapped {
-            self.take_back_range(blocks.start.max(scanned)..blocks.end)?;
+            for part in self.map.table_ranges(blocks.start.max(scanned)..blocks.end) {
+                self.take_back_range(part)?;
+            }
             scanned = scanned.max(blocks.end);
         }
         Ok(!mapped.is_empty())
@@ -329,7 +331,7 @@ impl Segment {
             if block >= self.blocks() {
                 continue;
             }
-            let entry = self.map.entry(block);
+            let entry = self.map.peek(block);
             let seq = entry.seq.load(SeqCst);
             while seq % 2 == 1
                 && entry.writer.load(Relaxed) == slot + 1

@@ -19,6 +19,12 @@ pub const LAYOUT_VERSION: u32 = 8;
 /// The size of a block, which is the unit of locking and atomicity. It equals the page size.
 pub const BLOCK_BYTES: usize = 4096;
 
+/// The unit in which an on-demand segment takes memory and gives it back.
+pub const AREA_BYTES: u64 = 1 << 20;
+
+/// The number of blocks in an area.
+pub(crate) const AREA_BLOCKS: u64 = AREA_BYTES / BLOCK_BYTES as u64;
+
 /// The maximum length of a cluster name. Together with a length byte, it fills a 64-byte header
 /// field.
 pub const CLUSTER_NAME_MAX_BYTES: usize = 63;
@@ -163,7 +169,8 @@ pub(crate) struct SegmentHeader {
     pub(crate) incarnation: AtomicU64,
     pub(crate) restore_epoch: AtomicU64,
     pub(crate) pid: AtomicU32,
-    reserved_0: AtomicU32,
+    /// 1 if the segment takes its memory on demand, and otherwise 0.
+    pub(crate) on_demand: AtomicU32,
     pub(crate) created_unix_ms: AtomicU64,
     /// The ID of the Raft log that is applied to this memory.
     pub(crate) applied_log: AtomicU64,
@@ -348,6 +355,9 @@ pub struct SegmentSpec {
     pub k_bytes: u64,
     /// Whether blocks are replicated. Each block then needs a *register* for its Paxos state.
     pub registers: bool,
+    /// Whether `k_bytes` is only a range of addresses, whose memory is
+    /// [reserved](crate::Segment::reserve) as it is needed. This excludes `registers`.
+    pub is_on_demand: bool,
 }
 
 /// The memory requirements of a segment.
@@ -356,7 +366,7 @@ pub struct Sizes {
     /// The bytes that are allocated when the segment is created. This excludes the shadow pages,
     /// which are only allocated during a snapshot.
     pub start_bytes: u64,
-    /// The size of the sparse file, all of which the server maps.
+    /// The size of the sparse file.
     pub file_bytes: u64,
 }
 
@@ -369,7 +379,7 @@ impl SegmentSpec {
         self.check()?;
         let regions = self.regions();
         Ok(Sizes {
-            start_bytes: regions.shadow_offset,
+            start_bytes: regions.start_bytes(),
             file_bytes: regions.file_bytes,
         })
     }
@@ -381,13 +391,17 @@ impl SegmentSpec {
         } else {
             BLOCK_BYTES as u32
         };
-        Regions::new(self.k_bytes, SLOT_COUNT, slot_bytes)
+        Regions::new(self.k_bytes, SLOT_COUNT, slot_bytes, self.is_on_demand)
             .unwrap_or_else(|| unreachable!("the specification was checked: k = {}", self.k_bytes))
     }
 
     /// Checks that the cluster name, the server ID and the size are valid.
     pub(crate) fn check(&self) -> Result<(), ShmError> {
         check_cluster(&self.cluster)?;
+        if self.is_on_demand && self.registers {
+            let problem = "replicated memory cannot be taken on demand: give it a size";
+            return Err(ShmError::Spec(problem.to_owned()));
+        }
         if self.id >= self.n {
             return Err(ShmError::Spec(format!(
                 "server {} of {}: ids run from 0 to n - 1",
@@ -426,7 +440,7 @@ pub(crate) fn check_cluster(cluster: &str) -> Result<(), ShmError> {
 
 /// The offsets and sizes of the regions in a segment file. In order, the regions are the header,
 /// the block table, the data, the redo slots, either Paxos registers (if replicated) or progress
-/// records, and the shadow pages for snapshots.
+/// records, the area bitmaps (if on demand), and the shadow pages for snapshots.
 ///
 /// The regions are contiguous and fill the whole file. Every offset and size is a multiple of the
 /// page size.
@@ -449,6 +463,9 @@ pub(crate) struct Regions {
     pub(crate) progress_offset: u64,
     /// The number of progress records, which is 0 if blocks are replicated.
     pub(crate) progress_count: u32,
+    pub(crate) bitmaps_offset: u64,
+    /// The size of each of the two area bitmaps, which is 0 unless the segment is on demand.
+    pub(crate) bitmap_bytes: u64,
     pub(crate) shadow_offset: u64,
     pub(crate) file_bytes: u64,
 }
@@ -456,7 +473,12 @@ pub(crate) struct Regions {
 impl Regions {
     /// Lays out a segment with `k_bytes` of data. Returns `None` if that size or the redo slot
     /// parameters are invalid.
-    pub(crate) fn new(k_bytes: u64, slot_count: u32, slot_bytes: u32) -> Option<Regions> {
+    pub(crate) fn new(
+        k_bytes: u64,
+        slot_count: u32,
+        slot_bytes: u32,
+        is_on_demand: bool,
+    ) -> Option<Regions> {
         let page = BLOCK_BYTES as u64;
         if k_bytes == 0 || k_bytes > K_MAX_BYTES || !k_bytes.is_multiple_of(page) {
             return None;
@@ -482,7 +504,13 @@ impl Regions {
         let registers_offset = slots_offset + slots_bytes;
         let progress_offset = registers_offset + registers(k_bytes / page);
         let progress_count = if has_registers { 0 } else { PROGRESS_COUNT };
-        let shadow_offset = progress_offset + u64::from(progress_count) * PROGRESS_BYTES as u64;
+        let bitmaps_offset = progress_offset + u64::from(progress_count) * PROGRESS_BYTES as u64;
+        let bitmap_bytes = if is_on_demand {
+            k_bytes.div_ceil(8 * AREA_BYTES).next_multiple_of(page)
+        } else {
+            0
+        };
+        let shadow_offset = bitmaps_offset + 2 * bitmap_bytes;
         Some(Regions {
             k_bytes,
             table_offset: HEADER_BYTES as u64,
@@ -497,9 +525,30 @@ impl Regions {
             registers_offset,
             progress_offset,
             progress_count,
+            bitmaps_offset,
+            bitmap_bytes,
             shadow_offset,
             file_bytes: shadow_offset + k_bytes,
         })
+    }
+
+    #[inline]
+    pub(crate) fn is_on_demand(&self) -> bool {
+        self.bitmap_bytes != 0
+    }
+
+    /// Returns the size of the regions besides the block table, the data and the shadow pages.
+    pub(crate) fn fixed_bytes(&self) -> u64 {
+        self.table_offset + self.shadow_offset - self.slots_offset
+    }
+
+    /// Returns how much memory a new segment takes.
+    pub(crate) fn start_bytes(&self) -> u64 {
+        if self.is_on_demand() {
+            self.fixed_bytes()
+        } else {
+            self.shadow_offset
+        }
     }
 
     /// Returns the number of blocks in the segment.
@@ -643,7 +692,7 @@ mod tests {
 
     #[test]
     fn regions_of_64_mib_are_as_documented() {
-        let regions = Regions::new(64 << 20, 128, 4096).unwrap();
+        let regions = Regions::new(64 << 20, 128, 4096, false).unwrap();
         assert_eq!(regions.table_offset, 0x1000);
         assert_eq!(regions.table_bytes, 1 << 20);
         assert_eq!(regions.data_offset, 0x101000);
@@ -656,8 +705,8 @@ mod tests {
 
     #[test]
     fn more_redo_slots_move_only_later_regions() {
-        let one = Regions::new(1 << 20, 1, 4096).unwrap();
-        let more = Regions::new(1 << 20, 65, 4096).unwrap();
+        let one = Regions::new(1 << 20, 1, 4096, false).unwrap();
+        let more = Regions::new(1 << 20, 65, 4096, false).unwrap();
         assert_eq!(more.data_offset, one.data_offset);
         assert_eq!(
             more.shadow_offset,
@@ -668,7 +717,7 @@ mod tests {
     #[test]
     fn impossible_regions_are_rejected() {
         for k in [0, 1, 4095, 4097, K_MAX_BYTES + 4096, u64::MAX - 4095] {
-            assert_eq!(Regions::new(k, 1, 4096), None, "k = {k}");
+            assert_eq!(Regions::new(k, 1, 4096, false), None, "k = {k}");
         }
         for (slot_count, slot_bytes) in [
             (0, 4096),
@@ -678,12 +727,12 @@ mod tests {
             (u32::MAX, u32::MAX),
         ] {
             assert_eq!(
-                Regions::new(4096, slot_count, slot_bytes),
+                Regions::new(4096, slot_count, slot_bytes, false),
                 None,
                 "{slot_count} slots of {slot_bytes}"
             );
         }
-        assert!(Regions::new(K_MAX_BYTES, SLOT_COUNT_MAX, 4096).is_some());
+        assert!(Regions::new(K_MAX_BYTES, SLOT_COUNT_MAX, 4096, false).is_some());
     }
 
     #[test]
@@ -695,6 +744,7 @@ mod tests {
                 n,
                 k_bytes,
                 registers: false,
+                is_on_demand: false,
             }
             .check()
             .is_ok()

@@ -32,6 +32,8 @@
 //! - **Mapped memory** (`export`, `mapping`). A block is *exported* while local programs are
 //!   allowed to store to it directly, and *exclusive* while the *pager* (the page cache process) of
 //!   another machine has the right to write it.
+//! - **Memory on demand** (`areas`, `reserve`, `release`). A segment can start without memory for
+//!   its data. It then takes and returns that in *areas* of 1 MiB.
 //! - **Availability** (`gate`). The *gate* is a header word that closes the memory to requests, for
 //!   example during a restore or while the server moves to another machine.
 //!
@@ -79,6 +81,7 @@ compile_error!("segments use futexes, hole punching and /dev/shm of Linux");
 
 mod accumulate;
 mod applied_index;
+mod areas;
 mod background;
 mod block;
 mod change;
@@ -101,7 +104,9 @@ mod progress;
 mod reader;
 mod recovery;
 mod register;
+mod release;
 mod replica;
+mod reserve;
 mod resident;
 mod resume;
 mod segment;
@@ -123,14 +128,17 @@ pub use background::{STEP_BYTES, in_background, lower_priority};
 pub use block::SegmentWriter;
 pub use copy::{from_shared, to_shared};
 pub use cut_read::BlockMeta;
-pub use error::{BlockError, CutError, ReadError, ShmError, StreamError, Torn};
+pub use error::{BlockError, CutError, NoMemory, ReadError, ShmError, StreamError, Torn};
 pub use export::{MissingProgram, PageTables};
 pub use file::anonymous::{self, AnonymousFile};
 pub use file::object::FileId;
-pub use file::preflight::{Capacity, Limiter, capacities, cgroups, free_memory, memory_capacities};
+pub use file::preflight::{
+    Capacity, Limiter, Margin, capacities, cgroups, free_memory, memory_capacities,
+    tightest_capacity,
+};
 pub use gate::MemoryState;
 pub use layout::{
-    BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES,
+    AREA_BYTES, BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES,
     SEEDS_MAX_BYTES, SegmentSpec, SegmentState, Sizes,
 };
 pub use lifecycle::name::Kept;
@@ -149,6 +157,7 @@ pub use mutant::Mutant;
 pub use progress::ProgressOwner;
 pub use reader::SegmentReader;
 pub use register::ReplicaState;
+pub use release::Released;
 pub use replica::replica_layout::ReplicaLayout;
 pub use replica::replica_read::Accepted;
 pub use resident::{BoundedReader, set_resident_limit};

@@ -16,7 +16,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::io::Errno;
-use rustix::mm::{self, Advice, MapFlags, ProtFlags};
+use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
 
 use crate::layout::{
     BLOCK_BYTES, BlockEntry, ENTRY_BYTES, PROGRESS_BYTES, ProgressRecord, REGISTER_BYTES,
@@ -32,7 +32,8 @@ pub(crate) enum Access {
 
 /// A segment that is mapped into this process.
 ///
-/// * `base` is page-aligned, and stays mapped for `regions.file_bytes` until the `Map` is dropped.
+/// * `base` is page-aligned, and the file stays mapped up to its shadow pages until the `Map` is
+///   dropped.
 /// * On a read-only mapping, use only relaxed loads and order them with fences. Rust allows no
 ///   other atomic operations on read-only memory.
 pub(crate) struct Map {
@@ -48,30 +49,40 @@ unsafe impl Send for Map {}
 unsafe impl Sync for Map {}
 
 impl Map {
-    /// Maps the whole file. The caller must have checked that its size is `regions.file_bytes`.
+    /// Maps the file. The caller must have checked that its size is `regions.file_bytes`.
     pub(crate) fn new(file: &File, regions: Regions, access: Access) -> io::Result<Map> {
         let protection = match access {
-            Access::ReadOnly => ProtFlags::READ,
-            Access::ReadWrite => ProtFlags::READ | ProtFlags::WRITE,
+            Access::ReadOnly => MprotectFlags::READ,
+            Access::ReadWrite => MprotectFlags::READ | MprotectFlags::WRITE,
         };
-        let len_bytes = regions.file_bytes as usize;
+        let len_bytes = regions.shadow_offset as usize;
         // SAFETY: the kernel chooses the address, so the new mapping overlaps no existing memory.
         let base = unsafe {
             mm::mmap(
                 std::ptr::null_mut(),
                 len_bytes,
-                protection,
+                ProtFlags::empty(),
                 MapFlags::SHARED,
                 file,
                 0,
             )?
         };
-        let base = NonNull::new(base.cast()).ok_or(Errno::FAULT)?;
-        Ok(Map {
-            base,
+        let map = Map {
+            base: NonNull::new(base.cast()).ok_or(Errno::FAULT)?,
             access,
             regions,
-        })
+        };
+        // SAFETY: we have just created this mapping, and the calls change none of its bytes.
+        unsafe {
+            if regions.is_on_demand() {
+                // Both mlockall(MCL_FUTURE) and a core dump would touch every page, and thereby
+                // allocate it. The former is why the mapping starts out inaccessible.
+                let _ = mm::munlock(base, len_bytes);
+                let _ = mm::madvise(base, len_bytes, Advice::LinuxDontDump);
+            }
+            mm::mprotect(base, len_bytes, protection)?;
+        }
+        Ok(map)
     }
 
     #[inline]
@@ -95,9 +106,35 @@ impl Map {
         unsafe { self.base.add(offset as usize).cast::<BlockEntry>().as_ref() }
     }
 
-    /// Returns the total size of the blocks that have ever been written.
+    /// Like [`Map::entry`], but only for loads. It doesn't touch the table of an area that has
+    /// none, because that would allocate it.
+    #[inline]
+    pub(crate) fn peek(&self, block: u64) -> &BlockEntry {
+        // SAFETY: `BlockEntry` consists of atomics, which are valid for any bit pattern.
+        static UNUSED: BlockEntry = unsafe { std::mem::zeroed() };
+        if self.has_table(block) {
+            self.entry(block)
+        } else {
+            &UNUSED
+        }
+    }
+
+    /// Returns the two area bitmaps, back to back.
+    #[inline]
+    pub(crate) fn bitmaps(&self) -> &[AtomicU64] {
+        let words = 2 * self.regions.bitmap_bytes as usize / size_of::<u64>();
+        // SAFETY: the region is page-aligned and inside the mapping, and atomics tolerate racing
+        // accesses.
+        unsafe {
+            let start = self.base.add(self.regions.bitmaps_offset as usize);
+            std::slice::from_raw_parts(start.cast().as_ptr(), words)
+        }
+    }
+
+    /// Returns the total size of the reserved blocks that have ever been written.
     pub(crate) fn bytes_used(&self) -> u64 {
-        let written = (0..self.regions.blocks())
+        let written = self
+            .reserved_blocks()
             .filter(|&block| self.entry(block).change_epoch.load(Relaxed) != 0);
         written.count() as u64 * BLOCK_BYTES as u64
     }
@@ -225,7 +262,7 @@ impl Map {
     /// Returns the virtual addresses that the mapping occupies.
     pub(crate) fn addresses(&self) -> Range<usize> {
         let start = self.base.addr().get();
-        start..start + self.regions.file_bytes as usize
+        start..start + self.regions.shadow_offset as usize
     }
 
     /// Removes the pages at these page-aligned virtual addresses from our page tables, ignoring any
@@ -247,7 +284,7 @@ impl Map {
     pub(crate) fn populate(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
         let end = offset
             .checked_add(len_bytes)
-            .filter(|&end| end <= self.regions.file_bytes);
+            .filter(|&end| end <= self.regions.shadow_offset);
         assert!(
             self.access == Access::ReadWrite && end.is_some(),
             "populate {offset}+{len_bytes}"
@@ -271,8 +308,12 @@ impl Drop for Map {
     fn drop(&mut self) {
         // SAFETY: we created this mapping, and every reference into it borrows from `self`, so none
         // outlives it.
-        let unmapped =
-            unsafe { mm::munmap(self.base.as_ptr().cast(), self.regions.file_bytes as usize) };
+        let unmapped = unsafe {
+            mm::munmap(
+                self.base.as_ptr().cast(),
+                self.regions.shadow_offset as usize,
+            )
+        };
         debug_assert!(unmapped.is_ok(), "munmap of our own mapping");
     }
 }

@@ -21,19 +21,25 @@ impl Segment {
     /// to by plain address. A replicated block records this in its register instead.
     #[inline]
     pub fn is_handle_only(&self, block: u64) -> bool {
-        self.map.entry(block).flags.load(Relaxed) & FLAG_HANDLE_ONLY != 0
+        self.map.peek(block).flags.load(Relaxed) & FLAG_HANDLE_ONLY != 0
     }
 
-    /// Sets the result of [`Segment::is_handle_only`] for these blocks.
-    #[inline]
+    /// Sets the result of [`Segment::is_handle_only`] for those `blocks` that have memory. The
+    /// others are always handle-only once they get it.
     pub fn set_handle_only(&self, blocks: Range<u64>, is_handle_only: bool) {
-        for block in blocks.filter(|block| self.is_handle_only(*block) != is_handle_only) {
-            let flags = &self.map.entry(block).flags;
-            if is_handle_only {
-                flags.fetch_or(FLAG_HANDLE_ONLY, Relaxed);
-            } else {
-                flags.fetch_and(!FLAG_HANDLE_ONLY, Relaxed);
-            }
+        for block in self.map.reserved_ranges(blocks).flatten() {
+            self.store_handle_only(block, is_handle_only);
+        }
+    }
+
+    #[inline]
+    pub(crate) fn store_handle_only(&self, block: u64, is_handle_only: bool) {
+        let flags = &self.map.entry(block).flags;
+        let was_handle_only = flags.load(Relaxed) & FLAG_HANDLE_ONLY != 0;
+        if is_handle_only && !was_handle_only {
+            flags.fetch_or(FLAG_HANDLE_ONLY, Relaxed);
+        } else if was_handle_only && !is_handle_only {
+            flags.fetch_and(!FLAG_HANDLE_ONLY, Relaxed);
         }
     }
 
@@ -41,7 +47,7 @@ impl Segment {
     /// is active. `is_garbage` must not lock the block, because we call it again under that lock
     /// before we act on its answer.
     pub fn omit_from_snapshot(&self, is_garbage: impl Fn(u64) -> bool) {
-        for block in 0..self.blocks() {
+        for block in self.map.reserved_blocks() {
             let was_ever_written = self.map.entry(block).change_epoch.load(Relaxed) != 0;
             if !was_ever_written || is_garbage(block) == self.is_omitted(block) {
                 continue;
@@ -69,6 +75,6 @@ impl Segment {
     }
 
     pub(crate) fn is_omitted(&self, block: u64) -> bool {
-        self.map.entry(block).flags.load(Relaxed) & FLAG_OMITTED != 0
+        self.map.peek(block).flags.load(Relaxed) & FLAG_OMITTED != 0
     }
 }

@@ -12,6 +12,7 @@
 
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
@@ -131,6 +132,12 @@ impl SegmentReader {
     /// [`Segment::bytes_used`](crate::Segment::bytes_used).
     pub fn bytes_used(&self) -> u64 {
         self.map.bytes_used()
+    }
+
+    /// Yields the ranges within `blocks` that have ever had memory. All other blocks have never
+    /// been written, so a snapshot can skip them.
+    pub fn table_ranges(&self, blocks: Range<u64>) -> impl Iterator<Item = Range<u64>> {
+        self.map.table_ranges(blocks)
     }
 
     /// Whether blocks are replicated, and so have registers for their Paxos state.

@@ -29,7 +29,7 @@ pub(crate) fn recover_blocks(map: &Map, epoch: u64) -> RecoveryReport {
         newly_torn: 0,
     };
     mutant!(RedoEven, slot::redo_all(map));
-    for block in 0..map.regions().blocks() {
+    for block in map.table_ranges(0..u64::MAX).flatten() {
         let entry = map.entry(block);
         entry.sem.store(0, Relaxed);
         match slot::redo(map, block, epoch) {

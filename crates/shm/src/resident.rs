@@ -18,7 +18,7 @@
 
 use std::ops::RangeInclusive;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicI64, AtomicU64};
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize};
 
 use crate::layout::BLOCK_BYTES;
 use crate::map::Map;
@@ -72,6 +72,8 @@ pub struct BoundedReader {
     /// The number of bits set in `resident`. It can briefly be negative, because a bit can be
     /// cleared before the thread that set it has counted it.
     resident_windows: AtomicI64,
+    /// The highest bit that was ever set in `resident`.
+    last_window: AtomicUsize,
     refaults: AtomicU64,
 }
 
@@ -88,7 +90,9 @@ impl BoundedReader {
         let addresses = reader.map.addresses();
         let first_window = addresses.start / WINDOW_BYTES;
         let words = (addresses.end / WINDOW_BYTES - first_window) / WORD_WINDOWS + 1;
-        let bitmap = || (0..words).map(|_| AtomicU64::new(0)).collect();
+        // The bitmaps of an on-demand segment take megabytes, most of which we never touch.
+        // SAFETY: zero is a valid `AtomicU64`.
+        let bitmap = || unsafe { Box::new_zeroed_slice(words).assume_init() };
         READERS.fetch_add(1, Relaxed);
         BoundedReader {
             reader,
@@ -96,6 +100,7 @@ impl BoundedReader {
             resident: bitmap(),
             seen: bitmap(),
             resident_windows: AtomicI64::new(0),
+            last_window: AtomicUsize::new(0),
             refaults: AtomicU64::new(0),
         }
     }
@@ -158,6 +163,7 @@ impl BoundedReader {
     fn mark_resident(&self, window: usize) -> bool {
         let is_new = set_bit(&self.resident, window);
         if is_new {
+            self.last_window.fetch_max(window, Relaxed);
             self.resident_windows.fetch_add(1, Relaxed);
         }
         is_new
@@ -178,7 +184,8 @@ impl BoundedReader {
     /// walking the empty page tables that earlier reads left there.
     #[cold]
     fn drop_pages(&self) {
-        for (index, word) in self.resident.iter().enumerate() {
+        let last_word = self.last_window.load(Relaxed) / WORD_WINDOWS;
+        for (index, word) in self.resident[..=last_word].iter().enumerate() {
             if word.load(Relaxed) == 0 {
                 continue;
             }

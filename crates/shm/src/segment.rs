@@ -3,15 +3,19 @@
 //! This module contains its identity, statistics and shutdown. Other modules add more methods:
 //! `open` creates or reopens a segment, `block` reads and writes it, and `cut` supports snapshots.
 
+use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, Release, SeqCst};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, OnceLock};
 
+use parking_lot::Mutex;
+
+use crate::areas::total;
 use crate::error::ShmError;
 use crate::export::PageTables;
 use crate::file::object::{FileId, SegmentFile};
-use crate::layout::{SegmentHeader, SegmentState};
+use crate::layout::{BLOCK_BYTES, ENTRY_BYTES, SegmentHeader, SegmentState};
 use crate::map::Map;
 use crate::mutant::{self, Mutant};
 use crate::shadow::{Allowance, Shadow};
@@ -25,7 +29,7 @@ const STREAM_LOCKS: usize = 1021;
 /// concurrently.
 ///
 /// A `Segment` holds the lock on its file, so no other server can open it. The mapping is writable,
-/// and all its memory is allocated, except for the shadow pages that snapshots use.
+/// and its memory is allocated before it is used.
 ///
 /// Dropping it closes the file but keeps all data, just as a crash would, and the next server takes
 /// over the same memory.
@@ -33,6 +37,9 @@ pub struct Segment {
     pub(crate) map: Map,
     pub(crate) file: SegmentFile,
     pub(crate) shadow: Mutex<Shadow>,
+    /// Held for one step of reserving or releasing areas. It comes after `shadow`, a redo slot and
+    /// a stream in the lock order, and before blocks.
+    pub(crate) areas: Mutex<()>,
     /// The remaining budget for the shadow pages of a snapshot.
     pub(crate) allowance: Allowance,
     /// The number of torn (poisoned) blocks. This is just a statistic, so accesses are Relaxed.
@@ -83,6 +90,7 @@ impl Segment {
             map,
             file,
             shadow: Mutex::new(Shadow { is_in_use: false }),
+            areas: Mutex::new(()),
             allowance: Allowance::default(),
             torn: AtomicU64::new(torn),
             next_mapping: 0.into(),
@@ -131,6 +139,25 @@ impl Segment {
     /// Returns the number of blocks in the segment.
     pub fn blocks(&self) -> u64 {
         self.map.regions().blocks()
+    }
+
+    /// Returns the blocks of this unreplicated segment that overlap a range of cluster addresses.
+    pub fn blocks_overlapping(&self, addresses: Range<u64>) -> Range<u64> {
+        let bytes = self.clip(addresses);
+        bytes.start / BLOCK_BYTES as u64..bytes.end.div_ceil(BLOCK_BYTES as u64)
+    }
+
+    /// Like [`Segment::blocks_overlapping`], without the blocks that are only partly covered.
+    pub fn blocks_within(&self, addresses: Range<u64>) -> Range<u64> {
+        let bytes = self.clip(addresses);
+        bytes.start.div_ceil(BLOCK_BYTES as u64)..bytes.end / BLOCK_BYTES as u64
+    }
+
+    /// Converts cluster addresses to offsets, and cuts off what lies on other servers.
+    fn clip(&self, addresses: Range<u64>) -> Range<u64> {
+        let first = u64::from(self.server()) * self.k_bytes();
+        let offset = |addr: u64| addr.saturating_sub(first).min(self.k_bytes());
+        offset(addresses.start)..offset(addresses.end)
     }
 
     /// Path of the segment's file.
@@ -185,13 +212,14 @@ impl Segment {
     /// Returns how often a block has been changed, for statistics. Each period in which programs
     /// could store to it directly counts as one change.
     pub fn changes(&self, block: u64) -> u64 {
-        self.map.entry(block).seq.load(Relaxed).div_ceil(2)
+        self.map.peek(block).seq.load(Relaxed).div_ceil(2)
     }
 
     /// Returns the segment's memory overhead in bytes: the header, block table, redo slots, Paxos
     /// registers and progress records.
     pub fn table_bytes(&self) -> u64 {
-        self.map.regions().shadow_offset - self.k_bytes()
+        let entries = total(self.map.table_ranges(0..u64::MAX)) * ENTRY_BYTES as u64;
+        self.map.regions().fixed_bytes() + entries.next_multiple_of(BLOCK_BYTES as u64)
     }
 
     /// Records that the server has shut down cleanly. The segment must not be used afterwards. Its

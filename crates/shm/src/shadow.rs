@@ -3,26 +3,29 @@
 //!
 //! Each block has a fixed page in the file's sparse shadow area. That page is only allocated when a
 //! writer saves the block, so a snapshot costs memory only for the blocks that change while it
-//! runs. If memory runs out, we abort the snapshot and let the write proceed.
+//! runs. If memory runs out, we normally abort the snapshot and let the write proceed. During a
+//! job's last save, the write waits instead.
 
 use std::os::fd::AsRawFd;
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
-use std::sync::{MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::time::Duration;
 use std::{fs, io};
 
-use rustix::fs::{FallocateFlags, fallocate};
-use rustix::io::Errno;
+use parking_lot::MutexGuard;
 
 use crate::error::ShmError;
 use crate::file::preflight;
 use crate::layout::BLOCK_BYTES;
 use crate::segment::Segment;
 
+/// How long a writer that waits for a shadow page sleeps between its attempts.
+const RETRY_DELAY: Duration = Duration::from_millis(20);
+
 /// The state of the shadow area, which preserves overwritten blocks during a snapshot. It is
 /// protected by a mutex.
 ///
-/// Only `switch` and `end_cut` take the mutex; reads and writes never do. `end_cut` holds it while
-/// it waits for writers and frees the pages.
+/// Only `switch`, `end_cut` and `release_area` take the mutex; reads and writes never do. `end_cut`
+/// holds it while it waits for writers and frees the pages.
 pub(crate) struct Shadow {
     /// Whether a snapshot has started since the area was last freed, so that it may contain
     /// allocated pages.
@@ -36,33 +39,54 @@ pub(crate) struct Shadow {
 /// machine, the kernel kills a process. So we hand out memory in small portions, and check before
 /// each one.
 #[derive(Default)]
-pub(crate) struct Allowance(AtomicU64);
+pub(crate) struct Allowance {
+    pages: AtomicU64,
+    /// See [`Segment::set_writers_yield`].
+    writers_yield: AtomicBool,
+}
 
 impl Allowance {
     /// Takes one page from the budget, refilling the budget if necessary. Returns `false` if memory
     /// is short.
     fn take(&self) -> bool {
         let take_one = |left: u64| left.checked_sub(1);
-        while self.0.fetch_update(Relaxed, Relaxed, take_one).is_err() {
+        while self.pages.fetch_update(Relaxed, Relaxed, take_one).is_err() {
             let portion = preflight::portion_bytes() / BLOCK_BYTES as u64;
             if portion == 0 {
                 return false;
             }
             // If several threads race to refill the budget, only one of them succeeds.
-            let _ = self.0.compare_exchange(0, portion, Relaxed, Relaxed);
+            let _ = self.pages.compare_exchange(0, portion, Relaxed, Relaxed);
         }
         true
     }
 }
 
 impl Segment {
+    /// Decides what happens in the following cuts if there is no memory for a shadow page: either
+    /// the writer waits for the end of the snapshot (`true`), or the snapshot is aborted.
+    pub fn set_writers_yield(&self, writers_yield: bool) {
+        self.allowance.writers_yield.store(writers_yield, Relaxed);
+    }
+
+    pub(crate) fn writers_yield(&self) -> bool {
+        self.allowance.writers_yield.load(Relaxed)
+    }
+
+    /// Pauses a writer that has found no memory for a shadow page. We poll, because no event tells
+    /// us when another program frees some.
+    pub(crate) fn yield_to_snapshot(&self) {
+        std::thread::sleep(RETRY_DELAY);
+    }
+
     /// Copies a block to its shadow page, to preserve it for a snapshot. Returns `false` if there
     /// is no memory for that page.
     ///
     /// `pwrite` allocates the page and copies in one step. It returns an error if `/dev/shm` is
     /// full, whereas a store through the mapping would raise SIGBUS.
     pub(crate) fn write_shadow_page(&self, block: u64) -> bool {
-        if self.is_omitted(block) {
+        let was_ever_written = self.map.entry(block).change_epoch.load(Relaxed) != 0;
+        if !was_ever_written || self.is_omitted(block) {
             // The snapshot wants zeros, which is how an unallocated shadow page reads.
             return true;
         }
@@ -83,23 +107,11 @@ impl Segment {
 
     /// Frees all shadow pages by punching a hole in the file. The file's size doesn't change.
     pub(crate) fn punch_shadow(&self) -> Result<(), ShmError> {
-        self.allowance.0.store(0, Relaxed);
+        self.allowance.pages.store(0, Relaxed);
         let regions = self.map.regions();
-        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-        loop {
-            match fallocate(
-                &self.file.file,
-                mode,
-                regions.shadow_offset,
-                regions.k_bytes,
-            ) {
-                Ok(()) => return Ok(()),
-                Err(Errno::INTR) => {}
-                Err(errno) => {
-                    return Err(ShmError::io("free the shadow area of", self.path(), errno));
-                }
-            }
-        }
+        self.file
+            .punch(regions.shadow_offset..regions.file_bytes)
+            .map_err(|errno| ShmError::io("free the shadow area of", self.path(), errno))
     }
 
     /// Builds the error for a snapshot that ran out of memory. Call this before freeing the shadow
@@ -114,12 +126,10 @@ impl Segment {
         let allocated = fs::metadata(self.path()).map_or(0, |file| {
             std::os::unix::fs::MetadataExt::blocks(&file) * 512
         });
-        allocated.saturating_sub(self.map.regions().shadow_offset)
+        allocated.saturating_sub(self.table_bytes() + self.reserved_bytes(0..u64::MAX))
     }
 
-    /// Locks the state of the shadow area. We ignore mutex poisoning, because a panic at worst
-    /// leaves some pages allocated, which the next `end_cut` frees.
     pub(crate) fn lock_shadow(&self) -> MutexGuard<'_, Shadow> {
-        self.shadow.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shadow.lock()
     }
 }

@@ -125,6 +125,13 @@ impl<'a> OpenStream<'a> {
             yield_now();
             lock = semaphore::lock(own_lock);
         }
+        // Closing the stream writes the record, and can't report a lack of memory.
+        let block = part_of_word(record.span()).block;
+        if !segment.map.is_reserved(block) {
+            segment
+                .reserve_for_write(block..block + 1)
+                .map_err(BlockError::from)?;
+        }
         let mut bytes = [0; 8];
         segment.read_into(record.span(), &mut bytes)?;
         let applied = u64::from_le_bytes(bytes);

@@ -178,7 +178,13 @@ pub(crate) fn prefetching<'s, 'p>(
 /// Makes one lock-free (seqlock) attempt to copy the selected bytes of a block to `packed`.
 #[inline]
 pub(crate) fn attempt(map: &Map, part: SelectedPart<'_>, packed: &mut [u8]) -> ReadAttempt {
-    block::attempt_copy(map, part.block(), || gather(map, part, packed))
+    block::attempt_copy(map, part.block(), |is_reserved| {
+        if is_reserved {
+            gather(map, part, packed);
+        } else {
+            packed.fill(0);
+        }
+    })
 }
 
 /// Copies the selected bytes of a block to `packed`. The caller must hold the block's lock, or

@@ -2,9 +2,9 @@
 //! IDs.
 //!
 //! The core modules (`accumulate`, `block`, `change`, `client_read`, `cut`, `cut_read`, `export`,
-//! `gate`, `recovery`, `semaphore`, `slot` and `stream`) get these primitives only from here. That
-//! lets `tests/schedules` compile them a second time against a simulated memory model, which
-//! replaces this module.
+//! `gate`, `recovery`, `release`, `semaphore`, `slot` and `stream`) get these primitives only from
+//! here. That lets `tests/schedules` compile them a second time against a simulated memory model,
+//! which replaces this module.
 
 pub(crate) use std::hint::spin_loop;
 pub(crate) use std::sync::atomic;

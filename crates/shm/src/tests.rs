@@ -13,6 +13,7 @@ mod death; // recovery of interrupted writes
 mod life; // creation, take-over, rejections, torn blocks, purge
 mod model; // all operations, compared with a `Vec<u8>`
 mod moved; // the gate and the copy of a move
+mod on_demand;
 mod probe; // `probe` and `sizes` agree with `Segment::open`
 mod semaphore; // semaphores with real threads and futexes
 mod span; // checked addresses, and the blocks of a span
@@ -39,6 +40,7 @@ impl Scratch {
             n: 1,
             k_bytes: blocks * 4096,
             registers: false,
+            is_on_demand: false,
         }
     }
 

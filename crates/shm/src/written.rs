@@ -28,7 +28,7 @@ pub enum BlockUse {
 impl Segment {
     /// Returns whether the block belongs to a live allocation, a freed allocation, or neither.
     pub fn block_use(&self, block: u64) -> BlockUse {
-        match self.map.entry(block).flags.load(Relaxed) & (FLAG_ALLOCATED | FLAG_FREED) {
+        match self.map.peek(block).flags.load(Relaxed) & (FLAG_ALLOCATED | FLAG_FREED) {
             FLAG_ALLOCATED => BlockUse::Allocated,
             FLAG_FREED => BlockUse::Freed,
             _ => BlockUse::Plain,
@@ -57,7 +57,7 @@ impl Segment {
     /// Whether the block might hold data that matters, meaning anything other than zeros or
     /// leftovers of a freed allocation.
     pub fn is_written(&self, block: u64) -> bool {
-        let entry = self.map.entry(block);
+        let entry = self.map.peek(block);
         let flags = entry.flags.load(Relaxed);
         if flags & (FLAG_FREED | FLAG_EXCLUSIVE) != 0 {
             return flags & FLAG_FREED == 0;

@@ -178,6 +178,7 @@ mod tests {
                 n: 3,
                 k_bytes: 3 * PART * 4096,
                 registers: true,
+                is_on_demand: false,
             })
         }
 

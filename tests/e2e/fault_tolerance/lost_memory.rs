@@ -277,6 +277,7 @@ fn a_server_without_any_file_waits_for_starting_servers() {
             n: 3,
             k_bytes: SECOND,
             registers: false,
+            is_on_demand: false,
         };
         for id in 1..3 {
             if is_segment_finished {

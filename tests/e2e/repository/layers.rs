@@ -187,7 +187,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
         "timeouts versions | lineage members printable | remedy kind limits space status | \
-         header placement problem request shares | codec | corrections meta moves replica \
+         header memory placement problem request shares | codec | corrections meta moves replica \
          zones | mapping recover | control | changes",
     ),
     (
@@ -221,10 +221,10 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/shm",
-        "background error mutant sync | layout semaphore | file map resume span | copy | change export \
-         reader register segment shadow slot | applied_index block cut cut_read mapping progress \
+        "background error mutant sync | layout semaphore | file map resume span | areas copy | change \
+         export reader register segment shadow slot | applied_index block cut cut_read mapping progress \
          recovery replica send | staging strided | accumulate client_read gate omitted resident stream \
-         written | lifecycle | moves",
+         release reserve written | lifecycle | moves",
     ),
     (
         "crates/pager",
@@ -239,8 +239,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "server",
         "counters error launch options outgoing_copy peers threads | memory preflight | \
-         connections move_state oplog session | replica | metadata restore | cut_participant | \
-         context | memory_report | moves | connection monitoring | accept | server",
+         connections move_state oplog reservations session | replica | metadata restore | \
+         cut_participant | context | memory_report | moves | connection monitoring | accept | server",
     ),
     (
         "client",

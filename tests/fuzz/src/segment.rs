@@ -71,6 +71,7 @@ pub fn segment(data: &[u8]) {
             n,
             k_bytes,
             registers: false,
+            is_on_demand: false,
         });
     }
 }
@@ -292,6 +293,7 @@ fn image() -> Vec<u8> {
         n: 3,
         k_bytes: 4 * BLOCK_BYTES as u64,
         registers: false,
+        is_on_demand: false,
     };
     let (segment, _) = Segment::open(&spec).expect("a scratch segment");
     let span = segment.span(4000, 200).expect("a span over two blocks");

@@ -137,6 +137,7 @@ impl HeaderCopy {
     ) -> Result<Regions, ShmError> {
         let regions = self.verify(path, file_bytes, &spec.cluster, spec.id)?;
         same(path, "k times replicas", self.k_bytes(), spec.k_bytes)?;
+        same(path, "on_demand", regions.is_on_demand(), spec.is_on_demand)?;
         let kind = |registers| {
             if registers {
                 "replicated"
@@ -202,7 +203,9 @@ impl HeaderCopy {
         let base = offset_of!(SegmentHeader, region_table);
         let slot_count = self.u32_at(base + offset_of!(RegionTable, slot_count));
         let slot_bytes = self.u32_at(base + offset_of!(RegionTable, slot_bytes));
-        let Some(regions) = Regions::new(self.k_bytes(), slot_count, slot_bytes) else {
+        let is_on_demand = self.u32_at(offset_of!(SegmentHeader, on_demand)) != 0;
+        let Some(regions) = Regions::new(self.k_bytes(), slot_count, slot_bytes, is_on_demand)
+        else {
             let found = format!("k {}, {slot_count} slots of {slot_bytes}", self.k_bytes());
             return Err(mismatch(path, "sizes", found, "valid sizes"));
         };

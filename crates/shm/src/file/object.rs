@@ -11,12 +11,13 @@
 //! - The kernel releases the lock when its last holder exits or is killed, so it never goes stale.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use rustix::fs::{FlockOperation, Mode, OFlags};
-use rustix::io::Errno;
+use rustix::fs::{FallocateFlags, FlockOperation, Mode, OFlags, fallocate};
+use rustix::io::{Errno, retry_on_intr};
 
 use crate::error::ShmError;
 use crate::file::preflight::{self, Capacity};
@@ -151,6 +152,24 @@ impl SegmentFile {
         } else {
             preflight::capacities()
         }
+    }
+
+    /// Reserves memory for a range of the file, either completely or not at all. `ftruncate` alone
+    /// would succeed on a full `/dev/shm`, and the first access would then raise SIGBUS.
+    pub(crate) fn allocate(&self, bytes: Range<u64>) -> Result<(), ShmError> {
+        let len_bytes = bytes.end - bytes.start;
+        let mode = FallocateFlags::empty();
+        match retry_on_intr(|| fallocate(&self.file, mode, bytes.start, len_bytes)) {
+            Ok(()) => Ok(()),
+            Err(Errno::NOSPC | Errno::NOMEM) => Err(preflight::full(len_bytes, &self.capacities())),
+            Err(errno) => Err(ShmError::io("allocate", &self.path, errno)),
+        }
+    }
+
+    /// Frees a range of the file, which then reads as zeros. The file's size doesn't change.
+    pub(crate) fn punch(&self, bytes: Range<u64>) -> Result<(), Errno> {
+        let mode = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
+        retry_on_intr(|| fallocate(&self.file, mode, bytes.start, bytes.end - bytes.start))
     }
 
     /// Opens a file outside `/dev/shm` for reading, with the same owner and permission checks as

@@ -10,12 +10,31 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use crate::error::ShmError;
+use crate::layout::AREA_BYTES;
 
 /// The files that hold a memory cgroup's hard limit, in cgroup v2 and v1.
 const HARD_LIMIT: &[&str] = &["memory.max", "memory.limit_in_bytes"];
 
-/// The least memory that shadow pages leave free, for the buffers of the snapshot process.
-const MIN_RESERVE_BYTES: u64 = 32 << 20;
+/// How much memory must stay free when a segment grows.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Margin {
+    /// A tenth of the limit, but at most 1 GiB. Large arrays leave that much for the job itself.
+    Wide,
+    /// Just enough for the buffers of the snapshot process. Key tables, shadow pages and restores
+    /// must still work after large arrays have taken all that they can.
+    Narrow,
+}
+
+impl Margin {
+    /// Returns the margin for an allocation or a write of this size.
+    pub fn for_size(bytes: u64) -> Margin {
+        if bytes <= AREA_BYTES {
+            Margin::Narrow
+        } else {
+            Margin::Wide
+        }
+    }
+}
 
 /// The free and total memory under one limit, such as the size of `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,6 +45,22 @@ pub struct Capacity {
     pub free_bytes: u64,
     /// Total size in bytes.
     pub total_bytes: u64,
+}
+
+impl Capacity {
+    /// Returns how much data an on-demand segment can add under this limit.
+    pub fn room_for_data(&self, margin: Margin) -> u64 {
+        // The block table adds 1/64, and each process's page tables 1/512.
+        self.spare_bytes(margin) / 131 * 128
+    }
+
+    fn spare_bytes(&self, margin: Margin) -> u64 {
+        let narrow = (self.total_bytes / 32).clamp(32 << 20, 256 << 20);
+        self.free_bytes.saturating_sub(match margin {
+            Margin::Wide => (self.total_bytes / 10).clamp(narrow, 1 << 30),
+            Margin::Narrow => narrow,
+        })
+    }
 }
 
 /// A resource that limits how much memory segments can use.
@@ -86,16 +121,10 @@ pub(crate) fn full(needed_bytes: u64, capacities: &[Capacity]) -> ShmError {
 /// Returns how many bytes this server may allocate for a snapshot's shadow pages before it must
 /// check the free memory again. Returns 0 if memory is too short.
 ///
-/// We keep 1/32 of the total in reserve and take only 1/16 of the rest, because other servers on
-/// this machine may be doing the same. We ignore the limit of `/dev/shm`, since hitting it just
-/// makes the allocation fail.
+/// We take only 1/16 of what is spare, because other servers on this machine may be doing the same.
+/// We ignore the limit of `/dev/shm`, since hitting it just makes the allocation fail.
 pub(crate) fn portion_bytes() -> u64 {
-    let usable = |capacity: &Capacity| {
-        capacity
-            .free_bytes
-            .saturating_sub(MIN_RESERVE_BYTES.max(capacity.total_bytes / 32))
-            / 16
-    };
+    let usable = |capacity: &Capacity| capacity.spare_bytes(Margin::Narrow) / 16;
     memory_capacities()
         .iter()
         .map(usable)
@@ -165,16 +194,21 @@ pub fn memory_capacities() -> Vec<Capacity> {
 /// of our cgroups reaches its limit. We also count `memory.high` as a limit, because cgroup v2
 /// throttles processes above it.
 pub fn free_memory() -> Option<u64> {
+    ram_capacities().map(|capacity| capacity.free_bytes).min()
+}
+
+/// Returns the limit that leaves an on-demand segment the least room. It is one of those that
+/// [`free_memory`] considers.
+pub fn tightest_capacity(margin: Margin) -> Option<Capacity> {
+    ram_capacities().min_by_key(|capacity| capacity.spare_bytes(margin))
+}
+
+fn ram_capacities() -> impl Iterator<Item = Capacity> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let of_machine = number_after(&meminfo, "MemAvailable:").map(|kib| kib.saturating_mul(1024));
     let of_cgroups = cgroups("memory").into_iter().flat_map(|folder| {
         [HARD_LIMIT, &["memory.high"]].map(|limit| cgroup_capacity(&folder, limit))
     });
-    of_cgroups
-        .flatten()
-        .map(|capacity| capacity.free_bytes)
-        .chain(of_machine)
-        .min()
+    of_cgroups.flatten().chain(parse_ram(&meminfo))
 }
 
 pub(crate) fn shm_capacity() -> Option<Capacity> {
@@ -193,12 +227,25 @@ fn machine_capacity() -> Option<Capacity> {
 
 /// Parses `/proc/meminfo`. Reclaimable memory and unused swap both count as free.
 fn parse_machine(meminfo: &str) -> Option<Capacity> {
-    let bytes = |key| number_after(meminfo, key).map(|kib| kib.saturating_mul(1024));
+    let ram = parse_ram(meminfo)?;
+    let swap = |key| meminfo_bytes(meminfo, key).unwrap_or(0);
+    Some(Capacity {
+        free_bytes: ram.free_bytes.saturating_add(swap("SwapFree:")),
+        total_bytes: ram.total_bytes.saturating_add(swap("SwapTotal:")),
+        ..ram
+    })
+}
+
+fn parse_ram(meminfo: &str) -> Option<Capacity> {
     Some(Capacity {
         limiter: Limiter::Machine,
-        free_bytes: bytes("MemAvailable:")?.saturating_add(bytes("SwapFree:").unwrap_or(0)),
-        total_bytes: bytes("MemTotal:")?.saturating_add(bytes("SwapTotal:").unwrap_or(0)),
+        free_bytes: meminfo_bytes(meminfo, "MemAvailable:")?,
+        total_bytes: meminfo_bytes(meminfo, "MemTotal:")?,
     })
+}
+
+fn meminfo_bytes(meminfo: &str, key: &str) -> Option<u64> {
+    number_after(meminfo, key).map(|kib| kib.saturating_mul(1024))
 }
 
 /// Finds the line that starts with `key`, and parses the number that follows.
@@ -249,6 +296,8 @@ fn cgroups_of(membership: &str, controller: &str) -> Vec<PathBuf> {
 fn cgroup_capacity(folder: &Path, limit_files: &[&str]) -> Option<Capacity> {
     let text = |name: &str| fs::read_to_string(folder.join(name)).ok();
     let limit = limit_files.iter().find_map(|name| text(name))?;
+    // Reading the statistics is slow, and most cgroups have no limit.
+    parse_limit(&limit)?;
     let usage = text("memory.current").or_else(|| text("memory.usage_in_bytes"))?;
     parse_cgroup(
         folder,
@@ -258,12 +307,16 @@ fn cgroup_capacity(folder: &Path, limit_files: &[&str]) -> Option<Capacity> {
     )
 }
 
+/// An unlimited cgroup reports "max" in cgroup v2, and a number close to 2^63 in v1.
+fn parse_limit(limit: &str) -> Option<u64> {
+    limit.trim().parse().ok().filter(|&bytes| bytes < 1 << 62)
+}
+
 /// Computes a cgroup's free memory from the contents of its control files. Cached file pages count
 /// as free, because the kernel reclaims them before it kills a process. That doesn't include pages
 /// of `/dev/shm`, which the kernel accounts separately.
 fn parse_cgroup(folder: &Path, limit: &str, usage: &str, stat: &str) -> Option<Capacity> {
-    // An unlimited cgroup reports "max" in cgroup v2, and a number close to 2^63 in v1.
-    let total_bytes: u64 = limit.trim().parse().ok().filter(|&bytes| bytes < 1 << 62)?;
+    let total_bytes = parse_limit(limit)?;
     let used_bytes: u64 = usage.trim().parse().ok()?;
     let lists = if stat.contains("total_inactive_file ") {
         ["total_inactive_file ", "total_active_file "]

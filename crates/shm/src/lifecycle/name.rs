@@ -16,7 +16,7 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
-use rustix::fs::{AtFlags, CWD, FallocateFlags, fallocate, linkat};
+use rustix::fs::{AtFlags, CWD, linkat};
 
 use crate::error::ShmError;
 use crate::file::identity;
@@ -24,7 +24,6 @@ use crate::file::image::HeaderCopy;
 use crate::file::object::{OpenMode, SegmentFile};
 use crate::file::preflight;
 use crate::layout::HEADER_BYTES;
-use crate::lifecycle::open::allocate;
 use crate::lifecycle::purge::holder_of;
 use crate::lifecycle::saved::{STEP_BYTES, SavedMemory, steps};
 use crate::mapping::mapping_lock::is_mapped;
@@ -187,7 +186,7 @@ impl Segment {
     ) -> Result<(), ShmError> {
         let regions = self.map.regions();
         let failure = |source| self.failure("copy the memory to", source);
-        allocate(target, 0, HEADER_BYTES as u64)?;
+        target.allocate(0..HEADER_BYTES as u64)?;
         self.retire();
         let mut buffer = vec![0; STEP_BYTES as usize];
         for (offset, len_bytes) in steps(regions) {
@@ -199,7 +198,7 @@ impl Segment {
             if free_source {
                 self.free(offset, len_bytes as u64);
             }
-            allocate(target, offset, len_bytes as u64)?;
+            target.allocate(offset..offset + len_bytes as u64)?;
             target.file.write_all_at(part, offset).map_err(failure)?;
         }
         header.finish(target, regions)
@@ -218,12 +217,7 @@ impl Segment {
     /// Frees a range of our old file by punching a hole. We ignore errors, since the range then
     /// just stays allocated.
     fn free(&self, offset: u64, len_bytes: u64) {
-        let _ = fallocate(
-            &self.file.file,
-            FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE,
-            offset,
-            len_bytes,
-        );
+        let _ = self.file.punch(offset..offset + len_bytes);
     }
 
     fn failure(&self, action: &'static str, source: io::Error) -> ShmError {

@@ -8,11 +8,11 @@
 use std::os::unix::fs::MetadataExt;
 use std::time::Instant;
 
-use rustix::fs::{FallocateFlags, fallocate, ftruncate};
-use rustix::io::Errno;
+use rustix::fs::ftruncate;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 
+use crate::background::on_all_cores;
 use crate::error::ShmError;
 use crate::file::identity;
 use crate::file::image::HeaderCopy;
@@ -80,7 +80,7 @@ fn open_existing(
     if file.is_anonymous && header.is_unfinished() {
         // The holder has provided this file. It is empty, unless a server died while filling it.
         ftruncate(&file.file, 0).map_err(|errno| ShmError::io("size", &file.path, errno))?;
-        preflight::compare(spec.regions().shadow_offset, &file.capacities())?;
+        preflight::compare(spec.regions().start_bytes(), &file.capacities())?;
         return initialize(spec, file).map(Some);
     }
     if is_leftover(&header, &file)? {
@@ -127,7 +127,9 @@ fn is_leftover(header: &HeaderCopy, file: &SegmentFile) -> Result<bool, ShmError
 /// microsecond.
 fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), ShmError> {
     let map = map_file(&file, regions)?;
-    populate(&map, &file, 0, regions.data_offset)?;
+    if !regions.is_on_demand() {
+        populate(&map, &file, 0, regions.data_offset)?;
+    }
     let header = map.header();
     let clean = header.state.load(Relaxed) == SegmentState::CLEAN;
     let epoch = end_old_cut(header);
@@ -149,6 +151,7 @@ fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), S
     // killed between updating them. Writing the state again makes them consistent.
     segment.set_move_gate(segment.move_gate());
     segment.punch_shadow()?;
+    segment.punch_unreserved();
     Ok((
         segment,
         Opened::TakenOver {
@@ -162,7 +165,7 @@ fn take_over(file: SegmentFile, regions: Regions) -> Result<(Segment, Opened), S
 /// Creates a new segment. Returns `None` if another process got there first, in which case the
 /// caller should start over.
 fn create(spec: &SegmentSpec) -> Result<Option<(Segment, Opened)>, ShmError> {
-    preflight::check(spec.regions().shadow_offset)?;
+    preflight::check(spec.regions().start_bytes())?;
     let file = match SegmentFile::open(&spec.cluster, spec.id, OpenMode::New) {
         Err(ShmError::Io { source, .. }) if source.kind() == std::io::ErrorKind::AlreadyExists => {
             return Ok(None);
@@ -199,7 +202,12 @@ fn allocate_and_map(file: &SegmentFile, regions: Regions) -> Result<Map, ShmErro
     ftruncate(&file.file, regions.file_bytes)
         .map_err(|errno| ShmError::io("size", &file.path, errno))?;
     let map = map_file(file, regions)?;
-    allocate_in_parallel(&map, file, regions.shadow_offset)?;
+    if regions.is_on_demand() {
+        file.allocate(0..regions.table_offset)?;
+        file.allocate(regions.slots_offset..regions.shadow_offset)?;
+    } else {
+        allocate_in_parallel(&map, file, regions.shadow_offset)?;
+    }
     Ok(map)
 }
 
@@ -221,23 +229,10 @@ fn allocate_in_parallel(map: &Map, file: &SegmentFile, end: u64) -> Result<(), S
             let missing_bytes = end.saturating_sub(file.stat()?.blocks() * 512);
             preflight::compare(missing_bytes + len_bytes, &capacities)?;
         }
-        allocate(file, offset, len_bytes)?;
+        file.allocate(offset..offset + len_bytes)?;
         populate(map, file, offset, len_bytes)?;
     };
-    let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
-    let result = std::thread::scope(|scope| {
-        let mut helpers = Vec::new();
-        for _ in 1..cores.min(end / STEP_BYTES) {
-            // If a thread fails to spawn, the others do its share.
-            let thread = std::thread::Builder::new().name("populate".to_owned());
-            helpers.extend(thread.spawn_scoped(scope, work));
-        }
-        work()?;
-        for helper in helpers {
-            helper.join().expect("populating does not panic")?;
-        }
-        Ok(())
-    });
+    let result = on_all_cores(end / STEP_BYTES, work);
     if let Err(ShmError::Full { .. }) = result {
         // Give our pages back, so that the error compares the whole segment with what was free.
         let _ = ftruncate(&file.file, 0);
@@ -252,21 +247,6 @@ fn map_file(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
         path: file.path.clone(),
         source,
     })
-}
-
-/// Reserves memory for a range of the file, either completely or not at all. `ftruncate` alone
-/// would succeed on a full `/dev/shm`, and the first access would then raise SIGBUS.
-pub(crate) fn allocate(file: &SegmentFile, offset: u64, len_bytes: u64) -> Result<(), ShmError> {
-    loop {
-        match fallocate(&file.file, FallocateFlags::empty(), offset, len_bytes) {
-            Ok(()) => return Ok(()),
-            Err(Errno::INTR) => {}
-            Err(Errno::NOSPC | Errno::NOMEM) => {
-                return Err(preflight::full(len_bytes, &file.capacities()));
-            }
-            Err(errno) => return Err(ShmError::io("allocate", &file.path, errno)),
-        }
-    }
 }
 
 pub(crate) fn populate(
@@ -292,6 +272,7 @@ fn write_header(header: &SegmentHeader, spec: &SegmentSpec, regions: &Regions, b
     header.k_bytes.store(spec.k_bytes, Relaxed);
     header.id.store(spec.id, Relaxed);
     header.n.store(spec.n, Relaxed);
+    header.on_demand.store(spec.is_on_demand.into(), Relaxed);
     store_bytes(&header.cluster, &cluster_field(&spec.cluster));
     store_bytes(&header.boot_id, &boot_id);
     store_bytes(&header.segment_id, uuid::Uuid::new_v4().as_bytes());

@@ -21,7 +21,6 @@ use crate::file::image::HeaderCopy;
 use crate::file::object::{OpenMode, SegmentFile};
 use crate::file::preflight;
 use crate::layout::{BLOCK_BYTES, HEADER_BYTES, Regions, SegmentSpec, SegmentState};
-use crate::lifecycle::open::allocate;
 use crate::segment::Segment;
 
 /// The size of the chunks in which we copy a segment.
@@ -256,7 +255,7 @@ fn read_memory(
             path: saved.path.clone(),
         });
     }
-    allocate(target, 0, regions.shadow_offset)?;
+    target.allocate(0..regions.shadow_offset)?;
     let mut crc = Hasher::new_with_initial(header_crc);
     let mut buffer = vec![0; STEP_BYTES as usize];
     for (offset, len_bytes) in steps(regions) {

@@ -15,8 +15,6 @@ use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::{Acquire, Relaxed, Release};
 use std::time::Duration;
 
-use rustix::fs::{FallocateFlags, fallocate};
-
 use crate::copy;
 use crate::error::BlockError;
 use crate::export;
@@ -113,7 +111,7 @@ impl Segment {
     /// Returns a bitmap of the remote pagers that cache the block. It is stored in the two Paxos
     /// ballot words, which an unreplicated segment doesn't otherwise need.
     pub fn holders(&self, block: u64) -> u128 {
-        let entry = self.map.entry(block);
+        let entry = self.map.peek(block);
         u128::from(entry.promised.load(Relaxed)) | (u128::from(entry.accepted.load(Relaxed)) << 64)
     }
 
@@ -122,7 +120,7 @@ impl Segment {
     /// returned.
     #[inline]
     pub fn is_exclusive(&self, block: u64) -> bool {
-        self.map.entry(block).flags.load(Acquire) & FLAG_EXCLUSIVE != 0
+        self.map.peek(block).flags.load(Acquire) & FLAG_EXCLUSIVE != 0
     }
 
     /// Updates which remote pagers cache the block, and whether the sole holder has write access.
@@ -148,7 +146,7 @@ impl Segment {
     /// its ID may have been reused.
     pub fn last_pager(&self, block: u64) -> Option<u8> {
         self.map
-            .entry(block)
+            .peek(block)
             .last_pager
             .load(Relaxed)
             .checked_sub(1)?
@@ -158,7 +156,7 @@ impl Segment {
 
     /// Whether programs on this machine can currently store to the block through their mappings.
     pub fn is_exported(&self, block: u64) -> bool {
-        export::is_exported(self.map.entry(block))
+        export::is_exported(self.map.peek(block))
     }
 
     /// Whether the block is poisoned, either because it is half-written or because its newest
@@ -170,7 +168,7 @@ impl Segment {
     /// Whether the block is poisoned because its newest contents may have been lost with a remote
     /// pager.
     pub fn is_lost(&self, block: u64) -> bool {
-        self.map.entry(block).flags.load(Relaxed) & FLAG_LOST != 0
+        self.map.peek(block).flags.load(Relaxed) & FLAG_LOST != 0
     }
 
     /// Poisons a block whose newest contents may have been lost with a remote pager. Reads fail
@@ -190,7 +188,7 @@ impl Segment {
     /// since it could yet return them.
     pub fn accept_lost_blocks(&self) -> u64 {
         let mut accepted = 0;
-        for block in 0..self.blocks() {
+        for block in self.map.reserved_blocks() {
             if !self.is_exclusive(block) && self.unpoison(block) {
                 accepted += 1;
             }
@@ -250,7 +248,9 @@ impl Segment {
         let zeros = [0; BLOCK_BYTES];
         for part in span.block_spans() {
             slot.record_fill(&part, 0);
-            let mut guard = self.lock_block(part.block);
+            let Some(mut guard) = self.lock_block_if_reserved(part.block) else {
+                continue;
+            };
             if guard.is_exported() {
                 self.take_back(part.block, &mut guard)?;
             }
@@ -266,7 +266,7 @@ impl Segment {
                 };
             });
             if part.is_whole() {
-                self.set_handle_only(part.block..part.block + 1, true);
+                self.store_handle_only(part.block, true);
             }
         }
         Ok(())
@@ -290,11 +290,13 @@ impl Segment {
         slot.record(&BlockSpan::whole(block), &bytes);
         let file = &self.file.file;
         let offset = self.map.regions().data_offset + block * BLOCK_BYTES as u64;
-        let hole = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
         self.change(block, &guard, &slot, true, || {
             // If `/dev/shm` is full, another file can grab the page that we just freed. Keep
             // retrying; the bytes are safe in the redo slot meanwhile.
-            while fallocate(file, hole, offset, BLOCK_BYTES as u64).is_err()
+            while self
+                .file
+                .punch(offset..offset + BLOCK_BYTES as u64)
+                .is_err()
                 || file.write_all_at(&bytes, offset).is_err()
             {
                 std::thread::sleep(REFILL_DELAY);
@@ -323,7 +325,7 @@ impl SegmentReader {
     /// Whether a remote pager has write access to the block, like [`Segment::is_exclusive`].
     #[inline]
     pub(crate) fn is_exclusive(&self, block: u64) -> bool {
-        let flags = self.map.entry(block).flags.load(Relaxed);
+        let flags = self.map.peek(block).flags.load(Relaxed);
         std::sync::atomic::fence(Acquire);
         flags & FLAG_EXCLUSIVE != 0
     }

@@ -20,6 +20,7 @@ pub(crate) const FLAG_TORN: u32 = 1;
 pub(crate) const FLAG_EXCLUSIVE: u32 = 4;
 pub(crate) const FLAG_LOST: u32 = 8;
 pub(crate) const FLAG_FREED: u32 = 16;
+pub(crate) const FLAG_HANDLE_ONLY: u32 = 64;
 pub(crate) const FLAG_OMITTED: u32 = 128;
 pub(crate) const TORN_AT_CUT: u64 = 1 << 63;
 pub(crate) const SLOT_BYTES_OF_PAGE: u32 = 1;

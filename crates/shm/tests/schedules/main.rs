@@ -45,6 +45,8 @@ mod gate;
 mod mutant;
 #[path = "../../src/recovery.rs"]
 mod recovery;
+#[path = "../../src/release.rs"]
+mod release;
 #[path = "../../src/resume.rs"]
 mod resume;
 #[path = "../../src/semaphore.rs"]
@@ -59,6 +61,7 @@ mod stream;
 mod strided;
 
 // Replacements for other files of `src`, with the same names.
+mod areas; // one area, which can be released and reserved
 mod copy; // copies words of the model's memory
 mod layout; // the words of the tables, without their positions
 mod map; // blocks of two words in an array
@@ -82,6 +85,7 @@ mod proof_export; // stores of programs are neither lost nor mixed, and cuts of 
 mod proof_memory; // the memory allows exactly what the C++ memory model allows
 mod proof_orders; // the models find each weakened memory order and each known mistake
 mod proof_owners; // a client never accepts bytes of the next owner of its memory
+mod proof_release; // returning memory neither loses a write nor mixes a read
 mod proof_resume; // a resent request takes effect once, wherever its servers die
 mod proof_semaphore; // a semaphore has one owner, and no wake is lost
 mod proof_stream; // a stream record counts the applied bytes, for every attempt, cut and recovery

@@ -1,6 +1,7 @@
 //! Replacement for `src/map.rs`: a segment in an array.
 
 use std::cell::UnsafeCell;
+use std::sync::OnceLock;
 
 use crate::copy;
 use crate::layout::{BLOCK_BYTES, BlockEntry, ProgressRecord, RedoRecord, SegmentHeader};
@@ -43,6 +44,8 @@ pub(crate) struct Map {
     progress: Vec<ProgressRecord>,
     words: Vec<AtomicU64>,
     array: Box<[UnsafeCell<u64>]>,
+    /// The reserved bit of the only area. Models that never release it do without.
+    pub(crate) reserved: OnceLock<AtomicU64>,
 }
 
 // SAFETY: the threads of a model run one at a time, in one system thread.
@@ -85,6 +88,7 @@ impl Map {
                 .collect(),
             words,
             array,
+            reserved: OnceLock::new(),
         }
     }
 

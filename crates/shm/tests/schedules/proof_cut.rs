@@ -187,6 +187,29 @@ pub(crate) fn cut_ends_early() {
     reads.join();
 }
 
+#[test]
+fn a_writer_without_a_shadow_page_can_wait_for_the_end_of_the_cut() {
+    explore::random(2_000, || {
+        let segment = Segment::without_conflicts(1);
+        let span = segment.block(0);
+        segment.write(span, &full_of(1)).expect("not torn");
+        crate::shadow::fill();
+        crate::shadow::WRITERS_YIELD.set(true);
+        segment.switch(CUT).expect("newer");
+        let writes = Arc::clone(&segment);
+        let writer = start(move || writes.write(span, &full_of(2)).expect("not torn"));
+        let mut bytes = [0; 16];
+        let read = segment.reader().cut_attempt(0, CUT, Some(&mut bytes));
+        if read.expect("the cut goes on").is_some() {
+            assert_eq!(value_of(&bytes), 1);
+        }
+        segment.end_cut().expect("no writer has aborted the cut");
+        writer.join();
+        segment.read_into(span, &mut bytes).expect("not torn");
+        assert_eq!(value_of(&bytes), 2);
+    });
+}
+
 /// A cut ends during a write.
 pub(crate) fn cut_ends_during_a_write() {
     let segment = Segment::without_conflicts(1);

@@ -3,6 +3,7 @@
 use std::path::Path;
 use std::sync::{Arc, Mutex, OnceLock};
 
+use crate::areas::AreaLock;
 use crate::export::PageTables;
 use crate::layout::{BLOCK_BYTES, SegmentHeader};
 use crate::map::{Map, Regions};
@@ -15,6 +16,7 @@ use crate::sync::atomic::{AtomicU32, AtomicU64};
 pub(crate) struct Segment {
     pub(crate) map: Arc<Map>,
     pub(crate) shadow: Mutex<Shadow>,
+    pub(crate) areas: AreaLock,
     pub(crate) torn: AtomicU64,
     pub(crate) mutant: Mutant,
     pub(crate) page_tables: OnceLock<Arc<dyn PageTables>>,
@@ -51,6 +53,7 @@ impl Segment {
         Segment {
             map,
             shadow: Mutex::new(Shadow { is_in_use: false }),
+            areas: AreaLock::default(),
             torn: AtomicU64::plain("torn", 0),
             mutant: Mutant::None,
             page_tables: OnceLock::new(),

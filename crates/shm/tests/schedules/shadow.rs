@@ -15,10 +15,13 @@ thread_local!(static IS_ALLOCATED: Cell<bool> = const { Cell::new(false) });
 
 thread_local!(static IS_FULL: Cell<bool> = const { Cell::new(false) });
 
+thread_local!(pub(crate) static WRITERS_YIELD: Cell<bool> = const { Cell::new(false) });
+
 /// Resets the area for a new execution.
 pub(crate) fn clear() {
     IS_ALLOCATED.set(false);
     IS_FULL.set(false);
+    WRITERS_YIELD.set(false);
 }
 
 /// From now on there is no memory for shadow pages.
@@ -46,6 +49,14 @@ impl Segment {
             };
         }
         !IS_FULL.get()
+    }
+
+    pub(crate) fn writers_yield(&self) -> bool {
+        WRITERS_YIELD.get()
+    }
+
+    pub(crate) fn yield_to_snapshot(&self) {
+        crate::sync::yield_now();
     }
 
     pub(crate) fn shadow_full(&self) -> ShmError {

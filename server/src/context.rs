@@ -33,6 +33,7 @@ use crate::outgoing_copy::OutgoingCopy;
 use crate::peers::peer_connect::PeerConnector;
 use crate::preflight::default_connections;
 use crate::replica::Replicas;
+use crate::reservations::Reservations;
 use crate::restore::Restores;
 use crate::session::buffers::Budget;
 use crate::session::progress_records::ProgressRecords;
@@ -65,6 +66,8 @@ pub(crate) struct ServerContext {
     pub(crate) replicas: Option<Arc<Replicas>>,
     /// Serves programs that map the memory. `None` if the memory is replicated.
     pub(crate) pager: Option<Arc<Pager>>,
+    /// `None` unless the segment takes its memory on demand.
+    pub(crate) reservations: Option<Arc<Reservations>>,
     pub(crate) counters: Arc<LiveCounters>,
     pub(crate) budget: Arc<Budget>,
     pub(crate) watchdog: Watchdog,
@@ -194,6 +197,10 @@ impl ServerContext {
         } else {
             None
         };
+        let reservations = pager
+            .as_ref()
+            .filter(|_| segment.is_on_demand())
+            .map(|pager| Reservations::new(&segment, pager));
         let moves = MoveState::new(Arc::clone(&segment));
         let context = MetadataContext {
             moves: Arc::clone(&moves),
@@ -201,6 +208,7 @@ impl ServerContext {
             connections: Arc::clone(&connections),
             replicas: replicas.clone(),
             pager: pager.clone(),
+            reservations: reservations.clone(),
             is_removed,
             on_removed: options.on_removed.clone(),
             on_resized: options.on_resized.clone(),
@@ -243,6 +251,7 @@ impl ServerContext {
                 pager.clone(),
             ),
             pager,
+            reservations,
             moves,
             outgoing: Mutex::default(),
             on_invited: options.on_invited.clone(),
@@ -454,7 +463,9 @@ impl ServerContext {
             .check(request, fence)
             .map_err(DataError::NotExecuted)?;
         if generation.is_none() && request.modifies() && self.replicas.is_none() {
-            self.memory.note_plain_writes(request);
+            self.memory
+                .note_plain_writes(request)
+                .map_err(|error| DataError::NotExecuted(error.into()))?;
         }
         Ok(())
     }

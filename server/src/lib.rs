@@ -144,6 +144,7 @@ mod outgoing_copy;
 mod peers;
 mod preflight;
 mod replica;
+mod reservations;
 mod restore;
 mod server;
 mod session;

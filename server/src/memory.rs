@@ -11,9 +11,10 @@
 use std::sync::Arc;
 
 use mcomp_shm::{
-    BlockError, Execution, NotResumable, Progress, Segment, SegmentWriter, Selection, Span,
-    Staging, StreamError, StreamPosition, Torn,
+    BlockError, Execution, Limiter, Margin, NoMemory, NotResumable, Progress, Segment,
+    SegmentWriter, Selection, Span, Staging, StreamError, StreamPosition, Torn, tightest_capacity,
 };
+use mcomp_wire::memory::{MemoryReport, no_room};
 use mcomp_wire::{
     Access, AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply,
     Corrections, DecodedRanges, Generation, Kind, OutOfRange, Ranges, Request, Resumable, Space,
@@ -103,6 +104,40 @@ impl From<OutOfRange> for RequestError {
     }
 }
 
+impl From<NoMemory> for RequestError {
+    #[cold]
+    fn from(error: NoMemory) -> RequestError {
+        RequestError::new(
+            Status::Full,
+            no_room(error.needed_bytes, &[machine_report()]),
+        )
+    }
+}
+
+/// Describes the memory that this machine has left for an on-demand segment.
+pub(crate) fn machine_report() -> MemoryReport {
+    let machine = mcomp_pager::host_name();
+    let Some(capacity) = tightest_capacity(Margin::Wide) else {
+        let limit = "an unreadable /proc/meminfo".to_owned();
+        return MemoryReport {
+            machine,
+            limit,
+            ..MemoryReport::default()
+        };
+    };
+    MemoryReport {
+        machine,
+        limit: match &capacity.limiter {
+            Limiter::Machine => "its RAM".to_owned(),
+            cgroup => cgroup.to_string(),
+        },
+        limit_bytes: capacity.total_bytes,
+        free_bytes: capacity.free_bytes,
+        room_bytes: capacity.room_for_data(Margin::Wide),
+        reserved_bytes: 0,
+    }
+}
+
 impl DataError {
     /// Appends the body of the error reply to `out`, and counts the rejection. Returns the status,
     /// and whether the request was executed.
@@ -126,30 +161,31 @@ impl Memory {
     }
 
     /// Records which blocks a request without a generation is about to write by plain address, so
-    /// that snapshots never omit them.
+    /// that snapshots never omit them. On demand, this also reserves their memory.
     #[inline]
-    pub(crate) fn note_plain_writes(&self, request: &Request<'_>) {
-        let note = |addr, len| {
+    pub(crate) fn note_plain_writes(&self, request: &Request<'_>) -> Result<(), NoMemory> {
+        let note = |addr, len| match self.span(addr, len) {
+            Ok(span) => self
+                .segment
+                .use_by_address(span.offset() / BLOCK_SIZE..span.end().div_ceil(BLOCK_SIZE)),
             // A range outside of our memory will be rejected when we execute the request.
-            if let Ok(span) = self.span(addr, len) {
-                let blocks = span.offset() / BLOCK_SIZE..span.end().div_ceil(BLOCK_SIZE);
-                self.segment.set_handle_only(blocks, false);
-            }
+            Err(_) => Ok(()),
         };
         match request.access().writes {
             AccessRanges::None => {}
-            AccessRanges::One(addr, len) => note(addr, len),
+            AccessRanges::One(addr, len) => note(addr, len)?,
             AccessRanges::Batch(batch, _) => {
                 for item in batch.items().filter(|item| item.generation.is_none()) {
-                    self.note_plain_writes(&item.request());
+                    self.note_plain_writes(&item.request())?;
                 }
             }
             writes => {
                 for (addr, len) in writes.iter() {
-                    note(addr, len);
+                    note(addr, len)?;
                 }
             }
         }
+        Ok(())
     }
 
     /// Executes a request, counts it and appends the body of its reply to `out`. On error, `out`
@@ -652,6 +688,7 @@ impl Memory {
                 return RequestError::new(Status::Torn, message);
             }
             BlockError::Torn(Torn { block }) => addr(block),
+            BlockError::NoMemory(error) => return error.into(),
             BlockError::Mapped { block } => {
                 let addr = addr(block);
                 let path = self.segment.path().display();
@@ -780,9 +817,9 @@ pub(crate) fn emit_item_result(
     }
 }
 
-/// Turns `Busy` into `Unknown` if the request writes to more than one block or range. `Busy`
-/// promises that nothing was changed, but the request may have modified earlier blocks before it
-/// reached the unavailable one.
+/// Turns `Busy` and `Full` into `Unknown` if the request writes to more than one block or range.
+/// Both promise that nothing was changed, but the request may have modified earlier blocks before
+/// it reached the unavailable one.
 #[cold]
 fn maybe_partial(error: RequestError, request: &Request<'_>) -> RequestError {
     let mut writes = request.access().writes.iter();
@@ -790,7 +827,7 @@ fn maybe_partial(error: RequestError, request: &Request<'_>) -> RequestError {
         |(addr, len): (u64, u64)| addr % mcomp_wire::BLOCK_SIZE + len <= mcomp_wire::BLOCK_SIZE;
     let has_one_part = writes.next().is_none_or(is_in_one_block) && writes.next().is_none();
     match error.status {
-        Status::Busy if !has_one_part => RequestError {
+        Status::Busy | Status::Full if !has_one_part => RequestError {
             status: Status::Unknown,
             ..error
         },

@@ -65,6 +65,7 @@ use crate::move_state::MoveState;
 use crate::options::{OnMoved, OnRemoved, OnResized};
 use crate::peers::peer_connect::PeerConnector;
 use crate::replica::{MetadataAccess, NewOwner, Preparation, Replicas};
+use crate::reservations::Reservations;
 use crate::session::deferred_reply::{DeferredReply, METADATA_TIMEOUT};
 use crate::threads::SpawnThread;
 
@@ -225,6 +226,7 @@ pub(crate) struct MetadataContext {
     pub(crate) connections: Arc<Connections>,
     pub(crate) replicas: Option<Arc<Replicas>>,
     pub(crate) pager: Option<Arc<Pager>>,
+    pub(crate) reservations: Option<Arc<Reservations>>,
     /// See [`OpenLog::is_removed`].
     pub(crate) is_removed: bool,
     pub(crate) moves: Arc<MoveState>,

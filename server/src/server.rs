@@ -20,6 +20,7 @@ use mcomp_wire::{Problem, Role, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
 use crate::error::StartError;
+use crate::memory::RequestError;
 use crate::metadata::{OpenLog, check_noted_version};
 use crate::monitoring::health::ReadyWait;
 use crate::monitoring::http::Http;
@@ -201,6 +202,10 @@ impl Server {
         let cuts = Arc::clone(&self.context.cuts);
         self.threads
             .push(spawn("cut-timer", Box::new(move || cuts.run_timer()))?);
+        if let Some(reservations) = self.context.reservations.clone() {
+            self.threads
+                .push(spawn("reservations", Box::new(move || reservations.run()))?);
+        }
         for (name, listener) in ["accept-unix", "accept-tcp"]
             .into_iter()
             .zip(&self.listeners)
@@ -317,6 +322,9 @@ impl Server {
             pager.stop_waiting();
         }
         self.context.cuts.stop();
+        if let Some(reservations) = &self.context.reservations {
+            reservations.stop();
+        }
         if let Some(replicas) = &self.context.replicas {
             replicas.stop();
         }
@@ -375,7 +383,8 @@ impl Server {
             saved,
             ..
         } = &*self.context;
-        if !segment.has_lost_name() {
+        // A copy of an on-demand segment would fill its holes. Its node daemon holds it anyway.
+        if !segment.has_lost_name() || segment.is_on_demand() {
             return Ok(());
         }
         match segment.keep(cluster, saved)? {
@@ -438,6 +447,7 @@ pub fn segment_spec(config: &Config, id: u32) -> SegmentSpec {
         n: config.n(),
         k_bytes,
         registers: replicas > 1,
+        is_on_demand: config.is_on_demand(),
     }
 }
 
@@ -481,9 +491,14 @@ fn connect_pager_to_metadata(context: &ServerContext) {
         {
             return Err(reason.message);
         }
+        let blocks = spec.blocks().start..spec.blocks().end.min(segment.blocks());
         if !spec.is_allocation {
-            let blocks = spec.blocks();
-            segment.set_handle_only(blocks.start..blocks.end.min(segment.blocks()), false);
+            segment
+                .use_by_address(blocks)
+                .map_err(|error| RequestError::from(error).message)?;
+        } else if !segment.is_reserved(blocks) {
+            // Clients wait for an allocation's memory before they map it.
+            return Err("it was freed".to_owned());
         }
         fences
             .check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)

@@ -77,6 +77,7 @@ impl Checker {
         let k = self.k();
         let n = self.integer("cluster.n", 1..=SERVERS_MAX);
         let replicas = self.replicas();
+        let is_on_demand = self.boolean("cluster.on_demand");
         let servers = self.servers();
         let scan = scan_allowance(k.unwrap_or(0), replicas.unwrap_or(1));
         let snapshot = self.snapshot(scan);
@@ -98,6 +99,7 @@ impl Checker {
             name: name?,
             k: k?,
             replicas: replicas?,
+            is_on_demand: is_on_demand?,
             servers: servers?,
             snapshot: snapshot?,
             metadata: metadata?,

@@ -28,6 +28,7 @@ pub struct Config {
     pub(crate) name: String,
     pub(crate) k: u64,
     pub(crate) replicas: u32,
+    pub(crate) is_on_demand: bool,
     pub(crate) servers: Vec<ServerEntry>,
     pub(crate) snapshot: SnapshotConfig,
     pub(crate) metadata: MetadataConfig,
@@ -289,6 +290,12 @@ impl Config {
     /// How many servers store a copy of each block: 1, 3 or 5.
     pub fn replicas(&self) -> u32 {
         self.replicas
+    }
+
+    /// Whether `k` is only a range of addresses, and the servers take memory as allocations need
+    /// it. That is how a scratch cluster without a size runs.
+    pub fn is_on_demand(&self) -> bool {
+        self.is_on_demand
     }
 
     /// The servers, indexed by ID.

@@ -31,6 +31,7 @@ pub(crate) const KEYS: [ConfigKey; 46] = [
     key("cluster.k", Required),
     key("cluster.n", Required),
     key("cluster.replicas", Text("1")),
+    key("cluster.on_demand", Text("false")),
     key("snapshot.master", Text("0")),
     key("snapshot.every", Text("off")),
     key("snapshot.dir", Text("snapshots")),

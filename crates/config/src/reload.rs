@@ -50,6 +50,7 @@ impl Config {
             name,
             k: self.k,
             replicas: self.replicas,
+            is_on_demand: self.is_on_demand,
             servers,
             shown,
             ..later

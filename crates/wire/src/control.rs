@@ -37,6 +37,7 @@ use uuid::Uuid;
 pub use crate::codec::{decode, encode};
 use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
+use crate::memory::MemoryReport;
 use crate::moves::MoveProgress;
 use crate::versions::VersionRange;
 use crate::{ClusterSize, Problem, Remedy, Role, Supervision};
@@ -249,6 +250,8 @@ pub struct ServerStatus {
     pub allows_plaintext: bool,
     /// The cluster-wide settings that the server runs with.
     pub settings: RunningSettings,
+    /// The memory of a server that takes it on demand. `k` is then only a range of addresses.
+    pub memory: Option<MemoryReport>,
 }
 
 /// The values that a running process uses for the settings that should be the same on all machines.
@@ -1004,7 +1007,8 @@ pub struct AwaitApplied {
     /// replica of that server's blocks, and applies the entry to them on its behalf.
     pub home: Option<u32>,
     /// The addresses that the sender wants to use, or `None` for all. A server with replicated
-    /// memory then doesn't wait for other memory to be zeroed.
+    /// memory then doesn't wait for other memory to be zeroed. A server that takes its memory on
+    /// demand also reserves the allocated parts of the listed ranges, or replies FULL.
     pub within: Option<Vec<Range<u64>>>,
 }
 

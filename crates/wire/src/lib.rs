@@ -67,6 +67,7 @@ pub mod limits;
 pub mod lineage;
 pub mod mapping;
 pub mod members;
+pub mod memory;
 pub mod meta;
 pub mod moves;
 mod placement;

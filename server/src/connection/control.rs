@@ -12,6 +12,7 @@ use serde::de::DeserializeOwned;
 use super::ServedConnection;
 use crate::context::ServerContext;
 use crate::memory::RequestError;
+use crate::reservations::Owner;
 use crate::session::deferred_reply::METADATA_TIMEOUT;
 
 /// Who is at each end of a connection between two servers, as established by IDENTIFY. A disk ID
@@ -195,6 +196,9 @@ impl ServedConnection {
                     }
                     _ => metadata.await_index(index, within, &self.context.moves)?,
                 }
+                if let (Some(reservations), Some(within)) = (&self.context.reservations, within) {
+                    reservations.reserve(within, Owner::Allocations)?;
+                }
                 encode(&())
             }
             Kind::RevocationTime => {
@@ -275,6 +279,13 @@ impl ServedConnection {
                 let message =
                     "only servers themselves join, and report their memory and their disks";
                 return Err(RequestError::new(Status::Denied, message));
+            }
+            Command::Move { .. } | Command::AddServer { .. } | Command::RemoveServer { .. }
+                if self.context.segment.is_on_demand() =>
+            {
+                let message = "a cluster without a size keeps its servers: save it, and resume on \
+                               other machines";
+                return Err(RequestError::new(Status::Invalid, message));
             }
             Command::AddServer { replicas, .. } | Command::RemoveServer { replicas, .. }
                 if replicas != self.context.replica_count() =>

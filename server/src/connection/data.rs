@@ -323,7 +323,8 @@ pub(super) fn execute(
                 }
             ) && request.modifies()
             {
-                context.memory.note_plain_writes(request);
+                // This can't fail, because the admission has reserved the memory.
+                let _ = context.memory.note_plain_writes(request);
             }
             // Some errors count as not executed, so that they aren't cached and the client can
             // resend the request. `Malformed` usually means that a write through the staging buffer

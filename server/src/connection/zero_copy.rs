@@ -71,7 +71,9 @@ impl ServedConnection {
             return None;
         }
         let span = self.context.memory.span(addr, len).ok()?;
-        if self.context.is_exclusive(span) {
+        // Sending from a hole would allocate it.
+        let blocks = self.context.segment.blocks_overlapping(addr..addr + len);
+        if self.context.is_exclusive(span) || !self.context.segment.is_reserved(blocks) {
             return None;
         }
         self.context

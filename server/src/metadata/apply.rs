@@ -33,7 +33,7 @@ use std::time::{Duration, Instant};
 use mcomp_consensus::{PeerMessage, RaftPeer};
 use mcomp_meta::{MemoryEffect, MetadataState};
 use mcomp_pager::{Pager, written_runs};
-use mcomp_shm::Segment;
+use mcomp_shm::{AREA_BYTES, Margin, Segment};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::MappingSpec;
 use mcomp_wire::members::RemovalCheck;
@@ -48,6 +48,7 @@ use super::{DriverEvent, MetadataContext};
 use crate::connections::Connections;
 use crate::move_state::{MoveState, MoveView};
 use crate::replica::{NewOwner, Replicas};
+use crate::reservations::Reservations;
 
 /// Maximum number of queued batches. When the queue is full, the Raft driver blocks (backpressure).
 const QUEUE: usize = 256;
@@ -60,6 +61,10 @@ const STEP_TIME: Duration = Duration::from_millis(5);
 const SHORT_BYTES: u64 = 1 << 20;
 /// Delay before we retry zeroing a range after a failure.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// For how long we don't announce applied entries after a small allocation has found no memory. Its
+/// reply then goes out late and says that it isn't ready, so the client's AWAIT gets the error.
+const SHORTAGE_TIME: Duration = Duration::from_secs(1);
 
 /// The effects of consecutive committed log entries, as the Raft driver passes them to the applier.
 pub(super) struct ApplyBatch {
@@ -145,6 +150,9 @@ pub(super) struct Applier {
     /// `None` if blocks are replicated.
     freed: Option<FreedBlocks>,
     uses: Option<BlockUses>,
+    reservations: Option<Arc<Reservations>>,
+    /// When we last failed to reserve the memory of a small allocation.
+    shortage_at: Option<Instant>,
     removal: RemovalChecker,
     moves: Arc<MoveState>,
     mode: closed::ApplyMode,
@@ -207,6 +215,8 @@ impl Applier {
                 .pager
                 .as_ref()
                 .map(|pager| BlockUses::new(&context.segment, pager)),
+            reservations: context.reservations.clone(),
+            shortage_at: None,
             removal: RemovalChecker::new(id, context, events.clone()),
             moves: Arc::clone(&context.moves),
             mode: closed::ApplyMode::Applying,
@@ -279,6 +289,11 @@ impl Applier {
 
     fn apply_entries(&mut self, batch: ApplyBatch) {
         let applied = self.segment.applied_index(batch.log_id);
+        if let Some(reservations) = &self.reservations
+            && batch.allocated.is_some()
+        {
+            reservations.suspend();
+        }
         let effects = match batch.full_state {
             None => batch.effects,
             Some(state) => {
@@ -314,6 +329,10 @@ impl Applier {
             // When this returns, every request that was admitted under the old fence table has
             // finished.
             self.connections.wait_for_requests(0);
+        }
+        if let Some(reservations) = &self.reservations {
+            let is_current = batch.log_id != 0 && batch.index >= applied;
+            reservations.apply(batch.allocated.as_deref(), &effects, is_current);
         }
         // While a restarted server replays its log, the fence table can be older than the memory:
         // it can list allocations whose memory already belongs to someone else. So we don't accept
@@ -530,6 +549,7 @@ impl Applier {
             match left {
                 Some(0) => {
                     is_awaited = true;
+                    self.reserve_if_small(&range);
                     self.pending.remove(self.turn);
                     self.pass_len -= 1;
                 }
@@ -562,10 +582,33 @@ impl Applier {
         }
         let unprepared = self.replicas.is_some().then(|| self.pending.clone().into());
         self.fences.publish(index, fences_index, unprepared);
+        if self
+            .shortage_at
+            .is_some_and(|at| at.elapsed() < SHORTAGE_TIME)
+        {
+            return;
+        }
         self.applied.set_applied(self.id, index);
         if is_awaited && let Some(leader) = report {
             self.transport
                 .send(vec![(leader, PeerMessage::Applied(index))]);
+        }
+    }
+
+    /// Reserves the memory of a small allocation, so that its client needn't send AWAIT.
+    fn reserve_if_small(&mut self, range: &NewOwner) {
+        if !self.segment.is_on_demand() || range.len > AREA_BYTES {
+            return;
+        }
+        let blocks = self
+            .segment
+            .blocks_overlapping(range.addr..range.addr + range.len);
+        if self
+            .segment
+            .reserve(&[blocks], Margin::Narrow, || false)
+            .is_err()
+        {
+            self.shortage_at = Some(Instant::now());
         }
     }
 
@@ -579,18 +622,22 @@ impl Applier {
             return Some(0);
         }
         let NewOwner { addr, len, .. } = *range;
-        let left = len.saturating_sub(STEP_BYTES);
-        let from = addr + left - self.own.start;
-        let end = addr + len - self.own.start;
         let reason = "it was freed, and has another owner";
-        let bytes = addr - self.own.start..end;
+        let bytes = addr - self.own.start..addr + len - self.own.start;
         if let Some(pager) = &self.pager
-            && let Err(error) = pager.revoke(reason, bytes, |spec| spec.is_allocation)
+            && let Err(error) = pager.revoke(reason, bytes.clone(), |spec| spec.is_allocation)
         {
             return self.zero_later(&error);
         }
+        // Blocks without memory are zero already.
+        let blocks = self.segment.blocks_overlapping(addr..addr + len);
+        let Some(reserved) = self.segment.reserved_ranges(blocks).last() else {
+            return Some(0);
+        };
+        let end = bytes.end.min(reserved.end * BLOCK_SIZE);
+        let from = bytes.start.max(end.saturating_sub(STEP_BYTES));
         match self.zero(from..end) {
-            Ok(()) => Some(left),
+            Ok(()) => Some(from - bytes.start),
             Err(error) => self.zero_later(&*error),
         }
     }
@@ -657,6 +704,7 @@ mod tests {
             spawn,
         );
         let context = MetadataContext {
+            reservations: None,
             segment: Arc::clone(&scratch.segment),
             connections,
             replicas: None,

@@ -11,7 +11,6 @@ use std::sync::Arc;
 use mcomp_meta::MemoryEffect;
 use mcomp_pager::Pager;
 use mcomp_shm::{BlockUse, Segment};
-use mcomp_wire::BLOCK_SIZE;
 
 /// Updates the block flags of one segment. Byte ranges are cluster addresses, not segment offsets.
 pub(super) struct BlockUses {
@@ -31,10 +30,10 @@ impl BlockUses {
     pub(super) fn apply(&self, effect: &MemoryEffect) {
         match *effect {
             MemoryEffect::Zero { addr, len } => {
-                self.allocate(self.own(addr / BLOCK_SIZE..(addr + len).div_ceil(BLOCK_SIZE)))
+                self.allocate(self.segment.blocks_overlapping(addr..addr + len))
             }
             MemoryEffect::Free { addr, len } => {
-                self.free(self.own(addr.div_ceil(BLOCK_SIZE)..(addr + len) / BLOCK_SIZE))
+                self.free(self.segment.blocks_within(addr..addr + len))
             }
             _ => {}
         }
@@ -45,7 +44,7 @@ impl BlockUses {
     pub(super) fn set_allocations(&self, ranges: &[Range<u64>]) {
         let blocks = ranges
             .iter()
-            .map(|bytes| self.own(bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE)));
+            .map(|bytes| self.segment.blocks_overlapping(bytes.clone()));
         let mut allocated: Vec<Range<u64>> = blocks.filter(|blocks| !blocks.is_empty()).collect();
         allocated.sort_unstable_by_key(|blocks| blocks.start);
         let end = self.segment.blocks();
@@ -60,20 +59,26 @@ impl BlockUses {
     /// Records that a restore has written these ranges on behalf of their allocations.
     pub(super) fn set_restored(&self, ranges: &[Range<u64>]) {
         for bytes in ranges {
-            let whole = self.own(bytes.start.div_ceil(BLOCK_SIZE)..bytes.end / BLOCK_SIZE);
+            let whole = self.segment.blocks_within(bytes.clone());
             self.segment.set_handle_only(whole, true);
         }
     }
 
     fn allocate(&self, blocks: Range<u64>) {
-        for block in blocks {
+        for block in self.segment.table_ranges(blocks).flatten() {
             self.segment.set_block_use(block, BlockUse::Allocated);
         }
     }
 
     fn free(&self, blocks: Range<u64>) {
         let mut mapped = None;
-        for block in blocks.filter(|block| self.segment.block_use(*block) == BlockUse::Allocated) {
+        for block in self.segment.table_ranges(blocks).flatten() {
+            // On demand, a block might have had no table yet when it was allocated.
+            let was_allocated = self.segment.block_use(block) == BlockUse::Allocated
+                || (self.segment.is_on_demand() && self.segment.is_handle_only(block));
+            if !was_allocated {
+                continue;
+            }
             // A program that has mapped the block by plain address, rather than through an
             // allocation, can keep storing to it without updating the flags. Such a block might
             // hold live data, so we must not flag it as freed.
@@ -86,12 +91,5 @@ impl BlockUses {
             };
             self.segment.set_block_use(block, block_use);
         }
-    }
-
-    /// Converts cluster-wide block numbers to segment block numbers, clipped to this segment.
-    fn own(&self, blocks: Range<u64>) -> Range<u64> {
-        let first = u64::from(self.segment.server()) * self.segment.blocks();
-        let within = |block: u64| block.saturating_sub(first).min(self.segment.blocks());
-        within(blocks.start)..within(blocks.end)
     }
 }

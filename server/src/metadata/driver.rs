@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use mcomp_consensus::{CommittedBatch, LogState, Node, PersistBatch, TICK_MS};
 use mcomp_meta::{CommandError, CommandKey, CorruptState, MemoryEffect, MetadataCounts};
 use mcomp_moves::Stage;
-use mcomp_shm::{ReplicaState, Segment};
+use mcomp_shm::{AREA_BYTES, ReplicaState, Segment};
 use mcomp_wire::members::MemberState;
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, ConsensusReport,
@@ -932,7 +932,14 @@ impl Driver {
         };
         let own = self.node.peer().server;
         let reports_here = |server: &u32| self.is_leader() || *server == own;
+        let is_on_demand = self.segment.is_on_demand();
         let memory = match &reply.result {
+            // A large allocation gets its memory only through the client's AWAIT.
+            CommandResult::Allocation(allocation)
+                if is_on_demand && allocation.capacity > AREA_BYTES =>
+            {
+                None
+            }
             CommandResult::Allocation(allocation) if is_prepared(reply.index, allocation) => {
                 Some(allocation.servers(self.node.state().space().k()))
             }

@@ -54,7 +54,8 @@ impl FreedBlocks {
             return;
         }
         let whole = bytes.start.div_ceil(BLOCK_SIZE)..bytes.end / BLOCK_SIZE;
-        for block in whole.filter(|block| may_be_poisoned(&self.segment, *block)) {
+        let reserved = self.segment.reserved_ranges(whole).flatten();
+        for block in reserved.filter(|block| may_be_poisoned(&self.segment, *block)) {
             self.watched.insert(block);
             self.next_look = Instant::now();
         }

@@ -22,6 +22,7 @@ use crate::context::ServerContext;
 use crate::metadata::LogStatus;
 use crate::monitoring::pager_health::PagerHealth;
 use crate::peers::backoff::interval_factor;
+use crate::reservations::Reservations;
 
 /// The remedy if we can't connect to a server because our secrets differ.
 const SHARE_SECRET: &str = "give all servers the same secret, and reload them; see \"Other \
@@ -426,6 +427,7 @@ impl ServerContext {
             versions: self.versions,
             allows_plaintext: self.tls.as_ref().is_some_and(|tls| !tls.encrypts()),
             settings: self.settings.clone(),
+            memory: self.reservations.as_deref().map(Reservations::report),
         }
     }
 

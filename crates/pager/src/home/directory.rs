@@ -445,6 +445,24 @@ impl Directory {
         !pager.is_announced && overlap(&self.segment.pager_span(id), blocks)
     }
 
+    /// Returns the block ranges that remote pagers map, or might map if they haven't announced
+    /// their mappings since the server started.
+    pub(crate) fn maybe_mapped(&self) -> Vec<Range<u64>> {
+        let mut ranges = Vec::new();
+        for (id, pager) in &self.state.lock().pagers {
+            if !pager.is_announced {
+                ranges.push(self.segment.pager_span(*id));
+            }
+            // A pager learns of a lazy revocation before its programs can use the mapping again.
+            let live = pager
+                .mappings
+                .values()
+                .filter(|mapping| mapping.revoked_lazily.is_none());
+            ranges.extend(live.map(|mapping| mapping.info.spec.blocks()));
+        }
+        ranges
+    }
+
     /// Whether any remote pager might have a mapping with this tag (an ID that the program chose
     /// for it). We have to assume so while a pager hasn't announced its mappings since the server
     /// started.
@@ -791,7 +809,10 @@ fn pagers_in(segment: &Segment) -> BTreeMap<PagerId, RemotePager> {
     if pagers.is_empty() {
         return pagers;
     }
-    for area in 0..segment.blocks().div_ceil(AREA_BLOCKS) {
+    for area in segment
+        .table_ranges(0..u64::MAX)
+        .flat_map(|blocks| areas::areas_of(&blocks))
+    {
         let holders = blocks_of(segment, area).fold(0, |all, block| all | segment.holders(block));
         for (id, pager) in &mut pagers {
             if (holders >> *id) & 1 == 1 {

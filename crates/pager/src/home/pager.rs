@@ -15,7 +15,7 @@ use std::thread::{Builder, JoinHandle};
 
 use mcomp_coherence::Need;
 use mcomp_net::{KeptListeners, Listener, PeerOrigin};
-use mcomp_shm::Segment;
+use mcomp_shm::{Segment, ShmError};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Attach, MappingSpec, MappingsReport, PagerReport};
 use parking_lot::Mutex;
@@ -319,6 +319,23 @@ impl Pager {
     /// allocation. The ranges can overlap.
     pub fn mapped_by_address(&self) -> Vec<Range<u64>> {
         self.context.directory.mapped_by_address()
+    }
+
+    /// Returns block ranges that cover all mappings on all machines, even those that haven't
+    /// registered with this server process. The ranges can overlap.
+    ///
+    /// # Errors
+    /// Fails if we can't list the file locks of the local mappings.
+    pub fn maybe_mapped(&self) -> Result<Vec<Range<u64>>, ShmError> {
+        let mut ranges = self.context.directory.maybe_mapped();
+        ranges.extend(
+            self.context
+                .segment
+                .mappings()?
+                .into_iter()
+                .map(|mapping| mapping.blocks),
+        );
+        Ok(ranges)
     }
 
     /// Whether a mapping with this tag might still exist on any machine. A tag is an ID that a

@@ -527,8 +527,8 @@ impl ServerLabel {
             }
             Status::Checksum => Error::Corrupt(error),
             // A missing allocation isn't specific to this server, so we leave the server out of the
-            // message.
-            Status::NotFound => Error::Metadata {
+            // message. A lack of memory is the same error for a write as for an allocation.
+            Status::NotFound | Status::Full => Error::Metadata {
                 status,
                 message: error.message,
             },

@@ -10,6 +10,7 @@ mod children;
 mod reference;
 mod renewed_session;
 mod session;
+mod shortage;
 mod soft_reference;
 
 use std::sync::atomic::Ordering::Relaxed;
@@ -174,6 +175,8 @@ impl Cluster {
             // The only server that stores the memory is down, so nobody can read it anyway. The
             // caller still wants to know about the allocation.
             Err((_, Error::Unavailable(_) | Error::Timeout(_))) if self.replicas() == 1 => {}
+            // Its memory was never reserved. The caller must be able to find it and free it.
+            Err((_, error)) if shortage::is_full(&error) => {}
             ready => ready.map_err(|(_, error)| error)?,
         }
         Ok(Some(allocation))

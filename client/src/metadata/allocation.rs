@@ -21,6 +21,7 @@ use mcomp_wire::meta::{
 use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{Kind, Status, control, limits};
 
+use super::shortage::is_full;
 use super::{Lock, MIN_TIMEOUT, Session};
 use crate::cluster::immutable;
 use crate::handle::{Handle, is_immutable};
@@ -94,7 +95,17 @@ impl Session {
     /// [`Status::Full`] if one of them has no space, and with [`Status::Invalid`] if one of them
     /// doesn't exist. With [`AllocationSpec::flexible`], any other free memory is used instead of a
     /// full server. A size above that of the whole cluster fails with [`Status::ExceedsCluster`].
+    ///
+    /// In a cluster that takes its memory on demand, all of this goes by the free memory of the
+    /// servers' machines.
     pub fn allocate(&self, spec: AllocationSpec) -> Result<Allocation, Error> {
+        match self.allocate_once(spec.clone()) {
+            Err(error) => self.retry_by_free_memory(spec, error),
+            allocated => allocated,
+        }
+    }
+
+    pub(super) fn allocate_once(&self, spec: AllocationSpec) -> Result<Allocation, Error> {
         if spec.parts.is_empty() {
             return self.allocate_anywhere(spec);
         }
@@ -115,13 +126,7 @@ impl Session {
         let mut slow = Vec::new();
         loop {
             let result = self.allocation_command(Command::Allocate(spec.clone()));
-            let is_full = matches!(
-                result,
-                Err(Error::Metadata {
-                    status: Status::Full,
-                    ..
-                })
-            );
+            let is_full = result.as_ref().is_err_and(is_full);
             if is_full && ready_timeout == ReadyTimeout::Short && !slow.is_empty() {
                 spec.avoid.retain(|server| !slow.contains(server));
                 ready_timeout = ReadyTimeout::Full;
@@ -343,6 +348,8 @@ impl Session {
     /// - [`Status::Locked`]: the allocation would have to move or shrink, but a program has mapped
     ///   it.
     /// - [`Status::Invalid`]: the allocation is split over several servers, so its size is fixed.
+    /// - [`Status::Full`]: there is no room. If the cluster takes its memory on demand, the
+    ///   allocation might have grown and shrunk again, so open it anew.
     /// - [`Error::Usage`]: the allocation is [immutable](crate::IMMUTABLE).
     pub fn resize(
         &self,
@@ -351,24 +358,50 @@ impl Session {
         generation: Option<u64>,
     ) -> Result<Allocation, Error> {
         let old = self.cluster().query_allocation(&Query::At { addr })?;
-        if let Some(old) = old
-            && is_identified_by(&old, addr, generation)
-            && is_immutable(&old)
+        if let Some(old) = &old
+            && is_identified_by(old, addr, generation)
+            && is_immutable(old)
         {
-            return Err(immutable(&old));
+            return Err(immutable(old));
         }
         match self.allocation_command(Command::Resize {
             addr,
             size,
             generation,
         }) {
-            Ok(allocation) => self.cluster().await_ready(allocation),
+            Ok(allocation) => self.await_resized(allocation, old.map(|old| old.size)),
             Err(Error::Metadata {
                 status: Status::Full,
                 ..
             }) => self.move_allocation(addr, size, generation),
             Err(error) => Err(error),
         }
+    }
+
+    /// Waits for the memory of an allocation that was resized in place. If its machine has none
+    /// left, the allocation returns to its `old_size`.
+    fn await_resized(
+        &self,
+        mut allocation: Allocation,
+        old_size: Option<u64>,
+    ) -> Result<Allocation, Error> {
+        let cluster = self.cluster();
+        let Err((server, error)) = cluster.await_memory(&mut allocation, ReadyTimeout::Full) else {
+            return Ok(allocation);
+        };
+        if is_full(&error)
+            && let Some(size) = old_size
+        {
+            let shrink = Command::Resize {
+                addr: allocation.addr,
+                size,
+                generation: Some(allocation.generation),
+            };
+            if self.command(shrink).is_ok() {
+                return Err(error);
+            }
+        }
+        Err(cluster.listed_pool(server)?.label().partly_done(error))
     }
 
     /// Allocates `size` bytes elsewhere, copies the contents, and replaces the old allocation.
@@ -641,7 +674,11 @@ impl Cluster {
         // thread's allocation.
         let single_flight = &self.metadata_pool().ready[server as usize];
         let ready = if zeroing.is_zero() {
-            single_flight.wait(index, addresses_of(allocation), self.cancellation(), ask)
+            match single_flight.wait(index, addresses_of(allocation), self.cancellation(), ask) {
+                // It might be another thread's allocation that doesn't fit.
+                Err(error) if is_full(&error) => ask(own()),
+                shared => shared,
+            }
         } else {
             ask(own())
         };

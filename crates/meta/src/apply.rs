@@ -326,6 +326,7 @@ impl MetadataState {
                 parties,
                 wait_ms,
             } => self.arrive(id, name, parties, wait_ms, context),
+            Command::Reclaim => Ok(Some(self.reclaim_all(context))),
             Command::FreeOrphans => Ok(Some(self.free_orphans(context))),
             Command::ReplaceAllocations {
                 part,

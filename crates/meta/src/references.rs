@@ -171,6 +171,13 @@ impl MetadataState {
         }
     }
 
+    /// Reclaims all freed allocations that only soft references keep alive.
+    pub(crate) fn reclaim_all(&mut self, context: &mut ApplyContext) -> CommandResult {
+        let addrs: Vec<u64> = self.reclaimable().iter().map(|runs| runs[0].addr).collect();
+        self.revoke_soft_references(&addrs, context);
+        CommandResult::Done
+    }
+
     /// Makes room for a request by reclaiming freed allocations that only soft references keep
     /// alive. `fits` reports whether the request would now succeed. If it would fail even after
     /// reclaiming all of them, we revoke no references.

@@ -456,6 +456,9 @@ pub enum Command {
         /// resent copy can't free newer children.
         first: u64,
     },
+    /// Revokes the soft references that are all that keeps a freed allocation alive. An allocation
+    /// does that by itself if it lacks addresses, but the log doesn't know of a lack of memory.
+    Reclaim,
 }
 
 /// What a [`Command::ReportMemory`] does if the server has lost the segment that is on record.

@@ -41,6 +41,20 @@ pub fn divide(space: Space, size: u64, free: &[u64]) -> Option<Vec<u64>> {
     Some(shares)
 }
 
+/// Like [`divide`], but returns the [parts](crate::meta::AllocationSpec::parts) of an allocation.
+pub fn even_parts(space: Space, size: u64, free: &[u64]) -> Option<Vec<(u32, u64)>> {
+    let mut parts = Vec::new();
+    let mut left = size;
+    for (server, share) in (0..).zip(divide(space, size, free)?) {
+        let bytes = share.min(left);
+        if bytes > 0 {
+            parts.push((server, bytes));
+            left -= bytes;
+        }
+    }
+    Some(parts)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -146,7 +146,7 @@ fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u64) -> Opti
             parts = vec![(emptiest(&free), size)];
         }
         if free_after(&parts, &free, headroom).is_none() {
-            parts = even_parts(space, size, &free)?;
+            parts = shares::even_parts(space, size, &free)?;
         }
         free = free_after(&parts, &free, 0)?;
         for member in members {
@@ -253,20 +253,6 @@ fn total_capacity(units: &[Unit]) -> u64 {
         .iter()
         .map(|unit| unit.size.next_multiple_of(BLOCK_SIZE))
         .sum()
-}
-
-/// Divides `size` bytes among the servers, if they have enough `free` bytes.
-fn even_parts(space: Space, size: u64, free: &[u64]) -> Option<Parts> {
-    let mut parts = Vec::new();
-    let mut left = size;
-    for (server, share) in (0..).zip(shares::divide(space, size, free)?) {
-        let bytes = share.min(left);
-        if bytes > 0 {
-            parts.push((server, bytes));
-            left -= bytes;
-        }
-    }
-    Some(parts)
 }
 
 fn emptiest(free: &[u64]) -> u32 {

@@ -15,10 +15,11 @@ use crate::consistency::check_consistency;
 use crate::duration::format_duration;
 use crate::endpoint::HostPort;
 use crate::error::ConfigProblem;
-use crate::keys::SECRET_FILE_KEY;
+use crate::keys::{ON_DEMAND, SECRET_FILE_KEY};
 use crate::origin::{EffectiveValue, Origin, Value};
 use crate::raw::{RawConfig, RawEntry};
 use crate::scalar::{Scalar, ValueError};
+use crate::scratch::{ON_DEMAND_K, is_scratch_name};
 use crate::size::BLOCK_BYTES;
 use crate::store::{StoreEndpoint, is_bucket_name, is_plain};
 
@@ -77,9 +78,20 @@ impl Checker {
         let k = self.k();
         let n = self.integer("cluster.n", 1..=SERVERS_MAX);
         let replicas = self.replicas();
-        let is_on_demand = self.boolean("cluster.on_demand");
+        let is_on_demand = self.on_demand(name.as_deref(), replicas);
         let servers = self.servers();
-        let scan = scan_allowance(k.unwrap_or(0), replicas.unwrap_or(1));
+        let mut scanned_bytes = k.unwrap_or(0);
+        if is_on_demand == Some(true) {
+            // A scan skips unused addresses, and `mcomp scratch` sets `snapshot.hold_max` from the
+            // machines' memory. Clients can sit out that pause anyway, except on a huge machine.
+            scanned_bytes = scanned_bytes.saturating_sub(ON_DEMAND_K);
+            // No server ever runs out of addresses, so packing would use only the first machine.
+            if self.is_default("metadata.placement") {
+                self.raw
+                    .set_untyped("metadata.placement", "spread", Origin::Default);
+            }
+        }
+        let scan = scan_allowance(scanned_bytes, replicas.unwrap_or(1));
         let snapshot = self.snapshot(scan);
         let metadata = self.metadata();
         let limits = self.limits();
@@ -119,6 +131,18 @@ impl Checker {
             is_bundle: self.raw.is_bundle,
             seeds: Vec::new(),
         })
+    }
+
+    fn on_demand(&mut self, name: Option<&str>, replicas: Option<u32>) -> Option<bool> {
+        let Some(entry) = self.raw.entries.get(ON_DEMAND.dotted).cloned() else {
+            return Some(false);
+        };
+        if !is_scratch_name(name?) || replicas? > 1 {
+            let text = "is only for scratch clusters without replicas: remove it";
+            self.raw.reject(ON_DEMAND.dotted, &entry, text);
+            return None;
+        }
+        self.boolean(ON_DEMAND.dotted)
     }
 
     fn name(&mut self) -> Option<String> {

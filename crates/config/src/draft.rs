@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use std::fmt::{self, Write};
 
 use crate::config::{Config, ServerEntry};
-use crate::keys::{self, KEYS};
+use crate::keys::{self, KEYS, ON_DEMAND};
 use crate::scalar::Scalar;
 
 const N: &str = "cluster.n";
@@ -63,7 +63,8 @@ impl Draft {
 
     fn write_section(&self, f: &mut fmt::Formatter<'_>, section: &str) -> fmt::Result {
         let mut lines = String::new();
-        for key in KEYS.iter().filter(|key| key.section() == section) {
+        let keys = KEYS.iter().chain([&ON_DEMAND]);
+        for key in keys.filter(|key| key.section() == section) {
             let value = match self.values.get(key.dotted) {
                 _ if key.dotted == N => self.servers.len().to_string(),
                 Some(Scalar::Text(text)) => quoted(text),

@@ -31,7 +31,6 @@ pub(crate) const KEYS: [ConfigKey; 46] = [
     key("cluster.k", Required),
     key("cluster.n", Required),
     key("cluster.replicas", Text("1")),
-    key("cluster.on_demand", Text("false")),
     key("snapshot.master", Text("0")),
     key("snapshot.every", Text("off")),
     key("snapshot.dir", Text("snapshots")),
@@ -76,6 +75,10 @@ pub(crate) const KEYS: [ConfigKey; 46] = [
     key("trace.slow_request", Text("off")),
 ];
 
+/// The key with which `mcomp scratch` marks a cluster that takes its memory on demand. It isn't a
+/// setting, so we never list or suggest it, and it has no environment variable.
+pub(crate) const ON_DEMAND: ConfigKey = key("cluster.on_demand", Absent);
+
 const fn key(dotted: &'static str, default: Fallback) -> ConfigKey {
     ConfigKey { dotted, default }
 }
@@ -116,7 +119,7 @@ pub(crate) fn sections() -> Vec<&'static str> {
 
 pub(crate) fn find(section: &str, name: &str) -> Option<&'static ConfigKey> {
     let is_it = |key: &&ConfigKey| key.section() == section && key.name() == name;
-    KEYS.iter().find(is_it)
+    KEYS.iter().chain([&ON_DEMAND]).find(is_it)
 }
 
 /// Returns the error message for an unknown key. It suggests a similarly spelled key in this

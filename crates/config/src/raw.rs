@@ -151,7 +151,7 @@ impl RawConfig {
         }
     }
 
-    fn set_untyped(&mut self, dotted: &'static str, text: &str, origin: Origin) {
+    pub(crate) fn set_untyped(&mut self, dotted: &'static str, text: &str, origin: Origin) {
         let entry = RawEntry {
             value: Scalar::Untyped(text.into()),
             origin,

@@ -15,6 +15,8 @@ pub const SCRATCH_DIGITS: usize = 12;
 /// The file in a scratch cluster's folder that its node daemons keep locked. Don't rename it: a
 /// build that looks for another name would take a running cluster for dead and delete it.
 pub const SCRATCH_LOCK_FILE: &str = "guards";
+/// The usual `k` of a scratch cluster that takes its memory on demand.
+pub const ON_DEMAND_K: u64 = 1 << 40;
 
 const SHM: &str = "/dev/shm";
 const FOLDER_PREFIX: &str = "mcomp-";

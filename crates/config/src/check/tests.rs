@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use proptest::prelude::*;
 
-use crate::{Checksum, Config, ConfigError, Origin, Overrides, Value};
+use crate::{AllocationPolicy, Checksum, Config, ConfigError, Origin, Overrides, Value};
 
 const SAMPLE: &str = include_str!("../../../../mcomp.cfg");
 
@@ -73,6 +73,23 @@ fn the_sample_shows_every_key_with_its_default() {
         if default.value != Value::Null && !shown.key.ends_with("http") {
             assert_eq!(shown.value, default.value, "{}", shown.key);
         }
+    }
+}
+
+#[test]
+fn only_scratch_clusters_without_replicas_take_memory_on_demand() {
+    let cluster = "name = 'scratch-0123456789ab'\nk = '1024GiB'\nn = 2\non_demand = true";
+    let config = parse_two(cluster, "").unwrap();
+    assert!(config.is_on_demand());
+    assert_eq!(config.client().timeout, Duration::from_secs(30));
+    assert_eq!(config.metadata().placement, AllocationPolicy::Spread);
+    let packed = parse_two(cluster, "[metadata]\nplacement = 'pack'").unwrap();
+    assert_eq!(packed.metadata().placement, AllocationPolicy::Pack);
+
+    let permanent = cluster.replace("scratch-", "grid-");
+    let replicated = format!("{cluster}\nreplicas = 3");
+    for cluster in [permanent, replicated] {
+        assert_rejected(parse_two(&cluster, ""), "is only for scratch clusters");
     }
 }
 

@@ -383,7 +383,7 @@ impl Server {
             saved,
             ..
         } = &*self.context;
-        // A copy of an on-demand segment would fill its holes. Its node daemon holds it anyway.
+        // A copy of an on-demand segment would fill its holes. We have reported it as stranded.
         if !segment.has_lost_name() || segment.is_on_demand() {
             return Ok(());
         }

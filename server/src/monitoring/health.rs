@@ -317,6 +317,13 @@ impl ServerContext {
         }
         let path = self.segment.path().display();
         let text = format!("the segment {path} was removed or replaced: a kill loses the memory");
+        if self.segment.is_on_demand() {
+            return Some(Problem::new(
+                ProblemKind::SegmentStranded,
+                format!("{text}, and so does a restart"),
+                Remedy::plain("keep this server running until the job has saved or ended"),
+            ));
+        }
         let stranded = |reason: &str, remedy| {
             let effect = if self.saved.has_room_for(&self.segment) {
                 "a stop saves it on disk, but the next start may fail"

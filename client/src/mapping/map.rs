@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_net::{boot_time, own_user};
 use mcomp_pager::{Backing, CacheId, MapError, MapOptions, MappedMemory, Source};
-use mcomp_shm::{MoveStage, SegmentReader, segment_file, segment_path};
+use mcomp_shm::{MoveStage, SegmentReader, anonymous, segment_file, segment_path};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::MappingSpec;
 use mcomp_wire::{BLOCK_SIZE, Kind, ServerRange};
@@ -583,6 +583,18 @@ impl Cluster {
         has_changed
     }
 
+    /// Whether a source's segment is on this machine, but held by a process that we can't see.
+    fn has_hidden_segment(&self, sources: &[Source]) -> bool {
+        sources.iter().any(|source| {
+            let Backing::Cache { id, .. } = source.backing else {
+                return false;
+            };
+            let pool = self.pool(id.server);
+            let path = segment_path(&pool.options().cluster, id.server);
+            anonymous::is_link(&path) && anonymous::metadata(&path).is_err()
+        })
+    }
+
     /// Retries `map` until a pager answers or the timeout expires. If the mapping needs a pager's
     /// cache and no pager is running, this starts one.
     fn with_pager(
@@ -604,6 +616,9 @@ impl Cluster {
                     if error.kind() == ErrorKind::WouldBlock && start.has_time() =>
                 {
                     self.cancellation().sleep(RETRY_DELAY)?;
+                }
+                Err(error) if error.is_no_userfault() && self.has_hidden_segment(sources) => {
+                    return Err(MapError::HiddenSegment(Box::new(error)).into());
                 }
                 mapped => return Ok(mapped?),
             }

@@ -29,6 +29,13 @@ pub enum MapError {
          and release mode work without it ({0})"
     )]
     Kernel(io::Error),
+    /// We only need userfaultfd(2) because we can't open a local server's anonymous segment.
+    #[error(
+        "the server's memory is hidden from this program, as in another PID namespace: start the \
+         scratch cluster with a size= (--size) that fits into /dev/shm twice. Mapping it through a \
+         pager has failed too: {0}"
+    )]
+    HiddenSegment(Box<MapError>),
     /// This machine's pages aren't the size of a block.
     #[error(
         "this machine has pages of {bytes} bytes, but mappings and `mcomp run` need 4096: use a \
@@ -93,7 +100,10 @@ impl MapError {
     /// Whether the error means that this process can't use userfaultfd(2) at all, so that only
     /// [`UserfaultLevel::Plain`](mcomp_wire::mapping::UserfaultLevel::Plain) mappings are possible.
     pub fn is_no_userfault(&self) -> bool {
-        matches!(self, MapError::NotPermitted(_) | MapError::Kernel(_))
+        matches!(
+            self,
+            MapError::NotPermitted(_) | MapError::Kernel(_) | MapError::HiddenSegment(_)
+        )
     }
 
     pub(crate) fn io(action: &'static str) -> impl Fn(io::Error) -> MapError {

@@ -27,7 +27,7 @@ use mcomp_config::{
 };
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_net::{AtomicFile, LostServers, own_user};
-use mcomp_shm::{AnonymousFile, segment_path};
+use mcomp_shm::{AnonymousFile, SegmentSpec, segment_path};
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
 use rustix::process::{FlockType, Signal, fcntl_getlk, kill_process};
 
@@ -283,11 +283,13 @@ impl Presence {
     }
 
     /// Records which servers this node daemon runs, so that their segments are deleted when it
-    /// leaves, even if other node daemons stay on the machine. If /dev/shm is too small for
-    /// segments of `segment_bytes` each, we hold them as anonymous files.
-    pub(crate) fn set_servers(&mut self, ids: &[u32], segment_bytes: u64) -> Result<(), Error> {
+    /// leaves, even if other node daemons stay on the machine. We hold segments like `spec` as
+    /// anonymous files if /dev/shm is too small for them. We always do so for on-demand segments,
+    /// because touching one of their holes would raise SIGBUS while /dev/shm is full.
+    pub(crate) fn set_servers(&mut self, ids: &[u32], spec: &SegmentSpec) -> Result<(), Error> {
         self.servers = ids.to_vec();
-        if AnonymousFile::is_needed(segment_bytes.saturating_mul(ids.len() as u64)) {
+        let total_bytes = spec.sizes()?.start_bytes.saturating_mul(ids.len() as u64);
+        if spec.is_on_demand || AnonymousFile::is_needed(total_bytes) {
             for id in ids {
                 let path = segment_path(&self.folder.cluster, *id);
                 self.anonymous.push(AnonymousFile::hold(path)?);

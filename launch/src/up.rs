@@ -180,7 +180,9 @@ fn launch(config: &Config, child_flags: &[OsString], messages: Messages) -> Resu
 }
 
 fn ready_timeout(processes: &LocalProcesses<'_>) -> Duration {
-    let gib = u32::try_from(processes.memory_bytes() >> 30).unwrap_or(u32::MAX);
+    // With memory on demand, the servers have far more addresses than the machine has memory.
+    let machine_bytes = mcomp_shm::machine_bytes().unwrap_or(u64::MAX);
+    let gib = u32::try_from(processes.memory_bytes().min(machine_bytes) >> 30).unwrap_or(u32::MAX);
     READY_TIMEOUT + READY_TIMEOUT_PER_GIB.saturating_mul(gib)
 }
 

@@ -34,7 +34,7 @@ def pytest_runtest_makereport():
 
 @pytest.fixture(scope="session", autouse=True)
 def cluster():
-    with mcomp.scratch() as cluster:
+    with mcomp.scratch(servers=3) as cluster:
         yield cluster
 
 

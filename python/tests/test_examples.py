@@ -28,7 +28,7 @@ def test_the_notebook(tmp_path, monkeypatch):
     shown = [output.data for output in outputs if any(output.get("data", {}).values())]
     status, array, doubled, of_worker = shown
     assert (
-        status["text/html"].count("<td>serving</td>") == status["text/plain"].count("serving") == 3
+        status["text/html"].count("<td>serving</td>") == status["text/plain"].count("serving") == 1
     )
     assert "<td>(1000, 1000)</td>" in array["text/html"]
     assert re.fullmatch(

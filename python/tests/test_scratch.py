@@ -374,8 +374,8 @@ def test_a_requeued_job_prefers_its_own_snapshots_to_those_that_it_began_with(tm
         with mcomp.scratch(1, resume=base, snapshots=tmp_path / "own"):
             assert mcomp.get("step") == step
             mcomp.put("step", step + 1, replace=True)
-            # One server has taken over the free memory of four.
-            mcomp.raw.free(mcomp.raw.alloc(79 << 20))
+            # The size of the first cluster is no limit.
+            mcomp.raw.free(mcomp.raw.alloc(81 << 20))
 
 
 BLOCK_THE_FOLDER = """

@@ -35,7 +35,7 @@ terminated, and the exit code is 69.
 
 Examples:
   mcomp scratch -- sh -c 'mcomp write 0 hello && mcomp read 0 5'
-  mcomp scratch --on slurm --size 8GiB -- srun ./simulate
+  mcomp scratch --on slurm -- srun ./simulate
   mcomp scratch --on slurm --interface ib0 --resume saved -- srun ./simulate
   mcomp scratch --on a,b,c --launcher blaunch --replicas 3 -- ./job.sh")]
 pub(crate) struct ScratchArgs {
@@ -50,10 +50,11 @@ pub(crate) struct ScratchArgs {
     /// Network interface for the servers, such as ib0 [default: the one that reaches the machine]
     #[arg(long, value_name = "NAME")]
     pub(crate) interface: Option<String>,
-    /// Number of servers [default: one per machine with --on, otherwise 3]
+    /// Number of servers [default: one per machine; without --on, one per replica]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) servers: Option<u32>,
-    /// Memory per server [default: 64MiB; less if memory is short, more if --resume needs it]
+    /// Memory that each server reserves at its start [default: take it as allocations need it; with
+    /// --replicas, about 64MiB]
     #[arg(long, value_name = "SIZE", value_parser = value::size)]
     pub(crate) size: Option<u64>,
     /// Copies of each block: 1, 3 or 5

@@ -133,7 +133,7 @@ pub use export::{MissingProgram, PageTables};
 pub use file::anonymous::{self, AnonymousFile};
 pub use file::object::FileId;
 pub use file::preflight::{
-    Capacity, Limiter, Margin, capacities, cgroups, free_memory, memory_capacities,
+    Capacity, Limiter, Margin, capacities, cgroups, free_memory, machine_bytes, memory_capacities,
     tightest_capacity,
 };
 pub use gate::MemoryState;
@@ -149,6 +149,7 @@ pub use lifecycle::purge::{
     PurgeOutcome, PurgeResult, SegmentInfo, free_pages, list, purge, purge_those,
 };
 pub use lifecycle::saved::SavedMemory;
+pub use map::max_on_demand_k;
 pub use mapping::mapping_lock::{DataFile, LockedMapping};
 pub use mcomp_moves::Stage as MoveStage;
 pub use mcomp_mutant::mutant;

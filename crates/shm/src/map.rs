@@ -17,11 +17,45 @@ use std::sync::atomic::Ordering::Relaxed;
 
 use rustix::io::Errno;
 use rustix::mm::{self, Advice, MapFlags, MprotectFlags, ProtFlags};
+use rustix::process::{Resource, getrlimit};
 
 use crate::layout::{
-    BLOCK_BYTES, BlockEntry, ENTRY_BYTES, PROGRESS_BYTES, ProgressRecord, REGISTER_BYTES,
-    RedoRecord, Regions, SLOT_RECORD_BYTES, SegmentHeader,
+    AREA_BYTES, BLOCK_BYTES, BlockEntry, ENTRY_BYTES, K_MAX_BYTES, PROGRESS_BYTES, ProgressRecord,
+    REGISTER_BYTES, RedoRecord, Regions, SLOT_COUNT, SLOT_RECORD_BYTES, SegmentHeader,
 };
+
+/// Returns the largest power of two that `count` on-demand segments can have as their `k`, under
+/// this process's limits on file sizes and addresses. The result is at least one area.
+///
+/// A client maps all segments of its machine. They get at most a third of its addresses, because it
+/// needs as many again to map their arrays, and some for its own memory.
+pub fn max_on_demand_k(count: u64) -> u64 {
+    // We don't try this limit out, because exceeding it raises SIGXFSZ.
+    let max_file_bytes = getrlimit(Resource::Fsize).current.unwrap_or(u64::MAX);
+    let fits = |regions: Regions| {
+        regions.file_bytes <= max_file_bytes
+            && has_addresses(regions.shadow_offset.saturating_mul(3 * count))
+    };
+    let mut k = K_MAX_BYTES;
+    while k > AREA_BYTES && !Regions::new(k, SLOT_COUNT, BLOCK_BYTES as u32, true).is_some_and(fits)
+    {
+        k /= 2;
+    }
+    k
+}
+
+/// Whether this process could map so many bytes, which depends on `ulimit -v`, the processor and
+/// the kernel's configuration.
+fn has_addresses(len_bytes: u64) -> bool {
+    let len_bytes = len_bytes as usize;
+    let flags = MapFlags::PRIVATE | MapFlags::NORESERVE;
+    // SAFETY: the kernel chooses an unused address, and we unmap only what we have just mapped.
+    unsafe {
+        mm::mmap_anonymous(std::ptr::null_mut(), len_bytes, ProtFlags::empty(), flags)
+            .and_then(|base| mm::munmap(base, len_bytes))
+            .is_ok()
+    }
+}
 
 /// Whether a segment is mapped writably.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -80,6 +80,8 @@ pub(super) enum DaemonMessage {
         probe_port: u16,
         /// The tightest limit on the machine's memory, if there is any.
         free_memory: Option<FreeMemory>,
+        /// `None` if the machine has no servers, or if they can't take their memory on demand.
+        on_demand: Option<OnDemandLimits>,
     },
     /// How much memory the starting servers have so far. This is not a reply to a request.
     Allocated {
@@ -112,6 +114,15 @@ pub(super) struct FreeMemory {
     pub(super) bytes: u64,
     /// The name of the limit, such as a memory cgroup.
     pub(super) limit: String,
+}
+
+/// What limits a machine's servers if they take their memory on demand.
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(super) struct OnDemandLimits {
+    /// All memory of the machine, whether or not it is free.
+    pub(super) machine_bytes: u64,
+    /// The largest range of addresses that each server can have.
+    pub(super) max_k: u64,
 }
 
 /// The sending half of a connection.

@@ -474,9 +474,16 @@ impl Controller {
         Ok((endpoints, probe_addresses))
     }
 
-    /// Checks that the servers fit into the free memory that each node daemon has reported. If the
-    /// user didn't choose the servers' memory size, we reduce it as needed.
+    /// Chooses the servers' size unless the user did, and checks that they fit into the free memory
+    /// that each node daemon has reported.
     fn fit_size(&mut self) -> Result<(), Error> {
+        let mut limits = Vec::new();
+        for node_daemon in &self.node_daemons {
+            if let Some(DaemonMessage::Prepared { on_demand, .. }) = node_daemon.report {
+                limits.extend(on_demand);
+            }
+        }
+        self.plan.choose_memory(&limits)?;
         for (at, node_daemon) in self.node_daemons.iter().enumerate() {
             if let Some(DaemonMessage::Prepared {
                 free_memory: Some(free),

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::{Config, Overrides};
 use mcomp_net::auth::Keyring;
 use mcomp_server::segment_spec;
+use mcomp_shm::AnonymousFile;
 use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::fs::{AtFlags, statat};
@@ -26,7 +27,8 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use super::addresses::{self, ReservedPort};
 use super::batch::{self, Sigterm};
 use super::channel::{
-    Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, Outgoing, SigtermScope,
+    Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, OnDemandLimits, Outgoing,
+    SigtermScope,
 };
 use super::client_node::{self, NodeDaemonEnd};
 use super::launch_spec::{self, LaunchSpec, Launcher};
@@ -223,6 +225,7 @@ fn serve(
         probe_port,
         ports: reserved.iter().map(|reserved| reserved.port).collect(),
         free_memory: free_memory(),
+        on_demand: on_demand_limits(ports as u64 / 2),
     })?;
 
     let Some(ControllerMessage::Start {
@@ -237,7 +240,7 @@ fn serve(
     for id in &ids {
         config.server(*id)?;
     }
-    presence.set_servers(&ids, segment_spec(&config, 0).sizes()?.start_bytes)?;
+    presence.set_servers(&ids, &segment_spec(&config, 0))?;
     presence.hold_metadata(&config)?;
     presence.configure(keyring, &text)?;
     if ids.contains(&config.snapshot().master) {
@@ -315,6 +318,17 @@ fn free_memory() -> Option<FreeMemory> {
     Some(FreeMemory {
         bytes: tightest.free_bytes,
         limit: tightest.limiter.to_string(),
+    })
+}
+
+/// Returns the limits for this many servers, which inherit our resource limits.
+fn on_demand_limits(servers: u64) -> Option<OnDemandLimits> {
+    if servers == 0 || !AnonymousFile::is_supported() {
+        return None;
+    }
+    Some(OnDemandLimits {
+        machine_bytes: mcomp_shm::machine_bytes()?,
+        max_k: mcomp_shm::max_on_demand_k(servers),
     })
 }
 

@@ -21,9 +21,10 @@ pub struct ScratchOptions {
     pub interface: Option<String>,
     /// Whether to avoid loopback addresses, because workers on other machines will join.
     pub remote_workers: bool,
-    /// The number of servers. The default is one per machine, or three on this machine.
+    /// The number of servers. The default is one per machine, or one per replica on this machine.
     pub servers: Option<u32>,
-    /// The memory per server, in bytes. The default depends on the free memory and on `resume`.
+    /// The memory per server, in bytes. By default, the servers take memory on demand, unless
+    /// there are replicas.
     pub size: Option<u64>,
     /// The number of copies of each block. The default is 1.
     pub replicas: Option<u32>,

@@ -6,23 +6,26 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::Path;
 
-use mcomp_config::{Config, ConfigError, Overrides, format_size};
+use mcomp_config::{Config, ConfigError, ON_DEMAND_K, Overrides, format_size, parse_size};
 use mcomp_server::segment_spec;
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME};
 use mcomp_wire::timeouts::scan_allowance;
 
-use super::channel::FreeMemory;
+use super::channel::{FreeMemory, OnDemandLimits};
 use super::launch_spec::Network;
 use super::options::ScratchOptions;
 use super::snapshots::Snapshots;
 use crate::Error;
 use crate::scratch_folder::ScratchFolder;
 
-/// Default number of servers when the whole cluster runs on this machine.
-const LOCAL_SERVERS: u32 = 3;
+/// The largest valid number of replicas.
+const MAX_REPLICAS: u32 = 5;
+
+/// Lets tests choose the `k` of a cluster that takes its memory on demand.
+const TEST_K_VARIABLE: &str = "MCOMP_TEST_K";
 
 const MIB: u64 = 1 << 20;
-/// Default memory per server.
+/// Default memory per server, in a cluster that can't take its memory on demand.
 const DEFAULT_SIZE: u64 = 64 * MIB;
 /// The private memory of an idle server and its snapshot process, plus the metadata files.
 const PROCESS_BYTES: u64 = 10 * MIB;
@@ -32,6 +35,17 @@ const BUFFER_BYTES: u64 = 48 * MIB;
 /// The addresses of a server and its snapshot process, in that order.
 pub(super) type Endpoints = [SocketAddr; 2];
 
+/// When the servers take their memory.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Memory {
+    /// We don't know yet whether all machines support [`Memory::OnDemand`].
+    Undecided,
+    /// They reserve all of it when they start.
+    AtStart,
+    /// They take it as allocations need it. No machine has more than `machine_bytes`.
+    OnDemand { machine_bytes: u64 },
+}
+
 /// All settings of a scratch cluster except for the addresses, which are only known once ports have
 /// been reserved. Machines are identified by index: first the ones that the user asked for, and
 /// then the controller's own.
@@ -40,6 +54,8 @@ pub(super) struct ScratchPlan {
     pub(super) servers: u32,
     /// Servers are assigned round-robin to this many machines, starting at index 0.
     hosts: usize,
+    memory: Memory,
+    /// The `k` of mcomp.cfg.
     size_bytes: u64,
     /// The smallest size to which we can reduce `size_bytes` on a machine that is short of memory.
     min_size_bytes: u64,
@@ -61,8 +77,9 @@ impl ScratchPlan {
         snapshots: Snapshots,
     ) -> Result<ScratchPlan, Error> {
         let folder = ScratchFolder::random()?;
+        let replicas = options.replicas.unwrap_or(1);
         let servers = options.servers.unwrap_or(if launched == 0 {
-            LOCAL_SERVERS
+            replicas.clamp(1, MAX_REPLICAS)
         } else {
             launched as u32
         });
@@ -85,13 +102,19 @@ impl ScratchPlan {
             None => Network::OfLauncher,
         };
         let sizes = acceptable_sizes(options.size, servers, &snapshots)?;
+        let memory = if options.size.is_none() && replicas == 1 {
+            Memory::Undecided
+        } else {
+            Memory::AtStart
+        };
         let plan = ScratchPlan {
             folder,
             servers,
             hosts: launched.max(1),
+            memory,
             size_bytes: *sizes.end(),
             min_size_bytes: *sizes.start(),
-            replicas: options.replicas.unwrap_or(1),
+            replicas,
             encrypt: !options.no_encrypt,
             network,
             snapshots,
@@ -109,6 +132,48 @@ impl ScratchPlan {
         };
         let placeholders: Vec<Endpoints> = (0..self.servers as u16).map(placeholder).collect();
         self.parse(&self.text(&placeholders, 0))
+    }
+
+    /// Lets the servers take their memory on demand, unless the user has chosen a size or replicas.
+    /// `limits` come from the machines with servers that support this. If one of them doesn't, the
+    /// servers reserve the default size.
+    pub(super) fn choose_memory(&mut self, limits: &[OnDemandLimits]) -> Result<(), Error> {
+        if self.memory != Memory::Undecided || limits.len() < self.machines_with_servers() {
+            self.memory = Memory::AtStart;
+            return Ok(());
+        }
+        let mut machine_bytes = 0;
+        let mut max_k = u64::MAX;
+        for limit in limits {
+            machine_bytes = machine_bytes.max(limit.machine_bytes);
+            max_k = max_k.min(limit.max_k);
+        }
+        let k = match std::env::var(TEST_K_VARIABLE) {
+            Ok(text) => parse_size(&text)
+                .map_err(|error| Error::Usage(format!("${TEST_K_VARIABLE}: {error}")))?,
+            Err(_) => machine_bytes.next_power_of_two().max(ON_DEMAND_K),
+        };
+        self.memory = Memory::OnDemand { machine_bytes };
+        self.size_bytes = k.min(max_k).max(MIB);
+        if let Some(resume) = &self.snapshots.resume {
+            self.size_bytes = resume.on_demand_k(self.servers, self.size_bytes)?;
+        }
+        // A smaller range of addresses would save no memory.
+        self.min_size_bytes = self.size_bytes;
+        Ok(())
+    }
+
+    fn is_on_demand(&self) -> bool {
+        matches!(self.memory, Memory::OnDemand { .. })
+    }
+
+    /// Returns the most data that this many servers on one machine can hold, without replicas.
+    fn max_data_bytes(&self, servers: u64) -> u64 {
+        let bytes = self.size_bytes.saturating_mul(servers);
+        match self.memory {
+            Memory::OnDemand { machine_bytes } => bytes.min(machine_bytes),
+            Memory::Undecided | Memory::AtStart => bytes,
+        }
     }
 
     /// Makes the servers of the machine with this index fit into its `free` memory.
@@ -134,14 +199,22 @@ impl ScratchPlan {
         if needed <= free.bytes {
             return Ok(());
         }
-        let text = format!(
-            "its servers need {} ({servers} of size {}, plus overhead), but {} has only {} free: \
-             pass a smaller size= (--size), or give the job or container more memory",
-            format_size(needed.div_ceil(MIB).saturating_mul(MIB)),
-            format_size(self.size_bytes),
-            free.limit,
-            format_size(free.bytes / MIB * MIB),
-        );
+        let needed = format_size(needed.div_ceil(MIB).saturating_mul(MIB));
+        let limit = &free.limit;
+        let free = format_size(free.bytes / MIB * MIB);
+        let text = if self.is_on_demand() {
+            format!(
+                "its servers need {needed} to start, but {limit} has only {free} free: give the \
+                 job or container more memory"
+            )
+        } else {
+            format!(
+                "its servers need {needed} ({servers} of size {}, plus overhead), but {limit} has \
+                 only {free} free: pass a smaller size= (--size), or give the job or container \
+                 more memory",
+                format_size(self.size_bytes),
+            )
+        };
         Err(Error::Unavailable(text))
     }
 
@@ -175,10 +248,10 @@ impl ScratchPlan {
         self.hosts.min(self.servers as usize)
     }
 
-    /// The memory of the machine with the most servers, including replicas, in whole GiB.
+    /// The most memory that the servers of one machine can have, including replicas, in whole GiB.
     pub(super) fn gib_per_machine(&self) -> u32 {
         let copies = self.ids_of(0).len() as u64 * u64::from(self.replicas);
-        u32::try_from(self.size_bytes.saturating_mul(copies) >> 30).unwrap_or(u32::MAX)
+        u32::try_from(self.max_data_bytes(copies) >> 30).unwrap_or(u32::MAX)
     }
 
     /// The index of the machine that runs server `id`.
@@ -209,12 +282,15 @@ impl ScratchPlan {
         let name = folder.cluster();
         let secret = folder.secret();
         // A job would rather pause than go without its snapshot, so it gets a generous hold.
-        let hold_secs = 10 + scan_allowance(*size_bytes, *replicas).as_secs();
+        let hold_secs = 10 + scan_allowance(self.max_data_bytes(1), *replicas).as_secs();
         let snapshot_settings = format!("{snapshot_settings}\nhold_max = \"{hold_secs}s\"");
         let mut text = format!(
             "[cluster]\nname = \"{name}\"\nk = {size_bytes}\nn = {servers}\nreplicas = \
              {replicas}\n"
         );
+        if self.is_on_demand() {
+            text += "on_demand = true\n";
+        }
         for [server, snapshot] in endpoints {
             let _ = write!(
                 text,

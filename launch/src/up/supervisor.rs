@@ -125,7 +125,9 @@ impl StopDeadline {
         let timeout = if saved_bytes > 0 {
             SAVE_TIMEOUT
         } else {
-            launch.stop_timeout + Duration::from_secs(segment_bytes / UNMAPPED_BYTES_PER_SECOND)
+            // The files are sparse, and can be far larger than the machine's memory.
+            let mapped_bytes = segment_bytes.min(mcomp_shm::machine_bytes().unwrap_or(u64::MAX));
+            launch.stop_timeout + Duration::from_secs(mapped_bytes / UNMAPPED_BYTES_PER_SECOND)
         };
         StopDeadline {
             at: Instant::now() + timeout,

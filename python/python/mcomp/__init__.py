@@ -99,7 +99,7 @@ def connect(
 
     Examples
     --------
-    >>> with mcomp.scratch(1, "1MiB") as running:
+    >>> with mcomp.scratch() as running:
     ...     with mcomp.connect(running.config) as cluster:
     ...         cluster.create("grid", (2, 3)).shape
     ...
@@ -145,11 +145,12 @@ def scratch(
     Parameters
     ----------
     servers : int, optional
-        Total number of servers. Defaults to one per machine, or to three if `on` is None.
+        Total number of servers. Defaults to one per machine, or to `replicas` if `on` is None.
     size : str or int, optional
-        Memory per server, such as "2GiB" or "1.5GB", or a number of bytes, which is rounded up to a
-        multiple of 4 KiB. Defaults to 64 MiB, or to less if memory is short, or to more if `resume`
-        needs it. The size of /dev/shm doesn't limit it.
+        Memory that each server reserves at its start, such as "2GiB" or "1.5GB", or a number of
+        bytes, which is rounded up to a multiple of 4 KiB. By default, the cluster takes memory when
+        you create an array, and gives it back when you remove one. With replicas, the default is
+        about 64 MiB instead, or what `resume` needs. The size of /dev/shm is no limit.
     replicas : {1, 3, 5}, default 1
         Number of copies of each block.
     on : distributed.Client, "ray", "slurm", "torch", mpi4py.MPI.Comm or list of str, optional
@@ -218,7 +219,7 @@ def scratch(
 
     Examples
     --------
-    >>> with mcomp.scratch(servers=2, size="1MiB"):
+    >>> with mcomp.scratch(servers=2):
     ...     len(mcomp.status())
     ...
     2

@@ -55,8 +55,8 @@ def use_every_way():
             table = mcomp.put("table", np.ones(3))
             assert table[0] == 1
         # Two such clusters don't fit, so the old table's local reads must not keep its memory.
-        with mcomp.scratch(1, resume=saved) as cluster:
-            assert cluster.size == 256 * MIB
+        with mcomp.scratch(1, 256 * MIB, resume=saved):
+            assert mcomp.attach("table")[0] == 1
     with mcomp.scratch(3, "16MiB", replicas=3):
         table = mcomp.put("table", np.arange(MIB), split=True)
         kill_server()

@@ -221,6 +221,11 @@ pub(crate) fn shm_capacity() -> Option<Capacity> {
     })
 }
 
+/// Returns the size of this machine's RAM and swap, which no segment's pages can exceed.
+pub fn machine_bytes() -> Option<u64> {
+    Some(machine_capacity()?.total_bytes)
+}
+
 fn machine_capacity() -> Option<Capacity> {
     parse_machine(&fs::read_to_string("/proc/meminfo").ok()?)
 }

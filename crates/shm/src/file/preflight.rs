@@ -19,6 +19,7 @@ const HARD_LIMIT: &[&str] = &["memory.max", "memory.limit_in_bytes"];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Margin {
     /// A tenth of the limit, but at most 1 GiB. Large arrays leave that much for the job itself.
+    /// It always exceeds the narrow margin, so that a full job can still add keys, and can resume.
     Wide,
     /// Just enough for the buffers of the snapshot process. Key tables, shadow pages and restores
     /// must still work after large arrays have taken all that they can.
@@ -57,7 +58,7 @@ impl Capacity {
     fn spare_bytes(&self, margin: Margin) -> u64 {
         let narrow = (self.total_bytes / 32).clamp(32 << 20, 256 << 20);
         self.free_bytes.saturating_sub(match margin {
-            Margin::Wide => (self.total_bytes / 10).clamp(narrow, 1 << 30),
+            Margin::Wide => (self.total_bytes / 10).clamp(narrow + (16 << 20), 1 << 30),
             Margin::Narrow => narrow,
         })
     }

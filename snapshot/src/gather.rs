@@ -24,11 +24,16 @@ use crate::SnapshotError;
 use crate::connect::connect_snapshot_process;
 use crate::cut_coordinator::{CopySource, CutCoordinator};
 use crate::deadline::Deadline;
-use crate::file::{BLOCK_BYTES, ChunkBatch, STRIPE_BYTES, SnapshotWriter};
-use crate::parallel::Effort;
+use crate::file::{BLOCK_BYTES, ChunkBatch, Meta, STRIPE_BYTES, SnapshotWriter};
+use crate::parallel::{Effort, affordable};
 
 /// Maximum number of batches, from all servers together, that are queued for the writer.
 const QUEUE: usize = 16;
+
+/// How much memory must be free for each queued batch, and for each receiving thread. They take
+/// about 1 MiB and 2 MiB, and a cluster that has filled its machine must still be able to save.
+const FREE_BYTES_PER_BATCH: u64 = 16 << 20;
+const FREE_BYTES_PER_RECEIVER: u64 = 4 << 20;
 
 /// How often an idle writer checks for shutdown and for the snapshot's time limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -216,20 +221,22 @@ impl CopyStream {
 /// Sends each snapshot process its copy request, and appends the chunks that come back to `writer`.
 pub(crate) fn write_snapshot(
     copiers: Vec<CopyStream>,
-    k: u64,
+    meta: &Meta,
     requests: &[SnapshotCollect],
     writer: &mut SnapshotWriter,
     limit: &Deadline<'_>,
     progress: &mut (dyn FnMut(SnapshotProgress) + Send),
 ) -> Result<Sharing, SnapshotError> {
     let handles: Vec<Stream> = copiers.iter().map(CopyStream::handle).collect();
-    let (sender, events) = sync_channel(QUEUE);
+    let k = meta.k_bytes;
+    let (sender, events) = sync_channel(QUEUE.min(affordable(FREE_BYTES_PER_BATCH)));
+    let threads = requests.len().min(affordable(FREE_BYTES_PER_RECEIVER));
     // If some threads can't be started, the others take over their copies when they are done.
     let copies = Mutex::new(copiers.into_iter().zip(requests));
     let next_copy = || copies.lock().next();
     std::thread::scope(|scope| {
         let start = || {
-            for index in 0..requests.len() {
+            for index in 0..threads {
                 let sender = sender.clone();
                 let receive = move || {
                     while let Some((copier, request)) = next_copy() {
@@ -245,7 +252,9 @@ pub(crate) fn write_snapshot(
             }
             drop(sender);
             let effort = Effort::for_snapshot(requests[0].is_urgent, k);
-            let by_server = vec![SnapshotProgress { done: 0, total: k }; requests.len()];
+            // Only its first report tells us how much an on-demand server has to copy.
+            let total = if meta.is_on_demand { 0 } else { k };
+            let by_server = vec![SnapshotProgress { done: 0, total }; requests.len()];
             write_all(events, effort, by_server, writer, limit, progress)
         };
         let written = start();
@@ -449,7 +458,7 @@ mod tests {
 
     use super::*;
     use crate::deadline::SnapshotControl;
-    use crate::file::{ChunkEncoder, Folder, Meta, ServerRecord, SnapshotKind};
+    use crate::file::{ChunkEncoder, Folder, ServerRecord, SnapshotKind};
     use crate::fixture::TestPeer;
 
     /// Receives a copy from a process that sends one chunk, but reports `sent`.
@@ -507,6 +516,7 @@ mod tests {
         let meta = Meta {
             cluster: "demo".into(),
             k_bytes: 4096,
+            is_on_demand: false,
             servers: vec![segment],
             cut: Uuid::from_u128(1),
             parent: None,
@@ -520,7 +530,7 @@ mod tests {
             lineage: Default::default(),
             cluster_id: 0,
         };
-        let mut writer = SnapshotWriter::create(folder.dir(), meta).unwrap();
+        let mut writer = SnapshotWriter::create(folder.dir(), meta.clone()).unwrap();
         let mut peer = TestPeer::start(|_, _| {});
         let copiers = vec![CopyStream {
             name: "a copier".into(),
@@ -530,7 +540,7 @@ mod tests {
         let request = SnapshotCollect::default();
         let going = SnapshotControl::default();
         let limit = Deadline::new(&going, Duration::from_millis(1));
-        let aborted = write_snapshot(copiers, 4096, &[request], &mut writer, &limit, &mut |_| {})
+        let aborted = write_snapshot(copiers, &meta, &[request], &mut writer, &limit, &mut |_| {})
             .unwrap_err();
         assert_eq!(aborted.kind(), "cut_aborted", "{aborted}");
     }

@@ -84,6 +84,7 @@
 //! | `SnapshotControl::advanced_at` | when the master last made progress | a copy |
 //! | `Master::faults` | what has gone wrong in the folder | a copy |
 //! | `SUMMARIES` | what we know about large files | a copy |
+//! | `CollectWork::unclaimed` | the blocks that are left to copy | a pop and a push |
 //! | `SpareBatches` | buffers for chunks | a push or a pop |
 //! | `Schedule::state` | the cached folder listing and timestamps | a copy |
 //! | `Backups::state` | missing and verified copies, and the requests waiting for them | a copy of file names |

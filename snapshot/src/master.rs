@@ -721,7 +721,7 @@ impl SnapshotAttempt<'_> {
         let progress = &mut |progress| observer(SnapshotUpdate::Progress(progress));
         let sharing = write_snapshot(
             copiers,
-            self.config.k(),
+            &plan.meta,
             &requests,
             &mut writer,
             self.limit,
@@ -857,6 +857,7 @@ impl SnapshotAttempt<'_> {
             cluster: self.config.name().to_owned(),
             cluster_id: cut.cluster_ids().next().unwrap_or(0),
             k_bytes: self.config.k(),
+            is_on_demand: self.config.is_on_demand(),
             servers: cut.sources().iter().map(record).collect(),
             cut: cut.id(),
             parent: parent.map(|parent| Parent {

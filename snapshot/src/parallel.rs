@@ -57,9 +57,13 @@ impl Effort {
 /// Returns how many threads can work at once. A small container can see all cores of a large host,
 /// and their buffers must not exhaust its memory.
 pub(crate) fn cores() -> usize {
-    let affordable = free_memory().unwrap_or(u64::MAX) / FREE_BYTES_PER_THREAD;
     let cores = available_parallelism().map_or(1, usize::from);
-    cores.min(affordable.max(1) as usize)
+    cores.min(affordable(FREE_BYTES_PER_THREAD))
+}
+
+/// Returns how many times `bytes` fit into the free memory, but at least 1.
+pub(crate) fn affordable(bytes: u64) -> usize {
+    (free_memory().unwrap_or(u64::MAX) / bytes).max(1) as usize
 }
 
 /// Calls `work` for each item, along with a state that belongs to the thread, such as a buffer.

@@ -290,7 +290,11 @@ impl PeerConnection {
             SnapshotCreate::RotatingIncremental(keep) => SnapshotRequest::RotatingIncremental(keep),
             SnapshotCreate::Job(occasion, baseline) => SnapshotRequest::Job(occasion, baseline),
         };
-        let total = service.config.k().saturating_mul(self.n.into());
+        let total = if service.config.is_on_demand() {
+            0
+        } else {
+            service.config.k().saturating_mul(self.n.into())
+        };
         let progress = Mutex::new((0, total));
         let published = Mutex::new(None);
         let mut observe = |update| match update {

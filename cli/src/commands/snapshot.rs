@@ -495,7 +495,7 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
     let exported = chain.export(&args.out, &mut bar);
     drop((bar, signals));
     exported.context("cannot write the image")?;
-    let bytes = chain.meta().space_bytes();
+    let bytes = chain.image_bytes()?;
     if globals.json {
         output::json(
             &json!({ "outcome": "ok", "path": args.out, "bytes": bytes, "cut": chain.meta().cut }),

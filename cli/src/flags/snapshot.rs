@@ -98,7 +98,7 @@ Examples:
     /// Write the saved memory to one flat image
     #[command(after_help = "\
 An existing file is replaced only once the image is complete. Exits with 65 if the snapshot has \
-poisoned blocks.
+poisoned blocks. The image of a scratch cluster without a size ends with the last byte in use.
 
 Examples:
   mcomp snapshot export FILE -o memory.img

@@ -25,7 +25,24 @@ use super::{BLOCK_BYTES, Chain, Dir, FileError, ProgressFn, calls};
 /// How error messages refer to the destination of an export.
 const IMAGE: &str = "an image";
 
+/// An image of on-demand memory is only streamed if it is at most this much larger than its data.
+/// The unused addresses between two servers would take hours.
+const MAX_STREAMED_ZEROS: u64 = 64 << 30;
+
 impl Chain {
+    /// Returns the size of the image. That of on-demand memory ends with the last byte in use.
+    ///
+    /// # Errors
+    ///
+    /// See [`Chain::non_zero_end`].
+    pub fn image_bytes(&self) -> Result<u64, FileError> {
+        if !self.meta().is_on_demand {
+            return Ok(self.meta().space_bytes());
+        }
+        let end = self.non_zero_end()?.max(self.newest().allocations_end());
+        Ok(end.next_multiple_of(BLOCK_BYTES))
+    }
+
     /// Writes a flat image of the snapshot's memory to a sparse file at `path`. An existing file is
     /// replaced atomically once the image is complete. If `path` is a pipe or a device, we stream
     /// the image into it instead. Progress is measured against the size of the memory.
@@ -73,9 +90,17 @@ impl Chain {
         progress: ProgressFn<'_>,
     ) -> Result<(), FileError> {
         self.reject_poisoned(IMAGE)?;
-        let total = self.meta().space_bytes();
+        let total = self.image_bytes()?;
+        if self.meta().is_on_demand && total > self.memory_bytes() + MAX_STREAMED_ZEROS {
+            let reason = format!(
+                "the image has {total} bytes, most of them unused addresses: export to a regular \
+                 file, in which those take no space"
+            );
+            return Err(io_error("export to", path)(io::Error::other(reason)));
+        }
         let mut at = 0;
         let mut cursor = self.cursor();
+        cursor.select(0..total);
         while let Some(range) = cursor.next_range()? {
             write_zeros(out, range.address - at, path)?;
             at = range.end();
@@ -112,9 +137,10 @@ impl Chain {
         path: &Path,
         progress: ProgressFn<'_>,
     ) -> Result<(), FileError> {
-        let total = self.meta().space_bytes();
+        let total = self.image_bytes()?;
         calls::set_len(file, total).map_err(io_error("extend", path))?;
         let mut cursor = self.cursor();
+        cursor.select(0..total);
         while let Some(range) = cursor.next_range()? {
             if let RangeContents::Data(bytes) = &range.contents {
                 write_non_zero(file, range.address, bytes).map_err(io_error("write", path))?;

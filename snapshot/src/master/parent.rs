@@ -139,8 +139,13 @@ impl Parents<'_> {
         let max_files = MAX_CHAIN_FILES.min(self.config.snapshot().full_every as usize);
         let bytes: u64 = increments.iter().map(|file| file.file_bytes).sum();
         let chunks: u64 = increments.iter().map(|file| file.totals.count).sum();
+        let server_bytes = if full.meta.is_on_demand {
+            full.totals.memory_bytes / full.meta.n() as u64
+        } else {
+            full.meta.k_bytes
+        };
         chain.len() < max_files
             && bytes < full.file_bytes.max(MIN_CHAIN_BYTES)
-            && chunks < self.config.k().max(MIN_CHAIN_BYTES) / BYTES_PER_CHUNK
+            && chunks < server_bytes.max(MIN_CHAIN_BYTES) / BYTES_PER_CHUNK
     }
 }

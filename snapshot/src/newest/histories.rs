@@ -235,6 +235,7 @@ impl World<'_> {
             cluster: "demo".to_owned(),
             cluster_id: CLUSTER_ID,
             k_bytes: 4096,
+            is_on_demand: false,
             servers: vec![ServerRecord {
                 segment: self.segment,
                 change_from_epoch,

@@ -8,6 +8,7 @@
 //! The copy reads through a read-only mapping, so it never blocks the server. If the server aborts
 //! the cut before we are done, the copy fails.
 
+use std::collections::VecDeque;
 use std::ops::{ControlFlow, Range};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -115,9 +116,8 @@ struct CollectWork {
     base: u64,
     /// The index of the block in the local segment at which that memory starts.
     first: u64,
-    /// The first block that no worker has claimed yet. Relaxed ordering suffices, because
-    /// `fetch_add` returns each value only once.
-    next: AtomicU64,
+    /// The blocks that no worker has claimed yet, counted from `first`.
+    unclaimed: Mutex<VecDeque<Range<u64>>>,
     /// Workers with a higher index than this exit early.
     last_worker: AtomicU64,
     progress: Arc<CollectProgress>,
@@ -148,18 +148,24 @@ impl Collection {
         let replica = (server + space.n() - request.home) % space.n();
         let replicas = (reader.blocks() / blocks) as u32;
         let first = reader.part_of_replica(replica, replicas).ok_or(no_copy)? * blocks;
+        // Areas that have been released still have their table, so an increment sees that they
+        // have become zero. An area that gets its table after this line was zero at the cut.
+        let unclaimed: VecDeque<Range<u64>> = reader
+            .table_ranges(first..first + blocks)
+            .map(|range| range.start - first..range.end - first)
+            .collect();
+        let blocks: u64 = unclaimed.iter().map(|range| range.end - range.start).sum();
         let progress = Arc::new(CollectProgress {
             blocks,
             ..CollectProgress::default()
         });
         let base = u64::from(request.home) * space.k();
-        let next = AtomicU64::new(0);
         let work = Arc::new(CollectWork {
             reader,
             request,
             base,
             first,
-            next,
+            unclaimed: Mutex::new(unclaimed),
             last_worker: AtomicU64::new(u64::MAX),
             progress: Arc::clone(&progress),
             spare: SpareBatches::default(),
@@ -291,19 +297,29 @@ impl CollectWork {
     /// Claims and copies the next window. Breaks when none is left, or when the receiver has been
     /// dropped, as it is after a failure.
     fn copy_next(&self, window: &mut [u8], parts: &SyncSender<CollectedItem>) -> ControlFlow<()> {
-        let first = self.next.fetch_add(WINDOW_BLOCKS, Ordering::Relaxed);
-        let end = self.progress.blocks.min(first + WINDOW_BLOCKS);
-        if first >= end {
+        let Some(blocks) = self.claim_window() else {
             return ControlFlow::Break(());
-        }
-        let copied = self.copy_window(first..end, window);
+        };
+        let copied = self.copy_window(blocks.clone(), window);
         for item in copied.unwrap_or_else(|error| vec![CollectedItem::Failed(error)]) {
             if parts.send(item).is_err() {
                 return ControlFlow::Break(());
             }
         }
-        self.progress.done.fetch_add(end - first, Ordering::Relaxed);
+        self.progress
+            .done
+            .fetch_add(blocks.end - blocks.start, Ordering::Relaxed);
         ControlFlow::Continue(())
+    }
+
+    fn claim_window(&self) -> Option<Range<u64>> {
+        let mut unclaimed = self.unclaimed.lock();
+        let range = unclaimed.pop_front()?;
+        let end = range.end.min(range.start + WINDOW_BLOCKS);
+        if end < range.end {
+            unclaimed.push_front(end..range.end);
+        }
+        Some(range.start..end)
     }
 
     /// Returns a window's poisoned ranges and its chunks, if it has any.

@@ -304,6 +304,7 @@ fn facts() -> (Meta, Meta) {
     let full = Meta {
         cluster: "demo".into(),
         k_bytes: 8 * BLOCK_BYTES,
+        is_on_demand: false,
         servers: vec![server(0xa0), server(0xa1)],
         cut: id(1),
         parent: None,

@@ -84,7 +84,11 @@ pub(super) fn show_text(
         ),
         (
             "memory",
-            format!("{} = {}", n_by_k(meta), format_size(meta.space_bytes())),
+            if meta.is_on_demand {
+                n_by_k(meta)
+            } else {
+                format!("{} = {}", n_by_k(meta), format_size(meta.space_bytes()))
+            },
         ),
         ("cut", meta.cut.to_string()),
         (
@@ -407,6 +411,9 @@ fn cluster_id(meta: &Meta) -> String {
 }
 
 fn n_by_k(meta: &Meta) -> String {
+    if meta.is_on_demand {
+        return format!("{} on demand", meta.n());
+    }
     format!("{} x {}", meta.n(), format_size(meta.k_bytes))
 }
 

@@ -39,6 +39,8 @@ pub(crate) const KIND_FLAGS: u32 =
     FLAG_SCHEDULED | FLAG_MID_STEP | FLAG_FINISHED | FLAG_INTERRUPTED;
 /// Header flag: the job's program has taken a checkpoint, in this cluster or in an ancestor.
 pub(crate) const FLAG_HAS_CHECKPOINT: u32 = 64;
+/// Header flag: the servers took their memory on demand.
+pub(crate) const FLAG_ON_DEMAND: u32 = 128;
 /// Size of the header field that identifies the signing key.
 pub(crate) const KEY_ID_BYTES: usize = 16;
 

@@ -17,8 +17,8 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::bytes::{
     FLAG_ALLOCATIONS, FLAG_FINISHED, FLAG_HAS_CHECKPOINT, FLAG_INTERRUPTED, FLAG_MID_STEP,
-    FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, KIND_FLAGS, MAGIC,
-    PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
+    FLAG_ON_DEMAND, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES,
+    KIND_FLAGS, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
 };
 use super::mac::KeyId;
 use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind};
@@ -96,6 +96,7 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         cluster: parse_cluster(header)?,
         cluster_id: header.cluster_id.get(),
         k_bytes: header.k_bytes.get(),
+        is_on_demand: flags & FLAG_ON_DEMAND != 0,
         servers: vec![blank; n],
         cut: Uuid::from_bytes(header.cut),
         parent: parse_parent(header)?,
@@ -200,6 +201,9 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     if meta.work.has_checkpoint {
         flags |= FLAG_HAS_CHECKPOINT;
     }
+    if meta.is_on_demand {
+        flags |= FLAG_ON_DEMAND;
+    }
     header.branch = U64::new(meta.work.branch);
     header.flags = U32::new(flags);
     header.key = key.unwrap_or_default();
@@ -267,7 +271,7 @@ fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
         )
     })?;
     let flags = header.flags.get();
-    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | KIND_FLAGS | FLAG_HAS_CHECKPOINT;
+    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | KIND_FLAGS | FLAG_HAS_CHECKPOINT | FLAG_ON_DEMAND;
     ensure(flags & !known == 0, FilePart::Header, || {
         format!("its flags are {flags:#x}, but only those in {known:#x} are known")
     })?;

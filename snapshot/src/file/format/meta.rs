@@ -49,6 +49,8 @@ pub struct Meta {
     pub cluster_id: u64,
     /// Bytes of memory that each server contributes.
     pub k_bytes: u64,
+    /// Whether the servers took their memory on demand, so that `k_bytes` only counts addresses.
+    pub is_on_demand: bool,
     /// One record per server, in address order. Server `i` stores the addresses
     /// `i * k_bytes..(i + 1) * k_bytes`.
     pub servers: Vec<ServerRecord>,

@@ -94,6 +94,20 @@ def pager():
             process.kill()
 
 
+@contextlib.contextmanager
+def memory_cgroup(limit):
+    """Creates a cgroup with a limit in bytes, and yields its folder. That needs root."""
+    is_v1 = Path("/sys/fs/cgroup/memory").is_dir()
+    folder = Path("/sys/fs/cgroup", "memory" if is_v1 else "", f"mcomp-test-{os.urandom(8).hex()}")
+    folder.mkdir()
+    try:
+        (folder / ("memory.limit_in_bytes" if is_v1 else "memory.max")).write_text(str(limit))
+        yield folder
+    finally:
+        wait_until(lambda: not (folder / "cgroup.procs").read_text())
+        folder.rmdir()
+
+
 def stop(process):
     """Stops all threads of a child."""
     process.send_signal(signal.SIGSTOP)

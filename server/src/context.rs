@@ -249,6 +249,7 @@ impl ServerContext {
                 Arc::clone(&segment),
                 Arc::clone(&connections),
                 pager.clone(),
+                reservations.clone(),
             ),
             pager,
             reservations,

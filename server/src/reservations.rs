@@ -62,6 +62,8 @@ struct State {
     allocated: RangeSet<u64>,
     /// False while `allocated` is older than the memory, as during the replay after a restart.
     is_current: bool,
+    /// The blocks that the latest restore has asked for. They matter only while it runs.
+    for_restore: RangeSet<u64>,
     /// The blocks whose areas might have memory without an owner.
     to_review: RangeSet<u64>,
     review_at: Option<Instant>,
@@ -113,8 +115,9 @@ impl Reservations {
         );
         ranges.retain(|blocks| !blocks.is_empty());
         let mut state = self.state.lock();
-        if owner == Owner::Allocations {
-            ranges.retain(|blocks| state.is_allocated(blocks));
+        match owner {
+            Owner::Allocations => ranges.retain(|blocks| state.is_allocated(blocks)),
+            Owner::Restore => state.for_restore.extend(ranges.iter().cloned()),
         }
         if ranges
             .iter()
@@ -137,6 +140,15 @@ impl Reservations {
                 "this server is still reserving the memory: try again",
             )),
         }
+    }
+
+    pub(crate) fn forget_earlier_restore(&self) {
+        self.state.lock().for_restore.clear();
+    }
+
+    /// Waits for the area that we are releasing right now, if there is one.
+    pub(crate) fn await_release(&self) {
+        drop(self.state.lock());
     }
 
     /// Stops releasing memory until the next [`Reservations::apply`].
@@ -353,9 +365,13 @@ impl Reservations {
         }
         let _ = self.segment.take_back_range(area.clone());
         let state = self.state.lock();
+        // We go on until a restore's first write, because it might need the memory of arrays that
+        // were removed to make room for it.
+        let is_kept_for_restore = self.segment.is_closed()
+            && (!self.segment.is_closed_unchanged() || state.for_restore.overlaps(&area));
         if state.allocated.overlaps(&area) {
             Released::No
-        } else if !state.is_current || state.is_stopping || self.segment.is_closed() {
+        } else if !state.is_current || state.is_stopping || is_kept_for_restore {
             Released::NotYet
         } else {
             self.segment.release_area(area)

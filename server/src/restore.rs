@@ -12,19 +12,22 @@
 //! restarts.
 
 use std::collections::HashSet;
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_pager::{Need, NotReturned, Pager};
 use mcomp_shm::{BlockUse, MemoryState, Segment, Span};
-use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd};
+use mcomp_wire::control::{RestoreAbort, RestoreBegin, RestoreEnd, RestoreReserve};
 use mcomp_wire::{BLOCK_SIZE, Remedy, Status, limits};
 use parking_lot::Mutex;
+use rangemap::RangeSet;
 use uuid::Uuid;
 
 use crate::connections::Connections;
 use crate::memory::RequestError;
 use crate::move_state::moved;
+use crate::reservations::{Owner, Reservations};
 
 /// How many lease periods a remote pager can delay the revocation of its mappings. It can take one
 /// period to reply, and if it stops responding, another for its lease to expire.
@@ -39,6 +42,7 @@ pub(crate) struct Restores {
     segment: Arc<Segment>,
     connections: Arc<Connections>,
     pager: Option<Arc<Pager>>,
+    reservations: Option<Arc<Reservations>>,
     /// The restore in progress. No other lock is acquired while this one is held. A request that
     /// finds the memory closed acquires it, so never hold it while waiting for requests to finish.
     current: Mutex<Option<RunningRestore>>,
@@ -53,6 +57,10 @@ struct RunningRestore {
     loaders: HashSet<u64>,
     /// Whether the restore is about to end, so that no loader can join anymore.
     is_ending: bool,
+    /// Whether we have admitted the restore's first write.
+    is_writing: bool,
+    /// The blocks of an on-demand segment that will get data outside of all allocations.
+    plain: RangeSet<u64>,
 }
 
 impl Restores {
@@ -60,6 +68,7 @@ impl Restores {
         segment: Arc<Segment>,
         connections: Arc<Connections>,
         pager: Option<Arc<Pager>>,
+        reservations: Option<Arc<Reservations>>,
     ) -> Restores {
         if segment.is_closed_unchanged() {
             segment.set_restoring(false);
@@ -72,6 +81,7 @@ impl Restores {
             segment,
             connections,
             pager,
+            reservations,
             current: Mutex::default(),
         }
     }
@@ -109,6 +119,8 @@ impl Restores {
                 owner: connection,
                 loaders: HashSet::new(),
                 is_ending: false,
+                is_writing: false,
+                plain: RangeSet::new(),
             });
             if !self.segment.is_restoring() {
                 self.segment.close_unchanged();
@@ -121,6 +133,9 @@ impl Restores {
             }
         }
         self.connections.wait_for_requests(connection);
+        if let Some(reservations) = &self.reservations {
+            reservations.forget_earlier_restore();
+        }
         tracing::info!(restore = %request.restore, "restore begins");
         Ok(())
     }
@@ -142,6 +157,51 @@ impl Restores {
         }
         let message = format!("restore {} is not writing to this server", request.restore);
         Err(RequestError::new(Status::Malformed, message))
+    }
+
+    /// Reserves on-demand memory for the restore's writes. That changes no byte, and the memory is
+    /// released again if the restore is aborted.
+    pub(crate) fn reserve(
+        &self,
+        connection: u64,
+        request: &RestoreReserve,
+    ) -> Result<(), RequestError> {
+        self.check(connection, request.restore)?;
+        self.reservations()?
+            .reserve(&request.ranges, Owner::Restore)?;
+        if request.is_plain
+            && let Some(running) = &mut *self.current.lock()
+        {
+            for bytes in &request.ranges {
+                let blocks = self.segment.blocks_overlapping(bytes.clone());
+                if !blocks.is_empty() {
+                    running.plain.insert(blocks);
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the first few address ranges that have memory, beginning at the address `from`.
+    pub(crate) fn reserved_ranges(&self, from: u64) -> Result<Vec<Range<u64>>, RequestError> {
+        self.reservations()?.await_release();
+        let base = u64::from(self.segment.server()) * self.segment.blocks();
+        let blocks = self.segment.blocks_overlapping(from..u64::MAX);
+        Ok(self
+            .segment
+            .reserved_ranges(blocks)
+            .take(limits::MAX_CONTROL_RANGES)
+            .map(|blocks| (base + blocks.start) * BLOCK_SIZE..(base + blocks.end) * BLOCK_SIZE)
+            .collect())
+    }
+
+    fn reservations(&self) -> Result<&Reservations, RequestError> {
+        self.reservations.as_deref().ok_or_else(|| {
+            RequestError::new(
+                Status::Invalid,
+                "this server has reserved all its memory at its start",
+            )
+        })
     }
 
     /// Returns the longest time that revoking all mappings might have to wait for remote pagers.
@@ -169,13 +229,15 @@ impl Restores {
         revoke_mappings(pager)?;
         // Recall the blocks too, because a pager might have died after its last mapping was gone
         // but while it still held blocks.
-        let mut blocks = 0..self.segment.blocks();
-        while pager.has_pagers() && !blocks.is_empty() {
-            let end = blocks.end.min(blocks.start + RECALL_BLOCKS);
-            match pager.pin(vec![(blocks.start..end, Need::Overwrite)]) {
-                Ok(_) => blocks.start = end,
-                Err(NotReturned::Late(_)) if Instant::now() < deadline && !pager.is_stopping() => {}
-                Err(error) => return Err(RequestError::new(Status::Busy, error.to_string())),
+        for mut blocks in self.segment.table_ranges(0..u64::MAX) {
+            while pager.has_pagers() && !blocks.is_empty() {
+                let end = blocks.end.min(blocks.start + RECALL_BLOCKS);
+                match pager.pin(vec![(blocks.start..end, Need::Overwrite)]) {
+                    Ok(_) => blocks.start = end,
+                    Err(NotReturned::Late(_))
+                        if Instant::now() < deadline && !pager.is_stopping() => {}
+                    Err(error) => return Err(RequestError::new(Status::Busy, error.to_string())),
+                }
             }
         }
         Ok(())
@@ -302,9 +364,7 @@ impl Restores {
     #[cold]
     pub(crate) fn admit(&self, connection: u64, modifies: bool) -> Result<(), RequestError> {
         let is_first_write = match &*self.current.lock() {
-            Some(current) if current.owner == connection => {
-                modifies && self.segment.is_closed_unchanged()
-            }
+            Some(current) if current.owner == connection => modifies && !current.is_writing,
             Some(current) if current.loaders.contains(&connection) => false,
             // The memory has reopened in the meantime. If it closes again, the closing thread will
             // wait for this request to finish.
@@ -321,19 +381,30 @@ impl Restores {
             if let Some(pager) = &self.pager {
                 revoke_mappings(pager)?;
             }
-            let current = self.current.lock();
-            if current.is_some() {
+            let mut plain = RangeSet::new();
+            if let Some(running) = &mut *self.current.lock() {
                 self.segment.set_restoring(true);
+                running.is_writing = true;
+                plain = std::mem::take(&mut running.plain);
             }
-            drop(current);
-            // Dissociate all blocks from their allocations. The restore frees those allocations,
-            // and the restored bytes must not be mistaken for their leftovers.
-            for block in 0..self.segment.blocks() {
-                self.segment.set_block_use(block, BlockUse::Plain);
-                self.segment.set_handle_only(block..block + 1, false);
-            }
+            self.forget_owners(plain);
         }
         Ok(())
+    }
+
+    /// Dissociates all blocks from their allocations. The restore frees those allocations, and the
+    /// restored bytes must not be mistaken for their leftovers.
+    fn forget_owners(&self, plain: RangeSet<u64>) {
+        for block in self.segment.table_ranges(0..u64::MAX).flatten() {
+            self.segment.set_block_use(block, BlockUse::Plain);
+        }
+        // Only an on-demand server is told which blocks are `plain`. It can release all others
+        // whenever no allocation overlaps them.
+        self.segment
+            .set_handle_only(0..u64::MAX, self.segment.is_on_demand());
+        for blocks in plain {
+            self.segment.set_handle_only(blocks, false);
+        }
     }
 
     /// Abandons the restore if it was running on this connection, which has closed. The memory
@@ -456,6 +527,7 @@ mod tests {
                 Arc::clone(&scratch.segment),
                 Connections::new(2, None, 0),
                 None,
+                None,
             );
             Scene { scratch, restores }
         }
@@ -566,6 +638,7 @@ mod tests {
                 Arc::clone(&scene.scratch.segment),
                 Connections::new(2, None, 0),
                 None,
+                None,
             );
             assert_eq!(scene.is_open(), !has_written);
         }
@@ -591,7 +664,12 @@ mod tests {
     fn a_request_at_the_closing_gate_does_not_deadlock() {
         let scratch = Scratch::new();
         let connections = Connections::new(2, None, 0);
-        let restores = Restores::new(Arc::clone(&scratch.segment), Arc::clone(&connections), None);
+        let restores = Restores::new(
+            Arc::clone(&scratch.segment),
+            Arc::clone(&connections),
+            None,
+            None,
+        );
         let restorer = enter(&connections);
         let other = enter(&connections);
         other.busy.begin();

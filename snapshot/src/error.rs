@@ -16,6 +16,10 @@ use crate::stats::MAX_WAITING;
 /// How error messages refer to this process when the error originates here rather than at a peer.
 const THIS_PROCESS: &str = "the master's snapshot process";
 
+/// The remedy for a snapshot whose addresses the cluster doesn't have.
+const FIT_ADVICE: &str = "to copy its named values to new addresses, run `mcomp restore FILE` with \
+                          `--prefix ''`; to keep the addresses, increase k or add servers";
+
 /// An error from creating, reading or restoring a snapshot.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -93,7 +97,7 @@ pub enum SnapshotError {
     /// changed.
     #[error(
         "the snapshot has data up to byte {end}, but this cluster has only {space} bytes: \
-         increase k or the number of servers"
+         {FIT_ADVICE}"
     )]
     DoesNotFit {
         /// The address just past the snapshot's last non-zero or poisoned byte.
@@ -105,7 +109,7 @@ pub enum SnapshotError {
     /// changed.
     #[error(
         "the snapshot has an allocation up to byte {end}, but this cluster has only {space} \
-         bytes: increase k or the number of servers"
+         bytes: {FIT_ADVICE}"
     )]
     NoRoom {
         /// The address just past the last allocated byte.

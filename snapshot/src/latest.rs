@@ -9,6 +9,7 @@
 pub(crate) mod baseline;
 mod placement;
 mod resume;
+mod room;
 
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};

@@ -5,7 +5,7 @@
 //!    yet. A job that resumes has nothing to lose, and verifies each chunk only as it loads it.
 //! 2. Connect to all servers, and then have each of them close its memory to other clients. If some
 //!    memory has lost a majority of its replicas, tell the servers to stop waiting for those
-//!    replicas.
+//!    replicas. On-demand servers reserve the memory that we will need (`reserve.rs`).
 //! 3. Stage the allocation table in the metadata, without activating it.
 //! 4. Revoke all mappings. The servers wait for the leases of dead pagers to expire, all in
 //!    parallel.
@@ -21,6 +21,7 @@
 //! of old and new memory.
 
 pub(crate) mod load;
+pub(crate) mod reserve;
 
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -37,6 +38,7 @@ use mcomp_wire::{Kind, ProblemKind, Role, Space, limits};
 use uuid::Uuid;
 
 use self::load::{Loader, connect_for_restore};
+use self::reserve::{Demand, reserved_parts};
 use crate::SnapshotError;
 use crate::connect::keys_for_file;
 use crate::cut_coordinator::next_epoch;
@@ -61,6 +63,8 @@ pub(crate) struct Installation<'a> {
     pub(crate) chain: &'a Chain,
     pub(crate) allocations: Vec<Allocation>,
     pub(crate) ranges: Vec<LoadRange>,
+    /// Whether `ranges` copy the whole memory to its old addresses, and not just the allocations.
+    pub(crate) keeps_addresses: bool,
     /// Whether the cluster is new. Its memory is zero then, and a failure spoils nothing.
     pub(crate) is_new: bool,
 }
@@ -273,6 +277,7 @@ impl Restore {
                     len: k,
                 })
                 .collect(),
+            keeps_addresses: true,
             is_new: false,
         }
     }
@@ -295,13 +300,25 @@ impl Restore {
 }
 
 impl Installation<'_> {
+    /// Returns what the servers must reserve, or `None` if they have all their memory already.
+    fn demand(&self) -> Result<Option<Demand>, SnapshotError> {
+        Ok(if !self.config.is_on_demand() {
+            None
+        } else if self.keeps_addresses {
+            Some(Demand::of_chain(self.chain, &self.allocations)?)
+        } else {
+            Some(Demand::of_allocations(&self.allocations))
+        })
+    }
+
     /// See [`Restore::run_if`].
     pub(crate) fn run_if(
-        self,
+        mut self,
         check: impl FnOnce(&[ServerStatus]) -> Result<(), SnapshotError>,
         rollback: Option<Rollback>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restored, SnapshotError> {
+        let demand = self.demand()?;
         let began = Instant::now();
         let cluster = connect_for_restore(self.config, Role::Admin)?;
         let restore = RestoreBegin {
@@ -332,6 +349,11 @@ impl Installation<'_> {
             target
                 .accept_lost_replicas(self.config.snapshot().time_limit)
                 .map_err(left_closed)?;
+        }
+        if let Some(demand) = &demand
+            && let Err(error) = demand.reserve(&mut target.links, self.config.k(), restore.restore)
+        {
+            return Err(target.abort_and_reopen(target.links.len(), &restore, error.into()));
         }
         let segments = target.links.iter().map(|link| link.welcome().segment);
         let saved_segments = self
@@ -364,6 +386,9 @@ impl Installation<'_> {
                 return Err(target.abort_and_reopen(target.links.len(), &restore, error));
             }
             announced => announced.map_err(left_closed)?,
+        }
+        if demand.is_some() {
+            self.ranges = reserved_parts(&mut target.links, &self.ranges).map_err(left_closed)?;
         }
         let loader = Loader {
             chain: self.chain,

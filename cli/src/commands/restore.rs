@@ -223,7 +223,7 @@ fn plan_text(plan: &RestorePlan) -> String {
         (
             "memory",
             format!(
-                "{}, zero from {:#x}",
+                "{} of addresses, zero from {:#x}",
                 format_size(plan.space_bytes),
                 plan.non_zero_end
             ),
@@ -232,7 +232,7 @@ fn plan_text(plan: &RestorePlan) -> String {
         (
             "cluster",
             format!(
-                "{}; bytes outside the snapshot become zero",
+                "{} of addresses; bytes outside the snapshot become zero",
                 format_size(plan.target_bytes)
             ),
         ),
@@ -346,7 +346,7 @@ mod tests {
             "2023-11-14T22:13:20Z",
             "zero from 0x1000",
             "3 allocations",
-            "128 MiB; bytes outside",
+            "128 MiB of addresses; bytes outside",
         ] {
             assert!(text.contains(part), "{part} is missing: {text}");
         }

@@ -72,10 +72,11 @@ impl Admin<'_> {
         }
         // Allow extra time: a server that has lost its memory first zeroes every allocation in the
         // log again.
-        restore.await_all(
-            index,
-            Duration::from_secs(self.cluster.k() / ZEROED_PER_SECOND),
-        )?;
+        let mut bytes = self.cluster.k();
+        if let Ok(Some(report)) = self.cluster.memory_report(0) {
+            bytes = report.reserved_bytes;
+        }
+        restore.await_all(index, Duration::from_secs(bytes / ZEROED_PER_SECOND))?;
         Ok(restore)
     }
 }

@@ -567,6 +567,18 @@ pub struct RestoreBegin {
     pub restore: Uuid,
 }
 
+/// The body of RESTORE_RESERVE, which makes sure that a restore's writes to an on-demand server
+/// can't fail for lack of memory. The reply is BUSY while the work goes on, and FULL if it fails.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RestoreReserve {
+    /// The restore's ID from RESTORE_BEGIN.
+    pub restore: Uuid,
+    /// The addresses that need memory.
+    pub ranges: Vec<Range<u64>>,
+    /// Whether they will hold data outside of all allocations, which must never be released.
+    pub is_plain: bool,
+}
+
 /// The body of RESTORE_POISON, which a restore sends for blocks that were unreadable when the
 /// snapshot was taken. The blocks keep the bytes that the restore wrote, but are flagged as lost,
 /// so that reading them fails.

@@ -161,6 +161,9 @@ numbered! {
         RestorePoison = 0x3d "restore_poison",
         /// Lets this connection write too, until the restore that another connection runs is over.
         RestoreJoin = 0x3e "restore_join",
+        /// Sent during a restore, before the first write, to a server that takes its memory on
+        /// demand. The body is a [`crate::control::RestoreReserve`].
+        RestoreReserve = 0x3f "restore_reserve",
         /// Asks the snapshot master to take a snapshot. It streams SNAPSHOT_PROGRESS frames, and
         /// finishes with a [`crate::control::SnapshotCreated`].
         SnapshotCreate = 0x40 "snapshot_create",
@@ -206,6 +209,9 @@ numbered! {
         /// waiting for a dead pager's lease to expire. Clients add this to their timeouts for AWAIT
         /// and RESTORE_REVOKE.
         RevocationTime = 0x53 "revocation_time",
+        /// Asks an on-demand server which addresses have memory, so that a restore can skip all
+        /// others. The body is an address, and the reply lists the next few ranges from there on.
+        ReservedRanges = 0x54 "reserved_ranges",
         /// Sent by `mcomp member recover` to replace a lost metadata log. The body is a
         /// [`crate::recover::RecoverStep`], and the reply is a [`crate::recover::LogReport`].
         Recover = 0x5f "recover",

@@ -30,6 +30,9 @@ pub const MAX_HELLO: usize = 512;
 /// after the handshake.
 pub const MAX_CONTROL: usize = 64 << 10;
 
+/// A list of this many address ranges always fits into a control message.
+pub const MAX_CONTROL_RANGES: usize = 2048;
+
 /// The maximum number of ranges in a vectored request (READV, WRITEV or ACCUMULATE), unless they
 /// form a sorted list.
 pub const MAX_RANGES: usize = 4096;

@@ -202,6 +202,8 @@ def scratch(
     ValueError
         If the arguments are invalid, for example with more replicas than servers, or if the
         snapshot to resume from is damaged.
+    MemoryError
+        If that snapshot doesn't fit the machines.
     ConnectionError
         If the cluster fails to start. The message names the machine.
 

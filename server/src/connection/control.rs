@@ -101,6 +101,12 @@ impl ServedConnection {
                 };
                 encode(&restores.join(id, &self.read_control(frame, role)?)?)
             }
+            Kind::RestoreReserve => {
+                encode(&restores.reserve(id, &self.read_control(frame, Role::Admin)?)?)
+            }
+            Kind::ReservedRanges => {
+                encode(&restores.reserved_ranges(self.read_control(frame, Role::Admin)?)?)
+            }
             Kind::RestoreRevoke => {
                 restores.revoke(id, &self.read_control(frame, Role::Admin)?)?;
                 if let Some(replicas) = &self.context.replicas {

@@ -11,12 +11,13 @@
 use std::ops::Range;
 use std::path::Path;
 
+use rangemap::RangeSet;
 use uuid::Uuid;
 
 use super::dir::parent_of;
 use super::error::{FilePart, FormatError, io_error};
 use super::format::name::SUFFIX;
-use super::merge::{MemoryCursor, non_zero_end};
+use super::merge::{MemoryCursor, data_outside, data_parts, non_zero_end};
 use super::reader::peek;
 use super::{
     Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks, ProgressFn, SnapshotFile, Unsigned,
@@ -242,6 +243,19 @@ impl Chain {
     /// This has to read some chunks; see [`SnapshotFile::read_chunk`].
     pub fn non_zero_end(&self) -> Result<u64, FileError> {
         non_zero_end(&self.files)
+    }
+
+    /// Yields ranges outside of which the memory is zero, without reading any chunk.
+    pub(crate) fn data_ranges(&self) -> impl Iterator<Item = Range<u64>> {
+        data_parts(&self.files).map(|part| part.address..part.end)
+    }
+
+    /// Returns ranges that cover the nonzero bytes outside of `excluded`. This reads some chunks.
+    pub(crate) fn data_outside(
+        &self,
+        excluded: &RangeSet<u64>,
+    ) -> Result<RangeSet<u64>, FileError> {
+        data_outside(&self.files, excluded)
     }
 }
 

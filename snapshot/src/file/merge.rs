@@ -7,7 +7,9 @@
 
 use std::ops::Range;
 
-use super::format::chunk::{Codec, Decoded};
+use rangemap::RangeSet;
+
+use super::format::chunk::{Codec, Decoded, is_zero};
 use super::verify::MAX_SPAN_BYTES;
 use super::{ChunkEntry, FileError, FilePart, SnapshotFile};
 
@@ -150,9 +152,7 @@ impl<'a> MemoryCursor<'a> {
 /// Returns the address just past the last nonzero byte in the merged memory of `files`, or 0 if
 /// there is none. We search backward from the end, to decode as few chunks as possible.
 pub(super) fn non_zero_end(files: &[SnapshotFile]) -> Result<u64, FileError> {
-    let data: Vec<ChunkPart> = MergePlan::of(files)
-        .filter(|p| files[p.file].chunks()[p.chunk].codec != Codec::Zero)
-        .collect();
+    let data: Vec<ChunkPart> = data_parts(files).collect();
     let mut decoded = None;
     let mut chunk = Decoded::default();
     for part in data.iter().rev() {
@@ -167,6 +167,34 @@ pub(super) fn non_zero_end(files: &[SnapshotFile]) -> Result<u64, FileError> {
         }
     }
     Ok(0)
+}
+
+/// Yields the parts of the merged memory that come from chunks with a nonzero byte.
+pub(super) fn data_parts(files: &[SnapshotFile]) -> impl Iterator<Item = ChunkPart> {
+    MergePlan::of(files).filter(|part| files[part.file].chunks()[part.chunk].codec != Codec::Zero)
+}
+
+/// Returns ranges that cover all nonzero bytes outside of `excluded`. Each has such a byte. We only
+/// decode the chunks that are partly excluded or partly overridden.
+pub(super) fn data_outside(
+    files: &[SnapshotFile],
+    excluded: &RangeSet<u64>,
+) -> Result<RangeSet<u64>, FileError> {
+    let mut found = RangeSet::new();
+    let mut readers = Vec::from_iter(files.iter().map(|_| SequentialReader::default()));
+    for part in data_parts(files) {
+        let file = &files[part.file];
+        let entry = &file.chunks()[part.chunk];
+        for gap in excluded.gaps(&(part.address..part.end)) {
+            let within = (gap.start - entry.address) as usize..(gap.end - entry.address) as usize;
+            if within.len() == entry.length as usize
+                || !is_zero(&readers[part.file].memory_of(file, part.chunk)?[within])
+            {
+                found.insert(gap);
+            }
+        }
+    }
+    Ok(found)
 }
 
 /// An address range whose contents come from a single chunk. `file` is an index into the snapshot

@@ -37,7 +37,7 @@ struct Unit {
 
 /// Returns the smallest number of bytes per server for which [`relocate`] finds room.
 pub(super) fn min_server_bytes(allocations: &[Allocation], servers: u32) -> u64 {
-    let (_, used) = place_contiguous(allocations, servers);
+    let (_, used) = place_contiguous(allocations, &vec![0; servers as usize]);
     let total = used.iter().sum::<u64>() + total_capacity(&units(allocations));
     let average = total.div_ceil(servers.into()).max(1);
     used.into_iter()
@@ -45,15 +45,16 @@ pub(super) fn min_server_bytes(allocations: &[Allocation], servers: u32) -> u64 
         .next_multiple_of(BLOCK_SIZE)
 }
 
-/// Returns the allocations at their new addresses, in the same order, or `None` if `k` is less than
-/// [`min_server_bytes`]. `saved_k` is the size of a server in the snapshot.
+/// Returns the allocations at their new addresses, in the same order, or `None` if they don't fit.
+/// Each server has `k` addresses, and can take its `room` of at most `k` bytes, in whole blocks.
+/// `saved_k` is the size of a server in the snapshot.
 pub(super) fn relocate(
     allocations: &[Allocation],
     saved_k: u64,
-    servers: u32,
     k: u64,
+    room: &[u64],
 ) -> Option<Vec<Allocation>> {
-    let mut unused: Vec<u64> = (0..servers).map(|server| u64::from(server) * k).collect();
+    let mut unused: Vec<u64> = (0..room.len() as u64).map(|server| server * k).collect();
     let mut take = |server: u32, bytes: u64| {
         let addr = unused[server as usize];
         unused[server as usize] += bytes.next_multiple_of(BLOCK_SIZE);
@@ -62,10 +63,7 @@ pub(super) fn relocate(
     // The rest of the block that small allocations are sharing, by server and capacity.
     let mut shared_blocks = BTreeMap::<(u32, u64), Range<u64>>::new();
     let mut moved = allocations.to_vec();
-    for (new, parts) in moved
-        .iter_mut()
-        .zip(place(allocations, saved_k, servers, k)?)
-    {
+    for (new, parts) in moved.iter_mut().zip(place(allocations, saved_k, k, room)?) {
         if new.capacity < BLOCK_SIZE {
             let server = parts[0].0;
             let rest = shared_blocks.entry((server, new.capacity)).or_default();
@@ -127,12 +125,13 @@ pub(super) fn copies(old: &Allocation, new: &Allocation) -> Vec<LoadRange> {
 }
 
 /// Returns the parts of each allocation, or `None` if they don't fit.
-fn place(allocations: &[Allocation], saved_k: u64, servers: u32, k: u64) -> Option<Vec<Parts>> {
-    let space = Space::new(k, servers)?;
-    let (mut placed, used) = place_contiguous(allocations, servers);
+fn place(allocations: &[Allocation], saved_k: u64, k: u64, room: &[u64]) -> Option<Vec<Parts>> {
+    let space = Space::new(k, room.len() as u32)?;
+    let (mut placed, used) = place_contiguous(allocations, room);
     let mut free: Vec<u64> = used
         .into_iter()
-        .map(|used| k.checked_sub(used))
+        .zip(room)
+        .map(|(used, room)| room.checked_sub(used))
         .collect::<Option<_>>()?;
     let units = units(allocations);
     let spare = free
@@ -173,21 +172,22 @@ fn free_after(parts: &Parts, free: &[u64], headroom: u64) -> Option<Vec<u64>> {
     Some(free)
 }
 
-/// Places the allocations that must stay contiguous, which doesn't depend on the servers' size.
+/// Places the allocations that must stay contiguous. Only the differences in `room` matter here.
 /// Returns their parts, with an empty list for each other allocation, and each server's used bytes.
-fn place_contiguous(allocations: &[Allocation], servers: u32) -> (Vec<Parts>, Vec<u64>) {
+fn place_contiguous(allocations: &[Allocation], room: &[u64]) -> (Vec<Parts>, Vec<u64>) {
     let mut placed = vec![Parts::new(); allocations.len()];
-    let mut used = vec![0; servers as usize];
+    let mut used = vec![0_u64; room.len()];
     let mut contiguous: Vec<usize> = (0..allocations.len())
         .filter(|index| must_stay_contiguous(&allocations[*index]))
         .collect();
     contiguous.sort_by_key(|index| Reverse(allocations[*index].size));
     for index in contiguous {
         let size = allocations[index].size;
-        let server = (0..servers).min_by_key(|server| used[*server as usize]);
+        let server = (0..room.len())
+            .min_by_key(|&server| i128::from(used[server]) - i128::from(room[server]));
         let server = server.expect("a cluster has a server");
-        used[server as usize] += size.next_multiple_of(BLOCK_SIZE);
-        placed[index] = vec![(server, size)];
+        used[server] += size.next_multiple_of(BLOCK_SIZE);
+        placed[index] = vec![(server as u32, size)];
     }
     (placed, used)
 }
@@ -314,7 +314,7 @@ mod tests {
             let k = min_server_bytes(&allocations, servers) + spare;
             let space = Space::new(k, servers).unwrap();
             let headroom = shares::headroom(space, spare * u64::from(servers));
-            for new in relocate(&allocations, SAVED_K, servers, k).unwrap() {
+            for new in relocate(&allocations, SAVED_K, k, &vec![k; servers as usize]).unwrap() {
                 for (addr, size) in new.ranges() {
                     prop_assert!(addr % k + size + headroom <= k, "{:?}", new);
                 }
@@ -329,10 +329,11 @@ mod tests {
         ) {
             let min = min_server_bytes(&allocations, servers);
             if min > BLOCK_SIZE {
-                prop_assert_eq!(place(&allocations, SAVED_K, servers, min - BLOCK_SIZE), None);
+                let room = vec![min - BLOCK_SIZE; servers as usize];
+                prop_assert_eq!(place(&allocations, SAVED_K, min, &room), None);
             }
             let k = min + spare_blocks * BLOCK_SIZE;
-            let moved = relocate(&allocations, SAVED_K, servers, k).unwrap();
+            let moved = relocate(&allocations, SAVED_K, k, &vec![k; servers as usize]).unwrap();
             let mut allocator = Allocator::new(k, servers);
             for (old, new) in allocations.iter().zip(moved) {
                 prop_assert!(!new.is_split() || !must_stay_contiguous(old));

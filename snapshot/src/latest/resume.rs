@@ -7,6 +7,8 @@
 //! - **By address**, which is an ordinary restore. We do this if the cluster has the snapshot's
 //!   size, if the names don't describe all of the data, or if it is the only way that fits.
 //!
+//! On-demand servers all have the same size, so there each machine's free memory decides too.
+//!
 //! Either way, allocations that would have ended with their program (leased and ephemeral ones) are
 //! gone afterwards, and so are their children. All others belong to the cluster. That includes the
 //! orphans of a killed program, because otherwise their survival would depend on whether its
@@ -21,8 +23,9 @@ use mcomp_config::Config;
 use mcomp_wire::control::Baseline;
 use mcomp_wire::lineage::{Position, SnapshotEvent, Work};
 use mcomp_wire::meta::{Allocation, is_ephemeral};
-use mcomp_wire::{BLOCK_SIZE, Role, limits};
+use mcomp_wire::{BLOCK_SIZE, Role, limits, shares};
 
+use super::room::Room;
 use super::{baseline, placement};
 use crate::SnapshotError;
 use crate::connect::file_keys;
@@ -30,6 +33,7 @@ use crate::file::{
     Chain, FileError, Folder, Meta, ProgressFn, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation,
     SnapshotFile, SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume, last_saver,
 };
+use crate::restore::reserve::addresses_of;
 use crate::restore::{Installation, Restore, RestoreOptions};
 
 const USE_ANOTHER: &str = "resume from another file, which `mcomp snapshot ls FOLDER` lists";
@@ -172,9 +176,40 @@ impl Resume {
         self.newer_mid_step.as_deref()
     }
 
-    /// Returns the total memory of the cluster that the snapshot was taken from.
+    /// Returns the total memory of the cluster that the snapshot was taken from. If that took its
+    /// memory on demand, this is twice what its allocations need, so that the job has room to work.
     pub fn total_bytes(&self) -> u64 {
-        self.meta.k_bytes.saturating_mul(self.meta.n() as u64)
+        if self.meta.is_on_demand {
+            2 * self.kept_bytes()
+        } else {
+            self.meta.space_bytes()
+        }
+    }
+
+    fn kept_bytes(&self) -> u64 {
+        self.kept.iter().map(|allocation| allocation.capacity).sum()
+    }
+
+    /// Returns the `cluster.k` for this many on-demand servers, which would otherwise get `usual`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if we have to look at the snapshot's data, and can't read it.
+    pub fn on_demand_k(&self, servers: u32, usual: u64) -> Result<u64, SnapshotError> {
+        let is_same_n = servers as usize == self.meta.n();
+        // With a larger k, data that keeps its addresses would all land on the first server.
+        if servers > 1 && is_same_n && self.meta.k_bytes != usual {
+            let keeps_addresses = Chain::open(&self.path)
+                .and_then(|chain| Ok(self.needs_addresses || has_plain_data(&chain)?))
+                .map_err(|error| with_remedy(&self.path, error.into()))?;
+            if keeps_addresses {
+                return Ok(self.meta.k_bytes);
+            }
+        } else if servers > 1 && self.needs_addresses && !self.meta.is_on_demand {
+            let share = self.meta.space_bytes().div_ceil(servers.into());
+            return Ok(share.next_multiple_of(BLOCK_SIZE));
+        }
+        Ok(self.min_server_bytes(servers).next_multiple_of(usual))
     }
 
     /// Returns the smallest `cluster.k` with which [`Resume::run`] succeeds on this many servers.
@@ -197,8 +232,9 @@ impl Resume {
     ///
     /// # Errors
     ///
-    /// Fails if the servers are smaller than [`Resume::min_server_bytes`]. After an error, the
-    /// cluster might hold a part of the snapshot and must be discarded.
+    /// Fails if the servers are smaller than [`Resume::min_server_bytes`], or their machines lack
+    /// the memory. After an error, the cluster might hold a part of the snapshot and must be
+    /// discarded.
     pub fn run(
         &self,
         config: &Config,
@@ -216,15 +252,10 @@ impl Resume {
             role: Role::Admin,
             ..Options::from_config(config)
         })?;
-        let is_same_size = config.n() as usize == self.meta.n() && config.k() == self.meta.k_bytes;
-        let loaded = if !is_same_size
-            && !self.needs_addresses
-            && let Some(moved) =
-                placement::relocate(&self.kept, self.meta.k_bytes, config.n(), config.k())
-        {
-            self.load_by_name(chain, config, moved, progress)
-        } else {
-            self.load_by_address(chain, config, &cluster, progress)
+        let loaded = match self.relocate(&chain, config, &cluster) {
+            Ok(Some(moved)) => self.load_by_name(chain, config, moved, progress),
+            Ok(None) => self.load_by_address(chain, config, &cluster, progress),
+            Err(error) => Err(error),
         };
         loaded.map_err(|error| with_remedy(&self.path, error))?;
         self.record_descent(config, &cluster)?;
@@ -238,6 +269,53 @@ impl Resume {
             return Ok(None);
         }
         Ok(baseline::take(config, &cluster, self.meta.cut))
+    }
+
+    /// Returns the kept allocations at their new addresses, or `None` if we load by address.
+    fn relocate(
+        &self,
+        chain: &Chain,
+        config: &Config,
+        cluster: &Cluster,
+    ) -> Result<Option<Vec<Allocation>>, SnapshotError> {
+        if self.needs_addresses {
+            return Ok(None);
+        }
+        let k = config.k();
+        let room = if config.is_on_demand() {
+            Room::of(cluster)?
+        } else {
+            None
+        };
+        if config.n() as usize == self.meta.n() && self.address_end <= config.space() {
+            let headroom = shares::headroom(cluster.space(), u64::MAX);
+            let holds_all = |room: &Room| {
+                let addresses = addresses_of(&self.kept).chain(chain.data_ranges());
+                room.holds(&addresses.collect(), headroom)
+            };
+            let is_same_layout =
+                k == self.meta.k_bytes || (config.n() == 1 && config.is_on_demand());
+            if is_same_layout && room.as_ref().is_none_or(holds_all) {
+                return Ok(None);
+            }
+            // A user who hasn't chosen both sizes had no way to make them equal.
+            if (config.is_on_demand() || self.meta.is_on_demand) && has_plain_data(chain)? {
+                return Ok(None);
+            }
+        }
+        let place = |budget: &[u64]| placement::relocate(&self.kept, self.meta.k_bytes, k, budget);
+        let mut budgets = room.iter().flat_map(Room::budgets);
+        if let Some(moved) = budgets.find_map(|budget| place(&budget)) {
+            return Ok(Some(moved));
+        }
+        // Servers on one machine have equal budgets, but one of them can take more than that.
+        let moved = place(&vec![k; config.n() as usize]);
+        if let (Some(room), Some(moved)) = (&room, &moved)
+            && !room.holds(&addresses_of(moved).collect(), 0)
+        {
+            return Err(room.refusal(self.kept_bytes()).into());
+        }
+        Ok(moved)
     }
 
     /// Whether the cluster saves to the folder from which we have chosen the snapshot.
@@ -341,6 +419,7 @@ impl Resume {
             chain: &chain,
             allocations: moved,
             ranges,
+            keeps_addresses: false,
             is_new: true,
         };
         installation.run_if(|_| Ok(()), None, progress)?;
@@ -376,6 +455,17 @@ fn choose(folder: &Path) -> Result<Option<(PathBuf, Option<PathBuf>)>, SnapshotE
 
 fn ends_with_program(saved: &SavedAllocation) -> bool {
     saved.is_leased || (saved.is_orphan && is_ephemeral(&saved.labels))
+}
+
+/// Whether the snapshot has data in blocks without an allocation. We ignore the rest of a block
+/// that small allocations share, because it usually holds the bytes of freed ones.
+fn has_plain_data(chain: &Chain) -> Result<bool, FileError> {
+    let table = chain.newest().allocation_table()?.unwrap_or_default();
+    let allocations = Vec::from_iter(table.into_iter().map(Allocation::from));
+    let allocated = addresses_of(&allocations)
+        .map(|bytes| bytes.start - bytes.start % BLOCK_SIZE..bytes.end.next_multiple_of(BLOCK_SIZE))
+        .collect();
+    Ok(!chain.data_outside(&allocated)?.is_empty())
 }
 
 fn has_poison(chain: &Chain, allocations: &[Allocation]) -> bool {

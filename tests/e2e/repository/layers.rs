@@ -375,7 +375,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
          summary verify | copy key merge writer | chain | entry export random_access | \
          retention | folder | job_folder",
     ),
-    ("snapshot", "latest", "baseline placement | resume"),
+    ("snapshot", "latest", "baseline placement room | resume"),
     (
         "snapshot",
         "file/format",

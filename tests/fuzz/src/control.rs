@@ -7,10 +7,10 @@ use std::fmt::Debug;
 use mcomp_wire::control::{
     Abandoned, Activity, ByteCounters, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease,
     CutReleased, CutSwitch, CutSync, CutSynced, FileSpan, GetActivity, Hello, ListedSnapshot,
-    LoadRange, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, ServerStatus, SnapshotCheck,
-    SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate, SnapshotCreated,
-    SnapshotLoad, SnapshotPoison, SnapshotProgress, SnapshotRead, SnapshotterStatus, SocketUsers,
-    Welcome, decode, encode, features,
+    LoadRange, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, RestoreReserve, ServerStatus,
+    SnapshotCheck, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate,
+    SnapshotCreated, SnapshotLoad, SnapshotPoison, SnapshotProgress, SnapshotRead,
+    SnapshotterStatus, SocketUsers, Welcome, decode, encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
@@ -105,6 +105,7 @@ messages! {
     "restore_begin" RestoreBegin = RestoreBegin { restore: ID },
     "restore_end" RestoreEnd = RestoreEnd { restore: ID, restore_epoch: 300 },
     "restore_poison" RestorePoison = RestorePoison { restore: ID, addr: 4096, len: 8192 },
+    "restore_reserve" RestoreReserve = RestoreReserve { restore: ID, ranges: vec![0..8, 4096..1 << 40], is_plain: true },
     "restore_abort" RestoreAbort = RestoreAbort { restore: ID },
     "snapshot_create" SnapshotCreate = SnapshotCreate::Incremental,
     "snapshot_progress" SnapshotProgress = SnapshotProgress { done: 1 << 20, total: 1 << 30 },

@@ -23,7 +23,7 @@ from mcomp import _command, _display
 from mcomp._errors import Error, make
 from mcomp._jobs._launchers import Launcher, has_hung_up
 
-_ERROR_KINDS = ("usage", "bad_data", "cluster_lost")
+_ERROR_KINDS = ("usage", "bad_data", "cluster_lost", "full")
 """The error kinds that we pass on unchanged when `mcomp scratch` fails to start a cluster.
 
 We report every other kind as "unavailable".

@@ -61,6 +61,15 @@ pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
             control::encode(&RestoreBegin { restore: cut }),
         ),
         (
+            Kind::RestoreReserve,
+            Role::Admin,
+            control::encode(&control::RestoreReserve {
+                restore: cut,
+                ranges: vec![0..8, 4096..8192],
+                is_plain: false,
+            }),
+        ),
+        (
             Kind::RestorePoison,
             Role::Admin,
             control::encode(&RestorePoison {

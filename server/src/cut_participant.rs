@@ -19,12 +19,17 @@
 //! With replicated memory, the switch quiesces all block operations instead of withholding replies.
 //! The sync then also brings the replicas up to date, and the new epoch starts at the release.
 //!
+//! A write that finds no memory for a shadow page aborts the cut, unless the master has *protected*
+//! it. The write then waits for the end, and can hold the locks of its block, the pager and the
+//! replicas meanwhile. So no step after the start of the epoch may wait for those locks.
+//!
 //! Clients never wait indefinitely for a dead master. A pause ends by itself, a hold times out
 //! after `hold_max`, and a cut is aborted if its connection closes or the master stops renewing it.
 //! The master learns of an aborted cut from the reply to its next message.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_pager::{NotReturned, Pager};
@@ -42,6 +47,7 @@ use crate::memory::RequestError;
 use crate::metadata::LogControl;
 use crate::replica::Replicas;
 use crate::restore::reason_if_closed;
+use crate::threads;
 
 /// The snapshot cut can't be interrupted right now, because one of its steps is executing.
 #[derive(Debug, thiserror::Error)]
@@ -125,6 +131,8 @@ struct Hold {
     switch_due: Option<Instant>,
     /// Whether the cut has paused allocations, which we resume when the hold ends.
     has_paused_allocations: bool,
+    /// The thread that resumes the replicas or the pagers after the hold of a protected cut.
+    resumer: Option<JoinHandle<()>>,
     stop: bool,
 }
 
@@ -326,6 +334,20 @@ impl CutParticipant {
         self.hold.lock().has_paused_allocations = true;
         self.log.pause_allocations();
         Ok(self.log.applied_index())
+    }
+
+    /// Makes writes wait for the end of this cut if there is no memory for their shadow pages.
+    pub(crate) fn protect(
+        &self,
+        connection: u64,
+        request: &CutPrepare,
+    ) -> Result<(), RequestError> {
+        let mut control = self.control.lock();
+        control.current_mut(connection, request.cut)?;
+        // The timer might be ending a hold, and has then decided that no writer can wait.
+        let _hold = self.hold.lock();
+        self.segment.set_writers_yield(true);
+        Ok(())
     }
 
     /// Starts the new snapshot epoch, and withholds replies from now on.
@@ -594,8 +616,14 @@ impl CutParticipant {
         self.end_hold(&mut hold);
         hold.timed_out = false;
         hold.cut_deadline = None;
+        let resumer = hold.resumer.take();
         drop(hold);
         let ended = self.segment.end_cut();
+        self.segment.set_writers_yield(false);
+        if let Some(resumer) = resumer {
+            // It must not resume what the next cut pauses. A panic has already been reported.
+            let _ = resumer.join();
+        }
         if let Err(error) = &ended {
             tracing::warn!(%error, "cut ended early");
         }
@@ -624,21 +652,35 @@ impl CutParticipant {
     }
 
     fn end_hold(&self, hold: &mut Hold) {
+        let quiesced = hold.since.and(self.replicas.clone());
+        let paused = hold.switch_due.take().and(self.pager.clone());
         if let Some(since) = hold.since.take() {
             self.counters.add_hold(since.elapsed());
             self.segment.release(self.segment.held());
-            if let Some(replicas) = &self.replicas {
-                replicas.resume();
-            }
             self.released.notify_all();
         }
         if std::mem::take(&mut hold.has_paused_allocations) {
             self.log.resume_allocations();
         }
-        let may_have_paused_pagers = hold.switch_due.take().is_some();
-        if may_have_paused_pagers && let Some(pager) = &self.pager {
-            pager.end_cut();
+        if let Some(replicas) = quiesced {
+            self.resume_writers(hold, move || replicas.resume());
+        } else if let Some(pager) = paused {
+            self.resume_writers(hold, move || pager.end_cut());
         }
+    }
+
+    /// Runs `resume`, which executes deferred writes or needs the locks of other writers. In a
+    /// protected cut that can block until we end the cut, so it gets its own thread. Without a
+    /// thread, we give up the protection.
+    fn resume_writers(&self, hold: &mut Hold, resume: impl FnOnce() + Clone + Send + 'static) {
+        if self.segment.writers_yield()
+            && let Ok(resumer) = threads::spawn("resume", Box::new(resume.clone()))
+        {
+            hold.resumer = Some(resumer);
+            return;
+        }
+        self.segment.set_writers_yield(false);
+        resume();
     }
 
     fn hold_message(&self) -> String {

@@ -123,11 +123,13 @@ struct CutServer {
 impl CutCoordinator {
     /// Performs a cut: all servers switch to a new snapshot epoch and then resume replying to
     /// clients. With replication, unreachable servers are left out. `can_copy` says whether a
-    /// server's snapshot process is available to copy its segment.
+    /// server's snapshot process is available to copy its segment. If the cut `is_protected`, a
+    /// server without memory for shadow pages delays writes, rather than abort it.
     pub(crate) fn make(
         config: &Config,
         metadata: &Cluster,
         limit: &Deadline<'_>,
+        is_protected: bool,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<CutCoordinator, SnapshotError> {
         let mut servers = connect_all(config)?;
@@ -144,7 +146,7 @@ impl CutCoordinator {
                 open: true,
                 timeout: config.client().command_timeout,
             };
-            let Err(error) = cut.cut_all(config, metadata, limit, &can_copy) else {
+            let Err(error) = cut.cut_all(config, metadata, limit, is_protected, &can_copy) else {
                 return Ok(cut);
             };
             cut.end(Some(&error.to_string()));
@@ -164,6 +166,7 @@ impl CutCoordinator {
         config: &Config,
         metadata: &Cluster,
         limit: &Deadline<'_>,
+        is_protected: bool,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<(), SnapshotError> {
         if self.cluster_ids().min() != self.cluster_ids().max() {
@@ -201,6 +204,9 @@ impl CutCoordinator {
             })
             .collect();
         self.sources = sources(config, &candidates, can_copy)?;
+        if is_protected {
+            self.call_all::<_, ()>(Kind::CutProtect, &CutPrepare { cut: id }, timeout)?;
+        }
         if let Some(committed) = committed {
             let applied: Vec<u64> =
                 self.call_all(Kind::CutPause, &CutPrepare { cut: id }, timeout)?;

@@ -476,6 +476,14 @@ impl SnapshotAttempt<'_> {
         matches!(self.request, SnapshotRequest::Job(..)) || is_scratch_name(self.config.name())
     }
 
+    /// Whether a job might get no other chance to save, so that the snapshot matters more than the
+    /// progress of its writes. That includes checkpoints in the user's folder, because we can't
+    /// tell which of them is the reaction to a SIGTERM.
+    fn may_be_last(&self) -> bool {
+        let has_job_folder = self.is_for_job() && self.config.snapshot().key_file.is_some();
+        self.request.is_urgent() || (self.request.is_checkpoint() && has_job_folder)
+    }
+
     fn warn(&self, warning: String) {
         self.faults.lock().warnings.insert(warning);
     }
@@ -595,7 +603,9 @@ impl SnapshotAttempt<'_> {
         let deadline = Instant::now() + self.config.client().command_timeout;
         let mut attempts = 1;
         loop {
-            let error = match CutCoordinator::make(&self.config, metadata, limit, can_copy) {
+            let made =
+                CutCoordinator::make(&self.config, metadata, limit, self.may_be_last(), can_copy);
+            let error = match made {
                 Err(error) if is_worth_retrying(&error) => error,
                 made => return made,
             };

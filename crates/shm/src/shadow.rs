@@ -69,7 +69,8 @@ impl Segment {
         self.allowance.writers_yield.store(writers_yield, Relaxed);
     }
 
-    pub(crate) fn writers_yield(&self) -> bool {
+    /// Returns the value of [`Segment::set_writers_yield`].
+    pub fn writers_yield(&self) -> bool {
         self.allowance.writers_yield.load(Relaxed)
     }
 

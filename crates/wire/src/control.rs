@@ -473,7 +473,8 @@ pub struct Activity {
 }
 
 /// The body of CUT_DRAIN, CUT_PREPARE and CUT_PAUSE, with which the snapshot master asks a server
-/// to get ready for a new cut (the instant that a snapshot captures). CUT_RENEW has the same body.
+/// to get ready for a new cut (the instant that a snapshot captures). CUT_PROTECT and CUT_RENEW
+/// have the same body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepare {
     /// A random ID for this cut, which all later messages about it repeat.

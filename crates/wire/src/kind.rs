@@ -111,6 +111,9 @@ numbered! {
         /// Asks a snapshot process for the newest snapshots in its folder. The reply is a list of
         /// [`crate::control::ListedSnapshot`], newest first.
         SnapshotList = 0x2d "snapshot_list",
+        /// Sent by the snapshot master before CUT_SWITCH, if the snapshot might be a job's last. A
+        /// write that finds no memory to preserve its block then waits, and the cut survives.
+        CutProtect = 0x2f "cut_protect",
         /// Sent by the snapshot master to each server, to prepare it for the cut (the instant that
         /// the snapshot captures). The reply is a [`crate::control::CutPrepared`].
         CutPrepare = 0x30 "cut_prepare",

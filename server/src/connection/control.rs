@@ -79,6 +79,7 @@ impl ServedConnection {
                 encode(&cuts.prepare(id, &request, self.context.garbage_filter())?)
             }
             Kind::CutPause => encode(&cuts.pause(id, &self.read_control(frame, Role::Node)?)?),
+            Kind::CutProtect => encode(&cuts.protect(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutSwitch => encode(&cuts.switch(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutSync => encode(&cuts.sync(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutRelease => encode(&cuts.release(id, &self.read_control(frame, Role::Node)?)?),

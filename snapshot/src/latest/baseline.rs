@@ -23,7 +23,7 @@ use crate::gather::{CopyStream, count_blocks};
 pub(super) fn take(config: &Config, cluster: &Cluster, loaded: Uuid) -> Option<Baseline> {
     let control = SnapshotControl::default();
     let limit = Deadline::new(&control, config.snapshot().time_limit);
-    let cut = CutCoordinator::make(config, cluster, &limit, |_| true).ok()?;
+    let cut = CutCoordinator::make(config, cluster, &limit, false, |_| true).ok()?;
     let table = cut.position()?.read_table(cluster).ok()?;
     let baseline = Baseline {
         cut: loaded,

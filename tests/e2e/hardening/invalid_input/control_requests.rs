@@ -28,6 +28,11 @@ pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
             control::encode(&CutPrepare { cut }),
         ),
         (
+            Kind::CutProtect,
+            Role::Node,
+            control::encode(&CutPrepare { cut }),
+        ),
+        (
             Kind::CutRenew,
             Role::Node,
             control::encode(&CutPrepare { cut }),

@@ -6,7 +6,7 @@
 //! and turns errors into exceptions.
 //!
 //! `buffer.rs` and `subclass.rs` contain `unsafe` code because they use Python's C API for buffers
-//! and classes, and `signals.rs` because it borrows Python's sockets.
+//! and classes, and `signals.rs` because it borrows Python's sockets and wraps its signal handler.
 
 mod array;
 #[expect(
@@ -18,7 +18,7 @@ mod cluster;
 mod dataset;
 mod error;
 mod resident;
-#[expect(unsafe_code, reason = "the sockets belong to the interpreter")]
+#[expect(unsafe_code, reason = "the interpreter's sockets and signal handler")]
 mod signals;
 mod strided;
 #[expect(unsafe_code, reason = "a class with a slot in C")]

@@ -3,20 +3,41 @@
 //! Python's C-level signal handler writes each signal's number to the descriptor that was passed to
 //! `signal.set_wakeup_fd`. We read those numbers on a thread that never needs the interpreter, and
 //! tell the controllers of the program's scratch clusters about SIGTERM, so that they can save.
+//!
+//! There is only one such descriptor, which asyncio or trio might own, and only the main thread can
+//! set it. So our thread also keeps Python's handler for SIGTERM wrapped in one that sets a flag.
+//! That can't replace the descriptor, because each `signal.signal` removes the wrapper for a
+//! moment, and a missed signal would make an interrupted job count as finished.
 
+use std::ffi::{c_int, c_void};
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::{mem, process, ptr};
 
 use mcomp_process::{Descriptor, thread};
 use pyo3::prelude::*;
-use rustix::event::{PollFd, PollFlags, poll};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::{Errno, ioctl_fionbio, read};
 use rustix::net::{SendFlags, send};
-use rustix::process::Signal;
 
 /// See launch/src/scratch/owner.rs.
 const SIGTERM_MESSAGE: &[u8] = b"{\"caught\": 15}\n";
+
+/// How often we check [`HAS_SIGTERM`], and whether our handler is still installed.
+const CHECK_INTERVAL: Timespec = Timespec {
+    tv_sec: 0,
+    tv_nsec: 100_000_000,
+};
+
+type Handler = extern "C" fn(c_int);
+
+/// Whether a SIGTERM has yet to be reported. Relaxed, because it guards no other data.
+static HAS_SIGTERM: AtomicBool = AtomicBool::new(false);
+
+/// The C function that `signal.signal` installs, which is the same for all Python handlers.
+static PYTHON_HANDLER: OnceLock<Handler> = OnceLock::new();
 
 /// A pipe for `signal.set_wakeup_fd`, and the thread that reads it until this object is dropped. A
 /// forked child must call only `fileno`, because that thread might have held the lock.
@@ -85,8 +106,12 @@ impl Reader {
 
     fn run(&self) {
         while self.pipe.is_own() && self.drain() {
+            wrap_sigterm_handler();
             // An error such as EINTR is just a spurious wakeup.
-            let _ = poll(&mut [PollFd::new(&*self.pipe, PollFlags::IN)], None);
+            let _ = poll(
+                &mut [PollFd::new(&*self.pipe, PollFlags::IN)],
+                Some(&CHECK_INTERVAL),
+            );
         }
     }
 
@@ -94,21 +119,26 @@ impl Reader {
     fn drain(&self) -> bool {
         let mut state = self.lock();
         let mut signal = [0];
-        loop {
+        let mut has_sigterm = false;
+        let is_open = loop {
             match read(&*self.pipe, &mut signal) {
-                Ok(1) => state.record(signal[0]),
-                result => return result == Err(Errno::AGAIN),
+                Ok(1) => {
+                    state.counts[usize::from(signal[0])] += 1;
+                    has_sigterm |= c_int::from(signal[0]) == libc::SIGTERM;
+                }
+                result => break result == Err(Errno::AGAIN),
             }
+        };
+        has_sigterm |= HAS_SIGTERM.swap(false, Ordering::Relaxed);
+        if has_sigterm {
+            state.report_sigterm();
         }
+        is_open
     }
 }
 
 impl State {
-    fn record(&mut self, signal: u8) {
-        self.counts[usize::from(signal)] += 1;
-        if i32::from(signal) != Signal::TERM.as_raw() {
-            return;
-        }
+    fn report_sigterm(&self) {
         for controller in &self.controllers {
             // SAFETY: the caller of `report_to` keeps the socket open until its next call, which
             // can't return while we hold the lock.
@@ -119,6 +149,88 @@ impl State {
                 SIGTERM_MESSAGE,
                 SendFlags::DONTWAIT | SendFlags::NOSIGNAL,
             );
+        }
+    }
+}
+
+/// Makes SIGTERM set [`HAS_SIGTERM`], without changing what else it does to the program.
+fn wrap_sigterm_handler() {
+    let found = swap_sigterm_action(None);
+    let mut wrapped = found;
+    if is_python_handler(&found) {
+        wrapped.sa_sigaction = flag_and_call_python as Handler as usize;
+    } else if found.sa_sigaction == libc::SIG_DFL && process::id() == 1 {
+        // Any other process would die, which its controllers notice.
+        wrapped.sa_sigaction = flag_and_act_by_default as Handler as usize;
+        wrapped.sa_flags = libc::SA_RESTART | libc::SA_ONSTACK;
+    } else {
+        return;
+    }
+    let replaced = swap_sigterm_action(Some(&wrapped));
+    // There is no compare-and-swap, so we undo our change if the program has just made its own.
+    if (replaced.sa_sigaction, replaced.sa_flags) != (found.sa_sigaction, found.sa_flags) {
+        swap_sigterm_action(Some(&replaced));
+    }
+}
+
+/// Returns whether `action` calls [`PYTHON_HANDLER`], which we set when we first see it. We wrap no
+/// other handler, because it might call our wrapper as its predecessor, in an endless recursion.
+fn is_python_handler(action: &libc::sigaction) -> bool {
+    let address = action.sa_sigaction;
+    if let Some(known) = PYTHON_HANDLER.get() {
+        return address == *known as usize;
+    }
+    let interpreter = object_containing(pyo3::ffi::PyErr_CheckSignals as *const c_void);
+    // The interpreter also has `faulthandler`, which sets SA_NODEFER if it calls a predecessor.
+    if action.sa_flags & (libc::SA_SIGINFO | libc::SA_NODEFER) != 0
+        || interpreter.is_none()
+        || object_containing(address as *const c_void) != interpreter
+    {
+        return false;
+    }
+    // SAFETY: an address in the interpreter is neither SIG_DFL nor SIG_IGN, and a handler without
+    // SA_SIGINFO has this type.
+    let handler = unsafe { mem::transmute::<usize, Handler>(address) };
+    PYTHON_HANDLER.set(handler).is_ok()
+}
+
+/// Returns the base address of the executable or shared library that contains `address`.
+fn object_containing(address: *const c_void) -> Option<*mut c_void> {
+    // SAFETY: `Dl_info` consists of raw pointers, and dladdr(3) doesn't dereference `address`.
+    unsafe {
+        let mut info: libc::Dl_info = mem::zeroed();
+        let is_found = libc::dladdr(address, &raw mut info) != 0;
+        is_found.then_some(info.dli_fbase)
+    }
+}
+
+/// Returns the action for SIGTERM, and replaces it if there is a `new` one.
+fn swap_sigterm_action(new: Option<&libc::sigaction>) -> libc::sigaction {
+    let new = new.map_or(ptr::null(), ptr::from_ref);
+    // SAFETY: an all-zero `sigaction` is valid. We install only the program's own actions, and our
+    // handlers, which are async-signal-safe. Python never unloads an extension.
+    unsafe {
+        let mut old = mem::zeroed();
+        libc::sigaction(libc::SIGTERM, new, &raw mut old);
+        old
+    }
+}
+
+extern "C" fn flag_and_call_python(signal: c_int) {
+    HAS_SIGTERM.store(true, Ordering::Relaxed);
+    if let Some(handler) = PYTHON_HANDLER.get() {
+        handler(signal);
+    }
+}
+
+/// By default, PID 1 of a container ignores SIGTERM, whereas its forked children die of it.
+extern "C" fn flag_and_act_by_default(signal: c_int) {
+    HAS_SIGTERM.store(true, Ordering::Relaxed);
+    if process::id() != 1 {
+        // SAFETY: both functions are async-signal-safe.
+        unsafe {
+            libc::signal(signal, libc::SIG_DFL);
+            libc::raise(signal);
         }
     }
 }

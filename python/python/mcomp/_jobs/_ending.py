@@ -67,33 +67,34 @@ class _Signals:
     A program's own signal handler can end the work early, and then leave as if nothing had
     happened. We must neither replace that handler nor miss one that is installed later, so we use
     `signal.set_wakeup_fd`, to which Python writes the number of each signal that has a handler.
-    The pipe's thread also reports SIGTERM to the controllers, even if no Python code can run.
+    The pipe's thread also reports SIGTERM to the controllers, even if no Python code can run, and
+    even if we couldn't register the pipe.
     """
 
     def __init__(self) -> None:
         # We duplicate each controller's socket, so that it stays open while the pipe uses it.
         self._sockets: dict[Controller, int] = {}
         self._pipe: SignalPipe | None = None
+        self._was_registered = False
 
     def watch(self, controller: Controller) -> None:
         self._sockets[controller] = os.dup(controller.fileno())
-        if self._pipe is None:
+        if not self._was_registered:
             self.rearm()
         self._update_sockets()
 
     def rearm(self) -> None:
         """Register our pipe if no other is. IPython's terminal unregisters it at each prompt."""
-        pipe = self._pipe or SignalPipe()
-        if _swap_wakeup_fd(-1, pipe.fileno()):
-            self._pipe = pipe
-            self._update_sockets()
+        self._pipe = self._pipe or SignalPipe()
+        if _swap_wakeup_fd(-1, self._pipe.fileno()):
+            self._was_registered = True
 
     def unwatch(self, controller: Controller) -> None:
         socket = self._sockets.pop(controller)
         self._update_sockets()
         os.close(socket)
         # Only the main thread can unregister the pipe, and a registered pipe must stay open.
-        if not self._sockets and _is_main_thread():
+        if not self._sockets and (_is_main_thread() or not self._was_registered):
             self._close_pipe()
 
     def forget_after_fork(self) -> None:
@@ -108,9 +109,10 @@ class _Signals:
             self._pipe.report_to(list(self._sockets.values()))
 
     def _close_pipe(self) -> None:
-        if self._pipe is not None:
+        if self._pipe is not None and self._was_registered:
             _swap_wakeup_fd(self._pipe.fileno(), -1)
-            self._pipe = None
+        self._pipe = None
+        self._was_registered = False
 
     def count(self) -> int:
         """Return the number of signals so far."""
@@ -118,7 +120,7 @@ class _Signals:
 
     def might_have_missed_one(self) -> bool:
         """Return whether the program handles signals where we can't see them, as asyncio does."""
-        if self._pipe is not None:
+        if self._pipe is not None and self._was_registered:
             ours = self._pipe.fileno()
             return _is_main_thread() and not _swap_wakeup_fd(ours, ours)
         harmless = (signal.SIG_DFL, signal.SIG_IGN, signal.default_int_handler)

@@ -12,6 +12,8 @@ import psutil
 import pytest
 from support import TIMEOUT, run, wait_until
 
+pytestmark = pytest.mark.filterwarnings("ignore:.*keeps working")
+
 
 def server_processes():
     return [psutil.Process(server["pid"]) for server in mcomp.status()]
@@ -74,7 +76,7 @@ def test_a_full_shm_stops_neither_names_nor_restarts_nor_the_save(tmp_path):
 
 
 def forbid_writes(process):
-    process.rlimit(psutil.RLIMIT_FSIZE, (0, 0))
+    process.rlimit(psutil.RLIMIT_FSIZE, (0, psutil.RLIM_INFINITY))
 
 
 @pytest.mark.parametrize("servers", [1, 3])
@@ -122,6 +124,21 @@ def test_a_lone_server_never_returns_with_an_outdated_log(tmp_path):
         with pytest.raises(mcomp.errors.ClusterLostError):
             cluster.close()
     assert not any(tmp_path.glob("*.mcs"))
+
+
+def test_a_lone_server_warns_at_once_and_writes_its_log_again_when_it_can(tmp_path, recwarn):
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path) as cluster:
+        (process,) = server_processes()
+        put_names(range(5))
+        forbid_writes(process)
+        put_names(range(5, 10))
+        wait_until(lambda: any("keeps working" in str(each.message) for each in recwarn))
+        process.rlimit(psutil.RLIMIT_FSIZE, (psutil.RLIM_INFINITY, psutil.RLIM_INFINITY))
+        wait_until(database_of(cluster).exists)
+        put_names(range(10, 15))
+        kill(process)
+        put_names(range(15, 20))
+    check_resume(tmp_path, 20)
 
 
 if __name__ == "__main__":

@@ -87,6 +87,10 @@ impl RaftLog {
         self.entries.extend(new);
     }
 
+    pub(crate) fn hard_state(&self) -> HardState {
+        self.hard_state
+    }
+
     pub(crate) fn set_hard_state(&mut self, hard_state: HardState) {
         self.hard_state = hard_state;
     }

@@ -305,7 +305,11 @@ impl Driver<'_> {
     fn on_respawn(&mut self, machine: usize, report: RespawnReport) {
         let mut own_servers = self.controller.plan().ids_of(machine);
         match report {
-            RespawnReport::Warning(text) => self.tell_about(machine, &text),
+            RespawnReport::Died(text) => self.tell_about(machine, &text),
+            RespawnReport::Warning(text) => {
+                let name = self.controller.name(machine);
+                self.job.warn(&format!("{name}: {text}"));
+            }
             RespawnReport::Restarted => self.disrupted_at = Some(Instant::now()),
             RespawnReport::Lost { server, reason } => {
                 own_servers.retain(|id| *id == server);

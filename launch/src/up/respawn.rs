@@ -29,7 +29,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 /// What a node daemon tells the controller about its processes.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum RespawnReport {
-    /// A process has died or has a problem. The text is for the user.
+    /// A process has died. The text is for the user.
+    Died(String),
+    /// A process has a problem that the user should hear about at once.
     Warning(String),
     /// A server has died, and its memory is gone too. The reason is for the user.
     Lost { server: u32, reason: String },
@@ -97,7 +99,7 @@ impl<'a> Respawner<'a> {
         if exit.departure.is_some() {
             return;
         }
-        (self.report)(RespawnReport::Warning(exit.to_string()));
+        (self.report)(RespawnReport::Died(exit.to_string()));
         let process = self.process(exit.role);
         if process.ready_at.elapsed() >= STABLE_AFTER {
             process.deaths = 0;
@@ -179,7 +181,7 @@ impl<'a> Respawner<'a> {
             Err(ControlError::Stopping) => {}
             // A server already answers requests shortly before it tells us that it is ready.
             Err(ControlError::Launch(LaunchError::Exited(exit))) if exit.was_killed() => {
-                (self.report)(RespawnReport::Warning(exit.to_string()));
+                (self.report)(RespawnReport::Died(exit.to_string()));
                 self.count_death(role, &describe(supervisor, exit), Duration::ZERO);
             }
             Err(ControlError::Launch(LaunchError::Exited(exit))) => {

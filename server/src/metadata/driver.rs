@@ -50,7 +50,7 @@ const SEEDS_TIMEOUT: Duration = Duration::from_millis(300);
 /// What a scratch cluster's server logs when it abandons its metadata files. The node daemon looks
 /// for this text, and passes the message on to the job.
 pub const LOG_ABANDONED: &str =
-    "keeps working, but will lose its copy of the names if it is killed";
+    "keeps working, but will lose its copy of the names if it is killed before it can write them";
 
 /// The state of the driver thread.
 pub(super) struct Driver {
@@ -59,8 +59,8 @@ pub(super) struct Driver {
     store: Option<LogStore>,
     path: PathBuf,
     profile: LogProfile,
-    /// See [`Driver::abandon_store`].
-    is_store_abandoned: bool,
+    /// While the store is [abandoned](Driver::abandon_store), when we next try to recreate it.
+    recreate_store_at: Option<Instant>,
     /// Raft state that must be persisted before the node can continue.
     unsaved: Option<PersistBatch>,
     pending: PendingRequests,
@@ -218,7 +218,7 @@ impl Driver {
         Driver {
             path: store.path().to_owned(),
             profile: store.profile,
-            is_store_abandoned: false,
+            recreate_store_at: None,
             store: Some(store),
             unsaved: None,
             pending: PendingRequests::new(node.state().members().shape.servers()),
@@ -803,6 +803,7 @@ impl Driver {
             self.unsaved = Some(ready.persist);
             self.save()?;
         }
+        self.recreate_store_if_due();
         // A new cluster size requires a restart. We request it only now that the size is on disk,
         // because otherwise the restarted server would come up with the old size and have to
         // restart again.
@@ -820,7 +821,7 @@ impl Driver {
         let Some(unsaved) = self.unsaved.take() else {
             return Ok(());
         };
-        if !self.is_store_abandoned
+        if self.recreate_store_at.is_none()
             && let Err(error) = self.write(&unsaved)
             && !self.abandon_store(&error)
         {
@@ -859,8 +860,24 @@ impl Driver {
             return false;
         }
         tracing::error!("this server {LOG_ABANDONED}: {cause}");
-        self.is_store_abandoned = true;
+        self.recreate_store_at = Some(Instant::now() + DISK_RETRY_DELAY);
         true
+    }
+
+    /// Tries to replace an abandoned store, so that the server survives a kill again.
+    fn recreate_store_if_due(&mut self) {
+        if self.recreate_store_at.is_none_or(|at| Instant::now() < at) {
+            return;
+        }
+        if let Some(state) = self.node.persistent_state()
+            && let Ok(store) = LogStore::recreate(&self.path, self.profile, &state)
+        {
+            tracing::info!("the metadata log can be written again");
+            self.store = Some(store);
+            self.recreate_store_at = None;
+        } else {
+            self.recreate_store_at = Some(Instant::now() + DISK_RETRY_DELAY);
+        }
     }
 
     /// Distributes the results of newly committed entries. Fails if the cluster has moved to a

@@ -188,6 +188,29 @@ impl LogStore {
         Ok((store, recovered))
     }
 
+    /// Creates a database that holds `state`, in place of a deleted one. It appears at `path` only
+    /// when it is complete, and takes over the old write-ahead log with a new lap.
+    pub(super) fn recreate(
+        path: &Path,
+        profile: LogProfile,
+        state: &PersistBatch,
+    ) -> Result<LogStore, MetadataError> {
+        let draft = path.with_extension("draft");
+        let create = || {
+            let (mut store, _) = LogStore::open(&draft, profile)?;
+            store.write(state)?;
+            std::fs::rename(&draft, path).map_err(|error| failed(path, error.into()))?;
+            path.clone_into(&mut store.path);
+            Ok(store)
+        };
+        let created = create();
+        if created.is_err() {
+            // If the draft stays, the snapshot of the next attempt replaces its contents.
+            let _ = std::fs::remove_file(&draft);
+        }
+        created
+    }
+
     /// Deletes the database and its write-ahead log. They must not be open.
     pub(crate) fn delete(path: &Path) -> Result<(), MetadataError> {
         for path in [path.with_extension("journal"), path.to_owned()] {

@@ -139,6 +139,21 @@ impl Node {
         Ok(batch)
     }
 
+    /// Returns a batch that recreates the persistent state in an empty store, or `None` if we have
+    /// no log. Don't call this between [`Node::ready`] and [`Node::advance`].
+    pub fn persistent_state(&self) -> Option<PersistBatch> {
+        let log = self.raw.store();
+        let snapshot = log.last_snapshot()?;
+        let entries = log.entries_after(snapshot.index);
+        Some(PersistBatch {
+            snapshot: Some(snapshot.clone()),
+            entries: entries.cloned().map(entry_of).collect(),
+            hard_state: Some(log.hard_state()),
+            forget_up_to: None,
+            disk: Some(self.disk),
+        })
+    }
+
     fn apply(
         &mut self,
         entries: Vec<eraftpb::Entry>,

@@ -273,6 +273,13 @@ impl Master {
                     if let Some(error) = &shared_failure {
                         self.keep_writing_alone(error);
                     }
+                    if created.poisoned_blocks > 0 && matches!(request, SnapshotRequest::Job(..)) {
+                        attempt.warn(format!(
+                            "{} blocks are saved as unreadable, for example because a pager has \
+                             not returned them: overwrite them after a resume",
+                            created.poisoned_blocks
+                        ));
+                    }
                     let warnings = Vec::from_iter(std::mem::take(&mut self.faults.lock().warnings));
                     if !warnings.is_empty() {
                         created.warning = Some(warnings.join("; "));

@@ -1,8 +1,7 @@
 """Takes away each thing that a save uses, sends SIGTERM to the job, and resumes.
 
 `NEEDS` follows the table in docs/reference/scratch-clusters.md, "What a save needs". The job runs
-on the login node of a lab, the master on machine 0, and a second server on machine 1. A lack
-of memory for overwritten blocks needs a container, and is tested in ecosystem/in_container.py.
+on the login node of a lab, the master on machine 0, and a second server on machine 1.
 """
 
 import contextlib
@@ -14,14 +13,16 @@ import shutil
 import signal
 import subprocess
 import sys
+import threading
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import mcomp
 import numpy as np
 import psutil
 import pytest
-from support import ROOT, TIMEOUT, program, wait_until
+from support import ROOT, TIMEOUT, program, run, wait_until
 
 sys.path.append(str(ROOT / "bench/lab"))
 import jobs
@@ -34,7 +35,7 @@ VALUES = np.random.PCG64(0).random_raw(1 << 19)
 
 # With at least a stripe of memory on each server, machine 1 tries to share the master's file.
 JOB = f"""
-import ctypes, jobs, signal
+import ctypes, itertools, jobs, signal, threading
 import numpy as np
 with jobs.scratch(2, 132, resume="{SAVED}", every="1h"):
     values = np.random.PCG64(0).random_raw({len(VALUES)})
@@ -57,6 +58,12 @@ class Job:
     def run(self, line):
         print(line, file=self.process.stdin, flush=True)
         assert self.process.stdout.readline() == "\n"
+
+    def repeat(self, call):
+        """Makes a call over and over, on a new thread of the job."""
+        self.run(call)
+        loop = f"lambda: [{call} for _ in itertools.count()]"
+        self.run(f"threading.Thread(target={loop}, daemon=True).start()")
 
     def start_helper(self, *line, **options):
         helper = self.undo.enter_context(subprocess.Popen(line, **options))
@@ -127,6 +134,36 @@ def fill_shm(job):
     for machine in 0, 1:
         jobs.shell(machine, "mount -o remount,size=96m /dev/shm; ! cat /dev/zero >/dev/shm/filler")
         job.undo.callback(jobs.shell, machine, "rm /dev/shm/filler")
+
+
+def map_an_array(job):
+    job.run("mapped = mcomp.put('mapped', values[:8192], split=True)")
+    job.run("mapping = mapped.map(); memory = mapping.__enter__(); memory += 1")
+
+
+def write_in_a_full_shm(job):
+    map_an_array(job)
+    fill_shm(job)
+    job.repeat("table.__setitem__(..., values)")
+    job.repeat("(memory.fill(1), mapped.add_at(..., 1))")
+    job.repeat("mcomp.put('new', values[:1024], replace=True)")
+
+
+def freeze_pager(job):
+    map_an_array(job)
+    # This read recalls the changed pages, so the pager is left with copies.
+    job.run("mapped[:]")
+    (pager,) = (each for each in psutil.process_iter(["cmdline"]) if is_our_pager(each))
+    pager.suspend()
+    job.undo.callback(kill, pager)
+
+
+def is_our_pager(process):
+    if "pager" not in (process.info["cmdline"] or []):
+        return False
+    with contextlib.suppress(OSError):
+        return os.path.samefile(f"/proc/{process.pid}/ns/net", "/proc/self/ns/net")
+    return False
 
 
 def on_all_machines(script):
@@ -213,6 +250,8 @@ NEEDS = {
     ),
     "most threads": Need(leave_few_threads),
     "room in /dev/shm": Need(fill_shm),
+    "memory for overwritten blocks": Need(write_in_a_full_shm),
+    "a pager without changes": Need(freeze_pager),
     "the files in /dev/shm": Need(
         lambda _: on_all_machines("cd /dev/shm; mkdir gone; mv mcomp[.-]* gone; rm -r gone")
     ),
@@ -296,3 +335,99 @@ os.read(0, 1)
         # The controller can't print that it has saved, but must still take the exit snapshot.
         controller.stdin.close()
         wait_until(lambda: len(list(tmp_path.glob("*.mcs"))) == 2)
+
+
+START = "cluster = mcomp.scratch(1, '1MiB', snapshots=sys.argv[1])\n"
+START_ON_THREAD = f"ThreadPoolExecutor().submit(exec, {START!r}, globals()).result()\n"
+ASYNCIO = "loop = asyncio.new_event_loop(); loop.add_signal_handler(signal.SIGTERM, int)\n"
+
+
+@pytest.mark.parametrize(
+    ("setup", "is_init"),
+    [
+        pytest.param(START + ASYNCIO, False, id="asyncio afterwards"),
+        pytest.param(ASYNCIO + START, False, id="asyncio before"),
+        pytest.param("signal.signal(15, print)\n" + START_ON_THREAD, False, id="thread"),
+        pytest.param(START_ON_THREAD, True, id="PID 1", marks=pytest.mark.root("a PID namespace")),
+    ],
+)
+def test_compiled_code_is_saved_without_the_wakeup_descriptor(tmp_path, setup, is_init):
+    code = f"""
+import asyncio, ctypes, mcomp, signal, sys
+from concurrent.futures import ThreadPoolExecutor
+{setup}
+print(flush=True)
+# This holds the GIL until our stdin closes, whatever signals arrive.
+ctypes.PyDLL(None).system(b"cat")
+cluster.close()
+"""
+    container = ["unshare", "--pid", "--kill-child", "--mount-proc"] if is_init else []
+    line = [*container, sys.executable, "-c", code, tmp_path]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        process.stdout.readline()
+        job = psutil.Process(process.pid).children()[0] if is_init else process
+
+        def is_saved():
+            # We repeat the signal, because a new handler goes unnoticed for a moment.
+            job.terminate()
+            return any(tmp_path.glob("*.mcs"))
+
+        wait_until(is_saved, interval=0.2)
+        process.communicate(timeout=TIMEOUT)
+
+
+def add_through_saves(folder, replicas, is_shm_full):
+    """Each thread adds to the blocks of its column in turn, so their sum determines each value."""
+    threads, blocks = 16, 32
+    is_done = threading.Event()
+
+    def add(column):
+        count = 0
+        while not is_done.is_set():
+            table.add_at((count % blocks, column, 0), 1)
+            count += 1
+        return count
+
+    def counts_in(array):
+        added = array[:, :, 0] - 1
+        counts = added.sum(axis=0)
+        assert (added == (counts + np.arange(blocks)[::-1, None]) // blocks).all()
+        return counts.tolist()
+
+    if is_shm_full:
+        run("mount", "-t", "tmpfs", "-o", "size=128m", "tmpfs", "/dev/shm")
+    signal.signal(signal.SIGTERM, lambda *_: None)
+    cluster = mcomp.scratch(3, "2MiB", replicas=replicas, resume=folder)
+    with cluster, ThreadPoolExecutor(threads) as pool:
+        table = mcomp.create("table", (blocks, threads, 512), "i8", split=True, fill_value=1)
+        if is_shm_full:
+            run("sh", "-c", "! cat /dev/zero >/dev/shm/filler")
+        adders = pool.map(add, range(threads))
+        try:
+            signal.raise_signal(signal.SIGTERM)
+            wait_until(lambda: any(folder.glob("*.mcs")))
+            counts_in(mcomp.open_snapshot(next(folder.glob("*.mcs")))["table"])
+            counts_in(mcomp.snapshot()["table"])
+        finally:
+            is_done.set()
+        counts = list(adders)
+        mcomp.snapshot()
+    if is_shm_full:
+        os.remove("/dev/shm/filler")
+    with mcomp.scratch(1, "8MiB", resume=folder):
+        assert counts_in(mcomp.attach("table")) == counts
+
+
+def test_writers_get_no_error_from_the_saves_after_sigterm(tmp_path):
+    run(sys.executable, __file__, tmp_path, "1", "roomy", timeout=4 * TIMEOUT)
+
+
+@pytest.mark.root("a mount needs root")
+@pytest.mark.parametrize("replicas", ["1", "3"])
+def test_writers_wait_for_saves_that_have_no_memory(tmp_path, replicas):
+    line = [sys.executable, __file__, tmp_path, replicas, "full"]
+    run("unshare", "--mount", *line, timeout=4 * TIMEOUT)
+
+
+if __name__ == "__main__":
+    add_through_saves(Path(sys.argv[1]), int(sys.argv[2]), sys.argv[3] == "full")

@@ -367,7 +367,26 @@ impl Strip {
 fn gather(strips: impl Iterator<Item = Strip>, memory: &[u8], mut packed: &mut [u8]) {
     for strip in strips {
         let target = packed.split_off_mut(..strip.selected_len());
-        with_constant_run!(strip.gather_runs(memory, target.expect("room for all runs")));
+        let target = target.expect("room for all runs");
+        if strip.stride == 0 && strip.count >= MIN_DOUBLED_RUNS {
+            fill_by_doubling(&memory[strip.offset..][..strip.run], target);
+        } else {
+            with_constant_run!(strip.gather_runs(memory, target));
+        }
+    }
+}
+
+/// From this many repetitions of a run on, a few calls of `memcpy` beat a loop over the runs.
+const MIN_DOUBLED_RUNS: usize = 64;
+
+/// Fills `target` with copies of `run`, as for a scalar that is broadcast to a whole block.
+fn fill_by_doubling(run: &[u8], target: &mut [u8]) {
+    target[..run.len()].copy_from_slice(run);
+    let mut filled = run.len();
+    while filled < target.len() {
+        let len = filled.min(target.len() - filled);
+        target.copy_within(..len, filled);
+        filled += len;
     }
 }
 

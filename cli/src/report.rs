@@ -46,11 +46,12 @@ fn missing_flags(globals: &Globals, config: &Config) -> Option<String> {
 
 /// Appends `flags` to each `mcomp` command that an error message suggests, so that the user can
 /// paste it as is. A bare `mcomp up` is left alone, because messages use it to refer to the running
-/// process rather than to suggest a command.
+/// process rather than to suggest a command. So is `mcomp scratch`, which starts another cluster.
 fn with_flags(message: &str, flags: &str) -> String {
     let mut parts: Vec<String> = message.split('`').map(str::to_owned).collect();
     for command in parts.iter_mut().skip(1).step_by(2) {
-        if command.starts_with("mcomp ") && command != "mcomp up" && !command.contains("--config") {
+        let is_exempt = command == "mcomp up" || command.starts_with("mcomp scratch");
+        if command.starts_with("mcomp ") && !is_exempt && !command.contains("--config") {
             *command += &format!(" {flags}");
         }
     }

@@ -2,7 +2,7 @@
 //! and locks.
 
 use std::ffi::{CString, OsString};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use mcomp_client::meta::{self, AllocationSpec, Fence, Publication, Replaces};
@@ -210,14 +210,26 @@ impl Cluster {
     }
 }
 
-fn config_exception(py: Python<'_>, error: &ConfigError) -> PyErr {
-    // Python's usual advice is to start a new cluster, which wouldn't have the user's arrays.
-    let kind = match error {
-        ConfigError::NotFound { running, .. } if !running.is_empty() => "other_config",
-        _ => "config",
+/// `has_path` says whether the caller has named a file, instead of using the default one.
+fn config_exception(py: Python<'_>, error: &ConfigError, has_path: bool) -> PyErr {
+    let remedy = match error {
+        // A new cluster wouldn't have the user's arrays.
+        ConfigError::NotFound { running, .. } if !running.is_empty() => {
+            "set $MCOMP_CONFIG to the mcomp.cfg of your cluster"
+        }
+        _ => {
+            "call mcomp.scratch() to start a temporary cluster, or name the mcomp.cfg of a running \
+             one in $MCOMP_CONFIG or connect()"
+        }
     };
-    let message = error.to_string_with(|path| format!("cluster = mcomp.connect({path:?})"));
-    exception(py, kind, Outcome::Fail, &message)
+    let line: fn(&Path) -> String = if has_path {
+        |path| format!("cluster = mcomp.connect({path:?})")
+    } else {
+        // Unlike `connect`, the variable also applies to a module-level call that has just failed.
+        |path| format!("import os; os.environ[\"MCOMP_CONFIG\"] = {path:?}")
+    };
+    let message = error.to_string_with(remedy, line);
+    exception(py, "config", Outcome::Fail, &message)
 }
 
 /// Returns the element of `all` whose string form is `name`, or raises a `ValueError` that lists
@@ -247,9 +259,10 @@ impl Cluster {
             .map(parse_seeds)
             .transpose()
             .map_err(|error| PyValueError::new_err(error.to_string()))?;
+        let has_path = config.is_some();
         let config = py
             .detach(|| Config::of_client(seeds.unwrap_or_default(), &Search::of_process(config)))
-            .map_err(|error| config_exception(py, &error))?;
+            .map_err(|error| config_exception(py, &error, has_path))?;
         for file in config.distrusted() {
             PyErr::warn(
                 py,

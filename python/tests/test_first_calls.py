@@ -17,7 +17,7 @@ import psutil
 import pytest
 import xarray as xr
 from astropy import units
-from support import TIMEOUT, program, run, stop_server, wait_until
+from support import TIMEOUT, program, stop_server, wait_until
 
 
 @pytest.mark.parametrize(("text", "size"), [("1MB", 245 * 4096), ("1.5 MiB", 3 << 19)])
@@ -118,11 +118,9 @@ def error_of(*arguments, folder, config=""):
 
 def test_a_neighbor_is_told_the_line_that_connects(tmp_path):
     with mcomp.scratch(1, "1MiB") as cluster:
-        mcomp.create("table", 3)
         error = error_of("-c", "import mcomp; mcomp.ls()", folder=tmp_path)
         assert "mcomp.scratch()" not in error
-        [line] = [line.strip() for line in error.splitlines() if cluster.name in line]
-        assert run(sys.executable, "-c", f"import mcomp\n{line}\nprint(*cluster.ls())") == "table"
+        assert f'os.environ["MCOMP_CONFIG"] = "{cluster.config}"' in error
         error = error_of("-m", "mcomp", "ls", folder=tmp_path)
         assert f"export MCOMP_CONFIG={cluster.config}" in error
     error = error_of("-c", "import mcomp; mcomp.ls()", folder=tmp_path, config=cluster.config)

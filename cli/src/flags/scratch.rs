@@ -55,7 +55,7 @@ pub(crate) struct ScratchArgs {
     pub(crate) servers: Option<u32>,
     /// Memory that each server reserves at its start [default: take it as allocations need it; with
     /// --replicas, about 64MiB]
-    #[arg(long, value_name = "SIZE", value_parser = value::size)]
+    #[arg(long, value_name = "SIZE", value_parser = server_size)]
     pub(crate) size: Option<u64>,
     /// Copies of each block: 1, 3 or 5
     #[arg(long, value_name = "NUMBER", default_value_t = 1)]
@@ -139,6 +139,20 @@ fn machines(text: &str) -> Result<Machines, String> {
         }
     }
     Ok(Machines::Hosts(hosts))
+}
+
+/// Parses `--size`. Less than a block is most likely a number whose unit was forgotten.
+// A `String` error is enough here, because it is only ever shown as a usage message.
+// ast-grep-ignore: string-error
+fn server_size(text: &str) -> Result<u64, String> {
+    let bytes = value::size(text)?;
+    if bytes < mcomp_wire::BLOCK_SIZE {
+        return Err(format!(
+            "{bytes} bytes are too few: leave --size out to take memory as needed, or add a unit, \
+             as in 4GiB"
+        ));
+    }
+    Ok(bytes)
 }
 
 #[cfg(test)]

@@ -13,7 +13,7 @@ use crate::scratch::{RunningScratch, is_missing_scratch_config};
 #[non_exhaustive]
 pub enum ConfigError {
     /// No configuration file was found.
-    #[error("{}", not_found(.looked, .skipped, .running, shell_line))]
+    #[error("{}", not_found(.looked, .skipped, .running, SHELL_REMEDY, shell_line))]
     NotFound {
         /// The paths that were searched, in order.
         looked: Vec<PathBuf>,
@@ -105,15 +105,16 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Like `to_string`, but a language binding supplies the line that we suggest for each running
-    /// scratch cluster. `connect` receives the path of that cluster's mcomp.cfg.
-    pub fn to_string_with(&self, connect: fn(&Path) -> String) -> String {
+    /// Like `to_string`, but a language binding supplies the `remedy` for a missing file, and the
+    /// line that we suggest for each running scratch cluster. `connect` receives the path of that
+    /// cluster's mcomp.cfg.
+    pub fn to_string_with(&self, remedy: &str, connect: fn(&Path) -> String) -> String {
         match self {
             Self::NotFound {
                 looked,
                 skipped,
                 running,
-            } => not_found(looked, skipped, running, connect),
+            } => not_found(looked, skipped, running, remedy, connect),
             error => error.to_string(),
         }
     }
@@ -188,6 +189,7 @@ fn not_found(
     looked: &[PathBuf],
     skipped: &[SkippedFile],
     running: &[RunningScratch],
+    remedy: &str,
     connect: fn(&Path) -> String,
 ) -> String {
     let mut text = match looked {
@@ -197,8 +199,7 @@ fn not_found(
             path.display()
         ),
         _ => format!(
-            "no configuration: looked for {}{}; `mcomp config init` writes one, `mcomp join` \
-             installs one, and --config names another",
+            "no configuration: looked for {}{}; {remedy}",
             list(looked),
             reasons(skipped)
         ),
@@ -212,6 +213,9 @@ fn not_found(
     }
     text
 }
+
+const SHELL_REMEDY: &str = "`mcomp config init` writes one, `mcomp join` installs one, --config \
+                            names another, and `mcomp scratch -- COMMAND` needs none";
 
 fn shell_line(config: &Path) -> String {
     format!("export MCOMP_CONFIG={}", config.display())

@@ -185,28 +185,31 @@ _CLASSES = {
 
 _REMEDIES = {
     "full": (
-        "Free memory with remove() (ls() lists the names), or pass a larger size to scratch()"
+        "Free memory with remove() (ls() lists the names), or leave size= out of scratch(), which "
+        "then takes memory as needed. With replicas, pass a larger size"
     ),
     "exceeds_cluster": (
-        "With scratch(), pass a larger size= or more servers. "
-        "In mcomp.cfg, k is each server's memory, which is fixed at the first start"
+        "With scratch(), leave size= out to take memory as needed, or pass a larger size if you "
+        "use replicas. In mcomp.cfg, k is each server's memory, which is fixed at the first start"
     ),
-    "snapshot_full": "With scratch(), k is size=, and snapshots use the memory that it leaves free",
+    "snapshot_full": "With scratch(), k is size=. If you passed none, remove() arrays instead",
     "unavailable": (
-        "Check the servers with status(). `mcomp start ID` restarts one that has died, and "
-        "`mcomp up` starts a stopped cluster. "
-        "A scratch() cluster stops when its `with` block exits: connect() to its successor, and "
-        "pass arrays instead of names to older workers"
+        "Check the servers with status(). A scratch() cluster stops when its `with` block exits: "
+        "connect() to its successor, and pass arrays instead of names to older workers. "
+        "In a shell, `mcomp start ID` restarts a server that has died, and `mcomp up` starts a "
+        "stopped cluster"
     ),
     "stale_epoch": (
         "Call reconnect() if you have not done so since the restore, then attach your arrays again"
     ),
-    "config": "To start a temporary cluster without a configuration file, call mcomp.scratch()",
 }
 """Python-specific advice to append to the Rust client's messages, by error kind."""
 
-_PUBLIC_KINDS = {"exceeds_cluster": "full", "snapshot_full": "full", "other_config": "config"}
+_PUBLIC_KINDS = {"exceeds_cluster": "full", "snapshot_full": "full"}
 """The kinds that only exist to get other advice, each with the kind that users see."""
+
+_NO_MEMORY = "no memory for "
+"""Marks the refusal of a cluster without a size, which has its own remedy (wire/src/memory.rs)."""
 
 
 def make(kind: str, message: str, is_unknown: bool = False) -> Error:
@@ -230,7 +233,7 @@ def partly_done(cause: BaseException, message: str) -> Error:
 
 def of_library(kind: str, message: str, is_unknown: bool) -> Error:
     """Build the exception for an error from the Rust client. Called by python/src/error.rs."""
-    if kind in _REMEDIES:
+    if kind in _REMEDIES and _NO_MEMORY not in message:
         message = f"{message}. {_REMEDIES[kind]}"
     return make(_PUBLIC_KINDS.get(kind, kind), message, is_unknown)
 

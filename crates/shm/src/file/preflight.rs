@@ -81,7 +81,8 @@ impl Limiter {
     fn remedy(&self) -> &'static str {
         match self {
             Limiter::Shm => {
-                "`mount -o remount,size=... /dev/shm`, purge unused segments, or choose a smaller k"
+                "use `mcomp scratch -- COMMAND` without --size (/dev/shm doesn't limit that), \
+                 choose a smaller k, purge unused segments, or have root enlarge /dev/shm"
             }
             Limiter::Machine => "stop other programs, or choose a smaller k",
             Limiter::Cgroup(_) => {

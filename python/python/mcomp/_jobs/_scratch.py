@@ -69,6 +69,12 @@ class Settings:
             self.size = _parse_size(self.size)
         if isinstance(self.size, float) and self.size.is_integer():
             self.size = int(self.size)
+        if isinstance(self.size, numbers.Real) and float(self.size) < _BLOCK_BYTES:
+            raise make(
+                "usage",
+                f"size={self.size} is too small, because a number counts bytes: leave size= out "
+                'to take memory as needed, or add a unit, as in size="4GiB"',
+            )
         # A computed size, such as `2 * data.nbytes`, is rarely a whole number of blocks.
         if isinstance(self.size, numbers.Integral) and self.size > 0:
             self.size = math.ceil(self.size / _BLOCK_BYTES) * _BLOCK_BYTES
@@ -150,6 +156,8 @@ class Settings:
 
 def _parse_size(text: str) -> str | int:
     """Convert the sizes that Dask knows but mcomp.cfg doesn't, such as "1GB" and "1.5 GiB"."""
+    if text.isdecimal():
+        return int(text)
     match = re.fullmatch(r"(\d+(\.\d+)?) *([kmgt])(i?b)?", text.strip().lower())
     if match is None:
         return text

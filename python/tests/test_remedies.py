@@ -1,0 +1,120 @@
+"""Doing what an error says leads to success, for the errors that newcomers meet most."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from typing import NamedTuple
+
+import pytest
+from support import TIMEOUT, run
+
+
+class Case(NamedTuple):
+    setup: str
+    mistake: str
+    advice: str
+    """A pattern for the remedy in the message. Its groups fill the braces in `fix`."""
+    fix: str
+
+
+SMALL = "small = mcomp.scratch(size='1MiB')"
+WITHOUT_SIZE = "small.close(); mcomp.scratch({}None); again()"
+ARRAY = "a = mcomp.create(name, 3)"
+
+CASES = {
+    "no cluster": Case(
+        "os.environ['MCOMP_CONFIG'] = 'missing.cfg'",
+        "mcomp.create(name, 3)",
+        r"call (mcomp\S+)",
+        "{}; again()",
+    ),
+    "a second notebook": Case(
+        "mcomp.connect().create(name, 3); del os.environ['MCOMP_CONFIG']",
+        "mcomp.attach(name)",
+        r"\n +(.*CLUSTER.*)",
+        "{}\nagain()",
+    ),
+    "a size without a unit": Case(
+        "",
+        "mcomp.scratch(size=4)",
+        r"leave (size=) out",
+        "mcomp.scratch({}None).create(name, 1 << 20)",
+    ),
+    "a size in place of servers": Case(
+        "", "mcomp.scratch('1MiB')", r"the memory as (\w+=)", "mcomp.scratch({}'1MiB')"
+    ),
+    "larger than the cluster": Case(
+        SMALL, "mcomp.create(name, 1 << 20)", r"leave (size=) out", WITHOUT_SIZE
+    ),
+    "a full cluster": Case(
+        f"{SMALL}; mcomp.create('old', 100_000)",
+        "mcomp.create(name, 100_000)",
+        r"with (\w+)\(\) \((\w+)\(\) lists .* leave (size=) out",
+        "mcomp.{}(*mcomp.{}()); again(); " + WITHOUT_SIZE,
+    ),
+    "a cell that runs twice": Case(
+        ARRAY,
+        ARRAY,
+        r"pass (\w+=True) .* or (\w+=True)",
+        "mcomp.create(name, 3, {}); mcomp.create(name, 3, {})",
+    ),
+    "a misspelled name": Case(
+        ARRAY, "mcomp.attach(name[:-1])", r"use (\S+) to list", "assert name in mcomp.{}"
+    ),
+    "an append to a fixed size": Case(
+        ARRAY,
+        "a.append([1.0])",
+        r"create it with (\w+=)",
+        "a = mcomp.create(name, 3, {}9, replace=True); again()",
+    ),
+    "numpy's add.at": Case(
+        f"import numpy; {ARRAY}; index, values = [0, 0], 1",
+        "numpy.add.at(a, index, values)",
+        r"(a\.add_at\(.*?\))",
+        "{}; assert a[0] == 2",
+    ),
+}
+
+NEWCOMER = """
+import mcomp, os, re, sys
+name, setup, mistake, advice, fix = sys.argv[1:]
+
+def again():
+    exec(mistake, globals())
+
+exec(setup)
+try:
+    again()
+except Exception as error:
+    message = str(error)
+found = re.search(advice, message)
+assert found, message
+assert not re.search("`mcomp | --", message[: found.start()]), f"the shell comes first: {message}"
+exec(fix.format(*found.groups()))
+"""
+
+
+@pytest.mark.parametrize("case", CASES.values(), ids=list(CASES))
+def test_following_the_message_succeeds(case, cluster, name, tmp_path):
+    case = case._replace(advice=case.advice.replace("CLUSTER", cluster.name))
+    run(sys.executable, "-c", NEWCOMER, name, *case, cwd=tmp_path, timeout=TIMEOUT)
+
+
+@pytest.mark.root("only root can mount a small /dev/shm")
+def test_up_in_a_small_dev_shm_names_a_command_that_works(tmp_path):
+    script = 'mount -t tmpfs -o size=16m shm /dev/shm && exec "$@"'
+    python = ["unshare", "--mount", "sh", "-c", script, "sh", sys.executable, "-m"]
+    host = "127.98.{}.{}".format(*os.getpid().to_bytes(4)[2:])
+    config = tmp_path / "mcomp.cfg"
+    config.write_text(
+        f"cluster = {{ name = 'small-{os.getpid()}', k = '32MiB', n = 1 }}\n"
+        f"[[server]]\naddress = '{host}:7401'\nsnapshot = '{host}:7501'\n"
+    )
+    line = [*python, "mcomp", "up", "--config", config]
+    up = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    found = re.search(r"/dev/shm has [^`]*`(.*?) COMMAND`", up.stderr)
+    assert found, up.stderr
+    job = [sys.executable, "-m", "mcomp", "alloc", "32MiB"]
+    run(*python, *shlex.split(found[1]), *job, timeout=TIMEOUT)

@@ -24,7 +24,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use fastrand::Rng;
-use mcomp_client::Options;
+use mcomp_client::meta::{AllocationSpec, EPHEMERAL};
+use mcomp_client::{Cluster, Options, Session};
 use mcomp_config::format_size;
 use mcomp_launch::interrupt::{self, Response};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -42,13 +43,21 @@ use crate::report::message;
 /// results so far. When this expires, the process is terminated.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How much memory we read by default in a cluster that takes its memory on demand.
+const OWN_RANGE_BYTES: u64 = 64 << 20;
+
 pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
     check_flags(args)?;
     let config = globals.config()?;
     let cluster = globals.cluster_of(&config)?;
     cluster.present_space()?;
     let options = Options::for_command(&cluster.admin().config_with_servers(&config));
-    let plan = BenchPlan::new(args, globals.fence, options.space)?;
+    let mut plan = BenchPlan::new(args, globals.fence, options.space)?;
+    let _session = if config.is_on_demand() && args.at.is_none() && args.len.is_none() {
+        Some(allocate_range(&cluster, &mut plan)?)
+    } else {
+        None
+    };
     let paths = conditions::paths(&config, &options, &plan)?;
     if args.local {
         conditions::check_local(&config, &options, &paths)?;
@@ -72,6 +81,22 @@ pub(crate) fn run(globals: &Globals, args: &BenchArgs) -> anyhow::Result<Exit> {
             interrupted,
         },
     )
+}
+
+/// Points `plan` at a new allocation, which lasts as long as the returned session. Nearly all
+/// addresses of an on-demand cluster have no memory, and reading those is unrealistically fast.
+fn allocate_range(cluster: &Cluster, plan: &mut BenchPlan) -> anyhow::Result<Session> {
+    // Twice a request's size always contains an aligned range.
+    let needed = plan.shapes.iter().map(|shape| 2 * shape.size_bytes);
+    plan.len = needed.fold(OWN_RANGE_BYTES, u64::max);
+    let session = cluster.session()?;
+    let spec = AllocationSpec {
+        size: plan.len,
+        labels: vec![(EPHEMERAL.0.to_owned(), EPHEMERAL.1.to_owned())],
+        ..AllocationSpec::default()
+    };
+    plan.addr = session.allocate(spec)?.addr;
+    Ok(session)
 }
 
 /// Executes the planned runs in order. If `stop` is set, returns the results measured so far.

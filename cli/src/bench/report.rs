@@ -108,12 +108,17 @@ impl BenchReport<'_> {
             RunLength::Time(time) => format_duration(time),
             RunLength::Count(count) => format!("{} operations", HumanCount(count)),
         };
+        let memory = if config.is_on_demand() {
+            "memory on demand".to_owned()
+        } else {
+            format_size(config.k())
+        };
         format!(
             "cluster {}, {} x {}; path: {}; cores: {}; clock: {:.3} us; warm-up {}, then {length} \
              a run",
             config.name(),
             config.n(),
-            format_size(config.k()),
+            memory,
             paths_text(paths, plan),
             ranges(&cores()),
             us(clock()),

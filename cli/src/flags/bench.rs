@@ -51,7 +51,8 @@ pub(crate) struct BenchArgs {
     /// Start address of the range [default: 0]
     #[arg(long, value_name = "ADDR", value_parser = value::address)]
     pub(crate) at: Option<u64>,
-    /// Length of the range [default: up to the end of the memory]
+    /// Length of the range [default: up to the end of the memory; without --at in a scratch
+    /// cluster that has no size, a temporary allocation of 64MiB on one server]
     #[arg(long, value_name = "LEN", value_parser = value::size)]
     pub(crate) len: Option<u64>,
     /// Read directly from this machine's segments, and fail if that is impossible

@@ -130,9 +130,9 @@ int mcomp_connect_seeds(const char *seeds, mcomp **cluster);
  * freed, replaced, moved or shrunk. Functions that take a name still apply to the whole cluster. */
 int mcomp_open(const mcomp *cluster, const char *name, mcomp **handle);
 
-/** Returns the size in bytes of a handle's allocation, or of the whole cluster's memory. In the
- * second case it asks the servers, and returns the last known size if none replies. Returns 0 for
- * NULL. */
+/** Returns the size in bytes of a handle's allocation, or of the cluster's address space, which in
+ * a scratch cluster without a size far exceeds its memory. In the second case it asks the servers,
+ * and returns the last known size if none replies. Returns 0 for NULL. */
 uint64_t mcomp_size(const mcomp *cluster);
 
 /** Frees a client or a handle. NULL is allowed. This doesn't free any allocation, and mappings and

@@ -20,7 +20,9 @@ mod text;
 
 pub(crate) use hexdump::Hexdump;
 pub(crate) use log_file::LogFile;
-pub(crate) use mcomp_monitor::phrases::{count, count_of, id_list, shell_quoted};
+pub(crate) use mcomp_monitor::phrases::{
+    count, count_of, id_list, memory_of_servers, shell_quoted,
+};
 pub(crate) use replacement::Replacement;
 pub(crate) use stderr::LossyStderr;
 pub(crate) use stdout::{ReaderGone, Stdout, either, is_stdout, json, line, ok, reply, suppress};

@@ -89,7 +89,11 @@ impl Repl<'_> {
         let interrupts = Interrupts::new(self.globals.json)?;
         let _ctrl_c = interrupts.catch_ctrl_c()?;
         let n = session.cluster().space().n();
-        let size = format_size(session.cluster().size());
+        let size = if self.globals.config()?.is_on_demand() {
+            "memory on demand".to_owned()
+        } else {
+            format_size(session.cluster().size())
+        };
         self.globals.note_on_terminal(format_args!(
             "{size} on {n} servers; h lists the commands, Ctrl-D quits"
         ));

@@ -47,7 +47,7 @@ export class MemoryMap {
    */
   draw({ live, allocations, open, selected, hovered, theme }) {
     if (!this.#width) return
-    const servers = live.servers.map(server => [server.state, server.is_leader, server.has_memory])
+    const servers = live.servers.map(server => [server.state, server.is_leader, server.has_memory, server.span_bytes])
     const view = [this.#width, devicePixelRatio, theme, open]
     const drawn = JSON.stringify([view, live.k, allocations.revision, servers])
     if (drawn !== this.#drawn) {
@@ -82,7 +82,7 @@ export class MemoryMap {
 
   /** Returns how many bytes are represented by the map line that contains `addr`. */
   lineBytes(addr) {
-    return this.#width / this.#lines.find(line => addr < line.to).scale
+    return this.#width / this.#lines.findLast(line => line.from <= addr).scale
   }
 
   /**
@@ -105,15 +105,15 @@ export class MemoryMap {
     const isDense = servers.length > 9
     let y = 0
     this.#lines = []
-    const bands = servers.map((_, server) => {
+    const bands = servers.map(({ span_bytes }, server) => {
       const isWide = !isDense || server === open
       const count = isDense ? (isWide ? 8 : 1) : Math.max(2, Math.min(8, Math.floor(pitch / 36)))
       const [height, gap] = isWide ? [LINE, LINE_GAP] : [Math.max(4, Math.min(20, Math.floor(pitch))), 1]
       const margin = isWide ? 8 : 0
       const top = (y += server ? margin : 0)
       for (let line = 0; line < count; line++, y += height + gap) {
-        const from = (server + line / count) * k
-        const to = (server + (line + 1) / count) * k
+        const from = server * k + (line / count) * span_bytes
+        const to = server * k + ((line + 1) / count) * span_bytes
         this.#lines.push({ server, y, height, isWide, from, to, scale: this.#width / (to - from) })
       }
       this.#height = y - gap
@@ -265,7 +265,7 @@ export class MemoryMap {
         if (width > 0) pen.fillRect(left, line.y, Math.max(1, width), line.isWide ? 2 : 1)
       }
       const heat = atob(servers[line.server].heat)
-      const bytes = k / heat.length
+      const bytes = servers[line.server].span_bytes / heat.length
       const offset = line.from - line.server * k
       const edge = slice => Math.round((slice * bytes - offset) * line.scale)
       for (let slice = Math.floor(offset / bytes); slice < heat.length && edge(slice) < this.#width; slice++) {

@@ -52,11 +52,11 @@ export function reasons({ problems, changes }) {
 }
 
 export function numbers(live) {
-  const total = live.k * live.servers.length
+  const total = live.memory_bytes
   const age = live.snapshot_age_ms
   return [
     ['Memory', size(total)],
-    ['Allocated', live.revision ? [((100 * live.allocated_bytes) / total).toFixed(1), '%'] : ['–']],
+    ['Allocated', live.revision && total ? [((100 * live.allocated_bytes) / total).toFixed(1), '%'] : ['–']],
     ...RATES.map(([name, key, format]) => [name, format(live.rates[key])]),
     ['Last snapshot', Number.isInteger(age) ? `${time(age / 1000)} ago`.split(' ') : ['–']],
   ].map(([name, [value, ...unit]]) => html`<div><dt>${name}</dt><dd>${value} <small>${unit.join(' ')}</small></dd></div>`)
@@ -164,7 +164,7 @@ export function serverPanel(live, id) {
     ['Address', server.address],
     ['Zone', server.zone],
     ['Role', roleOf(live, id)],
-    ['Memory', bytes(live.k)],
+    ['Memory', server.reserved_bytes !== null && bytes(server.reserved_bytes)],
     ['First byte', address(id * live.k)],
     ['Copies on servers', live.replicas > 1 && server.copies.map(copy).join(', ')],
     mappedOn(live, [{ addr: id * live.k, end: (id + 1) * live.k }]),

@@ -61,6 +61,6 @@ pub use monitor::Monitor;
 pub use pagers::PagerSummary;
 pub use process::{NoStatus, ProcessStatus, UNREACHABLE};
 pub use recovery::rollback_line;
-pub use status::ClusterStatus;
+pub use status::{ClusterStatus, OnDemandMemory};
 pub use topology::Topology;
 pub use units::ENABLED_UNITS;

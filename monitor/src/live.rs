@@ -16,6 +16,7 @@ use crate::health::{ClusterHealth, Level, Replicas, has_complete_memory};
 use crate::history::Rates;
 use crate::mapped::MappedRange;
 use crate::results::PollResults;
+use crate::status::OnDemandMemory;
 
 /// We show at most this many locks, this many leases, and this many snapshots.
 const MAX_ROWS: usize = 60;
@@ -30,8 +31,10 @@ pub struct LiveState {
     pub now_ms: i64,
     /// Name of the cluster.
     pub cluster: String,
-    /// Bytes of memory that each server contributes.
+    /// The size of each server's address range.
     pub k: u64,
+    /// How many bytes the cluster can hold, including those that are allocated.
+    pub memory_bytes: u64,
     /// Number of replicas of each block.
     pub replicas: u32,
     /// The health level and problems, as `mcomp health` reports them.
@@ -90,8 +93,12 @@ pub struct LiveServer {
     /// Whether a majority of the replicas is complete, so that this server's address range is
     /// accessible.
     pub is_usable: bool,
-    /// A heat map of recent writes to this server's address range, with one byte (0 to 255) for
-    /// each equally sized slice. Each value is the maximum over all complete replicas.
+    /// The memory that the server has taken for its own address range, if we know it.
+    reserved_bytes: Option<u64>,
+    /// How much of the server's address range a map shows. The rest has never had memory.
+    pub span_bytes: u64,
+    /// A heat map of recent writes to those addresses, with one byte (0 to 255) for each equally
+    /// sized slice. Each value is the maximum over all complete replicas.
     #[serde(serialize_with = "as_base64")]
     pub heat: Vec<u8>,
     /// The parts of this server's address range that programs have mapped.
@@ -145,11 +152,16 @@ impl LiveState {
             .iter()
             .take(MAX_ROWS)
             .map(|index| LockOrLease::lease(catalog, *index));
+        let memory_bytes = match OnDemandMemory::of(config, &statuses) {
+            Some(memory) => catalog.allocated_bytes.saturating_add(memory.room_bytes),
+            None => config.space(),
+        };
         LiveState {
             version: results.version,
             now_ms: Timestamp::now().as_millisecond(),
             cluster: config.name().to_owned(),
             k: config.k(),
+            memory_bytes,
             replicas: config.replicas(),
             summary: summary(config, &health, &servers),
             health,
@@ -185,6 +197,12 @@ impl LiveServer {
             }
         }
         let status = server.process.status.as_ref().ok();
+        let config = results.members.config();
+        let reserved_bytes = match status.and_then(|status| status.memory.as_ref()) {
+            Some(memory) => Some(memory.reserved_bytes),
+            None if config.is_on_demand() => None,
+            None => Some(config.k()),
+        };
         LiveServer {
             address: server.process.address.clone(),
             state: server.state(),
@@ -204,6 +222,8 @@ impl LiveServer {
             whole_copies: copies.complete.len() as u32,
             is_usable: copies.has_quorum(),
             copies: copies.servers,
+            reserved_bytes,
+            span_bytes: server.span_bytes.unwrap_or(config.k()),
             heat,
             mapped: results.mapped.get(&id).cloned().unwrap_or_default(),
             pagers: status
@@ -257,7 +277,12 @@ fn summary(config: &Config, health: &ClusterHealth, servers: &[LiveServer]) -> S
         .iter()
         .filter(|server| server.whole_copies < replicas)
         .count();
-    if unusable > 0 {
+    if unusable > 0 && config.is_on_demand() {
+        format!(
+            "The memory of {unusable} of {} servers cannot be used now.",
+            servers.len()
+        )
+    } else if unusable > 0 {
         format!(
             "{} of {} cannot be used now.",
             size(unusable),

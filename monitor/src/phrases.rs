@@ -2,6 +2,21 @@
 
 use std::path::Path;
 
+use mcomp_config::{Config, format_size};
+
+/// Describes the configured memory, to follow a number of servers: "x 64 MiB = 192 MiB".
+pub fn memory_of_servers(config: &Config) -> String {
+    if config.is_on_demand() {
+        "with memory on demand".to_owned()
+    } else {
+        format!(
+            "x {} = {}",
+            format_size(config.k()),
+            format_size(config.space())
+        )
+    }
+}
+
 /// Formats a number with a pluralized noun, such as `1 file` or `2 files`.
 pub fn count(number: usize, noun: &str) -> String {
     count_of(number, noun, &format!("{noun}s"))

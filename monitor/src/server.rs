@@ -25,6 +25,8 @@ pub(crate) struct WatchedServer {
     /// the range, from 0 (no writes) to 255 (thousands per second).
     pub(crate) heat: BTreeMap<u32, Vec<u8>>,
     pub(crate) slices: usize,
+    /// How many addresses the slices cover, according to the last reply that we ever got.
+    pub(crate) span_bytes: Option<u64>,
     /// The cluster ID that the server reported in its last reply.
     pub(crate) cluster_id: Option<u64>,
     /// The reply to the most recent poll, or `None` if that poll failed.
@@ -46,6 +48,7 @@ impl WatchedServer {
             rates: Rates::default(),
             heat: BTreeMap::new(),
             slices,
+            span_bytes: None,
             cluster_id: None,
             reply: None,
             polled: None,
@@ -59,6 +62,13 @@ impl WatchedServer {
             // The heat map's resolution has changed, so the write counts in the previous reply
             // aren't comparable with the new ones.
             self.slices = slices as usize;
+            self.reply = None;
+        }
+        if let Ok(Activity { status, .. }) = &reply
+            && self.span_bytes != Some(status.span_bytes())
+        {
+            // The same holds if the slices now cover other addresses.
+            self.span_bytes = Some(status.span_bytes());
             self.reply = None;
         }
         let seconds = self

@@ -8,6 +8,7 @@ use mcomp_client::admin::ServerStatus;
 use mcomp_config::{Config, HostPort};
 use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotterStatus;
+use mcomp_wire::memory::{MemoryReport, room_of_each};
 use serde::Serialize;
 
 use crate::backup::Predecessor;
@@ -22,7 +23,7 @@ use crate::topology::Topology;
 pub struct ClusterStatus {
     /// Name of the cluster.
     pub cluster: String,
-    /// Bytes of memory that each server contributes.
+    /// The size of each server's address range.
     pub k: u64,
     /// Number of servers.
     pub n: u32,
@@ -32,12 +33,46 @@ pub struct ClusterStatus {
     pub servers: Vec<ProcessStatus<ServerStatus>>,
     /// The status of each snapshot process.
     pub snapshotters: Vec<ProcessStatus<SnapshotterStatus>>,
+    /// The servers' memory, if they take it on demand. Otherwise each has `k` bytes.
+    #[serde(skip)]
+    pub on_demand: Option<OnDemandMemory>,
     /// The servers' zones and the Raft voters.
     #[serde(skip)]
     pub topology: Topology,
     /// The cluster's health, derived from the statuses of its processes.
     #[serde(flatten)]
     pub health: ClusterHealth,
+}
+
+/// The total memory of those on-demand servers that have replied.
+#[derive(Clone, Copy, Debug)]
+pub struct OnDemandMemory {
+    /// The bytes that they have taken for data.
+    pub reserved_bytes: u64,
+    /// How many more bytes their machines have room for.
+    pub room_bytes: u64,
+}
+
+impl OnDemandMemory {
+    pub(crate) fn of(
+        config: &Config,
+        servers: &[ProcessStatus<ServerStatus>],
+    ) -> Option<OnDemandMemory> {
+        let reports: Vec<MemoryReport> = servers
+            .iter()
+            .filter_map(|server| server.status.as_ref().ok()?.memory.clone())
+            .collect();
+        if reports.is_empty() && !config.is_on_demand() {
+            return None;
+        }
+        let reserved = reports.iter().map(|report| report.reserved_bytes);
+        Some(OnDemandMemory {
+            reserved_bytes: reserved.fold(0, u64::saturating_add),
+            room_bytes: room_of_each(&reports)
+                .into_iter()
+                .fold(0, u64::saturating_add),
+        })
+    }
 }
 
 impl ClusterStatus {
@@ -132,6 +167,7 @@ impl ClusterStatus {
             k: config.k(),
             n: config.n(),
             replicas: config.replicas(),
+            on_demand: OnDemandMemory::of(config, &servers),
             servers,
             snapshotters,
             topology,

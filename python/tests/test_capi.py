@@ -62,6 +62,11 @@ def test_the_promises_of_the_header_hold(build, source):
         run(build("cc", source), str(mcomp.status()[0]["pid"]), timeout=TIMEOUT)
 
 
+def test_a_cluster_without_a_size_refuses_too_much(build):
+    with mcomp.scratch():
+        assert run(build("cc", "tests/too_much.c")).startswith("no memory for 1048576.00 GiB: ")
+
+
 def test_rows_are_split_over_servers(build):
     with mcomp.scratch(3, "1MiB"):
         run(build("cc", "tests/placement.c"), timeout=TIMEOUT)

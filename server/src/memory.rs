@@ -134,7 +134,7 @@ pub(crate) fn machine_report() -> MemoryReport {
         limit_bytes: capacity.total_bytes,
         free_bytes: capacity.free_bytes,
         room_bytes: capacity.room_for_data(Margin::Wide),
-        reserved_bytes: 0,
+        ..MemoryReport::default()
     }
 }
 

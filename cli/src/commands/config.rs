@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use mcomp_config::{Config, Value, format_size};
+use mcomp_config::{Config, Value};
 use mcomp_monitor::Topology;
 use mcomp_net::auth::Keyring;
 use mcomp_server::segment_spec;
@@ -166,12 +166,8 @@ fn warning(exposed: &[String], path: &Path) -> Option<String> {
 
 fn checked_text(config: &Config) -> String {
     let servers = output::count(config.n() as usize, "server");
-    let k = format_size(config.k());
-    let size = format_size(config.space());
-    format!(
-        "{} is valid: {servers} x {k} = {size}",
-        config.path().display()
-    )
+    let memory = output::memory_of_servers(config);
+    format!("{} is valid: {servers} {memory}", config.path().display())
 }
 
 fn checked_json(config: &Config, warning: Option<&str>) -> serde_json::Value {

@@ -10,6 +10,7 @@ use mcomp_config::{Config, format_size};
 use mcomp_monitor::{ClusterStatus, Level, NoStatus, ProcessStatus, UNREACHABLE};
 use mcomp_wire::ProblemKind;
 use mcomp_wire::control::SnapshotterStatus;
+use mcomp_wire::memory::Rounded;
 
 use crate::exit::Exit;
 use crate::exposed::PLAINTEXT_RISK;
@@ -82,12 +83,17 @@ fn hint_without_servers(config: &Config, status: &ClusterStatus) -> Option<Strin
 
 fn text(status: &ClusterStatus) -> String {
     let ClusterStatus { cluster, k, n, .. } = status;
-    let size = format_size(k * u64::from(*n));
+    let memory = match status.on_demand {
+        Some(memory) => format!(
+            "with memory on demand: {} taken, room for {} more",
+            Rounded(memory.reserved_bytes),
+            Rounded(memory.room_bytes)
+        ),
+        None => format!("x {} = {}", format_size(*k), format_size(k * u64::from(*n))),
+    };
     let members = &status.health.members;
-    let mut text = format!(
-        "cluster {cluster}: {n} servers x {} = {size}\n",
-        format_size(*k)
-    );
+    let servers = output::count(*n as usize, "server");
+    let mut text = format!("cluster {cluster}: {servers} {memory}\n");
     if let Some(version) = members.cluster_version {
         text += &format!("cluster version {version}; ");
     }
@@ -224,6 +230,7 @@ mod tests {
             cluster: "demo".into(),
             k: 4096,
             n: 2,
+            on_demand: None,
             replicas: 1,
             servers: vec![
                 ProcessStatus {

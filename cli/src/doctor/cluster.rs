@@ -13,7 +13,7 @@ use mcomp_wire::{ClusterProcess, Mismatch, Needs, ProblemKind};
 use super::environment::{Environment, Local};
 use super::findings::Finding;
 use crate::exposed::endpoints;
-use crate::output::{count, id_list, shell_quoted};
+use crate::output::{count, id_list, memory_of_servers, shell_quoted};
 
 const CONFIG: &str = "config";
 const SERVERS: &str = "servers";
@@ -31,10 +31,9 @@ const REJECTIONS: [&str; 3] = [WRONG_CLUSTER, "protocol", "version"];
 /// the running cluster and make sense on every machine.
 pub(super) fn check_config(environment: &Environment) -> Vec<Finding> {
     let config = &environment.config;
-    let n = config.n();
-    let k = format_size(config.k());
-    let size = format_size(config.space());
-    let valid = format!("cluster {} of {n} x {k} = {size} is valid", config.name());
+    let servers = count(config.n() as usize, "server");
+    let memory = memory_of_servers(config);
+    let valid = format!("cluster {} of {servers} {memory} is valid", config.name());
     let mut findings = vec![
         Finding::ok(CONFIG, config.path().display(), valid),
         local_servers(environment),

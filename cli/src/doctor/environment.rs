@@ -183,6 +183,14 @@ impl Environment {
         self.installation.command(command, process.id())
     }
 
+    /// Returns the most data that a snapshot could contain now.
+    pub(super) fn data_bytes(&self) -> u64 {
+        match self.status.on_demand {
+            Some(memory) => memory.reserved_bytes,
+            None => self.config.space(),
+        }
+    }
+
     /// Whether any server answered our status request.
     pub(super) fn has_reply(&self) -> bool {
         self.status

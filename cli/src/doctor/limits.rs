@@ -163,7 +163,7 @@ fn file_size_of_master(environment: &Environment, group: &ProcessGroup) -> Optio
         return None;
     }
     let limit = group.bounds.file_bytes.soft?;
-    let space = environment.config.space();
+    let space = environment.data_bytes();
     let subject = group.snapshotters(&[master]);
     let what = format!(
         "a snapshot needs up to {}, and the limit on file sizes is {}",

@@ -163,7 +163,7 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
         keep: u64::from(snapshot.keep),
         existing: complete.len() as u64,
         largest: complete.iter().map(|entry| entry.size_bytes).max(),
-        memory_bytes: environment.config.space(),
+        memory_bytes: environment.data_bytes(),
     };
     let what = estimate.describe();
     let other_disk = format!("dir = \"...\" in [snapshot] of {config}, on a larger disk");

@@ -75,6 +75,8 @@ pub mod features {
     /// field holds the number of replicas according to the client's `mcomp.cfg`, or 0 if the client
     /// doesn't specify it.
     pub const REPLICAS_SHIFT: u32 = 8;
+    /// The server takes its memory on demand; see [`crate::memory`].
+    pub const ON_DEMAND: u32 = 1 << 11;
 
     /// Extracts the number of replicas from the features of a [`Hello`](super::Hello), or returns
     /// `None` if the client didn't specify it.
@@ -290,6 +292,13 @@ impl Launch {
 }
 
 impl ServerStatus {
+    /// Returns how many of the server's addresses an [`Activity`] describes, from the first one on.
+    pub fn span_bytes(&self) -> u64 {
+        self.memory
+            .as_ref()
+            .map_or(self.k, |memory| memory.span_bytes)
+    }
+
     /// Whether the server passes its readiness check; see [`crate::is_ready`].
     pub fn is_ready(&self) -> bool {
         crate::is_ready(&self.problems)

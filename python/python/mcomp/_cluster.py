@@ -135,7 +135,8 @@ class Cluster:
     def size(self) -> int:
         """The size of the cluster's address space in bytes.
 
-        Each access asks the servers, because servers can be added or removed at any time.
+        Each access asks the servers, because servers can be added or removed at any time. A scratch
+        cluster without a size has far more addresses than memory: print it to see what is free.
         """
         return self._core.size
 
@@ -195,7 +196,7 @@ class Cluster:
         -------
         list of dict
             One entry per server. If a server does not reply, its entry is ``{"error": message}``.
-            The list prints as a table.
+            The list prints as a table, with the memory that each server has taken.
 
         Examples
         --------

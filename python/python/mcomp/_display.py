@@ -34,7 +34,9 @@ class Status(list[dict[str, Any]]):
             if "error" in server:
                 rows.append((number, "", "", server["error"]))
             else:
-                rows.append((number, size(server["k"]), server["connections"], server["state"]))
+                on_demand = server.get("memory")
+                taken = on_demand["reserved_bytes"] if on_demand else server["k"]
+                rows.append((number, size(taken), server["connections"], server["state"]))
         return rows
 
     def __repr__(self) -> str:

@@ -16,14 +16,16 @@ const MAX_SAMPLES: u64 = 1 << 18;
 impl ServerContext {
     pub(crate) fn activity(&self, request: &GetActivity) -> Activity {
         let placement = self.placement();
+        let status = self.quick_status();
+        let blocks = status.span_bytes() / BLOCK_SIZE;
         let changes = |replica| {
             Some((
                 placement.home(self.id, replica)?,
-                self.changes(replica, request.slices),
+                self.changes(replica, blocks, request.slices),
             ))
         };
         Activity {
-            status: self.quick_status(),
+            status,
             is_leader: self.metadata.status.is_leader(self.id),
             applied: self.metadata.status.summary().applied,
             durations: self.counters.watch_durations(),
@@ -31,13 +33,13 @@ impl ServerContext {
         }
     }
 
-    /// Divides one of the replicas stored on this server into equal slices, and estimates how often
-    /// the blocks in each slice have been changed. The counts wrap around.
-    fn changes(&self, replica: u32, slices: u32) -> Vec<u32> {
-        let blocks = self.space.k() / BLOCK_SIZE;
+    /// Divides the first `blocks` of one of this server's replicas into equal slices, and estimates
+    /// how often the blocks in each slice have been changed. The counts wrap around.
+    fn changes(&self, replica: u32, blocks: u64, slices: u32) -> Vec<u32> {
+        let first = u64::from(replica) * (self.space.k() / BLOCK_SIZE);
         let slices = blocks.min(slices.min(GetActivity::MAX_SLICES).into());
         let step = blocks.div_ceil(MAX_SAMPLES);
-        let start = |slice: u64| u64::from(replica) * blocks + slice * blocks / slices;
+        let start = |slice: u64| first + slice * blocks / slices;
         let count = |slice: u64| {
             let sample = (start(slice)..start(slice + 1)).step_by(step as usize);
             sample

@@ -216,8 +216,10 @@ fn metadata(context: &ServerContext, page: &mut MetricsPage) {
 
 fn memory(context: &ServerContext, page: &mut MetricsPage) {
     let segment = &context.segment;
+    let reserved_bytes = segment.reserved_bytes(0..u64::MAX);
+    let data_bytes = reserved_bytes.min(context.space.k());
     page.gauge("memory_bytes", "Memory that the server contributes")
-        .value(segment.k_bytes());
+        .value(reserved_bytes);
     page.gauge(
         "memory_used_bytes",
         "Memory in blocks that were ever written",
@@ -227,10 +229,10 @@ fn memory(context: &ServerContext, page: &mut MetricsPage) {
         "memory_blocks",
         "Blocks of 4 KiB that the server contributes",
     )
-    .value(segment.blocks());
+    .value(reserved_bytes / BLOCK_SIZE);
     let purposes = [
-        ("data", context.space.k()),
-        ("replicas", segment.k_bytes() - context.space.k()),
+        ("data", data_bytes),
+        ("replicas", reserved_bytes - data_bytes),
         ("tables", segment.table_bytes()),
         ("shadow_pages", segment.shadow_bytes()),
         ("buffers", context.budget.taken() as u64),

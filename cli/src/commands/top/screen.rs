@@ -75,6 +75,7 @@ impl<'a> Screen<'a> {
             health,
             summary,
             k,
+            memory_bytes,
             servers,
             allocated_bytes,
             ..
@@ -87,7 +88,11 @@ impl<'a> Screen<'a> {
         let verdict = Line::new(style, format!("{}  {summary}", health.health.word()));
 
         let allocated = HumanBytes(*allocated_bytes);
-        let size = format_size(k * servers.len() as u64);
+        let size = if memory_bytes.is_multiple_of(*k) {
+            format_size(*memory_bytes)
+        } else {
+            HumanBytes(*memory_bytes).to_string()
+        };
         let mut usage = format!("cluster {cluster}: {allocated} of {size} allocated");
         if self.live.is_catalog_old {
             usage += " (cannot be updated now)";
@@ -187,13 +192,14 @@ impl<'a> Screen<'a> {
     /// Renders a server's memory as a map of `width` cells. Each cell's symbol shows whether that
     /// region is free, allocated, mapped, recently written or unusable.
     fn map(&self, id: u64, server: &LiveServer, width: u64) -> String {
-        let k = self.live.k;
+        let first = id * self.live.k;
+        let span = server.span_bytes;
         let slices = server.heat.len() as u64;
         let sign = |cell: u64| {
             let heat = &server.heat
                 [(cell * slices / width) as usize..((cell + 1) * slices).div_ceil(width) as usize];
-            let from = id * k + k.min(cell * k.div_ceil(width));
-            let to = id * k + k.min((cell + 1) * k.div_ceil(width));
+            let from = first + span.min(cell * span.div_ceil(width));
+            let to = first + span.min((cell + 1) * span.div_ceil(width));
             let is_mapped = server
                 .mapped
                 .iter()

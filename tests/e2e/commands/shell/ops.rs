@@ -14,7 +14,7 @@ use crate::harness::{Setup, seed};
 /// Fields of a server in the status.
 const SERVER_FIELDS: &str = "id address state pid incarnation restore_epoch cut_epoch uptime_ms k \
                              bytes_used connections max_connections counters problems pagers \
-                             launch cluster_size moving versions allows_plaintext settings";
+                             launch cluster_size moving versions allows_plaintext settings memory";
 
 #[test]
 fn every_operation_returns_its_documented_fields() {

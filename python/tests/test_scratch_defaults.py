@@ -9,7 +9,6 @@ from pathlib import Path
 import mcomp
 import numpy as np
 import pytest
-
 from support import TIMEOUT, run
 
 MIB = 1 << 20

@@ -189,17 +189,22 @@ impl Cluster {
         }
     }
 
-    /// Returns how much memory is allocated and free.
+    /// Returns how much memory is allocated and free. In a cluster that takes its memory on demand,
+    /// only what the machines have room for counts as free, and as part of the size.
     pub fn space_report(&self) -> Result<SpaceReport, Error> {
         self.space_report_within(self.pool(0).timeout())
     }
 
-    /// Like [`Cluster::space_report`], but waits for at most `timeout`.
+    /// Like [`Cluster::space_report`], but waits for at most `timeout` for each reply.
     pub fn space_report_within(&self, timeout: Duration) -> Result<SpaceReport, Error> {
-        match self.query_within(&Query::Space, timeout)? {
-            QueryResult::Space(report) => Ok(report),
-            _ => Err(self.unexpected_reply()),
+        let QueryResult::Space(mut space) = self.query_within(&Query::Space, timeout)? else {
+            return Err(self.unexpected_reply());
+        };
+        if self.is_on_demand() {
+            let reports = self.memory_reports(timeout.min(METADATA_REPLY_TIMEOUT))?;
+            shortage::limit_to_memory(&mut space, &reports);
         }
+        Ok(space)
     }
 
     /// Returns all locks, semaphores and barriers, sorted by name.
@@ -423,6 +428,10 @@ impl Cluster {
                 Err(error) => return Err(MetadataCallError::Unreachable(error)),
             },
         };
+        let is_on_demand = connection.welcome().features & control::features::ON_DEMAND != 0;
+        self.metadata_pool()
+            .is_on_demand
+            .store(is_on_demand, Relaxed);
         match connection.control(kind, body.to_vec(), deadline) {
             Ok(reply) => {
                 self.metadata_pool().put(server, connection);

@@ -3,7 +3,8 @@
 //! An allocation exists as soon as its command is committed to the metadata log, but its memory
 //! isn't *ready* until each of its servers has applied that log entry and zeroed the bytes. We wait
 //! for that with an AWAIT request to each server. If a server is too slow, [`Session::allocate`]
-//! frees the allocation again and retries on other servers.
+//! frees the allocation again and retries on other servers. A server that takes its memory on
+//! demand also reserves it for that request, which can fail (see the module `shortage`).
 //!
 //! A job with thousands of workers looks up the same array for every task, long after it has become
 //! ready. So a process first asks all servers at once, on the connections that its reads and writes
@@ -99,9 +100,10 @@ impl Session {
     /// In a cluster that takes its memory on demand, all of this goes by the free memory of the
     /// servers' machines.
     pub fn allocate(&self, spec: AllocationSpec) -> Result<Allocation, Error> {
-        match self.allocate_once(spec.clone()) {
-            Err(error) => self.retry_by_free_memory(spec, error),
-            allocated => allocated,
+        if self.cluster().is_on_demand() {
+            self.allocate_by_free_memory(&spec)
+        } else {
+            self.allocate_once(spec)
         }
     }
 
@@ -348,8 +350,6 @@ impl Session {
     /// - [`Status::Locked`]: the allocation would have to move or shrink, but a program has mapped
     ///   it.
     /// - [`Status::Invalid`]: the allocation is split over several servers, so its size is fixed.
-    /// - [`Status::Full`]: there is no room. If the cluster takes its memory on demand, the
-    ///   allocation might have grown and shrunk again, so open it anew.
     /// - [`Error::Usage`]: the allocation is [immutable](crate::IMMUTABLE).
     pub fn resize(
         &self,
@@ -364,44 +364,24 @@ impl Session {
         {
             return Err(immutable(old));
         }
+        if let Some(old) = &old
+            && is_identified_by(old, addr, generation)
+            && !self.cluster().has_memory_to_grow(old, size)?
+        {
+            return self.move_allocation(addr, size, generation);
+        }
         match self.allocation_command(Command::Resize {
             addr,
             size,
             generation,
         }) {
-            Ok(allocation) => self.await_resized(allocation, old.map(|old| old.size)),
+            Ok(allocation) => self.cluster().await_ready(allocation),
             Err(Error::Metadata {
                 status: Status::Full,
                 ..
             }) => self.move_allocation(addr, size, generation),
             Err(error) => Err(error),
         }
-    }
-
-    /// Waits for the memory of an allocation that was resized in place. If its machine has none
-    /// left, the allocation returns to its `old_size`.
-    fn await_resized(
-        &self,
-        mut allocation: Allocation,
-        old_size: Option<u64>,
-    ) -> Result<Allocation, Error> {
-        let cluster = self.cluster();
-        let Err((server, error)) = cluster.await_memory(&mut allocation, ReadyTimeout::Full) else {
-            return Ok(allocation);
-        };
-        if is_full(&error)
-            && let Some(size) = old_size
-        {
-            let shrink = Command::Resize {
-                addr: allocation.addr,
-                size,
-                generation: Some(allocation.generation),
-            };
-            if self.command(shrink).is_ok() {
-                return Err(error);
-            }
-        }
-        Err(cluster.listed_pool(server)?.label().partly_done(error))
     }
 
     /// Allocates `size` bytes elsewhere, copies the contents, and replaces the old allocation.
@@ -519,7 +499,19 @@ impl Cluster {
         servers.dedup();
         let allocation = handle.allocation();
         let confirm = || self.confirm_zeroing(allocation);
-        self.await_servers(allocation, &servers, ReadyTimeout::Full, confirm)?;
+        let mut awaited = servers.clone();
+        while let Err(not_ready) =
+            self.await_servers(allocation, &awaited, ReadyTimeout::Full, confirm)
+        {
+            match not_ready {
+                // The part reads as zeros, and each write reserves what it touches, even from the
+                // margin that large allocations leave. So a full machine still takes key tables.
+                NotReady::Server(full, error) if is_full(&error) => {
+                    awaited.retain(|server| *server != full)
+                }
+                not_ready => return Err(not_ready.into()),
+            }
+        }
         for server in servers {
             handle.set_ready_on(server);
         }
@@ -805,8 +797,11 @@ impl Cluster {
                     status: Status::Busy,
                     ..
                 }) => {
-                    let reason = format_args!("server {server} is zeroing new memory");
-                    self.outages().report(began.elapsed(), &reason);
+                    // On demand, it is normal that a large allocation takes a while.
+                    if !self.is_on_demand() {
+                        let reason = format_args!("server {server} is zeroing new memory");
+                        self.outages().report(began.elapsed(), &reason);
+                    }
                     deadline = Instant::now() + timeout;
                 }
                 // The server is moving to another machine. Extend the deadline, so that the move

@@ -2,18 +2,26 @@
 //!
 //! The allocator sees only addresses, of which such a server has plenty. Free memory changes all
 //! the time, so it isn't in the metadata log. We ask the servers for it, but only after a failure,
-//! so that other allocations cost no further round trip.
+//! so that creating an array normally costs no further round trip.
 
 use std::sync::atomic::Ordering::Relaxed;
+use std::time::Duration;
 
+use mcomp_shm::AREA_BYTES;
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::memory::{MemoryReport, no_room, room_of_each};
-use mcomp_wire::meta::{Allocation, AllocationSpec, Command};
+use mcomp_wire::meta::{Allocation, AllocationSpec, Command, SpaceReport, is_ephemeral};
 use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{BLOCK_SIZE, Kind, Space, Status, shares};
 
 use super::Session;
 use crate::{Cluster, Error};
+
+/// The server and the size of each part of an allocation.
+type Parts = Vec<(u32, u64)>;
+
+/// How often we place an allocation by the free memory, which other programs can take before we do.
+const ATTEMPTS: u32 = 2;
 
 /// Whether the servers have refused something for lack of room.
 pub(super) fn is_full(error: &Error) -> bool {
@@ -27,90 +35,229 @@ pub(super) fn is_full(error: &Error) -> bool {
 }
 
 impl Session {
-    /// Handles the `error` of an allocation. If on-demand servers lacked room, we make one more
-    /// attempt, where their memory is free.
-    pub(super) fn retry_by_free_memory(
+    /// Implements [`Session::allocate`] for on-demand servers.
+    pub(super) fn allocate_by_free_memory(
         &self,
-        mut spec: AllocationSpec,
-        error: Error,
+        spec: &AllocationSpec,
     ) -> Result<Allocation, Error> {
-        let cluster = self.cluster();
-        let Error::Metadata {
-            status: status @ (Status::Full | Status::ExceedsCluster),
-            ..
-        } = error
-        else {
-            return Err(error);
-        };
-        let Ok(Some(_)) = cluster.memory_report(cluster.metadata_pool().preferred.load(Relaxed))
-        else {
-            return Err(error);
-        };
-        let servers = Vec::from_iter(0..cluster.space().n());
-        if status == Status::Full {
-            let reclaimed = self
-                .command(Command::Reclaim)
+        // A large allocation that would outlive us looks first. Otherwise a snapshot might save it
+        // just before it is refused, and would then be too large to resume from.
+        let is_draft = is_ephemeral(&spec.labels) && spec.size <= self.cluster().space().size();
+        if is_draft || spec.size <= AREA_BYTES {
+            match self.allocate_once(spec.clone()) {
+                Err(error) if is_full(&error) => {}
+                result => return result,
+            }
+        }
+        let mut attempt = 1;
+        loop {
+            let is_last = attempt == ATTEMPTS;
+            let parts = self
+                .choose_parts(spec, is_last)
                 .map_err(Error::of_unsent_request)?;
-            cluster.await_freed(&servers, reclaimed.index);
+            match self.allocate_once(AllocationSpec {
+                parts,
+                ..spec.clone()
+            }) {
+                Err(error) if is_full(&error) && !is_last => attempt += 1,
+                result => return result,
+            }
         }
-        // A server that doesn't answer gets no part.
-        let mut reports = Vec::new();
-        for server in servers {
-            reports.push(
-                cluster
-                    .memory_report(server)
-                    .ok()
-                    .flatten()
-                    .unwrap_or_default(),
-            );
+    }
+
+    /// Places an allocation by the servers' reports. We revoke soft references if `reclaims` is
+    /// set, or if their memory would help.
+    fn choose_parts(&self, spec: &AllocationSpec, reclaims: bool) -> Result<Parts, Error> {
+        let cluster = self.cluster();
+        let space = cluster.space();
+        // The reports must reflect all frees so far, including that of our last attempt.
+        let command = if reclaims {
+            Command::Reclaim
+        } else {
+            Command::KeepAlive
+        };
+        cluster.await_freed(&Vec::from_iter(0..space.n()), self.command(command)?.index);
+        let reports = cluster.memory_reports(METADATA_REPLY_TIMEOUT)?;
+        if let Some(parts) = place(spec, space, &reports) {
+            return Ok(parts);
         }
-        let is_placed_by_caller = !spec.flexible && !spec.parts.is_empty();
-        if status == Status::Full && is_placed_by_caller {
-            return self.allocate_once(spec);
+        let usage = cluster.space_report()?;
+        if !reclaims && usage.retained > 0 && spec.size <= usage.size - usage.allocated {
+            return self.choose_parts(spec, true);
         }
-        if status == Status::Full
-            && let Some(parts) = place(&spec, cluster.space(), &reports)
-        {
-            spec.parts = parts;
-            return self.allocate_once(spec);
+        let mut relevant = Vec::new();
+        for (server, report) in (0..).zip(reports) {
+            let is_named = spec.parts.iter().any(|(named, _)| *named == server);
+            if (is_named || !has_fixed_parts(spec)) && report != MemoryReport::default() {
+                relevant.push(report);
+            }
         }
-        reports.retain(|report| *report != MemoryReport::default());
         Err(Error::Metadata {
-            status,
-            message: no_room(spec.size, &reports),
+            status: Status::Full,
+            message: no_room(spec.size, &relevant),
         })
     }
 }
 
 impl Cluster {
+    /// Whether the servers take their memory on demand. Only valid after a metadata request.
+    pub(crate) fn is_on_demand(&self) -> bool {
+        self.metadata_pool().is_on_demand.load(Relaxed)
+    }
+
+    /// Whether an allocation's machine has the memory for growing it in place to `size` bytes. We
+    /// must ask first, because shrinking it again would invalidate its handles.
+    pub(super) fn has_memory_to_grow(
+        &self,
+        allocation: &Allocation,
+        size: u64,
+    ) -> Result<bool, Error> {
+        if !self.is_on_demand() || size <= allocation.capacity {
+            return Ok(true);
+        }
+        let report = self.memory_report((allocation.addr / self.k()) as u32)?;
+        Ok(report.is_none_or(|report| size - allocation.capacity <= report.room_bytes))
+    }
+
     /// Asks a server how much memory it has taken and can still get. Returns `None` if it has
     /// reserved all of its `k` bytes at its start.
     pub fn memory_report(&self, server: u32) -> Result<Option<MemoryReport>, Error> {
+        self.memory_report_within(server, METADATA_REPLY_TIMEOUT)
+    }
+
+    fn memory_report_within(
+        &self,
+        server: u32,
+        timeout: Duration,
+    ) -> Result<Option<MemoryReport>, Error> {
         self.listed_pool(server)?;
-        let status: ServerStatus =
-            self.call_outside_pool(server, Kind::Status, &[], METADATA_REPLY_TIMEOUT)?;
+        let status: ServerStatus = self.call_outside_pool(server, Kind::Status, &[], timeout)?;
         Ok(status.memory)
+    }
+
+    /// Like [`Cluster::memory_report`], for all servers. One that doesn't answer has no room. We
+    /// fail only if none answers.
+    pub(super) fn memory_reports(&self, timeout: Duration) -> Result<Vec<MemoryReport>, Error> {
+        let n = self.space().n();
+        let mut reports = vec![MemoryReport::default(); n as usize];
+        let mut failures = 0;
+        for server in 0..n {
+            match self.memory_report_within(server, timeout) {
+                Ok(report) => reports[server as usize] = report.unwrap_or_default(),
+                Err(error @ Error::Cancelled(_)) => return Err(error),
+                Err(error) if failures + 1 == n => return Err(error),
+                Err(_) => failures += 1,
+            }
+        }
+        Ok(reports)
     }
 }
 
-/// Chooses the server with the most room. If that isn't enough, or the caller wants several parts,
-/// we divide a flexible allocation as evenly as the memory allows.
-fn place(spec: &AllocationSpec, space: Space, reports: &[MemoryReport]) -> Option<Vec<(u32, u64)>> {
-    let (server, emptiest) = (0..)
-        .zip(reports)
-        .max_by_key(|(_, report)| (report.room_bytes, report.free_bytes))?;
-    // A small allocation can use the margin that the reported room leaves out.
-    let fits_one_server = spec.size <= emptiest.room_bytes.max(mcomp_shm::AREA_BYTES);
+/// Reduces the free addresses in `space` to those for which the servers can get memory.
+pub(super) fn limit_to_memory(space: &mut SpaceReport, reports: &[MemoryReport]) {
+    let mut total_free = 0;
+    for ((free, largest), room) in space.servers.iter_mut().zip(room_of_each(reports)) {
+        *free = (room - room % AREA_BYTES).min(*free);
+        *largest = (*free).min(*largest);
+        total_free += *free;
+    }
+    let most_room = reports
+        .iter()
+        .map(|report| report.room_bytes)
+        .max()
+        .unwrap_or(0);
+    space.largest_free = space.largest_free.min(most_room).min(total_free);
+    space.size = space.allocated + space.retained + total_free;
+}
+
+fn has_fixed_parts(spec: &AllocationSpec) -> bool {
+    !spec.flexible && !spec.parts.is_empty()
+}
+
+/// Returns parts that fit the reported memory. We prefer the requested ones, then the server with
+/// the most room, and then a division that is as even as the memory allows.
+fn place(spec: &AllocationSpec, space: Space, reports: &[MemoryReport]) -> Option<Parts> {
+    let shared_room = room_of_each(reports);
     let can_divide = spec.flexible && spec.lease_ms.is_none() && spec.size > BLOCK_SIZE;
-    if can_divide && (spec.parts.len() > 1 || !fits_one_server) {
-        let room = Vec::from_iter(
-            room_of_each(reports)
-                .into_iter()
-                .map(|bytes| bytes.min(space.k())),
-        );
-        if let Some(parts) = shares::even_parts(space, spec.size, &room) {
+    // The other programs on a machine keep changing their memory, so we first try to leave slack.
+    for eighths in [7, 8] {
+        let usable = |room: u64| room.min(space.k()) / BLOCK_SIZE * eighths / 8 * BLOCK_SIZE;
+        let fits = |&(server, bytes): &(u32, u64)| match reports.get(server as usize) {
+            // A small part can use the margin that the reported room leaves out.
+            Some(report) if *report != MemoryReport::default() => {
+                bytes <= usable(report.room_bytes) || (bytes <= AREA_BYTES && eighths == 8)
+            }
+            // The allocation itself reports a server that is down or doesn't exist.
+            _ => has_fixed_parts(spec),
+        };
+        let room = Vec::from_iter(shared_room.iter().copied().map(usable));
+        let fits_together = has_fixed_parts(spec) || spec.size <= room.iter().sum();
+        if !spec.parts.is_empty() && spec.parts.iter().all(fits) && fits_together {
+            return Some(spec.parts.clone());
+        }
+        if has_fixed_parts(spec) {
+            continue;
+        }
+        let allowed = (0..)
+            .zip(reports)
+            .filter(|(server, _)| !spec.avoid.contains(server));
+        let (emptiest, _) =
+            allowed.max_by_key(|(_, report)| (report.room_bytes, report.free_bytes))?;
+        let whole = (emptiest, spec.size);
+        if can_divide
+            && (spec.parts.len() > 1 || !fits(&whole))
+            && spec.size <= space.size()
+            && let Some(parts) = shares::even_parts(space, spec.size, &room)
+        {
             return Some(parts);
         }
+        if fits(&whole) {
+            return Some(vec![whole]);
+        }
     }
-    fits_one_server.then(|| vec![(server, spec.size)])
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Places a flexible allocation on machines with this much room. All sizes are in MiB.
+    fn placed(size: u64, room: [u64; 3]) -> Option<Parts> {
+        let reports = [0, 1, 2].map(|machine| MemoryReport {
+            machine: machine.to_string(),
+            room_bytes: room[machine] << 20,
+            ..MemoryReport::default()
+        });
+        let spec = AllocationSpec {
+            size: size << 20,
+            flexible: true,
+            ..AllocationSpec::default()
+        };
+        let parts = place(&spec, Space::new(1 << 40, 3).unwrap(), &reports)?;
+        Some(
+            parts
+                .into_iter()
+                .map(|(server, bytes)| (server, bytes >> 20))
+                .collect(),
+        )
+    }
+
+    #[test]
+    fn an_allocation_goes_where_the_memory_is() {
+        assert_eq!(placed(600, [80, 800, 80]).unwrap(), [(1, 600)]);
+        assert_eq!(
+            placed(900, [800; 3]).unwrap(),
+            [(0, 300), (1, 300), (2, 300)]
+        );
+        assert_eq!(
+            placed(900, [80, 800, 800]).unwrap(),
+            [(0, 66), (1, 417), (2, 417)]
+        );
+        assert_eq!(
+            placed(2400, [800; 3]).unwrap(),
+            [(0, 800), (1, 800), (2, 800)]
+        );
+        assert_eq!(placed(2401, [800; 3]), None);
+    }
 }

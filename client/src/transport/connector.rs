@@ -81,7 +81,10 @@ impl Connector {
             replicas,
             ..
         } = &self.options;
-        let features = wanted | features::CLUSTER_ID | (replicas << features::REPLICAS_SHIFT);
+        let features = wanted
+            | features::ON_DEMAND
+            | features::CLUSTER_ID
+            | (replicas << features::REPLICAS_SHIFT);
         Hello {
             features,
             ..Hello::new(cluster, *role, server, space.k())

@@ -5,7 +5,7 @@ use std::any::Any;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Weak;
-use std::sync::atomic::AtomicU32;
+use std::sync::atomic::{AtomicBool, AtomicU32};
 use std::time::Duration;
 
 use mcomp_net::Cancellation;
@@ -60,6 +60,9 @@ pub(crate) struct MetadataPool {
     /// The server to send metadata requests to first: the Raft leader, if we know it. Relaxed is
     /// enough, because any other server can handle the request too.
     pub(crate) preferred: AtomicU32,
+    /// Whether the servers take their memory on demand. We learn that with the first metadata
+    /// request. Relaxed is enough, because it guards no other data.
+    pub(crate) is_on_demand: AtomicBool,
     /// The threads that are waiting for a server to zero newly allocated memory, with one queue per
     /// possible server ID.
     pub(crate) ready: Vec<SingleFlight>,
@@ -82,6 +85,7 @@ impl Default for MetadataPool {
         MetadataPool {
             idle: Mutex::default(),
             preferred: AtomicU32::new(0),
+            is_on_demand: AtomicBool::new(false),
             ready: (0..limits::MAX_SERVERS)
                 .map(|_| SingleFlight::new())
                 .collect(),

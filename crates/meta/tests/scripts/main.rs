@@ -285,6 +285,7 @@ impl Runner {
             "keep-alive" => Command::KeepAlive,
             "report-copy" => Command::ReportCopy,
             "close" => Command::CloseSession,
+            "reclaim" => Command::Reclaim,
             "free-orphans" => Command::FreeOrphans,
             "alloc" => Command::Allocate(spec(words)),
             "add-child" => Command::AddChild {

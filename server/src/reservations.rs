@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 use mcomp_meta::MemoryEffect;
 use mcomp_pager::{Need, Pager};
 use mcomp_shm::{AREA_BYTES, Margin, NoMemory, Released, Segment, tightest_capacity};
+use mcomp_wire::control::GetActivity;
 use mcomp_wire::memory::MemoryReport;
 use mcomp_wire::{BLOCK_SIZE, Status};
 use parking_lot::{Condvar, Mutex};
@@ -29,6 +30,9 @@ use rangemap::RangeSet;
 use crate::memory::{RequestError, machine_report};
 
 const AREA_BLOCKS: u64 = AREA_BYTES / BLOCK_SIZE;
+
+/// Even the finest heat map has a block for each of its slices.
+const MIN_SPAN_BYTES: u64 = GetActivity::MAX_SLICES as u64 * BLOCK_SIZE;
 
 /// How long a request waits for a reservation before it reports progress. An AWAIT might have spent
 /// most of the client's timeout on the log already.
@@ -43,6 +47,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(250);
 
 /// How long we watch the free memory before we refuse a reservation.
 const SETTLE_TIME: Duration = Duration::from_millis(50);
+
+/// The length of the queue. Further requests have to ask again.
+const MAX_JOBS: usize = 256;
 
 /// Reserves and releases the memory of one on-demand segment.
 #[derive(Debug)]
@@ -66,6 +73,8 @@ struct State {
     for_restore: RangeSet<u64>,
     /// The blocks whose areas might have memory without an owner.
     to_review: RangeSet<u64>,
+    /// The blocks that the thread has taken from `to_review`, and is still working on.
+    in_review: RangeSet<u64>,
     review_at: Option<Instant>,
     /// The first job is the one in progress.
     jobs: VecDeque<Arc<Job>>,
@@ -191,9 +200,16 @@ impl Reservations {
     }
 
     pub(crate) fn report(&self) -> MemoryReport {
+        // In this order, an area that we release meanwhile can't be missing from both figures.
+        let unowned_bytes = self.unowned_bytes();
         let mut report = machine_report();
-        report.room_bytes += self.unowned_bytes();
+        report.room_bytes += unowned_bytes;
         report.reserved_bytes = self.segment.reserved_bytes(0..u64::MAX);
+        let last = self.segment.table_ranges(0..u64::MAX).last();
+        let end = last.map_or(0, |blocks| blocks.end * BLOCK_SIZE);
+        // We round up, so that a map rarely changes its scale.
+        let span = end.next_power_of_two().max(MIN_SPAN_BYTES);
+        report.span_bytes = span.min(self.segment.k_bytes());
         report
     }
 
@@ -216,7 +232,10 @@ impl Reservations {
             }
             if let Some(job) = state.jobs.front().cloned() {
                 drop(state);
-                self.finish(&job, self.execute(&job));
+                match self.execute(&job) {
+                    Some(result) => self.finish(&job, result),
+                    None => self.state.lock().jobs.rotate_left(1),
+                }
             } else if let Some(at) = state.review_at {
                 self.has_work.wait_until(&mut state, at);
             } else if !state.is_stopping {
@@ -225,7 +244,9 @@ impl Reservations {
         }
     }
 
-    fn execute(&self, job: &Job) -> Result<(), NoMemory> {
+    /// Returns `None` if memory is on its way back, from us or from another server on this machine,
+    /// so that the job should be tried again.
+    fn execute(&self, job: &Job) -> Option<Result<(), NoMemory>> {
         let blocks: u64 = job.ranges.iter().map(|range| range.end - range.start).sum();
         let margin = match job.owner {
             Owner::Allocations => Margin::for_size(blocks * BLOCK_SIZE),
@@ -233,26 +254,24 @@ impl Reservations {
             Owner::Restore => Margin::Narrow,
         };
         let room = || tightest_capacity(margin).map_or(0, |limit| limit.room_for_data(margin));
-        loop {
-            let Err(error) = self
-                .segment
+        let reserve = || {
+            self.segment
                 .reserve(&job.ranges, margin, || self.is_cancelled(job))
-            else {
-                return Ok(());
-            };
-            // Memory might be on its way back, from us or from another server on this machine.
-            let room_before = room();
-            let kept_by_cut = self.bytes_kept_by_cut();
-            self.release_unowned();
-            std::thread::sleep(SETTLE_TIME);
-            let room = room();
-            let has_grown = room >= room_before + AREA_BYTES;
-            if !has_grown && (kept_by_cut == 0 || room + kept_by_cut < error.needed_bytes) {
-                return self
-                    .segment
-                    .reserve(&job.ranges, margin, || self.is_cancelled(job));
-            }
+        };
+        let Err(error) = reserve() else {
+            return Some(Ok(()));
+        };
+        let room_before = room();
+        let kept_by_cut = self.bytes_kept_by_cut();
+        self.release_unowned();
+        std::thread::sleep(SETTLE_TIME);
+        let room = room();
+        let has_grown = room >= room_before + AREA_BYTES;
+        let fits_after_cut = kept_by_cut > 0 && room + kept_by_cut >= error.needed_bytes;
+        if has_grown || fits_after_cut {
+            return None;
         }
+        Some(reserve())
     }
 
     fn is_cancelled(&self, job: &Job) -> bool {
@@ -299,8 +318,8 @@ impl Reservations {
     /// Returns the reserved areas under review that no allocation overlaps.
     fn unowned(&self, state: &State) -> Vec<Range<u64>> {
         let mut unowned = Vec::new();
-        for gap in state
-            .to_review
+        let under_review = &state.to_review | &state.in_review;
+        for gap in under_review
             .iter()
             .flat_map(|blocks| state.allocated.gaps(blocks))
         {
@@ -321,7 +340,7 @@ impl Reservations {
 
     /// Returns how much memory will come back when the snapshot in progress ends.
     fn bytes_kept_by_cut(&self) -> u64 {
-        if self.segment.is_cutting() {
+        if self.segment.is_shadow_in_use() {
             self.unowned_bytes() + self.segment.shadow_bytes()
         } else {
             0
@@ -331,38 +350,54 @@ impl Reservations {
     fn release_unowned(&self) {
         let mut state = self.state.lock();
         let unowned = self.unowned(&state);
-        state.to_review.clear();
+        state.in_review = std::mem::take(&mut state.to_review);
         state.review_at = None;
         drop(state);
-        if unowned.is_empty() {
-            return;
-        }
-        // A program whose session has expired can still map freed memory. It must not read zeros.
-        let mapped = self.pager.maybe_mapped();
         for blocks in unowned {
-            for start in blocks.clone().step_by(AREA_BLOCKS as usize) {
-                let area = start..blocks.end.min(start + AREA_BLOCKS);
-                let overlaps =
-                    |other: &Range<u64>| other.start < area.end && area.start < other.end;
-                let is_unmapped = mapped
-                    .as_ref()
-                    .is_ok_and(|mapped| !mapped.iter().any(overlaps));
-                if !is_unmapped || self.release(area.clone()) == Released::NotYet {
-                    self.review(&mut self.state.lock(), area, RETRY_DELAY);
-                }
+            for kept in self.release_range(blocks) {
+                self.review(&mut self.state.lock(), kept, RETRY_DELAY);
             }
         }
+        self.state.lock().in_review.clear();
+    }
+
+    /// Releases a range of whole areas, and returns the parts that we must try again later.
+    fn release_range(&self, blocks: Range<u64>) -> Vec<Range<u64>> {
+        if self.segment.is_shadow_in_use() {
+            return vec![blocks];
+        }
+        // A program whose session has expired can still map freed memory. It must not read zeros.
+        self.pager.revoke_lazily("it was freed", &blocks, |spec| {
+            let state = self.state.lock();
+            spec.is_allocation && state.is_current && !state.allocated.overlaps(&spec.blocks())
+        });
+        let Ok(mapped) = self.pager.maybe_mapped() else {
+            return vec![blocks];
+        };
+        let mut kept = Vec::new();
+        for start in blocks.clone().step_by(AREA_BLOCKS as usize) {
+            let area = start..blocks.end.min(start + AREA_BLOCKS);
+            if mapped
+                .iter()
+                .any(|other| other.start < area.end && area.start < other.end)
+            {
+                kept.push(area);
+            } else if self.pager.has_pagers()
+                && self.pager.pin(vec![(area.clone(), Need::Write)]).is_err()
+            {
+                // A pager still caches these blocks, and each area would wait for it again.
+                kept.push(start..blocks.end);
+                break;
+            } else if self.release(area.clone()) == Released::NotYet {
+                kept.push(area);
+            }
+        }
+        kept
     }
 
     fn release(&self, area: Range<u64>) -> Released {
-        if self.segment.is_cutting() {
-            return Released::NotYet;
-        }
-        // Blocks can stay cached or writable after their mapping has ended. If we fail to take them
-        // back, the segment refuses to release them.
-        if self.pager.has_pagers() {
-            drop(self.pager.pin(vec![(area.clone(), Need::Write)]));
-        }
+        // Blocks can stay writable after their mapping has ended. If we fail to take them back, the
+        // segment refuses to release them.
         let _ = self.segment.take_back_range(area.clone());
         let state = self.state.lock();
         // We go on until a restore's first write, because it might need the memory of arrays that
@@ -397,7 +432,9 @@ impl State {
             owner,
             result: OnceLock::new(),
         });
-        self.jobs.push_back(Arc::clone(&job));
+        if self.jobs.len() < MAX_JOBS {
+            self.jobs.push_back(Arc::clone(&job));
+        }
         job
     }
 }

@@ -491,6 +491,9 @@ fn connect_pager_to_metadata(context: &ServerContext) {
         {
             return Err(reason.message);
         }
+        fences
+            .check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
+            .map_err(|error| error.to_string())?;
         let blocks = spec.blocks().start..spec.blocks().end.min(segment.blocks());
         if !spec.is_allocation {
             segment
@@ -498,11 +501,9 @@ fn connect_pager_to_metadata(context: &ServerContext) {
                 .map_err(|error| RequestError::from(error).message)?;
         } else if !segment.is_reserved(blocks) {
             // Clients wait for an allocation's memory before they map it.
-            return Err("it was freed".to_owned());
+            return Err("it was freed, or its machine has no memory for it".to_owned());
         }
-        fences
-            .check_mapping(first + bytes.start, bytes.end - bytes.start, *fence)
-            .map_err(|error| error.to_string())
+        Ok(())
     });
 }
 

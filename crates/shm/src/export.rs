@@ -260,9 +260,7 @@ impl Segment {
         mapped.sort_unstable_by_key(|blocks| blocks.start);
         let mut scanned = 0;
         for blocks in &mapped {
-            for part in self.map.table_ranges(blocks.start.max(scanned)..blocks.end) {
-                self.take_back_range(part)?;
-            }
+            self.take_back_range(blocks.start.max(scanned)..blocks.end)?;
             scanned = scanned.max(blocks.end);
         }
         Ok(!mapped.is_empty())
@@ -273,7 +271,14 @@ impl Segment {
     ///
     /// # Errors
     /// The same as for [`Segment::take_back_all`].
-    pub fn take_back_range(&self, mut blocks: Range<u64>) -> Result<(), ShmError> {
+    pub fn take_back_range(&self, blocks: Range<u64>) -> Result<(), ShmError> {
+        for part in self.map.table_ranges(blocks) {
+            self.take_back_in_batches(part)?;
+        }
+        Ok(())
+    }
+
+    fn take_back_in_batches(&self, mut blocks: Range<u64>) -> Result<(), ShmError> {
         let Some(tables) = self.page_tables.get() else {
             return Ok(());
         };
@@ -313,7 +318,7 @@ impl Segment {
     /// them. This is for mappings without userfaultfd, whose stores we can't observe.
     pub fn mark_changed(&self, blocks: Range<u64>) {
         let epoch = self.epoch();
-        for block in blocks {
+        for block in blocks.filter(|block| self.map.has_table(*block)) {
             // An error just means that the block is already marked with this epoch or a later one.
             let _ = self
                 .map

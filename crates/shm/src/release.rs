@@ -26,7 +26,7 @@ use crate::sync::atomic::Ordering::{Relaxed, Release};
 pub enum Released {
     /// The area has no memory now.
     Yes,
-    /// The area holds data that was written by plain address, or the system can't punch holes.
+    /// The area holds data that somebody might need, or the system can't punch holes.
     No,
     /// A snapshot, a mapping or another thread needs the area for now.
     NotYet,

@@ -130,6 +130,11 @@ impl Segment {
         allocated.saturating_sub(self.table_bytes() + self.reserved_bytes(0..u64::MAX))
     }
 
+    /// Whether a cut has begun and not yet freed its shadow pages, even if a writer has aborted it.
+    pub fn is_shadow_in_use(&self) -> bool {
+        self.lock_shadow().is_in_use
+    }
+
     pub(crate) fn lock_shadow(&self) -> MutexGuard<'_, Shadow> {
         self.shadow.lock()
     }

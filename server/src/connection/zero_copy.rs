@@ -51,7 +51,10 @@ impl ServedConnection {
         } else {
             0
         };
-        let offered = corrections | staging | features::CLUSTER_ID | features::SEED;
+        let mut offered = corrections | staging | features::CLUSTER_ID | features::SEED;
+        if self.context.segment.is_on_demand() {
+            offered |= features::ON_DEMAND;
+        }
         checksum | plaintext | progress | (hello.features & offered)
     }
 

@@ -64,6 +64,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// For how long we don't announce applied entries after a small allocation has found no memory. Its
 /// reply then goes out late and says that it isn't ready, so the client's AWAIT gets the error.
+/// That takes the module `pending` one Raft tick, which is much shorter.
 const SHORTAGE_TIME: Duration = Duration::from_secs(1);
 
 /// The effects of consecutive committed log entries, as the Raft driver passes them to the applier.

@@ -23,7 +23,7 @@ use mcomp_wire::mapping::{
 use mcomp_wire::timeouts::RECALL_TIMEOUT;
 use parking_lot::{Condvar, Mutex, MutexGuard, RwLock};
 
-use crate::areas::{self, AREA_BLOCKS};
+use crate::areas;
 use crate::error::{BoxError, NotReturned, Rejection};
 use crate::event::Waker;
 use crate::home::busy::BusyBlocks;

@@ -199,6 +199,7 @@ fn golden_commands() {
         &[&[12], &[1, b'b'], &[3], &[0]],
     );
     same(&Command::FreeOrphans, &[&[13]]);
+    same(&Command::Reclaim, &[&[39]]);
     let origin = SessionOrigin::Address([10, 0, 0, 9].into());
     same(
         &Command::OpenSessionFrom {

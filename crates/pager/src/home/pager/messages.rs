@@ -282,8 +282,8 @@ impl Context {
         for block in blocks.clone() {
             if self.segment.block_use(block) == BlockUse::Freed {
                 self.segment.set_block_use(block, BlockUse::Plain);
-                self.segment.stop_omitting(block);
             }
+            self.segment.stop_omitting(block);
         }
         let pid = program.pid;
         let addr = self.addr_of(blocks.start);

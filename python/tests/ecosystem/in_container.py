@@ -17,6 +17,7 @@ sys.path.append(str(Path(__file__).parents[1]))
 from support import wait_until
 
 MIB = 1 << 20
+ROW = np.random.default_rng(0).integers(256, size=MIB, dtype="u1")
 
 
 def kill_server():
@@ -107,11 +108,10 @@ def take_all_memory():
         for _ in range(20):
             mcomp.snapshot(keep=1)
 
-    row = np.random.default_rng(0).integers(256, size=MIB, dtype="u1")
     with start_largest_cluster() as cluster, ThreadPoolExecutor(1) as pool:
         table = mcomp.create("table", (cluster.size // MIB, MIB), "u1")
         for number in range(len(table)):
-            table[number] = row
+            table[number] = ROW
         mcomp.snapshot(keep=1)
         writer = pool.submit(update)
         try:
@@ -121,6 +121,60 @@ def take_all_memory():
             is_done.set()
         writer.result()
         assert "larger" not in str(raised.value)
+
+
+def fit_without_a_size():
+    """Runs under a limit of 2 GiB."""
+    with tempfile.TemporaryDirectory() as saved:
+        with mcomp.scratch(resume=saved):
+            with pytest.raises(MemoryError, match=r"for 3\.00 GiB.*cgroup.* free of 2\.00 GiB"):
+                mcomp.create("table", (3072, MIB), "u1")
+            assert not mcomp.ls()
+            mcomp.create("table", (1230, MIB), "u1")[:] = ROW
+            with pytest.raises(MemoryError):
+                mcomp.create("second", (1230, MIB), "u1")
+        with mcomp.scratch(resume=saved):
+            table = mcomp.attach("table")
+            assert all((table[number] == ROW).all() for number in range(1230))
+
+
+def create_until_refused(size):
+    count = 0
+    while True:
+        try:
+            array = mcomp.create(f"{size}/{count}", (size // MIB, MIB), "u1")
+        except MemoryError:
+            return count
+        array[:] = ROW
+        count += 1
+
+
+def fill_with_ever_smaller_arrays():
+    with tempfile.TemporaryDirectory() as saved, mcomp.scratch(snapshots=saved):
+        large = create_until_refused(32 * MIB)
+        mcomp.attach(f"{32 * MIB}/0").add_at((0, 0), 1, once="key")
+        small = create_until_refused(MIB)
+        assert large >= 8
+        assert small >= 8
+        assert len(mcomp.snapshot().ls()) == large + small
+        # The new array doesn't fit into the old addresses, so it needs their memory back.
+        for number in range(0, 8, 2):
+            mcomp.remove(f"{32 * MIB}/{number}")
+        mcomp.create("new", 48 * MIB, "u1")
+
+
+def compete_for_memory():
+    def is_refused(cluster):
+        try:
+            cluster.create("table", 1230 * MIB, "u1")
+        except MemoryError:
+            return True
+        return False
+
+    with mcomp.scratch() as first, mcomp.scratch() as second, ThreadPoolExecutor(2) as pool:
+        refusals = list(pool.map(is_refused, [first, second]))
+        assert any(refusals)
+        assert [not cluster.ls() for cluster in (first, second)] == refusals
 
 
 def stay():

@@ -1,6 +1,6 @@
 """Scratch clusters under the limits of a container: 64 MiB of /dev/shm, and a memory cgroup."""
 
-import os
+import contextlib
 import subprocess
 import sys
 from pathlib import Path
@@ -11,7 +11,7 @@ sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / 
 import lab  # noqa: E402
 import schedulers  # noqa: E402
 from schedulers import as_user, remains, run_in_lab  # noqa: E402
-from support import TIMEOUT, wait_until  # noqa: E402
+from support import TIMEOUT, memory_cgroup, wait_until  # noqa: E402
 
 pytestmark = schedulers.MARKS
 
@@ -20,16 +20,9 @@ LIMIT_BYTES = 512 << 20
 
 
 @pytest.fixture
-def cgroup():
-    is_v1 = Path("/sys/fs/cgroup/memory").is_dir()
-    folder = Path("/sys/fs/cgroup", "memory" if is_v1 else "", f"mcomp-test-{os.getpid()}")
-    folder.mkdir()
-    try:
-        (folder / ("memory.limit_in_bytes" if is_v1 else "memory.max")).write_text(str(LIMIT_BYTES))
+def cgroup(request):
+    with memory_cgroup(getattr(request, "param", LIMIT_BYTES)) as folder:
         yield folder
-    finally:
-        wait_until(lambda: not (folder / "cgroup.procs").read_text())
-        folder.rmdir()
 
 
 def counter(cgroup, name):
@@ -55,7 +48,18 @@ def run_step(cgroup, step):
     assert not remains()
 
 
-@pytest.mark.parametrize("step", ["use_every_way", "lose_files", "take_all_memory"])
+@pytest.mark.parametrize(
+    ("step", "cgroup"),
+    [
+        ("use_every_way", LIMIT_BYTES),
+        ("lose_files", LIMIT_BYTES),
+        ("take_all_memory", LIMIT_BYTES),
+        ("fill_with_ever_smaller_arrays", LIMIT_BYTES),
+        ("fit_without_a_size", 2 << 30),
+        ("compete_for_memory", 2 << 30),
+    ],
+    indirect=["cgroup"],
+)
 def test_a_cluster_works_within_the_limits(cgroup, step):
     run_in_lab(run_step, cgroup, step, machines=1)
     assert counter(cgroup, "oom_kill") == 0
@@ -82,3 +86,25 @@ def intrude_and_kill(cgroup):
 
 def test_the_memory_is_private_and_ends_with_its_processes(cgroup):
     run_in_lab(intrude_and_kill, cgroup, machines=1)
+
+
+def move_between_dask_machines(small, large):
+    schedulers.create_user()
+    for port, cgroups in (8786, small), (8788, large):
+        dask = [sys.executable, "-m", "dask"]
+        schedulers.start(as_user(0, *dask, "scheduler", f"--port={port}", "--no-dashboard"))
+        for machine, cgroup in enumerate(cgroups, start=1):
+            enter = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
+            worker = [*dask, "worker", f"m0:{port}", "--no-nanny", "--no-dashboard", "--nthreads=1"]
+            schedulers.start([*enter, *as_user(machine, *worker)])
+    job = [sys.executable, PROGRAM.with_name("larger_than_a_machine.py")]
+    with schedulers.logs_on_failure():
+        schedulers.output(0, "env", "TMPDIR=/var/tmp", *job)
+
+
+def test_an_array_that_fits_no_dask_machine_resumes_on_fewer_and_larger_ones():
+    with contextlib.ExitStack() as stack:
+        limits = 300, 300, 300, 320, 440
+        cgroups = [stack.enter_context(memory_cgroup(mib << 20)) for mib in limits]
+        run_in_lab(move_between_dask_machines, cgroups[:3], cgroups[3:], machines=4)
+        assert not any(counter(cgroup, "oom_kill") for cgroup in cgroups)

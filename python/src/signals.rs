@@ -63,6 +63,8 @@ struct State {
 impl SignalPipe {
     #[new]
     fn new() -> io::Result<SignalPipe> {
+        // The flag might be left from an earlier cluster, or from the parent of a fork.
+        HAS_SIGTERM.store(false, Ordering::Relaxed);
         let (pipe, writer) = io::pipe()?;
         ioctl_fionbio(&pipe, true)?;
         ioctl_fionbio(&writer, true)?;

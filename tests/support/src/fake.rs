@@ -244,7 +244,8 @@ impl FakeState {
             restore_epoch: self.restore_epoch.load(Ordering::Relaxed),
             incarnation: self.incarnation.load(Ordering::Relaxed),
             segment: Uuid::nil(),
-            features: hello.features & !(features::STAGING | features::PROGRESS),
+            features: hello.features
+                & !(features::STAGING | features::PROGRESS | features::ON_DEMAND),
             resumed: self.sessions.lock().contains_key(session),
             cluster: self.name_cluster(&hello),
         };

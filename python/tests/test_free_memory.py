@@ -23,7 +23,7 @@ RAM = psutil.virtual_memory().total
 MCOMP = [sys.executable, "-m", "mcomp"]
 NO_MEMORY = (
     rf"no memory for [\d.]+ [MG]iB: {re.escape(socket.gethostname())} has room for .* free of .*"
-    r"more memory or more machines$"
+    r"more machines, or remove arrays$"
 )
 
 

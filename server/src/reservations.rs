@@ -251,7 +251,7 @@ impl Reservations {
         let margin = match job.owner {
             Owner::Allocations => Margin::for_size(blocks * BLOCK_SIZE),
             // A job that had filled its machines must be able to resume on them.
-            Owner::Restore => Margin::Narrow,
+            Owner::Restore => Margin::Minimal,
         };
         let room = || tightest_capacity(margin).map_or(0, |limit| limit.room_for_data(margin));
         let reserve = || {

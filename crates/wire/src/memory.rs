@@ -60,6 +60,11 @@ pub fn room_of_each(reports: &[MemoryReport]) -> Vec<u64> {
 
 /// Builds the message for `bytes` that don't fit the machines of these servers.
 pub fn no_room(bytes: u64, reports: &[MemoryReport]) -> String {
+    no_room_when_empty(bytes, reports) + ", or remove arrays"
+}
+
+/// Like [`no_room`], for a cluster that has no arrays to remove.
+pub fn no_room_when_empty(bytes: u64, reports: &[MemoryReport]) -> String {
     let machines: BTreeMap<_, _> = reports
         .iter()
         .map(|report| ((&report.machine, &report.limit), report))
@@ -78,7 +83,7 @@ pub fn no_room(bytes: u64, reports: &[MemoryReport]) -> String {
             Rounded(room)
         );
     }
-    message + "remove arrays, or give the job more memory or more machines"
+    message + "give the job more memory or more machines"
 }
 
 /// Displays a number of bytes in MiB or GiB.

@@ -150,17 +150,20 @@ def create_until_refused(size):
 
 
 def fill_with_ever_smaller_arrays():
-    with tempfile.TemporaryDirectory() as saved, mcomp.scratch(snapshots=saved):
-        large = create_until_refused(32 * MIB)
-        mcomp.attach(f"{32 * MIB}/0").add_at((0, 0), 1, once="key")
-        small = create_until_refused(MIB)
-        assert large >= 8
-        assert small >= 8
-        assert len(mcomp.snapshot().ls()) == large + small
-        # The new array doesn't fit into the old addresses, so it needs their memory back.
-        for number in range(0, 8, 2):
-            mcomp.remove(f"{32 * MIB}/{number}")
-        mcomp.create("new", 48 * MIB, "u1")
+    with tempfile.TemporaryDirectory() as saved:
+        with mcomp.scratch(resume=saved):
+            large = create_until_refused(32 * MIB)
+            mcomp.attach(f"{32 * MIB}/0").add_at((0, 0), 1, once="key")
+            small = create_until_refused(MIB)
+            assert large >= 8
+            assert small >= 8
+            assert len(mcomp.snapshot().ls()) == large + small
+        with mcomp.scratch(resume=saved):
+            assert len(mcomp.ls()) == large + small
+            # The new array doesn't fit into the old addresses, so it needs their memory back.
+            for number in range(0, 8, 2):
+                mcomp.remove(f"{32 * MIB}/{number}")
+            mcomp.create("new", 48 * MIB, "u1")
 
 
 def compete_for_memory():

@@ -1,20 +1,20 @@
 //! How much a resume can load into each server that takes its memory on demand.
 //!
-//! New arrays leave a wide margin of each machine's memory free. A resume may go down to the narrow
+//! New arrays leave a wide margin of each machine's memory free. A resume goes down to the minimal
 //! margin, because a job that had filled its machines must fit into them again. We only plan with
 //! these numbers: the servers check their free memory again as they reserve it.
 
 use std::collections::BTreeMap;
 
 use mcomp_client::{Cluster, Error};
-use mcomp_shm::{AREA_BYTES, Capacity, Limiter, Margin};
+use mcomp_shm::{AREA_BYTES, Margin};
 use mcomp_wire::Status;
-use mcomp_wire::memory::{MemoryReport, no_room, room_of_each};
+use mcomp_wire::memory::{MemoryReport, no_room_when_empty, room_of_each};
 use rangemap::RangeSet;
 
 use crate::restore::reserve::within;
 
-/// In how many steps we go from the wide margin to the narrow one.
+/// In how many steps we go from the wide margin to the minimal one.
 const MARGIN_STEPS: u64 = 4;
 
 /// The free memory of an empty cluster's machines.
@@ -22,8 +22,8 @@ pub(super) struct Room {
     k: u64,
     /// Each server's report, whose room leaves the wide margin.
     wide: Vec<MemoryReport>,
-    /// The same with the narrow margin.
-    narrow: Vec<MemoryReport>,
+    /// The same with the minimal margin.
+    minimal: Vec<MemoryReport>,
 }
 
 impl Room {
@@ -36,24 +36,19 @@ impl Room {
                 _ => return Ok(None),
             }
         }
-        let mut narrow = wide.clone();
-        for report in &mut narrow {
-            let capacity = Capacity {
-                limiter: Limiter::Machine,
-                free_bytes: report.free_bytes,
-                total_bytes: report.limit_bytes,
-            };
-            report.room_bytes = capacity.room_for_data(Margin::Narrow);
+        let mut minimal = wide.clone();
+        for report in &mut minimal {
+            report.room_bytes = Margin::Minimal.room_in(report);
         }
         let k = cluster.space().k();
-        Ok(Some(Room { k, wide, narrow }))
+        Ok(Some(Room { k, wide, minimal }))
     }
 
     /// Whether each machine has memory for its part of these addresses, and for `headroom` more
     /// bytes on each of its servers that has a part.
     pub(super) fn holds(&self, addresses: &RangeSet<u64>, headroom: u64) -> bool {
         let mut by_machine = BTreeMap::<_, u64>::new();
-        for (server, report) in (0_u64..).zip(&self.narrow) {
+        for (server, report) in (0_u64..).zip(&self.minimal) {
             let base = server * self.k;
             let areas: RangeSet<u64> = within(addresses, base..base + self.k)
                 .map(|bytes| {
@@ -78,13 +73,13 @@ impl Room {
     /// margins at the same rate, so that none is left without memory for its key tables.
     pub(super) fn budgets(&self) -> impl Iterator<Item = Vec<u64>> {
         let wide = room_of_each(&self.wide);
-        let narrow = room_of_each(&self.narrow);
+        let minimal = room_of_each(&self.minimal);
         (0..=MARGIN_STEPS).map(move |step| {
-            let budget = |(wide, narrow): (&u64, &u64)| {
-                let bytes = wide + narrow.saturating_sub(*wide) * step / MARGIN_STEPS;
+            let budget = |(wide, minimal): (&u64, &u64)| {
+                let bytes = wide + minimal.saturating_sub(*wide) * step / MARGIN_STEPS;
                 self.k.min(bytes - bytes % AREA_BYTES)
             };
-            wide.iter().zip(&narrow).map(budget).collect()
+            wide.iter().zip(&minimal).map(budget).collect()
         })
     }
 
@@ -92,7 +87,7 @@ impl Room {
     pub(super) fn refusal(&self, bytes: u64) -> Error {
         Error::Metadata {
             status: Status::Full,
-            message: no_room(bytes, &self.narrow),
+            message: no_room_when_empty(bytes, &self.minimal),
         }
     }
 }

@@ -9,6 +9,8 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use mcomp_wire::memory::MemoryReport;
+
 use crate::error::ShmError;
 use crate::layout::AREA_BYTES;
 
@@ -19,14 +21,26 @@ const HARD_LIMIT: &[&str] = &["memory.max", "memory.limit_in_bytes"];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Margin {
     /// A tenth of the limit, but at most 1 GiB. Large arrays leave that much for the job itself.
-    /// It always exceeds the narrow margin, so that a full job can still add keys, and can resume.
+    /// It always exceeds the narrow margin, so that a full job can still add keys.
     Wide,
-    /// Just enough for the buffers of the snapshot process. Key tables, shadow pages and restores
-    /// must still work after large arrays have taken all that they can.
+    /// For small values and key tables. It exceeds the minimal margin, so that a job that is full
+    /// of those can resume even if its program has grown a little.
     Narrow,
+    /// Just enough for the buffers of the snapshot process. For shadow pages and restores.
+    Minimal,
 }
 
 impl Margin {
+    /// Returns how much data the server that has sent `report` can add with this margin.
+    pub fn room_in(self, report: &MemoryReport) -> u64 {
+        let capacity = Capacity {
+            limiter: Limiter::Machine,
+            free_bytes: report.free_bytes,
+            total_bytes: report.limit_bytes,
+        };
+        capacity.room_for_data(self).max(report.room_bytes)
+    }
+
     /// Returns the margin for an allocation or a write of this size.
     pub fn for_size(bytes: u64) -> Margin {
         if bytes <= AREA_BYTES {
@@ -56,10 +70,11 @@ impl Capacity {
     }
 
     fn spare_bytes(&self, margin: Margin) -> u64 {
-        let narrow = (self.total_bytes / 32).clamp(32 << 20, 256 << 20);
+        let minimal = (self.total_bytes / 32).clamp(32 << 20, 256 << 20);
         self.free_bytes.saturating_sub(match margin {
-            Margin::Wide => (self.total_bytes / 10).clamp(narrow + (16 << 20), 1 << 30),
-            Margin::Narrow => narrow,
+            Margin::Wide => (self.total_bytes / 10).clamp(minimal + minimal / 2, 1 << 30),
+            Margin::Narrow => minimal + minimal / 4,
+            Margin::Minimal => minimal,
         })
     }
 }
@@ -126,7 +141,7 @@ pub(crate) fn full(needed_bytes: u64, capacities: &[Capacity]) -> ShmError {
 /// We take only 1/16 of what is spare, because other servers on this machine may be doing the same.
 /// We ignore the limit of `/dev/shm`, since hitting it just makes the allocation fail.
 pub(crate) fn portion_bytes() -> u64 {
-    let usable = |capacity: &Capacity| capacity.spare_bytes(Margin::Narrow) / 16;
+    let usable = |capacity: &Capacity| capacity.spare_bytes(Margin::Minimal) / 16;
     memory_capacities()
         .iter()
         .map(usable)

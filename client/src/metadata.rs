@@ -197,14 +197,20 @@ impl Cluster {
 
     /// Like [`Cluster::space_report`], but waits for at most `timeout` for each reply.
     pub fn space_report_within(&self, timeout: Duration) -> Result<SpaceReport, Error> {
-        let QueryResult::Space(mut space) = self.query_within(&Query::Space, timeout)? else {
-            return Err(self.unexpected_reply());
-        };
+        let mut space = self.address_report(timeout)?;
         if self.is_on_demand() {
             let reports = self.memory_reports(timeout.min(METADATA_REPLY_TIMEOUT))?;
             shortage::limit_to_memory(&mut space, &reports);
         }
         Ok(space)
+    }
+
+    /// Returns the allocator's own report, which counts addresses whether or not they have memory.
+    fn address_report(&self, timeout: Duration) -> Result<SpaceReport, Error> {
+        match self.query_within(&Query::Space, timeout)? {
+            QueryResult::Space(report) => Ok(report),
+            _ => Err(self.unexpected_reply()),
+        }
     }
 
     /// Returns all locks, semaphores and barriers, sorted by name.

@@ -98,6 +98,8 @@ impl Cluster {
     /// - [`Status::Invalid`]: `spec` has a name or a lease, or the parent is itself a child.
     /// - The errors of [`Cluster::children`].
     pub fn add_child(&self, after: Option<u64>, spec: AllocationSpec) -> Result<bool, Error> {
+        // We look first, so that we notice below if a rival's child has taken the memory.
+        let memory_check = self.check_memory_for_child(&spec);
         // `after` can't be the command's condition, because `None` becomes true again when the
         // children are freed. A delayed copy of the command would then add its child a second time.
         let ChildrenPage {
@@ -106,6 +108,7 @@ impl Cluster {
         if children.last().map(|child| child.generation) != after {
             return Ok(false);
         }
+        memory_check?;
         let command = Command::AddChild {
             parent: self.parent_id()?,
             version,

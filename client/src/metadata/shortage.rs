@@ -4,10 +4,11 @@
 //! the time, so it isn't in the metadata log. We ask the servers for it, but only after a failure,
 //! so that creating an array normally costs no further round trip.
 
+use std::collections::BTreeMap;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
-use mcomp_shm::AREA_BYTES;
+use mcomp_shm::{AREA_BYTES, Margin};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::memory::{MemoryReport, no_room, room_of_each};
 use mcomp_wire::meta::{Allocation, AllocationSpec, Command, SpaceReport, is_ephemeral};
@@ -78,10 +79,15 @@ impl Session {
         };
         cluster.await_freed(&Vec::from_iter(0..space.n()), self.command(command)?.index);
         let reports = cluster.memory_reports(METADATA_REPLY_TIMEOUT)?;
-        if let Some(parts) = place(spec, space, &reports) {
-            return Ok(parts);
+        let mut usage = cluster.address_report(cluster.pool(0).timeout())?;
+        let free = Vec::from_iter(usage.servers.iter().map(|(free, _)| *free));
+        // If only addresses are short, the allocator can reclaim some, or else has the right error.
+        for addresses in [free, vec![space.k(); reports.len()]] {
+            if let Some(parts) = place(spec, space, &reports, &addresses) {
+                return Ok(parts);
+            }
         }
-        let usage = cluster.space_report()?;
+        limit_to_memory(&mut usage, &reports);
         if !reclaims && usage.retained > 0 && spec.size <= usage.size - usage.allocated {
             return self.choose_parts(spec, true);
         }
@@ -117,6 +123,31 @@ impl Cluster {
         }
         let report = self.memory_report((allocation.addr / self.k()) as u32)?;
         Ok(report.is_none_or(|report| size - allocation.capacity <= report.room_bytes))
+    }
+
+    /// Fails if the machines lack the memory for a child's large parts. We must ask first, because
+    /// a child can't be freed alone, and a resume would have to reserve all of it.
+    pub(super) fn check_memory_for_child(&self, spec: &AllocationSpec) -> Result<(), Error> {
+        if !self.is_on_demand() {
+            return Ok(());
+        }
+        let mut by_machine = BTreeMap::<_, u64>::new();
+        for &(server, bytes) in spec.parts.iter().filter(|(_, bytes)| *bytes > AREA_BYTES) {
+            let Some(mut report) = self.memory_report(server)? else {
+                continue;
+            };
+            report.room_bytes = Margin::Narrow.room_in(&report);
+            let machine = (report.machine.clone(), report.limit.clone());
+            let needed = by_machine.entry(machine).or_default();
+            *needed = needed.saturating_add(bytes);
+            if report.limit_bytes > 0 && *needed > report.room_bytes {
+                return Err(Error::Metadata {
+                    status: Status::Full,
+                    message: no_room(*needed, &[report]),
+                });
+            }
+        }
+        Ok(())
     }
 
     /// Asks a server how much memory it has taken and can still get. Returns `None` if it has
@@ -174,23 +205,51 @@ fn has_fixed_parts(spec: &AllocationSpec) -> bool {
     !spec.flexible && !spec.parts.is_empty()
 }
 
-/// Returns parts that fit the reported memory. We prefer the requested ones, then the server with
-/// the most room, and then a division that is as even as the memory allows.
-fn place(spec: &AllocationSpec, space: Space, reports: &[MemoryReport]) -> Option<Parts> {
+/// Chooses a server for all of an allocation: one that has the free `addresses`, on the machine
+/// with the most room, and there the one that holds the least.
+fn emptiest(spec: &AllocationSpec, reports: &[MemoryReport], addresses: &[u64]) -> Option<u32> {
+    let allowed = (0..)
+        .zip(reports.iter().zip(addresses))
+        .filter(|(server, (_, free))| !spec.avoid.contains(server) && spec.size <= **free)
+        .map(|(server, (report, _))| (server, report));
+    let (_, best) = allowed
+        .clone()
+        .max_by_key(|(_, report)| (report.room_bytes, report.free_bytes))?;
+    let (server, _) = allowed
+        .filter(|(_, report)| report.machine == best.machine && report.limit == best.limit)
+        .min_by_key(|(_, report)| (report.room_bytes < spec.size, report.reserved_bytes))?;
+    Some(server)
+}
+
+/// Returns parts that fit the reported memory and each server's free `addresses`. We prefer the
+/// requested ones, then a single server, and then a division that is as even as the memory allows.
+fn place(
+    spec: &AllocationSpec,
+    space: Space,
+    reports: &[MemoryReport],
+    addresses: &[u64],
+) -> Option<Parts> {
     let shared_room = room_of_each(reports);
     let can_divide = spec.flexible && spec.lease_ms.is_none() && spec.size > BLOCK_SIZE;
     // The other programs on a machine keep changing their memory, so we first try to leave slack.
     for eighths in [7, 8] {
-        let usable = |room: u64| room.min(space.k()) / BLOCK_SIZE * eighths / 8 * BLOCK_SIZE;
+        let usable = |server: u32, room: u64| {
+            let free = addresses.get(server as usize).copied().unwrap_or(0);
+            room.min(free) / BLOCK_SIZE * eighths / 8 * BLOCK_SIZE
+        };
         let fits = |&(server, bytes): &(u32, u64)| match reports.get(server as usize) {
             // A small part can use the margin that the reported room leaves out.
             Some(report) if *report != MemoryReport::default() => {
-                bytes <= usable(report.room_bytes) || (bytes <= AREA_BYTES && eighths == 8)
+                bytes <= usable(server, report.room_bytes) || (bytes <= AREA_BYTES && eighths == 8)
             }
             // The allocation itself reports a server that is down or doesn't exist.
             _ => has_fixed_parts(spec),
         };
-        let room = Vec::from_iter(shared_room.iter().copied().map(usable));
+        let room = Vec::from_iter(
+            (0..)
+                .zip(&shared_room)
+                .map(|(server, room)| usable(server, *room)),
+        );
         let fits_together = has_fixed_parts(spec) || spec.size <= room.iter().sum();
         if !spec.parts.is_empty() && spec.parts.iter().all(fits) && fits_together {
             return Some(spec.parts.clone());
@@ -198,20 +257,17 @@ fn place(spec: &AllocationSpec, space: Space, reports: &[MemoryReport]) -> Optio
         if has_fixed_parts(spec) {
             continue;
         }
-        let allowed = (0..)
-            .zip(reports)
-            .filter(|(server, _)| !spec.avoid.contains(server));
-        let (emptiest, _) =
-            allowed.max_by_key(|(_, report)| (report.room_bytes, report.free_bytes))?;
-        let whole = (emptiest, spec.size);
+        let whole = emptiest(spec, reports, addresses)
+            .map(|server| (server, spec.size))
+            .filter(fits);
         if can_divide
-            && (spec.parts.len() > 1 || !fits(&whole))
+            && (spec.parts.len() > 1 || whole.is_none())
             && spec.size <= space.size()
             && let Some(parts) = shares::even_parts(space, spec.size, &room)
         {
             return Some(parts);
         }
-        if fits(&whole) {
+        if let Some(whole) = whole {
             return Some(vec![whole]);
         }
     }
@@ -234,7 +290,12 @@ mod tests {
             flexible: true,
             ..AllocationSpec::default()
         };
-        let parts = place(&spec, Space::new(1 << 40, 3).unwrap(), &reports)?;
+        let parts = place(
+            &spec,
+            Space::new(1 << 40, 3).unwrap(),
+            &reports,
+            &[1 << 40; 3],
+        )?;
         Some(
             parts
                 .into_iter()

@@ -150,6 +150,8 @@ pub(crate) struct Master {
     time_limit: Duration,
     control: SnapshotControl,
     faults: Mutex<FolderFaults>,
+    /// Whether the job has been told to end. Relaxed, because it guards no other data.
+    is_job_ending: AtomicBool,
 }
 
 impl Master {
@@ -161,6 +163,7 @@ impl Master {
             time_limit: config.snapshot().time_limit,
             control: SnapshotControl::default(),
             faults: Mutex::default(),
+            is_job_ending: AtomicBool::new(false),
         }
     }
 
@@ -196,6 +199,9 @@ impl Master {
     ) -> Result<SnapshotCreated, SnapshotError> {
         if request.is_urgent() {
             self.control.cancel();
+        }
+        if request.expects_kill() {
+            self.is_job_ending.store(true, Ordering::Relaxed);
         }
         let control = &self.control;
         let _hurry = control.expecting_kill.include_if(request.expects_kill());
@@ -266,6 +272,7 @@ impl Master {
                 request,
                 limit,
                 faults: &self.faults,
+                is_job_ending: &self.is_job_ending,
                 depends_on_mounts: AtomicBool::new(false),
             };
             let error = match attempt.run(observer) {
@@ -356,6 +363,7 @@ struct SnapshotAttempt<'a> {
     request: SnapshotRequest,
     limit: &'a Deadline<'a>,
     faults: &'a Mutex<FolderFaults>,
+    is_job_ending: &'a AtomicBool,
     /// Whether we let the snapshot processes write to the file.
     shares_file: bool,
     /// Whether one of them has been given a stripe. Relaxed, because we read it after joining the
@@ -484,11 +492,11 @@ impl SnapshotAttempt<'_> {
     }
 
     /// Whether a job might get no other chance to save, so that the snapshot matters more than the
-    /// progress of its writes. That includes checkpoints in the user's folder, because we can't
-    /// tell which of them is the reaction to a SIGTERM.
+    /// progress of its writes. A waiting write can stall its server's metadata, so a checkpoint
+    /// only counts after SIGTERM.
     fn may_be_last(&self) -> bool {
-        let has_job_folder = self.is_for_job() && self.config.snapshot().key_file.is_some();
-        self.request.is_urgent() || (self.request.is_checkpoint() && has_job_folder)
+        let is_job_ending = self.is_job_ending.load(Ordering::Relaxed);
+        self.request.is_urgent() || (self.request.is_checkpoint() && is_job_ending)
     }
 
     fn warn(&self, warning: String) {

@@ -223,6 +223,7 @@ fn a_restore_stops_local_reads_until_a_reconnect() {
             &RestoreEnd {
                 restore,
                 restore_epoch,
+                is_handle_only: false,
             },
         )
         .unwrap();
@@ -260,6 +261,7 @@ fn restore(servers: &TestCluster, n: u32) {
                 &RestoreEnd {
                     restore,
                     restore_epoch,
+                    is_handle_only: false,
                 },
             )
             .unwrap();

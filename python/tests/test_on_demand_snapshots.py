@@ -140,6 +140,61 @@ def test_plain_bytes_keep_their_addresses(tmp_path, servers):
         assert mcomp.raw.read(address, 4) == b"kept"
 
 
+def test_a_removed_array_that_was_still_mapped_is_released_after_a_resume(tmp_path):
+    with mcomp.scratch(snapshots=tmp_path):
+        with mcomp.create("removed", 8 * MIB, "u1", fill_value=1).map():
+            mcomp.remove("removed")
+            path = mcomp.snapshot().path
+        assert not mcomp.ls()
+    with mcomp.scratch(resume=path) as cluster:
+        wait_until(lambda: memory(cluster) < BASE_BYTES)
+    mcomp.scratch(size="1MiB", resume=path).close()
+
+
+def test_leftovers_of_small_values_do_not_keep_a_job_at_its_size(tmp_path):
+    for size in 100, 1000:
+        with mcomp.scratch(2, size="2MiB", resume=tmp_path):
+            mcomp.create("table", MIB, "u1", exist_ok=True)
+            mcomp.create("small", size, "u1", fill_value=1)
+            mcomp.remove("small")
+    with mcomp.scratch(2, resume=tmp_path):
+        mcomp.create("large", 8 * MIB, "u1")
+
+
+def test_plain_bytes_are_never_dropped_silently(tmp_path, caplog):
+    remedy = "servers=2, and no size"
+    address = (1 << 40) + FAR
+    with mcomp.scratch(2, resume=tmp_path):
+        mcomp.raw.write(address, b"kept")
+    with pytest.raises(Exception, match=remedy):
+        mcomp.scratch(2, size="2MiB", resume=tmp_path)
+    with mcomp.scratch(2, resume=tmp_path):
+        assert mcomp.raw.read(address, 4) == b"kept"
+        mcomp.create("table", 1, "u1")
+    assert remedy not in caplog.text
+    mcomp.scratch(1, resume=tmp_path).close()
+    assert remedy in caplog.text
+
+
+@needs_cgroups
+def test_a_key_table_that_does_not_fit_is_not_added():
+    keys = iter(range(100_000))
+
+    def add_keys_until_memory_grows():
+        before = memory(cluster)
+        while memory(cluster) < before + MIB:
+            with mcomp.batch() as batch:
+                for _ in range(500):
+                    batch.add_at(counter, 0, 1, once=next(keys))
+
+    with memory_cgroup(32 * MIB) as cgroup, mcomp.scratch() as cluster:
+        counter = mcomp.create("counter", 1, "i8")
+        add_keys_until_memory_grows()
+        (cgroup / "cgroup.procs").write_text(str(cluster.status()[0]["pid"]))
+        with pytest.raises(Exception, match="no room for the keys"):
+            add_keys_until_memory_grows()
+
+
 FILL_AND_RESUME = """
 import os, pathlib, sys
 cgroup, folder = map(pathlib.Path, sys.argv[1:])

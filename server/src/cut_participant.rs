@@ -481,6 +481,7 @@ impl CutParticipant {
                 cut.held = Some(held);
                 Ok(CutReleased {
                     held_us: held.as_micros() as u64,
+                    is_handle_only: self.replicas.is_none() && !self.segment.has_plain_use(),
                 })
             }
             Some(_) => {

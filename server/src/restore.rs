@@ -294,6 +294,7 @@ impl Restores {
             );
             return Err(RequestError::new(Status::Malformed, message));
         }
+        self.segment.set_plain_use(!request.is_handle_only);
         self.segment.set_restoring(false);
         *current = None;
         tracing::info!(

@@ -82,6 +82,7 @@ pub(crate) struct CutCoordinator {
     /// Where to copy each server's share of the memory from, indexed by server ID.
     sources: Vec<CopySource>,
     hold: Duration,
+    is_handle_only: bool,
     position: Option<LogPosition>,
     /// The highest metadata log index known to have been reached at the cut.
     log_index: u64,
@@ -141,6 +142,7 @@ impl CutCoordinator {
                 servers,
                 sources: Vec::new(),
                 hold: Duration::ZERO,
+                is_handle_only: false,
                 position: None,
                 log_index: 0,
                 open: true,
@@ -235,6 +237,7 @@ impl CutCoordinator {
         let synced = self.sync_all(hold_timeout)?;
         let released: Vec<CutReleased> =
             self.call_all(Kind::CutRelease, &CutRelease { cut: id }, timeout)?;
+        self.is_handle_only = released.iter().all(|released| released.is_handle_only);
         let longest = released.iter().map(|released| released.held_us).max();
         self.hold = Duration::from_micros(longest.unwrap_or(0));
         let took = start.elapsed();
@@ -403,6 +406,11 @@ impl CutCoordinator {
     /// The longest time for which any server withheld its replies to clients.
     pub(crate) fn hold(&self) -> Duration {
         self.hold
+    }
+
+    /// Whether all servers say that nothing was written or mapped by plain address before the cut.
+    pub(crate) fn is_handle_only(&self) -> bool {
+        self.is_handle_only
     }
 
     /// The cut's position in the metadata log, or `None` if the metadata was unavailable.

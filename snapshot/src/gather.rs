@@ -517,6 +517,7 @@ mod tests {
             cluster: "demo".into(),
             k_bytes: 4096,
             is_on_demand: false,
+            is_handle_only: false,
             servers: vec![segment],
             cut: Uuid::from_u128(1),
             parent: None,

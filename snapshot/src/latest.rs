@@ -32,7 +32,7 @@ use crate::requests::snapshotter_status;
 use crate::restore::{Restore, RestoreOptions, no_majority};
 use crate::s3::{SnapshotPath, has_store_credentials, is_in_object_store, is_outage};
 
-pub use resume::Resume;
+pub use resume::{Resume, Resumed};
 
 /// Maximum number of times a command runs the search. We start over if a file disappears after
 /// being listed, since pruning may have removed it in favor of a newer snapshot.

@@ -133,7 +133,7 @@ pub use connect::{ensure_snapshot_key, file_keys, keys_for_file};
 pub use dataset::Dataset;
 pub use error::SnapshotError;
 pub use file::SNAPSHOT_KEY_NAME;
-pub use latest::{Latest, Resume};
+pub use latest::{Latest, Resume, Resumed};
 pub use mcomp_wire::control::SnapshotCreate;
 pub use prefix_restore::PrefixRestore;
 pub use requests::{

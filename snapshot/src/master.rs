@@ -883,6 +883,8 @@ impl SnapshotAttempt<'_> {
             cluster_id: cut.cluster_ids().next().unwrap_or(0),
             k_bytes: self.config.k(),
             is_on_demand: self.config.is_on_demand(),
+            // A permanent cluster's memory might stem from a version that didn't track this.
+            is_handle_only: cut.is_handle_only() && is_scratch_name(self.config.name()),
             servers: cut.sources().iter().map(record).collect(),
             cut: cut.id(),
             parent: parent.map(|parent| Parent {

@@ -412,8 +412,10 @@ impl Installation<'_> {
         // every earlier epoch, because each restore adds entries to the log.
         let was_restoring = count_with(&statuses, ProblemKind::Restoring) > 0;
         let may_have_lost_epoch = is_lost || (was_restoring && !is_same_memory);
+        let used_epoch = if may_have_lost_epoch { index } else { 0 };
+        let is_handle_only = !self.keeps_addresses || self.chain.meta().is_handle_only;
         let restore_epoch = target
-            .end(&restore, if may_have_lost_epoch { index } else { 0 })
+            .end(&restore, used_epoch, is_handle_only)
             .map_err(left_closed)?;
         let took_us = began.elapsed().as_micros() as u64;
         Ok(Restored {
@@ -671,7 +673,12 @@ impl RestoreTarget {
     /// Reopens the memory on all servers with a new restore epoch, which is higher than `used` and
     /// than every server's current epoch. Returns the new epoch. If one server fails, we still
     /// reopen the others.
-    fn end(&mut self, restore: &RestoreBegin, used: u64) -> Result<u64, Error> {
+    fn end(
+        &mut self,
+        restore: &RestoreBegin,
+        used: u64,
+        is_handle_only: bool,
+    ) -> Result<u64, Error> {
         let restore_epoch = next_epoch(
             self.links
                 .iter()
@@ -681,6 +688,7 @@ impl RestoreTarget {
         let request = RestoreEnd {
             restore: restore.restore,
             restore_epoch,
+            is_handle_only,
         };
         let ended = self
             .links

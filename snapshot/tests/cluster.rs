@@ -330,6 +330,7 @@ fn a_restore_that_cannot_close_a_server_changes_nothing() {
     let restore_end = RestoreEnd {
         restore: other_restore,
         restore_epoch: other.welcome().restore_epoch + 1,
+        is_handle_only: false,
     };
     other.call::<_, ()>(Kind::RestoreEnd, &restore_end).unwrap();
     restore().run(&mut |_, _| {}).unwrap();
@@ -945,6 +946,7 @@ fn a_loader_can_write_only_while_its_restore_does() {
     let end = RestoreEnd {
         restore,
         restore_epoch: restorer.welcome().restore_epoch + 1,
+        is_handle_only: false,
     };
     restorer.call::<_, ()>(Kind::RestoreEnd, &end).unwrap();
     loader.write(0, b"too late").unwrap();

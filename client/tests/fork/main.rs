@@ -248,6 +248,7 @@ fn a_forked_process_notices_a_restore() {
             &RestoreEnd {
                 restore,
                 restore_epoch,
+                is_handle_only: false,
             },
         )
         .unwrap();

@@ -194,7 +194,9 @@ pub(crate) struct SegmentHeader {
     /// The state of the last move to another machine: the attempt number × 8, plus the stage. See
     /// the module `move_gate`.
     pub(crate) move_gate: AtomicU64,
-    reserved_4: [AtomicU64; 15],
+    /// 1 if any block might hold data that was written by plain address, and otherwise 0.
+    pub(crate) plain_use: AtomicU64,
+    reserved_4: [AtomicU64; 14],
     /// The path of the Raft log file. The first word is its length in bytes.
     pub(crate) log_path: [AtomicU64; 1 + LOG_PATH_MAX_BYTES / 8],
     /// The token that identifies each remote pager that may be caching blocks, indexed by pager ID.

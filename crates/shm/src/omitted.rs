@@ -14,9 +14,27 @@ use std::ops::Range;
 
 use crate::layout::{FLAG_HANDLE_ONLY, FLAG_OMITTED};
 use crate::segment::Segment;
-use crate::sync::atomic::Ordering::Relaxed;
+use crate::sync::atomic::Ordering::{Relaxed, SeqCst};
 
 impl Segment {
+    /// Whether any block of an unreplicated segment might have been written by plain address. If
+    /// not, all bytes outside of the allocations are garbage, even those that we can't omit.
+    #[inline]
+    pub fn has_plain_use(&self) -> bool {
+        self.map.header().plain_use.load(SeqCst) != 0
+    }
+
+    /// Sets [`Segment::has_plain_use`], before the write in question. Only a restore may clear it.
+    #[inline]
+    pub fn set_plain_use(&self, has_plain_use: bool) {
+        if self.has_plain_use() != has_plain_use {
+            self.map
+                .header()
+                .plain_use
+                .store(has_plain_use.into(), SeqCst);
+        }
+    }
+
     /// Whether all of an unreplicated block's bytes were written through an allocation, as opposed
     /// to by plain address. A replicated block records this in its register instead.
     #[inline]
@@ -27,6 +45,9 @@ impl Segment {
     /// Sets the result of [`Segment::is_handle_only`] for those `blocks` that have memory. The
     /// others are always handle-only once they get it.
     pub fn set_handle_only(&self, blocks: Range<u64>, is_handle_only: bool) {
+        if !is_handle_only {
+            self.set_plain_use(true);
+        }
         for block in self.map.reserved_ranges(blocks).flatten() {
             self.store_handle_only(block, is_handle_only);
         }

@@ -38,6 +38,7 @@ impl Segment {
     /// taken them and is freed.
     #[inline]
     pub fn use_by_address(&self, blocks: Range<u64>) -> Result<(), NoMemory> {
+        self.set_plain_use(true);
         for block in blocks.clone() {
             if !self.map.is_reserved(block) {
                 self.reserve_for_write(block..blocks.end)?;

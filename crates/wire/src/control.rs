@@ -555,6 +555,8 @@ pub struct CutRelease {
 pub struct CutReleased {
     /// How long the server withheld its replies to clients, in microseconds.
     pub held_us: u64,
+    /// Whether the server knows that none of its memory was written or mapped by plain address.
+    pub is_handle_only: bool,
 }
 
 /// The body of CUT_END, with which the snapshot master tells a server that the snapshot has been
@@ -611,6 +613,8 @@ pub struct RestoreEnd {
     /// The new restore epoch, which is higher than any server's previous one. Requests from clients
     /// that connected earlier carry an old epoch, and are rejected.
     pub restore_epoch: u64,
+    /// Whether all restored bytes outside of the allocations are known to be garbage.
+    pub is_handle_only: bool,
 }
 
 /// The body of RESTORE_ABORT, which cancels a restore so that the server serves clients again under
@@ -1122,9 +1126,10 @@ mod tests {
         assert_eq!(
             encode(&RestoreEnd {
                 restore,
-                restore_epoch: 300
+                restore_epoch: 300,
+                is_handle_only: false
             }),
-            [&id[..], &[0xac, 2]].concat()
+            [&id[..], &[0xac, 2, 0]].concat()
         );
         assert_eq!(encode(&RestoreAbort { restore }), id);
         assert_eq!(decode::<RestoreAbort>(&id), Ok(RestoreAbort { restore }));

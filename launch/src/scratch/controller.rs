@@ -286,7 +286,9 @@ impl Controller {
             let step = "resuming";
             let mut progress = move |done, total| show(Some(Progress { step, done, total }));
             let load = move || resume.run(&config, &mut progress);
-            started.baseline = self.in_background(load)??;
+            let resumed = self.in_background(load)??;
+            started.baseline = resumed.baseline;
+            started.notes.extend(resumed.warning);
         }
         (self.show_progress)(None);
         Ok(started)

@@ -101,12 +101,15 @@ impl ScratchPlan {
             None if options.remote_workers => Network::NotLoopback,
             None => Network::OfLauncher,
         };
-        let sizes = acceptable_sizes(options.size, servers, &snapshots)?;
         let memory = if options.size.is_none() && replicas == 1 {
             Memory::Undecided
         } else {
             Memory::AtStart
         };
+        if let Some(resume) = &snapshots.resume {
+            resume.check_layout(servers, memory == Memory::Undecided)?;
+        }
+        let sizes = acceptable_sizes(options.size, servers, &snapshots)?;
         let plan = ScratchPlan {
             folder,
             servers,
@@ -157,6 +160,15 @@ impl ScratchPlan {
         self.size_bytes = k.min(max_k).max(MIB);
         if let Some(resume) = &self.snapshots.resume {
             self.size_bytes = resume.on_demand_k(self.servers, self.size_bytes)?;
+            if self.size_bytes > max_k.max(MIB) {
+                return Err(Error::Usage(format!(
+                    "{} needs {} of addresses on each server, but only {} are available: raise \
+                     `ulimit -v` and `ulimit -f`, or use more machines",
+                    resume.path().display(),
+                    format_size(self.size_bytes),
+                    format_size(max_k),
+                )));
+            }
         }
         // A smaller range of addresses would save no memory.
         self.min_size_bytes = self.size_bytes;

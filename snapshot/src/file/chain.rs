@@ -250,12 +250,13 @@ impl Chain {
         data_parts(&self.files).map(|part| part.address..part.end)
     }
 
-    /// Returns ranges that cover the nonzero bytes outside of `excluded`. This reads some chunks.
-    pub(crate) fn data_outside(
-        &self,
-        excluded: &RangeSet<u64>,
-    ) -> Result<RangeSet<u64>, FileError> {
-        data_outside(&self.files, excluded)
+    /// Returns ranges that cover the nonzero bytes outside of `allocated`, unless we know that
+    /// those are leftovers of freed allocations. This reads some chunks.
+    pub(crate) fn plain_data(&self, allocated: &RangeSet<u64>) -> Result<RangeSet<u64>, FileError> {
+        if self.meta().is_handle_only {
+            return Ok(RangeSet::new());
+        }
+        data_outside(&self.files, allocated)
     }
 }
 

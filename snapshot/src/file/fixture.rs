@@ -23,6 +23,7 @@ pub(crate) fn full(number: u8, k_blocks: u64) -> Meta {
         cluster: "demo".into(),
         k_bytes: k_blocks * BLOCK_BYTES,
         is_on_demand: false,
+        is_handle_only: false,
         servers: vec![server(0xa0), server(0xa1)],
         cut: cut(number),
         parent: None,

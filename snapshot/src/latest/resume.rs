@@ -60,6 +60,15 @@ pub struct Resume {
     address_end: u64,
 }
 
+/// The outcome of [`Resume::run`].
+#[derive(Debug)]
+pub struct Resumed {
+    /// Lets the cluster skip its automatic snapshots for as long as nothing changes.
+    pub baseline: Option<Baseline>,
+    /// Tells the user about data that we have left out.
+    pub warning: Option<String>,
+}
+
 impl Resume {
     /// Opens the snapshot file at `path`, or chooses the newest one that isn't mid-step from the
     /// folder at `path`. Returns `None` if the folder has no snapshot or doesn't exist. A missing
@@ -136,7 +145,7 @@ impl Resume {
             .filter(|allocation| !ended.contains(&allocation.parent().unwrap_or(allocation.addr)))
             .collect();
         let data_end = chain.non_zero_end()?.max(chain.poisoned_blocks().end());
-        let uses_raw_addresses = kept.is_empty() && data_end > 0;
+        let uses_raw_addresses = kept.is_empty() && data_end > 0 && !chain.meta().is_handle_only;
         let has_unnamed = kept
             .iter()
             .any(|allocation| allocation.name.is_none() && allocation.parent().is_none());
@@ -190,6 +199,38 @@ impl Resume {
         self.kept.iter().map(|allocation| allocation.capacity).sum()
     }
 
+    /// Checks that this many servers, with or without a size, can take over the saved addresses.
+    ///
+    /// # Errors
+    ///
+    /// Fails if data of several on-demand servers must keep its addresses, and the new cluster has
+    /// another layout. Those addresses are terabytes apart.
+    pub fn check_layout(&self, servers: u32, is_on_demand: bool) -> Result<(), SnapshotError> {
+        let is_far_apart = self.meta.is_on_demand && self.address_end > self.meta.k_bytes;
+        let is_same_layout = is_on_demand && servers as usize == self.meta.n();
+        if !self.needs_addresses || !is_far_apart || is_same_layout {
+            return Ok(());
+        }
+        Err(SnapshotError::CannotResume {
+            path: self.path.clone(),
+            reason: format!(
+                "it has unnamed data or unreadable blocks, which must keep their addresses: \
+                 resume with {}",
+                self.saved_layout()
+            ),
+        })
+    }
+
+    /// Describes the options with which a resume keeps all addresses.
+    fn saved_layout(&self) -> String {
+        let servers = self.meta.n();
+        if self.meta.is_on_demand {
+            format!("servers={servers}, and no size or replicas")
+        } else {
+            format!("servers={servers} and size={}", self.meta.k_bytes)
+        }
+    }
+
     /// Returns the `cluster.k` for this many on-demand servers, which would otherwise get `usual`.
     ///
     /// # Errors
@@ -228,18 +269,12 @@ impl Resume {
     /// Clients that were already connected have to reconnect afterwards. If the snapshot was chosen
     /// from the cluster's own folder, we then prune that folder.
     ///
-    /// The result lets the cluster skip its automatic snapshots for as long as nothing changes.
-    ///
     /// # Errors
     ///
     /// Fails if the servers are smaller than [`Resume::min_server_bytes`], or their machines lack
     /// the memory. After an error, the cluster might hold a part of the snapshot and must be
     /// discarded.
-    pub fn run(
-        &self,
-        config: &Config,
-        progress: ProgressFn<'_>,
-    ) -> Result<Option<Baseline>, SnapshotError> {
+    pub fn run(&self, config: &Config, progress: ProgressFn<'_>) -> Result<Resumed, SnapshotError> {
         let config = &config.with_program_timeout();
         let chain = Chain::open(&self.path)?;
         if chain.fingerprint() != self.fingerprint {
@@ -252,8 +287,20 @@ impl Resume {
             role: Role::Admin,
             ..Options::from_config(config)
         })?;
+        let mut warning = None;
         let loaded = match self.relocate(&chain, config, &cluster) {
-            Ok(Some(moved)) => self.load_by_name(chain, config, moved, progress),
+            Ok(Some(moved)) => {
+                // A damaged chunk that no name needs must not stop the resume.
+                if has_plain_data(&chain).unwrap_or(true) {
+                    warning = Some(format!(
+                        "only the named values were loaded: if the job needs bytes that it wrote \
+                         by plain address, resume from {} with {}",
+                        self.path.display(),
+                        self.saved_layout()
+                    ));
+                }
+                self.load_by_name(chain, config, moved, progress)
+            }
             Ok(None) => self.load_by_address(chain, config, &cluster, progress),
             Err(error) => Err(error),
         };
@@ -265,10 +312,12 @@ impl Resume {
             tracing::warn!(%error, "old snapshots could not be removed");
         }
         // Only a new file can record that a named snapshot must stay.
-        if self.is_named {
-            return Ok(None);
-        }
-        Ok(baseline::take(config, &cluster, self.meta.cut))
+        let baseline = if self.is_named {
+            None
+        } else {
+            baseline::take(config, &cluster, self.meta.cut)
+        };
+        Ok(Resumed { baseline, warning })
     }
 
     /// Returns the kept allocations at their new addresses, or `None` if we load by address.
@@ -465,7 +514,7 @@ fn has_plain_data(chain: &Chain) -> Result<bool, FileError> {
     let allocated = addresses_of(&allocations)
         .map(|bytes| bytes.start - bytes.start % BLOCK_SIZE..bytes.end.next_multiple_of(BLOCK_SIZE))
         .collect();
-    Ok(!chain.data_outside(&allocated)?.is_empty())
+    Ok(!chain.plain_data(&allocated)?.is_empty())
 }
 
 fn has_poison(chain: &Chain, allocations: &[Allocation]) -> bool {

@@ -236,6 +236,7 @@ impl World<'_> {
             cluster_id: CLUSTER_ID,
             k_bytes: 4096,
             is_on_demand: false,
+            is_handle_only: false,
             servers: vec![ServerRecord {
                 segment: self.segment,
                 change_from_epoch,

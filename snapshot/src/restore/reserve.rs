@@ -38,7 +38,7 @@ impl Demand {
     /// Returns the demand of a restore that writes all of `chain` to its old addresses.
     pub(super) fn of_chain(chain: &Chain, allocations: &[Allocation]) -> Result<Demand, FileError> {
         let allocated = addresses_of(allocations).collect();
-        let mut plain = chain.data_outside(&allocated)?;
+        let mut plain = chain.plain_data(&allocated)?;
         for range in chain.poisoned_blocks().ranges() {
             plain.extend(allocated.gaps(range));
         }

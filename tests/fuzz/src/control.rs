@@ -100,10 +100,11 @@ messages! {
     "cut_settle" CutSync = CutSync { cut: ID, homes: vec![0, 300] },
     "cut_synced" CutSynced = CutSynced { zeroed: 7, applied: 300 },
     "cut_release" CutRelease = CutRelease { cut: ID },
-    "cut_released" CutReleased = CutReleased { held_us: 1234 },
+    "cut_released" CutReleased = CutReleased { held_us: 1234, is_handle_only: true },
     "cut_end" CutEnd = CutEnd { cut: ID, failure: Some("the disk is full".into()) },
     "restore_begin" RestoreBegin = RestoreBegin { restore: ID },
-    "restore_end" RestoreEnd = RestoreEnd { restore: ID, restore_epoch: 300 },
+    "restore_end" RestoreEnd =
+        RestoreEnd { restore: ID, restore_epoch: 300, is_handle_only: false },
     "restore_poison" RestorePoison = RestorePoison { restore: ID, addr: 4096, len: 8192 },
     "restore_reserve" RestoreReserve = RestoreReserve { restore: ID, ranges: vec![0..8, 4096..1 << 40], is_plain: true },
     "restore_abort" RestoreAbort = RestoreAbort { restore: ID },

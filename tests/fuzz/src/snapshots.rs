@@ -305,6 +305,7 @@ fn facts() -> (Meta, Meta) {
         cluster: "demo".into(),
         k_bytes: 8 * BLOCK_BYTES,
         is_on_demand: false,
+        is_handle_only: false,
         servers: vec![server(0xa0), server(0xa1)],
         cut: id(1),
         parent: None,

@@ -70,6 +70,8 @@ impl Segment {
         })
     }
 
+    pub(crate) fn set_plain_use(&self, _: bool) {}
+
     pub(crate) fn path(&self) -> &Path {
         Path::new("model")
     }

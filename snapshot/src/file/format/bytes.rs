@@ -41,6 +41,8 @@ pub(crate) const KIND_FLAGS: u32 =
 pub(crate) const FLAG_HAS_CHECKPOINT: u32 = 64;
 /// Header flag: the servers took their memory on demand.
 pub(crate) const FLAG_ON_DEMAND: u32 = 128;
+/// Header flag: nothing was written by plain address.
+pub(crate) const FLAG_HANDLE_ONLY: u32 = 256;
 /// Size of the header field that identifies the signing key.
 pub(crate) const KEY_ID_BYTES: usize = 16;
 

@@ -16,9 +16,9 @@ use zerocopy::little_endian::{I64, U32, U64};
 use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::bytes::{
-    FLAG_ALLOCATIONS, FLAG_FINISHED, FLAG_HAS_CHECKPOINT, FLAG_INTERRUPTED, FLAG_MID_STEP,
-    FLAG_ON_DEMAND, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes, KEY_ID_BYTES,
-    KIND_FLAGS, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
+    FLAG_ALLOCATIONS, FLAG_FINISHED, FLAG_HANDLE_ONLY, FLAG_HAS_CHECKPOINT, FLAG_INTERRUPTED,
+    FLAG_MID_STEP, FLAG_ON_DEMAND, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes,
+    KEY_ID_BYTES, KIND_FLAGS, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
 };
 use super::mac::KeyId;
 use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind};
@@ -97,6 +97,7 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         cluster_id: header.cluster_id.get(),
         k_bytes: header.k_bytes.get(),
         is_on_demand: flags & FLAG_ON_DEMAND != 0,
+        is_handle_only: flags & FLAG_HANDLE_ONLY != 0,
         servers: vec![blank; n],
         cut: Uuid::from_bytes(header.cut),
         parent: parse_parent(header)?,
@@ -204,6 +205,9 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
     if meta.is_on_demand {
         flags |= FLAG_ON_DEMAND;
     }
+    if meta.is_handle_only {
+        flags |= FLAG_HANDLE_ONLY;
+    }
     header.branch = U64::new(meta.work.branch);
     header.flags = U32::new(flags);
     header.key = key.unwrap_or_default();
@@ -271,7 +275,12 @@ fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
         )
     })?;
     let flags = header.flags.get();
-    let known = FLAG_SIGNED | FLAG_ALLOCATIONS | KIND_FLAGS | FLAG_HAS_CHECKPOINT | FLAG_ON_DEMAND;
+    let known = FLAG_SIGNED
+        | FLAG_ALLOCATIONS
+        | KIND_FLAGS
+        | FLAG_HAS_CHECKPOINT
+        | FLAG_ON_DEMAND
+        | FLAG_HANDLE_ONLY;
     ensure(flags & !known == 0, FilePart::Header, || {
         format!("its flags are {flags:#x}, but only those in {known:#x} are known")
     })?;

@@ -51,6 +51,9 @@ pub struct Meta {
     pub k_bytes: u64,
     /// Whether the servers took their memory on demand, so that `k_bytes` only counts addresses.
     pub is_on_demand: bool,
+    /// Whether we know that nothing was written by plain address. Any bytes outside of the
+    /// allocations are then leftovers of freed ones.
+    pub is_handle_only: bool,
     /// One record per server, in address order. Server `i` stores the addresses
     /// `i * k_bytes..(i + 1) * k_bytes`.
     pub servers: Vec<ServerRecord>,

@@ -89,6 +89,7 @@ pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
             control::encode(&RestoreEnd {
                 restore: cut,
                 restore_epoch: 99,
+                is_handle_only: false,
             }),
         ),
         (
@@ -224,6 +225,7 @@ fn a_huge_restore_epoch_is_rejected() {
         let end = control::encode(&RestoreEnd {
             restore,
             restore_epoch,
+            is_handle_only: false,
         });
         let reply = peer.call(Kind::RestoreEnd as u8, 3, &end);
         assert_eq!(reply.status(), Status::Malformed, "{reply:?}");

@@ -126,6 +126,7 @@ fn a_clock_before_the_newest_snapshot_is_a_warning() {
         cluster: cluster.name.clone(),
         k_bytes: 65536,
         is_on_demand: false,
+        is_handle_only: false,
         servers: vec![server(1), server(2)],
         cut: Uuid::from_bytes([3; 16]),
         parent: None,

@@ -27,6 +27,10 @@ const RESEND_COMMAND_MS: u64 = 500;
 /// We resubmit a query that has no result after this long. The delay is short because queries cost
 /// no log entry, and a newly elected leader drops those that arrive too early.
 const RESEND_QUERY_MS: u64 = 100;
+
+/// That delay doubles up to this factor, even in a small cluster. Each resubmission makes the
+/// leader exchange heartbeats with all voters, so a fixed rate can keep a slow leader overloaded.
+const MAX_QUERY_FACTOR: u32 = 10;
 /// How long we keep retrying a command or query after a client last asked for it.
 const KEEP_MS: u64 = 4000;
 /// How long the reply to an allocation waits for the memory to be zeroed. Overdue replies are sent
@@ -108,13 +112,13 @@ impl Submitted {
 
     /// Returns whether it is time to submit again, and if so, records the submission and doubles
     /// the backoff. `is_forced` submits immediately and resets the backoff.
-    fn repeat(&mut self, now_ms: u64, delay_ms: u64, is_forced: bool, servers: u32) -> bool {
+    fn repeat(&mut self, now_ms: u64, delay_ms: u64, is_forced: bool, max_factor: u32) -> bool {
         let is_due = is_forced || now_ms >= self.at_ms + delay_ms * u64::from(self.factor);
         if is_due {
             let factor = if is_forced {
                 1
             } else {
-                interval_factor(servers).min(2 * self.factor)
+                max_factor.min(2 * self.factor)
             };
             *self = Submitted {
                 at_ms: now_ms,
@@ -161,9 +165,12 @@ impl PendingRequests {
             return false;
         }
         let is_first = command.targets.len() == 1 && command.submitted.factor == 1;
-        command
-            .submitted
-            .repeat(now_ms, RESEND_COMMAND_MS, is_first, self.servers)
+        command.submitted.repeat(
+            now_ms,
+            RESEND_COMMAND_MS,
+            is_first,
+            interval_factor(self.servers),
+        )
     }
 
     /// Defers new allocations for at most [`MAX_PAUSE`]. `waiter` is notified when the earlier ones
@@ -266,10 +273,12 @@ impl PendingRequests {
             }
             let is_forced = has_new_leader || command.is_deferred;
             command.is_deferred = false;
-            if command
-                .submitted
-                .repeat(now_ms, RESEND_COMMAND_MS, is_forced, self.servers)
-            {
+            if command.submitted.repeat(
+                now_ms,
+                RESEND_COMMAND_MS,
+                is_forced,
+                interval_factor(self.servers),
+            ) {
                 commands.push(command.request.clone());
             }
         }
@@ -277,7 +286,7 @@ impl PendingRequests {
         for (read, queries) in &mut self.queries {
             if queries
                 .submitted
-                .repeat(now_ms, RESEND_QUERY_MS, has_new_leader, self.servers)
+                .repeat(now_ms, RESEND_QUERY_MS, has_new_leader, MAX_QUERY_FACTOR)
             {
                 reads.push(*read);
             }
@@ -467,11 +476,23 @@ mod tests {
     }
 
     #[test]
-    fn repetitions_slow_down_only_in_a_large_cluster() {
+    fn an_unanswered_query_backs_off() {
+        let mut pending = PendingRequests::new(3);
+        pending.add_queries(Vec::new(), 0);
+        let resent = Vec::from_iter(
+            (0..KEEP_MS).filter(|now_ms| !pending.due_for_resend(*now_ms, false).1.is_empty()),
+        );
+        assert_eq!(resent, [100, 300, 700, 1500, 2500, 3500]);
+    }
+
+    #[test]
+    fn commands_slow_down_only_in_a_large_cluster() {
         let repetitions = |servers| {
             let mut submitted = Submitted::first(0);
             (0..8000)
-                .filter(|now_ms| submitted.repeat(*now_ms, RESEND_COMMAND_MS, false, servers))
+                .filter(|now_ms| {
+                    submitted.repeat(*now_ms, RESEND_COMMAND_MS, false, interval_factor(servers))
+                })
                 .count()
         };
         assert_eq!([3, 100].map(repetitions), [15, 4]);

@@ -198,15 +198,25 @@ impl RaftTransport {
     /// Queues messages for sending without blocking. Messages that can't be queued are dropped.
     pub(super) fn send(&self, messages: Vec<(RaftPeer, PeerMessage)>) {
         let state = self.state.lock();
+        let mut recipients = Vec::new();
         for (to, message) in messages {
             let has_snapshot = message.has_snapshot();
-            let is_queued = state
-                .sender_to(to)
-                .is_some_and(|sender| sender.push(to.disk, message));
-            if has_snapshot && !is_queued {
+            if let Some(sender) = state.sender_to(to)
+                && sender.push(to.disk, message)
+            {
+                if !recipients.iter().any(|known| Arc::ptr_eq(known, sender)) {
+                    recipients.push(Arc::clone(sender));
+                }
+            } else if has_snapshot {
                 // If the driver's queue is full too, the node resends the snapshot after a timeout.
                 let _ = self.context.driver.try_send(DriverEvent::Unreachable(to));
             }
+        }
+        drop(state);
+        // We wake each thread only once, because it can preempt us. On a busy machine we would wait
+        // for the scheduler after every message, and each batch would be longer than the last.
+        for sender in recipients {
+            sender.changed.notify_one();
         }
     }
 
@@ -273,7 +283,6 @@ impl PeerSender {
         let has_room = queue.disk == Some(disk) && queue.messages.len() < QUEUE;
         if has_room {
             queue.messages.push_back(message);
-            self.changed.notify_one();
         }
         has_room
     }

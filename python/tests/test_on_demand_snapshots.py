@@ -168,6 +168,8 @@ def test_plain_bytes_are_never_dropped_silently(tmp_path, caplog):
         mcomp.raw.write(address, b"kept")
     with pytest.raises(Exception, match=remedy):
         mcomp.scratch(2, size="2MiB", resume=tmp_path)
+    with mcomp.scratch(1, resume=tmp_path):
+        assert mcomp.raw.read(address, 4) == b"kept"
     with mcomp.scratch(2, resume=tmp_path):
         assert mcomp.raw.read(address, 4) == b"kept"
         mcomp.create("table", 1, "u1")

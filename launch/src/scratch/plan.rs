@@ -106,8 +106,10 @@ impl ScratchPlan {
         } else {
             Memory::AtStart
         };
-        if let Some(resume) = &snapshots.resume {
-            resume.check_layout(servers, memory == Memory::Undecided)?;
+        if let Some(resume) = &snapshots.resume
+            && memory != Memory::Undecided
+        {
+            resume.check_fixed_size()?;
         }
         let sizes = acceptable_sizes(options.size, servers, &snapshots)?;
         let plan = ScratchPlan {

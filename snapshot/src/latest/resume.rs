@@ -199,16 +199,15 @@ impl Resume {
         self.kept.iter().map(|allocation| allocation.capacity).sum()
     }
 
-    /// Checks that this many servers, with or without a size, can take over the saved addresses.
+    /// Checks that servers with a fixed size can take over the saved addresses.
     ///
     /// # Errors
     ///
-    /// Fails if data of several on-demand servers must keep its addresses, and the new cluster has
-    /// another layout. Those addresses are terabytes apart.
-    pub fn check_layout(&self, servers: u32, is_on_demand: bool) -> Result<(), SnapshotError> {
+    /// Fails if data of several on-demand servers must keep its addresses, which are terabytes
+    /// apart.
+    pub fn check_fixed_size(&self) -> Result<(), SnapshotError> {
         let is_far_apart = self.meta.is_on_demand && self.address_end > self.meta.k_bytes;
-        let is_same_layout = is_on_demand && servers as usize == self.meta.n();
-        if !self.needs_addresses || !is_far_apart || is_same_layout {
+        if !self.needs_addresses || !is_far_apart {
             return Ok(());
         }
         Err(SnapshotError::CannotResume {

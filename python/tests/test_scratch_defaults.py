@@ -66,6 +66,8 @@ def test_the_last_byte_of_an_odd_range_is_usable(tmp_path, monkeypatch):
     values = np.arange(2 * k // 8)
     with mcomp.scratch(2, resume=tmp_path) as cluster:
         assert settings_of(cluster)["k"] == k
+        with pytest.raises(MemoryError, match="only 11 MiB of addresses: raise `ulimit -v`"):
+            mcomp.create("large", 16 * MIB, "u1")
         mcomp.put("small", np.ones(3))
         mcomp.remove("small")
         table = mcomp.create("table", values.shape, values.dtype, split=True)

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mcomp_shm::{AREA_BYTES, Margin};
 use mcomp_wire::control::ServerStatus;
-use mcomp_wire::memory::{MemoryReport, no_room, room_of_each};
+use mcomp_wire::memory::{MemoryReport, Rounded, no_room, room_of_each};
 use mcomp_wire::meta::{Allocation, AllocationSpec, Command, SpaceReport, is_ephemeral};
 use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{BLOCK_SIZE, Kind, Space, Status, shares};
@@ -90,6 +90,21 @@ impl Session {
         limit_to_memory(&mut usage, &reports);
         if !reclaims && usage.retained > 0 && spec.size <= usage.size - usage.allocated {
             return self.choose_parts(spec, true);
+        }
+        let room = room_of_each(&reports)
+            .into_iter()
+            .fold(0, u64::saturating_add);
+        if spec.size > space.size() && spec.size <= room {
+            let message = format!(
+                "no memory for {}: the servers have only {} of addresses: raise `ulimit -v` and \
+                 `ulimit -f`, or start the cluster with a larger size",
+                Rounded(spec.size),
+                Rounded(space.size())
+            );
+            return Err(Error::Metadata {
+                status: Status::Full,
+                message,
+            });
         }
         let mut relevant = Vec::new();
         for (server, report) in (0..).zip(reports) {

@@ -340,10 +340,11 @@ fn parse_limit(limit: &str) -> Option<u64> {
 fn parse_cgroup(folder: &Path, limit: &str, usage: &str, stat: &str) -> Option<Capacity> {
     let total_bytes = parse_limit(limit)?;
     let used_bytes: u64 = usage.trim().parse().ok()?;
-    let lists = if stat.contains("total_inactive_file ") {
-        ["total_inactive_file ", "total_active_file "]
+    // Only cgroup v2 tells how much kernel memory is reclaimable, such as cached directory entries.
+    let lists: &[&str] = if stat.contains("total_inactive_file ") {
+        &["total_inactive_file ", "total_active_file "]
     } else {
-        ["inactive_file ", "active_file "]
+        &["inactive_file ", "active_file ", "slab_reclaimable "]
     };
     let cached_bytes: u64 = lists.iter().filter_map(|key| number_after(stat, key)).sum();
     Some(Capacity {

@@ -671,10 +671,10 @@ mod tests {
 
     #[test]
     fn errors_name_the_server_and_its_address() {
-        // An allocation ends for all servers.
+        // An allocation ends for all servers, and a lack of memory names its machine itself.
         for &status in Status::ALL
             .iter()
-            .filter(|status| **status != Status::NotFound)
+            .filter(|status| !matches!(status, Status::NotFound | Status::Full))
         {
             let error = label().rejected(status, "because");
             let text = error.to_string();

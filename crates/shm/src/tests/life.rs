@@ -287,6 +287,7 @@ fn torn_block_is_rejected_until_it_is_overwritten() {
 fn a_cut_takes_memory_only_for_changed_blocks() {
     let scratch = Scratch::new();
     let segment = scratch.segment(1 << 10);
+    segment.fill(segment.span(0, 8 * 4096).unwrap(), 9).unwrap();
     let allocated_bytes = || fs::metadata(segment.path()).unwrap().blocks() * 512;
     let before = allocated_bytes();
     segment.switch(9).unwrap();
@@ -307,6 +308,7 @@ fn a_cut_without_memory_is_given_up() {
     let mut segment = scratch.segment(2);
     let reader = SegmentReader::open(&scratch.cluster, 0).unwrap();
     let mut bytes = [0; 4096];
+    segment.fill(segment.span(0, 4096).unwrap(), 1).unwrap();
     for epoch in [3, 5] {
         segment.switch(epoch).unwrap();
         reader.cut_block(0, epoch, &mut bytes, deadline()).unwrap();

@@ -108,6 +108,7 @@ fn sizes_are_those_of_the_real_segment() {
         (before.allocated_bytes, before.file_bytes),
         (start_bytes, file_bytes)
     );
+    segment.fill(segment.span(0, 3 * 4096).unwrap(), 9).unwrap();
     segment.switch(2).unwrap();
     segment.fill(segment.span(0, 3 * 4096).unwrap(), 1).unwrap();
     assert_eq!(

@@ -527,8 +527,8 @@ impl ServerLabel {
             }
             Status::Checksum => Error::Corrupt(error),
             // A missing allocation isn't specific to this server, so we leave the server out of the
-            // message. A lack of memory is the same error for a write as for an allocation.
-            Status::NotFound | Status::Full => Error::Metadata {
+            // message.
+            Status::NotFound => Error::Metadata {
                 status,
                 message: error.message,
             },
@@ -671,10 +671,10 @@ mod tests {
 
     #[test]
     fn errors_name_the_server_and_its_address() {
-        // An allocation ends for all servers, and a lack of memory names its machine itself.
+        // An allocation ends for all servers.
         for &status in Status::ALL
             .iter()
-            .filter(|status| !matches!(status, Status::NotFound | Status::Full))
+            .filter(|status| **status != Status::NotFound)
         {
             let error = label().rejected(status, "because");
             let text = error.to_string();

@@ -230,6 +230,14 @@ fn a_snapshot_without_memory_is_counted() {
     let script = "mount -t tmpfs -o size=2m tmpfs /dev/shm && exec \"$@\"";
     cluster.start_server_with_prefix(&[&way[..], &["sh", "-c", script, "sh"]].concat(), 0);
     let server = Server { cluster };
+    let fill = |byte| {
+        server.data(&Request::Fill {
+            addr: 0,
+            len: K,
+            byte,
+        })
+    };
+    assert_eq!(fill(2), Status::Ok.word());
     let (mut master, cut) = (server.open_peer(Role::Node), Uuid::from_u128(1));
     let begin = [
         (Kind::CutPrepare, control::encode(&CutPrepare { cut })),
@@ -246,15 +254,7 @@ fn a_snapshot_without_memory_is_counted() {
             "{kind:?}"
         );
     }
-    assert_eq!(
-        server.data(&Request::Fill {
-            addr: 0,
-            len: K,
-            byte: 1
-        }),
-        Status::Ok.word(),
-        "the write continues"
-    );
+    assert_eq!(fill(1), Status::Ok.word(), "the write continues");
     let end = control::encode(&CutEnd { cut, failure: None });
     assert_eq!(
         master.call(Kind::CutEnd as u8, 3, &end).status().word(),

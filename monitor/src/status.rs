@@ -8,7 +8,7 @@ use mcomp_client::admin::ServerStatus;
 use mcomp_config::{Config, HostPort};
 use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotterStatus;
-use mcomp_wire::memory::{MemoryReport, room_of_each};
+use mcomp_wire::control::memory::{MemoryReport, room_of_each};
 use serde::Serialize;
 
 use crate::backup::Predecessor;

@@ -14,7 +14,7 @@ use mcomp_shm::{
     BlockError, Execution, Limiter, Margin, NoMemory, NotResumable, Progress, Segment,
     SegmentWriter, Selection, Span, Staging, StreamError, StreamPosition, Torn, tightest_capacity,
 };
-use mcomp_wire::memory::{MemoryReport, no_room};
+use mcomp_wire::control::memory::{MemoryReport, no_room};
 use mcomp_wire::{
     Access, AccessRanges, Accumulation, AtomicReply, BLOCK_SIZE, BatchItems, Cas16Reply,
     Corrections, DecodedRanges, Generation, Kind, OutOfRange, Ranges, Request, Resumable, Space,

@@ -22,7 +22,7 @@ use mcomp_meta::MemoryEffect;
 use mcomp_pager::{Need, Pager};
 use mcomp_shm::{AREA_BYTES, Margin, NoMemory, Released, Segment, tightest_capacity};
 use mcomp_wire::control::GetActivity;
-use mcomp_wire::memory::MemoryReport;
+use mcomp_wire::control::memory::MemoryReport;
 use mcomp_wire::{BLOCK_SIZE, Status};
 use parking_lot::{Condvar, Mutex};
 use rangemap::RangeSet;

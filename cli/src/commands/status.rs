@@ -10,7 +10,7 @@ use mcomp_config::{Config, format_size};
 use mcomp_monitor::{ClusterStatus, Level, NoStatus, ProcessStatus, UNREACHABLE};
 use mcomp_wire::ProblemKind;
 use mcomp_wire::control::SnapshotterStatus;
-use mcomp_wire::memory::Rounded;
+use mcomp_wire::control::memory::Rounded;
 
 use crate::exit::Exit;
 use crate::exposed::PLAINTEXT_RISK;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use mcomp_shm::{AREA_BYTES, Margin};
 use mcomp_wire::control::ServerStatus;
-use mcomp_wire::memory::{MemoryReport, Rounded, no_room, room_of_each};
+use mcomp_wire::control::memory::{MemoryReport, Rounded, no_room, room_of_each};
 use mcomp_wire::meta::{Allocation, AllocationSpec, Command, SpaceReport, is_ephemeral};
 use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{BLOCK_SIZE, Kind, Space, Status, shares};

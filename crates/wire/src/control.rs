@@ -26,6 +26,8 @@
 
 pub(crate) mod mismatch;
 
+pub mod memory;
+
 use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
@@ -34,10 +36,10 @@ use std::ops::Range;
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
+use self::memory::MemoryReport;
 pub use crate::codec::{decode, encode};
 use crate::lineage::Rollback;
 use crate::mapping::PagerReport;
-use crate::memory::MemoryReport;
 use crate::moves::MoveProgress;
 use crate::versions::VersionRange;
 use crate::{ClusterSize, Problem, Remedy, Role, Supervision};
@@ -75,7 +77,7 @@ pub mod features {
     /// field holds the number of replicas according to the client's `mcomp.cfg`, or 0 if the client
     /// doesn't specify it.
     pub const REPLICAS_SHIFT: u32 = 8;
-    /// The server takes its memory on demand; see [`crate::memory`].
+    /// The server takes its memory on demand; see [`super::memory`].
     pub const ON_DEMAND: u32 = 1 << 11;
 
     /// Extracts the number of replicas from the features of a [`Hello`](super::Hello), or returns

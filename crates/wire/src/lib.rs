@@ -67,7 +67,6 @@ pub mod limits;
 pub mod lineage;
 pub mod mapping;
 pub mod members;
-pub mod memory;
 pub mod meta;
 pub mod moves;
 mod placement;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use mcomp_client::{Cluster, Error};
 use mcomp_shm::{AREA_BYTES, Margin};
 use mcomp_wire::Status;
-use mcomp_wire::memory::{MemoryReport, no_room_when_empty, room_of_each};
+use mcomp_wire::control::memory::{MemoryReport, no_room_when_empty, room_of_each};
 use rangemap::RangeSet;
 
 use crate::restore::reserve::within;

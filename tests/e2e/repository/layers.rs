@@ -187,7 +187,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/wire",
         "timeouts versions | lineage members printable | remedy kind limits space status | \
-         header memory placement problem request shares | codec | corrections meta moves replica \
+         header placement problem request shares | codec | corrections meta moves replica \
          zones | mapping recover | control | changes",
     ),
     (

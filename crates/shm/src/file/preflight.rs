@@ -9,7 +9,7 @@ use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use mcomp_wire::memory::MemoryReport;
+use mcomp_wire::control::memory::MemoryReport;
 
 use crate::error::ShmError;
 use crate::layout::AREA_BYTES;

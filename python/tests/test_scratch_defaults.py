@@ -89,7 +89,7 @@ def test_a_server_whose_link_is_deleted_saves_and_refuses_a_restart(tmp_path):
         assert (saved["before"][2], saved["after"][-1]) == (2, 1)
 
 
-@pytest.mark.root
+@pytest.mark.root("a PID namespace needs root")
 def test_a_size_lets_another_pid_namespace_map_in_place():
     code = """
 import mcomp

@@ -293,6 +293,8 @@ def terminate_and_resume(name):
         job.process.terminate()
         if need.needs_sigkill:
             wait_until(lambda: any(SAVED.glob("*.mcs")))
+            # A job that outlived its controller would report the save as failed.
+            job.process.kill()
             kill(job.controller)
         else:
             job.process.wait(TIMEOUT)

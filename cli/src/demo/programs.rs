@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use mcomp_client::admin::MachinePager;
 use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Options, available_userfault};
+use mcomp_client::{Cluster, MapError, Options, available_userfault};
 use mcomp_config::Config;
 
 use super::child::DemoChild;
@@ -28,6 +28,17 @@ const FIRST: usize = 512;
 const NAME: &str = "squares";
 /// Timeout for each wait in a child program, such as the one at the barrier.
 const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Returns the reason why this machine can't map memory at all, if there is one.
+pub(super) fn obstacle() -> Option<String> {
+    if let Err(MapError::PageSize { bytes }) = available_userfault() {
+        let kib = bytes >> 10;
+        return Some(format!(
+            "this machine has pages of {kib} KiB, and mappings need 4 KiB"
+        ));
+    }
+    None
+}
 
 /// Whether the child programs can use pagers, which requires userfaultfd. If not, they map the
 /// servers' segments directly.

@@ -289,6 +289,12 @@ fn stop(running: DemoCluster) -> anyhow::Result<StepResult> {
 }
 
 fn share(running: &DemoCluster) -> anyhow::Result<StepResult> {
+    if let Some(reason) = programs::obstacle() {
+        let text = "skipped: programs can't use pointers here".to_owned();
+        let mut result = StepResult::new(text, json!({ "skipped": reason }));
+        result.details = vec![reason];
+        return Ok(result);
+    }
     let sums = programs::run_all(running.scratch.config(), &running.cluster)?;
     let (pagers, way) = if programs::can_use_pagers() {
         (PROGRAMS, "each has its own pager, as on different machines")

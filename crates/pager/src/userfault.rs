@@ -62,8 +62,7 @@ pub fn available_userfault() -> Result<UserfaultLevel, MapError> {
 /// larger pages, a program could store to blocks that it doesn't hold, and those stores would be
 /// lost.
 pub(crate) fn check_page_size() -> Result<(), MapError> {
-    // SAFETY: this call takes only an integer argument, and has no side effects.
-    let bytes = unsafe { libc::sysconf(libc::_SC_PAGESIZE) } as u64;
+    let bytes = mcomp_shm::page_bytes();
     if bytes != BLOCK_SIZE {
         return Err(MapError::PageSize { bytes });
     }

@@ -16,7 +16,7 @@ use crate::error::ShmError;
 /// rejected.
 pub const LAYOUT_VERSION: u32 = 8;
 
-/// The size of a block, which is the unit of locking and atomicity. It equals the page size.
+/// The size of a block, which is the unit of locking and atomicity.
 pub const BLOCK_BYTES: usize = 4096;
 
 /// The unit in which an on-demand segment takes memory and gives it back.
@@ -445,7 +445,7 @@ pub(crate) fn check_cluster(cluster: &str) -> Result<(), ShmError> {
 /// records, the area bitmaps (if on demand), and the shadow pages for snapshots.
 ///
 /// The regions are contiguous and fill the whole file. Every offset and size is a multiple of the
-/// page size.
+/// block size.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Regions {
     pub(crate) k_bytes: u64,

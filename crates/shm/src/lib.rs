@@ -149,7 +149,7 @@ pub use lifecycle::purge::{
     PurgeOutcome, PurgeResult, SegmentInfo, free_pages, list, purge, purge_those,
 };
 pub use lifecycle::saved::SavedMemory;
-pub use map::max_on_demand_k;
+pub use map::{max_on_demand_k, page_bytes};
 pub use mapping::mapping_lock::{DataFile, LockedMapping};
 pub use mcomp_moves::Stage as MoveStage;
 pub use mcomp_mutant::mutant;

@@ -24,6 +24,13 @@ use crate::layout::{
     REGISTER_BYTES, RedoRecord, Regions, SLOT_COUNT, SLOT_RECORD_BYTES, SegmentHeader,
 };
 
+/// Returns the size of this machine's pages, in which the kernel allocates and frees memory. Some
+/// AArch64 kernels have pages of 16 or 64 KiB, to which a segment's regions aren't aligned.
+pub fn page_bytes() -> u64 {
+    // SAFETY: this call takes only an integer argument, and has no side effects.
+    unsafe { libc::sysconf(libc::_SC_PAGESIZE) as u64 }
+}
+
 /// Returns the largest power of two that `count` on-demand segments can have as their `k`, under
 /// this process's limits on file sizes and addresses. The result is at least one area.
 ///
@@ -323,11 +330,12 @@ impl Map {
             self.access == Access::ReadWrite && end.is_some(),
             "populate {offset}+{len_bytes}"
         );
+        let pages = (offset - offset % page_bytes()) as usize..(offset + len_bytes) as usize;
         // SAFETY: the assertion shows that the range is inside the mapping, and prefaulting doesn't
         // change any bytes.
         let populated = unsafe {
-            let start = self.base.as_ptr().add(offset as usize);
-            mm::madvise(start.cast(), len_bytes as usize, Advice::LinuxPopulateWrite)
+            let start = self.base.as_ptr().add(pages.start);
+            mm::madvise(start.cast(), pages.len(), Advice::LinuxPopulateWrite)
         };
         match populated {
             // Kernels before 5.14 don't support this advice. The pages then just fault on first

@@ -14,6 +14,7 @@ use crate::background::on_all_cores;
 use crate::error::{NoMemory, ShmError};
 use crate::file::preflight::{self, Margin};
 use crate::layout::{AREA_BLOCKS, BLOCK_BYTES, ENTRY_BYTES};
+use crate::map::page_bytes;
 use crate::segment::Segment;
 
 const BLOCK: u64 = BLOCK_BYTES as u64;
@@ -162,7 +163,12 @@ impl Segment {
     /// Frees the data pages of blocks that aren't reserved. This fails only on a system that can't
     /// punch holes. There we never release an area, so these blocks have never held data.
     pub(crate) fn punch_blocks(&self, blocks: Range<u64>) {
-        let _ = self.file.punch(self.data_of(blocks));
+        // A large page can straddle two areas, and only a hole that covers all of it frees it.
+        let overlap = page_bytes() / BLOCK - 1;
+        let widened = blocks.start.saturating_sub(overlap)..blocks.end + overlap;
+        for hole in self.unreserved_ranges(widened) {
+            let _ = self.file.punch(self.data_of(hole));
+        }
     }
 
     fn unreserved_ranges(&self, blocks: Range<u64>) -> impl Iterator<Item = Range<u64>> {

@@ -11,12 +11,11 @@ use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use crate::areas::total;
 use crate::error::ShmError;
 use crate::export::PageTables;
 use crate::file::object::{FileId, SegmentFile};
 use crate::layout::{BLOCK_BYTES, ENTRY_BYTES, SegmentHeader, SegmentState};
-use crate::map::Map;
+use crate::map::{Map, page_bytes};
 use crate::mutant::{self, Mutant};
 use crate::shadow::{Allowance, Shadow};
 use crate::span::{Span, Word8, Word16};
@@ -218,8 +217,12 @@ impl Segment {
     /// Returns the segment's memory overhead in bytes: the header, block table, redo slots, Paxos
     /// registers and progress records.
     pub fn table_bytes(&self) -> u64 {
-        let entries = total(self.map.table_ranges(0..u64::MAX)) * ENTRY_BYTES as u64;
-        self.map.regions().fixed_bytes() + entries.next_multiple_of(BLOCK_BYTES as u64)
+        let mut bytes = self.map.regions().fixed_bytes();
+        for blocks in self.map.table_ranges(0..u64::MAX) {
+            bytes += (blocks.end - blocks.start) * ENTRY_BYTES as u64;
+            bytes = bytes.next_multiple_of(page_bytes());
+        }
+        bytes
     }
 
     /// Records that the server has shut down cleanly. The segment must not be used afterwards. Its

@@ -16,6 +16,7 @@ use parking_lot::MutexGuard;
 use crate::error::ShmError;
 use crate::file::preflight;
 use crate::layout::BLOCK_BYTES;
+use crate::map::page_bytes;
 use crate::segment::Segment;
 
 /// How long a writer that waits for a shadow page sleeps between its attempts.
@@ -51,7 +52,8 @@ impl Allowance {
     fn take(&self) -> bool {
         let take_one = |left: u64| left.checked_sub(1);
         while self.pages.fetch_update(Relaxed, Relaxed, take_one).is_err() {
-            let portion = preflight::portion_bytes() / BLOCK_BYTES as u64;
+            // Saving one block can allocate a whole page of the machine.
+            let portion = preflight::portion_bytes() / page_bytes();
             if portion == 0 {
                 return false;
             }
@@ -111,7 +113,7 @@ impl Segment {
         self.allowance.pages.store(0, Relaxed);
         let regions = self.map.regions();
         self.file
-            .punch(regions.shadow_offset..regions.file_bytes)
+            .punch(regions.shadow_offset..regions.file_bytes.next_multiple_of(page_bytes()))
             .map_err(|errno| ShmError::io("free the shadow area of", self.path(), errno))
     }
 

@@ -70,9 +70,9 @@ def sum_with_dask():
     }
     with LocalCluster(n_workers=0, **options) as scheduler, Client(scheduler) as client:
         client.wait_for_workers(3, timeout=lab.TIMEOUT_S)
-        # Heartbeats count as traffic, and a loaded machine sends many during the workers' imports.
-        client.run(exec, "import dask.array, mcomp; mcomp.Array")
         array, found = mcomp.attach("array"), []
+        # Heartbeats count as traffic, and a loaded machine sends many during the workers' imports.
+        array.to_dask().sum().compute()
         for chunks in "auto", (512, -1):
             before = moved_bytes()
             found.append((array.to_dask(chunks).sum().compute(), moved_bytes() - before))

@@ -94,7 +94,7 @@ pub use frame::{
     FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame,
 };
 pub use origin::PeerOrigin;
-pub use peer::{PeerProcess, own_user};
+pub use peer::{PeerProcess, UntrustedPeer, check_own_user_or_root, own_user};
 pub use plaintext::may_use_plaintext;
 pub use private::atomic_file::AtomicFile;
 pub use server_trust::ServerTrust;

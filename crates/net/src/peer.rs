@@ -5,20 +5,23 @@
 //! them or connect to them. Where it matters who the peer is, we therefore ask the kernel for its
 //! user ID. The answer can't be forged, and describes the peer at the time that it connected.
 
-use std::io;
-use std::net::SocketAddr;
 use std::os::fd::AsFd;
+use std::{fs, io};
 
 use mcomp_wire::Role;
 use nix::sys::socket::getsockopt;
 use nix::sys::socket::sockopt::PeerCredentials;
 use rustix::process::geteuid;
 
+use crate::socket::local::is_same_machine;
 use crate::socket::socket_table;
 use crate::{Credentials, Stream};
 
 /// The superuser's user ID.
 const ROOT: u32 = 0;
+
+/// The default of the sysctl `kernel.overflowuid`.
+const DEFAULT_OVERFLOW_USER: u32 = 65534;
 
 /// The process at the other end of a Unix socket, as reported by the kernel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -68,13 +71,16 @@ pub(crate) struct RoleDenied {
     peer: UntrustedPeer,
 }
 
-/// Why we don't trust an unauthenticated peer.
+/// Why we don't trust an unauthenticated peer. In the messages, "this process" means the peer.
 #[derive(Debug, thiserror::Error)]
-enum UntrustedPeer {
+pub enum UntrustedPeer {
+    /// The peer runs as neither root nor our own user.
     #[error("this process belongs to user {0}")]
     OtherUser(u32),
+    /// The peer has no user on this machine.
     #[error("this process is on another machine")]
     OtherMachine,
+    /// The kernel can't tell us the peer's user.
     #[error("the user of this process is unknown: {0}")]
     UnknownUser(io::Error),
 }
@@ -88,13 +94,36 @@ pub(crate) fn check_role_without_secret(stream: &Stream, role: Role) -> Result<(
         return Ok(());
     }
     let owner = own_user();
-    let peer = match peer_user(stream) {
-        Ok(Some(user)) if user == owner || user == ROOT => return Ok(()),
-        Ok(Some(user)) => UntrustedPeer::OtherUser(user),
-        Ok(None) => UntrustedPeer::OtherMachine,
-        Err(error) => UntrustedPeer::UnknownUser(error),
-    };
-    Err(RoleDenied { role, owner, peer })
+    check_own_user_or_root(stream).map_err(|peer| RoleDenied { role, owner, peer })
+}
+
+/// Succeeds only if the kernel confirms that the peer runs on this machine, as root or as our own
+/// user.
+pub fn check_own_user_or_root(stream: &Stream) -> Result<(), UntrustedPeer> {
+    match peer_user(stream).map_err(UntrustedPeer::UnknownUser)? {
+        None => Err(UntrustedPeer::OtherMachine),
+        Some(user) if may_be_unmapped(user) => Err(UntrustedPeer::UnknownUser(io::Error::other(
+            format!("the ID {user} stands for everyone outside the listener's user namespace"),
+        ))),
+        Some(user) if is_own_user_or_root(user) => Ok(()),
+        Some(user) => Err(UntrustedPeer::OtherUser(user)),
+    }
+}
+
+pub(crate) fn is_own_user_or_root(user: u32) -> bool {
+    user == ROOT || user == own_user()
+}
+
+/// Whether `user` might stand for several users. The kernel reports all users that have no ID in
+/// our user namespace as one *overflow user*, and that can be our own ID too.
+fn may_be_unmapped(user: u32) -> bool {
+    let overflow = fs::read_to_string("/proc/sys/kernel/overflowuid").unwrap_or_default();
+    if user != overflow.trim().parse().unwrap_or(DEFAULT_OVERFLOW_USER) {
+        return false;
+    }
+    let map = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
+    let maps_everyone = map.split_whitespace().eq(["0", "0", "4294967295"]);
+    !maps_everyone
 }
 
 /// Returns the user ID of the process at the other end of a connection, or `None` if the peer is on
@@ -109,26 +138,17 @@ fn peer_user(stream: &Stream) -> io::Result<Option<u32>> {
     if !is_same_machine(local, peer) {
         return Ok(None);
     }
-    match socket_table::peer_user(local, peer)? {
+    let user = socket_table::peer_user(local, peer)?;
+    // This fails if the peer has reset the connection by now. We might then have found another
+    // user's socket, which has reused the port.
+    stream.peer_addr()?;
+    match user {
         Some(user) => Ok(Some(user)),
         None => Err(io::Error::new(
             io::ErrorKind::NotFound,
             "no process of this machine has its socket",
         )),
     }
-}
-
-/// Returns the user ID of a TCP peer if it is on this machine and runs as neither root nor our own
-/// user.
-pub(crate) fn foreign_user(local: SocketAddr, peer: SocketAddr) -> Option<u32> {
-    if !is_same_machine(local, peer) {
-        return None;
-    }
-    socket_table::quick_peer_user(local, peer).filter(|&user| user != ROOT && user != own_user())
-}
-
-fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
-    peer.ip().to_canonical().is_loopback() || peer.ip() == local.ip()
 }
 
 /// Checks that a server on this machine runs as a trusted user. Otherwise, another user could
@@ -150,7 +170,7 @@ pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -
         Some(user) if !may_be_server(user, credentials) => {
             let message = format!(
                 "the process that listens there belongs to user {user}, and not to the user of \
-                 the server: set security.server_user if it is the server"
+                 the server: set security.server_user only if you trust that user with your data"
             );
             // Report this as if nothing were listening, so that the caller tries the server's other
             // socket.
@@ -162,7 +182,7 @@ pub(crate) fn check_server_user(stream: &Stream, credentials: Credentials<'_>) -
 
 /// Whether we trust this local user to run a server.
 pub(crate) fn may_be_server(user: u32, credentials: Credentials<'_>) -> bool {
-    user == ROOT || user == own_user() || credentials.server_users.contains(&user)
+    is_own_user_or_root(user) || credentials.server_users.contains(&user)
 }
 
 /// Returns this process's effective user ID.

@@ -2,8 +2,8 @@
 //! process.
 //!
 //! - One thread serves all connections with non-blocking IO, so no client can stall it. When too
-//!   many connections are open, we close the oldest one from the address that has the most. Idle
-//!   clients therefore can't lock others out.
+//!   many connections are open, we close the oldest one from the address or local user that has the
+//!   most. Idle clients therefore can't lock others out.
 //! - Request heads are limited in length, request bodies are ignored, and both receiving and
 //!   sending have timeouts.
 //! - There is no authentication: anyone who can reach the endpoint gets a response.
@@ -16,7 +16,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Shutdown, TcpStream};
+use std::net::{Shutdown, TcpStream};
 use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{HttpHead, HttpHeadError, HttpResponse, MAX_HEAD_BYTES};
-use crate::Listener;
+use crate::{Listener, PeerOrigin};
 
 /// Maximum number of open connections.
 const MAX_CONNECTIONS: usize = 16;
@@ -159,13 +159,14 @@ impl HttpState {
             match self.listener.try_accept_socket().map(TcpStream::from) {
                 Ok(stream) => {
                     // This fails if the peer has already disconnected.
-                    let Ok(peer) = stream.peer_addr() else {
+                    let (Ok(local), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else {
                         continue;
                     };
                     if exchanges.len() == MAX_CONNECTIONS {
                         make_room(exchanges);
                     }
-                    let mut exchange = Exchange::new(stream, peer.ip(), self.timeouts.receive);
+                    let origin = PeerOrigin::of_tcp(local, peer);
+                    let mut exchange = Exchange::new(stream, origin, self.timeouts.receive);
                     if exchange.stream.set_nonblocking(true).is_ok() && exchange.advance(self) {
                         exchanges.push_back(exchange);
                     }
@@ -186,7 +187,7 @@ impl HttpState {
     }
 }
 
-/// Closes the oldest connection from the address that has the most connections. Returns false if no
+/// Closes the oldest connection from the origin that has the most connections. Returns false if no
 /// connection is open.
 fn make_room(exchanges: &mut VecDeque<Exchange>) -> bool {
     let count_from_same_peer = |at: &usize| {
@@ -206,7 +207,7 @@ fn make_room(exchanges: &mut VecDeque<Exchange>) -> bool {
 #[derive(Debug)]
 struct Exchange {
     stream: TcpStream,
-    peer: IpAddr,
+    peer: PeerOrigin,
     deadline: Instant,
     step: ExchangeStep,
 }
@@ -223,7 +224,7 @@ enum ExchangeStep {
 }
 
 impl Exchange {
-    fn new(stream: TcpStream, peer: IpAddr, timeout: Duration) -> Exchange {
+    fn new(stream: TcpStream, peer: PeerOrigin, timeout: Duration) -> Exchange {
         Exchange {
             stream,
             peer,

@@ -1,7 +1,7 @@
 //! Determines whether an address is local or loopback, and derives the name of a server's Unix
 //! socket.
 
-use std::net::{IpAddr, SocketAddr, ToSocketAddrs, UdpSocket};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};
 
 /// Whether `address` belongs to this machine, which we test by binding a socket to it. The port is
 /// ignored, but a link-local address needs its scope ID.
@@ -18,6 +18,27 @@ pub fn is_local(mut address: SocketAddr) -> bool {
         IpAddr::V4(ip) => !ip.is_broadcast() && UdpSocket::bind((ip, 0)).is_ok(),
         IpAddr::V6(_) => UdpSocket::bind(address).is_ok(),
     }
+}
+
+/// Whether both ends of the TCP connection between `local` and `peer` are on this machine.
+///
+/// A local peer can connect from another of the machine's addresses. We recognize those by their
+/// routes, because [`is_local`] can mistake all other machines for this one.
+pub(crate) fn is_same_machine(local: SocketAddr, peer: SocketAddr) -> bool {
+    peer.ip().to_canonical().is_loopback()
+        || peer.ip() == local.ip()
+        || source_for(peer) == Some(peer.ip())
+}
+
+/// Returns the address from which this machine would connect to `peer`. This sends no packet.
+fn source_for(peer: SocketAddr) -> Option<IpAddr> {
+    let any: IpAddr = match peer {
+        SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
+    };
+    let socket = UdpSocket::bind((any, 0)).ok()?;
+    socket.connect(peer).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }
 
 /// Whether `host:port` resolves to loopback addresses only.

@@ -6,7 +6,7 @@
 //!   connection.
 //! - Only an authorized client gets the long idle timeout. An unauthorized one stays in the
 //!   watchdog's handshake phase, so its connection can be evicted in favor of a client from another
-//!   address when the gateway is full.
+//!   address or user when the gateway is full.
 //! - We buffer at most one request head and one body of the maximum size. The buffer grows only as
 //!   bytes arrive, so a large `Content-Length` alone allocates nothing.
 
@@ -48,6 +48,8 @@ struct HttpConnection<'a> {
     context: &'a GatewayContext,
     /// Bytes that we have read from the socket but not yet consumed as a request head or body.
     received: Vec<u8>,
+    /// Whether the gateway serves the user of this connection. An error answers every request.
+    peer_check: Result<(), Problem>,
     /// Whether the most recent request passed the access check.
     has_access: bool,
 }
@@ -63,6 +65,7 @@ struct PreparedResponse {
 /// keep-alive, or the gateway shuts down.
 pub(crate) fn run(stream: Stream, watch: Watch, context: &GatewayContext) -> io::Result<()> {
     let mut connection = HttpConnection {
+        peer_check: context.handler.check_peer(&stream),
         stream,
         watch,
         context,
@@ -136,8 +139,8 @@ impl HttpConnection<'_> {
         let head_only = head.method == "HEAD";
         let keep_alive = head.keep_alive;
         let len = head.body_len.unwrap_or(0);
-        self.has_access = handler.check_access(head).is_ok();
-        let route = match handler.admit(head) {
+        self.has_access = self.peer_check.is_ok() && handler.check_access(head).is_ok();
+        let route = match self.peer_check.clone().and_then(|()| handler.admit(head)) {
             Ok(route) => route,
             Err(problem) if len == 0 => {
                 return Ok(PreparedResponse {
@@ -195,7 +198,12 @@ impl HttpConnection<'_> {
     }
 
     fn send(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.watch.enter(Phase::Write);
+        // An unauthorized client must not escape eviction by leaving its responses unread.
+        self.watch.enter(if self.has_access {
+            Phase::Write
+        } else {
+            Phase::Handshake
+        });
         self.stream.write_all(bytes)
     }
 }

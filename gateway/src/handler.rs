@@ -3,8 +3,9 @@
 //! The handler keeps no state between requests, and reveals nothing about the cluster's memory to
 //! an unauthorized client.
 //!
-//! The buttons on the web page, which can kill servers, always require a token. Listening on
-//! loopback isn't enough protection for them, because every user of the machine can connect to it.
+//! Every user of the machine can connect to a loopback address. So a gateway without a token serves
+//! only its own user and root, and no proxy, since a proxy's user says nothing about its clients.
+//! The buttons on the web page, which can kill servers, always require a token.
 //!
 //! # Cross-site requests
 //!
@@ -25,6 +26,7 @@ use mcomp_client::{Cluster, printable};
 use mcomp_config::{Config, parse_address};
 use mcomp_monitor::ClusterStatus;
 use mcomp_net::http::HttpResponse;
+use mcomp_net::{Stream, check_own_user_or_root, own_user};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
@@ -38,6 +40,19 @@ use crate::{memory, register};
 
 /// The OpenAPI description of all routes.
 const OPENAPI: &str = include_str!("../openapi.json"); // symlink, so it gets packaged
+
+/// Headers that proxies add to the requests that they forward.
+const PROXY_HEADERS: [&str; 5] = [
+    "forwarded",
+    "via",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-real-ip",
+];
+
+/// The remedy for a client that a gateway without a token refuses.
+const USE_A_TOKEN: &str = "start the gateway with --token-file FILE, where FILE is a private file \
+                           with a random token, and send that token";
 
 /// Handles the requests from all connections of a gateway.
 #[derive(Debug)]
@@ -74,6 +89,21 @@ struct StatusReply {
 }
 
 impl RequestHandler {
+    /// Checks the user of a new connection, unless its requests must have a token anyway.
+    pub(crate) fn check_peer(&self, stream: &Stream) -> Result<(), Problem> {
+        if self.token.is_some() {
+            return Ok(());
+        }
+        check_own_user_or_root(stream).map_err(|peer| {
+            let detail = format!(
+                "without a token, the gateway serves only its own user ({}) and root, but {peer}: \
+                 {USE_A_TOKEN}",
+                own_user()
+            );
+            Problem::new(403, "denied", detail)
+        })
+    }
+
     /// Routes a request and checks its authorization and body length. This needs only the headers,
     /// so we can reject a request before reading its body.
     pub(crate) fn admit(&self, head: &RequestHead) -> Result<Route, Problem> {
@@ -180,11 +210,16 @@ impl RequestHandler {
     }
 
     /// Authorizes a request by its bearer token. If the gateway runs without a token, we accept any
-    /// request except those that a browser sends on behalf of another site.
+    /// request that has passed [`Self::check_peer`], unless a proxy has forwarded it, or a browser
+    /// sends it on behalf of another site.
     pub(crate) fn check_access(&self, head: &RequestHead) -> Result<(), Problem> {
         match self.token {
             Some(expected) => check_token(head, expected, "send"),
-            None => check_host(head).and_then(|()| check_site(head)),
+            None => {
+                check_not_forwarded(head)?;
+                check_host(head)?;
+                check_site(head)
+            }
         }
     }
 }
@@ -263,6 +298,18 @@ fn json_body<T: DeserializeOwned>(
         .map_err(|error| Problem::usage(format!("the body is not {form}: {error}")))
 }
 
+/// Rejects a request that has come through a proxy, as far as its headers show that.
+fn check_not_forwarded(head: &RequestHead) -> Result<(), Problem> {
+    let Some(name) = PROXY_HEADERS.iter().find(|name| head.field(name).is_some()) else {
+        return Ok(());
+    };
+    let detail = format!(
+        "without a token, the gateway serves no proxy, but this request has the header {name}: \
+         {USE_A_TOKEN}"
+    );
+    Err(Problem::new(403, "denied", detail))
+}
+
 /// Rejects a `Host` header that contains a DNS name other than `localhost`. This defeats DNS
 /// rebinding, where an attacker points their own domain at our address.
 fn check_host(head: &RequestHead) -> Result<(), Problem> {
@@ -280,7 +327,10 @@ fn check_host(head: &RequestHead) -> Result<(), Problem> {
     Err(Problem::new(
         421,
         "denied",
-        format!("the host {host:?} is not accepted: use an IP address or localhost"),
+        format!(
+            "the host {host:?} is not accepted: use an IP address or localhost; behind a proxy \
+             such as JupyterHub's, {USE_A_TOKEN}"
+        ),
     ))
 }
 

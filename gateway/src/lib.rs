@@ -15,6 +15,7 @@
 //!   status 503.
 //! - Every HTTP client acts with the gateway's own cluster credentials. We therefore listen only on
 //!   loopback addresses, unless the cluster has a secret and the gateway requires a bearer token.
+//!   Without a token, we serve only our own user and root.
 //! - Shutdown is graceful: we finish the requests in progress and accept no new ones.
 //!
 //! The gateway doesn't support TLS. Put a reverse proxy in front of it for that.
@@ -84,7 +85,8 @@ pub struct GatewayOptions {
     /// How long a connection can be idle between requests before we close it.
     pub idle_timeout: Duration,
     /// A file containing the bearer token that clients must send. If `None`, the gateway listens
-    /// only on loopback, and requires a token only for the web page's buttons.
+    /// only on loopback, serves only its own user and root, and requires a token only for the web
+    /// page's buttons.
     pub token_file: Option<PathBuf>,
     /// The bearer token that authorizes the web page's buttons. If `token_file` is set, the buttons
     /// use that token instead.

@@ -20,8 +20,9 @@ NAME+64. Read it with GET and a Range, and write it with PUT, or with PATCH and 
 All of these support If-Match.
 
 Every HTTP client acts with the gateway's key, so by default the gateway listens on a loopback \
-address. Any other address requires a secret in mcomp.cfg and a token, which every request must \
-then send as Authorization: Bearer TOKEN.
+address, and serves only its own user and root. Other users and proxies need --token-file, and \
+every request must then send Authorization: Bearer TOKEN. Any other address requires that token, \
+and a secret in mcomp.cfg.
 
 Examples:
   mcomp gateway

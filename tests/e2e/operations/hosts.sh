@@ -54,9 +54,11 @@ check_join() {
 }
 
 check_gateway() {
-    local greeting='curl -fs -r 0-4 http://127.0.0.1:8080/v1/memory/greeting | grep hello'
+    local url=http://127.0.0.1:8080/v1/memory/greeting
+    local greeting="curl -fs -r 0-4 --oauth2-bearer \$(cat /etc/mcomp/gateway.token) $url | grep hello"
     ssh 10.0.0.2 'echo AWS_SECRET_ACCESS_KEY=precious >>/etc/mcomp/environment; systemctl start mcomp-gateway'
     ssh 10.0.0.2 "$greeting"
+    ssh 10.0.0.2 "curl -s $url | grep 'token is missing'; stat -c %U:%a /etc/mcomp/gateway.token | grep -x root:600"
     # shellcheck disable=SC2016 # The host expands the variables.
     ssh 10.0.0.2 '
         pid=$(systemctl show --value -p MainPID mcomp-gateway)

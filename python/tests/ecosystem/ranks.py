@@ -5,11 +5,13 @@ Ranks signal events to each other and to the test by creating files in the share
 
 import multiprocessing
 import os
+import re
 import socket
 import sys
 import time
 import warnings
 from pathlib import Path
+from unittest import mock
 
 import mcomp
 import numpy as np
@@ -181,7 +183,14 @@ def train_with_torch():
     assert len(list(DataLoader([1], num_workers=1, collate_fn=start_in_a_worker))) == 1
     assert "keep=0" in error_of(on="torch", keep=1 - rank)
 
-    with mcomp.scratch(on="torch", size="1MiB", resume="saved") as cluster:
+    store = mock.Mock(wraps=dist.distributed_c10d._get_default_store())
+    store.timeout = dist.default_pg_timeout
+    with mock.patch.object(dist.distributed_c10d, "_get_default_store", return_value=store):
+        cluster = mcomp.scratch(on="torch", size="1MiB", resume="saved")
+    with cluster:
+        # Any user can read the store, so on one machine neither a key nor a token must enter it.
+        assert store.set.called
+        assert not re.search("[0-9a-f]{64}", str(store.set.mock_calls))
         dist.destroy_process_group()
         table = create_table(cluster, rank, lambda: mcomp.barrier("created", 2))
         child = os.fork()

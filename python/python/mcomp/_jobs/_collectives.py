@@ -31,22 +31,23 @@ class Group:
     size: int
 
     def gather(self, value: Any) -> list[Any]:
-        """Send a value to rank 0, which returns those of all ranks. `broadcast` must follow."""
+        """Send a value to rank 0, which returns those of all ranks. `scatter` must follow."""
         raise NotImplementedError
 
-    def broadcast(self, value: Any) -> Any:
-        """Return the value that rank 0 has passed."""
+    def scatter(self, values: list[Any]) -> Any:
+        """Return this rank's element of the list that rank 0 has passed."""
         raise NotImplementedError
 
     def _keeping_others_waiting(self) -> contextlib.AbstractContextManager[None]:
-        """Keep `broadcast` from timing out on the other ranks, while rank 0 loads a snapshot."""
+        """Keep `scatter` from timing out on the other ranks, while rank 0 loads a snapshot."""
         return contextlib.nullcontext()
 
-    def step(self, on_each: Callable[[], Any], on_first: Callable[[list[Any]], Any]) -> Any:
+    def step(self, on_each: Callable[[], Any], on_first: Callable[[list[Any]], list[Any]]) -> Any:
         """Call `on_each` on every rank, and then `on_first` on rank 0 with the list of results.
 
-        Every rank returns the result of `on_first`. If either function raises on any rank, all
-        ranks raise, so that none is left waiting for the others. Results must be valid JSON.
+        `on_first` returns a list with a result for each rank, which is sent only to that rank. If
+        either function raises on any rank, all ranks raise, so that none is left waiting for the
+        others. Results must be valid JSON.
         """
         own_error = None
         try:
@@ -59,14 +60,15 @@ class Group:
             failures = [each for each in outcomes if "error" in each]
             try:
                 if failures:
-                    outcome = failures[0]
+                    outcomes = [failures[0]] * self.size
                 else:
                     with self._keeping_others_waiting():
-                        outcome = {"value": on_first([each["value"] for each in outcomes])}
+                        values = on_first([each["value"] for each in outcomes])
+                    outcomes = [{"value": value} for value in values]
             except Exception as error:
                 own_error = error
-                outcome = self._describe(error)
-        outcome = self.broadcast(outcome)
+                outcomes = [self._describe(error)] * self.size
+        outcome = self.scatter(outcomes)
         if own_error is not None:
             raise own_error
         if "error" in outcome:
@@ -94,8 +96,8 @@ class _MpiGroup(Group):
     def gather(self, value: Any) -> list[Any]:
         return self._comm.gather(value) or []
 
-    def broadcast(self, value: Any) -> Any:
-        return self._comm.bcast(value)
+    def scatter(self, values: list[Any]) -> Any:
+        return self._comm.scatter(values)
 
 
 class _TorchGroup(Group):
@@ -130,12 +132,12 @@ class _TorchGroup(Group):
             return []
         return [value, *(self._take(f"mcomp/from/{rank}") for rank in range(1, self.size))]
 
-    def broadcast(self, value: Any) -> Any:
+    def scatter(self, values: list[Any]) -> Any:
         if self.rank != 0:
             return self._take(f"mcomp/to/{self.rank}")
         for rank in range(1, self.size):
-            self._store.set(f"mcomp/to/{rank}", json.dumps(value))
-        return value
+            self._store.set(f"mcomp/to/{rank}", json.dumps(values[rank]))
+        return values[0]
 
     @contextlib.contextmanager
     def _keeping_others_waiting(self) -> Iterator[None]:

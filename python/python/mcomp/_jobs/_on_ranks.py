@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import atexit
 import contextlib
+import hmac
 import os
-import secrets
 import select
 import signal
 import socket
@@ -53,7 +53,7 @@ def start(
     launch = _Launch(group, describe, stack)
     plan = group.step(launch.introduce, launch.start_controller)
     started = group.step(lambda: launch.start_node_daemon(plan), launch.await_cluster)
-    group.step(lambda: launch.join(started), lambda _: None)
+    group.step(lambda: launch.join(started), lambda results: results)
     if "TORCHELASTIC_RUN_ID" in os.environ:
         watch = launch.controller.watch_torchrun
         threading.Thread(target=watch, args=[parent], name="mcomp-torchrun", daemon=True).start()
@@ -87,8 +87,12 @@ class _Launch:
             "cpus": list(os.sched_getaffinity(0)),
         }
 
-    def start_controller(self, ranks: list[dict[str, Any]]) -> dict[str, Any]:
-        """Return the launch spec, and which rank starts the node daemon on each machine."""
+    def start_controller(self, ranks: list[dict[str, Any]]) -> list[dict[str, Any] | None]:
+        """Return a plan for the first rank on each machine, which starts the node daemon there.
+
+        The other ranks get None, because a plan contains the secret, and strangers might be able to
+        read the job's messages.
+        """
         by_machine: dict[str, dict[str, Any]] = {}
         for number, rank in enumerate(ranks):
             if rank["arguments"] != ranks[0]["arguments"]:
@@ -113,39 +117,42 @@ class _Launch:
             proxy = [sys.executable, "-P", "-S", _proxy.__file__]
             self._connect(*spawn_controller(flags, proxy))
         launch_spec = self.controller.receive("launch_spec")["launch_spec"]
-        return {"launch_spec": launch_spec, "machines": machines}
+        plans = {machine["rank"]: {**machine, "launch_spec": launch_spec} for machine in machines}
+        return [plans.get(rank) for rank in range(len(ranks))]
 
-    def start_node_daemon(self, plan: dict[str, Any]) -> str | None:
+    def start_node_daemon(self, plan: dict[str, Any] | None) -> str | None:
         """Return the node daemon's output, if this rank is the first on its machine."""
-        for machine in plan["machines"]:
-            if machine["rank"] == self._group.rank:
-                try:
-                    with _running_on(machine["cpus"]):
-                        return LaunchSpec(plan["launch_spec"]).start_node_daemon(machine["host"])
-                except OSError as error:
-                    # The controller must still connect to the other node daemons, to stop them.
-                    return f"{type(error).__name__}: {error}"
-        return None
+        if plan is None:
+            return None
+        try:
+            with _running_on(plan["cpus"]):
+                return LaunchSpec(plan["launch_spec"]).start_node_daemon(plan["host"])
+        except OSError as error:
+            # The controller must still connect to the other node daemons, to stop them.
+            return f"{type(error).__name__}: {error}"
 
-    def await_cluster(self, outputs: list[str | None]) -> dict[str, Any]:
+    def await_cluster(self, outputs: list[str | None]) -> list[dict[str, Any]]:
         """Return what the ranks need in order to join the running cluster."""
         for machine, rank in enumerate(self._starters):
             self.controller.send({"machine": machine, "output": outputs[rank]})
         started = self.controller.await_cluster()
         # Server 0 runs on this machine, at an address that all ranks can reach.
         host = open_core(started["config"]).host(0)
-        token = secrets.token_hex()
+        token = _proxy_token(started["config"])
         self.controller.send({"listen": host, "token": token, "ranks": self._group.size})
-        return {
+        running = {
             "config": started["config"],
             "resumed": started["resumed"],
             "host": host,
             "port": self.controller.receive("port")["port"],
-            "token": token,
         }
+        return [running] * self._group.size
 
     def join(self, started: dict[str, Any]) -> None:
+        # If this rank cannot read the cluster's files, the others must learn that in this step.
+        open_core(started["config"])
         if self._group.rank != 0:
+            token = _proxy_token(started["config"])
             try:
                 connection = socket.create_connection((started["host"], started["port"]), TIMEOUT)
             except OSError as error:
@@ -157,15 +164,19 @@ class _Launch:
             _proxy.detect_dead_peer(connection)
             self._connect(connection, None)
             with contextlib.suppress(OSError):
-                connection.sendall(f"{started['token']}\n".encode(), socket.MSG_NOSIGNAL)
+                connection.sendall(f"{token}\n".encode(), socket.MSG_NOSIGNAL)
             self.controller.receive("joined")
-        # If this rank cannot read the cluster's files, the others must learn that in this step.
-        open_core(started["config"])
         self.controller.is_running = True
 
     def _connect(self, connection: socket.socket, pid: int | None) -> None:
         self.controller = RankController(connection, pid)
         self._stack.callback(self.controller.close)
+
+
+def _proxy_token(config: str) -> str:
+    """Derive the proxy's token from this machine's copy of the secret, so we needn't send it."""
+    secret = Path(config).with_name("mcomp.secret").read_bytes()
+    return hmac.digest(secret, b"mcomp proxy token", "sha256").hex()
 
 
 @contextlib.contextmanager

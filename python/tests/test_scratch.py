@@ -593,20 +593,31 @@ def test_a_job_of_the_command_is_warned_of_a_private_cluster():
 
 def test_only_a_rank_with_the_token_can_hold_a_cluster():
     proxy = [sys.executable, _proxy.__file__]
-    first = Controller(*spawn_controller(["--servers=1", "--size=1MiB"], proxy))
+    connection, pid = spawn_controller(["--servers=1", "--size=1MiB"], proxy)
+    first = Controller(connection, pid)
     with contextlib.ExitStack() as stack:
         stack.callback(first.close)
         first.await_cluster()
         first.send({"listen": "127.0.0.1", "token": "right", "ranks": 2})
         address = ("127.0.0.1", first.receive("port")["port"])
-        silent, stranger, rank = (
-            stack.enter_context(socket.create_connection(address, TIMEOUT)) for _ in range(3)
-        )
-        stranger.sendall(b"wrong\n")
-        assert stranger.recv(100) == b""
-        rank.sendall(b"right\n")
+
+        def greet(text):
+            peer = stack.enter_context(socket.create_connection(address, TIMEOUT))
+            peer.sendall(text)
+            return peer
+
+        slow = greet(b"r")
+        assert greet(b"wrong\n").recv(100) == b""
+        # The proxy finds the rank at the head of a flood.
+        os.kill(pid, signal.SIGSTOP)
+        try:
+            rank = greet(b"right\n")
+            for _ in range(_proxy._STRANGERS_MAX + 50):
+                greet(b"r")
+        finally:
+            os.kill(pid, signal.SIGCONT)
         assert rank.recv(100) == b'{"joined": true}\n'
-        assert silent.recv(100) == b""
+        assert slow.recv(100) == b""
 
 
 def test_snapshots_can_be_left_uncompressed():

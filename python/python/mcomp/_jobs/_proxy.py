@@ -41,6 +41,15 @@ dying rank, where Python runs no signal handler, and the exit snapshot must prec
 _STRANGERS_MAX = 256
 """How many connections without a token we keep, in addition to one for each rank."""
 
+_ACCEPTS_MAX = _STRANGERS_MAX // 8
+"""How many connections we accept in one iteration of the event loop.
+
+Reading a rank's token takes a few iterations, during which a flood must not displace the rank.
+"""
+
+_SILENCE_MAX = 30
+"""Seconds for which the kernel holds back a connection that has sent nothing."""
+
 _ENDS = ("call_failed", "failed", "succeeded", "idle")
 """How ranks can end. The first of these that any rank reports is the end of the job."""
 
@@ -123,7 +132,13 @@ class _Proxy:
             await self.serve_rank(lines, peer)
 
         try:
-            server = await asyncio.start_server(accept, host, 0, backlog=socket.SOMAXCONN)
+            server = await asyncio.start_server(accept, host, 0, backlog=_ACCEPTS_MAX)
+            with server.sockets[0].dup() as listener:
+                # asyncio also uses `backlog` for the kernel's queue, which must hold all ranks.
+                listener.listen(socket.SOMAXCONN)
+                # A rank then arrives together with its token. A sandbox might lack this option.
+                with contextlib.suppress(OSError):
+                    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, _SILENCE_MAX)
         except OSError as error:
             text = f"cannot listen for the other ranks at {host}: {error}"
             _send(first, {"error": text, "kind": "unavailable"})

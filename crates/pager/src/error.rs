@@ -25,8 +25,8 @@ pub enum MapError {
     /// The kernel doesn't support userfaultfd(2) write protection for shared memory.
     #[error(
         "this kernel cannot report stores to shared memory: mapping the memory of another \
-         machine and `mcomp run` need Linux 5.19 or newer; arrays, `put`, `get`, locks, snapshots \
-         and release mode work without it ({0})"
+         machine and `mcomp run` need Linux 5.19 or newer (6.10 on AArch64); arrays, `put`, \
+         `get`, locks, snapshots and release mode work without it ({0})"
     )]
     Kernel(io::Error),
     /// We only need userfaultfd(2) because we can't open a local server's anonymous segment.

@@ -41,15 +41,6 @@ use crate::{memory, register};
 /// The OpenAPI description of all routes.
 const OPENAPI: &str = include_str!("../openapi.json"); // symlink, so it gets packaged
 
-/// Headers that proxies add to the requests that they forward.
-const PROXY_HEADERS: [&str; 5] = [
-    "forwarded",
-    "via",
-    "x-forwarded-for",
-    "x-forwarded-host",
-    "x-real-ip",
-];
-
 /// The remedy for a client that a gateway without a token refuses.
 const USE_A_TOKEN: &str = "start the gateway with --token-file FILE, where FILE is a private file \
                            with a random token, and send that token";
@@ -300,7 +291,7 @@ fn json_body<T: DeserializeOwned>(
 
 /// Rejects a request that has come through a proxy, as far as its headers show that.
 fn check_not_forwarded(head: &RequestHead) -> Result<(), Problem> {
-    let Some(name) = PROXY_HEADERS.iter().find(|name| head.field(name).is_some()) else {
+    let Some(name) = head.proxy_header else {
         return Ok(());
     };
     let detail = format!(

@@ -28,6 +28,15 @@ const FIELDS: [(&str, bool); 14] = [
     ("sec-fetch-site", false),
 ];
 
+/// Headers that proxies add to the requests that they forward.
+const PROXY_HEADERS: [&str; 5] = [
+    "forwarded",
+    "via",
+    "x-forwarded-for",
+    "x-forwarded-host",
+    "x-real-ip",
+];
+
 /// The parsed request line and headers of an HTTP request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RequestHead {
@@ -41,6 +50,8 @@ pub struct RequestHead {
     pub body_len: Option<u64>,
     /// Whether the client waits for a `100 Continue` response before it sends the body.
     pub waits_for_continue: bool,
+    /// The name of a header that shows that a proxy has forwarded the request, if there is one.
+    pub proxy_header: Option<&'static str>,
     /// Size of the request line and headers, in bytes.
     pub len: usize,
     fields: Vec<(&'static str, String)>,
@@ -67,12 +78,18 @@ impl RequestHead {
         let Some(http) = HttpHead::parse(bytes)? else {
             return Ok(None);
         };
+        let has_header = |name: &&str| {
+            http.headers
+                .iter()
+                .any(|(sent, _)| sent.eq_ignore_ascii_case(name))
+        };
         let mut head = RequestHead {
             method: http.method.to_owned(),
             path: http.path.to_owned(),
             keep_alive: false,
             body_len: None,
             waits_for_continue: false,
+            proxy_header: PROXY_HEADERS.into_iter().find(has_header),
             len: http.len,
             fields: known_fields(&http.headers)?,
         };

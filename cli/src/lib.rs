@@ -63,6 +63,7 @@ pub fn exit_code_of(arguments: Vec<OsString>) -> u8 {
     arguments::set(arguments);
     panic::set_hook(Box::new(report_bug));
     ignore_file_size_signal();
+    mcomp_process::fit_malloc_arenas();
     let exit = panic::catch_unwind(parse_and_run).unwrap_or_else(|panic| {
         // The panic hook has already printed the message on stderr. We can't know how far the
         // command got, so the JSON outcome is "unknown".

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use mcomp_process::{check_addresses, explain_thread_error};
 use parking_lot::{Condvar, Mutex};
 
 /// The stack size of a server's threads. The deepest call path keeps a copy of one block on the
@@ -20,6 +21,9 @@ pub const STACK_BYTES: usize = 256 << 10;
 const MAX_IDLE: usize = 8;
 /// How long a thread stays idle before it exits.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The addresses that connections' threads must leave free under `ulimit -v`. We can reject a
+/// connection, whereas a failed allocation would abort the server.
+const SPARE_ADDRESS_BYTES: u64 = 32 << 20;
 
 /// A function that spawns a named thread. Tests substitute their own to simulate a machine that has
 /// run out of threads.
@@ -33,6 +37,7 @@ pub(crate) fn spawn(name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<Jo
         .name(name.to_owned())
         .stack_size(STACK_BYTES)
         .spawn(work)
+        .map_err(|error| io::Error::other(explain_thread_error(&error)))
 }
 
 /// The threads that serve a server's connections.
@@ -52,6 +57,8 @@ struct ThreadPoolState {
     /// Jobs that are about to be picked up. There are never more than `idle`, so a new connection
     /// never has to wait for another one to close.
     jobs: VecDeque<Job>,
+    /// The most threads that we have had at once.
+    peak: usize,
     is_shut_down: bool,
 }
 
@@ -78,6 +85,13 @@ impl ThreadPool {
             drop(state);
             self.changed.notify_one();
             return Ok(());
+        }
+        // Each thread holds a reference to the pool. Up to the earlier peak we don't check, because
+        // glibc keeps the stacks of ended threads mapped for reuse.
+        let threads = Arc::strong_count(self);
+        if threads > state.peak {
+            check_addresses(SPARE_ADDRESS_BYTES)?;
+            state.peak = threads;
         }
         drop(state);
         let pool = Arc::clone(self);

@@ -44,7 +44,10 @@ pub enum SnapshotError {
         source: io::Error,
     },
     /// A thread cannot be started.
-    #[error("cannot start a thread (ulimit -u, or a limit on tasks): {0}: try again later")]
+    #[error(
+        "cannot start a thread: {}: try again later",
+        mcomp_process::explain_thread_error(.0)
+    )]
     Thread(io::Error),
     /// A server or snapshot process does not respond. Nothing was changed.
     #[error("{name} is not available: {reason}")]

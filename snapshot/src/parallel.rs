@@ -8,6 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::{Builder, available_parallelism, scope};
 use std::time::Duration;
 
+use mcomp_process::free_addresses;
 use mcomp_shm::{free_memory, in_background};
 use parking_lot::Mutex;
 
@@ -61,9 +62,10 @@ pub(crate) fn cores() -> usize {
     cores.min(affordable(FREE_BYTES_PER_THREAD))
 }
 
-/// Returns how many times `bytes` fit into the free memory, but at least 1.
+/// Returns how many times `bytes` fit into the free memory and addresses, but at least 1.
 pub(crate) fn affordable(bytes: u64) -> usize {
-    (free_memory().unwrap_or(u64::MAX) / bytes).max(1) as usize
+    let free = free_memory().into_iter().chain(free_addresses()).min();
+    (free.unwrap_or(u64::MAX) / bytes).max(1) as usize
 }
 
 /// Calls `work` for each item, along with a state that belongs to the thread, such as a buffer.

@@ -23,7 +23,7 @@
 // masks, malloc's settings, spawning a process that isn't our child, or descriptors that other code
 // might have closed.
 
-mod arenas;
+mod address_space;
 mod descriptor;
 mod descriptor_table;
 mod detached;
@@ -31,7 +31,9 @@ mod per_process;
 mod signals;
 pub mod thread;
 
-pub use arenas::use_one_malloc_arena;
+pub use address_space::{
+    check_addresses, explain_thread_error, fit_malloc_arenas, free_addresses, use_one_malloc_arena,
+};
 pub use descriptor::Descriptor;
 pub use descriptor_table::{DescriptorTable, copy_stderr};
 pub use detached::spawn_detached;

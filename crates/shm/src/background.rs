@@ -154,6 +154,9 @@ pub fn lower_priority() {
     };
 }
 
+/// The most threads of [`on_all_cores`]. Their stacks count against `ulimit -v`.
+const MAX_CORES: u64 = 32;
+
 /// Runs `work` on one thread per core, including the caller's, but on at most `max_threads`.
 pub(crate) fn on_all_cores<E: Send>(
     max_threads: u64,
@@ -165,9 +168,11 @@ pub(crate) fn on_all_cores<E: Send>(
     let cores = std::thread::available_parallelism().map_or(1, |cores| cores.get() as u64);
     std::thread::scope(|scope| {
         let mut helpers = Vec::new();
-        for _ in 1..cores.min(max_threads) {
+        for _ in 1..cores.min(max_threads).min(MAX_CORES) {
             // If a thread fails to spawn, the others do its share.
-            let thread = std::thread::Builder::new().name("populate".to_owned());
+            let thread = Builder::new()
+                .name("populate".to_owned())
+                .stack_size(256 << 10);
             helpers.extend(thread.spawn_scoped(scope, &work));
         }
         work()?;

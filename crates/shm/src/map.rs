@@ -64,6 +64,22 @@ fn has_addresses(len_bytes: u64) -> bool {
     }
 }
 
+/// Names `ulimit -v` if that has refused a mapping, because the kernel's error blames the memory.
+fn map_error(errno: Errno, len_bytes: usize) -> io::Error {
+    match getrlimit(Resource::As).current {
+        Some(limit) if errno == Errno::NOMEM => io::Error::new(
+            io::ErrorKind::OutOfMemory,
+            format!(
+                "{} MiB more don't fit into this process's {} MiB of addresses: raise `ulimit -v`, \
+                 or choose a smaller size",
+                len_bytes >> 20,
+                limit >> 20
+            ),
+        ),
+        _ => errno.into(),
+    }
+}
+
 /// Whether a segment is mapped writably.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Access {
@@ -106,7 +122,8 @@ impl Map {
                 MapFlags::SHARED,
                 file,
                 0,
-            )?
+            )
+            .map_err(|errno| map_error(errno, len_bytes))?
         };
         let map = Map {
             base: NonNull::new(base.cast()).ok_or(Errno::FAULT)?,

@@ -39,6 +39,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "quorum",
             "meta",
             "consensus",
+            "process",
             "shm",
             "pager",
             "net",
@@ -217,7 +218,7 @@ const MODULES: &[(&str, &str)] = &[
     ("crates/mutant", ""),
     (
         "crates/process",
-        "arenas per_process signals | descriptor thread | descriptor_table detached",
+        "address_space per_process signals | descriptor thread | descriptor_table detached",
     ),
     (
         "crates/shm",

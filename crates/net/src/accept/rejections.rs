@@ -115,8 +115,8 @@ pub enum AcceptError {
     OpenFiles,
     /// The process cannot start a thread for the connection.
     #[error(
-        "this process cannot start another thread (ulimit -u, or a limit on tasks): {0}: try \
-         again later"
+        "this process cannot start another thread: {}: try again later",
+        mcomp_process::explain_thread_error(.0)
     )]
     Thread(#[source] io::Error),
 }

@@ -8,8 +8,9 @@ use std::io;
 use std::process::{Command, ExitStatus};
 use std::sync::Arc;
 
+use nix::unistd::{self, getpgid, getpgrp};
 use parking_lot::Mutex;
-use rustix::process::{Pid, Signal, getpgid, getpgrp, kill_process};
+use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{
     SIGABRT, SIGALRM, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2, SIGXCPU,
 };
@@ -30,8 +31,10 @@ pub fn catch(handler: impl FnMut(Caught) -> Response + Send + 'static) -> io::Re
 /// not have been reaped yet, or its PID might belong to another process.
 pub fn pass(caught: Caught, child: Pid) {
     // The terminal signals our whole process group. That normally includes the child, but programs
-    // such as timeout(1) move to a group of their own.
-    let child_has_it = caught.is_from_terminal && getpgid(Some(child)) == Ok(getpgrp());
+    // such as timeout(1) move to a group of their own. A group from outside our PID namespace has
+    // the ID 0, at which rustix's wrappers would panic.
+    let group = getpgid(Some(unistd::Pid::from_raw(child.as_raw_pid())));
+    let child_has_it = caught.is_from_terminal && group == Ok(getpgrp());
     if !child_has_it && let Some(signal) = Signal::from_named_raw(caught.signal) {
         // This can only fail if the child has switched to another user.
         let _ = kill_process(child, signal);

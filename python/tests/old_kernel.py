@@ -15,9 +15,11 @@ import sys
 
 NUMBERS = {
     "x86_64": {"ioctl": 16, "madvise": 28, "setsockopt": 54, "getsockopt": 55, "prctl": 157,
-               "memfd_create": 319, "userfaultfd": 323, "fcntl": 72, "waitid": 247},
+               "memfd_create": 319, "userfaultfd": 323, "fcntl": 72, "waitid": 247,
+               "fallocate": 285, "setsid": 112},
     "aarch64": {"ioctl": 29, "madvise": 233, "setsockopt": 208, "getsockopt": 209, "prctl": 167,
-                "memfd_create": 279, "userfaultfd": 282, "fcntl": 25, "waitid": 95},
+                "memfd_create": 279, "userfaultfd": 282, "fcntl": 25, "waitid": 95,
+                "fallocate": 47, "setsid": 157},
 }[platform.machine()]  # fmt: skip
 
 # Instructions of classic BPF, and the results of a filter; see seccomp(2).
@@ -65,8 +67,8 @@ RULES = [
 ]
 
 
-def instructions():
-    for error, conditions in RULES:
+def instructions(rules):
+    for error, conditions in rules:
         for index, (offset, comparison, value) in enumerate(conditions):
             to_next_rule = 2 * (len(conditions) - index) - 1
             yield LOAD, 0, 0, offset
@@ -81,8 +83,8 @@ def prctl(*arguments):
         raise OSError(ctypes.get_errno(), "cannot install the seccomp filter")
 
 
-def main():
-    packed = [struct.pack("HBBI", *instruction) for instruction in instructions()]
+def run_under(rules):
+    packed = [struct.pack("HBBI", *instruction) for instruction in instructions(rules)]
     code = ctypes.create_string_buffer(b"".join(packed))
     header = ctypes.create_string_buffer(struct.pack("HP", len(packed), ctypes.addressof(code)))
     prctl(PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0)
@@ -91,4 +93,4 @@ def main():
 
 
 if __name__ == "__main__":
-    main()
+    run_under(RULES)

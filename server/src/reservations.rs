@@ -340,7 +340,7 @@ impl Reservations {
 
     /// Returns how much memory will come back when the snapshot in progress ends.
     fn bytes_kept_by_cut(&self) -> u64 {
-        if self.segment.is_shadow_in_use() {
+        if self.segment.is_shadow_in_use() && self.segment.can_punch_holes() {
             self.unowned_bytes() + self.segment.shadow_bytes()
         } else {
             0
@@ -349,9 +349,13 @@ impl Reservations {
 
     fn release_unowned(&self) {
         let mut state = self.state.lock();
+        state.review_at = None;
+        if !self.segment.can_punch_holes() {
+            // The areas stay under review, so we report them as room for the next allocation.
+            return;
+        }
         let unowned = self.unowned(&state);
         state.in_review = std::mem::take(&mut state.to_review);
-        state.review_at = None;
         drop(state);
         for blocks in unowned {
             for kept in self.release_range(blocks) {

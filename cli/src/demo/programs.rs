@@ -37,6 +37,9 @@ pub(super) fn obstacle() -> Option<String> {
             "this machine has pages of {kib} KiB, and mappings need 4 KiB"
         ));
     }
+    if !mcomp_shm::has_mapping_locks() {
+        return Some("this system lacks the file locks that mappings need".to_owned());
+    }
     None
 }
 

@@ -1,6 +1,6 @@
 //! Reports how much of userfaultfd this user's programs can use for mapping memory. The cluster
-//! works at every level, so a lower level isn't a warning. Pages of the wrong size are, because
-//! they rule out all mappings.
+//! works at every level, so a lower level isn't a warning. Pages of the wrong size and missing file
+//! locks are, because they rule out all mappings.
 
 use mcomp_client::{MapError, UserfaultLevel, available_userfault};
 
@@ -32,6 +32,12 @@ pub(super) fn check(_: &Environment) -> Vec<Finding> {
             "page size",
             format!("mappings and `mcomp run` refuse this machine's pages of {bytes} bytes"),
             "boot a kernel with 4 KiB pages if programs here have to map memory",
+        ),
+        Err(_) if !mcomp_shm::has_mapping_locks() => Finding::warn(
+            MAPPING,
+            "file locks",
+            "mappings need open file description locks, which this system lacks",
+            "use a newer sandbox if programs here have to map memory",
         ),
         Err(error) if error.is_no_userfault() => {
             let what = format!(

@@ -137,7 +137,8 @@ extern "C" fn intermediate(spawn_args: *mut c_void) -> c_int {
 /// Detaches the calling process from the program: starts a new session, resets all signal settings,
 /// and replaces the inherited descriptors with `streams`.
 fn detach(streams: c_int) -> io::Result<()> {
-    rustix::process::setsid()?;
+    // SAFETY: the call has no arguments. rustix's wrapper panics in gVisor, where it returns 0.
+    check(unsafe { libc::setsid() })?;
     signals::reset();
     for number in 0..FIRST_NON_STDIO {
         // SAFETY: this process has its own copy of the descriptor table, and nothing in it uses the

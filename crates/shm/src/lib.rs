@@ -77,7 +77,7 @@ compile_error!(
 #[cfg(not(target_pointer_width = "64"))]
 compile_error!("segments are mapped completely, which needs a 64-bit address space");
 #[cfg(not(target_os = "linux"))]
-compile_error!("segments use futexes, hole punching and /dev/shm of Linux");
+compile_error!("segments use futexes and /dev/shm of Linux");
 
 mod accumulate;
 mod applied_index;
@@ -150,7 +150,7 @@ pub use lifecycle::purge::{
 };
 pub use lifecycle::saved::SavedMemory;
 pub use map::{max_on_demand_k, page_bytes};
-pub use mapping::mapping_lock::{DataFile, LockedMapping};
+pub use mapping::mapping_lock::{DataFile, LockedMapping, has_mapping_locks};
 pub use mcomp_moves::Stage as MoveStage;
 pub use mcomp_mutant::mutant;
 pub use moves::move_copy::{BlockState, InvalidWords};

@@ -354,12 +354,17 @@ impl Map {
             let start = self.base.as_ptr().add(pages.start);
             mm::madvise(start.cast(), pages.len(), Advice::LinuxPopulateWrite)
         };
-        match populated {
-            // Kernels before 5.14 don't support this advice. The pages then just fault on first
-            // write.
-            Err(Errno::INVAL) => Ok(()),
-            result => Ok(result?),
+        if populated != Err(Errno::INVAL) {
+            return Ok(populated?);
         }
+        // Older kernels and gVisor don't know that advice. In gVisor, fallocate(2) takes no memory
+        // either, so pages that we left untouched would still count as free.
+        for at in pages.step_by(page_bytes() as usize) {
+            // SAFETY: the word is aligned and inside the mapping, and atomics tolerate races.
+            let word = unsafe { self.base.add(at).cast::<AtomicU64>().as_ref() };
+            std::hint::black_box(word.load(Relaxed));
+        }
+        Ok(())
     }
 }
 

@@ -59,8 +59,7 @@ impl Segment {
         if shadow.is_in_use {
             return Released::NotYet;
         }
-        // The shadow area is empty, so this only finds out whether we can punch holes.
-        if self.punch_shadow().is_err() {
+        if !self.can_punch_holes() {
             return Released::No;
         }
         let _areas = self.areas.lock();

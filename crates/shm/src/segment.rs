@@ -41,6 +41,7 @@ pub struct Segment {
     pub(crate) areas: Mutex<()>,
     /// The remaining budget for the shadow pages of a snapshot.
     pub(crate) allowance: Allowance,
+    pub(crate) can_punch_holes: bool,
     /// The number of torn (poisoned) blocks. This is just a statistic, so accesses are Relaxed.
     pub(crate) torn: AtomicU64,
     /// The ID to try first for the next mapping. This is just a hint, so accesses are Relaxed.
@@ -85,12 +86,16 @@ impl std::fmt::Debug for Segment {
 
 impl Segment {
     pub(crate) fn new(map: Map, file: SegmentFile, repaired: u64, torn: u64) -> Segment {
+        // A hole beyond the end of the file changes nothing.
+        let end = map.regions().file_bytes;
+        let can_punch_holes = file.punch(end..end + BLOCK_BYTES as u64).is_ok();
         Segment {
             map,
             file,
             shadow: Mutex::new(Shadow { is_in_use: false }),
             areas: Mutex::new(()),
             allowance: Allowance::default(),
+            can_punch_holes,
             torn: AtomicU64::new(torn),
             next_mapping: 0.into(),
             repaired,
@@ -99,6 +104,12 @@ impl Segment {
             faults: AtomicU64::new(0),
             stream_locks: (0..STREAM_LOCKS).map(|_| 0.into()).collect(),
         }
+    }
+
+    /// Whether the segment can give memory back to the system. In gVisor it can't, so it keeps its
+    /// areas and shadow pages for reuse.
+    pub fn can_punch_holes(&self) -> bool {
+        self.can_punch_holes
     }
 
     pub(crate) fn header(&self) -> &SegmentHeader {

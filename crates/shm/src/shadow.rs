@@ -5,11 +5,14 @@
 //! writer saves the block, so a snapshot costs memory only for the blocks that change while it
 //! runs. If memory runs out, we normally abort the snapshot and let the write proceed. During a
 //! job's last save, the write waits instead.
+//!
+//! Where holes can't be punched, the pages stay after the snapshot, and later ones overwrite them.
 
+use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
-use std::{fs, io};
 
 use parking_lot::MutexGuard;
 
@@ -21,6 +24,8 @@ use crate::segment::Segment;
 
 /// How long a writer that waits for a shadow page sleeps between its attempts.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
+
+static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
 /// The state of the shadow area, which preserves overwritten blocks during a snapshot. It is
 /// protected by a mutex.
@@ -42,6 +47,8 @@ pub(crate) struct Shadow {
 #[derive(Default)]
 pub(crate) struct Allowance {
     pages: AtomicU64,
+    /// How many pages writers have taken since the shadow area was last freed.
+    taken: AtomicU64,
     /// See [`Segment::set_writers_yield`].
     writers_yield: AtomicBool,
 }
@@ -60,6 +67,7 @@ impl Allowance {
             // If several threads race to refill the budget, only one of them succeeds.
             let _ = self.pages.compare_exchange(0, portion, Relaxed, Relaxed);
         }
+        self.taken.fetch_add(1, Relaxed);
         true
     }
 }
@@ -89,28 +97,49 @@ impl Segment {
     /// full, whereas a store through the mapping would raise SIGBUS.
     pub(crate) fn write_shadow_page(&self, block: u64) -> bool {
         let was_ever_written = self.map.entry(block).change_epoch.load(Relaxed) != 0;
-        if !was_ever_written || self.is_omitted(block) {
-            // The snapshot wants zeros, which is how an unallocated shadow page reads.
-            return true;
+        let wants_zeros = !was_ever_written || self.is_omitted(block);
+        if !self.has_stale_shadow_page(block) {
+            if wants_zeros {
+                // That is how an unallocated shadow page reads.
+                return true;
+            }
+            if !self.allowance.take() {
+                return false;
+            }
         }
-        if !self.allowance.take() {
-            return false;
-        }
+        let source = if wants_zeros {
+            ZEROS.as_ptr()
+        } else {
+            self.map.block(block).cast_const()
+        };
         let file = self.file.file.as_raw_fd();
         let offset = self.map.shadow_offset(block) as libc::off_t;
         loop {
-            // SAFETY: the block is mapped, and the kernel only reads it.
-            let written =
-                unsafe { libc::pwrite(file, self.map.block(block).cast(), BLOCK_BYTES, offset) };
+            // SAFETY: `source` is valid for a block, and the kernel only reads it.
+            let written = unsafe { libc::pwrite(file, source.cast(), BLOCK_BYTES, offset) };
             if written >= 0 || io::Error::last_os_error().kind() != io::ErrorKind::Interrupted {
                 return written == BLOCK_BYTES as isize;
             }
         }
     }
 
-    /// Frees all shadow pages by punching a hole in the file. The file's size doesn't change.
+    /// Whether the block's shadow page might still hold the bytes of an earlier snapshot.
+    fn has_stale_shadow_page(&self, block: u64) -> bool {
+        if self.can_punch_holes() {
+            return false;
+        }
+        let mut bytes = [0; BLOCK_BYTES];
+        let offset = self.map.shadow_offset(block);
+        self.file.file.read_exact_at(&mut bytes, offset).is_err() || bytes != ZEROS
+    }
+
+    /// Frees all shadow pages, if the system can punch holes. The file's size doesn't change.
     pub(crate) fn punch_shadow(&self) -> Result<(), ShmError> {
         self.allowance.pages.store(0, Relaxed);
+        if !self.can_punch_holes() {
+            return Ok(());
+        }
+        self.allowance.taken.store(0, Relaxed);
         let regions = self.map.regions();
         self.file
             .punch(regions.shadow_offset..regions.file_bytes.next_multiple_of(page_bytes()))
@@ -126,10 +155,13 @@ impl Segment {
     /// Returns how many bytes are currently allocated to preserve overwritten blocks for a
     /// snapshot.
     pub fn shadow_bytes(&self) -> u64 {
-        let allocated = fs::metadata(self.path()).map_or(0, |file| {
-            std::os::unix::fs::MetadataExt::blocks(&file) * 512
-        });
-        allocated.saturating_sub(self.table_bytes() + self.reserved_bytes(0..u64::MAX))
+        let allocated = self.file.stat().map_or(0, |file| file.blocks() * 512);
+        let reserved = self.reserved_bytes(0..u64::MAX);
+        // Both figures can be too high: gVisor counts holes as allocated, and writers take a page
+        // for each block, although several blocks can share one.
+        let by_kernel = allocated.saturating_sub(self.table_bytes() + reserved);
+        let by_writers = self.allowance.taken.load(Relaxed) * page_bytes();
+        by_kernel.min(by_writers).min(reserved)
     }
 
     /// Whether a cut has begun and not yet freed its shadow pages, even if a writer has aborted it.

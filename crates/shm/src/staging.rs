@@ -144,17 +144,14 @@ impl Drop for Staging {
         if self.is_creator {
             // SAFETY: this zeroes the buffer, which is fine because it is our own mapping and no
             // Rust reference covers it.
-            let freed = unsafe {
+            // Where holes can't be punched, the pages stay until the other process unmaps them.
+            let _ = unsafe {
                 mm::madvise(
                     self.base.as_ptr().cast(),
                     self.len_bytes,
                     mm::Advice::LinuxRemove,
                 )
             };
-            debug_assert!(
-                freed.is_ok(),
-                "a shared mapping of memory has removable pages"
-            );
         }
         // SAFETY: we created this mapping, and no pointer into it outlives `self`.
         let unmapped = unsafe { mm::munmap(self.base.as_ptr().cast(), self.len_bytes) };

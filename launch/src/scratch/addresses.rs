@@ -178,12 +178,23 @@ impl ReservedPort {
         } else {
             AddressFamily::INET6
         };
-        let socket = socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+        let new_socket = || socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None);
+        let mut socket = new_socket()?;
         bind(&socket, &SocketAddr::new(ip, 0))?;
         // SO_REUSEADDR lets the server bind this port later. We set it only after our own bind,
         // because otherwise the kernel could give us a port that another node daemon has reserved.
         sockopt::set_socket_reuseaddr(&socket, true)?;
         let port = SocketAddr::try_from(getsockname(&socket)?)?.port();
+        // gVisor ignores the option on a socket that is already bound. So we try what the server
+        // will do, and if that fails, move the reservation to a socket that had the option first.
+        let address = SocketAddr::new(ip, port);
+        let second = new_socket()?;
+        sockopt::set_socket_reuseaddr(&second, true)?;
+        if bind(&second, &address).is_err() {
+            drop(socket);
+            bind(&second, &address)?;
+            socket = second;
+        }
         Ok(ReservedPort {
             port,
             _socket: socket,

@@ -75,8 +75,8 @@ pub fn run_node_daemon(
     if launcher == Launcher::Controller {
         // We are a direct child of the controller, so start a new session to avoid signals aimed at
         // its terminal or process group. `setsid` only fails for a process group leader, which we
-        // are not.
-        let _ = rustix::process::setsid();
+        // are not. rustix's wrapper panics in gVisor, where the call returns 0.
+        let _ = nix::unistd::setsid();
     }
     ScratchFolder::remove_all_dead();
     let scope = spec.sigterm_scope();

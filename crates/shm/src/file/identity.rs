@@ -9,14 +9,18 @@ use crate::error::ShmError;
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
 /// Returns the kernel's random ID for the current boot. Shared memory doesn't survive a reboot, so
-/// a segment with a different boot ID is invalid.
+/// a segment with a different boot ID is invalid. Returns zeros on a system that shows none, such
+/// as gVisor.
 pub(crate) fn boot_id() -> Result<[u8; 16], ShmError> {
     let unreadable = |source| ShmError::Io {
         action: "read",
         path: Path::new(BOOT_ID_PATH).into(),
         source,
     };
-    let text = fs::read_to_string(BOOT_ID_PATH).map_err(unreadable)?;
+    let text = match fs::read_to_string(BOOT_ID_PATH) {
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok([0; 16]),
+        result => result.map_err(unreadable)?,
+    };
     let id = uuid::Uuid::try_parse(text.trim())
         .map_err(|error| unreadable(std::io::Error::other(error)))?;
     Ok(id.into_bytes())

@@ -164,7 +164,7 @@ impl HeaderCopy {
         id: u32,
     ) -> Result<Regions, ShmError> {
         self.verify_layout(path)?;
-        let boot_id = identity::boot_id()?;
+        let boot_id = uuid::Uuid::from_bytes(identity::boot_id()?);
         same(path, "cluster name", self.cluster(), cluster.to_owned())?;
         same(path, "server id", self.id(), id)?;
         same(
@@ -174,7 +174,9 @@ impl HeaderCopy {
             BLOCK_BYTES as u32,
         )?;
         let found = uuid::Uuid::from_bytes(self.bytes_at(offset_of!(SegmentHeader, boot_id)));
-        same(path, "boot id", found, uuid::Uuid::from_bytes(boot_id))?;
+        if !found.is_nil() && !boot_id.is_nil() {
+            same(path, "boot id", found, boot_id)?;
+        }
         self.verify_regions(path, file_bytes)
     }
 

@@ -82,7 +82,7 @@ impl Segment {
             });
         }
         let regions = self.map.regions();
-        let needed_bytes = if regions.has_registers() {
+        let needed_bytes = if regions.has_registers() || !self.can_punch_holes() {
             regions.shadow_offset
         } else {
             HEADER_BYTES as u64
@@ -211,7 +211,11 @@ impl Segment {
         let regions = self.map.regions();
         let is_short = preflight::check(regions.shadow_offset).is_err();
         let is_unmapped = is_mapped(&self.file).is_ok_and(|is_mapped| !is_mapped);
-        is_short && is_unmapped && self.is_deleted() && !regions.has_registers()
+        is_short
+            && is_unmapped
+            && self.can_punch_holes()
+            && self.is_deleted()
+            && !regions.has_registers()
     }
 
     /// Frees a range of our old file by punching a hole. We ignore errors, since the range then

@@ -273,7 +273,7 @@ impl Segment {
     }
 
     /// Unmaps a block from all local programs, so that their next access faults. The caller must
-    /// not serve page faults for this block meanwhile.
+    /// not serve page faults for this block meanwhile, and must check [`Segment::can_punch_holes`].
     ///
     /// The only way to do this is to punch a hole in the file, which destroys the only copy of the
     /// data. So we log the block in a redo slot first, punch the hole, and write the same bytes

@@ -15,6 +15,8 @@ use std::ops::Range;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::Ordering::Relaxed;
 
+use rustix::fs::{MemfdFlags, memfd_create};
+
 use crate::error::ShmError;
 use crate::file::object::SegmentFile;
 use crate::segment::Segment;
@@ -60,6 +62,12 @@ impl Segment {
             path: self.path().to_owned(),
             source,
         };
+        if !has_mapping_locks() {
+            return Err(failed(io::Error::other(
+                "this system has no open file description locks, which mappings need: use ordinary \
+                 reads and writes, or release mode",
+            )));
+        }
         // Going through `/proc` reopens our own file, even if the segment's path now refers to
         // another.
         let path = format!("/proc/self/fd/{}", self.file.file.as_raw_fd());
@@ -130,6 +138,17 @@ impl Segment {
     }
 }
 
+/// Whether this system has open file description locks. Older versions of gVisor don't, so no
+/// program can map a segment there. We only say no if the kernel rejects a valid request.
+pub fn has_mapping_locks() -> bool {
+    let Ok(file) = memfd_create("mcomp-probe", MemfdFlags::CLOEXEC) else {
+        return true;
+    };
+    let mut first_byte = request(0, &(0..1), false);
+    let result = lock(file.as_raw_fd(), libc::F_OFD_GETLK, &mut first_byte);
+    !result.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
+}
+
 /// Whether any program has a writable mapping of the segment.
 pub(crate) fn is_mapped(file: &SegmentFile) -> Result<bool, ShmError> {
     Ok(find_lock(file, 0..MAPPING_IDS.into())?.is_some())
@@ -157,7 +176,11 @@ fn find_lock(
     }
     let end = file.file_bytes()?;
     let mut found = request(end, &range, false);
-    lock(file.file.as_raw_fd(), libc::F_OFD_GETLK, &mut found).map_err(|source| ShmError::Io {
+    let result = lock(file.file.as_raw_fd(), libc::F_OFD_GETLK, &mut found);
+    if result.is_err() && !has_mapping_locks() {
+        return Ok(None);
+    }
+    result.map_err(|source| ShmError::Io {
         action: "read the locks of",
         path: file.path.clone(),
         source,

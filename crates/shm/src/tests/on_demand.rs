@@ -148,3 +148,25 @@ fn the_next_server_finishes_an_interrupted_release() {
         Ok(None)
     );
 }
+
+#[test]
+fn without_holes_no_snapshot_sees_the_shadow_page_of_an_earlier_one() {
+    let fixture = Fixture::new();
+    let mut segment = fixture.open();
+    segment.can_punch_holes = false;
+    segment.fill(first_area(&segment), 1).unwrap();
+    for (epoch, is_garbage, expected) in [(2, false, 1), (3, false, 2), (4, true, 0)] {
+        segment.omit_from_snapshot(|_| is_garbage);
+        segment.switch(epoch).unwrap();
+        segment.fill(first_area(&segment), epoch as u8).unwrap();
+        let mut bytes = [9; 4096];
+        let reader = fixture.reader();
+        reader
+            .cut_block(5, epoch, &mut bytes, Instant::now())
+            .unwrap();
+        assert_eq!(bytes, [expected; 4096]);
+        segment.end_cut().unwrap();
+        assert_ne!(segment.shadow_bytes(), 0);
+    }
+    assert_eq!(segment.release_area(0..256), Released::No);
+}

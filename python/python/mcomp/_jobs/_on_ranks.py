@@ -79,7 +79,8 @@ class _Launch:
         arguments, self._flags = self._describe()
         host = socket.gethostname()
         # Containers can have the same host name, but each needs a node daemon for its /dev/shm.
-        boot = Path("/proc/sys/kernel/random/boot_id").read_text()
+        boot_file = Path("/proc/sys/kernel/random/boot_id")  # gVisor has none.
+        boot = boot_file.read_text() if boot_file.exists() else ""
         return {
             "arguments": arguments,
             "host": host,

@@ -313,6 +313,12 @@ impl PagerLink {
         if *mode == Mode::Write {
             for mapped in programs.loadable(blocks) {
                 for block in common(&mapped, blocks) {
+                    if !segment.can_punch_holes() {
+                        return Err(LinkError::busy(
+                            "a program maps this memory in place, and the server can't punch holes \
+                             to take it away: unmap it there",
+                        ));
+                    }
                     segment.hide(block).map_err(LinkError::busy)?;
                 }
             }

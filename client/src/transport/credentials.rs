@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf, absolute};
 use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
+use mcomp_config::is_missing_scratch_file;
 use mcomp_net::auth::{Keyring, PublicKey};
 use mcomp_net::tls::Tls;
 use mcomp_net::{ServerTrust, in_effect};
@@ -89,6 +90,11 @@ impl ClientCredentials {
             }
         };
         if version == previous.version && keyring == previous.keyring {
+            return previous;
+        }
+        // A stranger who has recreated an ended cluster's folder can put a symlink there, to one of
+        // our own secrets whose keys they know.
+        if is_missing_scratch_file(&self.path) {
             return previous;
         }
         let loaded = Arc::new(CredentialSet::new(

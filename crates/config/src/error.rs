@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::origin::Origin;
 use crate::ownership::SkippedFile;
-use crate::scratch::{RunningScratch, is_missing_scratch_config};
+use crate::scratch::{RunningScratch, is_missing_scratch_file};
 
 /// An error from loading the configuration, or from looking something up in it.
 #[derive(Debug, thiserror::Error)]
@@ -193,10 +193,11 @@ fn not_found(
     connect: fn(&Path) -> String,
 ) -> String {
     let mut text = match looked {
-        [path] if is_missing_scratch_config(path) => format!(
+        [path] if is_missing_scratch_file(path) => format!(
             "no configuration: the scratch cluster of {} has ended, or is not on this machine; if \
-             this is a worker of an earlier cluster, start a new pool",
-            path.display()
+             this is a worker of an earlier cluster, start a new pool{}",
+            path.display(),
+            reasons(skipped)
         ),
         _ => format!(
             "no configuration: looked for {}{}; {remedy}",

@@ -12,7 +12,7 @@ use crate::config::Config;
 use crate::error::ConfigError;
 use crate::ownership::{SkipReason, SkippedFile, check_file, check_owner};
 use crate::raw::{RawConfig, misspelled_variables};
-use crate::scratch::{RunningScratch, is_missing_scratch_config};
+use crate::scratch::{RunningScratch, ScratchPath, is_missing_scratch_file};
 use crate::search::{Overrides, SYSTEM_FILE, Search};
 
 /// Maximum size of the file, which is enough for hundreds of servers with plenty of comments.
@@ -32,7 +32,7 @@ impl Config {
         let mut skipped = Vec::new();
         for path in &looked {
             let opened = if named.is_some() {
-                File::open(path).map(Ok)
+                open_named(path)
             } else {
                 open_found(path)
             };
@@ -57,7 +57,7 @@ impl Config {
         }
         // A user who has named some other file isn't looking for a scratch cluster.
         let running = match named {
-            Some(path) if !is_missing_scratch_config(&path) => Vec::new(),
+            Some(path) if !is_missing_scratch_file(&path) => Vec::new(),
             _ => RunningScratch::all(),
         };
         Err(ConfigError::NotFound {
@@ -83,6 +83,15 @@ impl Config {
     }
 }
 
+/// Opens a file that the user or root has chosen. We trust it whoever owns it, unless it is in a
+/// scratch cluster's folder.
+fn open_named(path: &Path) -> io::Result<Result<File, SkipReason>> {
+    match ScratchPath::of(path) {
+        Some(scratch) => scratch.open(),
+        None => File::open(path).map(Ok),
+    }
+}
+
 /// Opens a file in one of the default search locations. The user didn't name this file, so we first
 /// check that no other user controls it. The inner `Err` says why it must be skipped.
 fn open_found(path: &Path) -> io::Result<Result<File, SkipReason>> {
@@ -93,10 +102,13 @@ fn open_found(path: &Path) -> io::Result<Result<File, SkipReason>> {
         entry => entry?,
     };
     if std::path::absolute(path)? == Path::new(SYSTEM_FILE) {
-        return File::open(path).map(Ok);
+        return open_named(path);
     }
     if let Err(reason) = check_owner(&entry) {
         return Ok(Err(reason));
+    }
+    if let Some(scratch) = ScratchPath::of(path) {
+        return scratch.open();
     }
     // Open without blocking, because the path could be a symlink to another user's FIFO.
     let file = File::from(rustix::fs::open(

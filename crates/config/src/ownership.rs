@@ -7,7 +7,8 @@
 //! others.
 //!
 //! We don't check a file named by `--config` or `$MCOMP_CONFIG`, or the one in /etc/mcomp, because
-//! the user or root chose it deliberately.
+//! the user or root chose it deliberately. A scratch cluster's folder has its own rule, in
+//! `scratch.rs`.
 
 use std::fmt;
 use std::fs::Metadata;
@@ -36,8 +37,14 @@ pub enum SkipReason {
     /// The file or its symlink is owned by another user, with this UID.
     #[error("it belongs to user {0}: name it with --config or $MCOMP_CONFIG if you trust it")]
     Foreign(u32),
+    /// A scratch cluster's folder, or the file in it, is owned by another user, with this UID.
+    #[error("it belongs to user {0}, and only your own scratch clusters are trusted")]
+    ForeignScratch(u32),
     /// Other users can write to the file. The value is its permission bits.
-    #[error("it has mode {0:04o}, so other users can change it: run `chmod go-w` on it")]
+    #[error(
+        "it has mode {0:04o}, so other users can change it: run `chmod go-w` on it, and check its \
+         contents before you use it"
+    )]
     Writable(u32),
     /// The file has several hard links, and other users can write to its folder, so one of them
     /// could have linked it there.

@@ -1,12 +1,17 @@
 //! Where scratch clusters keep their configuration, and which of them are running on this machine.
+//!
+//! Everyone can see the name of a cluster's folder, and can take that name once the cluster has
+//! ended. Its path lives on in notebooks, variables and pickles, so naming it is no sign of trust.
 
 use std::fs::{self, File};
-use std::io::ErrorKind;
-use std::os::unix::fs::MetadataExt;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use rustix::fs::{Mode, OFlags, fstat, open, openat};
 use rustix::process::{FlockType, fcntl_getlk, geteuid};
+
+use crate::ownership::SkipReason;
 
 /// The start of every scratch cluster's name.
 pub const SCRATCH_PREFIX: &str = "scratch-";
@@ -20,6 +25,8 @@ pub const ON_DEMAND_K: u64 = 1 << 40;
 
 const SHM: &str = "/dev/shm";
 const FOLDER_PREFIX: &str = "mcomp-";
+/// The most symlinks that Linux follows in one path.
+const MAX_SYMLINKS: usize = 40;
 
 /// Whether `name` has the form that `mcomp scratch` gives to its temporary clusters.
 pub fn is_scratch_name(name: &str) -> bool {
@@ -41,17 +48,66 @@ pub fn scratch_names() -> Vec<String> {
 }
 
 fn name_of(folder: &Path) -> Option<String> {
-    let name = folder.strip_prefix(SHM).ok()?.to_str()?;
+    let name = folder.file_name()?.to_str()?;
     let name = name.strip_prefix(FOLDER_PREFIX)?;
     is_scratch_name(name).then(|| name.to_owned())
 }
 
-/// Whether `path` is a scratch cluster's mcomp.cfg that doesn't exist on this machine (any more).
-pub fn is_missing_scratch_config(path: &Path) -> bool {
-    path.parent().and_then(name_of).is_some()
-        && path
-            .metadata()
-            .is_err_and(|error| error.kind() == ErrorKind::NotFound)
+/// A path that leads through a scratch cluster's folder.
+pub(crate) struct ScratchPath {
+    folder: PathBuf,
+    /// The rest of the path, relative to `folder`.
+    file: PathBuf,
+}
+
+impl ScratchPath {
+    /// Returns `None` if `path` leads through no such folder. We resolve one symlink at a time,
+    /// because `canonicalize` would also follow a stranger's symlink out of the folder again.
+    pub(crate) fn of(path: &Path) -> Option<ScratchPath> {
+        let mut path = std::path::absolute(path).ok()?;
+        for _ in 0..=MAX_SYMLINKS {
+            if let Some(folder) = path.ancestors().find(|part| name_of(part).is_some()) {
+                return Some(ScratchPath {
+                    folder: folder.to_owned(),
+                    file: Path::new(".").join(path.strip_prefix(folder).ok()?),
+                });
+            }
+            let first_link = path.ancestors().filter(|part| part.is_symlink()).last()?;
+            let mut resolved = first_link.parent()?.join(first_link.read_link().ok()?);
+            resolved.extend(path.strip_prefix(first_link).ok()?);
+            path = resolved;
+        }
+        None
+    }
+
+    /// Opens the file if both it and the folder belong to this user. We check the descriptors, so
+    /// it doesn't help a stranger to take the name in between. Modes don't matter, because a
+    /// careless `chmod -R` must not keep the cluster from restarting a server for its last save.
+    pub(crate) fn open(&self) -> io::Result<Result<File, SkipReason>> {
+        let ours = geteuid().as_raw();
+        let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let folder = open(&self.folder, flags, Mode::empty())?;
+        let owner = fstat(&folder)?.st_uid;
+        if owner != ours {
+            return Ok(Err(SkipReason::ForeignScratch(owner)));
+        }
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOFOLLOW | OFlags::CLOEXEC;
+        let file = openat(&folder, &self.file, flags, Mode::empty())?;
+        let owner = fstat(&file)?.st_uid;
+        if owner != ours {
+            return Ok(Err(SkipReason::ForeignScratch(owner)));
+        }
+        Ok(Ok(file.into()))
+    }
+}
+
+/// Whether `path` is a scratch cluster's file that doesn't exist on this machine (any more).
+/// Another user's file in its place counts as missing.
+pub fn is_missing_scratch_file(path: &Path) -> bool {
+    ScratchPath::of(path).is_some_and(|path| match path.open() {
+        Ok(opened) => opened.is_err(),
+        Err(error) => error.kind() == ErrorKind::NotFound,
+    })
 }
 
 /// One of this user's scratch clusters that has a node daemon on this machine.
@@ -74,11 +130,8 @@ impl RunningScratch {
 
     fn named(name: &str) -> Option<RunningScratch> {
         let folder = scratch_folder(name);
-        let stat = folder.symlink_metadata().ok()?;
-        if !stat.is_dir() || stat.uid() != geteuid().as_raw() {
-            return None;
-        }
-        let lock_file = File::open(folder.join(SCRATCH_LOCK_FILE)).ok()?;
+        let lock_path = ScratchPath::of(&folder.join(SCRATCH_LOCK_FILE))?;
+        let lock_file = lock_path.open().ok()?.ok()?;
         fcntl_getlk(&lock_file, &FlockType::WriteLock.into()).ok()??;
         let config = folder.join("mcomp.cfg");
         let written = config.metadata().ok()?.modified().ok()?;

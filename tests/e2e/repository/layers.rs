@@ -193,7 +193,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "crates/config",
-        "ownership quantity scratch search store suggest | duration keys size | origin | error | endpoint \
+        "ownership quantity search store suggest | duration keys scratch size | origin | error | endpoint \
          | scalar | config | draft identity raw reload shared | consistency file | check | load | \
          seeds",
     ),

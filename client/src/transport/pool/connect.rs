@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mcomp_config::{HostPort, is_missing_scratch_config};
+use mcomp_config::{HostPort, is_missing_scratch_file};
 use mcomp_net::{ConnectError, Connection};
 use mcomp_wire::control::Hello;
 use mcomp_wire::timeouts::REPLICA_TIMEOUT;
@@ -224,7 +224,7 @@ impl Pool {
         options
             .config_file
             .as_deref()
-            .is_some_and(is_missing_scratch_config)
+            .is_some_and(is_missing_scratch_file)
             && (self.outages.has_cluster_ended() || options.servers.iter().all(is_down))
     }
 

@@ -46,7 +46,12 @@ impl LostServers {
             {
                 return Err(error);
             }
-            fs::write(folder.join(server.to_string()), "")?;
+            // Never truncate: if a stranger has recreated the parent, this could be their symlink.
+            if let Err(error) = fs::File::create_new(folder.join(server.to_string()))
+                && error.kind() != io::ErrorKind::AlreadyExists
+            {
+                return Err(error);
+            }
         }
         Ok(())
     }

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 from mcomp import _core
 from mcomp._client import open_core
-from mcomp._errors import Error, make
+from mcomp._errors import Error
 from mcomp._jobs._launchers import TIMEOUT, LaunchSpec, Membership
 
 LOOKUP_INTERVAL = 1.0
@@ -116,12 +116,6 @@ class JobCluster:
             if ray.get_runtime_context().get_node_id() not in entry.nodes:
                 membership = entry.join_spec.join()
                 on_error.callback(membership.close)
-            # Any user can reuse the folder's name once it has been deleted.
-            folder = os.path.dirname(entry.config)
-            if not os.path.exists(folder) or os.lstat(folder).st_uid != os.geteuid():
-                raise make(
-                    "unavailable", f"{folder} was deleted: check that the cluster still runs"
-                )
             self._joined[directory] = _Joined(open_core(entry.config), membership)
             on_error.pop_all()
 

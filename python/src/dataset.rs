@@ -7,10 +7,10 @@ use std::path::{Path, PathBuf};
 
 use mcomp_client::{Outcome, Status};
 use mcomp_config::{Config, ConfigError, Search};
-use mcomp_snapshot::file::{Chain, FileError, FileKeys, Unsigned};
+use mcomp_snapshot::file::{Chain, FileError, Unsigned};
 use mcomp_snapshot::{
-    PrefixRestore, SnapshotCreate, SnapshotError, create_for_program, flaw_of, keys_for_file,
-    snapshotter_status,
+    PrefixRestore, SnapshotCreate, SnapshotError, check_origin, create_for_program, flaw_of,
+    keys_for_file, snapshotter_status,
 };
 use pyo3::prelude::*;
 
@@ -85,7 +85,7 @@ impl Dataset {
         call(py, || mcomp_snapshot::Dataset::of(Chain::open(path)?)).map(Dataset)
     }
 
-    /// Checks the files' signatures, using the secret of `cluster`. Without a cluster, we use the
+    /// Checks the files' origin, using the secret of `cluster`. Without a cluster, we use the
     /// secret of the default mcomp.cfg, if there is one. With `unsigned`, we also accept files that
     /// have no signature, or whose signature we have no key to check.
     fn authenticate(
@@ -95,13 +95,18 @@ impl Dataset {
         unsigned: bool,
     ) -> PyResult<()> {
         call(py, || {
-            let keys = match cluster {
-                Some(cluster) => keys_for_file(&cluster.settings, self.0.path()),
-                None => default_keys(self.0.path()),
+            let chain = self.0.chain();
+            let config = match cluster {
+                Some(cluster) => Ok(Some(Config::clone(&cluster.settings))),
+                None => default_config(),
             };
-            let keys = match keys {
-                Ok(keys) => keys,
-                Err(_) if unsigned => None,
+            let loaded = config.and_then(|config| {
+                let keys = keys_for_file(config.as_ref(), chain.newest())?;
+                Ok((config, keys))
+            });
+            let (config, keys) = match loaded {
+                Ok(loaded) => loaded,
+                Err(_) if unsigned => (None, keys_for_file(None, chain.newest())?),
                 Err(error) => return Err(unchecked(self.0.path(), &error).into()),
             };
             let unsigned = if unsigned {
@@ -109,7 +114,7 @@ impl Dataset {
             } else {
                 Unsigned::Reject
             };
-            self.0.chain().authenticate(keys.as_ref(), unsigned)?;
+            check_origin(config.as_ref(), chain, keys.as_ref(), unsigned)?;
             Ok(())
         })
     }
@@ -219,12 +224,11 @@ impl Dataset {
     }
 }
 
-/// Returns the keys for checking snapshot signatures from the default mcomp.cfg, or `None` if there
-/// is no such file or it names no secret. An invalid file is an error, because it might name a
-/// secret, and ignoring it would skip the check.
-fn default_keys(path: &Path) -> Result<Option<FileKeys>, SnapshotError> {
+/// Loads the default mcomp.cfg, if there is one. An invalid file is an error, because it might name
+/// a secret, and ignoring it would skip the check of signatures.
+fn default_config() -> Result<Option<Config>, SnapshotError> {
     match Config::load(&Search::of_process(None)) {
-        Ok(config) => keys_for_file(&config, path),
+        Ok(config) => Ok(Some(config)),
         Err(ConfigError::NotFound { .. }) => Ok(None),
         Err(error) => Err(SnapshotError::Config(error.to_string())),
     }
@@ -254,8 +258,8 @@ fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
     };
     let message = match error {
         SnapshotError::File(FileError::Unauthenticated { path, why }) => format!(
-            "{} is not accepted: {why}; use open_snapshot(path, unsigned=True) if you trust its \
-             origin",
+            "{} is not accepted: {why}; it might be forged, so use open_snapshot(path, \
+             unsigned=True) only if you trust everyone who can have written or replaced it",
             path.display()
         ),
         SnapshotError::File(FileError::Poisoned { path, first, .. }) => format!(

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
@@ -17,7 +17,7 @@ use mcomp_wire::{Kind, Role, Status};
 use serde::Serialize;
 
 use crate::SnapshotError;
-use crate::file::{FileKeys, SNAPSHOT_KEY_NAME, SnapshotKey};
+use crate::file::{FileKeys, SnapshotKey};
 
 /// The delays between attempts while a snapshot process is at its connection limit.
 const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
@@ -136,27 +136,6 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
         .and_then(|path| Keyring::load(path).ok());
     let rotated = current.filter(|current| current.shares_key_with(&accepted, Role::Node));
     Ok(Some(FileKeys::of(&rotated.unwrap_or(accepted))))
-}
-
-/// Returns the keys for authenticating the snapshot file at `path`. These are the [`file_keys`],
-/// and in a scratch cluster also the caller's own [`SNAPSHOT_KEY_NAME`] next to the file, just as
-/// for a resume.
-///
-/// A long-lived cluster trusts only its configured keys. Otherwise, copying a forged backup along
-/// with the forger's key would make that key the operator's own.
-///
-/// # Errors
-///
-/// The same as for [`file_keys`].
-pub fn keys_for_file(config: &Config, path: &Path) -> Result<Option<FileKeys>, SnapshotError> {
-    let mut keys = file_keys(config)?;
-    if is_scratch_name(config.name())
-        && let Some(keys) = &mut keys
-        && let Ok(neighbor) = SnapshotKey::load(&path.with_file_name(SNAPSHOT_KEY_NAME))
-    {
-        keys.extend(neighbor.file_keys());
-    }
-    Ok(keys)
 }
 
 /// Creates the key file for `snapshot.key_file` and its folder, unless they exist. Returns a

@@ -127,9 +127,10 @@ mod schedule;
 mod service;
 mod snapshotter;
 mod stats;
+mod trust;
 
 pub use backup::{had_copies, probe_backup};
-pub use connect::{ensure_snapshot_key, file_keys, keys_for_file};
+pub use connect::{ensure_snapshot_key, file_keys};
 pub use dataset::Dataset;
 pub use error::SnapshotError;
 pub use file::SNAPSHOT_KEY_NAME;
@@ -146,3 +147,4 @@ pub use s3::{
     use_variables_of_units, wait_for_object_store,
 };
 pub use snapshotter::{MAX_CONNECTIONS, Snapshotter};
+pub use trust::{check_origin, keys_for_file};

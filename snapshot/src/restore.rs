@@ -40,11 +40,11 @@ use uuid::Uuid;
 use self::load::{Loader, connect_for_restore};
 use self::reserve::{Demand, reserved_parts};
 use crate::SnapshotError;
-use crate::connect::keys_for_file;
 use crate::cut_coordinator::next_epoch;
 use crate::file::{Chain, Mac, PoisonedBlocks, SavedAllocation, Unsigned};
 use crate::members::current_config;
 use crate::s3::SnapshotPath;
+use crate::trust::{check_origin, keys_for_file};
 
 /// How often we poll a server while waiting for it to join its replicas or finish rebuilding.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -168,7 +168,8 @@ impl Restore {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Restore, SnapshotError> {
         let chain = Chain::open(SnapshotPath::new(config, path))?;
-        chain.authenticate(keys_for_file(config, path)?.as_ref(), options.unsigned)?;
+        let keys = keys_for_file(Some(config), chain.newest())?;
+        check_origin(Some(config), &chain, keys.as_ref(), options.unsigned)?;
         chain.verify(progress)?;
         // The snapshot without poisoned blocks is only a suggestion for the operator, so ignore
         // errors while looking for it.
@@ -185,7 +186,7 @@ impl Restore {
         options: RestoreOptions,
         find_unpoisoned: impl FnOnce(&Chain) -> Option<PathBuf>,
     ) -> Result<Restore, SnapshotError> {
-        let keys = keys_for_file(config, chain.newest().path())?;
+        let keys = keys_for_file(Some(config), chain.newest())?;
         let macs = chain.authenticate(keys.as_ref(), options.unsigned)?;
         if options.accepts_loss {
             chain.accept_loss();

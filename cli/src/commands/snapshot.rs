@@ -294,7 +294,7 @@ fn show(globals: &Globals, which: FolderFlag, args: &FileArgs) -> anyhow::Result
     let path = locate(globals, which, &args.file)?;
     let snapshot = SnapshotFile::open(path.clone())?;
     let chain = Chain::open(path.clone());
-    let keys = origin::keys_if_any(globals, Some(&path));
+    let keys = origin::keys_if_any(globals, Some(&snapshot));
     let names = describe::names(&snapshot)?;
     if globals.json {
         output::json(&describe::show_json(

@@ -138,7 +138,7 @@ pub(crate) struct VerifyArgs {
 /// The `--unsigned` flag, which accepts snapshot files whose origin cannot be verified.
 #[derive(Args, Clone, Copy, Debug)]
 pub(crate) struct UnsignedFlag {
-    /// Accept files not signed by this cluster; files with a wrong MAC are always rejected
+    /// Accept files that none of your keys signed, even other users'; never those with a wrong MAC
     #[arg(long)]
     pub(crate) unsigned: bool,
 }

@@ -782,18 +782,18 @@ class Cluster:
     def open_snapshot(self, path: str | os.PathLike[str], *, unsigned: bool = False) -> Snapshot:
         """Open a snapshot file.
 
-        No server has to be running, and `mcomp.open_snapshot` even works without a mcomp.cfg. If
-        there is a configuration with a secret, the file must be signed with a key derived from that
-        secret. Without a secret, only the file's checksums are verified.
+        No server has to be running, and `mcomp.open_snapshot` even works without a mcomp.cfg. The
+        file must be signed with the cluster's secret, or with your own ``mcomp.snapshot-key`` in
+        the same folder. A permanent cluster with a secret ignores that key. If there is neither,
+        the file must belong to you or root, and be writable for nobody else.
 
         Parameters
         ----------
         path : str or path-like
             A .mcs file on this machine.
         unsigned : bool, default False
-            Accept a file that this cluster's secret did not sign, such as one from another cluster.
-            A `mcomp.scratch` cluster doesn't need this for a file that was signed with the
-            ``mcomp.snapshot-key`` in the same folder, if that key belongs to you.
+            Accept a file that fails these checks, such as one from another cluster or user. Anyone
+            who can write to the file or its folder might have forged it.
 
         Returns
         -------
@@ -805,7 +805,7 @@ class Cluster:
         FileNotFoundError
             If the file does not exist.
         PermissionError
-            If this cluster's secret did not sign the file and `unsigned` is false.
+            If the file fails these checks and `unsigned` is false.
         mcomp.errors.FileError
             If the file is damaged, or its signature is wrong (even with `unsigned`).
 

@@ -377,7 +377,7 @@ fn rejection_reason(mac: Mac, keys: Option<&FileKeys>) -> &'static str {
             "it is signed with a node key, but the secret here has none: use a secret with node \
              keys"
         }
-        _ => "it is signed with a key that the secret here does not have",
+        _ => "it is signed with a key that is not known here",
     }
 }
 

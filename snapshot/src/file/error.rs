@@ -48,9 +48,12 @@ pub enum FileError {
         /// What is wrong with the parent, and how to fix it if we know.
         why: String,
     },
-    /// The cluster has a secret, but the file is unsigned or signed with an unknown key. It might
+    /// The file needs a valid signature, but is unsigned or signed with an unknown key. It might
     /// still be genuine.
-    #[error("{path} is not accepted: {why}; use --unsigned if you trust its origin")]
+    #[error(
+        "{path} is not accepted: {why}; it might be forged, so use --unsigned only if you trust \
+         everyone who can have written or replaced it"
+    )]
     Unauthenticated {
         /// Path of the file that we couldn't authenticate.
         path: PathBuf,

@@ -16,7 +16,7 @@ use super::format::footer::{self, ChunkEntry, ChunkTable, TAIL_BYTES, Tail};
 use super::format::header::{FileHeader, parse_header, parse_servers, server_section_bytes};
 use super::format::mac::Signature;
 use super::format::pieces::Pieces;
-use super::source::SnapshotSource;
+use super::source::{Ownership, SnapshotSource};
 use super::{Dir, FileError, FileKeys, Mac, Meta, PoisonedBlocks};
 use crate::s3::SnapshotPath;
 
@@ -72,6 +72,11 @@ impl SnapshotFile {
     /// Returns the path that the file was opened with.
     pub fn path(&self) -> &Path {
         &self.source.path
+    }
+
+    /// Returns the owner and mode of the opened file, or `None` if it isn't local.
+    pub(crate) fn ownership(&self) -> Option<Ownership> {
+        self.source.ownership
     }
 
     /// Returns the snapshot's metadata.

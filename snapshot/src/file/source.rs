@@ -3,6 +3,7 @@
 
 use std::fs::{File, Metadata};
 use std::io::ErrorKind;
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -28,6 +29,13 @@ enum Contents {
     Object(Box<Object>, SnapshotPath),
 }
 
+/// Who could write to a local file at the time it was opened.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Ownership {
+    pub(crate) owner: u32,
+    pub(crate) mode: u32,
+}
+
 /// An open snapshot file that we can read raw bytes from, wherever it is stored. `file_bytes` is
 /// its size at the time it was opened.
 #[derive(Debug)]
@@ -35,6 +43,7 @@ pub(super) struct SnapshotSource {
     contents: Contents,
     pub(super) path: PathBuf,
     pub(super) file_bytes: u64,
+    pub(super) ownership: Option<Ownership>,
 }
 
 impl SnapshotSource {
@@ -48,6 +57,7 @@ impl SnapshotSource {
                 contents: Contents::Object(object.into(), folder),
                 path: path.to_path_buf(),
                 file_bytes,
+                ownership: None,
             });
         }
         match calls::open(CWD, &**path, OFlags::RDONLY | OFlags::NONBLOCK) {
@@ -78,6 +88,7 @@ impl SnapshotSource {
                 contents,
                 path,
                 file_bytes,
+                ownership: None,
             }),
             Err(error) if error.kind() == ErrorKind::InvalidData => {
                 Err(not_a_file(&path, NOT_REGULAR))
@@ -94,6 +105,10 @@ impl SnapshotSource {
             contents: Contents::File(file.into()),
             path,
             file_bytes: metadata.len(),
+            ownership: Some(Ownership {
+                owner: metadata.uid(),
+                mode: metadata.mode() & 0o7777,
+            }),
         })
     }
 

@@ -251,8 +251,8 @@ const MODULES: &[(&str, &str)] = &[
     (
         "snapshot",
         "parallel s3 | file stats | allocation_table error newest | connect dataset deadline | \
-         cut_coordinator members peer_folder prefix_restore | backup gather requests restore | \
-         latest | master recovery | schedule | service | metrics | snapshotter",
+         cut_coordinator members peer_folder prefix_restore trust | backup gather requests \
+         restore | latest | master recovery | schedule | service | metrics | snapshotter",
     ),
     (
         "monitor",

@@ -145,7 +145,7 @@ fn a_file_of_another_cluster_is_rejected() {
     );
     let verified = cluster.exits(77, &["snapshot", "verify", &file]);
     assert!(
-        stderr_of(&verified).contains("the secret here does not have"),
+        stderr_of(&verified).contains("a key that is not known here"),
         "{verified:?}"
     );
     use_secret(&cluster, &keys);

@@ -1,41 +1,35 @@
 //! Checks where snapshot files came from. Each file is signed with a MAC derived from the cluster's
 //! secret. This module decides which files a command accepts, and which warnings it prints.
 
-use std::path::Path;
-
-use mcomp_config::ConfigError;
-use mcomp_snapshot::file::{Chain, FileKeys, Mac, Unsigned};
-use mcomp_snapshot::{file_keys, keys_for_file};
+use mcomp_config::{Config, ConfigError};
+use mcomp_snapshot::file::{Chain, FileKeys, Mac, SnapshotFile, Unsigned};
+use mcomp_snapshot::{check_origin, file_keys, keys_for_file};
 
 use crate::flags::UnsignedFlag;
 use crate::globals::Globals;
 
-/// Loads the keys for checking the signature of the file at `path`, as mcomp.cfg says. Returns
-/// `None`, which disables the check, if there is no mcomp.cfg or no secret. An invalid mcomp.cfg is
-/// an error, because it might name a secret.
-fn keys(globals: &Globals, path: &Path) -> anyhow::Result<Option<FileKeys>> {
+/// Loads mcomp.cfg, if there is one. An invalid file is an error, because it might name a secret.
+fn config_if_any(globals: &Globals) -> Result<Option<Config>, ConfigError> {
     match globals.config() {
-        Ok(config) => Ok(keys_for_file(&config, path)?),
         Err(ConfigError::NotFound { .. }) => Ok(None),
-        Err(error) => Err(error.into()),
+        loaded => loaded.map(Some),
     }
 }
 
-/// Like [`keys`], but never fails. Commands that only describe snapshots use this, and just print a
-/// note if the secret or the key file is unreadable. Without a `file`, this returns only the
-/// cluster's own keys.
-pub(super) fn keys_if_any(globals: &Globals, file: Option<&Path>) -> Option<FileKeys> {
-    let keys = globals.config().map(|config| match file {
-        Some(path) => keys_for_file(&config, path),
-        None => file_keys(&config),
-    });
+/// Loads the keys for commands that only describe snapshots, and just prints a note if the secret
+/// or the key file is unreadable. Without a `file`, this returns only the cluster's own keys.
+pub(super) fn keys_if_any(globals: &Globals, file: Option<&SnapshotFile>) -> Option<FileKeys> {
+    let config = config_if_any(globals).ok()?;
+    let keys = match file {
+        Some(file) => keys_for_file(config.as_ref(), file),
+        None => file_keys(&config?),
+    };
     match keys {
-        Ok(Ok(keys)) => keys,
-        Ok(Err(error)) => {
+        Ok(keys) => keys,
+        Err(error) => {
             globals.note(format_args!("signatures are not checked: {error}"));
             None
         }
-        _ => None,
     }
 }
 
@@ -56,8 +50,9 @@ pub(crate) fn authenticate(
     chain: &Chain,
     flag: UnsignedFlag,
 ) -> anyhow::Result<Vec<Mac>> {
-    let keys = keys(globals, chain.newest().path())?;
-    let macs = chain.authenticate(keys.as_ref(), accepted(flag))?;
+    let config = config_if_any(globals)?;
+    let keys = keys_for_file(config.as_ref(), chain.newest())?;
+    let macs = check_origin(config.as_ref(), chain, keys.as_ref(), accepted(flag))?;
     warn(globals, &macs, keys.is_some());
     Ok(macs)
 }

@@ -53,8 +53,8 @@ pub enum Mac {
     None,
 }
 
-/// What to do with files that are unsigned or signed with an unknown key. This only matters if the
-/// cluster has a secret.
+/// What to do with files that are unsigned or signed with an unknown key. This only matters if we
+/// have keys, or if another user can have written the file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Unsigned {
     /// Reject a file that we can't authenticate.

@@ -1,0 +1,111 @@
+//! Decides whether to believe a snapshot file that the user has named.
+//!
+//! If we have a key, the signature decides. But whoever can replace a file can also delete the key
+//! next to it, so without a key we accept only files that no other user can have written.
+
+use std::os::unix::fs::MetadataExt;
+
+use mcomp_config::{Config, is_scratch_name};
+use mcomp_net::own_user;
+
+use crate::SnapshotError;
+use crate::connect::file_keys;
+use crate::file::{
+    Chain, FileError, FileKeys, Mac, SNAPSHOT_KEY_NAME, SnapshotFile, SnapshotKey, Unsigned,
+};
+
+const ROOT: u32 = 0;
+const WRITABLE_FOR_OTHERS: u32 = 0o022;
+
+/// Returns the keys for authenticating `file`: the [`file_keys`] of the cluster, if there is one,
+/// and the caller's own [`SNAPSHOT_KEY_NAME`] next to a signed file, just as for a resume.
+///
+/// A long-lived cluster that has keys trusts only those. Otherwise, copying a forged backup along
+/// with the forger's key would make that key the operator's own.
+///
+/// # Errors
+///
+/// The same as for [`file_keys`].
+pub fn keys_for_file(
+    config: Option<&Config>,
+    file: &SnapshotFile,
+) -> Result<Option<FileKeys>, SnapshotError> {
+    let Some(config) = config else {
+        return Ok(key_beside(file));
+    };
+    let Some(mut keys) = file_keys(config)? else {
+        return Ok(key_beside(file));
+    };
+    if is_scratch_name(config.name())
+        && let Some(neighbor) = key_beside(file)
+    {
+        keys.extend(neighbor);
+    }
+    Ok(Some(keys))
+}
+
+fn key_beside(file: &SnapshotFile) -> Option<FileKeys> {
+    let is_local = file.ownership().is_some();
+    if !is_local || !file.mac(None).is_signed() {
+        return None;
+    }
+    let key = SnapshotKey::load(&file.path().with_file_name(SNAPSHOT_KEY_NAME)).ok()?;
+    Some(key.file_keys())
+}
+
+/// Like [`Chain::authenticate`], with `keys` from [`keys_for_file`], but also checks who can have
+/// written the files that have no valid signature.
+///
+/// # Errors
+///
+/// Those of [`Chain::authenticate`], and [`FileError::Unauthenticated`] if another user can have
+/// written such a file, unless `unsigned` is [`Unsigned::Accept`].
+pub fn check_origin(
+    config: Option<&Config>,
+    chain: &Chain,
+    keys: Option<&FileKeys>,
+    unsigned: Unsigned,
+) -> Result<Vec<Mac>, FileError> {
+    // This comes first even if we have keys, so that the user learns of the other writer before
+    // deciding to accept the file.
+    for file in chain.files() {
+        let mac = file.mac(keys);
+        if unsigned == Unsigned::Reject
+            && !matches!(mac, Mac::Valid | Mac::Wrong)
+            && let Some(writer) = other_writer(config, file)
+        {
+            return Err(FileError::Unauthenticated {
+                path: file.path().to_owned(),
+                why: format!("{writer}, and no key of yours vouches for it ({mac})"),
+            });
+        }
+    }
+    chain.authenticate(keys, unsigned)
+}
+
+/// Explains why an untrusted user can have written `file`. Returns `None` if none can, and for a
+/// file in an object store, which the user's credentials guard.
+fn other_writer(config: Option<&Config>, file: &SnapshotFile) -> Option<String> {
+    let ownership = file.ownership()?;
+    let owner = ownership.owner;
+    let mode = ownership.mode;
+    if config.is_some_and(|config| is_from_cluster(config, file, owner)) {
+        None
+    } else if owner != own_user() && owner != ROOT {
+        Some(format!("it belongs to user {owner}"))
+    } else if mode & WRITABLE_FOR_OTHERS != 0 {
+        Some(format!("its mode {mode:04o} lets other users change it"))
+    } else {
+        None
+    }
+}
+
+/// Whether `file` is in the cluster's snapshot folder, and has the same `owner` as that folder.
+/// That might be a service account, or `nobody` if NFS squashes root.
+fn is_from_cluster(config: &Config, file: &SnapshotFile, owner: u32) -> bool {
+    let parent = file.path().with_file_name(".");
+    let (Ok(folder), Ok(parent)) = (config.snapshot().dir.metadata(), parent.metadata()) else {
+        return false;
+    };
+    folder.uid() == owner && (folder.dev(), folder.ino()) == (parent.dev(), parent.ino())
+}

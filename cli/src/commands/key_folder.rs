@@ -95,7 +95,9 @@ impl KeyFolder {
         };
         let opened = match KeyFolder::open_with(path, mode, OFlags::NOFOLLOW) {
             Err(_) if path.is_symlink() => {
-                return Err(unsafe_folder("is a link: name its target with --dir"));
+                return Err(unsafe_folder(
+                    "is a link: if you trust its target, name that with --dir",
+                ));
             }
             opened => opened.map_err(failed("open the folder", path))?,
         };
@@ -105,13 +107,14 @@ impl KeyFolder {
             .map_err(failed("open the folder", path))?;
         if metadata.uid() != own_user() {
             return Err(unsafe_folder(&format!(
-                "belongs to user {}: run this command as that user",
+                "belongs to user {}: run this command as that user if they should get the keys",
                 metadata.uid()
             )));
         }
         if metadata.mode() & 0o022 != 0 {
             return Err(unsafe_folder(
-                "can be changed by other users: run `chmod go-w` on it",
+                "can be changed by other users: run `chmod go-w` on it, and remove any files that \
+                 you have not put there",
             ));
         }
         let deadline = Instant::now() + LOCK_TIMEOUT;

@@ -69,6 +69,13 @@ pub(super) fn create_command(dir: &Path) -> String {
     as_root(format_args!("install -d -m 700 -o {user} {dir}"))
 }
 
+/// Returns a shell command that makes a file private. That also hides the only sign that others had
+/// access, so the command carries its condition as a comment.
+pub(super) fn make_private(file: &Path) -> String {
+    let file = shell_quoted(file);
+    format!("chmod 600 {file}  # only if you trust everyone who can have read or written it")
+}
+
 /// Returns a shell command for an existing folder that we couldn't write to because of `error`. If
 /// the folder seems to be in use by another user, we suggest rerunning `mcomp doctor` with `flags`
 /// as that user, rather than changing the folder.

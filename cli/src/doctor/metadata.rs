@@ -23,7 +23,7 @@ use super::environment::Environment;
 use super::findings::{Finding, NO_LOCAL_SERVER};
 use super::folders::{
     Disk, OTHERS_WRITE, check_access, check_writable, create_command, existing_parent,
-    repair_command,
+    make_private, repair_command,
 };
 use crate::output::shell_quoted;
 
@@ -183,12 +183,7 @@ fn permissions(path: &Path) -> Option<Finding> {
     (mode & OTHERS_READ != 0).then(|| {
         let what =
             format!("its mode is {mode:04o}: other users can read lease IDs, and write with them");
-        Finding::warn(
-            METADATA,
-            path.display(),
-            what,
-            format!("chmod 600 {}", shell_quoted(path)),
-        )
+        Finding::warn(METADATA, path.display(), what, make_private(path))
     })
 }
 

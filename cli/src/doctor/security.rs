@@ -13,7 +13,7 @@ use mcomp_wire::Role;
 
 use super::environment::Environment;
 use super::findings::Finding;
-use super::folders::doctor_as;
+use super::folders::{doctor_as, make_private};
 use crate::exposed::{EDIT, PLAINTEXT_RISK, exposed};
 use crate::output::{id_list, shell_quoted};
 use crate::secret_file;
@@ -138,13 +138,11 @@ fn secret_fix(environment: &Environment, path: &Path, error: &SecretError) -> St
         format!("copy the secret of the cluster to {file}")
     };
     match error {
-        SecretError::Exposed { .. } => {
-            format!(
-                "chmod 600 {file}; if other users may have read it, also mcomp secret rotate \
-                 {flags}"
-            )
-        }
-        SecretError::ExposedBundle { .. } => format!("chmod 600 {file}"),
+        SecretError::Exposed { .. } => format!(
+            "chmod 600 {file}; if other users may have read or changed it, also mcomp secret \
+             rotate {flags}, and then retire the old keys"
+        ),
+        SecretError::ExposedBundle { .. } => make_private(path),
         SecretError::Foreign { .. } => not_owned(),
         SecretError::OutdatedExport { .. } => format!(
             "run `mcomp secret export` with the same roles where the whole secret is, and copy \

@@ -14,7 +14,7 @@ use rustix::process::geteuid;
 
 use super::environment::{Environment, Local};
 use super::findings::{Finding, NO_LOCAL_SERVER};
-use super::folders::doctor_as;
+use super::folders::{doctor_as, make_private};
 use crate::output::shell_quoted;
 
 const SEGMENT: &str = "segment";
@@ -177,7 +177,7 @@ fn fix_for(environment: &Environment, listed: &SegmentInfo, error: &ShmError) ->
         ShmError::NotAFile { path } => displace(path),
         // The segment is probably fine, and `mcomp doctor` was just run as the wrong user.
         ShmError::Foreign { owner, .. } => doctor_as(*owner, &environment.flags),
-        ShmError::Exposed { path, .. } => format!("chmod 600 {}", shell_quoted(path)),
+        ShmError::Exposed { path, .. } => make_private(path),
         ShmError::Mismatch { .. } => format!(
             "undo the changes in {}; or delete the memory of this server on this machine: mcomp \
              purge {} {}",

@@ -39,15 +39,18 @@ pub enum UnsafeFile {
     NotAFile,
     /// The file has several hard links, so another user might have linked an unrelated file to this
     /// path.
-    #[error("it has {links} names (hard links): remove the others")]
+    #[error(
+        "it has {links} names (hard links): remove the others if you made them, and otherwise \
+         this one"
+    )]
     Linked {
         /// Number of hard links to the file.
         links: u64,
     },
     /// The file belongs to another user.
     #[error(
-        "it belongs to user {owner}, but this process runs as user {ours}: change the owner of \
-         the file"
+        "it belongs to user {owner}, but this process runs as user {ours}: change its owner \
+         only if you trust that user, who can have read or written it"
     )]
     Foreign {
         /// User ID of the file's owner.
@@ -56,7 +59,10 @@ pub enum UnsafeFile {
         ours: u32,
     },
     /// The file's permissions give other users access.
-    #[error("it has mode {mode:04o}, so other users have access: run `chmod 600`")]
+    #[error(
+        "it has mode {mode:04o}, so other users have access: run `chmod 600` only if you trust \
+         everyone who can have read or written it"
+    )]
     Exposed {
         /// The file's permission bits.
         mode: u32,
@@ -231,8 +237,10 @@ pub fn inherit_access(new: &File, old: &Path) -> io::Result<()> {
         && let Err(error) = fchown(new, Some(owner), Some(group))
         && needs_chown
     {
-        let message =
-            format!("its owner {owner}:{group} cannot be kept: {error}; run this as root");
+        let message = format!(
+            "its owner {owner}:{group} cannot be kept: {error}; run this as root if that user \
+             should get the new contents"
+        );
         return Err(io::Error::new(error.kind(), message));
     }
     inherit_acl(new, old)?;

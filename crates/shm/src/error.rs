@@ -32,8 +32,9 @@ pub enum ShmError {
 
     /// Other users have access to the file, so they could have tampered with the memory.
     #[error(
-        "{path} has mode {mode:04o} instead of 0600, so other users have access: find the cause, \
-         then run `chmod 600 {path}`"
+        "{path} has mode {mode:04o} instead of 0600, so other users have access: run `chmod 600 \
+         {path}` only if you trust them, because they keep that access while they have it open; \
+         otherwise remove it, and restore a snapshot"
     )]
     Exposed {
         /// Path of the segment's file.

@@ -105,8 +105,8 @@ fn open(path: &Path) -> Result<File, FileError> {
     let file = match Dir::open(parent_of(path))?.open_file(name_of(path)?) {
         Ok(file) => file,
         Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
-            let why =
-                "it does not exist: copy it from the folder in which the snapshots were taken";
+            let why = "it does not exist: copy it from the folder in which the snapshots were \
+                       taken, if you trust everyone who has access to it there";
             return Err(unusable(path, why));
         }
         Err(FileError::Bad { .. }) => return Err(unusable(path, UnsafeFile::NotAFile)),
@@ -131,7 +131,11 @@ fn check_private(file: &File, path: &Path) -> Result<(), FileError> {
         return Err(unusable(path, why));
     }
     if mode & 0o077 != 0 {
-        return Err(unusable(path, UnsafeFile::Exposed { mode }));
+        let why = format!(
+            "it has mode {mode:04o}, so other users can have forged the snapshots next to it: run \
+             `chmod 600` on it only if you trust them all, and otherwise start in a new folder"
+        );
+        return Err(unusable(path, why));
     }
     Ok(())
 }
@@ -157,7 +161,8 @@ fn replace(dir: &Dir, path: &Path) -> Result<String, FileError> {
     let warning = match dir.rename_over(name, &backup) {
         Ok(()) => format!(
             "the snapshot key could not be read, so {folder} has a new key: to use an earlier \
-             snapshot, repair the old key, which is now called {backup}"
+             snapshot, repair the old key, which is now called {backup}, unless another user can \
+             have written it"
         ),
         Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => format!(
             "the snapshot folder or its key has disappeared during the job, so {folder} has a new \

@@ -121,8 +121,8 @@ impl Resume {
         match chain.authenticate(Some(&keys), Unsigned::Reject) {
             Err(FileError::Unauthenticated { path, .. }) => {
                 let reason = format!(
-                    "it is not signed with the key {}: put back the key of the job that took it, \
-                     or move the file out of the folder",
+                    "it is not signed with the key {}: put back the original key if your own job \
+                     took it, or move the file out of the folder",
                     key_path.display()
                 );
                 return Err(SnapshotError::CannotResume { path, reason });

@@ -33,7 +33,8 @@ pub enum SecretError {
     /// The file's permissions give other users access to the secret.
     #[error(
         "the secret {path} has mode {mode:04o}, so other users have access: create a new one with \
-         `mcomp secret create`, or run `chmod 600 {path}` if no other user can have read it"
+         `mcomp secret create`, or run `chmod 600 {path}` if no other user can have read or \
+         changed it"
     )]
     Exposed {
         /// Path of the secret file.
@@ -44,7 +45,8 @@ pub enum SecretError {
     /// The secret is stored in a bundle whose permissions give other users access.
     #[error(
         "the bundle {path} has mode {mode:04o}, so other users have access: run `chmod 600 \
-         {path}`, and if another user may have read it, rotate the secret from which it was made"
+         {path}` if no other user can have read or changed it, and otherwise get a new bundle \
+         after rotating and retiring the cluster's keys"
     )]
     ExposedBundle {
         /// Path of the bundle.
@@ -55,7 +57,7 @@ pub enum SecretError {
     /// The file belongs to another user.
     #[error(
         "the secret {path} belongs to user {owner}, but this process runs as user {ours}: run it \
-         as that user, or give it a copy of its own"
+         as that user, or give it a copy of its own if you trust that user"
     )]
     Foreign {
         /// Path of the secret file.

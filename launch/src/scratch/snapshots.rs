@@ -1,9 +1,9 @@
 //! The snapshot folder that the user gave a scratch cluster, and the snapshot it resumes from.
 
 use std::env;
-use std::fs::{self, File, Metadata, TryLockError};
+use std::fs::{DirBuilder, File, Metadata, TryLockError};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread;
@@ -131,7 +131,7 @@ impl Snapshots {
     fn starting_empty(folder: PathBuf) -> Result<Snapshots, Error> {
         // We ignore errors, because the folder only has to exist on the machine that writes the
         // snapshots, which might not be this one.
-        let _ = fs::create_dir_all(&folder);
+        let _ = create_folder(&folder);
         let mut notes = Vec::new();
         if matches!(Resume::find(&folder), Ok(Some(_))) {
             notes.push(format!(
@@ -403,8 +403,10 @@ pub(super) fn prepare_folder(folder: &Path) -> Result<String, Error> {
     Ok(ensure_snapshot_key(&folder.join(SNAPSHOT_KEY_NAME))?)
 }
 
+/// A new folder is private whatever the umask, because anyone who can write to it can delete a
+/// job's results. An existing folder keeps its mode.
 fn create_folder(folder: &Path) -> Result<(), Error> {
-    let created = match fs::create_dir_all(folder) {
+    let created = match DirBuilder::new().recursive(true).mode(0o700).create(folder) {
         Ok(()) => rustix::fs::access(folder, Access::WRITE_OK).map_err(io::Error::from),
         Err(error) if error.kind() == ErrorKind::AlreadyExists => {
             Err(ErrorKind::NotADirectory.into())
@@ -463,7 +465,7 @@ mod tests {
 
         // The holder might be another user if the file isn't private.
         let exposed = std::os::unix::fs::PermissionsExt::from_mode(0o644);
-        fs::set_permissions(folder.path().join(LOCK_NAME), exposed).unwrap();
+        std::fs::set_permissions(folder.path().join(LOCK_NAME), exposed).unwrap();
         assert!(lock(File::try_lock).unwrap().is_none());
     }
 }

@@ -37,7 +37,7 @@ class Writer:
     def __init__(self, name, row, pager):
         if pager is not None:
             os.environ["MCOMP_PAGER"] = pager
-        self.row = np.asarray(mcomp.attach(name), copy=False)[row]
+        self.row = mcomp.attach(name).mapped()[row]
 
     def add(self, value):
         self.row += value
@@ -79,6 +79,8 @@ def ray_cluster(cluster):
         for variable in ["HOME", "TMPDIR", "RAY_TMPDIR"]:
             patch.setenv(variable, folder)
         patch.setenv("PYTHONPATH", str(Path(__file__).parent))
+        # By default, the workers have such a low priority that they starve on a busy machine.
+        patch.setenv("RAY_worker_niceness", "0")
         # Even without statistics, Ray asks the metadata services of clouds where it runs. Nothing
         # listens at this proxy.
         patch.setenv("http_proxy", "http://127.0.0.1:9")
@@ -186,6 +188,17 @@ def test_a_finished_task_runs_again_only_if_its_node_held_the_result(ray_cluster
     assert result(tasks) == [None, bytes(1 << 20)]
     assert runs[:].tolist() == [1, 2]
     ray_cluster.remove_node(replacement)
+
+
+def test_a_task_finds_the_scratch_cluster_of_its_job():
+    @ray.remote(max_retries=0, max_calls=1)
+    def fill():
+        mcomp.attach("grid")[0] = 7
+
+    with mcomp.scratch(1, "4MiB", on="ray"):
+        grid = mcomp.create("grid", 2)
+        result(fill.remote())
+        assert grid[0] == 7
 
 
 def test_only_a_task_without_a_key_warns(name):

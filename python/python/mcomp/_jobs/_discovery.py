@@ -107,7 +107,9 @@ class JobCluster:
     def _join(self, directory: str) -> None:
         ray = import_ray()
         try:
-            entry: Entry = ray.get(ray.get_actor(directory).entry.remote(), timeout=TIMEOUT)
+            # In Ray 2.46, a method only has a weak reference to its actor, so we must hold one.
+            actor = ray.get_actor(directory)
+            entry: Entry = ray.get(actor.entry.remote(), timeout=TIMEOUT)
         except (ValueError, ray.exceptions.ActorDiedError):
             # The owner has just closed the cluster.
             return

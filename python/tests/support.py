@@ -20,6 +20,11 @@ TIMEOUT = 60
 MACHINES = pytest.mark.parametrize("machine", [{}, {"MCOMP_PAGER": "a"}], ids=["in place", "pager"])
 
 
+def has_version(module, *oldest):
+    """Returns whether a library is at least as new as this, as in `has_version(np, 2, 1)`."""
+    return tuple(map(int, module.__version__.split(".")[: len(oldest)])) >= oldest
+
+
 def run(*command, **options):
     """Runs a program that must succeed, and returns its output."""
     ended = subprocess.run(command, capture_output=True, text=True, check=False, **options)

@@ -16,8 +16,9 @@ import pandas as pd
 import pytest
 from dask.base import tokenize
 from distributed import Client, Event, Worker, get_worker
+from mcomp import _tasks
 from mcomp._storage._storage import Storage
-from support import TIMEOUT, wait_until
+from support import TIMEOUT, has_version, wait_until
 
 DATA = np.arange(300 * 50).reshape(300, 50)
 IN_PROCESS = {"processes": False, "protocol": "tcp://", "dashboard_address": None}
@@ -90,6 +91,19 @@ def test_equal_tasks_that_share_one_token_need_pure_false(client, name, pure, ru
     assert hits[:].tolist() == [runs] * 6
 
 
+def test_an_equal_store_writes_again_or_warns(client, array, recwarn):
+    _tasks._warn_of_old_store.cache_clear()
+    held = []
+    for value in (1, 2, 1):
+        store = da.store(da.full(DATA.shape, value), array, lock=False, compute=False)
+        held.append(store.persist())
+        held[-1].compute()
+    if has_version(dask, 2025, 4):
+        assert (array[...] == 1).all()
+    else:
+        wait_until(lambda: any("install Dask 2025.4" in str(each.message) for each in recwarn))
+
+
 def test_collections_see_writes_despite_cached_results(client, array):
     frame = dd.from_pandas(pd.DataFrame({"row": range(6)}), npartitions=2)
 
@@ -98,10 +112,7 @@ def test_collections_see_writes_despite_cached_results(client, array):
 
     held = []
     for value in (1, 2, 1):
-        held.append(
-            da.store(da.full(DATA.shape, value), array, lock=False, compute=False).persist()
-        )
-        held[-1].compute()
+        array[...] = da.full(DATA.shape, value)
         held.append(da.from_array(array, 100).persist())
         assert (held[-1] == value).all().compute()
         for lazy in (
@@ -164,7 +175,9 @@ def test_a_slice_reads_only_that_slice(client, array, name, scheduler, monkeypat
             for index in np.s_[5, :3], np.s_[90:210:7, 4], np.s_[7, 7]:
                 sizes.clear()
                 assert np.array_equal(source.to_dask((100, -1))[index].compute(), DATA[index])
-                assert sum(sizes) == DATA[index].size
+                # The Dask of December 2024 doesn't merge slices, and so reads whole chunks.
+                if has_version(dask, 2025):
+                    assert sum(sizes) == DATA[index].size
 
 
 @pytest.mark.parametrize("scheduler", [None, "threads"])

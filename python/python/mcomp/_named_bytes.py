@@ -24,6 +24,7 @@ from typing import Any, TypeVar
 from mcomp import _core, _display, _mapping_registry, _tasks
 from mcomp._client import reports_change
 from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, WaitError, make
+from mcomp._libraries import dask_internals
 from mcomp._places import handle_of, poll
 
 _T = TypeVar("_T")
@@ -190,12 +191,6 @@ def load(
     return read_version(core, name, read, is_contended=is_contended)
 
 
-def _occupies_dask_thread() -> bool:
-    """Return whether we run in the thread pool of a Dask worker, and haven't seceded from it."""
-    state = getattr(sys.modules.get("distributed.threadpoolexecutor"), "thread_state", None)
-    return getattr(state, "proceed", False)
-
-
 class Drafts:
     """Unnamed allocations that we fill, and then publish under their names in one atomic step.
 
@@ -231,7 +226,7 @@ class Drafts:
         """
         if self._replace or self._lock is not None:
             return
-        may_wait = not _occupies_dask_thread()
+        may_wait = not dask_internals.occupies_worker_thread()
         while True:
             try:
                 self._lock = self.core.lock_creation(name, size, may_wait)

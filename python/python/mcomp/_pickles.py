@@ -23,10 +23,11 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, NamedTuple
 
-from mcomp import _core
+from mcomp import _core, _tasks
 from mcomp._client import Client, open_core
 from mcomp._default_client import default_client
 from mcomp._errors import Error, NotFoundError, make, warn
+from mcomp._libraries import dask_internals
 
 Identity = tuple[str, ...]
 """How a pickle refers to a cluster: by its name, its `Cluster.config`, and optional addresses.
@@ -139,14 +140,13 @@ def token_nonce() -> tuple[bytes, ...]:
 
     Dask tokenizes a closure or a user's object by hashing its pickle, without calling the
     `__dask_tokenize__` of a handle inside. It pickles twice and expects equal bytes, so the nonce
-    must only change between calls of `tokenize`. Each such call holds `tokenize_lock`, and creates
-    its own `_SEEN`.
+    must only change between calls of `tokenize`.
     """
     global _tokenize_call
-    module = sys.modules.get("dask.tokenize")
-    call = getattr(module, "_SEEN", None)
-    lock = getattr(module, "tokenize_lock", None)
-    if call is None or lock is None or not lock._is_owned():
+    if dask_internals.might_tokenize_unnoticed():
+        _tasks.warn_of_old_dask()
+    call = dask_internals.tokenize_call()
+    if call is None:
         return ()
     if _tokenize_call[0] is not call:
         _tokenize_call = call, new_token()

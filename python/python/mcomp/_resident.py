@@ -7,7 +7,7 @@ and keeps the total size of those pages below the returned value.
 
 from __future__ import annotations
 
-import sys
+from mcomp._libraries import dask_internals
 
 # The fraction of a Dask worker's memory limit that resident pages of local servers may occupy. Dask
 # spills to disk at 60 % of the limit and pauses the worker at 80 %, so we stay well below that gap.
@@ -20,14 +20,11 @@ def limit() -> int | None:
 
     Returns None if we can't tell right now, in which case the caller keeps the previous limit.
     """
-    module = sys.modules.get("distributed.worker")
-    if module is None:
-        return _UNLIMITED
     try:
         # We list all Dask workers in this process, because `distributed.get_worker()` only works in
         # a task's own thread, not in the threads that a task starts.
-        limits = [worker.memory_manager.memory_limit for worker in module.Worker._instances]
+        limits = [worker.memory_manager.memory_limit for worker in dask_internals.workers()]
     except (AttributeError, RuntimeError):
-        # Another thread is still importing `distributed.worker` or creating a Dask worker.
+        # Another thread is still creating a Dask worker.
         return None
     return min((int(size * _SHARE) for size in limits if size), default=_UNLIMITED)

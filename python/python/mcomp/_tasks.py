@@ -2,27 +2,47 @@
 
 from __future__ import annotations
 
+import functools
 import sys
-import threading
 from collections.abc import Callable
 from typing import Any
 
 from mcomp import _errors
+from mcomp._libraries import dask_internals
 
 
 def scheduler() -> str | None:
     """Return "Dask" or "Ray" if that system might run the calling task again."""
-    if _dask_task() is not None:
+    if dask_internals.current_task() is not None:
         return "Dask"
     return "Ray" if _is_in_ray_task() else None
 
 
 def warn(warning: Warning) -> None:
     """Issue a warning. A Dask task also sends it to the client, where the user is looking."""
-    if _dask_task() is None:
+    if dask_internals.current_task() is None:
         _errors.warn(warning)
     else:
         sys.modules["distributed"].warn(str(warning), type(warning))
+
+
+@functools.cache
+def warn_of_old_dask() -> None:
+    """Warn, once per process, that our safeguards don't work with the installed Dask."""
+    consequence = (
+        "mcomp cannot keep it from repeating the writes of finished tasks, or from merging equal "
+        "tasks that use a shared array"
+    )
+    warn(_errors.RerunWarning(dask_internals.too_old_message(consequence)))
+
+
+@functools.cache
+def _warn_of_old_store() -> None:
+    message = (
+        f"Dask {sys.modules['dask'].__version__} skips a dask.array.store while it still has the "
+        "tasks of an equal one: assign with a[...] = lazy, or install Dask 2025.4.0 or newer"
+    )
+    warn(RuntimeWarning(message))
 
 
 def note_write(name: str, *, may_repeat: bool = False) -> None:
@@ -31,13 +51,20 @@ def note_write(name: str, *, may_repeat: bool = False) -> None:
     `may_repeat` means that the write is no reason to warn about a rerun: its key has made it
     unnecessary, the user has passed ``once=False``, or nobody can see it yet.
     """
-    if "distributed.worker" not in sys.modules:
+    if "distributed" not in sys.modules:
         return
-    task = _dask_task()
-    for worker in _dask_workers() if task is None else [task.execution_state["worker"]]:
+    task = dask_internals.current_task()
+    writers = [(worker, None) for worker in _dask_workers()] if task is None else [task]
+    # The write might have happened already, so it is too late to refuse it.
+    if writers and dask_internals.is_too_old():
+        warn_of_old_dask()
+        return
+    for worker, key in writers:
         from mcomp._jobs import _dask_reruns
 
-        _dask_reruns.note_write(worker, None if task is None else task.key, name, may_repeat)
+        _dask_reruns.note_write(worker, key, name, may_repeat)
+        if dask_internals.is_store_without_token(key):
+            _warn_of_old_store()
 
 
 def note_mapping(might_store: Callable[[], bool]) -> None:
@@ -46,6 +73,8 @@ def note_mapping(might_store: Callable[[], bool]) -> None:
     We can't see the stores to a mapping, nor which task a view is unpickled for.
     """
     note_write("", may_repeat=True)
+    if dask_internals.is_too_old():
+        return
     for worker in _dask_workers():
         from mcomp._jobs import _dask_reruns
 
@@ -54,22 +83,7 @@ def note_mapping(might_store: Callable[[], bool]) -> None:
 
 def _dask_workers() -> list[Any]:
     """Return the workers that are running in this process."""
-    kind = getattr(sys.modules.get("distributed.worker"), "Worker", None)
-    if kind is None or not kind._instances:
-        return []
-    return [worker for worker in list(kind._instances) if worker.status.name != "closed"]
-
-
-def _dask_task() -> Any:
-    """Return Dask's thread-local state if we are in a task. It doesn't rerun actors."""
-    module = sys.modules.get("distributed.worker")
-    if module is None:
-        return None
-    state = getattr(module, "thread_state", None)
-    if not hasattr(state, "key") or getattr(state, "actor", False):
-        return None
-    # The child of a task's fork inherits that state in its main thread, but has no worker.
-    return None if threading.current_thread() is threading.main_thread() else state
+    return [worker for worker in dask_internals.workers() if worker.status.name != "closed"]
 
 
 def _is_in_ray_task() -> bool:

@@ -9,13 +9,14 @@ them from another machine. So we remember the array that the latest list was mad
 from __future__ import annotations
 
 import operator
-import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
+
+from mcomp._libraries import torch_internals
 
 _latest: tuple[NDArray[Any], tuple[NDArray[Any], ...]] | None = None
 """The latest batch and its rows, until it is collated.
@@ -28,8 +29,7 @@ def rows_of(batch: NDArray[Any]) -> list[NDArray[Any]]:
     """Return ``list(batch)``, and prepare PyTorch for collating it if PyTorch is loaded."""
     global _latest
     rows = list(batch)
-    module = sys.modules.get("torch.utils.data._utils.collate")
-    functions = getattr(module, "default_collate_fn_map", {})
+    functions = torch_internals.collate_functions()
     if batch.ndim > 1 and np.ndarray in functions:
         if not isinstance(functions[np.ndarray], _Collate):
             functions[np.ndarray] = _Collate(functions[np.ndarray])

@@ -15,7 +15,6 @@ import functools
 import math
 import sys
 import time
-import traceback
 from collections import deque
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, SupportsIndex
@@ -25,6 +24,7 @@ from numpy.typing import NDArray
 
 from mcomp import _core, _pickles
 from mcomp._errors import Error, make
+from mcomp._libraries import dask_internals
 
 if TYPE_CHECKING:
     from mcomp._array._shared_array import Array
@@ -293,7 +293,11 @@ def to_dlpack(source: Array, dtype: np.dtype[Any], copy: bool | None, **options:
 def _map_again(*fields: Any) -> MappedArray | UnmappedView:
     """Load a pickled view. Stored pickles refer to this function by module and name."""
     place = _Place(*fields)
-    if _is_dask_scheduler() or time.monotonic() < _outage_ends.get(place.cluster, 0):
+    # Dask's scheduler usually just pickles the array again, and waiting for an unreachable cluster
+    # would block its event loop. If its process also has a Dask client or worker, we do map the
+    # array, because the scheduler might hand them the object directly.
+    is_scheduler = dask_internals.is_standalone_scheduler()
+    if is_scheduler or time.monotonic() < _outage_ends.get(place.cluster, 0):
         return UnmappedView(place)
     try:
         return place.map()
@@ -301,21 +305,6 @@ def _map_again(*fields: Any) -> MappedArray | UnmappedView:
         # An exception during unpickling could bring down a Dask or Ray worker. We defer every error
         # until the view is first used, so that it only fails the task that needs the view.
         return UnmappedView(place)
-
-
-def _is_dask_scheduler() -> bool:
-    """Return whether the code unpickling a mapped array is a Dask scheduler in its own process.
-
-    Such a scheduler usually just pickles the array again, so we don't map it there: waiting for an
-    unreachable cluster would block the scheduler's event loop. If the process also contains a Dask
-    client or worker, we return False, because the scheduler might hand them the object directly.
-    """
-    distributed = sys.modules.get("distributed")
-    for kind in ("Client", "Worker"):
-        if getattr(getattr(distributed, kind, None), "_instances", True):
-            return False
-    callers = (frame.f_globals.get("__name__") for frame, _ in traceback.walk_stack(None))
-    return "distributed.scheduler" in callers
 
 
 def _place(array: MappedArray) -> _Place | None:

@@ -25,7 +25,7 @@ def exports_arrow(value: Any) -> bool:
     kind = type(value)
     if not (hasattr(kind, "__arrow_c_array__") or hasattr(kind, "__arrow_c_stream__")):
         return False
-    return not is_instance(value, "pandas.core.generic", "NDFrame")
+    return not (is_instance(value, "pandas", "DataFrame") or is_instance(value, "pandas", "Series"))
 
 
 def from_arrow(value: Any) -> Any:

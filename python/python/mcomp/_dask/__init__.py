@@ -27,13 +27,15 @@ import cloudpickle
 import dask.array
 import numpy as np
 from dask.array.core import getter, normalize_chunks, slices_from_chunks
-from dask.task_spec import DataNode, Task
 from numpy.typing import NDArray
 
 from mcomp import _pickles
+from mcomp._libraries import dask_internals
 from mcomp._named_bytes import is_instance
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage, check_dims
+
+task_spec = dask_internals.import_task_spec()
 
 _MAX_SEED_CHUNKS = 100_000
 
@@ -67,7 +69,7 @@ def to_dask(array: Storage, chunks: Any, copy: bool) -> dask.array.Array:
         hosts = hosts_of_shards[shard] if hosts_of_shards else frozenset()
         source = ChunkSource(pickled, nbytes, hosts, copy)
         # Dask merges a later slice into the read only if the task calls its own `getter`.
-        tasks[key] = Task(key, getter, DataNode(None, source), index)
+        tasks[key] = task_spec.Task(key, getter, task_spec.DataNode(None, source), index)
     return dask.array.Array(tasks, name, lengths, array.dtype)  # type: ignore[no-untyped-call]
 
 

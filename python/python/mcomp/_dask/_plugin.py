@@ -8,9 +8,12 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from dask.task_spec import DataNode, Task
 from distributed import Scheduler, SchedulerPlugin
 from distributed.core import Status
+
+from mcomp._libraries import dask_internals
+
+task_spec = dask_internals.import_task_spec()
 
 
 class ChunkPlacement(SchedulerPlugin):
@@ -65,12 +68,11 @@ class ChunkPlacement(SchedulerPlugin):
 
         The search is recursive, because Dask might have fused several tasks into one.
         """
-        if isinstance(node, DataNode):
+        if isinstance(node, task_spec.DataNode):
             return node.value if isinstance(node.value, self._source_type) else None
-        if not isinstance(node, Task):
+        if not isinstance(node, task_spec.Task):
             return None
-        parts = node.args[0].values() if node.has_subgraph() else node.args
-        for part in parts:
+        for part in dask_internals.parts_of(node):
             source = self._find_source(part)
             if source is not None:
                 return source

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from mcomp._errors import make
+from mcomp._libraries import torch_internals
 
 _SIZE_VARIABLES = (
     "WORLD_SIZE",
@@ -116,7 +117,7 @@ class _TorchGroup(Group):
                 "this process has no process group: call torch.distributed.init_process_group() "
                 "first",
             )
-        self._store = distributed.distributed_c10d._get_default_store()
+        self._store = torch_internals.default_store()
         innermost = self._store
         while isinstance(innermost, distributed.PrefixStore):
             innermost = innermost.underlying_store

@@ -21,12 +21,14 @@ from concurrent import futures
 from dataclasses import dataclass
 from typing import Any
 
-from dask.task_spec import DataNode
 from distributed import Scheduler, SchedulerPlugin, Worker, WorkerPlugin
 from distributed.core import Status
 from distributed.scheduler import TaskState
 
 from mcomp._errors import RerunWarning
+from mcomp._libraries import dask_internals
+
+task_spec = dask_internals.import_task_spec()
 
 _WRITES = "mcomp.writes"
 """The key in a task's metadata. Its value says what harm a rerun has done, or is empty."""
@@ -140,7 +142,7 @@ class FinishedWrites(SchedulerPlugin):
         elif finish == "waiting" and key in self._finished:
             # If the program itself submits or retries the task, it wants the writes again. It might
             # not expect that of a retried task's ancestors, though, so those still cause a warning.
-            is_retry = stimulus_id.startswith("stimulus-retry")
+            is_retry = stimulus_id.startswith(dask_internals.RETRY_STIMULUS)
             if stimulus_id == self._latest_submission or (is_retry and task.who_wants):
                 task.run_spec = self._finished.pop(key)
             elif is_retry:
@@ -159,4 +161,4 @@ class FinishedWrites(SchedulerPlugin):
             )
         self._finished.setdefault(task.key, task.run_spec)
         if task.type == "NoneType":
-            task.run_spec = DataNode(task.key, None)
+            task.run_spec = task_spec.DataNode(task.key, None)

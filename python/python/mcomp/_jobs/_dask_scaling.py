@@ -23,6 +23,7 @@ from distributed.comm.addressing import get_address_host
 from distributed.core import Status, rpc
 
 from mcomp._jobs._controller import log
+from mcomp._libraries import dask_internals
 
 _OWNER_TIMEOUT = 600
 """Seconds without a heartbeat from the cluster's owner, after which a worker retires unsaved."""
@@ -184,7 +185,7 @@ class _ServerProtection(SchedulerPlugin):  # type: ignore[misc, unused-ignore]
     ) -> None:
         # A worker that retires itself waits later, while it closes. If we delayed it here, its next
         # heartbeat would close its nanny too, and defeat `--lifetime-restart`.
-        if not stimulus_id.startswith("worker-close-gracefully"):
+        if not stimulus_id.startswith(dask_internals.SELF_RETIREMENT_STIMULUS):
             await self._await_snapshot(worker)
 
     def add_worker(self, scheduler: Any, worker: str) -> None:

@@ -44,6 +44,7 @@ from typing import Any
 
 from mcomp import _pickles
 from mcomp._errors import Error, make
+from mcomp._libraries import xarray_internals
 from mcomp._named_bytes import OBJECT, is_instance
 from mcomp._objects import _tables, _tensors
 from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError, aligned
@@ -302,9 +303,9 @@ def _check_holds_its_data(value: Any) -> None:
     if kind.__module__.partition(".")[0] not in ("dask", "h5py", "netCDF4", "xarray", "zarr"):
         return
     if is_instance(value, "xarray", "Dataset"):
-        is_lazy = not all(variable._in_memory for variable in value.variables.values())
+        is_lazy = not all(map(xarray_internals.is_in_memory, value.variables.values()))
     elif is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable"):
-        is_lazy = not value._in_memory
+        is_lazy = not xarray_internals.is_in_memory(value)
     else:
         is_lazy = any(is_instance(value, package, name) for package, name in _LAZY_TYPES)
     if is_lazy:

@@ -15,7 +15,6 @@ from __future__ import annotations
 import itertools
 import math
 import os
-import re
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, replace
@@ -26,16 +25,18 @@ import dask.array
 import numpy as np
 from dask.base import compute, persist
 from dask.highlevelgraph import HighLevelGraph
-from dask.task_spec import Alias, List, Task, TaskRef
 
 from mcomp import _keys, _tasks
 from mcomp._casts import _masks_and_units
 from mcomp._errors import Error, NotFoundError, make
+from mcomp._libraries import dask_internals
 from mcomp._storage import _index, _transfer
 from mcomp._storage._view import View
 from mcomp._write import _fence, _sources
 from mcomp._write._sources import Source, source_of
 from mcomp._write._write import Copy, Write
+
+task_spec = dask_internals.import_task_spec()
 
 Lengths = tuple[Any, ...]
 """The lengths of the chunks along one axis. As in Dask, an unknown length is NaN."""
@@ -45,9 +46,6 @@ _CHECKED_CHUNKS = 4
 
 _MAX_PAUSES = 3
 """How often a call starts again after its fencing token has expired."""
-
-_UNORDERED_SHUFFLE = re.compile("zpartd|shuffle-transfer|hash-join-transfer")
-"""Finds the tasks of those DataFrame shuffles that leave rows in the order of their arrival."""
 
 
 @dataclass
@@ -178,10 +176,12 @@ def needed_part(plan: Plan, place: int) -> Any:
     for position in np.ndindex(data.numblocks):
         key = name, *position
         if position in needed:
-            layer[key] = Alias(key, (data.name, *position))
+            layer[key] = task_spec.Alias(key, (data.name, *position))
         else:
             lengths = [of_axis[at] for of_axis, at in zip(data.chunks, position, strict=True)]
-            layer[key] = Task(key, np.zeros, np.nan_to_num(lengths).astype(int), data.dtype)
+            layer[key] = task_spec.Task(
+                key, np.zeros, np.nan_to_num(lengths).astype(int), data.dtype
+            )
     return _collection(name, layer, [data], data.chunks, data.dtype)
 
 
@@ -226,7 +226,8 @@ def _must_finish(write: Write) -> bool:
 def _run_on_workers(plans: Sequence[Plan], also: Sequence[Any], token: bytes) -> list[Any]:
     chunks = _graph(plans, lambda task: partial(task, token))
     name = f"finish-{chunks.name}"
-    last = Task((name,), _finish, List(*map(TaskRef, chunks.__dask_keys__())))
+    results = task_spec.List(*map(task_spec.TaskRef, chunks.__dask_keys__()))
+    last = task_spec.Task((name,), _finish, results)
     return _compute(_collection(name, {(name,): last}, [chunks], ()), *also)[1:]
 
 
@@ -251,19 +252,19 @@ def _graph(plans: Sequence[Plan], function_for: Callable[[_ChunkTask], Any]) -> 
     """Return a Dask array with one chunk for each task: the result of a call with its operands."""
     # The name is random, because Dask would run two equal calls only once.
     name = f"write-{os.urandom(16).hex()}"
-    layer: dict[Any, Task] = {}
+    layer: dict[Any, Any] = {}
     for _, operands, tasks in plans:
         for task in tasks:
             key = name, len(layer)
             pairs = zip(operands, task.blocks, strict=True)
-            arguments = [TaskRef((data.name, *block.position)) for data, block in pairs]
-            layer[key] = Task(key, function_for(task), *arguments)
+            arguments = [task_spec.TaskRef((data.name, *block.position)) for data, block in pairs]
+            layer[key] = task_spec.Task(key, function_for(task), *arguments)
     inputs = [operand for plan in plans for operand in plan.operands]
     return _collection(name, layer, inputs, ((1,) * len(layer),))
 
 
 def _collection(
-    name: str, layer: dict[Any, Task], inputs: list[Any], chunks: Any, dtype: Any = object
+    name: str, layer: dict[Any, Any], inputs: list[Any], chunks: Any, dtype: Any = object
 ) -> Any:
     """Wrap tasks as an array, which Dask optimizes together with other arrays."""
     graph = HighLevelGraph.from_collections(name, layer, inputs)
@@ -374,13 +375,15 @@ def _check_row_order(operands: list[Any], has_key: bool) -> None:
     """
     shuffles = set()
     for lazy in filter(_sources.is_lazy, operands):
-        shuffles.add(frozenset(key for key in lazy.dask if _UNORDERED_SHUFFLE.search(str(key))))
+        keys = [key for key in lazy.dask if dask_internals.UNORDERED_SHUFFLE.search(str(key))]
+        shuffles.add(frozenset(keys))
     if len(shuffles - {frozenset()}) > 1:
         raise ValueError(
             "the arguments come from separate shuffles of a DataFrame, so their rows can be in "
             "different orders: pass fields of one df.to_records(), or persist() the DataFrame first"
         )
-    if has_key and any("zpartd" in str(key) for keys in shuffles for key in keys):
+    is_on_disk = any(dask_internals.DISK_SHUFFLE in str(key) for keys in shuffles for key in keys)
+    if has_key and is_on_disk:
         raise ValueError(
             "Dask's shuffle on disk orders the rows differently each time, so a call with a key "
             "could not be repeated: pass shuffle_method='tasks', or use a distributed Client"

@@ -24,6 +24,7 @@ from numpy.typing import NDArray
 
 from mcomp._casts import _lossless, _masks_and_units
 from mcomp._errors import make
+from mcomp._libraries import dask_internals, h5py_internals, xarray_internals
 from mcomp._named_bytes import is_instance
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage, Stored
@@ -34,7 +35,6 @@ _MAX_CHUNKS = 1024
 
 _TYPES = (
     ("h5py", "Dataset"),
-    ("h5py._hl.dataset", "AbstractView"),
     ("zarr", "Array"),
     ("netCDF4", "Variable"),
     ("dask.array", "Array"),
@@ -93,9 +93,7 @@ class Source:
         """The array that we read in the end, behind our own wrappers and those of xarray."""
         data = self.data.source.base if isinstance(self.data, _Arranged) else self.data
         if is_instance(data, "xarray", "Variable"):
-            data = data._data
-            while hasattr(data, "array"):
-                data = data.array
+            return xarray_internals.innermost_data(data)
         return data
 
     def arranged(self, axes: Sequence[int | None]) -> Source:
@@ -255,7 +253,9 @@ def is_source(value: Any) -> bool:
     # Every assignment passes through here, so the usual values skip the search.
     if isinstance(value, (np.ndarray, np.generic, int, float, list)):
         return False
-    return isinstance(value, (Source, Stored)) or any(is_instance(value, *kind) for kind in _TYPES)
+    if isinstance(value, (Source, Stored)) or h5py_internals.is_view(value):
+        return True
+    return any(is_instance(value, *kind) for kind in _TYPES)
 
 
 def is_xarray(value: Any) -> bool:
@@ -293,15 +293,17 @@ def source_of(value: Any, to_ndarray: Callable[[Any], NDArray[Any]] = np.asanyar
         return _of_netcdf(value)
     if is_instance(value, "h5py", "Dataset"):
         return _of_hdf5(value, value)
-    if is_instance(value, "h5py._hl.dataset", "AbstractView"):
-        return _of_hdf5(value._dset, value)
+    if h5py_internals.is_view(value):
+        view = h5py_internals.View(value)
+        return _of_hdf5(view.dataset, view)
     if is_instance(value, "zarr", "Array"):
         # Format 2 of zarr has no dimension names, so xarray keeps them in an attribute.
         names = getattr(getattr(value, "metadata", None), "dimension_names", None)
         dims = _complete_dims(names or value.attrs.get("_ARRAY_DIMENSIONS"), value.shape)
         return Source(value, value.dtype, value.shape, value.chunks, dims=dims)
-    _masks_and_units.refuse_units(value._meta)
-    checked = value.map_blocks(_check_dtype, value.dtype, dtype=value.dtype, meta=value._meta)
+    meta = dask_internals.meta_of(value)
+    _masks_and_units.refuse_units(meta)
+    checked = value.map_blocks(_check_dtype, value.dtype, dtype=value.dtype, meta=meta)
     shape = tuple(length if math.isnan(length) else int(length) for length in value.shape)
     return Source(checked, value.dtype, shape)
 
@@ -326,8 +328,8 @@ def units_of(value: Any) -> str | None:
     """Return the "units" attribute of a value that `is_source` accepts."""
     if is_instance(value, "netCDF4", "Variable"):
         return units_in({"units": getattr(value, "units", None)})
-    if is_instance(value, "h5py._hl.dataset", "AbstractView"):
-        value = value._dset
+    if h5py_internals.is_view(value):
+        value = h5py_internals.View(value).dataset
     return units_in(getattr(value, "attrs", None) or {})
 
 
@@ -390,9 +392,8 @@ def _of_netcdf(variable: Any) -> Source:
 
 
 def _of_xarray(variable: Any) -> Source:
-    _masks_and_units.refuse_units(variable._data)
-    # xarray has no public way to ask whether `data` would read a whole file.
-    if variable.chunks is None and not variable._in_memory:
+    _masks_and_units.refuse_units(xarray_internals.wrapped_data(variable))
+    if variable.chunks is None and not xarray_internals.is_in_memory(variable):
         source = Source(variable, variable.dtype, variable.shape)
         preferred = variable.encoding.get("preferred_chunks")
         if preferred and all(isinstance(length, int) for length in preferred.values()):

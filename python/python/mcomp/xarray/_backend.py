@@ -19,6 +19,7 @@ from xarray.core import indexing
 
 from mcomp import _named_bytes, _pickles
 from mcomp._cluster import Cluster, default_cluster
+from mcomp._libraries import xarray_internals
 from mcomp._snapshots import Snapshot
 from mcomp._storage._storage import Storage, check_dims
 from mcomp._storage._variable import Form, Objects
@@ -52,6 +53,7 @@ class Backend(BackendEntrypoint):
                 "as it was put: pass decoding options when you open the original file, or to "
                 "xarray.decode_cf()"
             )
+        xarray_internals.allow_names_without_files()
         opened = _Opened(cluster, os.fspath(filename_or_obj))
         variables = {}
         for key, own in opened.stored.variables.items():
@@ -160,7 +162,8 @@ class _ChangingVariable(xr.Variable):
 
     def __reduce__(self) -> tuple[Any, ...]:
         # A dataset that has been loaded must be readable without mcomp.
-        return xr.Variable, (self.dims, self._data, self.attrs, self.encoding, True)
+        data = xarray_internals.wrapped_data(self)
+        return xr.Variable, (self.dims, data, self.attrs, self.encoding, True)
 
 
 @dataclass(eq=False)

@@ -25,7 +25,7 @@ import pytest
 from mcomp import _named_bytes
 from mcomp._objects import _codec
 from mcomp.shared_memory import SharedMemory
-from support import memory_below, program, run
+from support import has_version, memory_below, program, run
 
 ODD_NAN = struct.unpack(">d", bytes.fromhex("fff8000000000123"))[0]
 SCALARS = [
@@ -319,6 +319,12 @@ def test_each_dtype_returns_as_a_column_a_series_and_an_axis():
             assert_same_frame(_codec.decode(b"".join(_codec.encode(value, False)), False), value)
 
 
+def test_the_default_strings_of_pandas_3_keep_their_dtype(name):
+    dtype = "str" if has_version(pd, 3) else "string[pyarrow_numpy]"
+    strings = pd.Series(["a", None], dtype=dtype)
+    assert_same_frame(returned(name, strings), strings)
+
+
 def test_ordinary_data_frames_return_exactly(name):
     text = "name,age,day,member\nAda,36,2020-01-01,True\nBob,,2020-01-03,\nAda,7,2020-01-04,False\n"
 
@@ -551,7 +557,8 @@ def test_a_forged_tree_is_rejected():
 
 
 def test_a_forged_table_is_rejected():
-    frame = pd.DataFrame({"s": ["abc", "de"], "t": pd.interval_range(0, 2)})
+    strings = pd.array(["abc", "de"], "string[pyarrow]")
+    frame = pd.DataFrame({"s": strings, "t": pd.interval_range(0, 2)})
     stored = b"".join(_codec.encode(frame, False))
     offsets = struct.pack("<3q", 0, 3, 5), struct.pack("<3q", 0, 1 << 30, 5)
     for old, new in offsets, (b'"interval[int64, right]"', b'"interval[M8[s/0]]"     '):

@@ -199,7 +199,8 @@ def _split_column(values: Any) -> list[Any]:
     if isinstance(dtype, pd.ArrowDtype):
         return ["arrow", table]
     if isinstance(dtype, pd.StringDtype):
-        return ["string", dtype.storage, dtype.na_value is not pd.NA, table]
+        storage = "pyarrow" if dtype.storage == "pyarrow_numpy" else dtype.storage
+        return ["string", storage, dtype.na_value is not pd.NA, table]
     return ["extension", str(dtype), table]
 
 
@@ -231,6 +232,10 @@ def _split_boxed(cells: Any) -> list[Any]:
     times = pd.Series(cells, dtype=object).infer_objects()
     if times.dtype.kind not in "mM" and not isinstance(times.dtype, pd.PeriodDtype):
         raise TypeError("the cells are not times of one dtype")
+    if times.dtype.kind in "mM" and times.notna().any():
+        # pandas 2 infers nanoseconds, whatever unit the cells have.
+        first = cells[times.first_valid_index()]
+        times = times.dt.as_unit(getattr(first, "unit", times.dt.unit))
     return ["boxed", _split_column(_values_of(times))]
 
 
@@ -241,7 +246,7 @@ def _join_column(part: Any) -> Any:
         case ["arrow", table]:
             return pd.arrays.ArrowExtensionArray(_typed_column(table))
         case ["string", storage, uses_nan, table]:
-            dtype = pd.StringDtype(storage, math.nan) if uses_nan else pd.StringDtype(storage)
+            dtype = _string_dtype_with_nan(storage) if uses_nan else pd.StringDtype(storage)
             return dtype.__from_arrow__(table.column(0))
         case ["extension", str(name), table] if not _DIVIDED_UNIT.search(name):
             dtype = pd.api.types.pandas_dtype(name)
@@ -262,6 +267,14 @@ def _join_column(part: Any) -> Any:
         case ["list", list(cells)]:
             return np.fromiter(cells, object)
     raise ValueError(f"invalid column {part!r:.80}")
+
+
+def _string_dtype_with_nan(storage: str) -> Any:
+    """Return the dtype that pandas 3 calls "str", and pandas 2.2 "string[pyarrow_numpy]"."""
+    try:
+        return pd.StringDtype(storage, math.nan)
+    except TypeError:
+        return pd.StringDtype("pyarrow_numpy")
 
 
 def _typed_column(table: Any) -> Any:

@@ -32,3 +32,6 @@ class TestStore(StoreTests[Store, cpu.Buffer]):
 
     def test_store_supports_listing(self, store):
         assert store.supports_listing
+
+    def test_store_supports_partial_writes(self, store):
+        assert not store.supports_partial_writes

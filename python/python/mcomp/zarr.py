@@ -23,15 +23,25 @@ from collections.abc import AsyncIterator, Iterable, Sequence
 from contextvars import ContextVar
 from typing import Any, NamedTuple, SupportsIndex, TypeGuard
 
-from zarr.abc.store import ByteRequest, OffsetByteRequest, RangeByteRequest, SuffixByteRequest
-from zarr.abc.store import Store as _Store
-from zarr.core.buffer import Buffer, BufferPrototype
-from zarr.core.buffer.core import default_buffer_prototype
-from zarr.storage import StorePath
+import zarr
 
 from mcomp import _named_bytes, _pickles
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import ExistsError, NotFoundError
+
+try:
+    from zarr.abc.store import ByteRequest, OffsetByteRequest, RangeByteRequest, SuffixByteRequest
+    from zarr.abc.store import Store as _Store
+    from zarr.core.buffer import Buffer, BufferPrototype
+    from zarr.core.buffer.core import default_buffer_prototype
+    from zarr.storage import StorePath
+except ImportError as error:
+    if not zarr.__version__.startswith("2."):
+        raise
+    raise ImportError(
+        f"zarr {zarr.__version__} lacks the store interface that mcomp.zarr implements: "
+        "install zarr 3.0.0 or newer"
+    ) from error
 
 __all__ = ["Store"]
 
@@ -559,6 +569,21 @@ class Store(_Store):
             raise TypeError(f"the value of {key!r} is a {type(value).__name__}: pass a zarr Buffer")
         data = value.as_numpy_array().view("u1")
         _named_bytes.store(self._cluster._core, self._name(key), data, data.nbytes, (), replace)
+
+    async def set_partial_values(self, key_start_values: Iterable[Any]) -> None:
+        """Raise `NotImplementedError`. zarr 3.0 requires this method, but never calls it.
+
+        Parameters
+        ----------
+        key_start_values : iterable
+            Ignored.
+
+        Examples
+        --------
+        >>> mcomp.zarr.Store("data").supports_partial_writes
+        False
+        """
+        raise NotImplementedError(f"{self} cannot write part of a value: use set()")
 
     async def delete(self, key: str) -> None:
         """Delete a key, if it exists.

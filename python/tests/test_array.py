@@ -10,7 +10,7 @@ import mcomp
 import numpy as np
 import pytest
 from mcomp.shared_memory import ShareableList, SharedMemory
-from support import TIMEOUT, run, wait_until
+from support import TIMEOUT, has_version, run, wait_until
 
 INDICES = [
     ..., 0, -1, (1, 2), (1, 2, 3), slice(None), slice(None, None, -1), slice(1, 1),
@@ -254,7 +254,8 @@ def test_mapped_arrays_are_the_shared_memory(name):
         assert (mapped[7] == 1).all()
     with array.map("r") as mapped, pytest.raises(ValueError, match="read-only"):
         mapped[0] = 1
-    assert np.asarray(array, copy=False)[7, 7] == 1
+    if has_version(np, 2):
+        assert np.asarray(array, copy=False)[7, 7] == 1
 
 
 def test_mapped_arrays_survive_a_fork(name):
@@ -312,7 +313,7 @@ def test_no_other_memory_takes_the_place_of_a_mapping_after_a_fork(name, size):
     mcomp.put(name, np.full(size, 7, "u1"))
     code = """
 import mmap, os, numpy as np
-memory = np.asarray(mcomp.attach(sys.argv[1]), copy=False)
+memory = mcomp.attach(sys.argv[1]).mapped()
 if os.fork() == 0:
     if os.fork() == 0:
         print(memory.max())

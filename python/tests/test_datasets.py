@@ -18,7 +18,7 @@ from mcomp._storage import _transfer
 from mcomp._write import _executor, _growth
 from mcomp.errors import KeyReusedError, LockLostError
 from mcomp.xarray import _update, append, attach, put, write
-from support import TIMEOUT
+from support import TIMEOUT, has_version
 from test_languages import C
 from xarray.testing import assert_identical
 
@@ -90,7 +90,7 @@ def test_variables_that_are_too_large_for_a_batch(name, monkeypatch):
 
 def test_regions_are_slices_or_labels(name, given):
     expected = days(0, 1, 2, 3, 4)
-    blank = expected.assign(sst=expected.sst * np.nan, count=expected["count"] * 0)
+    blank = expected.assign(sst=xr.full_like(expected.sst, np.nan), count=expected["count"] * 0)
     put(name, blank.isel(time=[0]), maxshape={"time": 9})
     append(name, blank.isel(time=slice(1, None)))
     write(name, given(days(3, 4).transpose()), "auto")
@@ -120,10 +120,12 @@ REFUSED = {
     "70000 would become": lambda day: day.assign(count=("time", [70_000])),
     "'Trondheim' is longer": lambda day: day.assign(site=("time", ["Trondheim"])),
     "holds str, not int": lambda day: day.assign(site=("time", [1])),
-    "would become 1970-01-02T00:00:00": lambda day: day.assign_coords(
-        time=day.time + np.timedelta64(1, "ms")
-    ),
 }
+# Older releases convert all times to nanoseconds.
+if has_version(xr, 2025, 1, 2):
+    REFUSED["would become 1970-01-02T00:00:00"] = lambda day: day.assign_coords(
+        time=day.time + np.timedelta64(1, "ms")
+    )
 
 
 @pytest.mark.parametrize("message", REFUSED)

@@ -9,7 +9,7 @@ import joblib
 import mcomp
 import numpy as np
 import pytest
-from support import run
+from support import has_version, run
 
 VIEWS = [
     lambda m: m,
@@ -136,18 +136,31 @@ def test_dask_neither_copies_views_nor_confuses_equal_ones(name, tmp_path):
     assert (array[...] == 1).all()
 
 
+def from_dlpack(array, copy):
+    """Like `np.from_dlpack`, which only takes `copy` since NumPy 2.1."""
+    if has_version(np, 2, 1):
+        return np.from_dlpack(array, copy=copy)
+
+    class Exporter:
+        def __dlpack__(self):
+            return array.__dlpack__(copy=copy)
+
+    return np.from_dlpack(Exporter())
+
+
 def test_dlpack_exports_the_mapping_or_a_copy(array):
     assert array.__dlpack_device__() == (1, 0)
-    shared, private = np.from_dlpack(array, copy=False), np.from_dlpack(array, copy=True)
+    shared, private = from_dlpack(array, copy=False), from_dlpack(array, copy=True)
     array[0, 0] = -1
     assert (shared[0, 0], private[0, 0], np.from_dlpack(array)[0, 0]) == (-1, 0, -1)
-    with pytest.raises(BufferError):
+    with pytest.raises(BufferError if has_version(np, 2, 1) else TypeError):
         array.__dlpack__(dl_device=(2, 0))
 
 
 def test_dlpack_marks_a_reader_as_read_only(array):
     reader = mcomp.attach(array.name, mode="r")
-    assert not np.from_dlpack(reader).flags.writeable
+    if has_version(np, 2, 1):
+        assert not np.from_dlpack(reader).flags.writeable
     # The old form of DLPack has no such mark.
     with pytest.raises(BufferError):
         reader.__dlpack__()
@@ -158,6 +171,6 @@ def test_dlpack_needs_a_copy_of_replicated_memory():
         array = mcomp.put("numbers", np.arange(3))
         with pytest.raises(BufferError, match="copy=True"):
             np.from_dlpack(array)
-        assert np.from_dlpack(array, copy=True).tolist() == [0, 1, 2]
+        assert from_dlpack(array, copy=True).tolist() == [0, 1, 2]
         with pytest.raises(BufferError):
             mcomp.create("text", 3, "S4").__dlpack__(copy=True)

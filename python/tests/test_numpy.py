@@ -260,7 +260,7 @@ def test_source_and_target_may_overlap(name, part, monkeypatch):
 
 def test_a_debugger_can_look_at_everything(name):
     code = """
-import gc, inspect, sys, traceback
+import gc, sys, traceback
 import mcomp, numpy as np
 
 def look(value, depth):
@@ -268,7 +268,9 @@ def look(value, depth):
     if isinstance(value, np.ndarray):
         value.tobytes()
     elif depth > 0 and type(value).__module__.startswith("mcomp"):
-        for part in [member for _, member in inspect.getmembers(value)] + gc.get_referents(value):
+        # In Python 3.11.2, this attribute is broken for every dataclass with slots.
+        names = [name for name in dir(value) if name != "__weakref__"]
+        for part in [getattr(value, name, None) for name in names] + gc.get_referents(value):
             look(part, depth - 1)
 
 array = mcomp.create(sys.argv[1], (1000, 1000))

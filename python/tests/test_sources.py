@@ -16,7 +16,7 @@ import xarray as xr
 import zarr
 from distributed import Client
 from mcomp._storage import _transfer
-from support import TIMEOUT, command, run, wait_until
+from support import TIMEOUT, command, has_version, run, wait_until
 
 CUBE = np.arange(7 * 5 * 6, dtype="f4").reshape(7, 5, 6)
 CHUNKS = (3, 2, 4)
@@ -51,7 +51,7 @@ def sources(hdf5, netcdf, tmp_path, monkeypatch):
             hdf5.create_dataset("contiguous", data=CUBE),
             hdf5.create_dataset("chunked", data=CUBE, chunks=CHUNKS, compression="gzip"),
             hdf5.create_dataset("one chunk", data=CUBE, chunks=CUBE.shape),
-            zarr.create_array(tmp_path / "a.zarr", data=CUBE, chunks=CHUNKS),
+            zarr.array(CUBE, store=str(tmp_path / "a.zarr"), chunks=CHUNKS),
             netcdf["chunked"],
             netcdf["packed"],
             dask.array.from_array(CUBE, CHUNKS),
@@ -90,7 +90,7 @@ def test_put_converts_the_dtype_and_the_order(name, sources, order):
 def test_put_keeps_the_byte_order(name, hdf5, netcdf):
     big = CUBE.astype(">f4")
     netcdf.createVariable("a", ">f4", DIMS, endian="big")[:] = big
-    files = hdf5.create_dataset("a", data=big), netcdf["a"], zarr.create_array({}, data=big)
+    files = hdf5.create_dataset("a", data=big), netcdf["a"], zarr.array(big)
     for source in big, big[::-1][::-1], *files, dask.array.from_array(big, 2), xr.DataArray(big):
         assert_equal(mcomp.put(name, source, replace=True), CUBE.astype(source.dtype))
     native = mcomp.put(name, mcomp.put(name, big, replace=True), dtype="f4", replace=True)
@@ -100,7 +100,7 @@ def test_put_keeps_the_byte_order(name, hdf5, netcdf):
 
 def test_put_casts_like_astype_or_raises(name, netcdf):
     assert_equal(mcomp.put(name, np.array(-5, "i1"), dtype="U"), np.array(-5, "i1").astype("U"))
-    with pytest.raises(OverflowError):
+    with pytest.raises(OverflowError) if has_version(np, 2) else pytest.deprecated_call():
         mcomp.put(name, [300], dtype="u1", replace=True)
     with pytest.raises(TypeError, match="specify a unit"):
         mcomp.put(name, np.array(["2020-01-01"]), dtype="M8", replace=True)
@@ -454,12 +454,13 @@ def test_put_keeps_the_dimension_names_of_a_file(name, hdf5, netcdf):
     for dim, label in zip(labelled.dims, DIMS, strict=True):
         assert mcomp.put(name, labelled, replace=True).dims is None
         dim.label = label
-    for source in (
-        labelled,
-        netcdf.createVariable("a", "f4", DIMS),
-        zarr.create_array({}, data=CUBE, dimension_names=DIMS),
-        zarr.create_array({}, data=CUBE, zarr_format=2, attributes={"_ARRAY_DIMENSIONS": DIMS}),
-    ):
+    from_xarray = zarr.array(CUBE)
+    from_xarray.attrs["_ARRAY_DIMENSIONS"] = DIMS
+    sources = [labelled, netcdf.createVariable("a", "f4", DIMS), from_xarray]
+    if has_version(zarr, 3):
+        sources.append(zarr.array(CUBE, dimension_names=DIMS))
+        sources.append(zarr.array(CUBE, zarr_format=2, attributes={"_ARRAY_DIMENSIONS": DIMS}))
+    for source in sources:
         assert mcomp.put(name, source, replace=True).dims == DIMS
 
 

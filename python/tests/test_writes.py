@@ -32,7 +32,10 @@ class Exports:
     """A value of an unknown package, which has nothing but the methods of one protocol."""
 
     def __new__(cls, value, *methods):
-        return type("Unknown", (), {name: staticmethod(getattr(value, name)) for name in methods})()
+        def forward(name):
+            return lambda _, *arguments, **options: getattr(value, name)(*arguments, **options)
+
+        return type("Unknown", (), {name: forward(name) for name in methods})()
 
 
 @pytest.fixture(scope="module")
@@ -126,7 +129,7 @@ def values(tmp_path_factory):
             "snapshot": mcomp.snapshot()["values"],
             "h5py": hdf5.create_dataset("v", data=VALUES),
             "netCDF4": netcdf["v"],
-            "zarr": zarr.create_array({}, data=VALUES, chunks=(2,)),
+            "zarr": zarr.array(VALUES, chunks=(2,)),
             "DataArray": xr.DataArray(VALUES, dims="x"),
             "DataArray in a file": opened["v"],
             "DataArray in Dask": xr.DataArray(VALUES, dims="x").chunk(3),

@@ -343,7 +343,7 @@ def test_to_netcdf_chooses_the_encoding_that_it_would_without_mcomp(name, tmp_pa
     assert_saved_alike(xr.open_dataset(name, engine="mcomp"), dataset, tmp_path)
 
 
-@pytest.mark.filterwarnings("ignore::zarr.errors.UnstableSpecificationWarning")
+@pytest.mark.filterwarnings("ignore:.*does not have a Zarr V3 specification")
 def test_a_zarr_store_comes_back(name, tmp_path):
     dataset = xr.Dataset({"text": ("x", np.array(["a", "bc"], object)), "wave": ("x", [1j, 2])})
     dataset.to_zarr(tmp_path, consolidated=False)

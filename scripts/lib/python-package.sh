@@ -6,10 +6,18 @@ work=$target/python
 # uv compiles nothing in advance, so each process would compile NumPy and Dask again.
 unset PYTHONDONTWRITEBYTECODE
 
-# add ENVIRONMENT ARGUMENTS...: with MCOMP_TEST_NEWEST=1, installs the newest versions instead of the pinned ones.
+# add ENVIRONMENT ARGUMENTS...: installs the pinned versions, unless MCOMP_TEST_VERSIONS is "oldest" or "newest".
 add() {
-    local versions=(--constraints "$requirements")
-    [ "${MCOMP_TEST_NEWEST:-}" != 1 ] || versions=(--upgrade)
+    local versions
+    case ${MCOMP_TEST_VERSIONS:-} in
+    "") versions=(--constraints "$requirements") ;;
+    oldest) versions=(--constraints tests/oldest.txt) ;;
+    newest) versions=(--upgrade) ;;
+    *)
+        echo "invalid MCOMP_TEST_VERSIONS=$MCOMP_TEST_VERSIONS: use oldest or newest" >&2
+        return 2
+        ;;
+    esac
     uv pip install --quiet --python "$work/$1" "${versions[@]}" "${@:2}"
 }
 
@@ -23,29 +31,47 @@ enter_group() {
 
 # add_torch ENVIRONMENT: PyTorch comes from conda-forge, because the wheel on PyPI needs gigabytes of CUDA.
 add_torch() {
-    local version torch
+    local version torch release='*' prefix=$work/torch
+    if [ "${MCOMP_TEST_VERSIONS:-}" = oldest ]; then
+        release=$(sed -n 's/^torch==//p' tests/oldest.txt)
+        prefix=$work/torch-$release
+    fi
     version=$(python -c 'import sysconfig; print(sysconfig.get_python_version())')
-    torch=$work/torch/lib/python$version/site-packages
-    [ -d "$torch/torch" ] || micromamba create -qy -p "$work/torch" -c conda-forge "python=$version" 'pytorch=*=cpu_generic*'
+    torch=$prefix/lib/python$version/site-packages
+    if [ ! -d "$torch/torch" ]; then
+        micromamba create -qy -p "$prefix" -c conda-forge "python=$version" "pytorch=$release=cpu_generic*"
+    elif [ "${MCOMP_TEST_VERSIONS:-}" = newest ]; then
+        micromamba update -qy -p "$prefix" -c conda-forge 'pytorch=*=cpu_generic*'
+    fi
     # Its packages come last on the path.
     echo "$torch" >"$work/$1/lib/python$version/site-packages/torch.pth"
     # Its own torchrun would start the ranks with its own interpreter, which lacks mcomp.
     printf '#!/bin/sh\nexec "%s" -m torch.distributed.run "$@"\n' "$work/$1/bin/python" >"$work/$1/bin/torchrun"
     chmod +x "$work/$1/bin/torchrun"
     # It needs a newer C++ library than the system's, which NumPy would load first.
-    export LD_PRELOAD=$work/torch/lib/libstdc++.so.6
+    export LD_PRELOAD=$prefix/lib/libstdc++.so.6
+}
+
+# The OpenMP library of PyTorch leaves a file for each worker that has ended without its exit handlers.
+remove_openmp_files() {
+    local file pid
+    for file in /dev/shm/__KMP_REGISTERED_LIB_*; do
+        pid=$(cut -d _ -f 6 <<<"$file")
+        if [ -w "$file" ] && [ "$file" -nt "$output/wheel" ] && [ ! -d "/proc/$pid" ]; then rm -f "$file"; fi
+    done
 }
 
 build_libraries() {
+    [ "${MCOMP_TEST_BUILT:-}" != 1 ] || return 0
     # With a test among the targets, all crates are built as for the second tier of scripts/test, so the two share a build.
-    cargo build --profile test --workspace --all-features --lib --examples --test client --test lab --locked --quiet
+    cargo build --profile test --workspace --all-features --lib --bin mcomp --examples --test client --test lab --locked --quiet
 }
 
 # enter_environment ENVIRONMENT GROUP: like enter_group, and installs a new wheel of a debug build.
 # It sets $output to the environment's own folder for the wheel and for logs, so that scripts with
 # different environments can run concurrently.
 enter_environment() {
-    [ "${MCOMP_TEST_BUILT:-}" = 1 ] || build_libraries
+    build_libraries
     enter_group "$1" "$2"
 
     # `maturin build` would compile our crates again without the tests' features. scripts/packaging/wheel tests that build.

@@ -13,7 +13,10 @@ import torch
 from mcomp._objects import _codec
 from torch.optim import lr_scheduler
 
-pytestmark = pytest.mark.filterwarnings("error", "ignore:.*nested tensors")
+# PyTorch 2.5 warns about its own call of a scheduler with an epoch.
+pytestmark = pytest.mark.filterwarnings(
+    "error", "ignore:.*nested tensors", "ignore:The epoch parameter"
+)
 
 
 def returned(name, value, **options):
@@ -240,3 +243,14 @@ def test_a_tensor_is_a_value_and_torch_save_keeps_an_array(name, tmp_path):
     array[:] = 0
     for saved in torch.load(tmp_path / "saved.pt", weights_only=False):
         assert saved.tolist() == [0, 2, 4, 6]
+
+
+def test_a_single_rank_starts_a_cluster(tmp_path, monkeypatch):
+    monkeypatch.setenv("GLOO_SOCKET_IFNAME", "lo")
+    torch.distributed.init_process_group("gloo", f"file://{tmp_path}/store", rank=0, world_size=1)
+    try:
+        with mcomp.scratch(1, "4MiB", on="torch"):
+            assert mcomp.ls() == []
+        assert (tmp_path / "store").stat().st_mode & 0o077 == 0
+    finally:
+        torch.distributed.destroy_process_group()

@@ -9,7 +9,7 @@ from pathlib import Path
 import mcomp
 import psutil
 import pytest
-from support import TIMEOUT, run
+from support import TIMEOUT, run, wait_until
 
 MIB = 1 << 20
 SANDBOX = [sys.executable, Path(__file__).with_name("sandbox.py")]
@@ -100,8 +100,16 @@ def test_a_server_without_addresses_names_the_limit_and_keeps_serving():
         server = psutil.Process(mcomp.status()[0]["pid"])
         limit = server.memory_info().vms + 16 * MIB
         server.rlimit(resource.RLIMIT_AS, (limit, resource.RLIM_INFINITY))
-        with pytest.raises(mcomp.Error, match="`ulimit -v` leaves only"):
-            [mcomp.connect(cluster.config, timeout=2).attach("table") for _ in range(100)]
+        clients = []
+
+        def is_rejected():
+            try:
+                clients.append(mcomp.connect(cluster.config, timeout=0.5).attach("table"))
+            except mcomp.Error as error:
+                return "`ulimit -v` leaves only" in str(error)
+            return False
+
+        wait_until(is_rejected)
         table.add_at([0], 1)
         assert table[0] == 8
         assert server.is_running()

@@ -155,8 +155,10 @@ impl Stream {
 /// anyone could have forged the frame.
 fn explain_plaintext_reply(mut reply: impl Read, deadline: Instant) -> CallError {
     let mut input = ReceiveBuffer::new(limits::MAX_MESSAGE);
-    while Instant::now() < deadline && matches!(input.fill(&mut reply), Ok(1..)) {
+    while matches!(input.fill(&mut reply), Ok(1..)) {
         match input.take() {
+            // A reply that has arrived counts even after the deadline, since it names the problem.
+            Ok(None) if Instant::now() >= deadline => break,
             Ok(None) => {}
             Ok(Some(frame)) if frame.header.status == Status::Busy as u16 => {
                 return CallError::Rejected {

@@ -15,6 +15,7 @@
 mod additions;
 mod appends;
 mod claim;
+mod labels;
 mod lookup;
 mod table;
 
@@ -31,8 +32,9 @@ use super::{Layout, name_of};
 use crate::{Cluster, Error, Outcome, Session, Status};
 use appends::LastAppend;
 use claim::{Claim, State};
+use labels::FIRST_SLOTS;
 use lookup::{Lookup, Tables};
-use table::{FIRST_SLOTS, TOMBSTONE, Table, TableSpec};
+use table::{TOMBSTONE, Table, TableSpec};
 
 /// How many slots [`Keys::count`] reads at a time.
 const SCANNED_SLOTS: u64 = 1 << 16;

@@ -1,20 +1,17 @@
-//! One key table: its labels, and where its claims and progress records lie.
+//! One key table, and where its claims and progress records lie.
 //!
 //! ```text
 //! | header block | slots | records of stream 0 | records of stream 1 | ...
 //! |------ on the array's first server --------|- on its second one -|
 //! ```
-//!
-//! Any client can write labels, so we check them before we compute an offset from them.
-
-use std::ops::Range;
 
 use mcomp_wire::meta::{Allocation, AllocationSpec, LOST};
 use mcomp_wire::{BLOCK_SIZE, Resume};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use twox_hash::XxHash3_64;
 
-use super::claim::{Claim, Key};
+use super::claim::Key;
+use super::labels::{self, FIRST_SLOTS, Label, RECORD_LEN, Streams, slot_size};
 use crate::array::{find_label, name_of};
 use crate::ops::resumable::Applied;
 use crate::{Cluster, Error};
@@ -22,71 +19,29 @@ use crate::{Cluster, Error};
 /// The number of slots that a key can take in each table. They lie in one block, so one read shows
 /// them at one instant.
 pub(super) const BUCKET_SLOTS: u64 = 8;
-/// The number of slots in a first table. Their records fill whole blocks.
-pub(super) const FIRST_SLOTS: u64 = 1024;
 /// The offset of the word that `forget` sets in an array's first table.
 pub(super) const TOMBSTONE: u64 = 0;
-
-const RECORD_LEN: u64 = 8;
-const MAX_SLOTS: u64 = 1 << 40;
 
 const LABEL: &str = "keys";
 /// Holds [`Streams::ends`], for which the main label might have no room.
 const ENDS_LABEL: &str = "shards";
 
-#[derive(Clone, Debug, Serialize, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct Label {
-    /// A random ID that the tables between two calls of `forget` share.
-    round: u64,
-    slots: u64,
-    /// The size of a slot in bytes.
-    slot_size: u64,
-    /// Whether each key is the index of its slot, instead of a hash.
-    private: bool,
-    /// [`Streams::of_shards`].
-    streams: Vec<usize>,
-}
-
-/// How an array is divided among [streams](crate::ops::resumable), one for each of its servers.
-/// With replicas, both lists are empty, and a table has no records.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Streams {
-    /// The offset at which each shard ends.
-    ends: Vec<u64>,
-    /// The stream of each shard. Streams are numbered in the order of their first shards.
-    of_shards: Vec<usize>,
-}
-
-impl Streams {
-    /// Returns the array's present streams, and the server of each.
-    fn of(array: &Cluster) -> (Streams, Vec<u32>) {
-        let mut streams = Streams::default();
-        let mut servers = Vec::new();
-        if array.replicas() > 1 {
-            return (streams, servers);
+/// Returns the array's present streams, and the server of each.
+fn streams_of(array: &Cluster) -> (Streams, Vec<u32>) {
+    let mut streams = Streams::default();
+    let mut servers = Vec::new();
+    if array.replicas() > 1 {
+        return (streams, servers);
+    }
+    for shard in array.shards() {
+        let known = servers.iter().position(|server| *server == shard.server);
+        streams.of_shards.push(known.unwrap_or(servers.len()));
+        streams.ends.push(shard.bytes.end);
+        if known.is_none() {
+            servers.push(shard.server);
         }
-        for shard in array.shards() {
-            let known = servers.iter().position(|server| *server == shard.server);
-            streams.of_shards.push(known.unwrap_or(servers.len()));
-            streams.ends.push(shard.bytes.end);
-            if known.is_none() {
-                servers.push(shard.server);
-            }
-        }
-        (streams, servers)
     }
-
-    fn count(&self) -> usize {
-        self.of_shards.iter().max().map_or(0, |last| last + 1)
-    }
-
-    fn is_valid_for(&self, array: &Cluster) -> bool {
-        self.ends.len() == self.of_shards.len()
-            && self.ends.is_sorted()
-            && self.ends.last().is_none_or(|end| *end == array.size())
-            && self.of_shards.iter().all(|index| *index < self.ends.len())
-    }
+    (streams, servers)
 }
 
 /// What the creator of a table chooses.
@@ -103,7 +58,7 @@ pub(super) struct TableSpec {
 impl TableSpec {
     /// Describes the allocation of such a table for the present shards of `array`.
     pub(super) fn allocation_for(self, array: &Cluster) -> AllocationSpec {
-        let (streams, servers) = Streams::of(array);
+        let (streams, servers) = streams_of(array);
         let label = Label {
             round: self.round,
             slots: self.slots,
@@ -129,20 +84,8 @@ impl TableSpec {
     }
 }
 
-fn slot_size(can_append: bool) -> u64 {
-    Claim::LEN as u64 * if can_append { 2 } else { 1 }
-}
-
 fn to_json(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect("numbers are valid JSON")
-}
-
-impl Label {
-    fn records_of(&self, stream: usize) -> Range<u64> {
-        let len = self.slots * RECORD_LEN;
-        let start = BLOCK_SIZE + self.slots * self.slot_size + stream as u64 * len;
-        start..start + len
-    }
 }
 
 /// An open key table.
@@ -170,7 +113,9 @@ impl Table {
                 name_of(array)
             )));
         }
-        let Some((label, streams)) = parse_labels(array, can_append, allocation) else {
+        let texts = [LABEL, ENDS_LABEL].map(|key| find_label(allocation, key).unwrap_or_default());
+        let parsed = labels::parse(texts, allocation.size, array.size(), can_append);
+        let Some((label, streams)) = parsed else {
             return Err(Error::Usage(format!(
                 "{:?} has a key table with invalid labels: upgrade mcomp if a later release has \
                  written it, or else copy the array",
@@ -178,7 +123,7 @@ impl Table {
             )));
         };
         let handle = array.open_allocation(allocation)?;
-        let (present, servers) = Streams::of(array);
+        let (present, servers) = streams_of(array);
         let shards = handle.shards();
         let lies_on = |(stream, server): (usize, &u32)| {
             let records = label.records_of(stream);
@@ -268,18 +213,4 @@ impl Table {
             bytes: words.into_iter().map(u64::from_le_bytes).collect(),
         })
     }
-}
-
-fn parse_labels(array: &Cluster, can_append: bool, table: &Allocation) -> Option<(Label, Streams)> {
-    let label: Label = serde_json::from_str(find_label(table, LABEL)?).ok()?;
-    let streams = Streams {
-        ends: serde_json::from_str(find_label(table, ENDS_LABEL)?).ok()?,
-        of_shards: label.streams.clone(),
-    };
-    let is_valid = (1..=MAX_SLOTS).contains(&label.slots)
-        && label.slots.is_multiple_of(FIRST_SLOTS)
-        && label.slot_size == slot_size(can_append)
-        && streams.is_valid_for(array)
-        && label.records_of(streams.count()).start == table.size;
-    is_valid.then_some((label, streams))
 }

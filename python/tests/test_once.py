@@ -138,6 +138,22 @@ def test_keys_live_and_die_with_their_array():
         assert json.loads(command("--json", "stat"))["allocated"] == 0
 
 
+def test_an_overwritten_slot_is_an_error_until_the_keys_are_forgotten():
+    with mcomp.scratch(1, "1MiB") as cluster:
+        array = mcomp.create("a", 1, "i8", maxshape=2)
+        array.add_at(0, 1, once="key")
+        words = np.frombuffer(cluster.raw.read(0, 1 << 20), "u8")
+        # Only the claim has large words. Clearing its state makes the slot look free.
+        cluster.raw.write(8 * int(np.argmax(words > 1 << 32)), b"\0")
+        with pytest.raises(ValueError, match="damaged"):
+            array.add_at(0, 1, once="key")
+        with pytest.raises(ValueError, match="damaged"):
+            array.append([1], once="key")
+        array.forget()
+        array.add_at(0, 1, once="key")
+        assert array[:].tolist() == [2]
+
+
 def test_a_full_server_leaves_the_key_unused():
     with mcomp.scratch(1, "1MiB"):
         array = mcomp.create("a", 1 << 16, "i8")

@@ -216,7 +216,16 @@ impl Keys {
         result: Result<(), Error>,
     ) -> Result<Option<Arc<Tables>>, Error> {
         match result {
-            Ok(()) if self.is_private || !lookup.is_forgotten() => Ok(None),
+            Ok(()) if self.is_private || !lookup.is_forgotten() => {
+                if lookup.has_damaged_slot() {
+                    return Err(Error::Usage(format!(
+                        "the keys of {:?} are damaged, because a slot was overwritten: restore it \
+                         from a snapshot, or forget its keys",
+                        name_of(&self.array)
+                    )));
+                }
+                Ok(None)
+            }
             // The process that wrote the tombstone might have died before it freed the tables.
             Ok(()) => {
                 let freed = self.array.free_children(lookup.tables.0[0].generation);

@@ -174,6 +174,12 @@ impl Claim {
         })
     }
 
+    /// Whether `slot` looks free, but isn't zero. A stray write can cause that, and the
+    /// compare-and-swap that takes the slot would then fail forever.
+    pub(super) fn is_damaged(slot: &[u8]) -> bool {
+        Claim::parse(slot).is_none() && !slot.starts_with(&[0; Claim::LEN])
+    }
+
     pub(super) fn finished(self) -> Claim {
         Claim {
             state: State::Finished,

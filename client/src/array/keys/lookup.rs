@@ -151,6 +151,14 @@ impl Lookup {
         self.tombstone != [0; 8]
     }
 
+    pub(super) fn has_damaged_slot(&self) -> bool {
+        let mut tables = self.tables.0.iter().zip(&self.buckets);
+        tables.any(|(table, (_, bytes))| {
+            let mut slots = bytes.chunks(table.slot_size() as usize);
+            slots.any(Claim::is_damaged)
+        })
+    }
+
     /// Looks for one of the keys whose buckets we have read.
     pub(super) fn probe(&self, key: Key) -> Probe {
         let first_writable = self.tables.first_writable();

@@ -38,6 +38,7 @@ mod channel;
 mod client_node;
 mod controller;
 mod driver;
+pub mod fuzzing;
 mod job;
 mod launch_spec;
 mod launcher;

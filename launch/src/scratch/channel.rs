@@ -269,21 +269,25 @@ impl Outgoing {
 impl Incoming {
     /// Waits for the next message. Returns an error if the connection closes.
     pub(super) fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
-        let mut line = String::new();
-        let len = (&mut self.0).take(LINE_BYTES_MAX).read_line(&mut line)?;
-        if line.ends_with('\n') {
-            Ok(serde_json::from_str(&line)?)
-        } else if len as u64 == LINE_BYTES_MAX {
-            Err(io::Error::new(
-                io::ErrorKind::InvalidData,
-                "a line is too long",
-            ))
-        } else {
-            Err(io::Error::new(
-                io::ErrorKind::UnexpectedEof,
-                "the connection was closed",
-            ))
-        }
+        read_message(&mut self.0)
+    }
+}
+
+pub(super) fn read_message<T: DeserializeOwned>(input: impl BufRead) -> io::Result<T> {
+    let mut line = String::new();
+    let len = input.take(LINE_BYTES_MAX).read_line(&mut line)?;
+    if line.ends_with('\n') {
+        Ok(serde_json::from_str(&line)?)
+    } else if len as u64 == LINE_BYTES_MAX {
+        Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "a line is too long",
+        ))
+    } else {
+        Err(io::Error::new(
+            io::ErrorKind::UnexpectedEof,
+            "the connection was closed",
+        ))
     }
 }
 

@@ -214,7 +214,22 @@ impl ObjectPart {
     }
 }
 
-pub(super) fn header<'a>(reply: &'a Reply, name: &str) -> Option<&'a str> {
+/// Parses the reply that begins a multipart upload.
+pub(super) fn upload_id(reply: &Reply) -> Result<String, StoreError> {
+    let is_id =
+        |id: &String| (1..=MAX_TOKEN_BYTES).contains(&id.len()) && !id.contains(char::is_control);
+    let id = xml::field(reply.body(), "InitiateMultipartUploadResult", "UploadId").filter(is_id);
+    id.ok_or_else(|| StoreError::invalid_reply("it has no id for the upload"))
+}
+
+/// Parses the reply to the upload of an object or a part.
+pub(super) fn etag(reply: &Reply) -> Result<String, StoreError> {
+    let tag = header(reply, "etag").filter(|tag| tag.len() <= MAX_TOKEN_BYTES);
+    tag.map(str::to_owned)
+        .ok_or_else(|| StoreError::invalid_reply("it does not confirm the upload with an ETag"))
+}
+
+fn header<'a>(reply: &'a Reply, name: &str) -> Option<&'a str> {
     reply.headers().get(name)?.to_str().ok()
 }
 

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use ureq::http::Method;
 
-use super::reply::{Cause, MAX_TOKEN_BYTES, Reply, StoreError, header};
+use super::reply::{Cause, StoreError, etag, upload_id};
 use super::store::{Call, RetryPolicy};
 use super::{Location, xml};
 
@@ -73,18 +73,12 @@ impl Location {
     }
 
     fn begin_upload(&self) -> Result<String, StoreError> {
-        let is_id = |id: &String| {
-            (1..=MAX_TOKEN_BYTES).contains(&id.len()) && !id.contains(char::is_control)
-        };
         let call = Call {
             query: &[("uploads", "")],
             ..self.call(Method::POST)
         };
-        self.store.send(&call, RetryPolicy::Transfer, |reply| {
-            let id =
-                xml::field(reply.body(), "InitiateMultipartUploadResult", "UploadId").filter(is_id);
-            id.ok_or_else(|| StoreError::invalid_reply("it has no id for the upload"))
-        })
+        self.store
+            .send(&call, RetryPolicy::Transfer, |reply| upload_id(&reply))
     }
 
     fn complete_upload(&self, id: &str, parts: &str) -> Result<(), StoreError> {
@@ -111,10 +105,4 @@ impl Location {
             completed => completed,
         }
     }
-}
-
-fn etag(reply: &Reply) -> Result<String, StoreError> {
-    let tag = header(reply, "etag").filter(|tag| tag.len() <= MAX_TOKEN_BYTES);
-    tag.map(str::to_owned)
-        .ok_or_else(|| StoreError::invalid_reply("it does not confirm the upload with an ETag"))
 }

@@ -112,6 +112,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
             "client",
             "snapshot",
             "gateway",
+            "launch",
         ],
     ),
 ];

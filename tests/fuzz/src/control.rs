@@ -6,16 +6,19 @@ use std::fmt::Debug;
 
 use mcomp_wire::control::{
     Abandoned, Activity, ByteCounters, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease,
-    CutReleased, CutSwitch, CutSync, CutSynced, FileSpan, GetActivity, Hello, ListedSnapshot,
-    LoadRange, RestoreAbort, RestoreBegin, RestoreEnd, RestorePoison, RestoreReserve, ServerStatus,
-    SnapshotCheck, SnapshotCollect, SnapshotCollected, SnapshotCounters, SnapshotCreate,
-    SnapshotCreated, SnapshotLoad, SnapshotPoison, SnapshotProgress, SnapshotRead,
-    SnapshotterStatus, SocketUsers, Welcome, decode, encode, features,
+    CutReleased, CutSwitch, CutSync, CutSynced, FileSpan, GetActivity, Hello, Identify,
+    Introduction, ListedSnapshot, LoadRange, Notify, RestoreAbort, RestoreBegin, RestoreEnd,
+    RestorePoison, RestoreReserve, ServerStatus, SnapshotCheck, SnapshotCollect, SnapshotCollected,
+    SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotLoad, SnapshotPoison,
+    SnapshotProgress, SnapshotRead, SnapshotterStatus, SocketUsers, Until, Wait, Welcome, decode,
+    encode, features,
 };
 use mcomp_wire::mapping::{Attach, Attached, BusyBlock, MappingsReport, PagerReport, PagerState};
-use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest};
+use mcomp_wire::meta::MembersReport;
+use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest, HeldRange};
+use mcomp_wire::recover::LogReport;
 use mcomp_wire::replica::RetryId;
-use mcomp_wire::{BLOCK_SIZE, Problem, ProblemKind, Remedy, Role, Supervision, limits};
+use mcomp_wire::{BLOCK_SIZE, Generation, Problem, ProblemKind, Remedy, Role, Supervision, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
@@ -131,6 +134,52 @@ messages! {
     "copy_request" CopyRequest = CopyRequest::Begin { attempt: 300, token: ID },
     "copy_part" CopyPart = CopyPart { scanned: 0..300, blocks: vec![CopiedBlock::default()], held: Vec::new() },
     "settle" Vec<Abandoned> = vec![Abandoned::Session(ID), Abandoned::Change { retry_id: RetryId { session: 7, number: 300 }, block: 5 }],
+    "wait" Wait = Wait { addr: 8, until: Until::AtLeast(3), timeout_ms: 300, generation: Generation::new(7), fence: None },
+    "notify" Notify = Notify { addr: 8, generation: Generation::new(7) },
+    "identify" Identify = Identify { server: 1, token: ID, disk: 300 },
+    "introduction" Introduction = Introduction { cluster: "demo".into(), k: 4096, replicas: 1, address: "a:1".into() },
+    "move_invite" (u64, MembersReport) = (300, MembersReport::default()),
+    "log_report" LogReport = LogReport::default(),
+    "snapshot_names" Vec<String> = vec![a_snapshot().name],
+}
+
+/// A part of a moving server's memory. It makes progress, names only blocks that were asked for,
+/// and has the bytes that it announces.
+pub fn copy_part(data: &[u8]) {
+    let remaining = 2..100;
+    let Ok((part, bytes)) = CopyPart::parse(data, remaining.clone()) else {
+        return;
+    };
+    assert!(part.scanned.start == remaining.start && remaining.contains(&(part.scanned.end - 1)));
+    let copied = part.blocks.iter().map(|copied| copied.block);
+    let held = part.held.iter().flat_map(|held| held.blocks.clone());
+    assert!(copied.chain(held).all(|block| remaining.contains(&block)));
+    let with_bytes = part.blocks.iter().filter(|copied| copied.has_bytes);
+    assert_eq!(bytes.len(), with_bytes.count() * BLOCK_SIZE as usize);
+}
+
+/// The seeds of [`copy_part`].
+pub fn copy_part_seeds() -> Vec<Seed> {
+    let part = |has_bytes| {
+        encode(&CopyPart {
+            scanned: 2..50,
+            blocks: vec![CopiedBlock {
+                block: 3,
+                change_epoch: 1,
+                has_bytes,
+                ..CopiedBlock::default()
+            }],
+            held: vec![HeldRange {
+                blocks: 4..9,
+                pagers: 2,
+                is_exclusive: true,
+            }],
+        })
+    };
+    vec![
+        ("zero", part(false)),
+        ("bytes", [part(true), vec![7; BLOCK_SIZE as usize]].concat()),
+    ]
 }
 
 const ID: Uuid = Uuid::from_u128(0x0102_0304_0506_0708_090a_0b0c_0d0e_0f10);

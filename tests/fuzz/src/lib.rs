@@ -1,4 +1,4 @@
-//! Fuzz targets for all decoders of mcomp.
+//! Fuzz targets for the decoders of mcomp. `docs/internals/hardening.md` lists the exceptions.
 //!
 //! A [`Target`] accepts any bytes. It panics if a decoder panics, or if a documented property does
 //! not hold. For example, decoding and encoding must return the same bytes if the encoding is
@@ -21,16 +21,22 @@
 // the parsers of the command need the rest of the command then.
 #![cfg(not(test))]
 
+pub mod arrays;
 pub mod bodies;
+pub mod bundles;
 pub mod connection;
 pub mod control;
 pub mod frames;
 pub mod gateway;
+pub mod handshake;
+pub mod key_tables;
 pub mod metadata;
 pub mod mutate;
+pub mod node_daemon;
 pub mod pagers;
 pub mod raft;
 pub mod replicas;
+pub mod s3;
 pub mod segment;
 pub mod shell;
 pub mod snapshots;
@@ -99,4 +105,12 @@ targets! {
     gateway::gateway_head, gateway_head_seeds;
     gateway::gateway_range, gateway_range_seeds;
     gateway::gateway_register, gateway_register_seeds;
+    snapshots::snapshot_read, snapshot_read_seeds;
+    arrays::array_labels, array_labels_seeds;
+    key_tables::key_table, key_table_seeds;
+    bundles::bundle, bundle_seeds;
+    node_daemon::node_daemon_line, node_daemon_line_seeds;
+    s3::s3_reply, s3_reply_seeds;
+    handshake::tls_handshake, tls_handshake_seeds;
+    control::copy_part, copy_part_seeds;
 }

@@ -83,7 +83,13 @@ pub(crate) fn empty_disk() -> Recovered {
 /// A command, a query, or a reply. The first byte selects the type, and the body follows.
 pub fn metadata_message(data: &[u8]) {
     const CHECKS: &[fn(&[u8])] = &[
-        |body| _ = check::<CommandRequest>(body),
+        |body| {
+            // A server also accepts a request without its last fields.
+            let at_server = CommandRequest::decode(body).ok();
+            if let Some(request) = check::<CommandRequest>(body) {
+                assert_eq!(at_server, Some(request));
+            }
+        },
         |body| _ = check::<CommandReply>(body),
         |body| _ = check::<Query>(body),
         |body| _ = check::<QueryResult>(body),
@@ -181,6 +187,9 @@ pub fn metadata_message_seeds() -> Vec<Seed> {
 pub fn fence(data: &[u8]) {
     if let Ok((fence, rest)) = Fence::parse(data) {
         assert_eq!([&fence.emit()[..], rest].concat(), data);
+    }
+    if let Ok((generation, rest)) = mcomp_wire::Generation::parse(data) {
+        assert_eq!([&generation.emit()[..], rest].concat(), data);
     }
     if let Ok(part) = PeerFragment::parse(data) {
         let mut emitted = Vec::new();

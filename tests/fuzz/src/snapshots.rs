@@ -1,14 +1,15 @@
 //! Targets for snapshot files and chains.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
     BLOCK_BYTES, Chain, ChunkBatch, Decoded, Dir, FileError, FileKeys, MAX_CHAIN_FILES, Mac, Meta,
-    Parent, RangeContents, SavedAllocation, ServerRecord, SnapshotFile, SnapshotKind,
+    Parent, RangeContents, STRIPE_BYTES, SavedAllocation, ServerRecord, SnapshotFile, SnapshotKind,
     SnapshotWriter,
 };
+use mcomp_wire::meta::Extent;
 use tempfile::TempDir;
 use uuid::Uuid;
 
@@ -16,6 +17,11 @@ use crate::Seed;
 use crate::bodies::check_chunk;
 
 mod correct;
+mod padding;
+mod reads;
+
+use padding::{MARKER, Padding};
+pub use reads::{snapshot_read, snapshot_read_seeds};
 
 /// Length of the header of a chunk.
 const CHUNK_HEADER_BYTES: u64 = 28;
@@ -29,20 +35,30 @@ pub fn snapshot_file(data: &[u8]) {
     let Some((how, bytes)) = data.split_first() else {
         return;
     };
-    let mut bytes = bytes.to_vec();
-    correct::correct(&mut bytes, *how);
     let folder = scratch();
     let path = folder.path().join("fuzz.mcs");
-    fs::write(&path, &bytes).expect("a scratch file");
+    let bytes = store(&path, bytes, *how);
     let Ok(snapshot) = opened(SnapshotFile::open(&path)) else {
         return;
     };
-    check_table(&snapshot, bytes.len() as u64);
-    match snapshot.verify(&mut |done, total| assert!(done <= total && total == bytes.len() as u64))
-    {
+    let file_bytes = fs::metadata(&path).expect("a scratch file").len();
+    check_table(&snapshot, file_bytes);
+    match snapshot.verify(&mut |done, total| assert!(done <= total && total == file_bytes)) {
+        // A single writer leaves no padding, so it can't reproduce a striped file.
+        Ok(()) if file_bytes > STRIPE_BYTES => {}
         Ok(()) => check_written_again(&snapshot, &bytes, folder.path()),
         Err(error) => assert!(matches!(error, FileError::Bad { .. }), "{error}"),
     }
+}
+
+/// Writes the file that `input` stands for, with the corrections that `how` selects. Returns its
+/// bytes without the padding.
+fn store(path: &Path, input: &[u8], how: u8) -> Vec<u8> {
+    let mut bytes = input.to_vec();
+    let padding = Padding::take_from(&mut bytes);
+    correct::correct(&mut bytes, how, &padding);
+    padding.write(path, &bytes);
+    bytes
 }
 
 /// Every error must be about the contents of the file.
@@ -118,24 +134,30 @@ fn check_written_again(snapshot: &SnapshotFile, bytes: &[u8], folder: &Path) {
 /// bytes, and both files. A valid chain contains the memory of its files, applied from the oldest
 /// to the newest.
 pub fn snapshot_chain(data: &[u8]) {
-    let Some((&[how, low, high], files)) = data.split_first_chunk::<3>() else {
-        return;
-    };
-    let first_len = usize::from(u16::from_le_bytes([low, high])).min(files.len());
-    let (mut first, mut second) = (files[..first_len].to_vec(), files[first_len..].to_vec());
-    correct::correct(&mut first, how);
-    correct::correct(&mut second, how);
     let folder = scratch();
-    let paths = [("first.mcs", first), ("second.mcs", second)].map(|(name, bytes)| {
-        let path = folder.path().join(name);
-        fs::write(&path, bytes).expect("a scratch file");
-        path
-    });
-    for path in paths {
+    for path in store_pair(folder.path(), data) {
         if let Ok(chain) = opened(Chain::open(&path)) {
             check_chain(&chain);
         }
     }
+}
+
+/// Encodes an input of [`snapshot_chain`].
+fn pair(how: u8, first: &[u8], second: &[u8]) -> Vec<u8> {
+    let [low, high] = (first.len() as u16).to_le_bytes();
+    [&[how, low, high], first, second].concat()
+}
+
+/// Writes the files of a [`pair`] to `folder`, and returns their paths.
+fn store_pair(folder: &Path, data: &[u8]) -> Vec<PathBuf> {
+    let Some((&[how, low, high], files)) = data.split_first_chunk() else {
+        return Vec::new();
+    };
+    let first_len = usize::from(u16::from_le_bytes([low, high])).min(files.len());
+    let paths = vec![folder.join("first.mcs"), folder.join("second.mcs")];
+    store(&paths[0], &files[..first_len], how);
+    store(&paths[1], &files[first_len..], how);
+    paths
 }
 
 fn check_chain(chain: &Chain) {
@@ -260,6 +282,17 @@ pub fn snapshot_file_seeds() -> Vec<Seed> {
                 &written_with(&incremental, &[], true, Some(&allocations())),
             ),
         ),
+        (
+            "children",
+            how(3, &written_with(&full, &[], false, Some(&family()))),
+        ),
+        (
+            "stripes",
+            how(
+                3,
+                &striped(&written(&full, &[(0, &text), (40960, &text)], true)),
+            ),
+        ),
         ("marks", how(1, &written_with_poison(&full))),
         ("no_chunk", how(3, &written(&full, &[], false))),
         ("cut_short", how(3, &every_codec[..every_codec.len() - 60])),
@@ -272,15 +305,6 @@ pub fn snapshot_chain_seeds() -> Vec<Seed> {
     let parent = written(&full, &[(0, &[5; 16384]), (40960, &[0; 4096])], false);
     let changed: [(u64, &[u8]); 3] = [(8192, &[6; 4096]), (12288, &[0; 4096]), (49152, &[7; 4096])];
     let child = written(&incremental, &changed, false);
-    let pair = |how: u8, first: &[u8], second: &[u8]| {
-        [
-            &[how],
-            &(first.len() as u16).to_le_bytes()[..],
-            first,
-            second,
-        ]
-        .concat()
-    };
     vec![
         ("wrong_checksum", pair(0, &parent, &child)),
         ("corrected", pair(1, &child, &parent)),
@@ -334,39 +358,66 @@ fn facts() -> (Meta, Meta) {
     (full, incremental)
 }
 
-/// An allocation without optional fields, and one with all of them.
-fn allocations() -> Vec<SavedAllocation> {
-    let (labels, is_orphan) = (Vec::new(), false);
-    let bare = SavedAllocation {
-        addr: 0,
-        size: 5,
-        capacity: 16,
+pub(crate) fn allocation(addr: u64, size: u64, name: Option<&str>) -> SavedAllocation {
+    SavedAllocation {
+        addr,
+        size,
+        capacity: size,
         created_ms: 7,
-        name: None,
-        labels,
-        is_orphan,
+        name: name.map(str::to_owned),
+        labels: Vec::new(),
+        is_orphan: false,
         is_leased: false,
         extents: Vec::new(),
         parent: None,
-    };
-    let labels = vec![
-        ("by".to_owned(), "me".to_owned()),
-        ("empty".to_owned(), String::new()),
-    ];
-    let name = Some("table".to_owned());
-    let whole = SavedAllocation {
-        addr: 4096,
-        size: 5000,
+    }
+}
+
+/// An allocation without optional fields, and one with a name and labels.
+fn allocations() -> Vec<SavedAllocation> {
+    let labeled = SavedAllocation {
         capacity: 8192,
-        created_ms: 8,
-        name,
-        labels,
-        is_orphan,
-        is_leased: false,
-        extents: Vec::new(),
-        parent: None,
+        labels: vec![("by".into(), "me".into()), ("empty".into(), String::new())],
+        ..allocation(4096, 5000, Some("table"))
     };
-    vec![bare, whole]
+    vec![allocation(0, 5, None), labeled]
+}
+
+/// An allocation that is split in two, with a child on each side of its first extent.
+fn family() -> Vec<SavedAllocation> {
+    let child = |addr, position| SavedAllocation {
+        parent: Some((4096, position)),
+        ..allocation(addr, 4096, None)
+    };
+    let parent = SavedAllocation {
+        extents: [4096, 32768]
+            .map(|addr| Extent { addr, size: 20480 })
+            .to_vec(),
+        ..allocation(4096, 40960, Some("array"))
+    };
+    vec![child(0, 1), parent, child(24576, 0)]
+}
+
+/// Moves the last chunk of a file to the second stripe and the footer to the third, as if another
+/// machine had written that chunk. The result needs all corrections.
+fn striped(file: &[u8]) -> Vec<u8> {
+    let folder = scratch();
+    let path = folder.path().join("seed.mcs");
+    store(&path, file, 0);
+    let snapshot = SnapshotFile::open(&path).expect("a valid seed");
+    let last = snapshot.chunks().last().expect("a chunk");
+    let (head, rest) = file.split_at(last.offset as usize);
+    let (chunk, footer) = rest.split_at(last.file_bytes() as usize);
+    let entry_bytes = if last.digest.is_some() { 64 } else { 32 };
+    let offset_field = (snapshot.chunks().len() - 1) * entry_bytes + 16;
+    let mut footer = footer.to_vec();
+    footer[offset_field..][..8].copy_from_slice(&STRIPE_BYTES.to_le_bytes());
+
+    let input = [head, MARKER, chunk, MARKER, &footer].concat();
+    store(&path, &input, 3);
+    let snapshot = SnapshotFile::open(&path).expect("a valid seed");
+    snapshot.verify(&mut |_, _| {}).expect("a valid seed");
+    input
 }
 
 /// The key of these files.

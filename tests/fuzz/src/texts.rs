@@ -46,7 +46,7 @@ pub fn config(data: &[u8]) {
     }
 }
 
-fn parse(text: &str, overrides: &Overrides) -> Result<Config, ConfigError> {
+pub(crate) fn parse(text: &str, overrides: &Overrides) -> Result<Config, ConfigError> {
     Config::parse(text, Path::new("/nowhere/mcomp.cfg"), overrides)
 }
 
@@ -119,23 +119,25 @@ fn check_written_out(text: &str, config: &Config) {
         },
     )
     .expect("what was shown is accepted");
-    let values = |config: &Config| -> Vec<_> {
-        config
-            .shown()
-            .iter()
-            .map(|shown| (shown.key.clone(), shown.value.clone()))
-            .collect()
-    };
     assert_eq!(values(&again), values(config));
+}
+
+/// Returns the effective value of each key.
+pub(crate) fn values(config: &Config) -> Vec<(String, Value)> {
+    config
+        .shown()
+        .iter()
+        .map(|shown| (shown.key.clone(), shown.value.clone()))
+        .collect()
 }
 
 /// The sample configuration, which has every key.
 const SAMPLE: &str = include_str!("../../../mcomp.cfg");
 
-const SMALL: &str =
+pub(crate) const SMALL: &str =
     "[cluster]\nname = \"one\"\nk = \"1M\"\nn = 1\n[[server]]\naddress = \"127.0.0.1:7401\"\n";
 
-const EVERY_KEY: &str = "cluster = { name = 'a_b-9', k = 0x10_000, n = 2, replicas = 1 }
+pub(crate) const EVERY_KEY: &str = "cluster = { name = 'a_b-9', k = 0x10_000, n = 2, replicas = 1 }
 server = [{ address = '[::1]:1', snapshot = 'Node7.example:65535' }, { address = '127.0.0.1:7402' \
                          }]
 snapshot = { master = 1, every = 'off', dir = '/x', keep = 1, full_every = 2, level = -7, hold_max \

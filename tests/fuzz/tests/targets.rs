@@ -24,6 +24,7 @@ exercises! {
     header receive_buffer request batch_reply atomic_reply replica_read_reply corrections chunk hello welcome message metadata_message fence replica_message
     peer_message raft_node metadata_entries metadata_state connection config quantity endpoint snapshot_name secret snapshot_file snapshot_chain segment shell_line
     gateway_head gateway_range gateway_register metadata_wal pager_exchange
+    snapshot_read array_labels key_table bundle node_daemon_line s3_reply tls_handshake copy_part
 }
 
 fn exercise(name: &str) {

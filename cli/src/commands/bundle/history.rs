@@ -15,26 +15,26 @@ use mcomp_net::auth::Keyring;
 use mcomp_wire::Role;
 
 /// The file in the operator's folder that stores the history.
-pub(in crate::commands) const HISTORY_FILE: &str = "mcomp.history";
+pub(crate) const HISTORY_FILE: &str = "mcomp.history";
 /// The start of the comment that records the version of an installed mcomp.cfg.
 const STAMP: &str = "# Installed by `mcomp join`. Settings version: ";
 
 /// The fingerprints of all versions of the settings, oldest first. They only guard against
 /// accidents, so a CRC is enough.
 #[derive(Debug, Default)]
-pub(in crate::commands) struct History(Vec<u32>);
+pub(crate) struct History(Vec<u32>);
 
 /// One version of the settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(in crate::commands) struct Version {
+pub(crate) struct Version {
     /// The position in the history, counted from 1.
-    pub(in crate::commands) number: usize,
+    pub(crate) number: usize,
     fingerprint: u32,
 }
 
 impl History {
     /// Parses the output of `Display`. Returns `None` if the text is damaged or has no version.
-    pub(in crate::commands) fn parse(text: &str) -> Option<History> {
+    pub(crate) fn parse(text: &str) -> Option<History> {
         let mut fingerprints = Vec::new();
         for word in text.split_whitespace() {
             fingerprints.push(u32::from_str_radix(word, 16).ok()?);
@@ -60,14 +60,14 @@ impl History {
         true
     }
 
-    pub(in crate::commands) fn newest(&self) -> Version {
+    pub(crate) fn newest(&self) -> Version {
         Version {
             number: self.0.len(),
             fingerprint: *self.0.last().expect("a parsed history has a version"),
         }
     }
 
-    pub(in crate::commands) fn contains(&self, version: Version) -> bool {
+    pub(crate) fn contains(&self, version: Version) -> bool {
         let index = version.number.checked_sub(1);
         index.and_then(|index| self.0.get(index)) == Some(&version.fingerprint)
     }
@@ -84,12 +84,12 @@ impl Version {
     /// Returns the comment line that records this version in an installed mcomp.cfg. Because the
     /// version is stored in that file, one atomic rename installs the settings and their version
     /// together.
-    pub(in crate::commands) fn stamp(self) -> String {
+    pub(crate) fn stamp(self) -> String {
         format!("{STAMP}{} {:08x}\n", self.number, self.fingerprint)
     }
 
     /// Finds the version in the text of an mcomp.cfg. A file that was written by hand has none.
-    pub(in crate::commands) fn of_installed(text: &str) -> Option<Version> {
+    pub(crate) fn of_installed(text: &str) -> Option<Version> {
         let stamp = text.lines().find_map(|line| line.strip_prefix(STAMP))?;
         let (number, fingerprint) = stamp.trim().split_once(' ')?;
         Some(Version {

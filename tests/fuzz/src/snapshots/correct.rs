@@ -4,6 +4,8 @@
 //! Written from `docs/internals/snapshot-format.md`, independently of the code under test. Parts
 //! outside the file are ignored.
 
+use super::padding::Padding;
+
 const HEADER: usize = 512;
 const SERVER: usize = 32;
 const ENTRY: usize = 32;
@@ -14,7 +16,7 @@ const TRAILER: usize = 56;
 
 /// Corrects the checksums if bit 0 of `how` is set. Before that, bit 1 corrects the offset of the
 /// footer and the sums of the table.
-pub(super) fn correct(file: &mut [u8], how: u8) {
+pub(super) fn correct(file: &mut [u8], how: u8, padding: &Padding) {
     if how & 1 == 0 || file.len() < HEADER {
         return;
     }
@@ -46,10 +48,17 @@ pub(super) fn correct(file: &mut [u8], how: u8) {
         return;
     }
     for entry in (table..table + table_bytes).step_by(entry_bytes) {
-        correct_chunk(file, entry, entry_bytes, head_end..table);
+        if let Some(position) = padding.position_of(u64_at(file, entry + 16)) {
+            correct_chunk(file, position, entry, entry_bytes, head_end..table);
+        }
     }
     if how & 2 != 0 {
         correct_sums(file, table, tail, entry_bytes);
+        put(
+            file,
+            tail + TOTALS + 8,
+            &padding.offset_of(table).to_le_bytes(),
+        );
     }
     let mut hasher = blake3::Hasher::new();
     hasher
@@ -87,15 +96,16 @@ fn correct_pages(file: &mut [u8], from: usize) -> Option<usize> {
 /// and the hash if the file is signed. The MAC needs a key, and remains wrong.
 fn correct_chunk(
     file: &mut [u8],
+    position: usize,
     entry: usize,
     entry_bytes: usize,
     chunks: std::ops::Range<usize>,
 ) {
-    let (stored, offset) = (
-        u32_at(file, entry + 12) as usize,
-        u64_at(file, entry + 16) as usize,
-    );
-    let Some(from) = offset.checked_add(28).filter(|_| offset >= chunks.start) else {
+    let stored = u32_at(file, entry + 12) as usize;
+    let Some(from) = position
+        .checked_add(28)
+        .filter(|_| position >= chunks.start)
+    else {
         return;
     };
     let Some(end) = from.checked_add(stored).filter(|end| *end <= chunks.end) else {
@@ -108,17 +118,17 @@ fn correct_chunk(
     hasher.update(&file[from..end]);
     let crc = hasher.finalize().to_le_bytes();
     put(file, entry + 28, &crc);
-    put(file, offset, b"CHNK");
-    put(file, offset + 4, &[file[entry + 24], 0, 0, 0]);
-    file.copy_within(entry..entry + 16, offset + 8);
-    put(file, offset + 24, &crc);
+    put(file, position, b"CHNK");
+    put(file, position + 4, &[file[entry + 24], 0, 0, 0]);
+    file.copy_within(entry..entry + 16, position + 8);
+    put(file, position + 24, &crc);
     let is_signed = entry_bytes > ENTRY;
     let mut hashed = Some(from..end);
     if file[entry + 25] == 1 {
-        hashed = correct_index(&mut file[..chunks.end], offset, end, is_signed);
+        hashed = correct_index(&mut file[..chunks.end], position, end, is_signed);
     }
     if is_signed && let Some(hashed) = hashed {
-        let digest = blake3::hash(&[&file[offset..from], &file[hashed]].concat());
+        let digest = blake3::hash(&[&file[position..from], &file[hashed]].concat());
         put(file, entry + ENTRY, digest.as_bytes());
     }
 }
@@ -157,7 +167,6 @@ fn correct_sums(file: &mut [u8], table: usize, tail: usize, entry_bytes: usize) 
     let stored: u64 = entries().map(|at| u64::from(u32_at(file, at + 12))).sum();
     put(file, tail + 8, &length.to_le_bytes());
     put(file, tail + 16, &stored.to_le_bytes());
-    put(file, tail + TOTALS + 8, &(table as u64).to_le_bytes());
     put(
         file,
         tail + TOTALS + 16,

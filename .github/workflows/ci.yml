@@ -50,6 +50,17 @@ jobs:
       - run: cargo run -- demo
       - run: scripts/test
 
+  # An advisory can appear while Cargo.lock stays the same. Unlike scripts/lints/dependencies, this
+  # fails if it can't fetch them.
+  advisories:
+    if: github.event_name == 'schedule' || github.ref_type == 'tag'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v5
+      - run: rustup update stable && cargo install cargo-deny --locked
+      - run: cargo deny --workspace --all-features --locked check advisories
+
   deploy:
     runs-on: ubuntu-24.04
     timeout-minutes: 30

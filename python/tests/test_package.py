@@ -1,6 +1,6 @@
 """The source package and the wheel are complete.
 
-scripts/packaging/wheel also compiles and installs them.
+scripts/release also compiles and installs them.
 """
 
 import re

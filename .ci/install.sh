@@ -76,3 +76,10 @@ install_for_tests() {
         scripts/test-ecosystem --install-only
     fi
 }
+
+# The scripts of scripts/hosts download their kernels and emulators themselves.
+install_for_hosts() {
+    if ! has_python || ! hash bwrap cpio depmod ip jq pgrep xz 2>/dev/null; then
+        install_debian python3-venv bubblewrap cpio kmod iproute2 jq procps xz-utils
+    fi
+}

@@ -19,7 +19,7 @@ jobs:
         part: [text, rust, python, ecosystem, clippy, docs]
     env:
       # We use internals of Dask, xarray and zarr, so the weekly run tests their newest releases.
-      MCOMP_TEST_NEWEST: ${{ github.event_name == 'schedule' && matrix.part != 'docs' && 1 || 0 }}
+      MCOMP_TEST_VERSIONS: ${{ github.event_name == 'schedule' && matrix.part != 'docs' && 'newest' || '' }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60
     container:

@@ -20,6 +20,10 @@ jobs:
     needs: version
     uses: ./.github/workflows/ci.yml
 
+  hosts:
+    needs: version
+    uses: ./.github/workflows/hosts.yml
+
   build:
     needs: version
     strategy:
@@ -27,11 +31,11 @@ jobs:
         include:
           - { part: python, machine: ubuntu-24.04 }
           - { part: python, machine: ubuntu-24.04-arm }
+          - { part: c, machine: ubuntu-24.04 }
+          - { part: c, machine: ubuntu-24.04-arm }
           # The C library of these machines is older than that of Debian 12.
           - { part: debian, machine: ubuntu-22.04 }
           - { part: debian, machine: ubuntu-22.04-arm }
-          - { part: c, machine: ubuntu-22.04 }
-          - { part: c, machine: ubuntu-22.04-arm }
           - { part: image, machine: ubuntu-24.04 }
           - { part: crates, machine: ubuntu-24.04 }
           - { part: site, machine: ubuntu-24.04 }
@@ -60,7 +64,7 @@ jobs:
           if-no-files-found: error
 
   collect:
-    needs: [check, build]
+    needs: [check, hosts, build]
     runs-on: ubuntu-24.04
     steps:
       - uses: actions/checkout@v5

@@ -28,6 +28,8 @@ warnings.showwarning = lambda message, *_: print(message)
 
 TASKS = """
 with distributed.Client(processes=False, protocol="tcp://", dashboard_address=None) as client:
+    # The worker is in this process, so the client would show its warning a second time.
+    client.unsubscribe_topic("warn")
     for step in range(2):
         client.submit(array.add_at, 0, 1, once=step, pure=False).result()
 assert array[0] == 2

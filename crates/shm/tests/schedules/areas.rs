@@ -83,6 +83,10 @@ impl Segment {
         Ok(())
     }
 
+    pub(crate) fn can_punch_holes(&self) -> bool {
+        true
+    }
+
     /// A system call is at least a fence. A reader can see the hole appear between two words.
     pub(crate) fn punch_blocks(&self, blocks: Range<u64>) {
         fence(SeqCst);

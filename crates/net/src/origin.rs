@@ -82,7 +82,7 @@ mod tests {
     use std::net::{TcpListener, TcpStream};
 
     use mcomp_test_support::skip::is_root_or_skip;
-    use mcomp_test_support::stranger::as_stranger;
+    use mcomp_test_support::stranger::{STRANGER, as_stranger};
 
     use super::*;
 
@@ -103,10 +103,7 @@ mod tests {
 
         let stranger = as_stranger(connect);
         let accepted = accept();
-        assert!(matches!(
-            accepted.origin(),
-            Ok(PeerOrigin::User(1..UNKNOWN_USER))
-        ));
+        assert_eq!(accepted.origin().unwrap(), PeerOrigin::User(STRANGER));
         drop(stranger);
         assert_eq!(accepted.origin().unwrap(), PeerOrigin::User(UNKNOWN_USER));
     }

@@ -15,7 +15,7 @@ use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::buffer::{Buffer, Mapping, ReleaseMapping};
+use crate::buffer::{Buffer, Mapping, Offsets, ReleaseMapping};
 use crate::error::{call, cancellation, duration, exception, time_limit};
 use crate::resident::refresh_limit;
 use crate::strided::{Data, Selection};
@@ -456,6 +456,22 @@ impl Cluster {
         let bytes = buffer.bytes_mut();
         refresh_limit(py)?;
         self.access(py, |client| client.read_strided(starts, &layout.0, bytes))
+    }
+
+    /// Reads ranges of different lengths, and stores them back to back in `into`.
+    fn read_ranges(
+        &self,
+        py: Python<'_>,
+        starts: Offsets,
+        lengths: Offsets,
+        into: &Bound<'_, PyAny>,
+    ) -> PyResult<()> {
+        let starts = &starts[..];
+        let lengths = &lengths[..];
+        let mut buffer = Buffer::writable(into)?;
+        let bytes = buffer.bytes_mut();
+        refresh_limit(py)?;
+        self.access(py, |client| client.gather_ranges(starts, lengths, bytes))
     }
 
     /// Writes `data` to the selected bytes. Afterwards, increments the 64-bit counter at `signal`

@@ -30,6 +30,9 @@ use crate::{Cluster, Error};
 /// pages stay resident at least until the copy is complete.
 const LOCAL_BLOCKS: u64 = 128;
 
+/// The number of ranges that [`Cluster::gather_ranges`] plans at a time, which bounds its memory.
+const PLANNED_RANGES: usize = 1 << 18;
+
 impl Cluster {
     /// Reads `len` bytes from each of the `offsets`, and stores these ranges back to back in
     /// `into`.
@@ -54,6 +57,48 @@ impl Cluster {
     /// Returns [`Error::Usage`] if the length of `into` is not `offsets.len() * len`.
     pub fn gather(&self, offsets: &[u64], len: usize, into: &mut [u8]) -> Result<(), Error> {
         self.read_list(List::of_ranges(Action::Read, offsets, len as u64), into)
+    }
+
+    /// Like [`Cluster::gather`], but each range has its own length in bytes, and a repeated range
+    /// is fetched again.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Usage`] unless there is a length for each offset, and their sum is the
+    /// length of `into`.
+    pub fn gather_ranges(
+        &self,
+        offsets: &[u64],
+        lengths: &[u64],
+        into: &mut [u8],
+    ) -> Result<(), Error> {
+        let total: u128 = lengths.iter().copied().map(u128::from).sum();
+        if offsets.len() != lengths.len() || total != into.len() as u128 {
+            return Err(Error::Usage(format!(
+                "{} lengths of {total} bytes in all don't match {} offsets and a buffer of {} bytes",
+                lengths.len(),
+                offsets.len(),
+                into.len()
+            )));
+        }
+        self.read_with(into, |into, reconnect_epoch| {
+            let mut at = 0;
+            let pieces = offsets
+                .chunks(PLANNED_RANGES)
+                .zip(lengths.chunks(PLANNED_RANGES));
+            for (offsets, lengths) in pieces {
+                let mut plan = self.new_plan(Action::Read, &Pattern::CONTIGUOUS);
+                for (&offset, &len) in offsets.iter().zip(lengths) {
+                    plan.add(self, offset, len, at)?;
+                    at += len;
+                }
+                if self.read_from_segments(&mut plan, into)? {
+                    self.send_plan(&mut plan, into, &mut || ())?;
+                }
+                self.check_epoch(reconnect_epoch)?;
+            }
+            Ok(())
+        })
     }
 
     /// Writes `len` bytes to each of the `offsets`. `data` holds the bytes of all ranges back to
@@ -157,32 +202,40 @@ impl Cluster {
 
     fn read_list(&self, list: List<'_>, into: &mut [u8]) -> Result<(), Error> {
         list.check(self, into.len() as u64)?;
+        self.read_with(into, |into, reconnect_epoch| {
+            for_each_piece(list, |piece, meanwhile| {
+                let mut plan = self.plan_piece(&list, piece, &mut Progress::default())?;
+                if self.read_from_segments(&mut plan, into)? {
+                    self.send_plan(&mut plan, into, meanwhile)?;
+                }
+                plan.piece.repeats.fill_in(into);
+                self.check_epoch(reconnect_epoch)
+            })
+        })
+    }
+
+    /// Fills `into` with `read`, which also gets the current reconnect epoch. If `into` lies in a
+    /// mapping, it might be the memory that we read, so `read` fills a temporary copy.
+    fn read_with(
+        &self,
+        into: &mut [u8],
+        read: impl FnOnce(&mut [u8], u32) -> Result<(), Error>,
+    ) -> Result<(), Error> {
+        let reconnect_epoch = self.reconnect_epoch()?;
         if into.is_empty() || mapped_address(into.as_ptr()).is_none() {
-            return self.read_pieces(list, into);
+            let result = read(into, reconnect_epoch);
+            if result.is_err() {
+                self.discard_read(into);
+            }
+            return result;
         }
         if is_mapped_read_only(into.as_ptr()) {
             return Err(Error::read_only_buffer());
         }
         let mut copy = zeros(into.len() as u64)?;
-        self.read_pieces(list, &mut copy)?;
+        read(&mut copy, reconnect_epoch)?;
         into.copy_from_slice(&copy);
         Ok(())
-    }
-
-    fn read_pieces(&self, list: List<'_>, into: &mut [u8]) -> Result<(), Error> {
-        let reconnect_epoch = self.reconnect_epoch()?;
-        let read = for_each_piece(list, |piece, meanwhile| {
-            let mut plan = self.plan_piece(&list, piece, &mut Progress::default())?;
-            if self.read_from_segments(&mut plan, into)? {
-                self.send_plan(&mut plan, into, meanwhile)?;
-            }
-            plan.piece.repeats.fill_in(into);
-            self.check_epoch(reconnect_epoch)
-        });
-        if read.is_err() {
-            self.discard_read(into);
-        }
-        read
     }
 
     /// Executes a write or an accumulation.

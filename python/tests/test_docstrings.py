@@ -5,6 +5,7 @@ import doctest
 import inspect
 
 import mcomp
+import mcomp.ragged
 import mcomp.shared_memory
 import mcomp.xarray
 import mcomp.zarr
@@ -18,10 +19,11 @@ def public_api():
     """Map the qualified name of each public module, function, class and member to the object."""
     objects = [getattr(mcomp, name) for name in mcomp.__all__]
     objects += [mcomp.shared_memory.SharedMemory, mcomp.shared_memory.ShareableList]
-    objects += [mcomp.zarr.Store, mcomp.raw.Allocation, Raw, RawBatch]
-    modules = mcomp, mcomp.errors, mcomp.raw, mcomp.xarray, mcomp.zarr
+    objects += [mcomp.ragged.Ragged, mcomp.zarr.Store, mcomp.raw.Allocation, Raw, RawBatch]
+    modules = mcomp, mcomp.errors, mcomp.ragged, mcomp.raw, mcomp.xarray, mcomp.zarr
     api = {module.__name__: module for module in modules}
     api.update({f"xarray.{name}": getattr(mcomp.xarray, name) for name in mcomp.xarray.__all__})
+    api.update({f"ragged.{name}": getattr(mcomp.ragged, name) for name in mcomp.ragged.__all__})
     for value in objects:
         api[value.__qualname__] = value
         if inspect.isclass(value):

@@ -423,7 +423,8 @@ class Cluster:
 
         If the value itself is an array, its copy is a mutable `Array`. A list of numbers of one
         type becomes a read-only `Array`. Any other value, including a container of arrays, becomes
-        an immutable object, which you load with `get`.
+        an immutable object, which you load with `get`. To read single rows of a list whose rows
+        have different lengths, use `mcomp.ragged.put` instead.
 
         With `dtype`, `dims`, `maxshape` or `split`, you get a mutable `Array` of any value that
         `Array.write` takes, such as a list, a masked array, a tensor or a table of numbers.
@@ -656,7 +657,7 @@ class Cluster:
         Parameters
         ----------
         name : str
-            The name of an array, an object or a raw allocation.
+            The name of an array, a ragged table, an object or a raw allocation.
         recursive : bool, default False
             Also delete all names that start with `name` and a slash, such as the variables of a
             dataset. They are deleted one by one, after `name` itself, which need not exist.
@@ -689,6 +690,13 @@ class Cluster:
                 "usage", f"{name!r} is a dataset: pass recursive=True to remove its variables too"
             )
         _tasks.note_write(name)
+        if found is not None and _named_bytes.RAGGED in found.labels:
+            # One lookup finds one version. The table's own name goes last, so that a killed call
+            # can be repeated.
+            names = (*_named_bytes.ragged_parts(name), name)
+            listed = {each.name: each for each in self._core.with_prefix(name)}
+            _named_bytes.free_all(self._core, [listed[each] for each in names if each in listed])
+            return
         children = self.ls(name.removesuffix("/") + "/") if recursive else []
         try:
             self._core.free_named(name)

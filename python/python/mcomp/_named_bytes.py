@@ -18,7 +18,7 @@ import sys
 import threading
 import time
 import weakref
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, TypeVar
 
 from mcomp import _core, _display, _mapping_registry, _tasks
@@ -46,6 +46,9 @@ DATASET = "dataset"
 
 VARIABLE = "variable"
 """The key of the label that marks an array as a dataset's variable. Its value is ``ID/KEY``."""
+
+RAGGED = ("table", "ragged")
+"""The label of the empty value that stands for a table of `mcomp.ragged`. See `ragged_parts`."""
 
 IMMUTABLE = ("access", "immutable")
 """The label that makes the Rust client refuse writes. Objects and lists of numbers carry it."""
@@ -118,9 +121,25 @@ def size_of(allocation: _core.Allocation) -> int:
 
 
 def check_not_dataset(allocation: _core.Allocation) -> None:
-    """Raise if the allocation describes a dataset, and so has no value of its own."""
+    """Raise if the allocation stands for several arrays, and so has no value of its own."""
     if DATASET in dict(allocation.labels):
         raise make("usage", f"{allocation.name!r} is a dataset: open it with mcomp.xarray.attach()")
+    if RAGGED in allocation.labels:
+        text = f"{allocation.name!r} is a ragged table: open it with mcomp.ragged.attach()"
+        raise make("usage", text)
+
+
+def ragged_parts(name: str) -> tuple[str, str]:
+    """Return the names of a ragged table's two arrays."""
+    return f"{name}/offsets", f"{name}/values"
+
+
+def free_all(core: _core.Cluster, allocations: Iterable[_core.Allocation]) -> None:
+    """Free those of these allocations that still exist, but no later ones with their names."""
+    for allocation in allocations:
+        # If the allocation is gone and its address has been reused, the error is `LockLostError`.
+        with contextlib.suppress(NotFoundError, LockLostError):
+            core.free(allocation.addr, allocation.generation)
 
 
 def check_mutable(allocation: _core.Allocation) -> None:

@@ -15,7 +15,7 @@ from mcomp import _core, _display, _pickles
 from mcomp._array._operators import XARRAY_ATTRIBUTES
 from mcomp._array._shared_array import Array
 from mcomp._errors import make
-from mcomp._storage import _label, _variable
+from mcomp._storage import _label, _transfer, _variable
 from mcomp._storage._storage import Storage, read_only
 from mcomp._storage._view import View
 
@@ -45,6 +45,12 @@ class FileHandle:
         is_short_runs = isinstance(offsets, np.ndarray) and not axes and run <= 16
         if not (is_short_runs and self._read_dense_list(np.asarray(offsets), run, into)):
             self._dataset.read_strided(self._name, selection, into)
+
+    def read_ranges(self, starts: NDArray[Any], lengths: NDArray[Any], into: NDArray[Any]) -> None:
+        rest = _transfer.bytes_of(into)
+        for start, length in zip(starts.tolist(), lengths.tolist(), strict=True):
+            self.read_into(start, rest[:length])
+            rest = rest[length:]
 
     def _read_dense_list(self, offsets: NDArray[np.uint64], run: int, into: Any) -> bool:
         """Read `run` bytes at each offset by reading the whole span that contains them.

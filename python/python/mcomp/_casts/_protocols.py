@@ -28,7 +28,7 @@ def exports_arrow(value: Any) -> bool:
     return not (is_instance(value, "pandas", "DataFrame") or is_instance(value, "pandas", "Series"))
 
 
-def from_arrow(value: Any) -> Any:
+def import_arrow(value: Any) -> Any:
     """Import a value as a `pyarrow.ChunkedArray`. A table becomes a column of structs."""
     try:
         pyarrow = importlib.import_module("pyarrow")
@@ -37,7 +37,13 @@ def from_arrow(value: Any) -> Any:
             f"a {type(value).__name__} is Arrow data, whose nulls we can't see without pyarrow: "
             "install pyarrow, or convert the value to an ndarray"
         ) from None
-    column = pyarrow.chunked_array(value)
+    return pyarrow.chunked_array(value)
+
+
+def from_arrow(value: Any) -> Any:
+    """Like `import_arrow`, but decodes runs, dictionaries and views."""
+    column = import_arrow(value)
+    pyarrow = sys.modules["pyarrow"]
     if pyarrow.types.is_run_end_encoded(column.type):
         column = importlib.import_module("pyarrow.compute").run_end_decode(column)
     if pyarrow.types.is_dictionary(column.type):

@@ -158,7 +158,8 @@ def _reporting_partial(names: Sequence[str]) -> Iterator[None]:
     except BaseException as error:
         if not names:
             raise
-        text = f"other chunks might have been written to {', '.join(map(repr, names))}"
+        arrays = ", ".join(map(repr, dict.fromkeys(names)))
+        text = f"other chunks might have been written to {arrays}"
         # An unknown outcome invites a retry, which can't help if a key was reused.
         if isinstance(error, Error) and not isinstance(error, KeyReusedError):
             raise partly_done(

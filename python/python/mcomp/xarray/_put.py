@@ -5,7 +5,7 @@ from __future__ import annotations
 import operator
 import os
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
 import numpy as np
@@ -13,7 +13,7 @@ import xarray as xr
 from numpy.typing import NDArray
 
 from mcomp import _core, _named_bytes
-from mcomp._errors import LockLostError, NotFoundError, make
+from mcomp._errors import make
 from mcomp._named_bytes import is_instance
 from mcomp._shards import ANYWHERE, Placement
 from mcomp._storage import _annotations, _label, _variable
@@ -76,12 +76,7 @@ def put(
     existing, is_new = _named_bytes.create(core, name, publish, replace, exist_ok)
     if not is_new and (problem := _difference(core, existing, dataset, growth)):
         raise _named_bytes.mismatch(existing, problem)
-    # We identify the obsolete arrays by address and generation (an ID that is never reused),
-    # because a later version of the dataset might reuse their names.
-    for allocation in obsolete:
-        # If the array is gone and its address has been reused, the error is `LockLostError`.
-        with suppress(NotFoundError, LockLostError):
-            core.free(allocation.addr, allocation.generation)
+    _named_bytes.free_all(core, obsolete)
 
 
 def _difference(

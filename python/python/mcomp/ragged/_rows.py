@@ -1,0 +1,235 @@
+"""Checks the rows that a caller passes, and packs them into slabs of bounded size."""
+
+from __future__ import annotations
+
+import importlib
+import math
+from collections.abc import Iterable, Iterator, Mapping, Set, Sized
+from typing import Any, NamedTuple
+
+import numpy as np
+from numpy.typing import DTypeLike, NDArray
+
+from mcomp._casts import _convert, _protocols
+from mcomp._storage._transfer import SLAB_BYTES
+from mcomp._storage._view import split_subarray
+
+_SLAB_ROWS = 1 << 14
+_ARROW_BYTES = SLAB_BYTES // 8
+"""Less than a slab, because Arrow packs booleans into bits, and a cast can widen values too."""
+
+_BINARY_TYPES = bytes, bytearray, memoryview
+_ARROW_KINDS = {"binary": "bytes", "large_binary": "bytes", "string": "str", "large_string": "str"}
+
+
+class RowType(NamedTuple):
+    """What all rows of a table have in common."""
+
+    kind: str
+    """The Python type of a row: "ndarray", "bytes" or "str"."""
+
+    dtype: np.dtype[Any] = np.dtype("u1")
+    inner_shape: tuple[int, ...] = ()
+
+    @classmethod
+    def of(cls, dtype: DTypeLike, inner_shape: tuple[int, ...] = ()) -> RowType:
+        """Interpret the argument `dtype`, which can also be the type `bytes` or `str`."""
+        if dtype is bytes or dtype is str:
+            if inner_shape:
+                raise ValueError(f"strings can't have the further axes {inner_shape}: omit them")
+            return cls("bytes" if dtype is bytes else "str")
+        element, axes = split_subarray(np.dtype(dtype))
+        return cls("ndarray", element, inner_shape + axes)
+
+    def __str__(self) -> str:
+        if self.kind != "ndarray":
+            return self.kind
+        return f"{self.dtype}[{', '.join(['n', *map(str, self.inner_shape)])}]"
+
+
+class Slab(NamedTuple):
+    """The lengths of consecutive rows of the input, and their concatenated values."""
+
+    lengths: NDArray[np.int64]
+    values: NDArray[Any]
+
+
+class Rows:
+    """A sequence or an Arrow column, which we can read more than once.
+
+    With a `dtype`, we cast each row to it. An error names a row by its entry in `ids`, or else by
+    its position.
+    """
+
+    def __init__(self, rows: Any, dtype: DTypeLike | None, ids: NDArray[Any] | None = None) -> None:
+        self._is_arrow = _protocols.exports_arrow(rows)
+        if self._is_arrow:
+            rows = _protocols.import_arrow(rows)
+            # This refuses offsets that decrease or exceed the values, and names their row.
+            rows.validate(full=True)
+        is_sequence = isinstance(rows, Sized) and not hasattr(rows, "columns")
+        if not is_sequence or isinstance(rows, (str, Mapping, Set, Iterator, *_BINARY_TYPES)):
+            raise TypeError(
+                f"a {type(rows).__name__} is no sequence of rows: pass a list or a single column"
+            )
+        self.count = len(rows)
+        if ids is not None and len(ids) != self.count:
+            raise ValueError(f"{len(ids)} rows are selected, but {self.count} are assigned")
+        self._rows: Any = rows
+        self._ids = range(self.count) if ids is None else ids
+        self._requested = None if dtype is None else RowType.of(dtype)
+
+    def infer_type(self) -> RowType:
+        """Return the type of the first row that has one. An empty list, for example, has none."""
+        row_type = self._requested or RowType.of(float)
+        for _, kind, _, values in self._pieces():
+            row_type = RowType(kind, values.dtype, values.shape[1:])
+            if not _is_untyped(kind, values):
+                break
+        if self._requested is not None and self._requested.kind != row_type.kind:
+            return self._requested
+        return row_type
+
+    def slabs(self, row_type: RowType) -> Iterator[Slab]:
+        """Yield all rows. Raises at the first one that doesn't have this type."""
+        lengths: list[int] = []
+        parts: list[NDArray[Any]] = []
+        nbytes = 0
+        for position, kind, own_lengths, values in self._pieces():
+            own_type = RowType(kind, values.dtype, values.shape[1:])
+            if own_type != row_type and not _is_untyped(kind, values):
+                raise TypeError(
+                    f"row {self._ids[position]} is {own_type}, but the table's rows are "
+                    f"{row_type}: convert it"
+                )
+            if lengths and (nbytes + values.nbytes > SLAB_BYTES or len(lengths) >= _SLAB_ROWS):
+                yield _joined(lengths, parts, row_type)
+                lengths = []
+                parts = []
+                nbytes = 0
+            lengths += own_lengths
+            if len(values) > 0:
+                parts.append(values)
+                nbytes += values.nbytes
+        if lengths:
+            yield _joined(lengths, parts, row_type)
+
+    def _pieces(self) -> Iterator[tuple[int, str, list[int], NDArray[Any]]]:
+        """Yield the position, kind, lengths and values of each row, or of several Arrow rows."""
+        if not self._is_arrow:
+            return self._python_pieces(self._rows)
+        arrow_type = self._rows.type
+        if hasattr(arrow_type, "value_field") or str(arrow_type) in _ARROW_KINDS:
+            return self._arrow_pieces(0, self._rows)
+        # Dictionaries and string views have no offsets, and a cast would copy the whole column.
+        if self.count == 0:
+            return self._arrow_pieces(0, _protocols.from_arrow(self._rows))
+        return self._python_pieces(scalar.as_py() for scalar in self._rows)
+
+    def _python_pieces(self, rows: Iterable[Any]) -> Iterator[Any]:
+        for position, row in enumerate(rows):
+            try:
+                if isinstance(row, str):
+                    kind = "str"
+                    values = np.frombuffer(row.encode(), "u1")
+                elif isinstance(row, _BINARY_TYPES):
+                    kind = "bytes"
+                    values = np.frombuffer(row, "u1")
+                else:
+                    kind = "ndarray"
+                    values = self._to_ndarray(row)
+            except (TypeError, ValueError, OverflowError) as error:
+                raise self._error_in(position, error) from error
+            yield position, kind, [len(values)], values
+
+    def _arrow_pieces(self, position: int, column: Any) -> Iterator[Any]:
+        """Halve a column until it can be converted, which also finds the row behind an error."""
+        if len(column) <= 1 or _fits_slab(column):
+            try:
+                kind, lengths, values = _from_arrow(column)
+                if kind == "ndarray":
+                    values = self._to_ndarray(values)
+            except (TypeError, ValueError, OverflowError) as error:
+                if len(column) == 0:
+                    raise
+                if len(column) == 1:
+                    raise self._error_in(position, error) from error
+            else:
+                yield position, kind, lengths, values
+                return
+        half = len(column) // 2
+        yield from self._arrow_pieces(position, column[:half])
+        yield from self._arrow_pieces(position + half, column[half:])
+
+    def _to_ndarray(self, row: Any) -> NDArray[Any]:
+        if row is None:
+            raise ValueError("it is null: replace it with an empty row")
+        if self._requested is not None:
+            values = _convert.convert(row, self._requested.dtype, "exact")
+        else:
+            values = row if type(row) is np.ndarray else _convert.to_new_array(row, None)
+        if values.ndim == 0 or values.dtype.hasobject:
+            raise TypeError(f"{row!r:.60} is no array of numbers: pass an array, bytes or a str")
+        return values
+
+    def _error_in(self, position: int, error: Exception) -> Exception:
+        kinds = TypeError, OverflowError, ValueError
+        kind = next(each for each in kinds if isinstance(error, each))
+        return kind(f"row {self._ids[position]} can't be stored: {error}")
+
+
+def _is_untyped(kind: str, values: NDArray[Any]) -> bool:
+    return kind == "ndarray" and values.shape == (0,)
+
+
+def _joined(lengths: list[int], parts: list[NDArray[Any]], row_type: RowType) -> Slab:
+    # A row that is larger than a slab is alone in its slab, and we don't copy it.
+    if len(parts) == 1:
+        return Slab(np.array(lengths), parts[0])
+    values = np.zeros((sum(lengths), *row_type.inner_shape), row_type.dtype)
+    if parts:
+        np.concatenate(parts, out=values)
+    return Slab(np.array(lengths), values)
+
+
+def _fits_slab(column: Any) -> bool:
+    if len(column) > _SLAB_ROWS:
+        return False
+    # Arrow can't measure a slice of list views, so we take those row by row.
+    return "list_view" not in str(column.type) and column.nbytes <= _ARROW_BYTES
+
+
+def _from_arrow(column: Any) -> tuple[str, list[int], NDArray[Any]]:
+    """Return the kind, lengths and values of a `ChunkedArray` of lists, binaries or strings."""
+    compute = importlib.import_module("pyarrow.compute")
+    array = column.chunk(0) if column.num_chunks == 1 else column.combine_chunks()
+    _check_no_null(array)
+    kind = _ARROW_KINDS.get(str(array.type))
+    if kind is not None:
+        lengths = compute.binary_length(array).to_numpy().tolist()
+        if not any(lengths):
+            return kind, lengths, np.zeros(0, "u1")
+        _, offsets, data = array.buffers()
+        width = 8 if str(array.type).startswith("large") else 4
+        [start] = np.frombuffer(offsets, f"i{width}", 1, width * array.offset)
+        return kind, lengths, np.frombuffer(data, "u1", sum(lengths), start)
+
+    lengths = compute.list_value_length(array).to_numpy().tolist()
+    items = array.flatten()
+    shape = [len(items)]
+    _check_no_null(items)
+    # Lists of a fixed size become further axes.
+    while hasattr(items.type, "list_size"):
+        shape.append(items.type.list_size)
+        items = items.flatten()
+        _check_no_null(items)
+    if items.type.num_fields > 0:
+        raise TypeError(f"{array.type} is nested: cast the inner lists to a fixed size")
+    if str(items.type) == "null" and math.prod(shape) == 0:
+        return "ndarray", lengths, np.zeros(shape)
+    return "ndarray", lengths, _convert.to_new_array(items, None).reshape(shape)
+
+
+def _check_no_null(array: Any) -> None:
+    if array.null_count > 0:
+        raise ValueError("it is or contains a null: replace that, for example with fill_null()")

@@ -23,6 +23,7 @@ import keys
 import lab
 import lists
 import others
+import ragged
 import slices
 from lab import Row, compared, median, peak_bytes, typical
 
@@ -551,6 +552,7 @@ CASES = [
     dataset,
     shuffled_raw,
     shuffled_zstd,
+    *ragged.CASES,
     *slices.CASES,
     *lists.CASES,
     *keys.CASES,

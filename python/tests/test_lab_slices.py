@@ -11,6 +11,7 @@ sys.path.append(str(ROOT / "bench/lab"))
 import datasets
 import keys
 import lab
+import ragged
 import slices
 from relay import Relay
 
@@ -52,6 +53,11 @@ def test_the_relay_counts_waits_and_not_requests():
 def test_a_selection_costs_its_own_bytes_and_one_round_trip(case):
     rows = lab.run(case, True, machines=2)
     assert rows
+    assert [str(row) for row in rows if row.value > row.at_most] == []
+
+
+def test_ragged_rows_cost_their_own_bytes_and_two_round_trips():
+    rows = lab.run(ragged.ragged_traffic, True, machines=2)
     assert [str(row) for row in rows if row.value > row.at_most] == []
 
 

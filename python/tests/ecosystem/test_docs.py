@@ -30,6 +30,15 @@ def test_dataloader():
     run_in_lab(follow_dataloader, machines=1)
 
 
+def follow_ragged():
+    schedulers.create_user()
+    follow("ragged.md", machine=0)
+
+
+def test_ragged():
+    run_in_lab(follow_ragged, machines=1)
+
+
 def follow_torchrun_and_mpi():
     schedulers.create_user()
     schedulers.configure_mpi()

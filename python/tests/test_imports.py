@@ -112,7 +112,7 @@ def test_a_planted_cycle_is_found(planted, tmp_path):
 
 
 def test_a_layer_imports_only_those_below_it():
-    layers = ["_casts", "_storage", "_dask", "_write", "_array", "ragged", "xarray"]
+    layers = ["_libraries", "_casts", "_storage", "_dask", "_write", "_array", "ragged", "xarray"]
     for level, layer in enumerate(layers):
         above = tuple(f"mcomp.{name}." for name in layers[level + 1 :])
         for path in (PACKAGE / layer).glob("*.py"):

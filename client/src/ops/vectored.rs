@@ -75,7 +75,7 @@ impl Cluster {
         let total: u128 = lengths.iter().copied().map(u128::from).sum();
         if offsets.len() != lengths.len() || total != into.len() as u128 {
             return Err(Error::Usage(format!(
-                "{} lengths of {total} bytes in all don't match {} offsets and a buffer of {} bytes",
+                "{} lengths of {total} bytes in all don't fit {} offsets and a buffer of {} bytes",
                 lengths.len(),
                 offsets.len(),
                 into.len()

@@ -30,7 +30,7 @@ const NAME: &str = "squares";
 const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Returns the reason why this machine can't map memory at all, if there is one.
-pub(super) fn obstacle() -> Option<String> {
+pub(super) fn blocker() -> Option<String> {
     if let Err(MapError::PageSize { bytes }) = available_userfault() {
         let kib = bytes >> 10;
         return Some(format!(

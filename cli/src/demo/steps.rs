@@ -289,7 +289,7 @@ fn stop(running: DemoCluster) -> anyhow::Result<StepResult> {
 }
 
 fn share(running: &DemoCluster) -> anyhow::Result<StepResult> {
-    if let Some(reason) = programs::obstacle() {
+    if let Some(reason) = programs::blocker() {
         let text = "skipped: programs can't use pointers here".to_owned();
         let mut result = StepResult::new(text, json!({ "skipped": reason }));
         result.details = vec![reason];

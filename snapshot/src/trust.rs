@@ -103,8 +103,10 @@ fn other_writer(config: Option<&Config>, file: &SnapshotFile) -> Option<String> 
 /// Whether `file` is in the cluster's snapshot folder, and has the same `owner` as that folder.
 /// That might be a service account, or `nobody` if NFS squashes root.
 fn is_from_cluster(config: &Config, file: &SnapshotFile, owner: u32) -> bool {
-    let parent = file.path().with_file_name(".");
-    let (Ok(folder), Ok(parent)) = (config.snapshot().dir.metadata(), parent.metadata()) else {
+    let Ok(folder) = config.snapshot().dir.metadata() else {
+        return false;
+    };
+    let Ok(parent) = file.path().with_file_name(".").metadata() else {
         return false;
     };
     folder.uid() == owner && (folder.dev(), folder.ino()) == (parent.dev(), parent.ino())

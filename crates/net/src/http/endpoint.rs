@@ -158,8 +158,11 @@ impl HttpState {
         for _ in 0..MAX_CONNECTIONS {
             match self.listener.try_accept_socket().map(TcpStream::from) {
                 Ok(stream) => {
+                    let Ok(local) = stream.local_addr() else {
+                        continue;
+                    };
                     // This fails if the peer has already disconnected.
-                    let (Ok(local), Ok(peer)) = (stream.local_addr(), stream.peer_addr()) else {
+                    let Ok(peer) = stream.peer_addr() else {
                         continue;
                     };
                     if exchanges.len() == MAX_CONNECTIONS {

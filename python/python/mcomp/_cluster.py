@@ -492,7 +492,7 @@ class Cluster:
         TypeError
             If `get` could not return the value unchanged, and `allow_pickle` is false. The message
             names the offending part, such as ``value['run']['args']``. See
-            :doc:`/docs/reference/limits`.
+            :doc:`/docs/reference/python`.
         ValueError
             If an array of integers has missing elements, if `dims` or `attrs` are invalid, or if a
             string or path is given with `split` or `dims`.

@@ -265,7 +265,7 @@ class Snapshot:  # numpydoc ignore=PR01
         MemoryError
             If the cluster has no room for both versions.
         ValueError
-            If there are too many names for one atomic step (see :doc:`/docs/reference/limits`).
+            If there are too many names for one atomic step (see :doc:`/docs/reference/clusters`).
             Nothing has changed then, so restore the names below it one by one.
         PermissionError
             If this cluster's secret did not sign the file, and it was not opened with

@@ -231,7 +231,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         **Placement.** If a `distributed.Client` is active during this call, each chunk is
         preferably read on the machine that holds it, for which mcomp registers a small plugin with
         the scheduler. This is only a preference, so the graph still runs after workers have come or
-        gone. Its price is that some graphs read too far ahead: see :doc:`/docs/reference/limits`.
+        gone. Its price is that some graphs read too far ahead: see :doc:`/docs/reference/python`.
 
         Examples
         --------

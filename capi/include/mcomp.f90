@@ -48,7 +48,7 @@ module mcomp
         mcomp_int64 = 4, mcomp_uint8 = 5, mcomp_uint16 = 6, mcomp_uint32 = 7, mcomp_uint64 = 8, &
         mcomp_float32 = 9, mcomp_float64 = 10, mcomp_float16 = 11, mcomp_bfloat16 = 12
 
-    ! The flags of mcomp_create_array_with.
+    ! The flags of mcomp_create_array.
     integer(c_int), parameter :: mcomp_replace = 1, mcomp_split = 2
 
     ! Read, overwrite or update the patch array(lo(1):hi(1), lo(2):hi(2), ...):
@@ -57,7 +57,7 @@ module mcomp
     !     code = mcomp_put_patch(array, lo, hi, values)
     !     code = mcomp_accumulate_patch(array, lo, hi, values)        ! adds
     !     code = mcomp_accumulate_patch(array, lo, hi, values, op=mcomp_max)
-    !     code = mcomp_accumulate_patch(array, lo, hi, values, once=key)   ! mcomp_add_patch_once
+    !     code = mcomp_accumulate_patch(array, lo, hi, values, once=key)
     !
     ! `values` must have the array's type. If it also has the array's rank, it can be larger than
     ! the patch: its extents are the leading dimensions, and only its first elements in each
@@ -82,7 +82,7 @@ module mcomp
     !
     !     code = mcomp_append(array, values)
     !     code = mcomp_append(array, values, first)      ! also returns the first new index
-    !     code = mcomp_append(array, values, once=key)   ! mcomp_append_once
+    !     code = mcomp_append(array, values, once=key)
     !
     ! An array grows in its first dimension. If it has the shape (n, nx, ny), `values` is either one
     ! row of shape (nx, ny), or m rows of shape (m, nx, ny).
@@ -93,8 +93,8 @@ module mcomp
 
     ! Add values(i, ...) to array(rows(i), ...) for each i, unless the key's call has done so:
     !
-    !     code = mcomp_add_rows_once(array, rows, values, once=key)
-    interface mcomp_add_rows_once
+    !     code = mcomp_accumulate_rows_once(array, rows, values, once=key)
+    interface mcomp_accumulate_rows_once
         module procedure add_rows_int8, add_rows_int16, add_rows_int32, add_rows_int64, &
             add_rows_float32, add_rows_float64, add_rows_complex64, add_rows_complex128
     end interface
@@ -244,7 +244,7 @@ module mcomp
         end function
         integer(c_int) function c_create_array(cluster, name, dtype, order, ndim, lengths, &
                 maxshape, dims, servers, count, flags, handle) &
-                bind(c, name="mcomp_create_array_with")
+                bind(c, name="mcomp_create_array")
             import
             type(c_ptr), value :: cluster
             character(kind=c_char), intent(in) :: name(*), dtype(*)
@@ -320,7 +320,7 @@ module mcomp
             integer(c_int64_t), intent(out) :: first
         end function
         integer(c_int) function c_add_patch_once(array, key, dtype, order, ndim, start, count, &
-                values, ld) bind(c, name="mcomp_add_patch_once")
+                values, ld) bind(c, name="mcomp_accumulate_patch_once")
             import
             type(c_ptr), value :: array, values
             character(kind=c_char), intent(in) :: key(*), dtype(*)
@@ -329,7 +329,7 @@ module mcomp
             integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
         end function
         integer(c_int) function c_add_rows_once(array, key, dtype, order, ndim, rows, count, &
-                values, ld) bind(c, name="mcomp_add_rows_once")
+                values, ld) bind(c, name="mcomp_accumulate_rows_once")
             import
             type(c_ptr), value :: array, values, ld
             character(kind=c_char), intent(in) :: key(*), dtype(*)
@@ -433,9 +433,8 @@ contains
     ! Allocates a zeroed array with the dimensions in `lengths`, and opens a handle for it. `dtype`
     ! is a NumPy type name such as "float64".
     !
-    ! With `servers`, the array is placed on those servers, as with mcomp_create_array_on. With
-    ! split=.true., it is divided among all servers. In order "F", each server then holds a range of
-    ! the last index.
+    ! With `servers`, the array is divided among those servers, and with split=.true. among all of
+    ! them. In order "F", each server then holds a range of the last index.
     !
     ! With `maxshape`, which requires order="C", mcomp_append can grow the first dimension.
     ! `dims` names the dimensions. With replace=.true., the array atomically replaces any allocation

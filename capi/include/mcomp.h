@@ -211,31 +211,23 @@ int mcomp_local_server(const mcomp *cluster, uint32_t *server);
  * `dtype` is a NumPy type name (bool, int8 to int64, uint8 to uint64, float16 to float64, complex64
  * or complex128), or a short form such as "f8".
  *
- * The array is split evenly if no single server has room for it. */
-int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order,
-                       size_t ndim, const uint64_t *shape, mcomp **handle);
-
-/** Like mcomp_create_array(), but places the array on chosen servers, as mcomp_alloc_on() does.
- * With several servers, the array is split along its first dimension in order 'C', and along its
- * last dimension in order 'F'. */
-int mcomp_create_array_on(const mcomp *cluster, const char *name, const char *dtype, char order,
-                          size_t ndim, const uint64_t *shape, const uint32_t *servers, size_t count,
-                          mcomp **handle);
-
-/** Like mcomp_create_array_on(), with more options. Without any `servers`, the cluster chooses as
- * in mcomp_create_array(), unless `flags` includes MCOMP_SPLIT.
+ * The remaining inputs are optional, so they can be NULL or 0.
+ *
+ * The array is divided among the `count` `servers`, as in mcomp_alloc_on(): along its first
+ * dimension in order 'C', and along its last one in order 'F'. If you list none, it is only split
+ * if `flags` includes MCOMP_SPLIT, or no single server has room for it.
  *
  * Unless `maxshape` is NULL, the array can grow up to these `ndim` lengths with mcomp_append().
  * They can differ from `shape` only in the first dimension, and `order` must be 'C'. All the memory
  * is reserved at once.
  *
  * Unless `dims` is NULL, it holds a name for each dimension, which Python and xarray see too. */
-int mcomp_create_array_with(const mcomp *cluster, const char *name, const char *dtype, char order,
-                            size_t ndim, const uint64_t *shape, const uint64_t *maxshape,
-                            const char *const *dims, const uint32_t *servers, size_t count,
-                            int flags, mcomp **handle);
+int mcomp_create_array(const mcomp *cluster, const char *name, const char *dtype, char order,
+                       size_t ndim, const uint64_t *shape, const uint64_t *maxshape,
+                       const char *const *dims, const uint32_t *servers, size_t count, int flags,
+                       mcomp **handle);
 
-/** The flags for mcomp_create_array_with(). Combine them with `|`, or pass 0. */
+/** The flags for mcomp_create_array(). Combine them with `|`, or pass 0. */
 enum {
     /** Atomically replaces any allocation that has the name. The cluster briefly needs room for
      * both, and handles for the old one then fail with the error kind "not_found". */
@@ -391,7 +383,7 @@ int mcomp_append(const mcomp *array, const char *dtype, char order, size_t ndim,
 
 /** Finds the patch of an array that the servers on this machine hold. `start` and `count` each
  * receive `ndim` numbers. The patch is a range of the dimension along which the array is split (see
- * mcomp_create_array_on()), and its count there can be 0. A row or column that spans two servers
+ * mcomp_create_array()), and its count there can be 0. A row or column that spans two servers
  * belongs to the server with its first byte.
  *
  * Returns MCOMP_USAGE if these servers hold several ranges that are not adjacent. */
@@ -414,19 +406,19 @@ int mcomp_server_patch(const mcomp *array, uint32_t server, size_t ndim, uint64_
  *
  * Returns MCOMP_KEY_REUSED if the key belongs to a call with other elements or values, and
  * MCOMP_FULL if a server of the array has no room for more keys. */
-int mcomp_add_patch_once(const mcomp *array, const char *key, const char *dtype, char order,
+int mcomp_accumulate_patch_once(const mcomp *array, const char *key, const char *dtype, char order,
                          size_t ndim, const uint64_t *start, const uint64_t *count,
                          const void *data, const uint64_t *ld);
 
-/** Like mcomp_add_patch_once(), but adds row i of the buffer to row `rows[i]` of the array, for
- * each i below `count[0]`. The other lengths in `count` must be those of the array. The rows of a
- * vector are its elements, and repeated rows accumulate. */
-int mcomp_add_rows_once(const mcomp *array, const char *key, const char *dtype, char order,
+/** Like mcomp_accumulate_patch_once(), but adds row i of the buffer to row `rows[i]` of the array,
+ * for each i below `count[0]`. The other lengths in `count` must be those of the array. The rows of
+ * a vector are its elements, and repeated rows accumulate. */
+int mcomp_accumulate_rows_once(const mcomp *array, const char *key, const char *dtype, char order,
                         size_t ndim, const uint64_t *rows, const uint64_t *count, const void *data,
                         const uint64_t *ld);
 
-/** Like mcomp_append(), but with a key as in mcomp_add_patch_once(). Every repetition gets the same
- * `*first`. An interrupted append can be repeated with replicas too. */
+/** Like mcomp_append(), but with a key as in mcomp_accumulate_patch_once(). Every repetition gets
+ * the same `*first`. An interrupted append can be repeated with replicas too. */
 int mcomp_append_once(const mcomp *array, const char *key, const char *dtype, char order,
                       size_t ndim, const uint64_t *count, const void *data, const uint64_t *ld,
                       uint64_t *first);

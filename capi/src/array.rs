@@ -10,51 +10,12 @@ use crate::arguments::{Out, Text, buffer, required};
 use crate::client::Client;
 use crate::failure::code_of;
 
-/// The flags of `mcomp_create_array_with`.
+/// The flags of `mcomp_create_array`.
 const REPLACE: c_int = 1;
 const SPLIT: c_int = 2;
 
 #[unsafe(no_mangle)]
 unsafe extern "C" fn mcomp_create_array(
-    cluster: Option<&Client>,
-    name: Text,
-    dtype: Text,
-    order: c_char,
-    ndim: usize,
-    shape: Option<NonNull<u64>>,
-    handle: Out<'_, Option<Box<Client>>>,
-) -> c_int {
-    // SAFETY: the caller gives us the guarantees that this function needs.
-    unsafe {
-        mcomp_create_array_with(
-            cluster, name, dtype, order, ndim, shape, None, None, None, 0, 0, handle,
-        )
-    }
-}
-
-#[unsafe(no_mangle)]
-unsafe extern "C" fn mcomp_create_array_on(
-    cluster: Option<&Client>,
-    name: Text,
-    dtype: Text,
-    order: c_char,
-    ndim: usize,
-    shape: Option<NonNull<u64>>,
-    servers: Option<NonNull<u32>>,
-    count: usize,
-    handle: Out<'_, Option<Box<Client>>>,
-) -> c_int {
-    let flags = if count == 0 { SPLIT } else { 0 };
-    // SAFETY: the caller gives us the guarantees that this function needs.
-    unsafe {
-        mcomp_create_array_with(
-            cluster, name, dtype, order, ndim, shape, None, None, servers, count, flags, handle,
-        )
-    }
-}
-
-#[unsafe(no_mangle)]
-unsafe extern "C" fn mcomp_create_array_with(
     cluster: Option<&Client>,
     name: Text,
     dtype: Text,

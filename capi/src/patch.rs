@@ -89,7 +89,7 @@ unsafe extern "C" fn mcomp_accumulate_patch(
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn mcomp_add_patch_once(
+unsafe extern "C" fn mcomp_accumulate_patch_once(
     array: Option<&Client>,
     key: Text,
     dtype: Text,
@@ -112,7 +112,7 @@ unsafe extern "C" fn mcomp_add_patch_once(
 }
 
 #[unsafe(no_mangle)]
-unsafe extern "C" fn mcomp_add_rows_once(
+unsafe extern "C" fn mcomp_accumulate_rows_once(
     array: Option<&Client>,
     key: Text,
     dtype: Text,

@@ -16,27 +16,41 @@ static void create(void) {
         huge[] = {1ull << 62, 0, 4}, none[] = {0, 3};
     const int32_t values[] = {0, 1, 2, 3, 4, 5};
     const uint32_t servers[] = {2, 0};
-    CHECK(!mcomp_create_array(cluster, "c/c", "int32", 'C', 2, shape, &array) &&
+    CHECK(!mcomp_create_array(cluster, "c/c", "int32", 'C', 2, shape, NULL, NULL, NULL, 0, 0,
+                              &array) &&
           !mcomp_write(array, 0, values, 24));
-    CHECK(!mcomp_create_array(cluster, "c/f", "i4", 'F', 2, shape, &array) &&
+    CHECK(!mcomp_create_array(cluster, "c/f", "i4", 'F', 2, shape, NULL, NULL, NULL, 0, 0,
+                              &array) &&
           !mcomp_write(array, 0, values, 24));
-    CHECK(!mcomp_create_array(cluster, "c/scalar", "bool", 'C', 0, NULL, &array));
-    CHECK(!mcomp_create_array(cluster, "c/empty", "c16", 'C', 2, none, &array));
-    CHECK(!mcomp_create_array_on(cluster, "c/on", "f4", 'F', 2, rows, servers, 1, &array));
-    CHECK(!mcomp_create_array_on(cluster, "c/split", "f4", 'C', 2, rows, servers, 2, &array));
-    CHECK(!mcomp_create_array_on(cluster, "c/all", "f4", 'C', 2, rows, NULL, 0, &array));
+    CHECK(!mcomp_create_array(cluster, "c/scalar", "bool", 'C', 0, NULL, NULL, NULL, NULL, 0, 0,
+                              &array));
+    CHECK(!mcomp_create_array(cluster, "c/empty", "c16", 'C', 2, none, NULL, NULL, NULL, 0, 0,
+                              &array));
+    CHECK(!mcomp_create_array(cluster, "c/on", "f4", 'F', 2, rows, NULL, NULL, servers, 1, 0,
+                              &array));
+    CHECK(!mcomp_create_array(cluster, "c/split", "f4", 'C', 2, rows, NULL, NULL, servers, 2, 0,
+                              &array));
+    CHECK(!mcomp_create_array(cluster, "c/all", "f4", 'C', 2, rows, NULL, NULL, NULL, 0,
+                              MCOMP_SPLIT, &array));
 
-    CHECK(mcomp_create_array(cluster, "c/c", "i4", 'C', 2, shape, &array) == MCOMP_NO && !array);
-    REJECTED(mcomp_create_array_with(cluster, "c/c", "i4", 'C', 2, shape, NULL, NULL, NULL, 0, 4,
-                                     &array),
+    CHECK(mcomp_create_array(cluster, "c/c", "i4", 'C', 2, shape, NULL, NULL, NULL, 0, 0,
+                             &array) == MCOMP_NO && !array);
+    REJECTED(mcomp_create_array(cluster, "c/c", "i4", 'C', 2, shape, NULL, NULL, NULL, 0, 4,
+                                &array),
              "`flags` is 4");
-    REJECTED(mcomp_create_array(cluster, "c/bad", ">f8", 'C', 2, shape, &array), "not a dtype");
-    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'A', 2, shape, &array), "not an order");
-    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', 3, huge, &array), "too large");
-    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', MCOMP_MAX_DIMS + 1, shape, &array),
+    REJECTED(mcomp_create_array(cluster, "c/bad", ">f8", 'C', 2, shape, NULL, NULL, NULL, 0, 0,
+                                &array), "not a dtype");
+    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'A', 2, shape, NULL, NULL, NULL, 0, 0,
+                                &array), "not an order");
+    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', 3, huge, NULL, NULL, NULL, 0, 0,
+                                &array), "too large");
+    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', MCOMP_MAX_DIMS + 1, shape, NULL, NULL,
+                                NULL, 0, 0, &array),
              "too large");
-    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', 2, NULL, &array), "NULL");
-    REJECTED(mcomp_create_array_on(cluster, "c/bad", "f8", 'C', 0, NULL, NULL, 0, &array),
+    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', 2, NULL, NULL, NULL, NULL, 0, 0,
+                                &array), "NULL");
+    REJECTED(mcomp_create_array(cluster, "c/bad", "f8", 'C', 0, NULL, NULL, NULL, NULL, 0,
+                                MCOMP_SPLIT, &array),
              "dimension");
 }
 

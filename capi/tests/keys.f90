@@ -22,14 +22,14 @@ program keyed_calls
 
     do attempt = 1, 2
         call check(mcomp_accumulate_patch(sums, lo, hi, values, once=keys(1)))
-        call check(mcomp_add_rows_once(sums, rows, values, once=keys(2)))
+        call check(mcomp_accumulate_rows_once(sums, rows, values, once=keys(2)))
         call check(mcomp_append(history, values, first, once="append"))
         if (first /= 2) error stop "first"
     end do
 
-    if (mcomp_add_rows_once(sums, rows, 2 * values, once=keys(2)) /= mcomp_key_reused) &
+    if (mcomp_accumulate_rows_once(sums, rows, 2 * values, once=keys(2)) /= mcomp_key_reused) &
         error stop "other values"
-    if (mcomp_add_rows_once(sums, rows(:1), values, once=keys(3)) /= mcomp_usage) &
+    if (mcomp_accumulate_rows_once(sums, rows(:1), values, once=keys(3)) /= mcomp_usage) &
         error stop "too few rows"
     if (mcomp_accumulate_patch(sums, lo, hi, values, mcomp_max, keys(3)) /= mcomp_usage) &
         error stop "a maximum with a key"

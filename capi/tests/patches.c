@@ -26,7 +26,8 @@ static mcomp *open_name(const char *name) {
 static mcomp *create_split(const char *name, const char *dtype, char order, size_t ndim,
                            const uint64_t *shape) {
     mcomp *array;
-    CHECK(!mcomp_create_array_on(cluster, name, dtype, order, ndim, shape, NULL, 0, &array));
+    CHECK(!mcomp_create_array(cluster, name, dtype, order, ndim, shape, NULL, NULL, NULL, 0,
+                              MCOMP_SPLIT, &array));
     return array;
 }
 
@@ -144,7 +145,8 @@ static void accumulate_each_type(void) {
 
     double complex z = 1 + 2 * I;
     mcomp *scalar;
-    CHECK(!mcomp_create_array(cluster, "c/z", "c16", 'C', 0, NULL, &scalar));
+    CHECK(!mcomp_create_array(cluster, "c/z", "c16", 'C', 0, NULL, NULL, NULL, NULL, 0, 0,
+                              &scalar));
     CHECK(!mcomp_put_patch(scalar, "c16", 'C', 0, NULL, NULL, &z, NULL));
     CHECK(!mcomp_accumulate_patch(scalar, MCOMP_ADD, "c16", 'F', 0, NULL, NULL, &z, NULL));
     CHECK(!mcomp_get_patch(scalar, "c16", 'C', 0, NULL, NULL, &z, NULL) && z == 2 + 4 * I);
@@ -193,8 +195,8 @@ static void reject_bad_arguments(void) {
 static void find_the_patches_of_servers(void) {
     uint64_t start[2], count[2];
     mcomp *array;
-    CHECK(!mcomp_create_array_on(cluster, "c/columns", "i8", 'F', 2, LIST(50, 300),
-                                 (uint32_t[]){2, 0}, 2, &array));
+    CHECK(!mcomp_create_array(cluster, "c/columns", "i8", 'F', 2, LIST(50, 300), NULL, NULL,
+                              (uint32_t[]){2, 0}, 2, 0, &array));
     CHECK(!mcomp_server_patch(array, 0, 2, start, count));
     printf("%lu:%lu %lu:%lu\n", start[0], start[0] + count[0], start[1], start[1] + count[1]);
     CHECK(!mcomp_server_patch(array, 1, 2, NULL, count) && count[0] == 50 && count[1] == 0);

@@ -54,7 +54,7 @@ int main(void) {
     len = 1200 << 10;
     CHECK(mcomp_alloc(cluster, "large", len, &offset) == MCOMP_FULL);
     CHECK(!mcomp_alloc(cluster, "large", len, NULL) && !mcomp_free(cluster, "large"));
-    CHECK(!mcomp_create_array(cluster, "large", "u1", 'C', 1, &len, &rows));
+    CHECK(!mcomp_create_array(cluster, "large", "u1", 'C', 1, &len, NULL, NULL, NULL, 0, 0, &rows));
     CHECK(mcomp_shard_count(rows) == 2);
     mcomp_close(rows);
     mcomp_close(cluster);

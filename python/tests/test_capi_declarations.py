@@ -49,7 +49,7 @@ FORTRAN_TYPES = {
 NOT_IN_FORTRAN = {
     "mcomp_abi_version", "mcomp_error_kind", "mcomp_reconnect", "mcomp_cancel", "mcomp_alloc",
     "mcomp_alloc_on", "mcomp_find", "mcomp_map_read_only", "mcomp_map_at", "mcomp_renew_after_fork",
-    "mcomp_prefetch", "mcomp_pin", "mcomp_unpin", "mcomp_create_array", "mcomp_create_array_on",
+    "mcomp_prefetch", "mcomp_pin", "mcomp_unpin",
 }  # fmt: skip
 
 

@@ -55,7 +55,7 @@ class C:
 
     def create(self, name, dtype, order, shape, maxshape, dims, split):
         self.opens(
-            "create_array_with",
+            "create_array",
             self.cluster,
             name.encode(),
             dtype.encode(),

@@ -358,20 +358,14 @@ C = {
     "alloc free": lambda u: u.named(lambda name: u.call("alloc", u.cluster, name, 8, words(0))),
     "alloc_on": lambda u: u.named(lambda name: u.call("alloc_on", u.cluster, name, 9, 8, None, 0)),
     "create_array": lambda u: u.named(
-        lambda name: u.open_and_close("create_array", name, *ARRAY, words(9))
-    ),
-    "create_array_on": lambda u: u.named(
-        lambda name: u.open_and_close("create_array_on", name, *ARRAY, words(9), None, 0)
-    ),
-    "create_array_with": lambda u: u.named(
         lambda name: u.open_and_close(
-            "create_array_with", name, *ARRAY, words(2), words(9), None, None, 0, 0
+            "create_array", name, *ARRAY, words(2), words(9), None, None, 0, 0
         )
     ),
     "append": CUser.appends,
     "append_once": CUser.appends_once,
-    "add_patch_once pending forget": lambda u: u.adds_once("add_patch_once"),
-    "add_rows_once": lambda u: u.adds_once("add_rows_once"),
+    "accumulate_patch_once pending forget": lambda u: u.adds_once("accumulate_patch_once"),
+    "accumulate_rows_once": lambda u: u.adds_once("accumulate_rows_once"),
     "snapshot": lambda u: u.call("snapshot", u.cluster, None),
     "read": lambda u: u.call("read", u.handle, 0, words(0), 8),
     "gather": lambda u: u.call("gather", u.handle, *ENDS, words(0, 0)),

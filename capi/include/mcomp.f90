@@ -15,7 +15,7 @@
 module mcomp
     use, intrinsic :: iso_c_binding
     implicit none
-    private :: text, string_at, order_or_f, listed, check_ranks, store_bounds
+    private :: text, string_at, order_or_f, flag_or_true, listed, check_ranks, store_bounds
     private :: check_patch, address_of
     private :: get_patch, get_int8, get_int16, get_int32, get_int64, get_float32, get_float64, &
         get_complex64, get_complex128
@@ -58,6 +58,8 @@ module mcomp
     !     code = mcomp_accumulate_patch(array, lo, hi, values)        ! adds
     !     code = mcomp_accumulate_patch(array, lo, hi, values, op=mcomp_max)
     !     code = mcomp_accumulate_patch(array, lo, hi, values, once=key)
+    !
+    ! All calls with `once` also take check_values=.false., which mcomp.h explains.
     !
     ! `values` must have the array's type. If it also has the array's rank, it can be larger than
     ! the patch: its extents are the leading dimensions, and only its first elements in each
@@ -319,29 +321,32 @@ module mcomp
             integer(c_int64_t), intent(in) :: count(*)
             integer(c_int64_t), intent(out) :: first
         end function
-        integer(c_int) function c_add_patch_once(array, key, dtype, order, ndim, start, count, &
-                values, ld) bind(c, name="mcomp_accumulate_patch_once")
+        integer(c_int) function c_add_patch_once(array, key, check_values, dtype, order, ndim, &
+                start, count, values, ld) bind(c, name="mcomp_accumulate_patch_once")
             import
             type(c_ptr), value :: array, values
             character(kind=c_char), intent(in) :: key(*), dtype(*)
+            integer(c_int), value :: check_values
             integer(c_signed_char), value :: order
             integer(c_size_t), value :: ndim
             integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
         end function
-        integer(c_int) function c_add_rows_once(array, key, dtype, order, ndim, rows, count, &
-                values, ld) bind(c, name="mcomp_accumulate_rows_once")
+        integer(c_int) function c_add_rows_once(array, key, check_values, dtype, order, ndim, &
+                rows, count, values, ld) bind(c, name="mcomp_accumulate_rows_once")
             import
             type(c_ptr), value :: array, values, ld
             character(kind=c_char), intent(in) :: key(*), dtype(*)
+            integer(c_int), value :: check_values
             integer(c_signed_char), value :: order
             integer(c_size_t), value :: ndim
             integer(c_int64_t), intent(in) :: rows(*), count(*)
         end function
-        integer(c_int) function c_append_once(array, key, dtype, order, ndim, count, values, ld, &
-                first) bind(c, name="mcomp_append_once")
+        integer(c_int) function c_append_once(array, key, check_values, dtype, order, ndim, &
+                count, values, ld, first) bind(c, name="mcomp_append_once")
             import
             type(c_ptr), value :: array, values, ld
             character(kind=c_char), intent(in) :: key(*), dtype(*)
+            integer(c_int), value :: check_values
             integer(c_signed_char), value :: order
             integer(c_size_t), value :: ndim
             integer(c_int64_t), intent(in) :: count(*)
@@ -616,6 +621,13 @@ contains
         if (present(order)) order_or_f = iachar(order, c_signed_char)
     end function
 
+    ! Converts a logical to C, with true as the default.
+    integer(c_int) function flag_or_true(flag)
+        logical, intent(in), optional :: flag
+        flag_or_true = 1
+        if (present(flag)) flag_or_true = merge(1_c_int, 0_c_int, flag)
+    end function
+
     ! Formats numbers for an error message, as in "[3, 4]".
     function listed(numbers)
         integer(c_int64_t), intent(in) :: numbers(:)
@@ -713,13 +725,15 @@ contains
             count, address_of(values), ld)
     end function
 
-    integer(c_int) function accumulate_patch(array, dtype, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_patch(array, dtype, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         character(*), intent(in) :: dtype
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         type(*), intent(in), contiguous, target :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
+        logical, intent(in), optional :: check_values
         integer(c_int64_t) :: count(size(lo)), ld(size(lo))
         integer(c_int) :: op_or_add
         op_or_add = mcomp_add
@@ -730,16 +744,17 @@ contains
             code = c_accumulate_patch(array, op_or_add, text(dtype), order_or_f(), &
                 size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
         else if (op_or_add == mcomp_add) then
-            code = c_add_patch_once(array, text(once), text(dtype), order_or_f(), &
-                size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
+            code = c_add_patch_once(array, text(once), flag_or_true(check_values), text(dtype), &
+                order_or_f(), size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
         else
             code = c_usage_error(text("only an addition takes a key: leave out once"))
         end if
     end function
 
-    integer(c_int) function add_rows(array, dtype, rows, values, once) result(code)
+    integer(c_int) function add_rows(array, dtype, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         character(*), intent(in) :: dtype, once
+        logical, intent(in), optional :: check_values
         integer(c_int64_t), intent(in) :: rows(:)
         type(*), intent(in), contiguous, target :: values(..)
         integer(c_int64_t) :: count(rank(values))
@@ -751,16 +766,18 @@ contains
             code = c_usage_error(text("values does not fit rows: pass one row for each index"))
             return
         end if
-        code = c_add_rows_once(array, text(once), text(dtype), order_or_f(), &
-            size(count, kind=c_size_t), rows - 1, count, address_of(values), c_null_ptr)
+        code = c_add_rows_once(array, text(once), flag_or_true(check_values), text(dtype), &
+            order_or_f(), size(count, kind=c_size_t), rows - 1, count, address_of(values), &
+            c_null_ptr)
     end function
 
-    integer(c_int) function append(array, dtype, values, first, once) result(code)
+    integer(c_int) function append(array, dtype, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         character(*), intent(in) :: dtype
         type(*), intent(in), contiguous, target :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
+        logical, intent(in), optional :: check_values
         type(c_ptr) :: own_dtype
         integer(c_size_t) :: ndim
         integer(c_int64_t) :: count(0:rank(values)), start
@@ -777,8 +794,8 @@ contains
         from = merge(0, 1, rank(values) == ndim - 1)
         ndim = size(count(from:), kind=c_size_t)
         if (present(once)) then
-            code = c_append_once(array, text(once), text(dtype), order_or_f(), ndim, count(from:), &
-                address_of(values), c_null_ptr, start)
+            code = c_append_once(array, text(once), flag_or_true(check_values), text(dtype), &
+                order_or_f(), ndim, count(from:), address_of(values), c_null_ptr, start)
         else
             code = c_append(array, text(dtype), order_or_f(), ndim, count(from:), &
                 address_of(values), c_null_ptr, start)
@@ -915,211 +932,245 @@ contains
         code = put_patch(array, "bool", lo, hi, values)
     end function
 
-    integer(c_int) function accumulate_int8(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_int8(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int8_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "int8", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "int8", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function accumulate_int16(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_int16(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int16_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "int16", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "int16", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function accumulate_int32(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_int32(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int32_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "int32", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "int32", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function accumulate_int64(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_int64(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         integer(c_int64_t), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "int64", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "int64", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function accumulate_float32(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_float32(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         real(c_float), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "float32", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "float32", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function accumulate_float64(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_float64(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         real(c_double), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "float64", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "float64", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function accumulate_complex64(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_complex64(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         complex(c_float_complex), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "complex64", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "complex64", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function accumulate_complex128(array, lo, hi, values, op, once) result(code)
+    integer(c_int) function accumulate_complex128(array, lo, hi, values, op, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: lo(:), hi(:)
         complex(c_double_complex), intent(in), contiguous :: values(..)
         integer(c_int), intent(in), optional :: op
         character(*), intent(in), optional :: once
-        code = accumulate_patch(array, "complex128", lo, hi, values, op, once)
+        logical, intent(in), optional :: check_values
+        code = accumulate_patch(array, "complex128", lo, hi, values, op, once, check_values)
     end function
 
-    integer(c_int) function append_int8(array, values, first, once) result(code)
+    integer(c_int) function append_int8(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int8_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "int8", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "int8", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_int16(array, values, first, once) result(code)
+    integer(c_int) function append_int16(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int16_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "int16", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "int16", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_int32(array, values, first, once) result(code)
+    integer(c_int) function append_int32(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int32_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "int32", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "int32", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_int64(array, values, first, once) result(code)
+    integer(c_int) function append_int64(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "int64", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "int64", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_float32(array, values, first, once) result(code)
+    integer(c_int) function append_float32(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         real(c_float), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "float32", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "float32", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_float64(array, values, first, once) result(code)
+    integer(c_int) function append_float64(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         real(c_double), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "float64", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "float64", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_complex64(array, values, first, once) result(code)
+    integer(c_int) function append_complex64(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         complex(c_float_complex), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "complex64", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "complex64", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_complex128(array, values, first, once) result(code)
+    integer(c_int) function append_complex128(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         complex(c_double_complex), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "complex128", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "complex128", values, first, once, check_values)
     end function
 
-    integer(c_int) function append_bool(array, values, first, once) result(code)
+    integer(c_int) function append_bool(array, values, first, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         logical(c_bool), intent(in), contiguous :: values(..)
         integer(c_int64_t), intent(out), optional :: first
         character(*), intent(in), optional :: once
-        code = append(array, "bool", values, first, once)
+        logical, intent(in), optional :: check_values
+        code = append(array, "bool", values, first, once, check_values)
     end function
 
-    integer(c_int) function add_rows_int8(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_int8(array, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         integer(c_int8_t), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "int8", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "int8", rows, values, once, check_values)
     end function
 
-    integer(c_int) function add_rows_int16(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_int16(array, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         integer(c_int16_t), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "int16", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "int16", rows, values, once, check_values)
     end function
 
-    integer(c_int) function add_rows_int32(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_int32(array, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         integer(c_int32_t), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "int32", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "int32", rows, values, once, check_values)
     end function
 
-    integer(c_int) function add_rows_int64(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_int64(array, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         integer(c_int64_t), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "int64", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "int64", rows, values, once, check_values)
     end function
 
-    integer(c_int) function add_rows_float32(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_float32(array, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         real(c_float), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "float32", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "float32", rows, values, once, check_values)
     end function
 
-    integer(c_int) function add_rows_float64(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_float64(array, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         real(c_double), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "float64", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "float64", rows, values, once, check_values)
     end function
 
-    integer(c_int) function add_rows_complex64(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_complex64(array, rows, values, once, check_values) result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         complex(c_float_complex), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "complex64", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "complex64", rows, values, once, check_values)
     end function
 
-    integer(c_int) function add_rows_complex128(array, rows, values, once) result(code)
+    integer(c_int) function add_rows_complex128(array, rows, values, once, check_values) &
+            result(code)
         type(c_ptr), intent(in) :: array
         integer(c_int64_t), intent(in) :: rows(:)
         complex(c_double_complex), intent(in), contiguous :: values(..)
         character(*), intent(in) :: once
-        code = add_rows(array, "complex128", rows, values, once)
+        logical, intent(in), optional :: check_values
+        code = add_rows(array, "complex128", rows, values, once, check_values)
     end function
 end module

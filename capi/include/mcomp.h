@@ -404,24 +404,28 @@ int mcomp_server_patch(const mcomp *array, uint32_t server, size_t ndim, uint64_
  * running, this one adds what is missing. So after MCOMP_UNKNOWN, repeat the call. With replicas,
  * an interrupted call can't be resumed, and each repetition returns MCOMP_UNKNOWN without adding.
  *
+ * `check_values` is normally 1. Pass 0 if your results vary between runs, as the last digits from a
+ * GPU do. The call then only needs the same positions as the key's first call, whatever that one
+ * has passed, and each element gets its value from exactly one attempt.
+ *
  * Returns MCOMP_KEY_REUSED if the key belongs to a call with other elements or values, and
  * MCOMP_FULL if a server of the array has no room for more keys. */
-int mcomp_accumulate_patch_once(const mcomp *array, const char *key, const char *dtype, char order,
-                         size_t ndim, const uint64_t *start, const uint64_t *count,
-                         const void *data, const uint64_t *ld);
+int mcomp_accumulate_patch_once(const mcomp *array, const char *key, int check_values,
+                                const char *dtype, char order, size_t ndim, const uint64_t *start,
+                                const uint64_t *count, const void *data, const uint64_t *ld);
 
 /** Like mcomp_accumulate_patch_once(), but adds row i of the buffer to row `rows[i]` of the array,
  * for each i below `count[0]`. The other lengths in `count` must be those of the array. The rows of
  * a vector are its elements, and repeated rows accumulate. */
-int mcomp_accumulate_rows_once(const mcomp *array, const char *key, const char *dtype, char order,
-                        size_t ndim, const uint64_t *rows, const uint64_t *count, const void *data,
-                        const uint64_t *ld);
+int mcomp_accumulate_rows_once(const mcomp *array, const char *key, int check_values,
+                               const char *dtype, char order, size_t ndim, const uint64_t *rows,
+                               const uint64_t *count, const void *data, const uint64_t *ld);
 
 /** Like mcomp_append(), but with a key as in mcomp_accumulate_patch_once(). Every repetition gets
  * the same `*first`. An interrupted append can be repeated with replicas too. */
-int mcomp_append_once(const mcomp *array, const char *key, const char *dtype, char order,
-                      size_t ndim, const uint64_t *count, const void *data, const uint64_t *ld,
-                      uint64_t *first);
+int mcomp_append_once(const mcomp *array, const char *key, int check_values, const char *dtype,
+                      char order, size_t ndim, const uint64_t *count, const void *data,
+                      const uint64_t *ld, uint64_t *first);
 
 /** For each of the `count` keys, stores 0 in `is_pending` if its call has finished, and otherwise
  * 1. That includes keys which were never used. */

@@ -92,6 +92,7 @@ unsafe extern "C" fn mcomp_accumulate_patch(
 unsafe extern "C" fn mcomp_accumulate_patch_once(
     array: Option<&Client>,
     key: Text,
+    check_values: c_int,
     dtype: Text,
     order: c_char,
     ndim: usize,
@@ -105,7 +106,8 @@ unsafe extern "C" fn mcomp_accumulate_patch_once(
         // SAFETY: as in `mcomp_put_patch`.
         unsafe {
             let local = LocalArray::new(array, &dtype, order, ndim, count, data, ld)?;
-            let patch = local.patch_at(start)?;
+            let array = local.array.check_values(check_values != 0);
+            let patch = array.patch(buffer(start, ndim, "start")?.as_ref(), local.count)?;
             Ok(patch.add_packed_once(&local.pack(&patch)?, key)?)
         }
     })
@@ -115,6 +117,7 @@ unsafe extern "C" fn mcomp_accumulate_patch_once(
 unsafe extern "C" fn mcomp_accumulate_rows_once(
     array: Option<&Client>,
     key: Text,
+    check_values: c_int,
     dtype: Text,
     order: c_char,
     ndim: usize,
@@ -129,7 +132,8 @@ unsafe extern "C" fn mcomp_accumulate_rows_once(
         unsafe {
             let local = LocalArray::new(array, &dtype, order, ndim, count, data, ld)?;
             let positions = buffer(rows, local.row_count()? as usize, "rows")?;
-            let rows = local.array.rows(positions.as_ref())?;
+            let array = local.array.check_values(check_values != 0);
+            let rows = array.rows(positions.as_ref())?;
             Ok(rows.add_packed_once(&local.pack(&rows)?, key)?)
         }
     })
@@ -162,6 +166,7 @@ unsafe extern "C" fn mcomp_append(
 unsafe extern "C" fn mcomp_append_once(
     array: Option<&Client>,
     key: Text,
+    check_values: c_int,
     dtype: Text,
     order: c_char,
     ndim: usize,
@@ -179,7 +184,8 @@ unsafe extern "C" fn mcomp_append_once(
         let runs = Runs::of_rows(itemsize, local.count, &local.strides()?);
         // SAFETY: as in `mcomp_put_patch`. The runs come from the buffer's own shape and strides.
         let packed = unsafe { local.pack_runs(&runs) }?;
-        first.set(local.array.append_packed_once(rows, &packed, key)?.start);
+        let array = local.array.check_values(check_values != 0);
+        first.set(array.append_packed_once(rows, &packed, key)?.start);
         Ok(())
     })
 }

@@ -29,20 +29,29 @@ int main(void) {
     const uint64_t ld[] = {4};
     for (int attempt = 0; attempt < 2; attempt++) {
         uint64_t first = 0;
-        check(mcomp_accumulate_patch_once(sums, keys[0], "i8", 'C', 2, start, square, values, ld));
-        check(mcomp_accumulate_rows_once(sums, keys[1], "i8", 'C', 2, rows, whole, values, ld));
-        check(mcomp_append_once(log, "append", "i8", 'C', 2, whole, values, ld, &first));
+        check(mcomp_accumulate_patch_once(sums, keys[0], 1, "i8", 'C', 2, start, square,
+                                          values, ld));
+        check(mcomp_accumulate_rows_once(sums, keys[1], 1, "i8", 'C', 2, rows, whole, values, ld));
+        check(mcomp_append_once(log, "append", 1, "i8", 'C', 2, whole, values, ld, &first));
         assert(first == 1);
     }
 
     /* Without `ld`, the buffer holds other values. */
-    int code = mcomp_accumulate_patch_once(sums, keys[0], "i8", 'C', 2, start, square, values, NULL);
+    int code = mcomp_accumulate_patch_once(sums, keys[0], 1, "i8", 'C', 2, start, square,
+                                           values, NULL);
     assert(code == MCOMP_KEY_REUSED && strcmp(mcomp_error_kind(), "key_reused") == 0);
-    code = mcomp_append_once(log, "append", "i8", 'C', 2, whole, values, NULL, NULL);
+    code = mcomp_append_once(log, "append", 1, "i8", 'C', 2, whole, values, NULL, NULL);
     assert(code == MCOMP_KEY_REUSED);
-    code = mcomp_accumulate_rows_once(sums, keys[2], "i8", 'C', 2, rows, square, values, ld);
+    code = mcomp_accumulate_rows_once(sums, keys[2], 1, "i8", 'C', 2, rows, square, values, ld);
     assert(code == MCOMP_USAGE);
-    code = mcomp_accumulate_rows_once(sums, NULL, "i8", 'C', 2, rows, whole, values, ld);
+    code = mcomp_accumulate_rows_once(sums, NULL, 1, "i8", 'C', 2, rows, whole, values, ld);
     assert(code == MCOMP_USAGE);
+
+    /* Without `check_values`, only the positions must match. */
+    check(mcomp_accumulate_patch_once(sums, keys[0], 0, "i8", 'C', 2, start, square, values, NULL));
+    check(mcomp_accumulate_rows_once(sums, keys[1], 0, "i8", 'C', 2, rows, whole, values, NULL));
+    check(mcomp_append_once(log, "append", 0, "i8", 'C', 2, whole, values, NULL, NULL));
+    code = mcomp_accumulate_rows_once(sums, keys[1], 0, "i8", 'C', 2, start, whole, values, ld);
+    assert(code == MCOMP_KEY_REUSED);
     check(mcomp_forget(round));
 }

@@ -29,6 +29,9 @@ program keyed_calls
 
     if (mcomp_accumulate_rows_once(sums, rows, 2 * values, once=keys(2)) /= mcomp_key_reused) &
         error stop "other values"
+    call check(mcomp_accumulate_patch(sums, lo, hi, -values, once=keys(1), check_values=.false.))
+    call check(mcomp_accumulate_rows_once(sums, rows, -values, once=keys(2), check_values=.false.))
+    call check(mcomp_append(history, -values, once="append", check_values=.false.))
     if (mcomp_accumulate_rows_once(sums, rows(:1), values, once=keys(3)) /= mcomp_usage) &
         error stop "too few rows"
     if (mcomp_accumulate_patch(sums, lo, hi, values, mcomp_max, keys(3)) /= mcomp_usage) &

@@ -314,6 +314,19 @@ impl Array {
         attempt()
     }
 
+    /// Returns a clone whose keyed calls compare their values with those of the key's first call,
+    /// as they do by default, or only their positions (for an append, the number of rows).
+    ///
+    /// Pass `false` if your results vary between runs, as the last digits from a GPU do. Each
+    /// element then gets its value from exactly one attempt, even if the first one checked values.
+    #[must_use]
+    pub fn check_values(&self, check_values: bool) -> Array {
+        Array {
+            keys: self.keys.check_values(check_values),
+            ..self.clone()
+        }
+    }
+
     /// Returns, for each key, whether its call has yet to finish, so that a job which is run again
     /// can skip the finished tasks.
     pub fn pending(&self, keys: &[Key]) -> Result<Vec<bool>, Error> {

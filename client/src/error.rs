@@ -83,7 +83,8 @@ pub enum Error {
     #[error("{0}")]
     Usage(String),
     /// The [idempotency key](crate::array::Key) belongs to a call with other arguments. Nothing was
-    /// changed. Give each call its own key, and make the task deterministic.
+    /// changed. Give each call its own key, or see
+    /// [`check_values`](crate::array::Array::check_values).
     #[error("{message}")]
     KeyReused {
         /// Whether that other call has finished.

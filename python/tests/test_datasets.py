@@ -74,6 +74,7 @@ def test_appends_go_by_name_and_count_once(name, given):
     assert append(name, given(days())) == slice(5, 5)
     with pytest.raises(KeyReusedError):
         append(name, given(days(1, 2, 9)), once="a")
+    assert append(name, given(days(1, 2, 9)), once="a", check_values=False) == slice(1, 4)
     with pytest.raises(ValueError, match="maxshape"):
         append(name, given(days(5, 6)))
     assert numbers_of(load(name)) == numbers_of(attach(name)) == [0, 1, 2, 3, 4]

@@ -134,6 +134,27 @@ def test_a_call_with_a_key_resumes(name):
     assert (hits[:].tolist(), hits.pending(["key"])) == ([1] * 10, [])
 
 
+def test_a_call_resumes_with_other_values_if_it_does_not_check_them(name):
+    hits = mcomp.create(name, 10, "i8")
+    ids = da.arange(10, chunks=2)
+
+    def fail_once_begun(chunk):
+        if hits[:].any():
+            raise InterruptedError
+        return chunk
+
+    with dask.config.set(scheduler="sync"), pytest.raises(InterruptedError):
+        hits.add_at(ids.map_blocks(fail_once_begun, meta=ids._meta), 1, once="key")
+    expected = np.where(hits[:], 1, 2).tolist()
+    with pytest.raises(mcomp.errors.KeyReusedError, match="check_values=False"):
+        hits.add_at(ids, 2, once="key")
+    for index in ids.rechunk(5), 9 - ids:
+        with pytest.raises(mcomp.errors.KeyReusedError):
+            hits.add_at(index, 2, once="key", check_values=False)
+    hits.add_at(ids, 2, once="key", check_values=False)
+    assert (hits[:].tolist(), hits.pending(["key"])) == (expected, [])
+
+
 def test_operands_that_read_the_array_see_its_old_values(name):
     array = mcomp.put(name, np.arange(8))
     with dask.config.set(scheduler="sync"):

@@ -7,6 +7,7 @@ import pickle
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -15,7 +16,7 @@ import mcomp._jobs._scratch
 import numpy as np
 import pytest
 from mcomp.errors import KeyReusedError, UnknownOutcomeError
-from support import command, program, stop, wait_until
+from support import TIMEOUT, command, program, stop, wait_until
 
 ROWS = 6000
 
@@ -78,7 +79,8 @@ def test_a_key_is_bound_to_its_index_and_values(name):
     array.add_at([-4, 1], np.array([1, 2], "f8"), once="k")
     for other in (
         lambda: array.add_at([0, 2], [1, 2], once="k"),
-        lambda: array.add_at([0, 1], [1, 3], once="k"),
+        lambda: array.add_at([0, 2], [1, 2], once="k", check_values=False),
+        lambda: array.append([1, 2], once="k", check_values=False),
         lambda: array.append([1, 2], once="k"),
     ):
         with pytest.raises(KeyReusedError, match="deterministic") as caught:
@@ -90,6 +92,20 @@ def test_a_key_is_bound_to_its_index_and_values(name):
         array.add_at(0, 1, once="row")
     assert caught.value.is_complete
     assert array[:].tolist() == [1, 2, 0, 0, 5]
+
+
+def test_the_error_for_other_values_names_an_option_that_accepts_them(name):
+    array = mcomp.create(name, 1, "i8", maxshape=9)
+    # The second append moves the first one from the length's block to its slot.
+    calls = {"add": partial(array.add_at, [0]), "older": array.append, "last": array.append}
+    results = {key: call([1], once=key, check_values=False) for key, call in calls.items()}
+    for key, call in calls.items():
+        with pytest.raises(KeyReusedError, match="check_values=False"):
+            call([2], once=key)
+        assert call([2], once=key, check_values=False) == call([1], once=key) == results[key]
+    with pytest.raises(KeyReusedError, match="other positions"):
+        array.append([1, 1], once="last", check_values=False)
+    assert array[:].tolist() == [1, 1, 1]
 
 
 def test_the_calls_of_a_batch_fail_on_their_own(name):
@@ -192,6 +208,20 @@ class TestManyThreads:
         assert array[:].tolist() == [1] * keys + [0] * (2999 - keys) + [keys]
         assert array.pending(range(keys + 1)) == [keys]
         assert key_count(name) == keys
+
+    def test_each_element_gets_one_of_their_unchecked_values(self, name, replicas):
+        array = mcomp.create(name, (3000, 8), "i8", split=True)
+        start = threading.Barrier(32, timeout=TIMEOUT)
+
+        def add(thread):
+            for key in range(8):
+                start.wait()
+                array.add_at(np.s_[:, key], 100 + thread, once=key, check_values=False)
+                assert array[:, key].all()
+
+        with ThreadPoolExecutor(32) as pool:
+            list(pool.map(add, range(32)))
+        assert np.isin(array[...], range(100, 132)).all()
 
     def test_all_get_the_same_rows_from_an_append(self, name, replicas):
         array = mcomp.create(name, (0, 2), "i8", maxshape=(1000, 2), split=True)
@@ -328,6 +358,31 @@ def test_a_call_from_a_cluster_without_replicas_is_completed_in_one_with_them(tm
         array = mcomp.attach("a")
         array.add_at(long_index(), 1, once=key)
         np.testing.assert_array_equal(array[:], calls * np.bincount(long_index(), minlength=LENGTH))
+
+
+def test_a_killed_call_is_finished_with_other_values_also_on_other_servers(tmp_path):
+    def finish_and_check():
+        array = mcomp.attach("a")
+        before = array[:]
+        with pytest.raises(KeyReusedError, match=r"unfinished.*check_values=False"):
+            array.add_at(long_index(), 1000, once=key)
+        with mcomp.batch() as batch:
+            batch.add_at(array, long_index(), 1000, once=key, check_values=False)
+        assert array.pending([key]) == []
+        # The key still belongs to the first values.
+        array.add_at(long_index(), 1, once=key)
+        second, first = divmod(array[:], 1000)
+        assert (first >= before).all()
+        expected = calls * np.bincount(long_index(), minlength=LENGTH)
+        np.testing.assert_array_equal(first + second, expected)
+
+    with mcomp.scratch(2, "4MiB", snapshots=tmp_path):
+        key, calls = interrupt(mcomp.create("a", LENGTH, "i8", split=True))
+        path = mcomp.snapshot().path
+        finish_and_check()
+    with mcomp.scratch(3, "4MiB"):
+        mcomp.open_snapshot(path, unsigned=True).restore("a")
+        finish_and_check()
 
 
 def run_calls(array, log, keys):

@@ -306,13 +306,13 @@ class CUser(User):
         key = str(self.count).encode()
         row = words(1), self.next(), None
         for _ in range(2):
-            self.call("append_once", self.rows, key, *ARRAY, *row, byref(self.result))
+            self.call("append_once", self.rows, key, 1, *ARRAY, *row, byref(self.result))
             self.expect(self.result.value, self.count)
 
     def adds_once(self, function):
         def add_twice():
             for _ in range(2):
-                self.call(function, self.handle, b"key", *PATCH, words(1), None)
+                self.call(function, self.handle, b"key", 1, *PATCH, words(1), None)
 
         self.changes(add_twice, 0)
         is_pending = c_int()

@@ -31,7 +31,7 @@ pub use claim::Key;
 use super::{Layout, name_of};
 use crate::{Cluster, Error, Outcome, Session, Status};
 use appends::LastAppend;
-use claim::{Claim, State};
+use claim::{Claim, Digest, State};
 use labels::FIRST_SLOTS;
 use lookup::{Lookup, Tables};
 use table::{TOMBSTONE, Table, TableSpec};
@@ -52,6 +52,7 @@ pub struct Keys {
     is_private: bool,
     /// If set, additions fail unless the tables have this ID; see [`Keys::in_round`].
     round: Option<u64>,
+    check_values: bool,
 }
 
 impl Keys {
@@ -63,6 +64,16 @@ impl Keys {
             known: Arc::default(),
             is_private: false,
             round: None,
+            check_values: true,
+        }
+    }
+
+    /// See [`Array::check_values`](super::Array::check_values).
+    #[must_use]
+    pub fn check_values(&self, check_values: bool) -> Keys {
+        Keys {
+            check_values,
+            ..self.clone()
         }
     }
 
@@ -289,18 +300,27 @@ impl Keys {
         ))
     }
 
-    fn reused(&self, is_complete: bool) -> Error {
-        let earlier = if is_complete {
+    /// Returns the error for a call with `digest`, whose key has the claim of another call.
+    fn reused(&self, other: Claim, digest: Digest, is_complete: bool) -> Error {
+        let state = if is_complete {
             "finished"
         } else {
             "unfinished"
         };
+        let (difference, remedy) = if other.matches(digest, false) {
+            (
+                "values",
+                "pass check_values=False (in C, 0; in Rust, use Array::check_values)",
+            )
+        } else {
+            ("positions", "make its index and shape deterministic")
+        };
         Error::KeyReused {
             is_complete,
             message: format!(
-                "this key of {:?} belongs to another, {earlier} call with a different index or \
-                 values, so nothing was changed: give each call its own key, and make the task \
-                 deterministic, for example by seeding its random numbers",
+                "this key of {:?} belongs to an earlier, {state} call with other {difference}, so \
+                 nothing was changed: give each call its own key, or if this is a rerun of that \
+                 call, {remedy}",
                 name_of(&self.array)
             ),
         }

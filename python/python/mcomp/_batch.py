@@ -214,7 +214,15 @@ class Batch:  # numpydoc ignore=PR01
         """
         self._queue_write(self._item(array, index, value, "assign", _keys.UNSET), array.name)
 
-    def add_at(self, array: Array, index: Any, values: Any, *, once: Any = _keys.UNSET) -> None:
+    def add_at(
+        self,
+        array: Array,
+        index: Any,
+        values: Any,
+        *,
+        once: Any = _keys.UNSET,
+        check_values: bool = True,
+    ) -> None:
         """Queue ``array.add_at(index, values, once=once)``.
 
         A batch of only reads and `add_at` takes one round trip for up to 128 operations per server.
@@ -233,6 +241,8 @@ class Batch:  # numpydoc ignore=PR01
         once : int, str, bytes, path or tuple of these, optional
             An idempotency key, as in `Array.add_at`. All keys of a batch share three more round
             trips.
+        check_values : bool, default True
+            As in `Array.add_at`.
 
         Raises
         ------
@@ -258,7 +268,7 @@ class Batch:  # numpydoc ignore=PR01
         >>> sums[:].tolist(), counts[:].tolist()
         ([0.5, 0.0, 3.0], [1, 0, 2])
         """
-        item = self._item(array, index, values, "add", once)
+        item = self._item(array, index, values, "add", once, check_values)
         if _keys.is_key(once):
             identity = array._storage.allocation.generation, _core.Key(once)
             if identity in self._keys:
@@ -275,12 +285,20 @@ class Batch:  # numpydoc ignore=PR01
         self._items.append(item)
 
     def _item(
-        self, array: Array, index: Any, value: Any, operation: Operation, key: Any
+        self,
+        array: Array,
+        index: Any,
+        value: Any,
+        operation: Operation,
+        key: Any,
+        check_values: bool = True,
     ) -> _core._BatchItem:
         _, updates = _array_code()
         handle = self._handle_of(array)
         storage = array._storage
-        write = updates.write_to(self._rows_for(storage, index), index, operation, key)
+        write = updates.write_to(
+            self._rows_for(storage, index), index, operation, key, check_values
+        )
         item = updates.batch_item(write, value, handle)
         if operation == "assign" and write.covers(storage):
             self._overwritten[storage.allocation.generation] = storage

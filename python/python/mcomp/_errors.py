@@ -62,9 +62,9 @@ class UsageError(Error, ValueError):
 class KeyReusedError(UsageError):
     """The key in ``once=`` belongs to a call with another index or other values.
 
-    Each call needs its own key, and a task that is run again must compute the same values. Nothing
-    was changed, unless `outcome` is "unknown": a call with Dask arrays can learn halfway that it
-    differs from an interrupted one.
+    Each call needs its own key, and a task that is run again must compute the same values or pass
+    ``check_values=False``. Nothing was changed, unless `outcome` is "unknown": a call with Dask
+    arrays can learn halfway that it differs from an interrupted one.
 
     Attributes
     ----------

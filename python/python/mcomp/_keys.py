@@ -105,9 +105,13 @@ def check_key(once: Any, operation: str) -> bool:
     return is_key(once)
 
 
-def resolve(handle: _core.Cluster, layout: _core.Layout, once: Any) -> tuple[_core.Keys, _core.Key]:
+def resolve(
+    handle: _core.Cluster, layout: _core.Layout, once: Any, check_values: bool
+) -> tuple[_core.Keys, _core.Key]:
     """Return the tables in which a key belongs, and the native key."""
     keys = keys_of(handle, layout)
+    if not check_values:
+        keys = keys.ignoring_values()
     if isinstance(once, GroupKey):
         return keys.in_round(once.round), _core.Key(once.as_tuple())
     if not isinstance(once, ChunkKey):
@@ -179,14 +183,15 @@ def _describe(chunking: tuple[Any, ...]) -> bytes:
 
 def _reused_chunk(once: Any, was_finished: bool, has_begun: bool) -> KeyReusedError:
     """Build the error for a chunk that differs from the same chunk of an earlier attempt."""
-    effect = "so nothing was changed:"
+    effect = "so nothing was changed"
+    remedy = "give each call its own key"
     if has_begun:
-        effect = (
-            "and the array might now contain chunks of both calls: forget its keys, reset it, and"
-        )
+        effect = "and the array might now contain chunks of both calls"
+        remedy = "forget the array's keys and reset it"
     error = KeyReusedError(
         f"the key {once!r} belongs to an earlier, {'finished' if was_finished else 'unfinished'} "
-        f"call with another index or other values, {effect} make the computation deterministic"
+        f"call with another index or other values, {effect}: if this is a rerun of that call with "
+        f"the same index, pass check_values=False, and otherwise {remedy}"
     )
     error.kind = "key_reused"
     error.outcome = "unknown" if has_begun else "fail"

@@ -143,6 +143,13 @@ impl Keys {
         self.handle.access(py, begin).map(Group)
     }
 
+    fn ignoring_values(&self) -> Keys {
+        Keys {
+            keys: self.keys.check_values(false),
+            handle: self.handle.clone(),
+        }
+    }
+
     fn in_round(&self, round: u64) -> Keys {
         Keys {
             keys: self.keys.in_round(round),

@@ -49,6 +49,7 @@ use self::scenario::*;
 fn an_addition_counts_once() {
     assert_correct(&ATTEMPTS);
     assert_correct(&OTHER_VALUES);
+    assert_correct(&UNCHECKED_VALUES);
     assert_correct(&PIPELINES);
     assert_correct(&GROWTH);
 }
@@ -81,6 +82,7 @@ fn a_key_counts_once_between_two_forgets() {
 #[test]
 fn an_append_counts_once() {
     assert_correct(&APPENDS);
+    assert_correct(&UNCHECKED_ROWS);
     assert_correct(&PLAIN_APPENDS);
     assert_correct(&APPENDS_WITH_OTHERS);
     assert_correct(&APPENDS_AND_PENDING);
@@ -89,6 +91,7 @@ fn an_append_counts_once() {
 #[test]
 fn each_rule_of_claims_is_needed() {
     assert_found(Bug::NoDigest, &OTHER_VALUES, MixedValues);
+    assert_found(Bug::WaitsOnOwnDigest, &UNCHECKED_VALUES, Missing);
     assert_found(Bug::ClaimCountsAsFinished, &ATTEMPTS, Missing);
     assert_found(Bug::ClaimWithoutSwap, &GROWTH, Missing);
     assert_found(Bug::ClaimsInNewestTable, &GROWTH, CountedTwice);

@@ -3,7 +3,7 @@
 //!
 //! Without replicas, the claim's slot has a progress record on each of the array's servers, which
 //! makes the addition [resumable](crate::ops::resumable). So every attempt that finds an unfinished
-//! claim with its own digest simply sends all elements, and never waits for another attempt.
+//! claim with a matching digest simply sends all elements, and never waits for another attempt.
 //!
 //! With replicas there are no records, because a record and a block of the array can't change in
 //! one Paxos round. Only the attempt that has won the claim applies it, and the others wait.
@@ -15,7 +15,7 @@ use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Source};
 
 use super::appends::LastAppend;
 use super::claim::{Claim, Digest, Key, State};
-use super::lookup::{Entry, Lookup, Probe, Slot};
+use super::lookup::{Lookup, Probe, Slot};
 use super::{Keys, is_freed};
 use crate::array::name_of;
 use crate::ops::list::{Action, List};
@@ -46,6 +46,8 @@ enum Claimed {
     Finished,
     Unfinished {
         slot: Slot,
+        /// What the slot holds; see [`Request::claim_after`].
+        claim: Claim,
         /// Whether our own compare-and-swap took the slot.
         has_won: bool,
         /// The slots of attempts from before a restore, oldest first.
@@ -103,6 +105,7 @@ impl Keys {
                 slot,
                 has_won,
                 frozen,
+                ..
             } => (Some(slot), has_won && frozen.is_empty()),
         };
         let round = match &slot {
@@ -185,15 +188,17 @@ impl Addition<'_> {
         Ok(is_repeated)
     }
 
-    fn step_after(&self, claimed: Claimed) -> Result<Step, Error> {
+    fn step_after(&mut self, claimed: Claimed) -> Result<Step, Error> {
         let Claimed::Unfinished {
             slot,
             has_won,
             frozen,
+            claim,
         } = claimed
         else {
             return Ok(Step::Nothing);
         };
+        self.request.claim = claim;
         if frozen.iter().any(|old| !old.table().has_records()) {
             return Err(self.request.interrupted());
         }
@@ -236,9 +241,11 @@ pub struct Claims<'a> {
 impl<'a> Claims<'a> {
     /// Claims the keys of all `additions`, whose arrays must have been opened through `cluster`.
     /// Each of them succeeds or fails on its own, and [`Claims::finish`] reports how.
-    pub fn acquire(cluster: &Cluster, additions: Vec<Addition<'a>>) -> Claims<'a> {
+    pub fn acquire(cluster: &Cluster, mut additions: Vec<Addition<'a>>) -> Claims<'a> {
         let requests: Vec<_> = additions.iter().map(|addition| addition.request).collect();
-        let claimed = claim_all(cluster, &requests).into_iter().zip(&additions);
+        let claimed = claim_all(cluster, &requests)
+            .into_iter()
+            .zip(&mut additions);
         let steps = claimed.map(|(claimed, addition)| addition.step_after(claimed?));
         Claims {
             cluster: cluster.clone(),
@@ -318,20 +325,39 @@ impl Request<'_> {
     /// Returns the outcome if the key needs no new slot. Fails if it belongs to another call.
     fn existing_claim(self, probe: &Probe) -> Result<Option<Claimed>, Error> {
         let is_complete = probe.finished().is_some();
-        let is_other_call = |entry: &Entry| entry.claim.finished() != self.claim.finished();
-        if probe.entries.iter().any(is_other_call) {
+        let digest = self.claim.digest;
+        let mut claims = probe.entries.iter().map(|entry| entry.claim);
+        if let Some(other) = claims.find(|claim| !claim.matches(digest, self.keys.check_values)) {
             // The last append has finished, although its slot doesn't say so yet.
             let last = LastAppend::read(self.keys)?;
             let appended = last.and_then(|last| last.key_in(&self.keys.known.load()));
-            return Err(self
-                .keys
-                .reused(is_complete || appended == Some(self.claim.key)));
+            let is_complete = is_complete || appended == Some(self.claim.key);
+            return Err(self.keys.reused(other, digest, is_complete));
         }
         if is_complete {
             return Ok(Some(Claimed::Finished));
         }
         let current = probe.entries.last().filter(|last| !last.slot.is_frozen());
-        Ok(current.map(|entry| unfinished(probe, entry.slot.clone(), false)))
+        Ok(current.map(|entry| self.unfinished(probe, entry.slot.clone(), false)))
+    }
+
+    /// Returns the claim under which we continue an unfinished call. It keeps the first attempt's
+    /// digest even if our values differ, so that an exact repetition of that attempt stays valid.
+    fn claim_after(self, probe: &Probe) -> Claim {
+        probe
+            .entries
+            .first()
+            .map_or(self.claim, |first| first.claim)
+    }
+
+    fn unfinished(self, probe: &Probe, slot: Slot, has_won: bool) -> Claimed {
+        let slots = probe.entries.iter().map(|entry| &entry.slot);
+        Claimed::Unfinished {
+            slot,
+            claim: self.claim_after(probe),
+            has_won,
+            frozen: slots.filter(|old| old.is_frozen()).cloned().collect(),
+        }
     }
 
     /// Waits for another attempt to finish, until the client's timeout has passed since `began`.
@@ -372,15 +398,6 @@ impl Request<'_> {
     }
 }
 
-fn unfinished(probe: &Probe, slot: Slot, has_won: bool) -> Claimed {
-    let slots = probe.entries.iter().map(|entry| &entry.slot);
-    Claimed::Unfinished {
-        slot,
-        has_won,
-        frozen: slots.filter(|old| old.is_frozen()).cloned().collect(),
-    }
-}
-
 /// Claims several keys with two round trips: a lookup, and the compare-and-swaps. A key that loses
 /// its slot to another key, or needs a new table, starts again.
 fn claim_all(cluster: &Cluster, requests: &[Request<'_>]) -> Vec<Result<Claimed, Error>> {
@@ -409,7 +426,8 @@ fn claim_all(cluster: &Cluster, requests: &[Request<'_>]) -> Vec<Result<Claimed,
                 Ok(Move::Take(slot, probe)) => {
                     if taken.insert((slot.table().generation, slot.index)) {
                         batch.on(&slot.table().handle);
-                        batch.compare_exchange_16(slot.offset(), 0, requests[at].claim.to_bits());
+                        let claim = requests[at].claim_after(&probe);
+                        batch.compare_exchange_16(slot.offset(), 0, claim.to_bits());
                         swaps.push((at, lookup, slot, probe));
                     }
                 }
@@ -421,7 +439,7 @@ fn claim_all(cluster: &Cluster, requests: &[Request<'_>]) -> Vec<Result<Claimed,
         for ((at, lookup, slot, probe), outcome) in swaps.into_iter().zip(batch.run()) {
             results[at] = match outcome {
                 Ok(BatchOutcome::Exchanged16(exchanged)) if exchanged.swapped => {
-                    Some(Ok(unfinished(&probe, slot, true)))
+                    Some(Ok(requests[at].unfinished(&probe, slot, true)))
                 }
                 Ok(_) => None,
                 // The server was restarted. The next lookup shows whether the claim is there.

@@ -146,10 +146,14 @@ impl AppendKey {
         }
     }
 
+    fn repeats(&self, earlier: Claim) -> bool {
+        earlier.matches(self.claim.digest, self.keys.check_values)
+    }
+
     fn rows_of(&self, claim: Claim, end: u64) -> Result<Range<u64>, Error> {
         match end.checked_sub(self.count) {
-            Some(start) if claim == self.claim => Ok(start..end),
-            _ => Err(self.keys.reused(true)),
+            Some(start) if self.repeats(claim) => Ok(start..end),
+            _ => Err(self.keys.reused(claim, self.claim.digest, true)),
         }
     }
 
@@ -157,7 +161,10 @@ impl AppendKey {
     fn is_reserved(&self, probe: &Probe) -> Result<bool, Error> {
         match probe.entries.first() {
             Some(entry) if entry.claim.state != State::Reserved => {
-                Err(self.keys.reused(probe.finished().is_some()))
+                let is_complete = probe.finished().is_some();
+                Err(self
+                    .keys
+                    .reused(entry.claim, self.claim.digest, is_complete))
             }
             entry => Ok(entry.is_some()),
         }
@@ -195,7 +202,7 @@ impl AppendKey {
             // learn that from the commit.
             let is_committed = probe
                 .finished()
-                .is_some_and(|entry| entry.claim == self.claim);
+                .is_some_and(|entry| self.repeats(entry.claim));
             if is_committed || self.is_reserved(&probe)? {
                 return Ok(probe.entries[0].slot.table().round());
             }

@@ -11,7 +11,8 @@ use twox_hash::{XxHash3_64, XxHash3_128};
 use zerocopy::IntoBytes;
 
 const HASH_BITS: u32 = 88;
-const DIGEST_BITS: u32 = 38;
+const HALF_DIGEST_BITS: u32 = 19;
+const DIGEST_BITS: u32 = 2 * HALF_DIGEST_BITS;
 const STATE_BITS: u32 = 2;
 
 /// We hash a call's values in chunks of this many bytes, so that a broadcast is never expanded as a
@@ -80,6 +81,9 @@ macro_rules! key_from_integers {
 key_from_integers!(i32, u32, i64, u64, usize);
 
 /// A short hash of a call's arguments, by which we notice that a key is used for another call.
+///
+/// The upper half covers only the positions, so that an attempt can choose to ignore the values.
+/// The lower half covers both, so that a full comparison checks the positions with all bits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Digest(u64);
 
@@ -107,10 +111,15 @@ impl Digest {
     }
 
     pub(super) fn of_group(description: &[u8]) -> Digest {
-        Digest::of(b'g', Vec::new(), description.into())
+        Digest::of(b'g', vec![XxHash3_64::oneshot(description)], b""[..].into())
     }
 
+    /// `words` describes the positions.
     fn of(kind: u8, mut words: Vec<u64>, mut values: Source<'_>) -> Digest {
+        let half = |words: &[u64]| {
+            XxHash3_64::oneshot_with_seed(kind.into(), words.as_bytes()) >> (64 - HALF_DIGEST_BITS)
+        };
+        let positions = half(&words);
         let mut scratch = Vec::new();
         if values.as_slice().is_none() {
             scratch.resize(values.len().min(CHUNK) as usize, 0);
@@ -126,7 +135,7 @@ impl Digest {
             words.push(hash);
             previous = Some(hash);
         }
-        Digest(XxHash3_64::oneshot_with_seed(kind.into(), words.as_bytes()) >> (64 - DIGEST_BITS))
+        Digest((positions << HALF_DIGEST_BITS) | half(&words))
     }
 }
 
@@ -180,6 +189,12 @@ impl Claim {
         Claim::parse(slot).is_none() && !slot.starts_with(&[0; Claim::LEN])
     }
 
+    /// Whether a call with `digest` is a further attempt at the call that owns this claim.
+    pub(super) fn matches(self, digest: Digest, check_values: bool) -> bool {
+        let ignored_bits = if check_values { 0 } else { HALF_DIGEST_BITS };
+        self.state != State::Reserved && self.digest.0 >> ignored_bits == digest.0 >> ignored_bits
+    }
+
     pub(super) fn finished(self) -> Claim {
         Claim {
             state: State::Finished,
@@ -200,7 +215,7 @@ mod tests {
         let digest = Digest::of_addition(ElementType::I64, &[16], &pattern, [1; 16][..].into());
         let state = State::Begun;
         let claim = Claim { key, digest, state };
-        assert_eq!(claim.to_bits(), 0x45a7_3aeb_e03f_78b4_2ac9_ba17_3351_a191);
+        assert_eq!(claim.to_bits(), 0x45a7_3aeb_e03f_78b4_2ac9_ba44_7c82_e669);
         assert_eq!(Claim::parse(&claim.to_bits().to_le_bytes()), Some(claim));
     }
 

@@ -533,7 +533,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     # Growing
 
     @reports_change
-    def append(self, rows: ArrayLike, *, once: Any = _keys.UNSET) -> slice:
+    def append(
+        self, rows: ArrayLike, *, once: Any = _keys.UNSET, check_values: bool = True
+    ) -> slice:
         """Add rows to the end of an array that was created with `maxshape`.
 
         The call is atomic: readers and snapshots see either all of the new rows or none. Any number
@@ -552,6 +554,8 @@ class Array(Operators):  # numpydoc ignore=PR01
             An idempotency key, as in `add_at`. Only the first call with this key adds the rows, and
             all of them return the same slice, with or without replicas. If no rows are added, the
             key stays unused. The rows must fit in this process's memory.
+        check_values : bool, default True
+            If false, a repetition only needs as many rows as the first call, whose values stay.
 
         Returns
         -------
@@ -607,7 +611,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         ((3, 2), [5, 6])
         """
         self._storage.check_writable()
-        return _growth.append(self._storage, rows, once)
+        return _growth.append(self._storage, rows, once, check_values)
 
     @reports_change
     def resize(self, size: int | tuple[int, ...], axis: int | None = None) -> None:
@@ -845,7 +849,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     # Atomic operations
 
     @reports_change
-    def add_at(self, index: Any, values: ArrayLike, *, once: Any = _keys.UNSET) -> None:
+    def add_at(
+        self, index: Any, values: ArrayLike, *, once: Any = _keys.UNSET, check_values: bool = True
+    ) -> None:
         """Add `values` to the selected elements in place, like `numpy.add.at`.
 
         Each element is updated atomically on its server, so concurrent additions are never lost.
@@ -867,6 +873,10 @@ class Array(Operators):  # numpydoc ignore=PR01
             call has left out. The key belongs to this array until `forget`, also in snapshots, and
             costs three more round trips. ``False`` says that a rerun may add again. Without `once`,
             a call inside a Dask or Ray task warns with `mcomp.errors.RerunWarning`.
+        check_values : bool, default True
+            If false, a repetition only needs the same index as the key's first call, even if that
+            one checked its values. Each element gets its value from exactly one attempt. Use this
+            if your results vary between runs, as the last digits from a GPU do.
 
         Raises
         ------
@@ -915,7 +925,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> counts[:].tolist()
         [1, 10, 2]
         """
-        _updates.update(self._storage, index, values, "add", once)
+        _updates.update(self._storage, index, values, "add", once, check_values)
 
     @reports_change
     def pending(self, keys: Iterable[_T]) -> list[_T]:

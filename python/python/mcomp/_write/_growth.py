@@ -31,7 +31,7 @@ class Owner(Protocol):
     layout: _core.Layout
 
 
-def append(array: Storage, value: Any, once: Any) -> slice:
+def append(array: Storage, value: Any, once: Any, check_values: bool) -> slice:
     """Implement `Array.append`."""
     copy = _checks.checked(new_rows(array), value)
     count = _count_rows(copy.source.shape, array.maximal, array.name)
@@ -45,7 +45,7 @@ def append(array: Storage, value: Any, once: Any) -> slice:
             contents = _transfer.bytes_of(rows)
         elif copy.source.is_dask:
             [copy] = _executor.staged([copy], cleanup)
-        return grow(array, [copy], count, once, contents)
+        return grow(array, [copy], count, once, contents, check_values=check_values)
 
 
 def resize(array: Storage, length: int) -> None:
@@ -84,6 +84,7 @@ def grow(
     contents: NDArray[np.uint8] | None = None,
     *,
     is_total: bool = False,
+    check_values: bool = True,
 ) -> slice:
     """Add `count` rows, or with `is_total` grow to that many, and return their positions.
 
@@ -94,7 +95,7 @@ def grow(
     """
     key = None
     if _keys.is_key(once):
-        keys, native_key = _keys.resolve(owner.handle, owner.layout, once)
+        keys, native_key = _keys.resolve(owner.handle, owner.layout, once, check_values)
         key = keys.append_key(native_key, count, contents)
     # Under a lock of the user, a lost turn means that this lock is lost too.
     retries = _MAX_LOST_TURNS if key is not None and owner.handle.fence is None else 0

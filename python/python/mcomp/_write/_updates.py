@@ -26,7 +26,13 @@ _PLAIN_TYPES = _masks_and_units.SCALARS | {np.ndarray, _masks_and_units.PlainLis
 """The values that need no check and no executor. They take the fast path to `Write.apply`."""
 
 
-def write_to(array: Storage, index: Any, operation: Operation, key: Any = _keys.UNSET) -> Write:
+def write_to(
+    array: Storage,
+    index: Any,
+    operation: Operation,
+    key: Any = _keys.UNSET,
+    check_values: bool = True,
+) -> Write:
     """Check an index, and return the write to the elements that it selects."""
     array.check_writable()
     target = array if array.capacity is None else array.frozen()
@@ -41,14 +47,21 @@ def write_to(array: Storage, index: Any, operation: Operation, key: Any = _keys.
     view = target.whole if is_lazy else target.whole.select(index)
     casting = _CASTINGS.get(operation, "in_range")
     form = None if target.membership is None else target.form()
-    return Write(target, view, index, operation, casting, key, form, is_lazy)
+    return Write(
+        target, view, index, operation, casting, key, form, is_lazy, check_values=check_values
+    )
 
 
 def update(
-    array: Storage, index: Any, value: Any, operation: Operation, key: Any = _keys.UNSET
+    array: Storage,
+    index: Any,
+    value: Any,
+    operation: Operation,
+    key: Any = _keys.UNSET,
+    check_values: bool = True,
 ) -> None:
     """Implement an assignment, `add_at`, `min_at` or `max_at`."""
-    write = write_to(array, index, operation, key)
+    write = write_to(array, index, operation, key, check_values)
     if operation == "add":
         _key_checks.check_addition(write, write.has_lazy_index or _sources.is_lazy(value))
     # We decide this first, because the index might be a mapping of the array that we overwrite.

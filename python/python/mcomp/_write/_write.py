@@ -49,6 +49,8 @@ class Write:
     is_visible: bool = True
     """Whether readers can see a partial write. They can't in a draft, or beyond the length."""
 
+    check_values: bool = True
+
     def covers(self, array: Storage) -> bool:
         """Return whether we select all of the array that `target` was frozen from."""
         whole = self.target.whole
@@ -118,7 +120,7 @@ class Write:
         view, data = self.in_memory_order(self.convert(values))
         if _keys.is_key(self.key):
             # This is a single native call, so that all languages cut it into the same pieces.
-            keys, key = _keys.resolve(handle, target.layout, self.key)
+            keys, key = _keys.resolve(handle, target.layout, self.key, self.check_values)
             native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
             with _keys.naming(self.key):
                 is_repeated = keys.add(key, type_name, view.selection(), native)
@@ -149,7 +151,7 @@ class Write:
         operands = type_name, _transfer.native_data(data, copy=copy)
         if not _keys.is_key(self.key):
             return "add_strided", handle, view.selection(), operands
-        keys, key = _keys.resolve(handle, self.target.layout, self.key)
+        keys, key = _keys.resolve(handle, self.target.layout, self.key, self.check_values)
         return "add_once", handle, view.selection(), (keys, key, *operands)
 
 

@@ -119,7 +119,12 @@ def put(
 
 @reports_change
 def append(
-    name: str, dataset: xr.Dataset, *, once: Any = _keys.UNSET, cluster: Cluster | None = None
+    name: str,
+    dataset: xr.Dataset,
+    *,
+    once: Any = _keys.UNSET,
+    check_values: bool = True,
+    cluster: Cluster | None = None,
 ) -> slice:
     """Add steps to the end of a dataset that was stored with `maxshape`.
 
@@ -137,6 +142,8 @@ def append(
     once : int, str, bytes, path or tuple of these, optional
         An idempotency key, such as the name of the input file. Only the first call with this key
         adds its steps, and all of them return the same slice.
+    check_values : bool, default True
+        If false, a repetition only needs as many steps as the key's first call, whose values stay.
     cluster : mcomp.Cluster, optional
         The cluster to use instead of the default one.
 
@@ -181,7 +188,7 @@ def append(
     """
     _check_arguments(name, dataset)
     _keys.check_key(once, "append")
-    return _update.append((cluster or default_cluster)._core, name, dataset, once)
+    return _update.append((cluster or default_cluster)._core, name, dataset, once, check_values)
 
 
 @reports_change

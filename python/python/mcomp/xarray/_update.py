@@ -76,7 +76,9 @@ def _copy_to(
     return Copy(Write(arrays[key], view, casting="exact", form=own.form), source)
 
 
-def append(core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any) -> slice:
+def append(
+    core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any, check_values: bool
+) -> slice:
     """Implement `mcomp.xarray.append`. The protocol is in client/src/array/growth.rs."""
     stored = _stored.open_for_writing(core, name)
     dim = stored.growing_dim
@@ -103,7 +105,7 @@ def append(core: _core.Cluster, name: str, dataset: xr.Dataset, once: Any) -> sl
         contents = _checksums(copies) if _keys.is_key(once) else None
         if count > 0:
             stored.before_write(growing)
-        return _growth.grow(stored, copies, count, once, contents)
+        return _growth.grow(stored, copies, count, once, contents, check_values=check_values)
 
 
 def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, Source]:

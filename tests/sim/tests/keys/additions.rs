@@ -32,7 +32,7 @@ impl Turn<'_> {
         }
 
         // A reservation has no digest, so it differs too. Its append might have committed already.
-        let differs = |(_, claim): &(_, Claim)| claim.digest != Some(self.values());
+        let differs = |(_, claim): &(_, Claim)| !claim.digest.is_some_and(|old| self.repeats(old));
         if claims.iter().any(differs) && self.bug != Bug::NoDigest {
             return self.go("raises KeyReused", self.end(Outcome::KeyReused));
         }
@@ -210,8 +210,18 @@ impl Turn<'_> {
         Ok(())
     }
 
+    /// Returns our claim for `table`, which keeps the digest of the key's first claim.
+    pub(super) fn claim_in(&self, table: Generation, state: ClaimState) -> Claim {
+        let tables = &self.state.tables[self.known().start..=table];
+        let mut claims = tables.iter().filter_map(|table| table.slot);
+        match claims.find(|claim| claim.key == self.key()) {
+            Some(first) => Claim { state, ..first },
+            None => self.claim(state),
+        }
+    }
+
     pub(super) fn finish(&self, table: Generation) {
-        let claim = self.claim(ClaimState::Finished);
+        let claim = self.claim_in(table, ClaimState::Finished);
         let end = self.end(Outcome::Added);
         if self.state.is_freed(table) {
             self.go("returns: its key is gone", end.clone());
@@ -231,7 +241,11 @@ impl Turn<'_> {
             _ => false,
         };
         let mut stages = self.state.processes.iter().map(|process| &process.stage);
-        if self.state.tables[table].slot == Some(self.claim(ClaimState::Finished)) {
+        let unfinished = match self.bug {
+            Bug::WaitsOnOwnDigest => self.claim(ClaimState::Adding),
+            _ => self.claim_in(table, ClaimState::Adding),
+        };
+        if self.state.tables[table].slot != Some(unfinished) {
             self.go("sees the winner finish", self.end(Outcome::Added));
         } else if !stages.any(is_winner) {
             self.go("times out", self.end(Outcome::Unknown));

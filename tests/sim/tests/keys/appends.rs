@@ -87,7 +87,7 @@ impl Turn<'_> {
 
     /// Ends an append whose key has been used before.
     fn repeat(&self, earlier: Claim) {
-        if earlier.digest == Some(self.values()) {
+        if earlier.digest.is_some_and(|values| self.repeats(values)) {
             let outcome = Outcome::Appended { end: earlier.end };
             self.go("returns the earlier rows", self.end(outcome));
         } else {

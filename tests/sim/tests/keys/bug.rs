@@ -7,6 +7,8 @@ pub(super) enum Bug {
     // Claims.
     /// An attempt doesn't compare its digest with the claim's.
     NoDigest,
+    /// An attempt with other values waits until the slot differs from its own claim.
+    WaitsOnOwnDigest,
     /// An attempt returns as soon as it finds a claim.
     ClaimCountsAsFinished,
     /// A slot is taken with a plain write.

@@ -32,6 +32,11 @@ impl Turn<'_> {
         self.call().values().expect("the call has values")
     }
 
+    /// Whether this call counts as a repetition of one with the `other` values.
+    pub(super) fn repeats(&self, other: Values) -> bool {
+        other == self.values() || other == self.values().to_ascii_lowercase()
+    }
+
     pub(super) fn known(&self) -> Range<Generation> {
         self.process().known.clone()
     }
@@ -292,7 +297,10 @@ impl Turn<'_> {
             return self.go("loses the race for the slot", Ok(look_up()));
         }
         let (claim, stage) = match self.call() {
-            Call::Add { .. } => (self.claim(ClaimState::Adding), self.transfer(table)),
+            Call::Add { .. } => (
+                self.claim_in(table, ClaimState::Adding),
+                self.transfer(table),
+            ),
             _ => (self.reservation(), Stage::Commit),
         };
         self.step("takes the slot", |state| {

@@ -48,6 +48,7 @@ pub(super) enum Outcome {
 struct Effect {
     period: usize,
     key: Key,
+    /// For an element this is in lower case, because unchecked values can mix with checked ones.
     values: Values,
     /// The position in the scenario's `blocks`, or 0 for a row.
     element: usize,
@@ -126,7 +127,10 @@ impl Turn<'_> {
             state.effects.rows.push(None);
             return Ok(());
         }
-        state.effects.rows.push(Some(self.effect(0)));
+        state.effects.rows.push(Some(Effect {
+            values: self.values(),
+            ..self.effect(0)
+        }));
         self.note_addition(state, 0)
     }
 
@@ -134,7 +138,7 @@ impl Turn<'_> {
         Effect {
             period: self.state.tables[self.process().known.start].period,
             key: self.key(),
-            values: self.values(),
+            values: self.values().to_ascii_lowercase(),
             element,
         }
     }
@@ -172,7 +176,8 @@ impl Turn<'_> {
     /// Whether an effect has this call's key and values. For `pending`, any values will do.
     fn is_own(&self, effect: &Effect) -> bool {
         let values = self.call().values();
-        effect.key == self.key() && values.is_none_or(|values| values == effect.values)
+        effect.key == self.key()
+            && values.is_none_or(|values| values.eq_ignore_ascii_case(&effect.values))
     }
 
     /// Whether the key's call has had all its effects, in a period that overlaps this call.
@@ -189,7 +194,7 @@ impl Turn<'_> {
     fn has_conflict(&self) -> bool {
         let is_append = |call: Call| matches!(call, Call::Append { .. });
         for (other, process) in self.scenario.calls.iter().zip(&self.state.processes) {
-            let differs = other.values().is_some_and(|values| values != self.values());
+            let differs = other.values().is_some_and(|values| !self.repeats(values));
             if other.key() == Some(self.key())
                 && differs
                 && !(is_append(*other) && is_append(self.call()))
@@ -199,6 +204,6 @@ impl Turn<'_> {
             }
         }
         let mut rows = self.state.effects.rows.iter().flatten();
-        rows.any(|row| row.key == self.key() && row.values != self.values())
+        rows.any(|row| row.key == self.key() && !self.repeats(row.values))
     }
 }

@@ -4,7 +4,8 @@
 use Call::{Forget, Pending, PlainAppend};
 
 pub(super) type Key = char;
-/// Stands for the index and the values of a call, and also for their digest.
+/// Stands for the index and the values of a call, and also for their digest. The letter is the
+/// index. In upper case, the call has other values for that index, and doesn't check values.
 pub(super) type Values = char;
 
 pub(super) const SERVERS: usize = 2;
@@ -139,6 +140,18 @@ pub(super) const ATTEMPTS: Scenario = Scenario {
 pub(super) const OTHER_VALUES: Scenario = Scenario {
     calls: &[add('k', 'a'), add('k', 'a'), add('k', 'b')],
     blocks: ONE_BLOCK_ON_EACH_SERVER,
+    ..BASE
+};
+
+/// Attempts that don't check their values meet one that does, and one with another index.
+pub(super) const UNCHECKED_VALUES: Scenario = Scenario {
+    calls: &[add('k', 'a'), add('k', 'A'), add('k', 'B')],
+    ..REPLICAS
+};
+
+/// The same for appends.
+pub(super) const UNCHECKED_ROWS: Scenario = Scenario {
+    calls: &[append('k', 'r'), append('k', 'R'), append('k', 'S')],
     ..BASE
 };
 

@@ -137,7 +137,7 @@ pub enum SnapshotError {
     /// There is no valid snapshot to restore, or the candidates come from several different
     /// clusters. Nothing was changed.
     #[error("{reason}")]
-    NoLatest {
+    NothingToRestore {
         /// What went wrong and what to do about it.
         reason: String,
     },
@@ -327,7 +327,7 @@ impl SnapshotError {
             SnapshotError::Cluster(error) => error.kind(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
             SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => "unavailable",
-            SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => "not_found",
+            SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
             | SnapshotError::OnlyMidStep(_) => "bad_data",
@@ -385,7 +385,7 @@ impl SnapshotError {
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
             SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => 69,
-            SnapshotError::NoLatest { .. } | SnapshotError::NotSaved { .. } => 1,
+            SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => 1,
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
             | SnapshotError::OnlyMidStep(_) => 65,

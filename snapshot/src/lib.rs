@@ -26,12 +26,12 @@
 //! 6. **Restore** (`restore.rs`). An operator writes a snapshot back into a cluster. Each snapshot
 //!    process that sees the file loads its own server, and the other servers are sent their part.
 //!    The master can also restore automatically when memory is lost (`recovery.rs`). It
-//!    then searches every folder and the backup (`latest.rs`, `peer_folder.rs`) for the newest
-//!    snapshot (`newest.rs`).
+//!    then searches every folder and the backup for the newest snapshot (`newest.rs`,
+//!    `peer_folder.rs`).
 //!
 //! A program can also read named allocations straight from a file, without a cluster
 //! (`dataset.rs`), or restore some of them while the cluster keeps running (`prefix_restore.rs`).
-//! A job can load an earlier job's snapshot into a new cluster of any size (`latest/resume.rs`).
+//! A job can load an earlier job's snapshot into a new cluster of any size (`resume.rs`).
 //!
 //! # Guarantees
 //!
@@ -111,7 +111,6 @@ pub mod file;
 #[cfg(test)]
 mod fixture;
 mod gather;
-mod latest;
 mod master;
 mod members;
 mod metrics;
@@ -122,6 +121,7 @@ mod prefix_restore;
 mod recovery;
 mod requests;
 mod restore;
+mod resume;
 mod s3;
 mod schedule;
 mod service;
@@ -134,14 +134,15 @@ pub use connect::{ensure_snapshot_key, file_keys};
 pub use dataset::Dataset;
 pub use error::SnapshotError;
 pub use file::SNAPSHOT_KEY_NAME;
-pub use latest::{Latest, Resume, Resumed};
 pub use mcomp_wire::control::SnapshotCreate;
+pub use newest::Newest;
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
     create, create_as, create_for_job, create_for_program, find_lost_majority, flaw_of, list,
     make_way, snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
+pub use resume::{Resume, Resumed};
 pub use s3::{
     SnapshotPath, has_store_credentials, is_in_object_store, unreadable_credentials,
     use_variables_of_units, wait_for_object_store,

@@ -43,9 +43,9 @@ use crate::file::{
     newest_lost,
 };
 use crate::gather::{CopyStream, Sharing, StripeWriters, count_blocks, write_snapshot};
-use crate::latest::baseline::find_unchanged;
 use crate::members::Members;
 use crate::peer_folder::local_folder;
+use crate::resume::baseline::find_unchanged;
 use crate::stats::{SnapshotQueue, SnapshotStats};
 
 /// How many times we try the cut (the cluster-wide switch to a new snapshot epoch) if the servers

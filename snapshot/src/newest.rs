@@ -1,458 +1,493 @@
-//! Chooses the newest snapshot, given the listings of all snapshot folders and the backup. This is
-//! pure logic: it does no I/O and reads no clock.
+//! Searches for the newest snapshot, for `mcomp restore latest` and for the automatic restore.
 //!
-//! For example, suppose the master made snapshot A, and a standby process made B while the master
-//! was down. Both were copied to the backup. After a power failure, the standby's disk is gone and
-//! the object store is still starting up:
-//!
-//! 1. The store doesn't reply. Its [listing has failed](Place::listing_error), so we choose
-//!    nothing.
-//! 2. The store lists only A. The cluster's metadata has a record of B, so we choose A but flag the
-//!    choice as [uncertain](Choice::uncertainty), and [`ConfirmationTimer`] holds it back.
-//! 3. The store lists B too. We verify B and choose it with certainty.
-//!
-//! # Rules
-//!
-//! - Snapshots are ordered by their position in their cluster's metadata log.
-//! - A snapshot is usable if every file in its chain has an intact copy somewhere. Poisoned
-//!   blocks don't disqualify it.
-//! - We fall back to an older snapshot only if the newer one is damaged or missing. Any other error
-//!   fails the choice, unless the operator has asked us to skip unavailable files.
-//! - Skipping never leads to an empty snapshot. A cluster that was set up after a disaster has only
-//!   empty snapshots of its own, and the real ones are in the location that we couldn't read.
-//! - Nor do we choose an empty snapshot from before the restore of another cluster's snapshot. That
-//!   one holds the real memory, even if no location lists it at the moment.
-//! - If all of this cluster's snapshots are empty, we consider those of an earlier cluster with the
-//!   same name. The first such restore must be started by an operator.
+//! This module does the I/O: it lists the local folder, the folders of all snapshot processes and
+//! the backup, and verifies files. The `choice` submodule makes all the decisions.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::path::Path;
-use std::time::Duration;
+pub(crate) mod choice;
 
-use mcomp_wire::lineage::{CompletedSnapshot, Position};
-use uuid::Uuid;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
 
-use crate::file::{FileError, MAX_CHAIN_FILES, Meta, SnapshotEntry};
+use jiff::Timestamp;
+use mcomp_client::{Cluster, Options};
+use mcomp_config::Config;
+use mcomp_wire::Role;
 
-/// How long we must keep choosing the same snapshot before we restore it, if a newer one might
-/// exist. An object store that is starting up, or a disk that is being mounted, can briefly hide
-/// files without reporting an error.
-pub(crate) const CONFIRMATION_TIME: Duration = Duration::from_secs(60);
+use self::choice::{Choice, NoChoice, Place, RestoreTrigger, Survey};
+use crate::SnapshotError;
+use crate::connect::file_keys;
+use crate::file::{
+    Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned,
+    authenticate,
+};
+use crate::members::current_config;
+use crate::peer_folder::{folder_of_peer, local_folder};
+use crate::requests::snapshotter_status;
+use crate::restore::{Restore, RestoreOptions, no_majority};
+use crate::s3::{SnapshotPath, has_store_credentials, is_in_object_store, is_outage};
 
-/// The result of listing one snapshot folder or the backup.
-#[derive(Clone, Debug)]
-pub(crate) struct Place {
-    /// The name to use in messages.
-    pub(crate) name: String,
-    /// The snapshot files found there, except those whose header names a different cluster.
-    pub(crate) listing: Vec<SnapshotEntry>,
-    /// The error message, if the listing failed or is incomplete.
-    pub(crate) listing_error: Option<String>,
-    /// Whether the listing might temporarily omit files without reporting an error.
-    pub(crate) may_omit: bool,
-    /// Whether this location might hold an intact copy of a file that currently appears damaged
-    /// everywhere.
-    pub(crate) may_hide_good_copy: bool,
-}
+/// Maximum number of times a command runs the search. We start over if a file disappears after
+/// being listed, since pruning may have removed it in favor of a newer snapshot.
+const MAX_SEARCHES: u32 = 4;
 
-/// Who requested a restore. This determines how cautious we are in choosing the snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum RestoreTrigger {
-    /// The master, after detecting lost memory.
-    Automatic,
-    /// An operator. We may pick a snapshot from an earlier cluster with the same name.
-    Operator,
-    /// An operator who also allowed us to skip unreadable locations and files.
-    SkipUnavailable,
-}
+/// The name of the backup location in messages to the user.
+const BACKUP: &str = "the backup";
 
-/// Everything we know about a cluster's snapshots, as input for choosing the newest one.
-#[derive(Clone, Debug)]
-pub(crate) struct Survey {
-    pub(crate) cluster_id: u64,
-    /// The newest snapshot according to the cluster's metadata.
-    pub(crate) recorded: Option<CompletedSnapshot>,
-    /// The position of the most recently restored snapshot.
-    pub(crate) restored: Option<Position>,
-    /// The listings, in order of preference. Each file is read from the first location that has a
-    /// valid copy.
-    pub(crate) places: Vec<Place>,
-    pub(crate) trigger: RestoreTrigger,
-}
-
-/// The chosen snapshot.
+/// The newest snapshot across all snapshot folders and the backup, verified and ready to be
+/// restored.
 #[derive(Debug)]
-pub(crate) struct Choice<F> {
-    /// The verified files of the snapshot's chain, newest first.
-    pub(crate) files: Vec<F>,
-    pub(crate) meta: Meta,
-    /// Whether the snapshot contains only zeros.
-    pub(crate) is_empty: bool,
-    /// The names of newer snapshots that we skipped because they are damaged or missing.
-    pub(crate) passed_over: Vec<String>,
-    /// If set, explains why a newer usable snapshot might still exist.
-    pub(crate) uncertainty: Option<String>,
+pub struct Newest {
+    /// The prepared restore.
+    pub restore: Restore,
+    /// The path of the snapshot file. It starts with `snapshotter-ID:` if the file is read through
+    /// a snapshot process.
+    pub path: PathBuf,
+    /// Says which cluster took the snapshot and when, and whether it is empty. It is worded to
+    /// follow "a snapshot" in a message, as in "of cluster NAME (ID ...) from TIME".
+    pub origin: String,
+    /// Whether this may not be the snapshot that the operator expects: either it is empty, or the
+    /// search skipped a location or a file that might hold a newer snapshot.
+    pub needs_warning: bool,
+    /// Messages for the operator about what the search skipped: unavailable locations, newer but
+    /// damaged snapshots, and other clusters' snapshots.
+    pub notes: Vec<String>,
 }
 
-/// Why no snapshot was chosen.
-#[derive(Debug)]
-pub(crate) enum NoChoice {
-    /// A snapshot folder or the backup could not be listed completely.
-    ListingFailed,
-    /// A file that we may need can't be used, for example because of an I/O error. We can't skip
-    /// it, since it isn't known to be damaged.
-    File(FileError),
-    /// All snapshots are damaged, or there are none.
-    Nothing,
-    /// The newest available snapshot is empty, and the real data is probably in a snapshot that we
-    /// have skipped or can't see.
-    OnlyEmpty(Box<Meta>),
-    /// Only an earlier cluster with the same name has non-empty snapshots. We won't restore those
-    /// automatically until an operator has restored the newest of them once.
-    Predecessor,
-    /// Several unrelated earlier clusters have snapshots under this name. Holds the newest snapshot
-    /// of each.
-    Ambiguous(Vec<SnapshotEntry>),
-}
-
-impl Survey {
-    /// Chooses the newest snapshot whose files are all intact. `verify` receives an index into
-    /// `places` and an entry listed there, and must open that file and check every byte.
-    pub(crate) fn choose<F>(
-        &self,
-        verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
-    ) -> Result<Choice<F>, NoChoice> {
-        let has_failed_listing = self
-            .places
-            .iter()
-            .any(|place| place.listing_error.is_some());
-        if self.trigger != RestoreTrigger::SkipUnavailable && has_failed_listing {
-            return Err(NoChoice::ListingFailed);
-        }
-        let choice = self.choose_listed(verify)?;
-        let has_skipped = has_failed_listing || !choice.passed_over.is_empty();
-        let might_miss_memory = (self.trigger == RestoreTrigger::SkipUnavailable && has_skipped)
-            || self.foreign_restore_after(&choice.meta).is_some();
-        if choice.is_empty && might_miss_memory {
-            return Err(NoChoice::OnlyEmpty(Box::new(choice.meta)));
-        }
-        Ok(choice)
-    }
-
-    /// If this cluster took the snapshot `meta` and was later restored from a snapshot of another
-    /// cluster, returns that cluster's ID.
-    pub(crate) fn foreign_restore_after(&self, meta: &Meta) -> Option<u64> {
-        let restored = self.restored?;
-        // An ID of 0 means that the cluster is unknown.
-        let is_foreign = ![0, self.cluster_id].contains(&restored.cluster_id);
-        let is_later =
-            meta.belongs_to(self.cluster_id) && !meta.lineage.ancestors.contains(&restored);
-        (is_foreign && is_later).then_some(restored.cluster_id)
-    }
-
-    /// Returns the names of damaged snapshot files that have no intact copy, and that might have
-    /// been a better choice than `choice`, although we can't tell for sure.
+impl Newest {
+    /// Finds the newest complete snapshot and prepares it like [`Restore::prepare_with`]. A
+    /// majority of the Raft voters must be reachable, and so must server 0.
     ///
-    /// A file without a readable header could be newer, unless the cluster's metadata tells us
-    /// which snapshot is the newest. If the chosen snapshot is empty, any damaged file could hold
-    /// the real data.
-    pub(crate) fn unranked<F>(&self, choice: &Choice<F>) -> BTreeSet<&str> {
-        let is_newest_known = self.recorded.is_some() && choice.meta.belongs_to(self.cluster_id);
-        let mut names = BTreeSet::new();
-        for (_, entry) in self.entries() {
-            let could_be_newer = entry.meta.is_none() && !is_newest_known;
-            if !entry.is_complete() && (could_be_newer || choice.is_empty) {
-                names.insert(entry.name.as_str());
-            }
-        }
-        for (_, entry) in self.entries().filter(|(_, entry)| entry.is_complete()) {
-            names.remove(entry.name.as_str());
-        }
-        names
-    }
-
-    /// Predicts which snapshot we would choose with `--skip-unavailable`, which skips unreachable
-    /// locations and the file `unreadable`. We don't verify any file here, so the real choice could
-    /// be an older snapshot if this one turns out to be damaged.
-    pub(crate) fn fallback(&self, unreadable: Option<&Path>) -> Option<Choice<()>> {
-        let mut survey = self.clone();
-        survey.trigger = RestoreTrigger::SkipUnavailable;
-        for place in &mut survey.places {
-            place
-                .listing
-                .retain(|entry| Some(entry.path.as_path()) != unreadable);
-        }
-        survey.choose(|_, _| Ok(())).ok()
-    }
-
-    fn choose_listed<F>(
-        &self,
-        verify: impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>,
-    ) -> Result<Choice<F>, NoChoice> {
-        let mut copies = Copies {
-            survey: self,
-            verify,
-            valid: HashMap::new(),
+    /// With `skips_unavailable`, unreadable locations and files are skipped instead of failing the
+    /// search, unless that leaves only an empty snapshot. `progress` is called with the bytes
+    /// verified and the total, separately for each file.
+    ///
+    /// # Errors
+    ///
+    /// [`SnapshotError::NewestUnknown`] if a newer snapshot might exist,
+    /// [`SnapshotError::NothingToRestore`] if there is no valid snapshot or the candidates come from
+    /// several earlier clusters, and any error from [`Restore::prepare`].
+    pub fn find(
+        config: &Config,
+        options: RestoreOptions,
+        skips_unavailable: bool,
+        progress: ProgressFn<'_>,
+    ) -> Result<Newest, SnapshotError> {
+        let backup = SnapshotPath::of_backup(config);
+        let config = &current_config(config);
+        let cluster = Cluster::with_options(Options {
+            role: Role::Admin,
+            ..Options::for_command(config)
+        })?;
+        let trigger = if skips_unavailable {
+            RestoreTrigger::SkipUnavailable
+        } else {
+            RestoreTrigger::Operator
         };
-        let own = self.newest_first(|meta| meta.belongs_to(self.cluster_id));
-        if own.is_empty() && self.recorded.is_none() {
-            return self.choose_of_predecessor(&mut copies);
-        }
-        let own = self.choose_among(&own, self.recorded.as_ref(), &mut copies)?;
-        if !self.is_successor() {
-            return Ok(own);
-        }
-        let mut choice = self.choose_of_predecessor(&mut copies)?;
-        choice.passed_over.extend(own.passed_over);
-        choice.uncertainty = own.uncertainty.or(choice.uncertainty);
-        Ok(choice)
-    }
-
-    /// Returns the given cluster's newest complete snapshot that has no poisoned blocks.
-    pub(crate) fn newest_unpoisoned(&self, cluster_id: u64) -> Option<&SnapshotEntry> {
-        let mut snapshots = self
-            .newest_first(|meta| meta.belongs_to(cluster_id))
-            .into_iter();
-        snapshots.find_map(|(entry, _)| entry.is_unpoisoned().then_some(entry))
-    }
-
-    /// Whether a different cluster with the same name has a non-empty snapshot.
-    pub(crate) fn has_other_cluster(&self) -> bool {
-        self.snapshots()
-            .any(|(entry, meta)| entry.has_memory && !meta.belongs_to(self.cluster_id))
-    }
-
-    /// Whether all non-empty snapshots belong to other clusters with the same name. That is typical
-    /// after rebuilding a cluster on new machines following a disaster.
-    fn is_successor(&self) -> bool {
-        let has_memory = self
-            .snapshots()
-            .any(|(entry, meta)| entry.has_memory && meta.belongs_to(self.cluster_id));
-        !has_memory && self.has_other_cluster()
-    }
-
-    /// Finds the ID of the earlier cluster that this one replaces. The candidates are other
-    /// clusters with non-empty snapshots, except those whose data was restored into another
-    /// candidate. Fails unless exactly one remains.
-    fn predecessor(&self) -> Result<u64, NoChoice> {
-        let mut newest = BTreeMap::new();
-        for (entry, meta) in self.newest_first(|meta| !meta.belongs_to(self.cluster_id)) {
-            if entry.has_memory {
-                newest.entry(meta.cluster_id).or_insert((entry, meta));
-            }
-        }
-        let is_continued = |older: &Meta| {
-            newest
-                .values()
-                .any(|(_, meta)| *meta != older && meta.descends_from(older))
-        };
-        let last: Vec<_> = newest
-            .values()
-            .filter(|(_, meta)| !is_continued(meta))
-            .collect();
-        match last[..] {
-            [] => Err(NoChoice::Nothing),
-            [(_, meta)] => Ok(meta.cluster_id),
-            _ => Err(NoChoice::Ambiguous(
-                last.iter().map(|(entry, _)| (*entry).clone()).collect(),
-            )),
-        }
-    }
-
-    fn choose_of_predecessor<F>(
-        &self,
-        copies: &mut Copies<'_, F, impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>>,
-    ) -> Result<Choice<F>, NoChoice> {
-        let predecessor = self.predecessor()?;
-        let snapshots = self.newest_first(|meta| meta.cluster_id == predecessor);
-        let newest = snapshots.first().map(|(_, meta)| meta.position());
-        if self.trigger == RestoreTrigger::Automatic && newest != self.restored {
-            return Err(NoChoice::Predecessor);
-        }
-        self.choose_among(&snapshots, None, copies)
-    }
-
-    /// Chooses the first snapshot in `newest_first` whose files are all intact. `recorded` is the
-    /// newest snapshot according to the cluster's metadata.
-    fn choose_among<F>(
-        &self,
-        newest_first: &[(&SnapshotEntry, &Meta)],
-        recorded: Option<&CompletedSnapshot>,
-        copies: &mut Copies<'_, F, impl FnMut(usize, &SnapshotEntry) -> Result<F, FileError>>,
-    ) -> Result<Choice<F>, NoChoice> {
-        let mut passed_over = Vec::new();
-        for &(entry, meta) in newest_first {
-            let Some(files) = copies.chain_of(meta.cut).map_err(NoChoice::File)? else {
-                passed_over.push(entry.name.clone());
-                continue;
-            };
-            let missed = recorded.filter(|recorded| recorded.position.is_after(&meta.position()));
-            passed_over.extend(missed.map(|missed| missed.name.clone()));
-            passed_over.sort();
-            passed_over.dedup();
-            let uncertainty = self.uncertainty(&passed_over, recorded.is_some());
-            return Ok(Choice {
-                files,
-                meta: meta.clone(),
-                is_empty: self.is_empty(meta.cut),
-                passed_over,
-                uncertainty,
-            });
-        }
-        Err(NoChoice::Nothing)
-    }
-
-    /// Whether the snapshot with the ID `cut` is empty, meaning that neither its own file nor any
-    /// of the snapshots that it builds on contains data. Those files can be in different locations,
-    /// so we search all listings.
-    fn is_empty(&self, mut cut: Uuid) -> bool {
-        for _ in 0..MAX_CHAIN_FILES {
-            let mut parent = None;
-            for (entry, meta) in self.snapshots().filter(|(_, meta)| meta.cut == cut) {
-                if entry.has_memory {
-                    return false;
+        let mut searches = 1;
+        loop {
+            let mut search = Search::begin(config, &cluster, options, trigger)?;
+            let mut replying_process = None;
+            for location in Location::all(config, backup.as_ref()) {
+                let error = search.list(location);
+                if let (Location::Process(id), None) = (location, error) {
+                    replying_process.get_or_insert(id);
                 }
-                parent = parent.or(meta.parent);
             }
-            let Some(parent) = parent else { break };
-            cut = parent.cut;
+            if let Some(id) = replying_process {
+                search.check_for_unknown_backup(id)?;
+            }
+            match search.choose(progress) {
+                Err(reason) if is_file_gone(&reason) && searches < MAX_SEARCHES => searches += 1,
+                Err(reason) => return Err(search.explain(reason)),
+                Ok(choice) => {
+                    let Some(reason) = choice.uncertainty.clone() else {
+                        return search.prepare(choice);
+                    };
+                    let fallback = search.advisable(&choice);
+                    return Err(SnapshotError::NewestUnknown { reason, fallback });
+                }
+            }
         }
-        true
+    }
+}
+
+/// A location that may contain snapshots.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Location<'a> {
+    /// The snapshot folder on this machine.
+    Local,
+    /// The folder of the snapshot process with this ID, read over the network.
+    Process(u32),
+    Backup(&'a SnapshotPath),
+}
+
+impl<'a> Location<'a> {
+    /// Returns all of a cluster's snapshot locations, nearest first.
+    pub(crate) fn all(config: &Config, backup: Option<&'a SnapshotPath>) -> Vec<Location<'a>> {
+        let with_process = (0..)
+            .zip(config.servers())
+            .filter(|(_, server)| server.snapshot.is_some());
+        let processes = with_process.map(|(id, _)| Location::Process(id));
+        [Location::Local]
+            .into_iter()
+            .chain(processes)
+            .chain(backup.map(Location::Backup))
+            .collect()
     }
 
-    /// Explains why one of the newer snapshots that we skipped might turn out to be usable after
-    /// all. Returns `None` if our choice is final.
-    fn uncertainty(&self, passed_over: &[String], has_record: bool) -> Option<String> {
-        if self.trigger == RestoreTrigger::SkipUnavailable {
+    /// Returns the name to use in messages.
+    pub(crate) fn name(self) -> String {
+        match self {
+            Location::Local => "the folder of this machine".to_owned(),
+            Location::Process(id) => format!("snapshot process {id}"),
+            Location::Backup(_) => BACKUP.to_owned(),
+        }
+    }
+
+    fn open(self, config: &Config) -> Result<Option<Folder>, FileError> {
+        match self {
+            // Ignore errors, because the user running the command may not be allowed to read the
+            // local folder. We also list it through the local snapshot process anyway.
+            Location::Local => Ok(local_folder(config).ok().flatten()),
+            Location::Process(id) => Ok(Some(folder_of_peer(config, id))),
+            // A missing backup folder is an error rather than an empty one, because its disk may
+            // just be unmounted.
+            Location::Backup(path) => Ok(Some(Folder::open(path.clone())?.into_backup())),
+        }
+    }
+}
+
+/// The state of one search for the newest snapshot.
+#[derive(Debug)]
+pub(crate) struct Search<'a> {
+    config: &'a Config,
+    options: RestoreOptions,
+    keys: Option<FileKeys>,
+    survey: Survey,
+    /// The open folder for each entry of `survey.places`, or `None` if it couldn't be opened.
+    folders: Vec<Option<Folder>>,
+    /// Whether we couldn't list a location because of our own credentials or settings.
+    lacks_access: bool,
+}
+
+impl<'a> Search<'a> {
+    /// Starts a search by reading what the cluster's metadata has recorded about snapshots. We do
+    /// this before listing any folder, so that the recorded snapshot already existed when the
+    /// listings were made.
+    pub(crate) fn begin(
+        config: &'a Config,
+        cluster: &Cluster,
+        options: RestoreOptions,
+        trigger: RestoreTrigger,
+    ) -> Result<Search<'a>, SnapshotError> {
+        let records = cluster.admin().snapshot_records().map_err(no_majority)?;
+        let recorded = records.newest;
+        let restored = records.ancestors.first().copied();
+        let cluster_id = cluster
+            .admin()
+            .dedicated(0)?
+            .welcome()
+            .cluster_id()
+            .ok_or_else(|| {
+                SnapshotError::unavailable(
+                    "server 0",
+                    "it does not have the metadata yet: try again",
+                )
+            })?;
+        let survey = Survey {
+            cluster_id,
+            recorded,
+            restored,
+            places: Vec::new(),
+            trigger,
+        };
+        Ok(Search {
+            config,
+            options,
+            keys: file_keys(config)?,
+            survey,
+            folders: Vec::new(),
+            lacks_access: false,
+        })
+    }
+
+    /// Lists a location and adds it to the search. Returns the error message if the listing failed
+    /// or is incomplete. The exception is the local folder, which we silently leave out in that
+    /// case.
+    pub(crate) fn list(&mut self, location: Location<'_>) -> Option<String> {
+        let mut folder = None;
+        let mut listing = Vec::new();
+        let error = match location.open(self.config) {
+            Err(error) => Some(error),
+            Ok(None) => None,
+            Ok(Some(opened)) => {
+                let scanned = opened.scan();
+                folder = Some(opened);
+                match scanned {
+                    Ok((entries, read_error)) => {
+                        listing = entries;
+                        read_error
+                    }
+                    Err(error) => Some(error),
+                }
+            }
+        };
+        if matches!(location, Location::Local) && error.is_some() {
             return None;
         }
-        let is_listed = |name: &String| self.entries().any(|(_, entry)| entry.name == *name);
-        let may_omit = self.places.iter().any(|place| place.may_omit);
-        if let Some(name) = passed_over.iter().find(|name| may_omit && !is_listed(name)) {
-            return Some(format!(
-                "the newer snapshot {name} was made, but no place lists it"
+        if let Some(error) = &error {
+            self.lacks_access |= is_lack_of_access(error);
+        }
+        listing.retain(|entry| {
+            entry
+                .meta
+                .as_ref()
+                .is_none_or(|meta| meta.cluster == self.config.name())
+        });
+        // A listing can omit files without any error. An empty folder may be the mount point of a
+        // disk that isn't mounted yet, and a backup folder in that state may even have received new
+        // copies.
+        let may_omit = listing.is_empty() || matches!(location, Location::Backup(_));
+        let may_hide_good_copy = match location {
+            Location::Backup(path) => is_in_object_store(path) || listing.is_empty(),
+            Location::Local | Location::Process(_) => false,
+        };
+        let listing_error = error.map(|error| error.to_string());
+        self.folders.push(folder);
+        self.survey.places.push(Place {
+            name: location.name(),
+            listing,
+            listing_error: listing_error.clone(),
+            may_omit,
+            may_hide_good_copy,
+        });
+        listing_error
+    }
+
+    /// If snapshot process `id` has a backup but our configuration has none, records the backup as
+    /// a location that we failed to list. That happens if our mcomp.cfg is outdated, or if the
+    /// backup is configured through an environment variable of the systemd units.
+    fn check_for_unknown_backup(&mut self, id: u32) -> Result<(), SnapshotError> {
+        if self.config.snapshot().backup.is_some()
+            || snapshotter_status(self.config, id)?.backup.is_none()
+        {
+            return Ok(());
+        }
+        let error = format!(
+            "snapshot process {id} has one, but {} has none: set snapshot.backup there",
+            self.config.path().display()
+        );
+        self.lacks_access = true;
+        self.folders.push(None);
+        self.survey.places.push(Place {
+            name: BACKUP.to_owned(),
+            listing: Vec::new(),
+            listing_error: Some(error),
+            may_omit: true,
+            may_hide_good_copy: true,
+        });
+        Ok(())
+    }
+
+    /// Decides whether to suggest `--skip-unavailable`, which would restore the snapshot
+    /// `fallback`. If so, returns that snapshot's cluster and time for the message. We don't
+    /// suggest it if the snapshot is empty, or if a location is only unreadable because of our own
+    /// credentials or settings.
+    pub(crate) fn advisable<F>(&self, fallback: &Choice<F>) -> Option<String> {
+        if self.lacks_access || fallback.is_empty {
+            return None;
+        }
+        Some(origin(&fallback.meta))
+    }
+
+    /// Like [`Search::advisable`], but first works out which snapshot `--skip-unavailable` would
+    /// restore. Use this when the search has failed because a location, or the file `unreadable`,
+    /// couldn't be read.
+    pub(crate) fn advisable_fallback(&self, unreadable: Option<&Path>) -> Option<String> {
+        self.advisable(&self.survey.fallback(unreadable)?)
+    }
+
+    /// Chooses the newest of the listed snapshots whose whole chain of files passes
+    /// verification.
+    pub(crate) fn choose(
+        &self,
+        progress: ProgressFn<'_>,
+    ) -> Result<Choice<SnapshotFile>, NoChoice> {
+        self.survey.choose(|place, entry| {
+            let folder = self.folders[place]
+                .as_ref()
+                .expect("a place with entries was opened");
+            verify(
+                folder,
+                entry,
+                self.keys.as_ref(),
+                self.options.unsigned,
+                progress,
+            )
+        })
+    }
+
+    /// Prepares the restore of the chosen snapshot.
+    pub(crate) fn prepare(&self, choice: Choice<SnapshotFile>) -> Result<Newest, SnapshotError> {
+        let mut notes: Vec<String> = self
+            .listing_errors()
+            .map(|listing_error| format!("skipped {listing_error}"))
+            .collect();
+        notes.extend(
+            choice
+                .passed_over
+                .iter()
+                .map(|name| format!("the newer snapshot {name} is damaged or missing")),
+        );
+        for name in self.survey.unranked(&choice) {
+            notes.push(format!(
+                "skipped {name}, which is damaged and might be newer"
             ));
         }
-        let place = self.places.iter().find(|place| place.may_hide_good_copy)?;
-        // If the metadata doesn't tell us which snapshot is the newest, it could be a file whose
-        // header is unreadable.
-        let unknown = place
-            .listing
-            .iter()
-            .find(|entry| entry.meta.is_none() && !has_record);
-        let name = passed_over.last().or(unknown.map(|entry| &entry.name))?;
-        Some(format!(
-            "the snapshot {name} is damaged, but {} may have a good copy",
-            place.name
-        ))
-    }
-
-    fn newest_first(&self, is_wanted: impl Fn(&Meta) -> bool) -> Vec<(&SnapshotEntry, &Meta)> {
-        let mut snapshots: Vec<_> = self
-            .snapshots()
-            .filter(|(_, meta)| is_wanted(meta))
-            .collect();
-        snapshots.sort_by_key(|(_, meta)| std::cmp::Reverse(meta.order()));
-        snapshots
-    }
-
-    fn snapshots(&self) -> impl Iterator<Item = (&SnapshotEntry, &Meta)> {
-        self.entries()
-            .filter_map(|(_, entry)| Some((entry, entry.meta.as_ref()?)))
-    }
-
-    /// Returns all listed files, each with its location's index in `places`.
-    fn entries(&self) -> impl Iterator<Item = (usize, &SnapshotEntry)> {
-        let places = self.places.iter().enumerate();
-        places.flat_map(|(index, place)| place.listing.iter().map(move |entry| (index, entry)))
-    }
-}
-
-/// Finds an intact copy of each snapshot file, caching the results so that shared parents are
-/// verified only once.
-struct Copies<'a, F, V> {
-    survey: &'a Survey,
-    verify: V,
-    /// The results by cut ID, which identifies a snapshot: the verified file and its parent's cut
-    /// ID, or `None` if no intact copy exists.
-    valid: HashMap<Uuid, Option<(F, Option<Uuid>)>>,
-}
-
-impl<F, V: FnMut(usize, &SnapshotEntry) -> Result<F, FileError>> Copies<'_, F, V> {
-    /// Returns the verified files in the chain of the snapshot with this cut ID, newest
-    /// first. Returns `None` if any of them has no intact copy.
-    fn chain_of(&mut self, cut: Uuid) -> Result<Option<Vec<F>>, FileError> {
-        let mut cuts = Vec::new();
-        let mut next = Some(cut);
-        while let Some(cut) = next {
-            if cuts.len() == MAX_CHAIN_FILES {
-                return Ok(None);
-            }
-            if !self.valid.contains_key(&cut) {
-                let found = self.find(cut)?;
-                self.valid.insert(cut, found);
-            }
-            let Some((_, parent)) = self.valid[&cut] else {
-                return Ok(None);
-            };
-            cuts.push(cut);
-            next = parent;
+        let needs_warning = choice.is_empty || !notes.is_empty();
+        let mut origin = origin(&choice.meta);
+        if choice.is_empty {
+            origin += ", with empty memory";
         }
-        Ok(cuts
-            .iter()
-            .map(|cut| self.valid.remove(cut)?.map(|(file, _)| file))
-            .collect())
+        if !choice.meta.belongs_to(self.survey.cluster_id) {
+            notes.push(
+                "this cluster has saved no memory, so the snapshot is of an earlier one".to_owned(),
+            );
+        } else if self.survey.has_other_cluster() {
+            notes.push(
+                "another cluster with this name has snapshots too: see `mcomp snapshot ls`, with \
+                 and without --backup"
+                    .to_owned(),
+            );
+        }
+        let unpoisoned = self
+            .survey
+            .newest_unpoisoned(choice.meta.cluster_id)
+            .map(|entry| entry.path.clone());
+        let chain = Chain::of_files(choice.files)?;
+        let path = chain.newest().path().to_owned();
+        let restore = Restore::of_verified(self.config, chain, self.options, |_| unpoisoned)?;
+        Ok(Newest {
+            restore,
+            path,
+            origin,
+            needs_warning,
+            notes,
+        })
     }
 
-    fn find(&mut self, cut: Uuid) -> Result<Option<(F, Option<Uuid>)>, FileError> {
-        let mut failure = None;
-        for (place, entry) in self.survey.entries() {
-            let Some(meta) = entry.meta.as_ref().filter(|meta| meta.cut == cut) else {
-                continue;
-            };
-            match (self.verify)(place, entry) {
-                Ok(file) => return Ok(Some((file, meta.parent.map(|parent| parent.cut)))),
-                Err(error @ FileError::Bad { .. }) => {
-                    tracing::warn!(%error, "a damaged file is skipped")
+    /// Converts the reason why no snapshot was chosen into an error for the user.
+    pub(crate) fn explain(&self, reason: NoChoice) -> SnapshotError {
+        let describe = |entry: &SnapshotEntry| entry.path.display().to_string();
+        match reason {
+            NoChoice::ListingFailed => SnapshotError::NewestUnknown {
+                reason: self.listing_errors().collect::<Vec<_>>().join("; "),
+                fallback: self.advisable_fallback(None),
+            },
+            NoChoice::File(ref error @ FileError::Io { ref path, .. }) => {
+                let fallback = self.advisable_fallback(Some(path));
+                SnapshotError::NewestUnknown {
+                    reason: error.to_string(),
+                    fallback: fallback.filter(|_| !is_lack_of_access(error)),
                 }
-                Err(FileError::Io { .. })
-                    if self.survey.trigger == RestoreTrigger::SkipUnavailable => {}
-                Err(error) => failure = Some(error),
             }
+            NoChoice::File(error) => error.into(),
+            NoChoice::OnlyEmpty(meta) => {
+                let mut reasons = vec![format!(
+                    "the newest available snapshot is {}, {}, and it is empty",
+                    meta.name(),
+                    origin(&meta)
+                )];
+                if let Some(id) = self.survey.foreign_restore_after(&meta) {
+                    reasons.push(format!(
+                        "since then, this cluster was restored from a snapshot of the cluster with \
+                         ID {id:016x}: put that snapshot into snapshot.dir or the backup"
+                    ));
+                }
+                reasons.extend(self.listing_errors());
+                SnapshotError::NewestUnknown {
+                    reason: reasons.join("; "),
+                    fallback: None,
+                }
+            }
+            // Unreadable locations might have snapshots, so we can't claim that there are none.
+            NoChoice::Nothing if self.listing_errors().next().is_some() => {
+                SnapshotError::NewestUnknown {
+                    reason: self.listing_errors().collect::<Vec<_>>().join("; "),
+                    fallback: None,
+                }
+            }
+            NoChoice::Nothing => SnapshotError::NothingToRestore {
+                reason: "no place has a valid snapshot of this cluster: put one into snapshot.dir"
+                    .to_owned(),
+            },
+            NoChoice::Predecessor => SnapshotError::NothingToRestore {
+                reason: "only an earlier cluster with this name has saved memory".to_owned(),
+            },
+            NoChoice::Ambiguous(newest) => SnapshotError::NothingToRestore {
+                reason: format!(
+                    "several earlier clusters have this name: restore one of {}",
+                    newest.iter().map(describe).collect::<Vec<_>>().join(", ")
+                ),
+            },
         }
-        failure.map_or(Ok(None), Err)
+    }
+
+    fn listing_errors(&self) -> impl Iterator<Item = String> {
+        let listing_error =
+            |place: &Place| Some(format!("{}: {}", place.name, place.listing_error.as_ref()?));
+        self.survey.places.iter().filter_map(listing_error)
     }
 }
 
-/// Delays the restore of a snapshot that might not be the newest one, until we have kept choosing
-/// it for [`CONFIRMATION_TIME`].
-#[derive(Debug, Default)]
-pub(crate) struct ConfirmationTimer {
-    /// The cut ID of the snapshot awaiting confirmation, and when it was first chosen.
-    since: Option<(Uuid, Duration)>,
+/// Says which cluster took a snapshot and when. The ID is printed as in `mcomp snapshot ls`.
+fn origin(meta: &Meta) -> String {
+    let time = Timestamp::from_microsecond(meta.created_us).unwrap_or_default();
+    format!(
+        "of cluster {} (ID {:016x}) from {time:.0}",
+        meta.cluster, meta.cluster_id
+    )
 }
 
-impl ConfirmationTimer {
-    /// Records the latest result of [`Survey::choose`] and returns whether it can be restored now.
-    /// `now` must come from a monotonic clock.
-    pub(crate) fn accepts<F>(
-        &mut self,
-        chosen: &Result<Choice<F>, NoChoice>,
-        now: Duration,
-    ) -> bool {
-        let before = self.since.take();
-        let Ok(choice) = chosen else { return false };
-        if choice.uncertainty.is_none() {
-            return true;
+/// Whether an error is caused by our own credentials or settings, rather than by an outage. If we
+/// have no object store credentials, our endpoint is probably not configured either, so we then
+/// blame our settings even for what looks like an outage.
+fn is_lack_of_access(error: &FileError) -> bool {
+    match error {
+        FileError::Io { path, source, .. } if is_in_object_store(path) => {
+            !is_outage(source) || !has_store_credentials()
         }
-        let since = match before {
-            Some((cut, since)) if cut == choice.meta.cut => since,
-            _ => now,
-        };
-        self.since = Some((choice.meta.cut, since));
-        now - since >= CONFIRMATION_TIME
+        _ => error.is_denied(),
     }
 }
 
-#[cfg(test)]
-mod histories;
+fn is_file_gone(reason: &NoChoice) -> bool {
+    matches!(
+        reason,
+        NoChoice::File(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound
+    )
+}
+
+/// Opens a listed file, checks that it is still the same snapshot, and verifies its signature and
+/// every chunk.
+fn verify(
+    folder: &Folder,
+    entry: &SnapshotEntry,
+    keys: Option<&FileKeys>,
+    unsigned: Unsigned,
+    progress: ProgressFn<'_>,
+) -> Result<SnapshotFile, FileError> {
+    let file = SnapshotFile::open_in(folder.dir(), &entry.name)?;
+    let identity = |meta: &Meta| (meta.cut, meta.parent, meta.position());
+    if entry.meta.as_ref().map(identity) != Some(identity(file.meta())) {
+        let source = std::io::Error::other("it has changed since it was listed");
+        return Err(FileError::Io {
+            doing: "read",
+            path: entry.path.clone(),
+            source,
+        });
+    }
+    authenticate(&file, keys, unsigned)?;
+    file.verify(progress)?;
+    Ok(file)
+}

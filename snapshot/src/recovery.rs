@@ -23,8 +23,8 @@ use mcomp_wire::{ProblemKind, Remedy, Role, limits};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
-use crate::latest::{Latest, Location, Search};
-use crate::newest::{CONFIRMATION_TIME, ConfirmationTimer, NoChoice, RestoreTrigger};
+use crate::newest::choice::{CONFIRMATION_TIME, ConfirmationTimer, NoChoice, RestoreTrigger};
+use crate::newest::{Location, Newest, Search};
 use crate::restore::{RestoreOptions, RestorePlan, count_with};
 use crate::s3::SnapshotPath;
 
@@ -116,10 +116,10 @@ impl<'a> Recovery<'a> {
                 self.note_failure(&error);
                 // Retry sooner after these errors, because the next attempt is cheap or could
                 // succeed at any moment.
-                use SnapshotError::{NewestUnknown, NoLatest, Unavailable};
+                use SnapshotError::{NewestUnknown, NothingToRestore, Unavailable};
                 let is_outage = matches!(
                     error,
-                    NewestUnknown { .. } | NoLatest { .. } | Unavailable { .. }
+                    NewestUnknown { .. } | NothingToRestore { .. } | Unavailable { .. }
                 );
                 if is_outage {
                     MAX_WAIT_DELAY
@@ -218,7 +218,7 @@ impl<'a> Recovery<'a> {
     /// Restores the newest snapshot. Returns false if we have to wait because we can't safely
     /// choose one yet.
     fn restore(&mut self, config: &Config, cluster: &Cluster) -> Result<bool, SnapshotError> {
-        let Some(Latest {
+        let Some(Newest {
             restore,
             path,
             origin,
@@ -279,7 +279,7 @@ impl<'a> Recovery<'a> {
         &mut self,
         config: &Config,
         cluster: &Cluster,
-    ) -> Result<Option<Latest>, SnapshotError> {
+    ) -> Result<Option<Newest>, SnapshotError> {
         let mut search = Search::begin(
             config,
             cluster,

@@ -13,7 +13,7 @@ use mcomp_snapshot::file::{
     Chain, Folder, Lineage, MAX_NUMBER, Meta, STRIPE_BYTES, SnapshotWriter, Unsigned,
 };
 use mcomp_snapshot::{
-    Latest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotCreate, SnapshotError,
+    Newest, Restore, RestoreOptions, Resume, SNAPSHOT_KEY_NAME, SnapshotCreate, SnapshotError,
     Snapshotter, create_as, create_for_job, ensure_snapshot_key, make_way,
 };
 use mcomp_test_support::scratch::{ScratchCluster, Shape};
@@ -375,12 +375,12 @@ fn a_torn_block_gets_a_mark_and_must_fit_like_data() {
     assert!(error.to_string().contains("up to byte 16384"), "{error}");
 }
 
-fn latest(cluster: &Running) -> Result<Latest, SnapshotError> {
+fn latest(cluster: &Running) -> Result<Newest, SnapshotError> {
     let options = RestoreOptions {
         unsigned: Unsigned::Reject,
         accepts_loss: false,
     };
-    Latest::find(&cluster.config, options, false, &mut |_, _| {})
+    Newest::find(&cluster.config, options, false, &mut |_, _| {})
 }
 
 #[test]
@@ -432,7 +432,7 @@ fn the_latest_of_unrelated_predecessors_is_not_guessed() {
     save(3, Vec::new());
     assert!(matches!(
         latest(&cluster),
-        Err(SnapshotError::NoLatest { .. })
+        Err(SnapshotError::NothingToRestore { .. })
     ));
 }
 

@@ -13,7 +13,7 @@ use mcomp_client::{Error, Status};
 use mcomp_config::{Config, format_size};
 use mcomp_snapshot::file::Chain;
 use mcomp_snapshot::{
-    Dataset, Latest, Restore, RestoreOptions, RestorePlan, Restored, SnapshotPath,
+    Dataset, Newest, Restore, RestoreOptions, RestorePlan, Restored, SnapshotPath,
 };
 use mcomp_wire::printable;
 use serde_json::{Value, json};
@@ -119,7 +119,7 @@ fn named_path(globals: &Globals, args: &RestoreArgs) -> anyhow::Result<Option<Sn
 }
 
 fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Result<Restore> {
-    let latest = Latest::find(
+    let newest = Newest::find(
         config,
         options(args),
         args.skip_unavailable,
@@ -127,17 +127,17 @@ fn latest(globals: &Globals, config: &Config, args: &RestoreArgs) -> anyhow::Res
     )?;
     let summary = format!(
         "the latest snapshot is {}, {}",
-        latest.path.display(),
-        latest.origin
+        newest.path.display(),
+        newest.origin
     );
     // If we chose a snapshot that the user may not expect, such as an empty one, we say which one
     // even with `--quiet`.
-    if latest.needs_warning || !globals.quiet {
-        for note in [&summary].into_iter().chain(&latest.notes) {
+    if newest.needs_warning || !globals.quiet {
+        for note in [&summary].into_iter().chain(&newest.notes) {
             report::line(&printable::line(note));
         }
     }
-    Ok(latest.restore)
+    Ok(newest.restore)
 }
 
 fn options(args: &RestoreArgs) -> RestoreOptions {

@@ -15,7 +15,7 @@ use mcomp_client::{
 };
 use mcomp_config::{Config, Overrides};
 use mcomp_snapshot::file::{Folder, Unsigned};
-use mcomp_snapshot::{Latest, RestoreOptions, list, snapshotter_status};
+use mcomp_snapshot::{Newest, RestoreOptions, list, snapshotter_status};
 
 use crate::harness::{MCOMP, Rule, Setup, StopOnDrop, TIMEOUT, Target, seconds, wait_until};
 
@@ -741,7 +741,7 @@ fn many_readers_of_snapshots_get_no_errors() {
     );
     let read = |id: usize| match id % 4 {
         0 => assert!(
-            Latest::find(&config, options, false, &mut |_, _| {})
+            Newest::find(&config, options, false, &mut |_, _| {})
                 .expect("a search")
                 .path
                 .is_relative()

@@ -251,9 +251,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "snapshot",
-        "parallel s3 | file stats | allocation_table error newest | connect dataset deadline | \
+        "parallel s3 | file stats | allocation_table error | connect dataset deadline | \
          cut_coordinator members peer_folder prefix_restore trust | backup gather requests \
-         restore | latest | master recovery | schedule | service | metrics | snapshotter",
+         restore | newest resume | master recovery | schedule | service | metrics | snapshotter",
     ),
     (
         "monitor",
@@ -377,7 +377,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
          summary verify | copy key merge writer | chain | entry export random_access | \
          retention | folder | job_folder",
     ),
-    ("snapshot", "latest", "baseline placement room | resume"),
+    ("snapshot", "resume", "baseline placement room"),
     (
         "snapshot",
         "file/format",

@@ -14,6 +14,10 @@
 //! orphans of a killed program, because otherwise their survival would depend on whether its
 //! session had already expired when the snapshot was taken.
 
+pub(crate) mod baseline;
+mod placement;
+mod room;
+
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
@@ -25,8 +29,7 @@ use mcomp_wire::lineage::{Position, SnapshotEvent, Work};
 use mcomp_wire::meta::{Allocation, is_ephemeral};
 use mcomp_wire::{BLOCK_SIZE, Role, limits, shares};
 
-use super::room::Room;
-use super::{baseline, placement};
+use self::room::Room;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::file::{

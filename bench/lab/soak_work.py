@@ -156,7 +156,7 @@ class Climber:
         self.acknowledge(self.steps + 1)
         if self.replicas > 1:
             # Replicated memory can only be mapped in release mode.
-            with self.stairs.map_release() as memory:
+            with self.stairs.map_copy() as memory:
                 memory[self.next_cell()] += 1
             self.acknowledge(self.steps + 1)
             pause()
@@ -276,7 +276,7 @@ class Worker:
         name = f"temporary/{self.number}/{self.random.integers(1 << 60)}"
         array = mcomp.create(name, int(self.random.integers(1, 20_000)), "i8", split=True)
         array[::3] = 7
-        with array.map() if self.replicas == 1 else array.map_release() as memory:
+        with array.map() if self.replicas == 1 else array.map_copy() as memory:
             memory += 1
         assert array[...].sum() == len(array) + 7 * len(range(0, len(array), 3))
         mcomp.remove(name)

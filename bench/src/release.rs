@@ -31,7 +31,7 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
     bench.cores.enter_client(placement)?;
     servers.command(bench, &["alloc", &BYTES.to_string(), "--name", "grid"])?;
     let cluster = servers.client(Transport::Tcp, 1)?;
-    let (mut first, mut second) = (cluster.map_release("grid")?, cluster.map_release("grid")?);
+    let (mut first, mut second) = (cluster.map_copy("grid")?, cluster.map_copy("grid")?);
     let systems: Vec<System<'_>> = vec![
         (
             RELEASE.to_owned(),

@@ -143,7 +143,7 @@
 //! | sums, minima and maxima from many writers | [`Cluster::accumulate_strided`] |
 //! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
 //! | plain pointers to the memory | [`Cluster::map`] |
-//! | a plain slice with many writers, synchronized at locks and barriers | [`Cluster::map_release`] |
+//! | a plain slice with many writers, synchronized at locks and barriers | [`Cluster::map_copy`] |
 //! | many small requests at once | [`Cluster::batch`] |
 //! | sleep until another program changes a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
 //! | more data than fits into local memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |

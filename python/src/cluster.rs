@@ -553,8 +553,8 @@ impl Cluster {
 
     /// Fetches a private copy of the `length` bytes starting at `addr`. Changes to the copy reach
     /// the servers only when its `release` method is called.
-    fn map_release(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<ReleaseMapping> {
-        self.access(py, |client| client.map_release_range(addr, length))
+    fn map_copy(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<ReleaseMapping> {
+        self.access(py, |client| client.map_copy_range(addr, length))
             .map(ReleaseMapping)
     }
 

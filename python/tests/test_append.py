@@ -199,7 +199,7 @@ def test_the_format(name):
 
 
 def released(array):
-    with array.map_release() as memory:
+    with array.map_copy() as memory:
         return memory
 
 
@@ -222,7 +222,7 @@ READS = {
     "local": lambda array: array.local[...],
     "mapped": lambda array: array.mapped(),
     "pickled view": lambda array: pickle.loads(pickle.dumps(array.mapped())),
-    "map_release": released,
+    "map_copy": released,
     "dlpack": np.from_dlpack,
     "dask": lambda array: array.to_dask(4).compute(),
     "xarray": lambda array: array.to_xarray().values,

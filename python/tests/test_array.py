@@ -236,7 +236,7 @@ def test_replicated_memory_has_arrays():
     with mcomp.scratch(size="1MiB", replicas=3):
         array = mcomp.put("counts", np.arange(5000))
         assert (array.fetch_add(7, 1), array.wait(7, 7), array[6:9].tolist()) == (7, 8, [6, 8, 8])
-        with array.map_release() as even, array.map_release() as odd:
+        with array.map_copy() as even, array.map_copy() as odd:
             even[::2], odd[1::2] = -1, -2
             assert array[0] == 0
         assert array[...].tolist() == [-1, -2] * 2500

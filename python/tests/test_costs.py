@@ -412,7 +412,7 @@ def in_mapping(array, at):
 
 
 def in_release_mode(array, at):
-    with array.map_release() as copy:
+    with array.map_copy() as copy:
         copy[at] = 1
 
 

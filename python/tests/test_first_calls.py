@@ -55,7 +55,7 @@ def test_both_barriers_take_a_timeout(name, monkeypatch):
         ("a.attrs.update(units='K')", "pass attrs="),
         ("a.map()[0] = 1", "a.mapped()"),
         ("a.map().sum()", "with a.map() as"),
-        ("np.asarray(a.map_release())", "with a.map_release() as"),
+        ("np.asarray(a.map_copy())", "with a.map_copy() as"),
         ("mcomp.connect('host:7401')", "seeds='host:7401'"),
         ("mcomp.connect('tcp://host:7401')", "seeds='host:7401'"),
         ("xr.open_dataset('any', engine='mcomp', decode_coords='all')", "decode_cf"),

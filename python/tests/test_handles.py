@@ -27,7 +27,7 @@ def test_old_handles_leave_the_next_array_alone(replicas):
         old = mcomp.create("grid", SIZE, "i8")
         allocation, fenced = mcomp._default._core.find("grid"), held.attach("grid")
         assert (old[0], mcomp.raw.read(allocation, 1)) == (0, b"\0")
-        release, batch = old.map_release(), mcomp.batch().__enter__()
+        release, batch = old.map_copy(), mcomp.batch().__enter__()
         release.__enter__()[5] = 1
         batch.set(old, 5, 1)
         batch.raw.write("grid", b"\1")
@@ -40,7 +40,7 @@ def test_old_handles_leave_the_next_array_alone(replicas):
             old.read, lambda: old[0], lambda: old[::2], lambda: old[::100],
             lambda: old.__setitem__(0, 1), lambda: old.__setitem__(slice(None, None, 100), 1),
             lambda: old.fetch_add(0, 1), lambda: old.compare_exchange(0, 7, 1),
-            lambda: old.wait(0, 7, TIMEOUT), old.map_release().__enter__,
+            lambda: old.wait(0, 7, TIMEOUT), old.map_copy().__enter__,
             lambda: release.__exit__(None, None, None), lambda: batch.__exit__(None),
             lambda: fenced[0], lambda: fenced.__setitem__(0, 1), lambda: joblib.hash(old),
             lambda: mcomp.raw.read(allocation), lambda: mcomp.raw.read_into(allocation, np.ones(1)),
@@ -76,7 +76,7 @@ def test_an_open_array_needs_no_majority():
             command("kill", str(server))
         array[1] = 5
         in_batch("set", array, 2, 6)
-        with array.map_release() as copy:
+        with array.map_copy() as copy:
             copy[3] = 7
         assert (array.fetch_add(0, 4), array[:4].tolist()) == (0, [4, 5, 6, 7])
 

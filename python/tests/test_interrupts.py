@@ -40,7 +40,7 @@ def frozen():
         "array.wait(0, 0)",
         "array.add_at(0, 1)",
         "array.mapped()",
-        "array.map_release().__enter__()",
+        "array.map_copy().__enter__()",
         "client.close()",
     ],
 )

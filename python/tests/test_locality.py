@@ -35,7 +35,7 @@ def look_from_outside():
     array = mcomp.attach("array")
     assert array.local.mapped().shape == array.local[...].shape == (0, SHAPE[1])
     assert mcomp.local_server() is None
-    with array.local.map_release():
+    with array.local.map_copy():
         return array[:: SHAPE[0] // 3, -1].tolist()
 
 

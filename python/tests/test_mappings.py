@@ -271,11 +271,11 @@ def test_an_array_of_a_lock_cannot_be_mapped(name):
             np.from_dlpack(fenced)
         with pytest.raises(TypeError, match="fencing token"):
             pickle.dumps(fenced)
-        with fenced.map_release() as copy:
+        with fenced.map_copy() as copy:
             copy[0] = 1
     assert memory[0] == 1
     with mcomp.lock(name) as successor:
         assert successor.attach(name)[0] == 1
-    with pytest.raises(mcomp.errors.LockLostError), fenced.map_release() as copy:
+    with pytest.raises(mcomp.errors.LockLostError), fenced.map_copy() as copy:
         copy[0] = 2
     assert memory[0] == 1

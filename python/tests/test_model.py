@@ -217,7 +217,7 @@ class SharedAndLocal(RuleBasedStateMachine):
         value = random_array(dtype, target.shape[dropped:], number)
         self.local[index] = value
         if way == "release":
-            with self.shared.map_release() as private:
+            with self.shared.map_copy() as private:
                 private[index] = value
             return
         if way == "batch":

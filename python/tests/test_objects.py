@@ -489,7 +489,7 @@ def test_nothing_writes_to_an_immutable_value(name, value):
         lambda: mcomp.raw.compare_exchange(name, 1, 2), lambda: write_in_batch("write", name, b"x"),
         lambda: write_in_batch("add", name, 1), lambda: SharedMemory(name),
         lambda: mcomp.attach(name).__setitem__(0, 7),
-        lambda: mcomp.attach(name).map_release().__enter__(),
+        lambda: mcomp.attach(name).map_copy().__enter__(),
     ]:  # fmt: skip
         with pytest.raises(ValueError, match="immutable"):
             write()

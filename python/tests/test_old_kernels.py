@@ -27,7 +27,7 @@ with mcomp.scratch(2, "16MiB", snapshots=sys.argv[1]):
     array[...] = 1
     with mcomp.lock("lock"):
         array.add_at([0, -1], 2)
-    with array.map_release() as copy:
+    with array.map_copy() as copy:
         copy[1] = 5
     mcomp.put("value", {"a": b"x"})
     snapshot = mcomp.snapshot()

@@ -94,7 +94,7 @@ def test_a_scattered_array_works_like_any_other(options, replicas):
     assert not array[...].any()
     array[...] = expected
     array.add_at(slice(None), 1)
-    with array.map() if replicas == 1 else array.map_release() as memory:
+    with array.map() if replicas == 1 else array.map_copy() as memory:
         assert np.array_equal(memory, expected + 1)
         memory -= 1
     parts = [shard.array[...] for shard in array.shards]

@@ -89,7 +89,7 @@ def test_aligned_rows_work_with_all_kinds_of_access(name):
     with array.map() as memory:
         assert (memory.strides, array.nbytes) == ((4, 1), 15)
         memory[0] = local[0] = 20
-    with array.map_release() as private:
+    with array.map_copy() as private:
         private[:, 1] = local[:, 1] = 30
     with mcomp.batch() as batch:
         batch.set(array, 1, 40)

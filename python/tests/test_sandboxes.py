@@ -35,7 +35,7 @@ with mcomp.scratch(1, size, resume=folder) as cluster:
     new = mcomp.create("new", 8 * MIB, "u1")
     assert not new[:].any()
     assert memory() < reserved + 4 * MIB
-    with new.map_release() as copy:
+    with new.map_copy() as copy:
         copy[-1] = 7
     try:
         with new.map():

@@ -107,7 +107,7 @@ def test_replicated_arrays_are_split_by_home_server():
         data = numbers(300, 50)
         array = mcomp.put("array", data, split=[2, 0])
         assert [shard.server for shard in array.shards] == [2, 0]
-        with array.shards[1].array.map_release() as rows:
+        with array.shards[1].array.map_copy() as rows:
             rows += 1
         data[array.shards[1].rows] += 1
         assert (array[...] == data).all()
@@ -131,7 +131,7 @@ def test_a_shard_is_an_array_of_the_same_memory(name):
     with mcomp.batch() as batch:
         batch.set(part, (0, 0), -3)
         rows[0, 0] = -3
-    with part.map_release() as copy:
+    with part.map_copy() as copy:
         copy[1] = rows[1] = -4
     with part.map(prefetch=True) as memory:
         memory[2] = rows[2] = -5
@@ -269,7 +269,7 @@ def test_a_shard_of_columns_is_an_array_of_the_same_memory(name):
     part[::7, -1] = columns[::7, -1] = -1
     part.add_at(3, 5)
     columns[3] += 5
-    with part.map_release() as copy:
+    with part.map_copy() as copy:
         copy[1] = columns[1] = -2
     with part.map() as memory:
         memory[2] = columns[2] = -3

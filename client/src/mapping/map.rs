@@ -268,7 +268,7 @@ impl Cluster {
     /// # Errors
     ///
     /// - [`Error::Usage`]: the memory is replicated, or this client carries the fencing token of a
-    ///   lock. Use [`Cluster::map_release`] instead.
+    ///   lock. Use [`Cluster::map_copy`] instead.
     /// - [`Error::Map`]: the system doesn't allow the mapping. The message says what to do.
     pub fn map(&self, place: &str) -> Result<Mapping, Error> {
         let place = Place::parse(place)?.open_named(self)?;
@@ -392,7 +392,7 @@ impl Cluster {
         }
         Err(Error::Usage(
             "memory cannot be mapped through a lock or an ended lease, because stores would not be \
-             fenced: use ordinary reads and writes, or `map_release`"
+             fenced: use ordinary reads and writes, or `map_copy`"
                 .to_owned(),
         ))
     }
@@ -417,7 +417,7 @@ impl Cluster {
             let replicas = self.replicas();
             let message = format!(
                 "memory with {replicas} replicas can only be mapped in release mode: use \
-                 `map_release`"
+                 `map_copy`"
             );
             return Err(Error::Usage(message));
         }

@@ -23,7 +23,7 @@ const STEP_BYTES: usize = 2 << 20;
 const LINE_BYTES: usize = 64;
 
 /// A private copy of cluster memory that can be used as a plain slice. Created by
-/// [`Cluster::map_release`].
+/// [`Cluster::map_copy`].
 ///
 /// - **Stores** become visible to others at the next release: [`release`](Self::release),
 ///   [`barrier`](Self::barrier), or unlocking a [`lock`](Self::lock). Dropping the mapping discards
@@ -58,22 +58,22 @@ impl Cluster {
     /// ```no_run
     /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
     /// let session = cluster.session()?;
-    /// let mut grid = cluster.map_release("grid")?;
+    /// let mut grid = cluster.map_copy("grid")?;
     /// let wait = std::time::Duration::from_secs(10);
     /// let mut locked = grid.lock(&session, "grid-lock", wait)?; // fetches the latest bytes
     /// locked.values_mut::<f64>()[7] += 0.5;
     /// locked.unlock()?; // sends the changed bytes
     /// # Ok(()) }
     /// ```
-    pub fn map_release(&self, place: &str) -> Result<ReleaseMapping, Error> {
+    pub fn map_copy(&self, place: &str) -> Result<ReleaseMapping, Error> {
         let place = Place::parse(place)?.open_named(self)?;
-        place.memory.map_release_range(place.offset, place.len)
+        place.memory.map_copy_range(place.offset, place.len)
     }
 
-    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_release`]. On the whole
+    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_copy`]. On the whole
     /// cluster, as opposed to a [handle](Cluster::open) for one allocation, the mapping ignores
     /// allocations.
-    pub fn map_release_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
+    pub fn map_copy_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
         self.check_mutable()?;
         self.check_range(addr, len)?;
         let twin = zeros(len)?;

@@ -843,7 +843,7 @@ class Cluster:
         An array from `mcomp.attach` has no token, even inside the block, so its late write would
         overwrite the work of the next holder. Every holder must attach through the yielded client.
         Stores through a mapping can't carry a token, so `Array.map` raises `ValueError` for an
-        array of the yielded client. Use an index, or `Array.map_release`.
+        array of the yielded client. Use an index, or `Array.map_copy`.
 
         Parameters
         ----------

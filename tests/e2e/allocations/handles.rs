@@ -76,8 +76,8 @@ const CALLS: &[Call] = &[
     ("copy_from", |handle| {
         handle.copy_from(&[1; 8][..], 0, 8, |_| {}).map(drop)
     }),
-    ("map_release_range", |handle| {
-        handle.map_release_range(0, 8).map(drop)
+    ("map_copy_range", |handle| {
+        handle.map_copy_range(0, 8).map(drop)
     }),
 ];
 

@@ -50,7 +50,7 @@ fn writers_of_neighbouring_bytes_meet_at_barriers() {
                 cluster.remote_client()
             };
             let barrier = client.barrier(1 << 20, WRITERS as u32).expect("a barrier");
-            let mut grid = client.map_release("grid[3:9001]").expect("a mapping");
+            let mut grid = client.map_copy("grid[3:9001]").expect("a mapping");
             for round in 1..=4 {
                 // The bytes pass to the next writer in each round.
                 for byte in grid
@@ -81,7 +81,7 @@ fn smoke_counters_under_locks_are_exact() {
         let client = cluster.client();
         let session = client.session_with_ttl(TIMEOUT).expect("a session");
         in_threads(16, |thread| {
-            let mut grid = client.map_release("grid").expect("a mapping");
+            let mut grid = client.map_copy("grid").expect("a mapping");
             for counter in (thread..thread + 8).map(|step| step % 4) {
                 let mut locked = grid
                     .lock(&session, &format!("lock{counter}"), TIMEOUT)
@@ -91,10 +91,7 @@ fn smoke_counters_under_locks_are_exact() {
             }
         });
         assert_eq!(
-            client
-                .map_release("grid")
-                .expect("a mapping")
-                .values::<u64>(),
+            client.map_copy("grid").expect("a mapping").values::<u64>(),
             [3200; 4]
         );
     }
@@ -105,7 +102,7 @@ fn exactly_the_changed_bytes_are_sent() {
     const LEN: usize = (2 << 20) + 5001;
     let cluster = with_grid(1, LEN);
     let client = cluster.client();
-    let mut grid = client.map_release("grid").expect("a mapping");
+    let mut grid = client.map_copy("grid").expect("a mapping");
     let (mut random, mut expected) = (fastrand::Rng::with_seed(seed()), vec![1; LEN]);
     let starts = (0..200).map(|_| random.usize(..LEN - 70)).chain([
         0,
@@ -152,7 +149,7 @@ fn stores_under_a_lost_lock_or_before_a_panic_never_arrive() {
     let cluster = with_grid(1, 2);
     let client = cluster.client();
     let session = client.session_with_ttl(TIMEOUT).expect("a session");
-    let mut grid = client.map_release("grid").expect("a mapping");
+    let mut grid = client.map_copy("grid").expect("a mapping");
     grid.lock(&session, "lock", TIMEOUT).expect("the lock")[0] = 1;
     let panicked = catch_unwind(AssertUnwindSafe(|| {
         let mut locked = grid.lock(&session, "lock", TIMEOUT).expect("the lock");
@@ -176,8 +173,8 @@ fn stores_under_a_lost_lock_or_before_a_panic_never_arrive() {
 fn a_mapping_survives_a_killed_server_but_not_its_memory() {
     let mut cluster = with_grid(1, 1);
     let client = cluster.client();
-    let mut named = client.map_release("grid").expect("a mapping");
-    let mut range = client.map_release_range(0, 1).expect("a mapping");
+    let mut named = client.map_copy("grid").expect("a mapping");
+    let mut range = client.map_copy_range(0, 1).expect("a mapping");
     cluster.ok(&["free", "grid"]);
     cluster.ok(&["alloc", "1", "--name", "grid"]);
     named[0] = 1;
@@ -230,7 +227,7 @@ fn only_release_mode_maps_through_a_lock() {
         assert!(error.to_string().contains("through a lock"), "{error}");
     }
 
-    let mut copy = former.map_release("grid").expect("a private copy");
+    let mut copy = former.map_copy("grid").expect("a private copy");
     copy[0] = 1;
     first.unlock().expect("it was held");
     let second = session.lock("grid", TIMEOUT).expect("a lock");

@@ -679,7 +679,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         mcomp.errors.MapError
             If this machine does not allow the mapping, or the mapping is lost before the flush.
         ValueError
-            If the cluster has replicas, or the array was attached through a lock. Use `map_release`
+            If the cluster has replicas, or the array was attached through a lock. Use `map_copy`
             instead.
 
         Examples
@@ -722,7 +722,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         mcomp.errors.MapError
             If this machine does not allow the mapping.
         ValueError
-            If the cluster has replicas, or the array was attached through a lock. Use `map_release`
+            If the cluster has replicas, or the array was attached through a lock. Use `map_copy`
             instead.
 
         Warns
@@ -795,7 +795,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         return _mapped_array.DLPACK_CPU
 
     @_remedies.mapping_block
-    def map_release(self) -> Iterator[NDArray[Any]]:
+    def map_copy(self) -> Iterator[NDArray[Any]]:
         """Work on a private copy during a `with` block, then write back the bytes that changed.
 
         Several processes can thus update different elements of the same page, such as different
@@ -822,7 +822,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         Examples
         --------
         >>> grid = mcomp.create("grid", (2, 2), "i4")
-        >>> with grid.map_release() as copy:
+        >>> with grid.map_copy() as copy:
         ...     copy[:, 1] = 7
         ...
         >>> grid[...].tolist()
@@ -832,7 +832,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         _tasks.note_write(self.name)
         frozen = self._storage.frozen()
         start, end = frozen.bounds()
-        memory = self._storage.handle.map_release(start, end - start)
+        memory = self._storage.handle.map_copy(start, end - start)
         array = np.ndarray(frozen.shape, self.dtype, memory, 0, frozen.whole.strides)
         try:
             yield array

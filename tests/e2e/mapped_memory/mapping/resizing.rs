@@ -246,7 +246,7 @@ impl Worker {
             .then(|| self.client.map(&name))
             .transpose()?;
         let copy = matches!(self.kind, Kind::Release)
-            .then(|| self.client.map_release(&name))
+            .then(|| self.client.map_copy(&name))
             .transpose()?;
         Ok(Share {
             handle: self.client.open(&name)?,

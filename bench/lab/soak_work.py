@@ -22,7 +22,7 @@ import time
 
 import mcomp
 import numpy as np
-from mcomp.errors import MapError, UnavailableError, UnknownOutcomeError, WaitError
+from mcomp.errors import MapError, TimedOutError, UnavailableError, UnknownOutcomeError
 
 import lab
 
@@ -92,7 +92,7 @@ def attempt(operation):
     edges = read_counter(OUTAGE_EDGES)
     try:
         operation()
-    except (UnavailableError, UnknownOutcomeError, MapError, WaitError):
+    except (UnavailableError, UnknownOutcomeError, MapError, TimedOutError):
         if edges % 2 == 0 and read_counter(OUTAGE_EDGES) == edges:
             raise
         return False

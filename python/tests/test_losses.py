@@ -144,7 +144,7 @@ def test_waiting_calls_fail_as_soon_as_memory_is_lost(replicas):
 @pytest.mark.parametrize(
     ("saves", "ending", "raised"),
     [
-        (False, mcomp.errors.WaitError, ClusterLostError),
+        (False, mcomp.errors.TimedOutError, ClusterLostError),
         (False, KeyError, KeyError),
         (True, KeyError, ClusterLostError),
         (True, KeyboardInterrupt, KeyboardInterrupt),

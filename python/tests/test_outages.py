@@ -200,7 +200,7 @@ def dataset(u):
 
 
 def times_out(wait, notify, place):
-    with pytest.raises(mcomp.errors.WaitError, match="is still 0"):
+    with pytest.raises(mcomp.errors.TimedOutError, match="is still 0"):
         wait(place, 0, 0.05)
     notify(place)
 

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable
 from typing import ParamSpec, TypeVar
 
 from mcomp import _command, _core
-from mcomp._errors import WaitError, make
+from mcomp._errors import TimedOutError, make
 
 _P = ParamSpec("_P")
 _T = TypeVar("_T")
@@ -102,6 +102,6 @@ def retry_wait(wait: Callable[[float], _T], timeout: float | None) -> _T:
         left = _LONG_WAIT if deadline is None else max(deadline - time.monotonic(), 0)
         try:
             return wait(min(left, _LONG_WAIT))
-        except WaitError as error:
+        except TimedOutError as error:
             if error.kind != "locked" or left < _LONG_WAIT:
                 raise

@@ -88,7 +88,7 @@ class ClusterLostError(UnavailableError):
     """
 
 
-class WaitError(Error, TimeoutError):
+class TimedOutError(Error, TimeoutError):
     """A wait timed out, whether for a server, a lock, a barrier or a change of a value."""
 
 
@@ -167,8 +167,8 @@ _CLASSES = {
     "key_reused": KeyReusedError,
     "unavailable": UnavailableError,
     "cluster_lost": ClusterLostError,
-    "timeout": WaitError,
-    "locked": WaitError,
+    "timeout": TimedOutError,
+    "locked": TimedOutError,
     "busy": BusyError,
     "restoring": BusyError,
     "denied": DeniedError,

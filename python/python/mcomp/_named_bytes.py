@@ -23,7 +23,7 @@ from typing import Any, TypeVar
 
 from mcomp import _core, _display, _mapping_registry, _tasks
 from mcomp._client import reports_change
-from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, WaitError, make
+from mcomp._errors import Error, ExistsError, LockLostError, NotFoundError, TimedOutError, make
 from mcomp._libraries import dask_internals
 from mcomp._places import handle_of, poll
 
@@ -250,7 +250,7 @@ class Drafts:
             try:
                 self._lock = self.core.lock_creation(name, size, may_wait)
                 return
-            except WaitError as error:
+            except TimedOutError as error:
                 if error.kind != "locked":
                     raise
             # The creator that we wait for might be computing a Dask array, and need our thread. We

@@ -33,10 +33,10 @@ from mcomp._errors import (
     RangeError,
     RerunWarning,
     RestoredError,
+    TimedOutError,
     UnavailableError,
     UnknownOutcomeError,
     UsageError,
-    WaitError,
 )
 
 __all__ = [
@@ -59,10 +59,10 @@ __all__ = [
     "RangeError",
     "RerunWarning",
     "RestoredError",
+    "TimedOutError",
     "UnavailableError",
     "UnknownOutcomeError",
     "UsageError",
-    "WaitError",
 ]
 
 # Tracebacks and pickles should show the public name of each class.

@@ -63,7 +63,7 @@ def test_ten_kills_in_a_row_are_no_crash_loop(tmp_path, caplog):
             wait_until(lambda: is_serving(0))
             counts.add_at(..., 1)
     assert (only_snapshot(tmp_path)["counts"][...] == 10).all()
-    assert only_snapshot(tmp_path).finished
+    assert only_snapshot(tmp_path).kind == "finished"
     assert caplog.text.count("was killed by SIGKILL") == 10
 
 

@@ -98,10 +98,10 @@ def test_arrays_from_one_server_spread_like_new_ones_and_have_room_for_keys(tmp_
 
 def test_a_programs_snapshot_is_preferred_to_a_later_mid_step_one_but_not_to_a_finished_one(folder):
     with contextlib.suppress(KeyError), mcomp.scratch(1, "4MiB", resume=folder) as cluster:
-        assert mcomp.open_snapshot(cluster.resumed).finished
+        assert mcomp.open_snapshot(cluster.resumed).kind == "finished"
         mcomp.put("state", {"step": 8}, replace=True)
         saved = mcomp.snapshot()
-        assert (saved.mid_step, saved.finished) == (False, False)
+        assert saved.kind == "checkpoint"
         mcomp.put("state", {"step": 8.5}, replace=True)
         raise KeyError
     with mcomp.scratch(1, "4MiB", resume=folder) as cluster:
@@ -109,8 +109,7 @@ def test_a_programs_snapshot_is_preferred_to_a_later_mid_step_one_but_not_to_a_f
         assert mcomp.get("state") == {"step": 8}
         listed = json.loads(command("--json", "snapshot", "ls"))["snapshots"]
         mcomp.put("state", {"step": 9}, replace=True)
-    assert [file["mid_step"] for file in listed] == [False, False, True]
-    assert [file["finished"] for file in listed] == [True, False, False]
+    assert [file["kind"] for file in listed] == ["finished", "checkpoint", "mid-step"]
     with mcomp.scratch(1, "4MiB", resume=folder):
         assert mcomp.get("state") == {"step": 9}
     assert {file["mac"] for file in listed} == {"fits"}
@@ -193,7 +192,7 @@ def test_other_work_stays_until_the_advised_command_deletes_it(folder, caplog):
 
 def test_a_named_file_survives_an_interruption_and_the_advised_command(tmp_path):
     job(1, {"keep": 1}, 2, resume=tmp_path)
-    (named,) = [path for path in files_in(tmp_path) if not mcomp.open_snapshot(path).finished]
+    (named,) = [path for path in files_in(tmp_path) if mcomp.open_snapshot(path).kind != "finished"]
     job(1.5, fails=True, resume=named)
     command("snapshot", "prune", "--all", "--unreplaced", str(tmp_path))
     job(3, {"keep": 1}, resume=tmp_path)
@@ -383,7 +382,7 @@ def test_a_program_has_finished_unless_a_signal_or_an_error_has_ended_it(tmp_pat
     code, is_finished = ENDINGS[ending]
     code = "import mcomp, multiprocessing, signal, subprocess, sys\n" + code
     subprocess.run([sys.executable, "-c", code, tmp_path], timeout=TIMEOUT, check=False)
-    assert mcomp.open_snapshot(files_in(tmp_path)[-1]).finished == is_finished
+    assert (mcomp.open_snapshot(files_in(tmp_path)[-1]).kind == "finished") == is_finished
 
 
 @pytest.mark.parametrize(
@@ -403,7 +402,7 @@ def test_a_command_has_finished_unless_a_signal_or_an_error_has_ended_it(
     with log.open("w") as said:
         subprocess.run(line, stderr=said, timeout=TIMEOUT, check=False)
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert saved.finished == is_finished
+    assert (saved.kind == "finished") == is_finished
 
 
 CTRL_C = "signal.raise_signal(signal.SIGINT)"
@@ -432,7 +431,7 @@ def test_at_a_prompt_only_the_last_statement_counts(tmp_path, lines, is_finished
     subprocess.run(line, input=typed, text=True, timeout=TIMEOUT, check=False)
     wait_until(lambda: files_in(tmp_path))
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert saved.finished == is_finished
+    assert (saved.kind == "finished") == is_finished
 
 
 def test_a_prompt_inside_a_script_does_not_finish_it(tmp_path):
@@ -441,7 +440,7 @@ def test_a_prompt_inside_a_script_does_not_finish_it(tmp_path):
     subprocess.run(line, input="print()\n", text=True, timeout=TIMEOUT, check=False)
     wait_until(lambda: files_in(tmp_path))
     (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert not saved.finished
+    assert saved.kind != "finished"
 
 
 def test_typing_exit_in_ipython_does_not_finish_an_interrupted_cell(tmp_path, monkeypatch):

@@ -524,7 +524,7 @@ assert mcomp.get("state")["sums"].tolist() == [499500] * 2
             assert latecomer.wait(TIMEOUT) == 0
     assert not remains(cluster.config)
     last = mcomp.open_snapshot(max(tmp_path.glob("*.mcs")))
-    assert last.finished
+    assert last.kind == "finished"
     assert last["mapped"][0] == 7
 
 

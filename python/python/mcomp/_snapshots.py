@@ -119,16 +119,6 @@ class Snapshot:  # numpydoc ignore=PR01
         return self._dataset.kind
 
     @property
-    def mid_step(self) -> bool:
-        """Whether a job that takes checkpoints was interrupted here, maybe in half a step."""
-        return self.kind == "mid-step"
-
-    @property
-    def finished(self) -> bool:
-        """Whether a job has ended here without an error or a signal."""
-        return self.kind == "finished"
-
-    @property
     def _dataset(self) -> _core.Dataset:
         files = self._files
         if isinstance(files, (_Unopened, _Pickled)):

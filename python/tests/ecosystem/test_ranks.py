@@ -79,7 +79,7 @@ def last_snapshot():
     """Returns the values in the saved table, and whether the job had finished."""
     path = max((HOME / "saved").glob("*.mcs"), key=lambda path: path.stat().st_mtime)
     snapshot = mcomp.open_snapshot(path, unsigned=True)
-    return np.unique(snapshot["table"][...]).tolist(), snapshot.finished
+    return np.unique(snapshot["table"][...]).tolist(), snapshot.kind == "finished"
 
 
 def train_and_resume_with_mpi():

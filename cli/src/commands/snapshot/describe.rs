@@ -269,8 +269,6 @@ fn meta_json(meta: &Meta) -> Value {
         "full": meta.is_full(),
         "scheduled": meta.is_scheduled(),
         "kind": meta.kind.word(),
-        "mid_step": meta.is_mid_step(),
-        "finished": meta.is_finished(),
         "created": meta.created().to_string(),
         "created_us": meta.created_us,
         "cluster": meta.cluster,

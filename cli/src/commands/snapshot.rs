@@ -468,7 +468,7 @@ fn reason(entry: &SnapshotEntry) -> String {
 }
 
 fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Result<Exit> {
-    let to_stdout = output::is_stdout(&args.out);
+    let to_stdout = output::is_stdout(&args.output);
     check_target(to_stdout, globals)?;
     let path = locate(globals, which, &args.file)?;
     let mut chain = Chain::open(path)?;
@@ -481,7 +481,7 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
         chain.export_stream(&mut output::Stdout::lock(), Path::new("stdout"), &mut bar)?;
         return Ok(Exit::DONE);
     }
-    let folder = folder_of(&args.out);
+    let folder = folder_of(&args.output);
     // Delete partial files that killed exports have left behind. We ignore errors here, because the
     // export itself will report an unusable folder.
     if let Ok(folder) = Folder::open(&folder) {
@@ -492,18 +492,21 @@ fn export(globals: &Globals, which: FolderFlag, args: &ExportArgs) -> anyhow::Re
             let _ = folder.abandon();
         }
     });
-    let exported = chain.export(&args.out, &mut bar);
+    let exported = chain.export(&args.output, &mut bar);
     drop((bar, signals));
     exported.context("cannot write the image")?;
     let bytes = chain.image_bytes()?;
     if globals.json {
-        output::json(
-            &json!({ "outcome": "ok", "path": args.out, "bytes": bytes, "cut": chain.meta().cut }),
-        )?;
+        output::json(&json!({
+            "outcome": "ok",
+            "path": args.output,
+            "bytes": bytes,
+            "cut": chain.meta().cut,
+        }))?;
     } else {
         globals.note_on_terminal(format_args!(
             "{}: {} of memory",
-            args.out.display(),
+            args.output.display(),
             BinaryBytes(bytes)
         ));
     }

@@ -177,8 +177,8 @@ pub(crate) struct ExportArgs {
     #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
     /// File for the image; - is stdout
-    #[arg(short, long, value_name = "OUT")]
-    pub(crate) out: PathBuf,
+    #[arg(short, long, value_name = "IMAGE")]
+    pub(crate) output: PathBuf,
     #[command(flatten)]
     pub(crate) poison: AcceptLossFlag,
     #[command(flatten)]

@@ -108,7 +108,7 @@ const WAITS: &[(Wait, &[(&str, End)])] = &[
             ("snapshot ls --backup", Dies),
             ("snapshot verify --backup a.mcs", Dies),
             ("snapshot show --backup a.mcs", Dies),
-            ("snapshot export --backup a.mcs --out image", Dies),
+            ("snapshot export --backup a.mcs --output image", Dies),
         ],
     ),
     (

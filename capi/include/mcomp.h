@@ -90,7 +90,7 @@ enum {
  * its exit. */
 const char *mcomp_error(void);
 
-/** Like mcomp_error(), but returns a stable identifier that programs can compare, such as
+/** Like mcomp_error(), but returns an identifier that programs can compare, such as
  * "not_found". */
 const char *mcomp_error_kind(void);
 
@@ -100,8 +100,8 @@ int mcomp_usage_error(const char *message);
 
 /* --- Clients and handles --- */
 
-/** The version of the binary interface that this header describes. It changes only when existing
- * programs would break. */
+/** The version of the binary interface that this header describes. It changes when existing
+ * programs would break, which can happen in any release until mcomp 1.0. */
 #define MCOMP_ABI_VERSION 1
 
 /** Returns the MCOMP_ABI_VERSION that the library was built with. */

@@ -4,7 +4,7 @@
 //! libraries choose the codes for their own errors, including 124 for a timeout, and 126 and 127
 //! for a program that cannot be run.
 //!
-//! Every error has a message, a stable *kind* (a keyword such as `"busy"`) and an outcome. Stderr
+//! Every error has a message, a *kind* (a keyword such as `"busy"`) and an outcome. Stderr
 //! shows only the message, whereas `--json` and `mcomp shell` report all three. The outcome is
 //! `"unknown"` if the error says that the command might still have taken effect, and `"fail"`
 //! otherwise.
@@ -88,7 +88,7 @@ pub(crate) struct CliError {
 }
 
 impl CliError {
-    /// Creates an error. `kind` is the stable keyword that scripts match on, and `text` should
+    /// Creates an error. `kind` is the keyword that scripts match on, and `text` should
     /// state the problem and how to fix it.
     ///
     /// Pass [`Exit::UNKNOWN`] if the command might have taken effect. Any other exit code promises
@@ -138,7 +138,7 @@ impl std::error::Error for CliError {}
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ErrorReport {
     pub(crate) exit: Exit,
-    /// The stable keyword that scripts match on, such as `"busy"`.
+    /// The keyword that scripts match on, such as `"busy"`.
     pub(crate) kind: &'static str,
     /// The human-readable message, including any context about the failed operation.
     pub(crate) message: String,
@@ -193,7 +193,7 @@ pub(crate) fn is_reader_gone(error: &anyhow::Error) -> bool {
     })
 }
 
-/// Returns the exit code and the stable error kind, or `None` if we don't recognize the error's
+/// Returns the exit code and the error kind, or `None` if we don't recognize the error's
 /// type.
 fn classify(error: &(dyn std::error::Error + 'static)) -> Option<(Exit, &'static str)> {
     if let Some(error) = error.downcast_ref::<CliError>() {

@@ -63,7 +63,8 @@ Examples:
   mcomp read 0x1000 5           read them
   mcomp snapshot create         save the whole memory to a file
 
-`mcomp COMMAND --help` explains a command and has examples.
+`mcomp COMMAND --help` explains a command and has examples. All but the stable commands may change \
+until mcomp 1.0.
 
 Addresses are decimal, or hexadecimal with 0x. Sizes accept K, M, G, KiB, MiB and GiB, all powers \
 of two. Durations accept ms, s, min and h, and default to seconds.
@@ -210,7 +211,7 @@ pub(crate) enum Command {
     Lease(LeaseArgs),
     /// Run a command while holding a lock
     Lock(LockArgs),
-    /// Run an unmodified program on the cluster's memory (unstable)
+    /// Run an unmodified program on the cluster's memory
     Run(RunArgs),
     /// List and end client sessions
     Session(SessionArgs),
@@ -228,7 +229,7 @@ pub(crate) enum Command {
     /// Check whether the cluster works, and print problems and remedies
     #[command(after_help = HEALTH_EXAMPLES)]
     Health,
-    /// Watch the memory, servers, locks and snapshots live (unstable)
+    /// Watch the memory, servers, locks and snapshots live
     #[command(after_help = TOP_EXAMPLES)]
     Top,
     /// Check whether servers or a zone can safely be stopped now
@@ -247,7 +248,7 @@ pub(crate) enum Command {
     /// Start a dead process again
     #[command(after_help = process::START_EXAMPLES)]
     Start(ProcessArgs),
-    /// Measure latency and throughput (unstable)
+    /// Measure latency and throughput
     Bench(BenchArgs),
     /// Create, check or show the configuration
     Config(ConfigArgs),
@@ -265,7 +266,7 @@ pub(crate) enum Command {
     /// Run commands interactively, with history and completion
     #[command(after_help = process::REPL_EXAMPLES)]
     Repl,
-    /// Execute JSON requests from a program, one per line (unstable)
+    /// Execute JSON requests from a program, one per line
     #[command(after_help = SHELL_EXAMPLES)]
     Shell,
     /// Print a shell completion script

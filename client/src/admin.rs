@@ -1,9 +1,7 @@
 //! Administration of a cluster: server status, membership changes, and the steps of snapshots,
 //! restores and recoveries. Start with [`Cluster::admin`].
 //!
-//! **This module is not part of the stable interface.** It exists for mcomp's own commands,
-//! daemons and bindings, and any release may change it. Scripts should use the `mcomp` command with
-//! `--json` instead.
+//! This module exists for mcomp's own commands, daemons and bindings.
 
 mod dedicated;
 mod history;
@@ -30,16 +28,15 @@ pub use mcomp_wire::mapping::{BusyBlock, MappingReport, MappingsReport, PagerRep
 pub use recovery::{InspectError, Recovered, Recovery, RecoveryError};
 pub use restore::AllocationRestore;
 
-/// The administrative methods of a [`Cluster`]. They are [not stable](self).
+/// The administrative methods of a [`Cluster`].
 #[derive(Clone, Copy, Debug)]
 pub struct Admin<'a> {
     cluster: &'a Cluster,
 }
 
 impl Cluster {
-    /// Returns the administrative methods, which are [not part of the stable
-    /// interface](crate::admin). They use this client's connections and role, so the call grants no
-    /// additional rights.
+    /// Returns the administrative methods. They use this client's connections and role, so the call
+    /// grants no additional rights.
     pub fn admin(&self) -> Admin<'_> {
         Admin { cluster: self }
     }

@@ -267,7 +267,7 @@ impl Error {
         )
     }
 
-    /// Returns a stable name for the kind of error, for use in JSON output and logs.
+    /// Returns a keyword for the kind of error, for use in JSON output and logs.
     pub fn kind(&self) -> &'static str {
         if self.server_cause() == Cause::ClusterLost {
             return "cluster_lost";

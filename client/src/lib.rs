@@ -24,6 +24,8 @@
 //! `mcomp config init` and `mcomp up` start such a cluster. Programs usually take their options
 //! from the cluster's mcomp.cfg, with [`Cluster::connect`].
 //!
+//! This crate's interface may change until mcomp 1.0.
+//!
 //! # Terms
 //!
 //! - A *block* is an aligned 4 KiB of memory. It is the unit of atomicity and of replication.
@@ -218,7 +220,7 @@ mod ops;
 mod placement;
 mod replicated;
 
-// Administration, which is not part of the stable interface.
+// Administration, for mcomp's own commands and daemons.
 pub mod admin;
 
 // Arrays, which are built on all of the above.

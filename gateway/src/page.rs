@@ -80,7 +80,7 @@ pub enum Action {
 /// An error from executing a button's action.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ActionError {
-    /// A stable, machine-readable error code such as `denied`. The `mcomp` command uses the same
+    /// A machine-readable error code such as `denied`. The `mcomp` command uses the same
     /// codes.
     pub kind: &'static str,
     /// Whether the outcome is unknown, meaning that the action might have taken effect despite the

@@ -1,4 +1,4 @@
-//! This crate's errors. Like those of the client, they have a stable exit code and kind, which
+//! This crate's errors. Like those of the client, they have an exit code and a kind, which
 //! `mcomp up` also sends over its control socket.
 
 use std::ffi::OsString;

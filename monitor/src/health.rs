@@ -94,7 +94,7 @@ pub struct ClusterProblem {
     /// ID of the server or snapshot process that the problem concerns. If several report the same
     /// problem, this is the first of them.
     pub server: u32,
-    /// A stable, machine-readable name for the problem. It is either the name of a [`ProblemKind`]
+    /// A machine-readable name for the problem. It is either the name of a [`ProblemKind`]
     /// that a server reported, or a kind that the monitor detects itself, such as `unreachable`.
     pub kind: &'static str,
     /// A description of the problem for the operator.

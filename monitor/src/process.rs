@@ -23,7 +23,7 @@ pub struct ProcessStatus<S> {
 /// Why we couldn't get a process's status.
 #[derive(Clone, Debug)]
 pub struct NoStatus {
-    /// A stable, machine-readable error code such as `unavailable`.
+    /// A machine-readable error code such as `unavailable`.
     pub kind: &'static str,
     /// The error message for the operator.
     pub error: String,

@@ -97,19 +97,6 @@ def test_examples_can_be_pasted_into_the_interpreter(page):
     assert re.findall(unfinished, read(page), re.MULTILINE) == []
 
 
-def test_no_guide_needs_an_unstable_setting():
-    table = read("docs/reference/stability.md").split("## Unstable settings")[1]
-    rows = re.findall(r"^\| `(\w+)` \| (.*) \|$", table, re.MULTILINE)
-    assert rows
-    guides = "".join(read(page) for page in PAGES if budget(page))
-    for section, names in rows:
-        keys = read("mcomp.cfg").split(f"\n[{section}]\n")[1].split("\n[")[0]
-        for name in re.findall(r"\w+", names):
-            assert re.search(rf"^#?{name} = ", keys, re.MULTILINE), f"{section}.{name} is no key"
-            assert f"{section}.{name}" not in guides
-            assert f"MCOMP_{section}_{name}".upper() not in guides
-
-
 def test_the_manual_stays_within_its_budget():
     assert sum(prose_words(page) for page in filter(budget, PAGES)) <= TOTAL_BUDGET
 

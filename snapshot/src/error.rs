@@ -305,7 +305,7 @@ impl SnapshotError {
         }
     }
 
-    /// Returns a stable, machine-readable name for the kind of error.
+    /// Returns a machine-readable name for the kind of error.
     pub fn kind(&self) -> &'static str {
         match self {
             SnapshotError::Config(_) => "config",

@@ -5,19 +5,20 @@ use clap::Subcommand;
 
 use super::Command;
 
-/// Each heading of the help text with its subcommands, in display order.
+/// Each heading of the help text with its subcommands, in display order. The first group is the
+/// one that docs/reference/stability.md promises to keep.
 pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     (
-        "Getting started",
+        "Stable commands",
         &[
-            "demo", "config", "up", "scratch", "status", "health", "top", "doctor", "repl",
+            "demo", "scratch", "config", "up", "status", "read", "write", "fill", "snapshot",
+            "restore", "gateway", "bench", "purge",
         ],
     ),
+    ("Diagnosis", &["health", "top", "doctor"]),
     (
         "Memory",
-        &[
-            "read", "write", "fill", "copy", "compare", "cas", "add", "swap", "watch", "run",
-        ],
+        &["copy", "compare", "cas", "add", "swap", "watch", "run"],
     ),
     (
         "Allocations and locks",
@@ -25,28 +26,16 @@ pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
             "alloc", "free", "realloc", "ls", "stat", "gc", "lease", "lock", "session", "map",
         ],
     ),
-    ("Snapshots", &["snapshot", "restore"]),
     (
         "Several machines",
         &["init", "join", "member", "bundle", "secret"],
     ),
     (
         "Operation",
-        &[
-            "ok-to-stop",
-            "kill",
-            "freeze",
-            "thaw",
-            "start",
-            "purge",
-            "bench",
-        ],
+        &["ok-to-stop", "kill", "freeze", "thaw", "start"],
     ),
-    (
-        "Single processes",
-        &["server", "snapshotter", "gateway", "pager"],
-    ),
-    ("Tools", &["shell", "completion", "man"]),
+    ("Single processes", &["server", "snapshotter", "pager"]),
+    ("Tools", &["repl", "shell", "completion", "man"]),
 ];
 
 /// Builds the clap template for `mcomp --help`, replacing clap's flat list of subcommands with our

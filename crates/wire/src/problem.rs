@@ -10,7 +10,7 @@ use crate::Remedy;
 /// A health problem that a server has detected, in itself or elsewhere in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
-    /// The kind of problem, which gives scripts and metrics a stable name for it.
+    /// The kind of problem, which gives scripts and metrics a name for it.
     pub kind: ProblemKind,
     /// A description for the operator, including the relevant values.
     pub text: String,

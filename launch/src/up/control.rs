@@ -66,7 +66,7 @@ impl ControlRequest {
 pub(super) enum ControlReply {
     Ok(ControlResult),
     Fail {
-        /// A stable, machine-readable name for the kind of error, such as "busy".
+        /// A machine-readable name for the kind of error, such as "busy".
         kind: String,
         error: String,
         /// The exit code that the requesting command should return.

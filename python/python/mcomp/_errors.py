@@ -15,7 +15,7 @@ class Error(Exception):
     Attributes
     ----------
     kind : str
-        A stable identifier for the failure, the same as in the JSON output of the ``mcomp``
+        An identifier for the failure, the same as in the JSON output of the ``mcomp``
         command. See :doc:`/docs/reference/errors`.
     outcome : {"fail", "unknown"}
         "fail" if the operation had no effect. "unknown" if it might have had one, in which case you

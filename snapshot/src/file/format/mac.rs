@@ -114,7 +114,7 @@ impl FileKeys {
 }
 
 impl Mac {
-    /// Returns a stable, machine-readable name for this result.
+    /// Returns a machine-readable name for this result.
     pub fn name(self) -> &'static str {
         match self {
             Mac::Valid => "fits",

@@ -120,7 +120,7 @@ impl SnapshotKind {
         matches!(self, SnapshotKind::Checkpoint | SnapshotKind::Rotating(_))
     }
 
-    /// Returns the stable name of this kind, for programs.
+    /// Returns the name of this kind, for programs.
     pub fn word(self) -> &'static str {
         match self {
             SnapshotKind::Checkpoint | SnapshotKind::Rotating(_) => "checkpoint",

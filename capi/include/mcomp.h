@@ -9,7 +9,7 @@
  * mcomp_error_kind() then describe the failure. After MCOMP_UNKNOWN or MCOMP_BUG, the call might
  * have taken effect. After any other error, it had no effect on the cluster's memory.
  *
- * **Outages.** If a server is away, a call waits for it for up to `client.timeout` (see mcomp.cfg).
+ * **Outages.** If a server is away, a call waits for it for up to `client.timeout` in mcomp.cfg.
  * If the server returns in time, the call takes effect exactly once. A call that has failed can't
  * take effect after the next successful call on the same memory.
  *
@@ -505,8 +505,8 @@ typedef struct mcomp_mapping mcomp_mapping;
  * `*len` receive the memory's address and size, which are valid until mcomp_unmap(). Replicated
  * memory can't be mapped.
  *
- * While a server is unresponsive, accesses to its memory wait, for at most `mapping.wait_max` (see
- * mcomp.cfg). They raise SIGBUS after that time, or if the memory was restored or lost. A forked
+ * While a server is unresponsive, accesses to its memory wait, for at most `mapping.wait_max` in
+ * mcomp.cfg. They raise SIGBUS after that time, or if the memory was restored or lost. A forked
  * child must call mcomp_renew_after_fork() before it accesses the memory. */
 int mcomp_map(const mcomp *cluster, const char *place, mcomp_mapping **mapping, void **data,
               size_t *len);
@@ -537,7 +537,7 @@ typedef struct mcomp_pinned mcomp_pinned;
  * O_DIRECT and io_uring can use them as a buffer. Anyone else who needs the pages waits in the
  * meantime. The mapping must be writable. mcomp_read() and mcomp_write() need no pin.
  *
- * A pin expires after 1.5 s, or after two fifths of `mapping.lease` (see mcomp.cfg) if that is
+ * A pin expires after 1.5 s, or after two fifths of `mapping.lease` in mcomp.cfg if that is
  * shorter. */
 int mcomp_pin(const mcomp_mapping *mapping, size_t offset, size_t len, mcomp_pinned **pinned);
 
@@ -552,7 +552,7 @@ int mcomp_sync(const mcomp_mapping *mapping);
 /** Unmaps the memory and frees `mapping`. NULL is allowed.
  *
  * This waits until the stores have reached the servers, but gives up after four fifths of
- * `mapping.lease` (see mcomp.cfg) without progress. The remaining stores then stay with the
+ * `mapping.lease` in mcomp.cfg without progress. The remaining stores then stay with the
  * `mcomp pager` process that caches them on this machine. exit(3) does the same for all
  * mappings. */
 void mcomp_unmap(mcomp_mapping *mapping);

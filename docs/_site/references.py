@@ -13,6 +13,7 @@ from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parents[2]
 HEADER = ROOT / "capi/include/mcomp.h"
+ALL_KEYS = ROOT / "docs/reference/all-keys.cfg"
 
 # What a help text or a comment means literally, although it has no backticks.
 LITERAL = re.compile(
@@ -91,7 +92,7 @@ def configuration():
     """Describes each section and key of mcomp.cfg with the comment above it."""
     remaining = defaults()
     lines = r"(?m)^((?:#(?: .*)?\n)*)(?:(\[+(\w+)\]+)|#?((\w+) = .*))$"
-    entries = re.findall(lines, (ROOT / "mcomp.cfg").read_text())
+    entries = re.findall(lines, ALL_KEYS.read_text())
     parts = []
     sections = []
     for comment, header, section, assignment, name in entries:
@@ -108,7 +109,7 @@ def configuration():
         header, section = sections[-1]
         key = f"{section}.{name}"
         if not comment:
-            raise ValueError(f"mcomp.cfg has no comment for {key}")
+            raise ValueError(f"{ALL_KEYS.name} has no comment for {key}")
         facts = f"**Default:** {remaining.pop(key)}"
         if section != "server":
             facts += f"\\\n**Variable:** `MCOMP_{section.upper()}_{name.upper()}`"
@@ -116,7 +117,7 @@ def configuration():
         parts += [f"### {key}", comment_as_markdown(comment), facts, example]
 
     if remaining:
-        raise ValueError(f"mcomp.cfg lacks the keys {', '.join(remaining)}")
+        raise ValueError(f"{ALL_KEYS.name} lacks the keys {', '.join(remaining)}")
     return "\n\n".join(parts)
 
 

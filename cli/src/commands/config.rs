@@ -19,8 +19,8 @@ use crate::flags::{ConfigArgs, ConfigCommand};
 use crate::globals::Globals;
 use crate::{output, secret_file};
 
-/// The template for a new mcomp.cfg, which explains every key. `sample.cfg` is a symlink to the
-/// repository's mcomp.cfg, so that Cargo includes that file in the source package.
+/// The template for a new mcomp.cfg. `sample.cfg` is a symlink to the repository's mcomp.cfg, so
+/// that Cargo includes that file in the source package.
 const SAMPLE: &str = include_str!("../../sample.cfg");
 
 /// The line of the template that we replace with the new cluster's name.

@@ -85,8 +85,7 @@ impl fmt::Display for Draft {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(
             f,
-            "# Configuration of an mcomp cluster. `mcomp config init` writes a file that explains \
-             all keys."
+            "# Configuration of an mcomp cluster. `mcomp config show` lists all keys."
         )?;
         for section in keys::sections() {
             self.write_section(f, section)?;
@@ -140,7 +139,7 @@ mod tests {
     use super::*;
     use crate::search::Overrides;
 
-    const SAMPLE: &str = include_str!("../../../mcomp.cfg");
+    const SAMPLE: &str = include_str!("../../../docs/reference/all-keys.cfg");
 
     fn parse(text: &str, overrides: &Overrides) -> Config {
         Config::parse(text, Path::new("/a/mcomp.cfg"), overrides).unwrap()

@@ -132,7 +132,7 @@ pub(crate) fn values(config: &Config) -> Vec<(String, Value)> {
 }
 
 /// The sample configuration, which has every key.
-const SAMPLE: &str = include_str!("../../../mcomp.cfg");
+const SAMPLE: &str = include_str!("../../../docs/reference/all-keys.cfg");
 
 pub(crate) const SMALL: &str =
     "[cluster]\nname = \"one\"\nk = \"1M\"\nn = 1\n[[server]]\naddress = \"127.0.0.1:7401\"\n";

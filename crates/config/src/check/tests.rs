@@ -9,6 +9,7 @@ use proptest::prelude::*;
 use crate::{AllocationPolicy, Checksum, Config, ConfigError, Origin, Overrides, Value};
 
 const SAMPLE: &str = include_str!("../../../../mcomp.cfg");
+const ALL_KEYS: &str = include_str!("../../../../docs/reference/all-keys.cfg");
 
 const SERVERS: &str =
     "[[server]]\naddress = \"10.0.0.1:7401\"\n[[server]]\naddress = \"10.0.0.2:7401\"\n";
@@ -51,10 +52,16 @@ fn the_sample_is_right() {
     assert_eq!(config.op_log(1), None);
 }
 
-/// The sample has optional keys behind `#`. They must be valid.
 #[test]
-fn the_sample_shows_every_key_with_its_default() {
-    let uncommented: String = SAMPLE
+fn the_sample_fits_on_one_screen() {
+    assert!(SAMPLE.lines().count() <= 24);
+    assert!(SAMPLE.lines().all(|line| line.len() <= 80));
+}
+
+/// The reference has optional keys behind `#`. They must be valid.
+#[test]
+fn the_reference_shows_every_key_with_its_default() {
+    let uncommented: String = ALL_KEYS
         .lines()
         .map(|line| match line.strip_prefix('#') {
             Some(key) if !key.starts_with(' ') => format!("{key}\n"),
@@ -67,7 +74,7 @@ fn the_sample_shows_every_key_with_its_default() {
         assert_eq!(
             shown.origin,
             Origin::File,
-            "{} is not in the sample",
+            "{} is not in the reference",
             shown.key
         );
         if default.value != Value::Null && !shown.key.ends_with("http") {
@@ -401,7 +408,7 @@ fn relative_folders_begin_at_the_data_folder_if_there_is_one() {
         base_dir: Some("/data".into()),
         ..Overrides::default()
     };
-    let text = SAMPLE.to_string() + "op_log = \"ops\"\n";
+    let text = SAMPLE.to_string() + "[trace]\nop_log = \"ops\"\n";
     let config = Config::parse(&text, Path::new("mcomp.cfg"), &data).unwrap();
     assert_eq!(config.folder(), Path::new("/data"));
     assert_eq!(config.snapshot().dir, Path::new("/data/snapshots"));

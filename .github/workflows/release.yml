@@ -33,7 +33,7 @@ jobs:
           - { part: python, machine: ubuntu-24.04-arm }
           - { part: c, machine: ubuntu-24.04 }
           - { part: c, machine: ubuntu-24.04-arm }
-          # The C library of these machines is older than that of Debian 12.
+          # The package depends on the versions of this system, which is older than Debian 12.
           - { part: debian, machine: ubuntu-22.04 }
           - { part: debian, machine: ubuntu-22.04-arm }
           - { part: image, machine: ubuntu-24.04 }
@@ -45,16 +45,14 @@ jobs:
       - uses: actions/checkout@v5
       - run: rustup default 1.95 && sudo apt-get update
       - if: matrix.part == 'debian'
-        run: |
-          sudo apt-get install -y debian-archive-keyring debootstrap systemd-container
-          cargo install cargo-deb --locked
-          # The author of the released commit is the maintainer of the package.
-          git log -1 --format='DEBFULLNAME=%an%nDEBEMAIL=%ae' >>"$GITHUB_ENV"
+        run: sudo apt-get install -y debian-archive-keyring debootstrap systemd-container
       - if: matrix.part == 'image'
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.part == 'site'
         run: sudo apt-get install -y doxygen
       - run: scripts/release "$GITHUB_REF_NAME" ${{ matrix.part }}
+      - if: matrix.part == 'python'
+        run: scripts/release "$GITHUB_REF_NAME" install
       - if: matrix.part == 'debian'
         run: sudo systemd-run --scope --property Delegate=yes scripts/packaging/test-package target/dist/*.deb
       - uses: actions/upload-artifact@v4

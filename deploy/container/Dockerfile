@@ -9,7 +9,7 @@ RUN cargo build --release --locked -p mcomp-cli -p mcomp-preload && scripts/pack
 
 FROM debian:bookworm-slim
 RUN useradd --uid 7401 --user-group mcomp && install -d -o mcomp -g mcomp /var/lib/mcomp
-COPY --from=build /etc/ssl/certs/ca-certificates.crt /etc/ssl/certs/
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates && rm -r /var/lib/apt/lists/*
 COPY --from=build /src/target/release/mcomp /usr/bin/
 COPY --from=build /src/target/release/libmcomp_preload.so /usr/lib/mcomp/
 COPY --from=build /src/target/LICENSES.txt /usr/share/doc/mcomp/

@@ -1,7 +1,6 @@
 """The build backend: maturin, plus the preload library that `mcomp run` needs.
 
-Maturin puts only one library into a wheel, so we build the second one and add it afterwards. To add
-files that already exist, run this file as a script: ``mcomp_build.py WHEEL FILE...``.
+Maturin puts only one library into a wheel, so we build the second one and add it afterwards.
 """
 
 import json
@@ -24,7 +23,7 @@ def __getattr__(hook):
 def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
     """Build the wheel with maturin, add the preload library, and return the wheel's file name."""
     name = maturin.build_wheel(wheel_directory, config_settings, metadata_directory)
-    add_files(Path(wheel_directory, name), build_library())
+    add_file(Path(wheel_directory, name), build_library())
     return name
 
 
@@ -46,18 +45,13 @@ def build_library():
     return next(file for file in files if LIBRARY in file)
 
 
-def add_files(wheel, *files):
-    """Repack a wheel in place, with the files added to its `mcomp` package."""
+def add_file(wheel, file):
+    """Repack a wheel in place, with the file added to its `mcomp` package."""
     tool = [sys.executable, "-m", "wheel"]
     with tempfile.TemporaryDirectory() as folder:
         subprocess.run([*tool, "unpack", "--dest", folder, wheel], check=True)
         (contents,) = Path(folder).iterdir()
-        for file in files:
-            shutil.copy(file, contents / "mcomp")
+        shutil.copy(file, contents / "mcomp")
         subprocess.run([*tool, "pack", "--dest-dir", folder, contents], check=True)
         (packed,) = Path(folder).glob("*.whl")
         shutil.move(packed, wheel)
-
-
-if __name__ == "__main__":
-    add_files(*sys.argv[1:])

@@ -67,22 +67,31 @@ build_libraries() {
     cargo build --profile test --workspace --all-features --lib --bin mcomp --examples --test client --test lab --locked --quiet
 }
 
-# enter_environment ENVIRONMENT GROUP: like enter_group, and installs a new wheel of a debug build.
+# pack_wheel BUILD FOLDER [FILE...]: makes a wheel in FOLDER from the libraries in BUILD and any further
+# files. `maturin build` would compile our crates once more; scripts/packaging/test-installation tests that.
+pack_wheel() {
+    local contents=$2/wheel
+    mkdir -p "$contents"
+    # A developer's own build leaves bytecode and libraries among the sources.
+    tar --create --directory python --exclude __pycache__ --exclude '*.so' . | tar --extract --directory "$contents"
+    strip --strip-debug -o "$contents/mcomp/_core.abi3.so" "$1/lib_core.so"
+    strip --strip-debug -o "$contents/mcomp/libmcomp_preload.so" "$1/libmcomp_preload.so"
+    (($# == 2)) || cp "${@:3}" "$contents/mcomp"
+    maturin pep517 write-dist-info --metadata-directory "$contents" >/dev/null
+    wheel pack "$contents" --dest-dir "$2" >/dev/null
+}
+
+# enter_environment ENVIRONMENT GROUP [BUILD]: like enter_group, and installs a new wheel of the libraries
+# in the folder BUILD, or else of a debug build.
 # It sets $output to the environment's own folder for the wheel and for logs, so that scripts with
 # different environments can run concurrently.
 enter_environment() {
-    build_libraries
+    (($# == 3)) || build_libraries
     enter_group "$1" "$2"
 
-    # `maturin build` would compile our crates again without the tests' features. scripts/packaging/wheel tests that build.
     output=$work/$1/output
     rm -rf "$output"
-    mkdir "$output"
-    cp -r python "$output/wheel"
-    strip -o "$output/wheel/mcomp/_core.abi3.so" "$target/debug/lib_core.so"
-    strip -o "$output/wheel/mcomp/libmcomp_preload.so" "$target/debug/libmcomp_preload.so"
-    maturin pep517 write-dist-info --metadata-directory "$output/wheel" >/dev/null
-    wheel pack "$output/wheel" --dest-dir "$output" >/dev/null
+    pack_wheel "${3:-$target/debug}" "$output"
     add "$1" --no-cache --reinstall "$output"/*.whl
 }
 

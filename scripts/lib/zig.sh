@@ -7,8 +7,7 @@ oldest_glibc=2.28
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 host=$(rustc --print host-tuple)
 zig_tools=$target/python/wheel-tools
-# shellcheck disable=SC2034
-zig_output=$target/zig/$host/release
+release=$target/zig/$host/release
 
 # with_zig COMMAND...: runs a command with Zig and the tools that build a wheel on its PATH.
 with_zig() {
@@ -21,9 +20,12 @@ install_zig() {
         auditwheel cargo-zigbuild "maturin[zig]" wheel
 }
 
-# build_for_oldest_glibc PACKAGE: makes a release build in $zig_output. maturin has its own wrapper
-# around Zig, so in a common folder, each build would invalidate the other one.
-build_for_oldest_glibc() {
-    with_zig cargo zigbuild --release --locked --package "$1" \
+# Builds all binaries of a release, and their LICENSES.txt, in $release. Every package takes its files
+# from there, and so do the soak test and the lab, so that we test and measure what we ship.
+# Usage: build_release [--package ANOTHER]
+build_release() {
+    install_zig
+    with_zig cargo zigbuild --release --locked --package=mcomp-{cli,capi,preload,python} "$@" \
         --target "$host.$oldest_glibc" --target-dir "$target/zig"
+    scripts/packaging/licenses >"$release/LICENSES.txt"
 }

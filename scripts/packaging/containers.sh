@@ -145,9 +145,7 @@ build_image() {
     else
         # A named context replaces the Dockerfile's stage of that name, here the compilation.
         install -D -t "$TMPDIR/build/src/target/release" "$binaries"/{mcomp,libmcomp_preload.so}
-        # scripts/packaging/licenses needs Cargo, which doesn't work in the sandbox. This image is never released.
-        touch "$TMPDIR/build/src/target/LICENSES.txt"
-        install -D -m 0644 -t "$TMPDIR/build/etc/ssl/certs" /etc/ssl/certs/ca-certificates.crt
+        install -m 0644 -t "$TMPDIR/build/src/target" "$binaries/LICENSES.txt"
         options=(--build-context "build=$TMPDIR/build")
     fi
     say "building the image"

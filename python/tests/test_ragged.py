@@ -93,6 +93,13 @@ class TestOnEachCluster:
         assert_same(list(local), model)
         assert local.lengths.tolist() == [each * (2 if kind == "str" else 1) for each in lengths]
 
+    def test_a_row_can_exceed_a_request_and_span_servers(self, servers):
+        random = np.random.default_rng(0)
+        model = [random.bytes(length) for length in (5, MIB + 4097, 0, 9)]
+        ragged.put("long", model, split=True)
+        with servers.lock("requests") as held:
+            assert ragged.attach("long", cluster=held)[::-1] == model[::-1]
+
     def test_many_threads_fill_and_read_their_own_rows(self, servers):
         lengths = np.arange(640) % 50
 
@@ -173,11 +180,58 @@ def test_arrow_columns_can_be_sliced_chunked_or_empty(name, rows, arrow_type, ro
         assert found == column.to_pylist()
 
 
+def test_wrapped_arrow_lists_keep_their_dtype_and_axes(name):
+    lists = pa.array(NUMBERS, pa.list_(pa.float32()))
+    for rows in (
+        list(lists),
+        pd.Series(lists, dtype=pd.ArrowDtype(lists.type)),
+        pa.DictionaryArray.from_arrays([0, 1, 2, 3], lists),
+        pa.RunEndEncodedArray.from_arrays([1, 2, 3, 4], lists),
+        pa.opaque(lists.type, "tokens", "test").wrap_array(lists),
+    ):
+        table = ragged.put(name, rows, replace=True)
+        assert_same(table[:], [np.array(row, "f4") for row in NUMBERS])
+    tensors = np.arange(12, dtype="f4").reshape(2, 2, 3)
+    column = pa.FixedShapeTensorArray.from_numpy_ndarray(tensors)
+    assert_same(ragged.put(name, column, replace=True)[:], list(tensors))
+
+
+def test_a_dataset_has_as_many_rows_as_its_length_says(name):
+    class Dataset:
+        def __init__(self, rows):
+            self.rows = rows
+
+        def __len__(self):
+            return 3
+
+        def __getitem__(self, row):
+            return self.rows[row]
+
+    table = ragged.put(name, Dataset("abcde"))
+    with pytest.raises(ValueError, match="row 2 is missing"):
+        table[:] = Dataset("xy")
+    assert table[:] == ["a", "b", "c"]
+
+
+def test_a_null_does_not_become_nan(name):
+    table = ragged.put(name, [[np.nan], [1.0]])
+    masked = np.ma.array([2.0], mask=True)
+    for row in [None], [pd.NA], np.array([None]), masked, pa.array([None], pa.float64()):
+        with pytest.raises(ValueError, match="row 1 .* null"):
+            table[:] = [[2.0], row]
+    for lengths in pa.array([1, None]), np.ma.array([1, 2], mask=[False, True]):
+        with pytest.raises(ValueError, match="row 1 .* null"):
+            ragged.create(name, lengths, replace=True)
+    assert_same(table.flat()[0], np.array([np.nan, 1]))
+
+
 def test_other_sequences(name):
     assert ragged.put(name, pd.Series(TEXTS, [3, 2, 1, 0]))[:] == TEXTS
     assert ragged.put(name, ragged.attach(name), replace=True)[:] == TEXTS
     assert ragged.put(name, [[], [[1, 2]]], dtype="u2", replace=True)[0].shape == (0, 2)
     assert ragged.put(name, [np.zeros(0, "i2")], replace=True)[0].dtype == "i2"
+    assert ragged.put(name, [memoryview(b"abcd")[::2]], replace=True)[0] == b"ac"
+    assert ragged.put(name, pa.array([]), replace=True)[:] == []
     assert ragged.create(name, [], str, replace=True)[:] == []
     assert ragged.create(name, [0, 2], bytes, replace=True)[:] == [b"", b"\0\0"]
 
@@ -216,6 +270,8 @@ def test_other_bad_input(name):
         table[2] = np.array([300])
     with pytest.raises(ValueError, match="mode='r'"):
         ragged.attach(name, mode="r")[2] = [0]
+    with pytest.raises(TypeError, match="row 0 "):
+        ragged.put(name, [np.ones((1, 2))], dtype="3f4", replace=True)
     for row in 4, -5, 2**64 - 1:
         with pytest.raises(IndexError, match=f"row {row} "):
             table[[row]]
@@ -299,7 +355,7 @@ def test_a_pickle_is_a_reference(name):
     pickled = pickle.dumps(table)
     assert len(pickled) < 2000
     run(sys.executable, "-c", f"import pickle; pickle.loads({pickled!r})[[9, 7]] = ['ab', 'cd']")
-    assert table.__getitems__([7, 9]) == ["cd", "ab"]
+    assert table.__getitems__((7, 9)) == ["cd", "ab"]
 
 
 @pytest.mark.parametrize(

@@ -1,7 +1,8 @@
 """Tables whose rows have different lengths, such as documents, encoded images or molecules.
 
 `put` stores rows, `create` allocates them for workers to fill, and `attach` opens a table. Any
-selection of rows then takes two round trips. Delete a table with `mcomp.remove`.
+selection of rows then takes two round trips. Delete a table with `mcomp.remove`, also before you
+give its name to another kind of value, which would leave the table's arrays behind.
 
 A table has the layout of `Arrow's large list
 <https://arrow.apache.org/docs/format/Columnar.html#variable-size-list-layout>`_, in two ordinary
@@ -26,8 +27,9 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from mcomp import _client, _display, _named_bytes, _pickles
+from mcomp import _client, _display, _named_bytes
 from mcomp._array._shared_array import Array
+from mcomp._casts import _masks_and_units
 from mcomp._client import reports_change
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import make
@@ -103,9 +105,6 @@ class Ragged:  # numpydoc ignore=PR01
         return f"<mcomp.ragged.Ragged {self.name!r}: {len(self)} x {self._table.row_type}, {size}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # Like an `Array`, we put our values into a file that outlives the cluster.
-        if _pickles.is_saving():
-            return list, (self[:],)
         return Ragged, (self._table,)
 
     def __getitem__(self, index: Any) -> Any:
@@ -119,7 +118,7 @@ class Ragged:  # numpydoc ignore=PR01
 
     def __getitems__(self, ids: ArrayLike) -> list[Any]:
         """Return a batch for PyTorch's `DataLoader`."""
-        return self[ids]
+        return self[np.asarray(ids)]
 
     def __iter__(self) -> Iterator[Any]:
         position = 0
@@ -333,7 +332,7 @@ def put(
     Notes
     -----
     `rows` is read twice, first for the lengths. Apart from the offsets, the call needs up to 64 MiB
-    of memory, and room to convert one row at a time.
+    of memory, and room for three converted rows if it has to cast or encode them.
 
     Examples
     --------
@@ -403,7 +402,10 @@ def create(
     _named_bytes.check_name(name)
     placement = Placement.of(None, split)
     row_type = RowType.of(dtype, _create.lengths_of(inner_shape))
-    counts = np.asarray(lengths)
+    nullable = _masks_and_units.to_numpy(lengths)
+    if np.ma.is_masked(nullable):
+        raise make("usage", f"the length of row {_first(nullable.mask)} is null: use 0 instead")
+    counts = np.asarray(nullable)
     if counts.ndim != 1 or (counts.dtype.kind not in "iu" and counts.size > 0):
         raise TypeError(f"invalid lengths {lengths!r:.60}: pass one integer for each row")
     offsets = _offsets_of(counts)

@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import importlib
+import itertools
 import math
-from collections.abc import Iterable, Iterator, Mapping, Set, Sized
+from collections.abc import Iterator, Mapping, Set, Sized
 from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
-from mcomp._casts import _convert, _protocols
+from mcomp._casts import _convert, _masks_and_units, _protocols
+from mcomp._named_bytes import is_instance
 from mcomp._storage._transfer import SLAB_BYTES
 from mcomp._storage._view import split_subarray
 
@@ -20,6 +22,7 @@ _ARROW_BYTES = SLAB_BYTES // 8
 
 _BINARY_TYPES = bytes, bytearray, memoryview
 _ARROW_KINDS = {"binary": "bytes", "large_binary": "bytes", "string": "str", "large_string": "str"}
+_NULL = "it is or contains a null: replace that, for example with an empty row or NaN"
 
 
 class RowType(NamedTuple):
@@ -62,6 +65,9 @@ class Rows:
     """
 
     def __init__(self, rows: Any, dtype: DTypeLike | None, ids: NDArray[Any] | None = None) -> None:
+        if is_instance(getattr(rows, "dtype", None), "pandas", "ArrowDtype"):
+            # A loop over this column would yield Python lists, which have no dtype.
+            rows = importlib.import_module("pyarrow").array(rows)
         self._is_arrow = _protocols.exports_arrow(rows)
         if self._is_arrow:
             rows = _protocols.import_arrow(rows)
@@ -82,6 +88,8 @@ class Rows:
     def infer_type(self) -> RowType:
         """Return the type of the first row that has one. An empty list, for example, has none."""
         row_type = self._requested or RowType.of(float)
+        if row_type.inner_shape:
+            return row_type
         for _, kind, _, values in self._pieces():
             row_type = RowType(kind, values.dtype, values.shape[1:])
             if not _is_untyped(kind, values):
@@ -116,31 +124,40 @@ class Rows:
 
     def _pieces(self) -> Iterator[tuple[int, str, list[int], NDArray[Any]]]:
         """Yield the position, kind, lengths and values of each row, or of several Arrow rows."""
-        if not self._is_arrow:
-            return self._python_pieces(self._rows)
-        arrow_type = self._rows.type
-        if hasattr(arrow_type, "value_field") or str(arrow_type) in _ARROW_KINDS:
-            return self._arrow_pieces(0, self._rows)
-        # Dictionaries and string views have no offsets, and a cast would copy the whole column.
-        if self.count == 0:
-            return self._arrow_pieces(0, _protocols.from_arrow(self._rows))
-        return self._python_pieces(scalar.as_py() for scalar in self._rows)
+        if self._is_arrow:
+            # Decoding a dictionary or string views would copy the whole column, so we take those
+            # row by row. If there are no rows, only the decoded column can tell us their type.
+            column = self._rows if self.count > 0 else _protocols.from_arrow(self._rows)
+            if hasattr(column.type, "value_field") or str(column.type) in _ARROW_KINDS:
+                return self._arrow_pieces(0, column)
+        return self._python_pieces()
 
-    def _python_pieces(self, rows: Iterable[Any]) -> Iterator[Any]:
-        for position, row in enumerate(rows):
+    def _python_pieces(self) -> Iterator[Any]:
+        # A loop over a map-style dataset ends at the first `IndexError`, which might never come,
+        # or come too early.
+        position = -1
+        for position, row in enumerate(itertools.islice(self._rows, self.count)):
             try:
+                if is_instance(row, "pyarrow", "Scalar"):
+                    row = _from_arrow_scalar(row)
                 if isinstance(row, str):
                     kind = "str"
                     values = np.frombuffer(row.encode(), "u1")
                 elif isinstance(row, _BINARY_TYPES):
                     kind = "bytes"
-                    values = np.frombuffer(row, "u1")
+                    is_contiguous = not isinstance(row, memoryview) or row.c_contiguous
+                    values = np.frombuffer(row if is_contiguous else bytes(row), "u1")
                 else:
                     kind = "ndarray"
                     values = self._to_ndarray(row)
             except (TypeError, ValueError, OverflowError) as error:
                 raise self._error_in(position, error) from error
             yield position, kind, [len(values)], values
+        if position + 1 < self.count:
+            raise ValueError(
+                f"row {self._ids[position + 1]} is missing, because the sequence ended after "
+                f"{position + 1} of its {self.count} rows: correct its __len__ or __getitem__"
+            )
 
     def _arrow_pieces(self, position: int, column: Any) -> Iterator[Any]:
         """Halve a column until it can be converted, which also finds the row behind an error."""
@@ -163,19 +180,35 @@ class Rows:
 
     def _to_ndarray(self, row: Any) -> NDArray[Any]:
         if row is None:
-            raise ValueError("it is null: replace it with an empty row")
+            raise ValueError(_NULL)
         if self._requested is not None:
             values = _convert.convert(row, self._requested.dtype, "exact")
         else:
             values = row if type(row) is np.ndarray else _convert.to_new_array(row, None)
         if values.ndim == 0 or values.dtype.hasobject:
             raise TypeError(f"{row!r:.60} is no array of numbers: pass an array, bytes or a str")
+        # The conversion has turned any null into NaN or NaT, if the dtype has such a value.
+        if values.dtype.kind not in "biuSU" and _has_null(row):
+            raise ValueError(_NULL)
         return values
 
     def _error_in(self, position: int, error: Exception) -> Exception:
         kinds = TypeError, OverflowError, ValueError
         kind = next(each for each in kinds if isinstance(error, each))
         return kind(f"row {self._ids[position]} can't be stored: {error}")
+
+
+def _has_null(value: Any) -> bool:
+    """Return whether a value is or contains None, pandas' NA, Arrow's null or a masked element."""
+    if type(value) in _masks_and_units.SCALARS:
+        return value is None
+    if _masks_and_units.is_nested(value):
+        return any(map(_has_null, value))
+    if type(value) is not np.ndarray:
+        value = _masks_and_units.to_numpy(value)
+    if is_instance(value, "numpy.ma", "MaskedArray"):
+        return _masks_and_units.has_masked_elements(value)
+    return getattr(value, "dtype", None) == np.dtype(object) and any(map(_has_null, value))
 
 
 def _is_untyped(kind: str, values: NDArray[Any]) -> bool:
@@ -215,7 +248,25 @@ def _from_arrow(column: Any) -> tuple[str, list[int], NDArray[Any]]:
         return kind, lengths, np.frombuffer(data, "u1", sum(lengths), start)
 
     lengths = compute.list_value_length(array).to_numpy().tolist()
-    items = array.flatten()
+    return "ndarray", lengths, _from_arrow_items(array.flatten())
+
+
+def _from_arrow_scalar(scalar: Any) -> Any:
+    """Like `as_py`, but a list or a tensor keeps its dtype and its axes."""
+    if not scalar.is_valid:
+        return None
+    if is_instance(scalar, "pyarrow", "FixedShapeTensorScalar"):
+        _check_no_null(scalar.value.values)
+        return scalar.to_numpy()
+    if is_instance(scalar, "pyarrow", "ListScalar"):
+        return _from_arrow_items(scalar.values)
+    # The scalars of dictionaries, runs and extension types wrap another scalar.
+    inner = getattr(scalar, "value", None)
+    return _from_arrow_scalar(inner) if is_instance(inner, "pyarrow", "Scalar") else scalar.as_py()
+
+
+def _from_arrow_items(items: Any) -> NDArray[Any]:
+    """Convert the concatenated items of Arrow lists."""
     shape = [len(items)]
     _check_no_null(items)
     # Lists of a fixed size become further axes.
@@ -224,12 +275,12 @@ def _from_arrow(column: Any) -> tuple[str, list[int], NDArray[Any]]:
         items = items.flatten()
         _check_no_null(items)
     if items.type.num_fields > 0:
-        raise TypeError(f"{array.type} is nested: cast the inner lists to a fixed size")
+        raise TypeError(f"its items are nested ({items.type}): use numbers or fixed-size lists")
     if str(items.type) == "null" and math.prod(shape) == 0:
-        return "ndarray", lengths, np.zeros(shape)
-    return "ndarray", lengths, _convert.to_new_array(items, None).reshape(shape)
+        return np.zeros(shape)
+    return _convert.to_new_array(items, None).reshape(shape)
 
 
 def _check_no_null(array: Any) -> None:
     if array.null_count > 0:
-        raise ValueError("it is or contains a null: replace that, for example with fill_null()")
+        raise ValueError(_NULL)

@@ -87,6 +87,7 @@ def count_write_traffic():
     one, two = (assign(slice(8), dask.array.ones(8, chunks=size)) for size in (8, 4))
     return [
         Row("filling part of an array: round trips", assign(slice(8), 0), at_most=1),
+        Row("writing all of it: round trips", assign(..., list(range(9))), at_most=1),
         Row("filling all of it: round trips", assign(..., 0), at_most=2),
         Row("filling 20 arrays in a batch: round trips", relay.round_trips(fill_layers), at_most=2),
         Row(

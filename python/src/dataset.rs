@@ -154,11 +154,6 @@ impl Dataset {
             .map_err(|error| exception_of(py, &error))
     }
 
-    /// Returns the last child of an allocation. The children of an array are its key tables.
-    fn last_child(&self, parent: &Allocation) -> Option<Allocation> {
-        self.0.children(&parent.0).last().cloned().map(Allocation)
-    }
-
     /// Returns the dataset of `mcomp.xarray` that a variable belongs to.
     fn dataset_of(&self, py: Python<'_>, variable: &Allocation) -> PyResult<Allocation> {
         let find = |name: &str| Ok(self.0.find(name).ok().cloned());

@@ -1,7 +1,7 @@
 """An array's keys and its values stay together, or the user is told."""
 
-import itertools
 import json
+import sys
 import threading
 import warnings
 from concurrent.futures import ThreadPoolExecutor
@@ -10,11 +10,16 @@ import dask
 import dask.array as da
 import mcomp
 import numpy as np
-import pandas as pd
 import pytest
 import xarray as xr
 from mcomp._write._write import Write
-from mcomp.errors import KeyReusedError, KeysWarning, RerunWarning
+from mcomp.errors import (
+    KeyReusedError,
+    LostKeysWarning,
+    ReplicasWarning,
+    RerunWarning,
+    StaleKeysWarning,
+)
 from support import ROOT, command, wait_until
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning", "ignore:this snapshot will be")
@@ -59,72 +64,64 @@ def test_a_call_stores_the_pinned_claim(name, example):
     assert int(example["claim"], 16).to_bytes(16, "little") in stored
 
 
-def reset_in_a_batch(array):
+def write_in_a_batch(array, index, value):
     with mcomp.batch() as batch:
-        batch.set(array, ..., np.arange(4))
+        batch.set(array, index, value)
 
 
-def reset_and_signal(array):
-    ready = mcomp.create(f"{array.name[:-2]}-ready", 1, "i8", exist_ok=True)
-    array.write(..., np.arange(4), signal=(ready, 0))
+@pytest.fixture(params=["alone", "batch", "signal"])
+def write(request, name):
+    """Each way to assign, as a function of the array, the index and the value."""
+    if request.param == "signal":
+        ready = mcomp.create(f"{name}/ready", 1, "i8")
+        return lambda array, index, value: array.write(index, value, signal=(ready, 0))
+    return write_in_a_batch if request.param == "batch" else mcomp.Array.__setitem__
 
 
-@pytest.mark.parametrize(
-    "reset",
-    [
-        lambda array: array.write(slice(None), 0),
-        lambda array: array.write(..., np.zeros(4)),
-        lambda array: array.write(..., da.zeros(4, chunks=2)),
-        lambda array: mcomp.xarray.write(array.name[:-2], xr.Dataset({"v": ("x", np.zeros(4))})),
-        lambda array: array.write([3, 0, -3, 2], 0),
-        lambda array: array.write(..., np.arange(4)),
-        reset_in_a_batch,
-        reset_and_signal,
-    ],
-)
-def test_a_reset_warns_of_the_keys_of_any_client(name, reset):
-    mcomp.xarray.put(name, xr.Dataset({"v": ("x", np.zeros(4))}))
-    array = mcomp.attach(f"{name}/v")
-    for _ in range(40):
-        reset(array)
+def test_a_fill_warns_of_the_keys_of_any_client(name, write):
+    array = mcomp.create(name, (2, 2))
+    write(array, ..., 0)
     with mcomp.connect() as other:
-        other.attach(array.name).add_at(0, 1, once="key")
-    array[1:] = 0
-    array[[1, 1, 2, 3]] = 0
-    with pytest.warns(KeysWarning, match=r"forget\(\)"):
-        reset(array)
+        other.attach(name).add_at(0, 1, once="key")
+    for index, value in (..., 0), (np.s_[:], np.float32(1)), (np.s_[:2, ::-1], np.array(0)):
+        with pytest.warns(StaleKeysWarning, match=r"forget\(\)"):
+            write(array, index, value)
     assert array.pending(["key"]) == []
     array.forget()
-    reset(array)
+    write(array, ..., 0)
 
 
-@pytest.mark.parametrize("order", "CF")
-@pytest.mark.parametrize("shape", [(1,), (2,), (1, 2), (2, 2), (2, 2, 2)], ids=str)
-def test_an_index_warns_exactly_if_it_selects_every_element(name, shape, order):
-    array = mcomp.create(name, shape, order=order)
-    array.add_at(0, 1, once="key")
-    basic = [0, np.int64(-1), ..., None, slice(1), slice(None, None, -1)]
-    lists = [[0, 0], [1, -1], [-1, 0], [[0], [1]], [0, 0, 1, 1], [0, 1, 0, 1], pd.Index([1, 0])]
-    masks = [True, [True, True], [True, False], np.ones((2, 2), bool)]
-    parts = basic + lists + masks
-    for index in [*parts, *itertools.product(parts, parts)]:
-        is_selected = np.zeros(shape, bool)
-        try:
-            is_selected[index] = True
-        except IndexError:
-            continue
-        with warnings.catch_warnings(record=True, action="always") as caught:
-            array[index] = 0
-        assert len(caught) == is_selected.all(), index
+def count_native_calls(function, *arguments):
+    """Count the calls of the native client, through which every request passes."""
+    calls = []
+
+    def record(_frame, event, callee):
+        if event == "c_call" and isinstance(callee.__self__, mcomp._core.Cluster):
+            calls.append(callee)
+
+    sys.setprofile(record)
+    try:
+        function(*arguments)
+    finally:
+        sys.setprofile(None)
+    return len(calls)
 
 
-def test_only_all_fields_together_are_a_reset(name):
-    records = mcomp.create(name, 0, [("x", "f8"), ("y", "f8", 3)], maxshape=2)
-    records.append(np.zeros(1, records.dtype), once="key")
-    for index in 0, "x", "y", ["y"]:
-        records[index] = 0
-    with pytest.warns(KeysWarning):
-        records[["y", "x"]] = 0
+def test_only_a_fill_costs_more_than_writing_a_part(name, write):
+    field = mcomp.create(f"{name}/field", (2, 2))
+    flag = mcomp.create(f"{name}/flag", 1)
+    records = mcomp.create(f"{name}/records", 2, "f8,f8")
+    part = count_native_calls(write, field, 0, 1)
+    for assignment in [
+        (field, ..., np.zeros((2, 2))),
+        (field, ..., [1, 2]),
+        (field, [0, 0], 1),
+        (flag, 0, 1),
+        (flag, ..., 1),
+        (records, "f0", 1),
+    ]:
+        assert count_native_calls(write, *assignment) == part, assignment
+    assert count_native_calls(write, field, ..., 1) == part + 1
 
 
 def test_a_batch_warns_once_of_each_reset_array_with_earlier_keys(name):
@@ -137,7 +134,7 @@ def test_a_batch_warns_once_of_each_reset_array_with_earlier_keys(name):
                 batch.set(array, ..., 0)
             batch.add_at(new, 0, 1, once="key")
 
-    with pytest.warns(KeysWarning, match=old.name) as caught:
+    with pytest.warns(StaleKeysWarning, match=old.name) as caught:
         reset_and_add()
     assert len(caught) == 1
 
@@ -145,18 +142,19 @@ def test_a_batch_warns_once_of_each_reset_array_with_earlier_keys(name):
 def test_resets_from_many_threads_find_no_keys(name):
     array = mcomp.create(name, 4)
     with ThreadPoolExecutor(64) as pool:
-        list(pool.map(reset_in_a_batch, [array] * 1000))
-    assert array[:].tolist() == [0, 1, 2, 3]
+        list(pool.map(lambda _: write_in_a_batch(array, ..., 7), range(1000)))
+    assert array[:].tolist() == [7] * 4
 
 
-def test_without_a_raft_leader_each_reset_is_written_and_warns():
+def test_without_a_raft_leader_assignments_succeed_and_only_fills_warn():
     with mcomp.scratch(3, "1MiB"):
         array = mcomp.create("sums", 4, server=0)
         array.add_at(0, 1, once="key")
         command("kill", "1")
         command("kill", "2")
+        array[:] = np.arange(4)
         for value in 7, 8:
-            with pytest.warns(KeysWarning, match="could not be looked up"):
+            with pytest.warns(StaleKeysWarning, match="could not be looked up"):
                 array[:] = value
             assert array[:].tolist() == [value] * 4
         command("start", "1")
@@ -170,25 +168,25 @@ def test_without_a_raft_leader_each_reset_is_written_and_warns():
         wait_until(resets_quietly)
 
 
-def test_a_copy_in_place_of_an_array_warns_of_its_keys(name):
-    for copy_of, maxshape in [
-        (lambda a: a, None),
-        (lambda a: a.to_dask() + 0, None),
-        (lambda _: mcomp.snapshot()[name], None),
-        (lambda a: a[:], None),
-        (lambda a: a.read(), None),
-        (lambda a: a.__copy__(), None),
-        (lambda _: mcomp.get(name), None),
-        (lambda _: mcomp.snapshot()[name][...], None),
-        (lambda a: a[:].copy(), 2),
-    ]:
-        array = mcomp.create(name, 0, maxshape=1, replace=True)
-        array.append(1, once="key")
-        with pytest.raises(ValueError, match="no idempotency keys"):
-            array.append(2, once="next")
-        with pytest.warns(KeysWarning, match="without its keys"):
-            array = mcomp.put(name, copy_of(array), maxshape=maxshape, replace=True)
-        mcomp.put(name, copy_of(array), replace=True)
+def test_put_warns_if_it_replaces_an_array_with_keys(name):
+    array = mcomp.put(name, np.zeros(0), maxshape=1, replace=True)
+    array.append(1, once="key")
+    with pytest.raises(ValueError, match="no idempotency keys"):
+        array.append(2, once="next")
+    with pytest.warns(LostKeysWarning, match="loses its keys"):
+        array = mcomp.put(name, array[:] + 0, replace=True)
+    mcomp.put(name, array, replace=True).add_at(0, 1, once="key")
+    # `create` discards the values together with their keys.
+    mcomp.create(name, 1, replace=True)
+
+
+def test_put_warns_if_it_replaces_a_dataset_whose_variable_has_keys(name):
+    mcomp.xarray.put(name, day(0), replace=True)
+    mcomp.attach(f"{name}/rain").add_at(0, 1, once="key")
+    mcomp.xarray.write(name, day(0))
+    with pytest.warns(LostKeysWarning, match="loses its keys"):
+        mcomp.xarray.put(name, day(0), replace=True)
+    mcomp.xarray.put(name, day(0), replace=True)
 
 
 def test_a_dataset_has_keys_like_an_array(name):
@@ -208,7 +206,7 @@ def test_a_dataset_has_keys_like_an_array(name):
             mcomp.xarray.put(name, other, maxshape={"day": length}, exist_ok=True)
     mcomp.xarray.forget(name)
     assert mcomp.xarray.append(name, day(0), once=0) == slice(4, 5)
-    with pytest.warns(KeysWarning, match="without its keys"):
+    with pytest.warns(LostKeysWarning, match="loses its keys"):
         mcomp.xarray.put(name, mcomp.xarray.attach(name), maxshape={"day": 20}, replace=True)
 
 
@@ -225,7 +223,7 @@ def test_the_first_key_with_replicas_warns():
     with mcomp.scratch(3, "1MiB", replicas=3):
         hits = mcomp.create("hits", 4, maxshape=5)
         hits.append(0, once="append")
-        with pytest.warns(KeysWarning, match="has replicas"):
+        with pytest.warns(ReplicasWarning, match="has replicas"):
             hits.add_at(0, 1, once=1)
         hits.add_at(0, 1, once=2)
 

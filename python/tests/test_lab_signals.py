@@ -43,7 +43,8 @@ def signal_and_meet():
             "row": lambda: near.write(0, np.ones(512), signal=(counters, 0)),
             "column": lambda: near.write((..., 0), 1, signal=(counters, 0)),
             "1 MiB": lambda: near.write(slice(256), 1, signal=(counters, 0)),
-            "whole array": lambda: small.write(..., 1, signal=(counters, 0)),
+            "whole array": lambda: small.write(..., np.ones(8), signal=(counters, 0)),
+            "fill": lambda: small.write(..., 1, signal=(counters, 0)),
             "two servers": lambda: far.write(0, 1, signal=(counters, 0)),
             "wait": lambda: counters.wait(0, 0, TIMEOUT),
             "barrier": lambda: list(
@@ -64,12 +65,13 @@ def test_signals_take_one_round_trip_and_barriers_two(monkeypatch):
         os.environ.get("MCOMP_TEST_LIBRARIES", str(ROOT / "target/debug")),
         prepend=os.pathsep,
     )
-    # The last party of a barrier does not wait. Overwriting a whole array looks for its keys.
+    # The last party of a barrier does not wait. Filling a whole array looks for its keys.
     assert lab.run(serve) == {
         "row": 1,
         "column": 1,
         "1 MiB": 1,
-        "whole array": 2,
+        "whole array": 1,
+        "fill": 2,
         "two servers": 2,
         "wait": 1,
         "barrier": 2 * PARTIES - 1,

@@ -22,7 +22,10 @@ from numpy.testing import assert_array_equal
 from support import stop_server, wait_until
 
 pytestmark = pytest.mark.filterwarnings(
-    "error::RuntimeWarning", "ignore:.* has replicas", "ignore:this snapshot will be"
+    "error::RuntimeWarning",
+    "ignore::mcomp.errors.LostKeysWarning",
+    "ignore::mcomp.errors.ReplicasWarning",
+    "ignore:this snapshot will be",
 )
 
 VALUES = np.array([1.0, 2, 3, 4])

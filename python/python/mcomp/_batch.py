@@ -77,8 +77,8 @@ class Batch:  # numpydoc ignore=PR01
         self._getters: dict[int, Callable[[], Any]] = {}
         # For the position of each modification, what it changes, and its argument `once`.
         self._writes: dict[int, tuple[str, Any]] = {}
-        # The arrays that an operation overwrites completely, by their generations.
-        self._overwritten: dict[int, Storage] = {}
+        # The arrays that an operation fills with a scalar, by their generations.
+        self._filled: dict[int, Storage] = {}
 
     def __enter__(self) -> Batch:
         self._is_open = True
@@ -90,8 +90,8 @@ class Batch:  # numpydoc ignore=PR01
         items = self._items
         getters = self._getters
         writes = self._writes
-        overwritten = list(self._overwritten.values())
-        self._overwritten = {}
+        filled = list(self._filled.values())
+        self._filled = {}
         self._writes = {}
         self._items = []
         self._getters = {}
@@ -99,11 +99,11 @@ class Batch:  # numpydoc ignore=PR01
         self._find.cache_clear()
         if exception is not None:
             return
-        # We look for keys first, because the batch itself might use new ones after the reset.
-        if overwritten:
+        # We look for keys first, because the batch itself might use new ones after the fill.
+        if filled:
             from mcomp._write import _key_checks
 
-            _key_checks.check_reset(overwritten)
+            _key_checks.check_fill(filled)
         results = self._core.batch(items)
         # False stands for an addition that its key has made unnecessary.
         self.results = [None if result is False else result for result in results]
@@ -198,8 +198,8 @@ class Batch:  # numpydoc ignore=PR01
 
         Warns
         -----
-        KeysWarning
-            On leaving the `with` block, as in `Array.write`. All assignments to whole arrays share
+        StaleKeysWarning
+            On leaving the `with` block, as in `Array.write`. All fills of whole arrays share
             one more round trip, which looks for their keys.
 
         Examples
@@ -300,8 +300,8 @@ class Batch:  # numpydoc ignore=PR01
             self._rows_for(storage, index), index, operation, key, check_values
         )
         item = updates.batch_item(write, value, handle)
-        if operation == "assign" and write.covers(storage):
-            self._overwritten[storage.allocation.generation] = storage
+        if write.fills(storage, value):
+            self._filled[storage.allocation.generation] = storage
         return item
 
     def _check_open(self) -> None:

@@ -502,8 +502,8 @@ class Cluster:
         OrderWarning
             If an ndarray's order "F" is kept although `order` was not given. The elements of each
             row are then far apart, which makes ``a[ids]`` slow.
-        KeysWarning
-            If an array with keys is replaced by a copy of itself or of its snapshot.
+        LostKeysWarning
+            If the new array replaces one that has keys from ``once=``. Call `Array.forget` first.
 
         Notes
         -----

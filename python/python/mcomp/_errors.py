@@ -139,8 +139,8 @@ class CopyWarning(RuntimeWarning):
     """`mcomp.get` made a private copy of an object, because it could not share one."""
 
 
-class KeysWarning(RuntimeWarning):
-    """An array's keys from ``once=`` no longer match its values, or can't protect them."""
+class LostKeysWarning(RuntimeWarning):
+    """An array or a dataset is replaced, and loses its keys from ``once=``."""
 
 
 class OrderWarning(RuntimeWarning):
@@ -151,8 +151,16 @@ class OverlapWarning(RuntimeWarning):
     """An array is mapped at two addresses, so NumPy cannot detect overlaps between them."""
 
 
+class ReplicasWarning(RuntimeWarning):
+    """With replicas, an ``add_at(once=)`` that is killed halfway can't be completed."""
+
+
 class RerunWarning(RuntimeWarning):
     """A write has no key in ``once=`` to protect it if its task or job runs again."""
+
+
+class StaleKeysWarning(RuntimeWarning):
+    """A scalar fills a whole array, which keeps its keys from ``once=``."""
 
 
 _CLASSES = {

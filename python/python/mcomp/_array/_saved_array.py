@@ -34,9 +34,6 @@ class FileHandle:
     def dataset_of(self, variable: _core.Allocation) -> _core.Allocation:
         return self._dataset.dataset_of(variable)
 
-    def last_child(self) -> _core.Allocation | None:
-        return self._dataset.last_child(self._dataset.find(self._name))
-
     def read_into(self, offset: int, into: Any) -> None:
         self._dataset.read_into(self._name, offset, into)
 

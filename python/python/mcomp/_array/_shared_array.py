@@ -15,7 +15,7 @@ from mcomp._array._read_ahead import ReadAhead
 from mcomp._client import reports_change
 from mcomp._errors import MapError, NotFoundError, make
 from mcomp._places import find
-from mcomp._storage import _loaded, _variable
+from mcomp._storage import _variable
 from mcomp._storage._storage import Storage, check_mode, read_only
 from mcomp._storage._view import View, is_element
 from mcomp._write import (
@@ -323,8 +323,6 @@ class Array(Operators):  # numpydoc ignore=PR01
             return found
         view = whole.select(index)
         found = self._storage.read(view, self._storage.zeros(view))
-        if view.shape == whole.shape:
-            _loaded.remember(self._storage.name, found)
         return found[()] if is_element(index, view) else found
 
     def _loop(self, step: int) -> Iterator[Any]:
@@ -421,13 +419,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> ramp.read([4, 1], out=out)
         array([4., 1.])
         """
-        whole = self._storage.whole
-        view = whole.select(index)
+        view = self._storage.whole.select(index)
         if out is None:
-            found = self._storage.read(view, self._storage.zeros(view))
-            if view.shape == whole.shape:
-                _loaded.remember(self._storage.name, found)
-            return found
+            return self._storage.read(view, self._storage.zeros(view))
         out = _pickles.unwrap(out)
         if not isinstance(out, np.ndarray):
             raise TypeError(f"out has type {type(out).__name__}: pass a NumPy array")
@@ -437,9 +431,7 @@ class Array(Operators):  # numpydoc ignore=PR01
                 f"pass an array with shape {view.shape} and dtype {view.dtype}"
             )
             raise make("usage", text)
-        found = self._storage.read(view, np.asarray(out))
-        if view.shape == whole.shape:
-            _loaded.remember(self._storage.name, found)
+        self._storage.read(view, np.asarray(out))
         return out
 
     @reports_change
@@ -476,10 +468,10 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Warns
         -----
-        KeysWarning
-            If you assign to all of an array that has keys from ``once=``. Call `forget` first.
-            Looking for keys costs each assignment to a whole array one more round trip, even if
-            the array has only one element.
+        StaleKeysWarning
+            If a scalar fills a whole array of several elements, as in ``a[:] = 0``, and the array
+            has keys from ``once=``. Call `forget` first. Looking for keys costs such a fill one
+            more round trip. Other assignments keep the keys too, but don't look for them.
 
         Notes
         -----

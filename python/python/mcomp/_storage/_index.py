@@ -58,12 +58,6 @@ class Lookup:
         """The number of positions."""
         return self.positions.size
 
-    def extent(self) -> int:
-        """Return an axis length that holds all positions, and wraps negative ones correctly."""
-        if self.period:
-            return self.period // self.stride
-        return int(self.positions.max()) + 1
-
     def transposed(self, axes: Sequence[int]) -> Lookup:
         """Return the lookup for a result whose axes are permuted, as by `numpy.transpose`."""
         return self.with_positions(self.positions.transpose(axes))

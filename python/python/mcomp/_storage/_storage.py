@@ -28,7 +28,7 @@ from mcomp import _core, _display, _mapping_registry, _named_bytes, _pickles
 from mcomp._errors import Error, MapError, UsageError, make
 from mcomp._places import find_again, handle_of
 from mcomp._shards import Placement
-from mcomp._storage import _annotations, _label, _loaded, _transfer, _variable
+from mcomp._storage import _annotations, _label, _transfer, _variable
 from mcomp._storage._index import Kind
 from mcomp._storage._view import View
 
@@ -263,10 +263,7 @@ class Storage:
 
     def __getitem__(self, index: Any) -> NDArray[Any]:
         view = self.whole.select(index)
-        found = self.read(view, self.zeros(view))
-        if index is ...:
-            _loaded.remember(self.name, found)
-        return found
+        return self.read(view, self.zeros(view))
 
     def mapped_bytes(self, mode: str, *, prefetch: bool) -> memoryview:
         """Map our bytes into this process, or reuse an existing mapping."""

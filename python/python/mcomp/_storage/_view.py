@@ -57,18 +57,6 @@ class View:
         """The size of the elements in bytes."""
         return math.prod(self.shape) * self.dtype.itemsize
 
-    def distinct_size(self) -> int:
-        """Return the number of elements, without those that index arrays repeat."""
-        if not self.lookups or self.kind is Kind.MASK or isinstance(self.lookups[0], MaskLookup):
-            return self.size
-        positions = np.broadcast(*(lookup.positions for lookup in self.lookups)).size
-        if positions == math.prod(lookup.size for lookup in self.lookups):
-            # The axes are independent, as with `np.ix_`, so we need no flag for each combination.
-            distinct = math.prod(_count_distinct([lookup]) for lookup in self.lookups)
-        else:
-            distinct = _count_distinct(self.lookups)
-        return self.size // positions * distinct
-
     def select(self, index: Any) -> View:
         """Return the view that an index selects. `self` must not use index arrays itself.
 
@@ -293,13 +281,6 @@ class View:
         return replace(
             self, shape=shape, strides=strides, offset=self.offset + offset, lookups=tuple(lookups)
         )
-
-
-def _count_distinct(lookups: Sequence[Lookup]) -> int:
-    """Return how many different combinations of positions these lookups select together."""
-    is_selected = np.zeros([lookup.extent() for lookup in lookups], bool)
-    is_selected[tuple(lookup.positions for lookup in lookups)] = True
-    return int(np.count_nonzero(is_selected))
 
 
 def split_subarray(dtype: np.dtype[Any]) -> tuple[np.dtype[Any], tuple[int, ...]]:

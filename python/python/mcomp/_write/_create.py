@@ -85,12 +85,7 @@ def put(
     if is_list:
         labels.append(_named_bytes.IMMUTABLE)
     if options.replace:
-        originals = [source, *_key_checks.loaded_from(core, name, value)]
-        if layout.can_grow:
-            originals += _key_checks.outgrown(
-                core, core.find(name), source.shape[0], layout.maxshape[0]
-            )
-        _key_checks.check_replacement(name, originals)
+        _key_checks.check_replacement(core, name)
     # As in an assignment, the arrays within a sequence must match our names and units.
     has_arrays = _masks_and_units.is_nested(value) and _masks_and_units.has_objects(value)
     contents = value if has_arrays and (dims or attrs) else source

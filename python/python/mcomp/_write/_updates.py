@@ -64,23 +64,21 @@ def update(
     write = write_to(array, index, operation, key, check_values)
     if operation == "add":
         _key_checks.check_addition(write, write.has_lazy_index or _sources.is_lazy(value))
-    # We decide this first, because the index might be a mapping of the array that we overwrite.
-    is_reset = operation == "assign" and write.covers(array)
     value = _masks_and_units.marked_if_plain(value)
     if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
         write.apply(value, array.handle)
     else:
         _executor.run([_checks.checked(write, value)])
-    if is_reset:
-        _key_checks.check_reset([array])
+    if write.fills(array, value):
+        _key_checks.check_fill([array])
 
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
     write = write_to(array, index, "assign")
     # We look first, because the receiver of the signal might start to use keys at once.
-    if write.covers(array):
-        _key_checks.check_reset([array])
+    if write.fills(array, value):
+        _key_checks.check_fill([array])
     if type(value) not in _PLAIN_TYPES or getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
         copy = _checks.checked(write, value)
         nbytes = copy.source.nbytes

@@ -12,10 +12,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _keys, _mapping_registry, _tasks
-from mcomp._casts import _convert
+from mcomp._casts import _convert, _masks_and_units
 from mcomp._errors import make
 from mcomp._storage import _index, _transfer, _variable
-from mcomp._storage._index import Kind
 from mcomp._storage._storage import Storage
 from mcomp._storage._view import View
 from mcomp._write import _accumulate, _assignment
@@ -51,21 +50,18 @@ class Write:
 
     check_values: bool = True
 
-    def covers(self, array: Storage) -> bool:
-        """Return whether we select all of the array that `target` was frozen from."""
-        whole = self.target.whole
-        if array.rows is not None:
-            return False
-        # One row is not all of an array that can grow, even while there is no other.
-        is_row = type(self.index) is int or isinstance(self.index, np.integer)
-        if is_row and (whole.shape[:1] != (1,) or array.capacity is not None):
-            return False
+    def fills(self, array: Storage, value: Any) -> bool:
+        """Return whether this is ``array[:] = scalar``, for a whole array of several elements.
+
+        `array` is the one that `target` was frozen from.
+        """
         view = self.view
-        if not view.nbytes >= whole.nbytes > 0:
+        whole = self.target.whole
+        if self.operation != "assign" or view.shape != whole.shape or array.rows is not None:
             return False
-        if view.kind is Kind.FIELDS:
-            return view.dtype.fields == whole.dtype.fields
-        return view.distinct_size() * view.dtype.itemsize == whole.nbytes
+        is_whole = view.kind is _index.Kind.BASIC and view.dtype == whole.dtype
+        is_scalar = type(value) in _masks_and_units.SCALARS or getattr(value, "ndim", None) == 0
+        return is_whole and is_scalar and whole.size > 1
 
     def piece(self, box: Box) -> Write:
         """Return the write for a part of the selection."""

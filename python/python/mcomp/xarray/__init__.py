@@ -68,7 +68,8 @@ def put(
         never split.
     replace : bool, default False
         Atomically replace an existing dataset. The cluster briefly needs room for both. Variables
-        that only the old dataset has are removed afterwards. The new dataset has no keys.
+        that only the old dataset has are removed afterwards. The new dataset has no keys,
+        so you get a `mcomp.errors.LostKeysWarning` if the old one had any.
     exist_ok : bool, default False
         If the dataset exists, keep it with its keys, and don't read the values of `dataset`. It
         must have the same variables, dimensions, dtypes and `maxshape`, and can have grown.

@@ -42,11 +42,6 @@ def put(
     growth = None if maxshape is None else _check_maxshape(dataset, maxshape)
     old = _old_variables(core, name) if replace else {}
     obsolete = [allocation for key, allocation in old.items() if key not in dataset.variables]
-    originals = []
-    if growth is not None:
-        dim, max_length = growth
-        first = next(key for key, variable in dataset.variables.items() if dim in variable.dims)
-        originals = _key_checks.outgrown(core, old.get(str(first)), dataset.sizes[dim], max_length)
 
     # We allocate everything before we copy anything, so that most errors show up at once. Only
     # Python objects in Dask must wait, because their values decide how we store them.
@@ -64,7 +59,7 @@ def put(
         manifest = builder.add_manifest()
         drafts.check_size()
         if replace:
-            _key_checks.check_replacement(name, originals + [source for _, source in copies])
+            _key_checks.check_replacement(core, name, old.values())
         with _named_bytes.filling(name):
             computed = _executor.run(copies, also=list(deferred.values()))
         copies = list(map(builder.add_variable, deferred, computed))

@@ -23,7 +23,7 @@ from mcomp._casts import _lossless, _masks_and_units
 from mcomp._errors import make
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage, check_dims
-from mcomp._write import _checks, _executor, _growth, _key_checks, _sources
+from mcomp._write import _checks, _executor, _growth, _sources
 from mcomp._write._sources import Source
 from mcomp._write._write import Copy, Write, naming
 from mcomp.xarray import _stored
@@ -60,12 +60,6 @@ def write(core: _core.Cluster, name: str, dataset: xr.Dataset, region: Any) -> N
     copies = _prepare([_copy_to(stored, arrays, key, region, given[key]) for key in keys])
     stored.before_write(keys)
     _executor.run(copies)
-    overwritten = []
-    for key, copy in zip(keys, copies, strict=True):
-        array = stored.variables[key].array
-        if copy.write.covers(array):
-            overwritten.append(array)
-    _key_checks.check_reset(overwritten)
 
 
 def _copy_to(

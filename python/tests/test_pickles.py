@@ -321,14 +321,20 @@ def test_an_array_says_that_its_scratch_cluster_has_ended():
     assert "another user" not in str(raised.value.__cause__)
 
 
-def test_a_dumped_array_keeps_its_values(array, name, tmp_path):
+def test_a_dumped_array_is_a_reference_and_warns(array, name, tmp_path):
+    path = tmp_path / "model.pkl"
+    rows = mcomp.ragged.put(f"{name}-rows", list(DATA))
+    for table in array, array.to_dask(), mcomp.snapshot()[name], rows:
+        with pytest.warns(RuntimeWarning, match="only a reference"):
+            joblib.dump({"table": table}, path)
+        assert path.stat().st_size < DATA.nbytes / 4
+        assert np.array_equal(np.asarray(joblib.load(path)["table"][:]), DATA)
+    mcomp.remove(rows.name, recursive=True)
+
+
+def test_a_dumped_mapping_keeps_its_values(array, tmp_path):
     view = array.mapped()
-    state = {
-        "array": array,
-        "view": view,
-        "saved": mcomp.snapshot()[name],
-        "xarray": xr.DataArray(view),
-    }
+    state = {"view": view, "xarray": xr.DataArray(view)}
     joblib.dump(state, tmp_path / "state.pkl")
     np.save(tmp_path / "state.npy", state)
     reference = pickle.dumps(view)
@@ -341,4 +347,4 @@ def test_a_dumped_array_keeps_its_values(array, name, tmp_path):
         assert b"mcomp" not in path.read_bytes()
         assert all(np.array_equal(value, DATA) for value in load(path).values())
     with pytest.warns(RuntimeWarning, match="only a reference"):
-        joblib.Memory(tmp_path, verbose=0).cache(lambda: array)()
+        joblib.Memory(tmp_path, verbose=0).cache(lambda: view)()

@@ -21,7 +21,7 @@ import weakref
 from collections.abc import Callable
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple
 
 from mcomp import _core, _tasks
 from mcomp._client import Client, open_core
@@ -97,11 +97,10 @@ class PickledClient(Client):
         return opened
 
 
-def is_saving() -> bool:
-    """Return whether a pickle is meant to keep an array's values, instead of referring to it.
+def purpose() -> Literal["send", "save", "cache"]:
+    """Return whether the current pickle is for another process, a file, or `joblib.Memory`.
 
-    An object can't ask who is pickling it, so we look at the callers. Warns if one of them saves a
-    reference.
+    An object can't ask who is pickling it, so we look at the callers.
     """
     is_for_file = False
     frame: FrameType | None = sys._getframe(1)
@@ -110,16 +109,18 @@ def is_saving() -> bool:
         if function in _SAVERS:
             is_for_file |= frame.f_globals.get("__name__", "").startswith(_SAVERS[function])
         elif is_for_file and function == "dump_item":
-            # This is `joblib.Memory`. On a cache hit, the program would otherwise write to a
-            # private copy.
-            warn(
-                RuntimeWarning(
-                    "joblib.Memory caches only a reference to a shared array: return a copy"
-                )
-            )
-            return False
+            return "cache"
         frame = frame.f_back
-    return is_for_file
+    return "save" if is_for_file else "send"
+
+
+def warn_of_reference(name: str) -> None:
+    """Warn that a file gets none of an array's values, which might not fit on this machine."""
+    message = (
+        f"only a reference to {name!r} is being saved, which is useless once that array is gone: "
+        "to keep its values, save a copy such as a[:], or take a snapshot"
+    )
+    warn(RuntimeWarning(message))
 
 
 def new_token() -> bytes:

@@ -235,14 +235,16 @@ def test_a_forged_tensor_is_rejected():
             decode(**changes)
 
 
-def test_a_tensor_is_a_value_and_torch_save_keeps_an_array(name, tmp_path):
+def test_a_tensor_is_a_value_and_torch_save_keeps_only_a_mapping(name, tmp_path):
     weights = torch.nn.Parameter(torch.arange(4.0))
     array = mcomp.put(name, weights, split=True)
     array.add_at(..., weights)
-    torch.save([array, array.mapped()], tmp_path / "saved.pt")
+    with pytest.warns(RuntimeWarning, match="only a reference"):
+        torch.save([array, array.mapped()], tmp_path / "saved.pt")
     array[:] = 0
-    for saved in torch.load(tmp_path / "saved.pt", weights_only=False):
-        assert saved.tolist() == [0, 2, 4, 6]
+    reference, values = torch.load(tmp_path / "saved.pt", weights_only=False)
+    assert reference[:].tolist() == [0, 0, 0, 0]
+    assert values.tolist() == [0, 2, 4, 6]
 
 
 def test_a_single_rank_starts_a_cluster(tmp_path, monkeypatch):

@@ -152,7 +152,8 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
         place = _place(self)
         if place is None:
             return np.asarray(self).__reduce__()
-        if _pickles.is_saving():
+        # A cache gets a reference, or the program would write to a private copy after a hit.
+        if _pickles.purpose() == "save":
             # We make a copy, because a system call can fail on mapped memory.
             return np.asarray, (np.array(self),)
         return _map_again, tuple(place)
@@ -212,7 +213,7 @@ class UnmappedView(_pickles.Placeholder):
         return f"<unmapped view of {self._place.source.name!r} shape={self.shape}>"
 
     def __reduce__(self) -> Any:
-        if self._view is not None or _pickles.is_saving():
+        if self._view is not None or _pickles.purpose() == "save":
             # Pickle the mapped array rather than `_place`, because the user might have made the
             # array read-only since we mapped it.
             return self._mapped().__reduce__()

@@ -58,7 +58,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     same memory. Unpickling never fails, because the result only connects at its first use, and
     tries again at the next use if that fails. It uses the sender's path of mcomp.cfg if that file
     describes the same cluster, and otherwise its default cluster if that has the same name.
-    ``joblib.dump``, ``torch.save`` and ``np.save`` store the values instead, as an ndarray.
+    ``joblib.dump`` and ``torch.save`` also store a reference, and warn of that.
 
     Because the contents can change, an array gives Dask a new token each time that it asks. For the
     same reason, ``joblib.hash`` includes a CRC-32 of the contents, which the servers compute for
@@ -290,8 +290,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     # Pickling and cache keys
 
     def __reduce__(self) -> tuple[Any, ...]:
-        # For a file, the storage is pickled as an ndarray.
-        return np.asarray if _pickles.is_saving() else type(self), (self._storage,)
+        return type(self), (self._storage,)
 
     def __dask_tokenize__(self) -> object:
         return self._storage.__dask_tokenize__()

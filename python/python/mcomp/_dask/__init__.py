@@ -85,9 +85,8 @@ class ChunkSource:
     copy: bool = True
 
     def __reduce__(self) -> tuple[Any, ...]:
-        if _pickles.is_saving():
-            # The chunks share one storage, so its values are saved once.
-            return np.asarray, (_load(self.pickled),)
+        if _pickles.purpose() != "send":
+            _pickles.warn_of_reference(_load(self.pickled).name)
         return ChunkSource, (self.pickled, self.chunk_bytes, self.hosts, self.copy)
 
     def __getitem__(self, index: Any) -> NDArray[Any]:

@@ -340,8 +340,8 @@ class Storage:
         return facts
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[Any, ...]:
-        if _pickles.is_saving():
-            return np.asarray, (self[...],)
+        if _pickles.purpose() != "send":
+            _pickles.warn_of_reference(self.name)
         return self._reduce_to_reference(protocol)
 
     def _reduce_to_reference(self, protocol: SupportsIndex) -> tuple[Any, ...]:

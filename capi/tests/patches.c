@@ -184,10 +184,6 @@ static void reject_bad_arguments(void) {
     CHECK(!mcomp_get_patch(a, "f8", 'C', 2, origin, all, x, NULL));
     CHECK(!memcmp(x, (double[12]){0}, sizeof x));
 
-    mcomp *list = open_name("py/immutable");
-    CHECK(mcomp_put_patch(list, "f8", 'C', 1, LIST(0), LIST(1), x, NULL));
-    CHECK(mcomp_accumulate_patch(list, MCOMP_MIN, "f8", 'C', 1, LIST(0), LIST(1), x, NULL));
-    CHECK(!mcomp_get_patch(list, "f8", 'C', 1, LIST(0), LIST(1), x, NULL) && x[0] == 2.5);
     CHECK(!mcomp_free(a, NULL));
     CHECK(mcomp_get_patch(a, "f8", 'C', 2, origin, all, x, NULL) == MCOMP_NO);
 }

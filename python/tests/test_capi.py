@@ -196,7 +196,6 @@ def test_c_and_python_have_the_same_arrays(build):
 def test_patches_in_c(build, replicas):
     with mcomp.scratch(3, "2MiB", replicas=replicas):
         mcomp.create("py/padded", (23, 11, 19), "i4", align_rows=True, split=True)
-        mcomp.put("py/immutable", [2.5])
         label = json.dumps({"dtype": "|u1", "itemsize": 1, "shape": [3 * 4096], "order": "C"})
         allocate("py/scattered", label, [(0, 4096), (1, 4096), (0, 4096)])
         # The last row holds the operands for the sum, the minimum and the maximum in the others.

@@ -89,9 +89,10 @@ def test_values_return_exactly(name):
     lists = [
         [],
         [[], []],
-        [1, 2.5],
-        [True, 1],
-        [2**63],
+        [1, None],
+        [2**64],
+        [np.ones(2), np.ones(2)],
+        [np.ones(2), np.ones(3)],
         [[1], [1, 2]],
         ["leaf", 0],
         ["pickle", 0],
@@ -152,9 +153,11 @@ def test_get_reads_arrays_lists_of_numbers_and_plain_bytes(name):
     mcomp.put(name, np.arange(3))[0] = 7
     mcomp.get(name)[1] = 8
     assert_same(mcomp.get(name), np.array([7, 1, 2]))
-    for numbers in [1, -(2**63)], [[0.5], [ODD_NAN]], [[True]] * 2:
-        assert mcomp.put(name, numbers, replace=True).shape == np.shape(numbers)
-        assert_same(mcomp.get(name), numbers)
+    for numbers in [1, 2.5], [True, 1], [2**63], [1j], [np.float32(1)], [[ODD_NAN]], [[True]] * 2:
+        array = mcomp.put(name, numbers, replace=True)
+        assert_same(mcomp.get(name), np.asarray(numbers))
+        array[:] = 0
+        assert not mcomp.get(name).any()
     _named_bytes.store(mcomp._default._core, name, b"", 0, replace=True)
     assert mcomp.get(name) == b""
 
@@ -475,8 +478,9 @@ def test_an_arrow_extension_type_returns_in_a_new_process_or_raises(name):
     assert ["extension type 'test.metres'" in line for line in lines[3:]] == [True] * 5, lines
 
 
-@pytest.mark.parametrize("value", [{"a": np.arange(9)}, [1, 2, 3]])
-def test_nothing_writes_to_an_immutable_value(name, value):
+def test_nothing_writes_to_an_immutable_value(name):
+    value = {"a": np.arange(9)}
+
     def write_in_batch(operation, *arguments):
         with mcomp.batch() as batch:
             getattr(batch.raw, operation)(*arguments)
@@ -488,8 +492,6 @@ def test_nothing_writes_to_an_immutable_value(name, value):
         lambda: mcomp.raw.add((name, 8), 1),
         lambda: mcomp.raw.compare_exchange(name, 1, 2), lambda: write_in_batch("write", name, b"x"),
         lambda: write_in_batch("add", name, 1), lambda: SharedMemory(name),
-        lambda: mcomp.attach(name).__setitem__(0, 7),
-        lambda: mcomp.attach(name).map_copy().__enter__(),
     ]:  # fmt: skip
         with pytest.raises(ValueError, match="immutable"):
             write()

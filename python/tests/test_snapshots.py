@@ -172,7 +172,8 @@ def test_split_and_aligned_arrays_and_objects():
     for model in (saved.get("x/model"), mcomp.get("y/model")):
         assert np.array_equal(model["weights"], GRID[0])
         assert model[1] == (2.5, b"bytes")
-    assert (saved.get("x/list"), saved.get("x/set", allow_pickle=True)) == ([1, 2], {1})
+    assert saved.get("x/list").tolist() == [1, 2]
+    assert saved.get("x/set", allow_pickle=True) == {1}
     with pytest.raises(ValueError, match="allow_pickle"):
         saved.get("x/set")
     placement = [(shard.server, shard.rows) for shard in split.shards]

@@ -297,7 +297,7 @@ def test_an_option_makes_put_return_a_writable_array(name, option):
 
 def test_put_keeps_other_values_as_they_are(name):
     frame = pd.DataFrame({"a": [1, 2]})
-    for value in frame, pa.table(frame), [1, 2], [1, 2.5]:
+    for value in frame, pa.table(frame), (1, 2), [1, "a"]:
         mcomp.put(name, value, replace=True)
         assert type(mcomp.get(name)) is type(value)
     for value in frame.assign(b="text"), b"bytes", {"a": 1}, [np.ones(2), np.ones(3)]:

@@ -421,10 +421,10 @@ class Cluster:
 
         The name appears atomically, so other processes see either the whole value or none of it.
 
-        If the value itself is an array, its copy is a mutable `Array`. A list of numbers of one
-        type becomes a read-only `Array`. Any other value, including a container of arrays, becomes
-        an immutable object, which you load with `get`. To read single rows of a list whose rows
-        have different lengths, use `mcomp.ragged.put` instead.
+        An array becomes a writable `Array`. So does a list of numbers, or nested lists of equal
+        lengths, with the dtype and values that `numpy.asarray` gives it. Any other value, including
+        an empty list and a container of arrays, becomes an immutable object, which you load with
+        `get`. To read single rows of different lengths, use `mcomp.ragged.put` instead.
 
         With `dtype`, `dims`, `maxshape` or `split`, you get a mutable `Array` of any value that
         `Array.write` takes, such as a list, a masked array, a tensor or a table of numbers.
@@ -566,8 +566,8 @@ class Cluster:
         Returns
         -------
         object
-            The value that was passed to `put`. For a mutable array, this is a private copy of its
-            current contents, and for raw memory it is `bytes`.
+            The object that was passed to `put`. For an array, also one made from a list, this is
+            an ndarray with a copy of its current contents, and for raw memory it is `bytes`.
 
         Raises
         ------

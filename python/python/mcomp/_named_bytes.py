@@ -51,7 +51,7 @@ RAGGED = ("table", "ragged")
 """The label of the empty value that stands for a table of `mcomp.ragged`. See `ragged_parts`."""
 
 IMMUTABLE = ("access", "immutable")
-"""The label that makes the Rust client refuse writes. Objects and lists of numbers carry it."""
+"""The label that makes the Rust client refuse writes. Objects carry it."""
 
 EPHEMERAL = ("lifetime", "session")
 """The label that makes the cluster free an allocation when its creator's session ends."""
@@ -140,16 +140,6 @@ def free_all(core: _core.Cluster, allocations: Iterable[_core.Allocation]) -> No
         # If the allocation is gone and its address has been reused, the error is `LockLostError`.
         with contextlib.suppress(NotFoundError, LockLostError):
             core.free(allocation.addr, allocation.generation)
-
-
-def check_mutable(allocation: _core.Allocation) -> None:
-    """Raise if the allocation holds an immutable value."""
-    if IMMUTABLE in allocation.labels:
-        raise make(
-            "usage",
-            f"{allocation.name!r} is immutable: "
-            "replace it with put(replace=True), or put() an ndarray",
-        )
 
 
 def read_version(

@@ -1,8 +1,8 @@
-"""`put` and `get`, which choose among three ways of storing a value.
+"""`put` and `get`, which choose between two ways of storing a value.
 
-- An ndarray, an existing `Array`, or an array of another package (`_write._sources`) is copied into
-  a new mutable `Array`. So is any value that an assignment takes, if an option asks for an array.
-- A list of numbers of one type becomes an immutable `Array`, which `get` turns back into a list.
+- An ndarray, a list of numbers, an existing `Array`, or an array of another package
+  (`_write._sources`) is copied into a new mutable `Array`. So is any value that an assignment
+  takes, if an option asks for an array.
 - Anything else becomes an immutable object (`_objects._codec`), which is loaded through a copy
   shared by the processes on each machine (`_objects._copies`).
 """
@@ -24,7 +24,6 @@ from mcomp._places import no_such_name
 if TYPE_CHECKING:
     from mcomp._array._shared_array import Array
     from mcomp._shards import Options
-    from mcomp._storage._storage import Storage
     from mcomp._write._sources import Source
 
 _MAX_DIMENSIONS = 32
@@ -40,8 +39,9 @@ def put(
     asks_for_array = any(
         each is not None for each in (options.dtype, options.dims, options.maxshape)
     )
-    is_list = not (asks_for_array or placement.is_split) and _is_list_of_numbers(value)
-    is_array = is_list or _is_array(value, allow_pickle)
+    if type(value) is list and not asks_for_array:
+        value = _as_array_if_numbers(value)
+    is_array = _is_array(value, allow_pickle)
     if isinstance(value, (str, os.PathLike)) and (placement.is_split or options.dims is not None):
         raise make(
             "usage",
@@ -61,7 +61,7 @@ def put(
     from mcomp._array._shared_array import Array
     from mcomp._write import _create
 
-    return Array(_create.put(core, name, value, source, options, is_list))
+    return Array(_create.put(core, name, value, source, options))
 
 
 def _source_of(value: Any, options: Options) -> Source:
@@ -151,13 +151,7 @@ def _read(core: _core.Cluster, version: _named_bytes.Version) -> Any:
     array = Storage(core, version.allocation, "r")
     # Unlike the array's own handle, that of a retained version survives a replacement.
     array.handle = version.handle
-    return value_of(array)
-
-
-def value_of(array: Storage) -> Any:
-    """Read a whole array. If it was stored from a list of numbers, convert it back to a list."""
-    copy = array[...]
-    return copy.tolist() if _named_bytes.IMMUTABLE in array.allocation.labels else copy
+    return array[...]
 
 
 def _is_array(value: Any, allow_pickle: bool) -> bool:
@@ -182,10 +176,12 @@ def _is_array(value: Any, allow_pickle: bool) -> bool:
     return is_array and not value.dtype.hasobject
 
 
-def _is_list_of_numbers(value: Any) -> bool:
-    """Return whether a value is a (nested) list that survives a round trip through an ndarray."""
-    if type(value) is not list:
-        return False
+def _as_array_if_numbers(value: list[Any]) -> Any:
+    """Convert a rectangular (nested) list of numbers to an ndarray, and return any other as is."""
+    if importlib.util.find_spec("numpy") is None:
+        return value
+    import numpy as np
+
     rows = [value]
     for _ in range(_MAX_DIMENSIONS):
         # Visit each distinct row once. Otherwise, if a list contains itself several times, the
@@ -193,10 +189,13 @@ def _is_list_of_numbers(value: Any) -> bool:
         distinct_rows = {id(row): row for row in rows}.values()
         items = [item for row in distinct_rows for item in row]
         kinds = set(map(type, items))
-        if len(set(map(len, rows))) > 1 or kinds not in ({list}, {bool}, {int}, {float}):
-            return False
+        if not items or len(set(map(len, rows))) > 1:
+            return value
+        if all(issubclass(kind, (int, float, complex, np.number, np.bool_)) for kind in kinds):
+            array = np.asarray(value)
+            # No dtype holds an integer of more than 64 bits.
+            return value if array.dtype.hasobject else array
         if kinds != {list}:
-            fits = kinds != {int} or -(2**63) <= min(items) <= max(items) < 2**63
-            return fits and importlib.util.find_spec("numpy") is not None
+            return value
         rows = items
-    return False
+    return value

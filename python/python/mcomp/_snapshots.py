@@ -217,7 +217,7 @@ class Snapshot:  # numpydoc ignore=PR01
         _named_bytes.check_not_dataset(allocation)
         labels = dict(allocation.labels)
         if _named_bytes.ARRAY in labels and _named_bytes.OBJECT not in labels:
-            return _put_get.value_of(self[name]._storage)
+            return self[name].read()
         # An anonymous mapping starts at a page boundary, which gives an object's buffers the
         # alignment they need.
         memory = mmap.mmap(-1, allocation.size, mmap.MAP_PRIVATE)

@@ -48,7 +48,7 @@ class Storage:
         # Only set if this array is a variable of a dataset.
         self.membership = _variable.Membership.of(self.handle, allocation)
         self.name = allocation.name or ""
-        self.mode = "r" if _named_bytes.IMMUTABLE in allocation.labels else mode
+        self.mode = mode
         # If this array covers only some rows of the stored array (a shard), their start and end.
         self.rows: tuple[int, int] | None = None
         # Only set from unpickling until the array has connected.
@@ -240,7 +240,6 @@ class Storage:
     def check_writable(self) -> None:
         """Raise if the array is read-only. Call this before every modification."""
         if self.mode == "r":
-            _named_bytes.check_mutable(self.allocation)
             raise make(
                 "usage",
                 f"{self.name!r} was attached with mode='r': attach it with mode='r+' to write",

@@ -53,10 +53,8 @@ def source_for_put(value: Any, dtype: DTypeLike | None) -> Source:
     return source_of(value, partial(_convert.to_new_array, dtype=element))
 
 
-def put(
-    core: _core.Cluster, name: str, value: Any, source: Source, options: Options, is_list: bool
-) -> Storage:
-    """Implement `Cluster.put` for a value and its source. `is_list` makes the array immutable."""
+def put(core: _core.Cluster, name: str, value: Any, source: Source, options: Options) -> Storage:
+    """Implement `Cluster.put` for a value and its source."""
     source.check_shape_is_known()
     dims = tuple(options.dims) if isinstance(options.dims, Iterator) else options.dims
     if isinstance(dims, (list, tuple)) and _dimensions.needs_transpose(value, source.dims, dims):
@@ -82,8 +80,6 @@ def put(
             fill[...] = source.data.fill_element()
     attrs = source.attrs if options.attrs is None else options.attrs
     labels = _annotations.encode(layout, source.dims if dims is None else dims, attrs, fill)
-    if is_list:
-        labels.append(_named_bytes.IMMUTABLE)
     if options.replace:
         _key_checks.check_replacement(core, name)
     # As in an assignment, the arrays within a sequence must match our names and units.

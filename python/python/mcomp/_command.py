@@ -41,7 +41,8 @@ def spawn(words: list[str], streams: socket.socket) -> int:
     for descriptor in (0, 1, 2):
         actions.append((os.POSIX_SPAWN_DUP2, streams.fileno(), descriptor))
     for descriptor in map(int, os.listdir("/proc/self/fd")):
-        if descriptor > 2:
+        # glibc refuses to close a descriptor above `ulimit -n`, so the program inherits those.
+        if 2 < descriptor < os.sysconf("SC_OPEN_MAX"):
             actions.append((os.POSIX_SPAWN_CLOSE, descriptor))
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
     if "MCOMP_TEST_K" in os.environ:

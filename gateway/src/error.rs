@@ -32,7 +32,7 @@ pub enum GatewayError {
         address: String,
     },
     /// The listening socket could not be opened, for example because the port is in use.
-    #[error("the gateway cannot listen on {address}: {source}")]
+    #[error("the gateway cannot listen on {address}: {source}; pass another address to --listen")]
     Listen {
         /// The requested listen address.
         address: String,

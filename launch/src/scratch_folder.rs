@@ -412,10 +412,11 @@ impl Presence {
     /// Creates a temporary snapshot folder in `$TMPDIR`, and links to it from the cluster's folder
     /// so that the cleanup can find it. Returns its path.
     pub(crate) fn create_snapshots(&mut self) -> Result<PathBuf, Error> {
-        let failure = |error| Error::system("create a folder in $TMPDIR", error);
         let name = format!("mcomp-snapshots-{}", random_digits()?);
         let parent = std::env::var_os("TMPDIR").filter(|parent| !parent.is_empty());
         let parent = PathBuf::from(parent.unwrap_or("/tmp".into()));
+        let action = format!("create a folder in $TMPDIR ({})", parent.display());
+        let failure = |error| Error::system(&action, error);
         let path = std::path::absolute(parent.join(name)).map_err(failure)?;
         DirBuilder::new()
             .mode(0o700)

@@ -80,8 +80,10 @@ pub(crate) fn locate(
     };
     match file.to_str() {
         Some(name) if !name.contains('/') => locate_name(globals, which, name),
-        _ if is_in_object_store(file) || file.exists() => with_store(globals, file),
-        _ => Err(not_found(file).into()),
+        _ if !is_in_object_store(file) && matches!(file.try_exists(), Ok(false)) => {
+            Err(not_found(file).into())
+        }
+        _ => with_store(globals, file),
     }
 }
 

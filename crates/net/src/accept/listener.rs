@@ -282,6 +282,7 @@ pub fn listen_advice(error: &io::Error) -> &'static str {
             "; use an address of this machine. Behind NAT or in a container, pass the local \
              address with --listen"
         }
+        io::ErrorKind::AddrInUse => "; stop what listens there, or change the port in mcomp.cfg",
         _ => "",
     }
 }

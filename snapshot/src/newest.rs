@@ -64,8 +64,8 @@ impl Newest {
     /// # Errors
     ///
     /// [`SnapshotError::NewestUnknown`] if a newer snapshot might exist,
-    /// [`SnapshotError::NothingToRestore`] if there is no valid snapshot or the candidates come from
-    /// several earlier clusters, and any error from [`Restore::prepare`].
+    /// [`SnapshotError::NothingToRestore`] if there is no valid snapshot or the candidates come
+    /// from several earlier clusters, and any error from [`Restore::prepare`].
     pub fn find(
         config: &Config,
         options: RestoreOptions,

@@ -321,8 +321,8 @@ module mcomp
             integer(c_int64_t), intent(in) :: count(*)
             integer(c_int64_t), intent(out) :: first
         end function
-        integer(c_int) function c_add_patch_once(array, key, check_values, dtype, order, ndim, &
-                start, count, values, ld) bind(c, name="mcomp_accumulate_patch_once")
+        integer(c_int) function c_accumulate_patch_once(array, key, check_values, dtype, order, &
+                ndim, start, count, values, ld) bind(c, name="mcomp_accumulate_patch_once")
             import
             type(c_ptr), value :: array, values
             character(kind=c_char), intent(in) :: key(*), dtype(*)
@@ -331,8 +331,8 @@ module mcomp
             integer(c_size_t), value :: ndim
             integer(c_int64_t), intent(in) :: start(*), count(*), ld(*)
         end function
-        integer(c_int) function c_add_rows_once(array, key, check_values, dtype, order, ndim, &
-                rows, count, values, ld) bind(c, name="mcomp_accumulate_rows_once")
+        integer(c_int) function c_accumulate_rows_once(array, key, check_values, dtype, order, &
+                ndim, rows, count, values, ld) bind(c, name="mcomp_accumulate_rows_once")
             import
             type(c_ptr), value :: array, values, ld
             character(kind=c_char), intent(in) :: key(*), dtype(*)
@@ -744,8 +744,9 @@ contains
             code = c_accumulate_patch(array, op_or_add, text(dtype), order_or_f(), &
                 size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
         else if (op_or_add == mcomp_add) then
-            code = c_add_patch_once(array, text(once), flag_or_true(check_values), text(dtype), &
-                order_or_f(), size(lo, kind=c_size_t), lo - 1, count, address_of(values), ld)
+            code = c_accumulate_patch_once(array, text(once), flag_or_true(check_values), &
+                text(dtype), order_or_f(), size(lo, kind=c_size_t), lo - 1, count, &
+                address_of(values), ld)
         else
             code = c_usage_error(text("only an addition takes a key: leave out once"))
         end if
@@ -766,7 +767,7 @@ contains
             code = c_usage_error(text("values does not fit rows: pass one row for each index"))
             return
         end if
-        code = c_add_rows_once(array, text(once), flag_or_true(check_values), text(dtype), &
+        code = c_accumulate_rows_once(array, text(once), flag_or_true(check_values), text(dtype), &
             order_or_f(), size(count, kind=c_size_t), rows - 1, count, address_of(values), &
             c_null_ptr)
     end function

@@ -4,8 +4,8 @@
 # A new pod starts with empty memory, and copies its blocks from the others. /readyz fails on all
 # pods until that is done, so rolling updates and evictions wait.
 #
-# scripts/packaging/test-kubernetes runs this file on one node. docs/operate/containers.md says what that
-# leaves untested.
+# scripts/packaging/test-kubernetes runs this file on one node. docs/operate/containers.md says
+# what that leaves untested.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -137,14 +137,16 @@ def test_a_call_with_a_key_resumes(name):
 def test_a_call_resumes_with_other_values_if_it_does_not_check_them(name):
     hits = mcomp.create(name, 10, "i8")
     ids = da.arange(10, chunks=2)
+    computed = []
 
-    def fail_once_begun(chunk):
-        if hits[:].any():
+    def fail_fourth(chunk):
+        computed.append(chunk)
+        if len(computed) == 4:
             raise InterruptedError
         return chunk
 
     with dask.config.set(scheduler="sync"), pytest.raises(InterruptedError):
-        hits.add_at(ids.map_blocks(fail_once_begun, meta=ids._meta), 1, once="key")
+        hits.add_at(ids.map_blocks(fail_fourth, meta=ids._meta), 1, once="key")
     expected = np.where(hits[:], 1, 2).tolist()
     with pytest.raises(mcomp.errors.KeyReusedError, match="check_values=False"):
         hits.add_at(ids, 2, once="key")

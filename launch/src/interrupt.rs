@@ -24,6 +24,7 @@ use std::sync::mpsc::channel;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_process::spawn_thread;
 use parking_lot::{Mutex, MutexGuard};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
@@ -219,9 +220,7 @@ fn start_thread() -> io::Result<Handle> {
     let (read, write) = UnixStream::pair()?;
     let delivery = SignalDelivery::with_pipe(read, write, WithRawSiginfo, [0; 0])?;
     let handle = delivery.handle();
-    thread::Builder::new()
-        .name("signals".into())
-        .spawn(move || receive(delivery))?;
+    spawn_thread("signals", move || receive(delivery))?;
     Ok(handle)
 }
 

@@ -55,6 +55,7 @@ use mcomp_config::{Config, format_size};
 use mcomp_monitor::Installation;
 use mcomp_monitor::phrases::count;
 use mcomp_net::is_local;
+use mcomp_process::spawn_thread;
 use serde_json::Value;
 
 use crate::{Console, Error};
@@ -253,9 +254,7 @@ fn print_ready(
         };
         // If the thread can't be spawned, the ready line is never printed, but the user can still
         // run `mcomp health`.
-        let _ = std::thread::Builder::new()
-            .name("ready".into())
-            .spawn(print_later);
+        let _ = spawn_thread("ready", print_later);
     }
     match printed {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => {

@@ -116,8 +116,8 @@ pub enum StartError {
         /// The non-loopback HTTP address.
         address: String,
     },
-    /// The socket through which local programs map the memory can't be opened.
-    #[error("the socket for programs that map the memory cannot be opened: {0}")]
+    /// The home pager can't open its socket or start its threads.
+    #[error("cannot start the pager for programs that map the memory: {0}")]
     Pager(io::Error),
     /// A thread cannot be started.
     #[error("a thread cannot be started: {0}")]

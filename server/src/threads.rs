@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-use mcomp_process::{check_addresses, explain_thread_error};
+use mcomp_process::{check_addresses, name_limit};
 use parking_lot::{Condvar, Mutex};
 
 /// The stack size of a server's threads. The deepest call path keeps a copy of one block on the
@@ -37,7 +37,7 @@ pub(crate) fn spawn(name: &str, work: Box<dyn FnOnce() + Send>) -> io::Result<Jo
         .name(name.to_owned())
         .stack_size(STACK_BYTES)
         .spawn(work)
-        .map_err(|error| io::Error::other(explain_thread_error(&error)))
+        .map_err(name_limit)
 }
 
 /// The threads that serve a server's connections.

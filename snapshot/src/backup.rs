@@ -124,9 +124,7 @@ impl Backups {
         if let Some(backup) = &backups.location {
             let copier = Copier::new(Arc::clone(&backups), backup.clone(), id);
             backups.state.lock().has_thread = true;
-            std::thread::Builder::new()
-                .name("backup".to_owned())
-                .spawn(move || copier.run())?;
+            mcomp_process::spawn_thread("backup", move || copier.run())?;
         }
         Ok(backups)
     }
@@ -354,10 +352,7 @@ pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileErr
     };
     let (sender, receiver) = channel();
     let probe = move || drop(sender.send(Dir::open(path).and_then(|dir| dir.probe())));
-    std::thread::Builder::new()
-        .name("probe".to_owned())
-        .spawn(probe)
-        .map_err(failed)?;
+    mcomp_process::spawn_thread("probe", probe).map_err(failed)?;
     receiver.recv_timeout(PROBE_TIMEOUT).unwrap_or_else(|_| {
         let mut why = format!("it does not reply within {PROBE_TIMEOUT:?}");
         if let Some(store) = store {

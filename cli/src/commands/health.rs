@@ -193,24 +193,22 @@ pub(super) fn linger(config: Config, id: u32, signals: &mut StopSignals) {
     let (sender, reasons) = channel();
     // We poll on a separate thread, because a request to a frozen server could block past the
     // deadline. If the thread can't be spawned, the channel disconnects and we don't delay.
-    let _ = std::thread::Builder::new()
-        .name("linger".into())
-        .spawn(move || {
-            let Ok(mut present) = CurrentMembers::listed(&config, STATUS_TIMEOUT) else {
+    let _ = mcomp_process::spawn_thread("linger", move || {
+        let Ok(mut present) = CurrentMembers::listed(&config, STATUS_TIMEOUT) else {
+            return;
+        };
+        loop {
+            let servers = present.request_statuses();
+            let topology = present.request_topology(&servers);
+            let with_server = unavailable(&topology, &servers, &[]);
+            let without_server = unavailable(&topology, &servers, &[id]);
+            let is_needed = without_server.len() > with_server.len();
+            if !is_needed || sender.send(without_server.join("; ")).is_err() {
                 return;
-            };
-            loop {
-                let servers = present.request_statuses();
-                let topology = present.request_topology(&servers);
-                let with_server = unavailable(&topology, &servers, &[]);
-                let without_server = unavailable(&topology, &servers, &[id]);
-                let is_needed = without_server.len() > with_server.len();
-                if !is_needed || sender.send(without_server.join("; ")).is_err() {
-                    return;
-                }
-                std::thread::sleep(POLL_INTERVAL);
             }
-        });
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    });
     let mut last = None;
     while Instant::now() < deadline && !signals.is_stop_requested() {
         let time_left = deadline.saturating_duration_since(Instant::now());

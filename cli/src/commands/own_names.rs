@@ -91,9 +91,7 @@ fn wait_for_names(
             std::thread::sleep(RETRY_INTERVAL);
         }
     };
-    std::thread::Builder::new()
-        .name("own-names".into())
-        .spawn(look_up)
+    mcomp_process::spawn_thread("own-names", look_up)
         .map_err(|error| CliError::io("start a thread", &error))?;
 
     let mut logged = String::new();

@@ -6,7 +6,6 @@ mod screen;
 
 use std::io::{self, IsTerminal, Read, Write};
 use std::sync::mpsc::{SyncSender, channel, sync_channel};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_launch::interrupt::{self, Response};
@@ -162,8 +161,5 @@ fn forward(
     mut next: impl FnMut() -> TopEvent + Send + 'static,
 ) -> io::Result<()> {
     let sender = sender.clone();
-    thread::Builder::new()
-        .name("top".into())
-        .spawn(move || while sender.send(next()).is_ok() {})
-        .map(drop)
+    mcomp_process::spawn_thread("top", move || while sender.send(next()).is_ok() {}).map(drop)
 }

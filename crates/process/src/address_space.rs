@@ -5,6 +5,7 @@
 //! change that in our own processes, because it affects the whole program, and do so before a
 //! second thread allocates, because glibc reads the setting only once.
 
+use std::thread::{Builder, JoinHandle};
 use std::{env, fs, io};
 
 use rustix::process::{Resource, getrlimit};
@@ -70,6 +71,28 @@ pub fn check_addresses(bytes: u64) -> io::Result<()> {
         ))),
         _ => Ok(()),
     }
+}
+
+/// Starts a std thread in one of mcomp's own processes. In a user's program, which may fork, use
+/// this crate's `thread::spawn` instead.
+///
+/// # Errors
+///
+/// If the thread can't start. The error names the limit that was reached.
+pub fn spawn_thread<T: Send + 'static>(
+    name: &str,
+    main: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<JoinHandle<T>> {
+    let spawned = Builder::new().name(name.to_owned()).spawn(main);
+    spawned.map_err(name_limit)
+}
+
+/// Replaces EAGAIN, from the start of a thread or a process, with an error that names the limit.
+pub fn name_limit(error: io::Error) -> io::Error {
+    if error.kind() != io::ErrorKind::WouldBlock {
+        return error;
+    }
+    io::Error::other(explain_thread_error(&error))
 }
 
 /// Describes the `error` with which a thread has just failed to start. pthread_create(3) reports

@@ -12,10 +12,10 @@
 //! folder, and the last one to exit removes it.
 
 use std::io::{self, Read};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_net::auth::Keyring;
+use mcomp_process::spawn_thread;
 use signal_hook::consts::SIGHUP;
 
 use super::launch_spec::RunningCluster;
@@ -66,7 +66,7 @@ pub(super) fn run(
         return Ok(NodeDaemonEnd::TooLate);
     }
     let stop = events.sender();
-    thread::Builder::new().name("stdin".into()).spawn(move || {
+    spawn_thread("stdin", move || {
         // The worker that started us writes nothing more to our stdin, so this read returns only
         // when the worker closes its end or exits.
         let _ = io::stdin().read(&mut [0]);

@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::{in_effect, is_local};
+use mcomp_process::spawn_thread;
 use mcomp_snapshot::SnapshotError;
 use mcomp_wire::control::{Baseline, SnapshotCreated};
 use rustix::process::{Pid, Signal, kill_process};
@@ -377,7 +378,7 @@ impl Controller {
         work: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Error> {
         let sender = self.sender();
-        let worker = thread::Builder::new().name("work".into()).spawn(move || {
+        let worker = spawn_thread("work", move || {
             let result = catch_unwind(AssertUnwindSafe(work));
             let _ = sender.send(ControllerEvent::WorkDone);
             result
@@ -431,10 +432,7 @@ impl Controller {
             };
             let _ = events.send(ControllerEvent::Gone(at, reason));
         };
-        if let Err(error) = thread::Builder::new()
-            .name("node-daemon".into())
-            .spawn(follow)
-        {
+        if let Err(error) = spawn_thread("node-daemon", follow) {
             self.node_daemons[at].gone_reason = Some(error.to_string());
         }
     }
@@ -795,10 +793,7 @@ fn connect(
             let _ = printed.send(ControllerEvent::Printed(at, line));
         }
     };
-    thread::Builder::new()
-        .name("output".into())
-        .spawn(forward)
-        .map_err(ConnectError::Thread)?;
+    spawn_thread("output", forward).map_err(ConnectError::Thread)?;
     let deadline = Instant::now() + RETRY_TIMEOUT;
     loop {
         let mut errors = Vec::new();

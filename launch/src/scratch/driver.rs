@@ -8,11 +8,11 @@ use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
-use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::{Backoff, Cancellation};
+use mcomp_process::spawn_thread;
 use mcomp_snapshot::{SnapshotError, create_for_job, find_lost_majority, make_way};
 use mcomp_wire::Status;
 use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated, SnapshotProgress};
@@ -159,9 +159,7 @@ pub(super) fn run(
     controller.pin_secret();
     let (sigterms, received) = mpsc::channel();
     let events = controller.sender();
-    thread::Builder::new()
-        .name("batch".into())
-        .spawn(move || forecast_kills(&received, &events))?;
+    spawn_thread("batch", move || forecast_kills(&received, &events))?;
     let snapshots = &controller.plan().snapshots;
     let (lifecycle, mut actions) = Lifecycle::new(Policy {
         is_command: matches!(job.process(), JobProcess::Command(_)),
@@ -518,7 +516,7 @@ impl Driver<'_> {
             drop(running);
             let _ = events.send(ControllerEvent::Saved(Box::new(result)));
         };
-        if let Err(error) = thread::Builder::new().name("save".into()).spawn(save) {
+        if let Err(error) = spawn_thread("save", save) {
             self.on_saved(Err(SnapshotError::Thread(error)));
         }
     }
@@ -535,7 +533,7 @@ impl Driver<'_> {
                 let _ = make_way(&config);
             }
         };
-        let _ = thread::Builder::new().name("cancel".into()).spawn(cancel);
+        let _ = spawn_thread("cancel", cancel);
     }
 
     fn take_published(&mut self) -> Option<SnapshotCreated> {

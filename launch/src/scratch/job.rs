@@ -7,6 +7,7 @@ use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
 
 use mcomp_config::SEEDS_VARIABLE;
+use mcomp_process::{name_limit, spawn_thread};
 use rustix::io::retry_on_intr;
 use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use signal_hook::consts::SIGTERM;
@@ -81,22 +82,24 @@ pub(super) fn run(
     if std::env::var_os("MCOMP_PROGRAM").is_none() {
         command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
     }
-    let mut child = command.spawn().map_err(|source| Error::CannotRun {
-        program: program.clone(),
-        source,
-    })?;
+    let mut child = command
+        .spawn()
+        .map_err(name_limit)
+        .map_err(|source| Error::CannotRun {
+            program: program.clone(),
+            source,
+        })?;
     let pid = Pid::from_child(&child);
     controller.watch(Some(pid));
     let events = controller.sender();
-    thread::Builder::new()
-        .name("job".into())
-        .spawn(move || report_exit(pid, &events))?;
+    spawn_thread("job", move || report_exit(pid, &events))?;
 
     let failures = thread::scope(|scope| {
         let (messages, queued) = channel();
         thread::Builder::new()
             .name("print".into())
-            .spawn_scoped(scope, || print_all(console, queued))?;
+            .spawn_scoped(scope, || print_all(console, queued))
+            .map_err(name_limit)?;
         let mut job = CommandJob {
             messages,
             child: &mut child,

@@ -142,6 +142,7 @@ impl Machine {
         let name = command.get_program().display().to_string();
         let mut child = command
             .spawn()
+            .map_err(mcomp_process::name_limit)
             .map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
         let stdin = child.stdin.as_mut().expect("stdin is a pipe");
         let mut input = launch_spec.encode();

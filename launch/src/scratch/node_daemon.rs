@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::{Config, Overrides};
 use mcomp_net::auth::Keyring;
+use mcomp_process::{name_limit, spawn_thread};
 use mcomp_server::segment_spec;
 use mcomp_shm::AnonymousFile;
 use parking_lot::Mutex;
@@ -202,9 +203,9 @@ fn serve(
     let (sender, requests) = channel();
     let supervisor = events.sender();
     let losses = upkeep.clone();
-    thread::Builder::new()
-        .name("controller".into())
-        .spawn(move || receive_requests(incoming, &sender, &supervisor, &losses))?;
+    spawn_thread("controller", move || {
+        receive_requests(incoming, &sender, &supervisor, &losses)
+    })?;
 
     let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(&requests, events)
     else {
@@ -277,7 +278,8 @@ fn serve(
         };
         thread::Builder::new()
             .name("upkeep".into())
-            .spawn_scoped(scope, maintain)?;
+            .spawn_scoped(scope, maintain)
+            .map_err(name_limit)?;
         // We can ignore a failure to send the reply, because a broken connection also makes
         // `receive_requests` stop the servers.
         let on_start = || {
@@ -303,7 +305,7 @@ fn serve(
 /// controller is still saving. SIGKILL would leave the cluster's folder and its caches behind.
 fn stop_before_sigkill(supervisor: Sender<ProcessEvent>) {
     let arrived = Instant::now();
-    let _ = thread::Builder::new().name("batch".into()).spawn(move || {
+    let _ = spawn_thread("batch", move || {
         if let Some(Sigterm::CleanUpAfter(delay)) = batch::explain_sigterm() {
             thread::sleep(delay.saturating_sub(arrived.elapsed()));
             let _ = supervisor.send(ProcessEvent::Signal { signal: SIGHUP });

@@ -36,6 +36,7 @@ use std::sync::mpsc::Sender;
 use std::thread;
 use std::time::Duration;
 
+use mcomp_process::spawn_thread;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{Shutdown, shutdown};
 use rustix::process::{Pid, getppid};
@@ -123,13 +124,9 @@ pub(super) fn serve(
         )));
     }
     let events = controller.sender();
-    thread::Builder::new()
-        .name("owner".into())
-        .spawn(move || await_exit(pid, &events))?;
+    spawn_thread("owner", move || await_exit(pid, &events))?;
     let events = controller.sender();
-    thread::Builder::new()
-        .name("stdin".into())
-        .spawn(move || read_lines(&events))?;
+    spawn_thread("stdin", move || read_lines(&events))?;
     if let Some(launch_spec) = controller.launch_spec() {
         console.json(&json!({"launch_spec": launch_spec}))?;
     }

@@ -11,6 +11,7 @@ use std::time::Duration;
 
 use mcomp_net::LostServers;
 use mcomp_net::auth::Keyring;
+use mcomp_process::spawn_thread;
 
 use super::channel;
 
@@ -47,9 +48,7 @@ pub(super) fn answer(ip: IpAddr, keyring: Keyring, lost: LostServers) -> io::Res
             let _ = connection.write_all(&[&mac[..], &ids].concat());
         }
     };
-    thread::Builder::new()
-        .name("probes".into())
-        .spawn(answer_all)?;
+    spawn_thread("probes", answer_all)?;
     Ok(port)
 }
 

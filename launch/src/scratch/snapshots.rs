@@ -12,6 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 use mcomp_config::{Config, Search, format_size, is_scratch_name};
 use mcomp_monitor::phrases::shell_quoted;
 use mcomp_net::own_user;
+use mcomp_process::spawn_thread;
 use mcomp_snapshot::file::{Chain, Folder, SnapshotKind};
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, SnapshotError, ensure_snapshot_key};
 use rustix::fs::{Access, Mode, OFlags};
@@ -261,7 +262,7 @@ pub(super) fn ask_successor_to_wait(folder: PathBuf) -> Sender<()> {
         }
     };
     // If this fails, the next job merely gives up sooner.
-    let _ = thread::Builder::new().name("touch".into()).spawn(touch);
+    let _ = spawn_thread("touch", touch);
     is_saving
 }
 

@@ -16,9 +16,9 @@ use std::path::PathBuf;
 use std::process::{self, ChildStderr, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::mpsc::Sender;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::thread;
 use std::time::Duration;
 
+use mcomp_process::{name_limit, spawn_thread};
 use mcomp_server::LOG_ABANDONED;
 use rustix::io::Errno;
 use rustix::process::{
@@ -171,7 +171,7 @@ impl Child {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .process_group(0);
-        let mut process = command.spawn()?;
+        let mut process = command.spawn().map_err(name_limit)?;
         let stdout = process.stdout.take().expect("stdout is a pipe");
         let stderr = process.stderr.take().expect("stderr is a pipe");
         let pid = process.id();
@@ -183,9 +183,9 @@ impl Child {
         };
         let watch = move || {
             let warnings = events.clone();
-            let reader = thread::Builder::new()
-                .name(format!("stderr of {role}"))
-                .spawn(move || read_messages(stderr, role, &messages, &warnings));
+            let reader = spawn_thread(&format!("stderr of {role}"), move || {
+                read_messages(stderr, role, &messages, &warnings)
+            });
             let departure = read_stdout(stdout, pid, &events);
             // Finish reading the child's stderr before we report its exit, so that its last
             // messages aren't missed.
@@ -198,9 +198,7 @@ impl Child {
                 departure,
             });
         };
-        let watcher = thread::Builder::new()
-            .name(format!("watch {role}"))
-            .spawn(watch);
+        let watcher = spawn_thread(&format!("watch {role}"), watch);
         if let Err(error) = watcher {
             child.signal(Signal::KILL);
             return Err(error);

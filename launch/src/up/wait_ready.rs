@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::{Cluster, Error, Options};
 use mcomp_config::Config;
 use mcomp_monitor::Installation;
+use mcomp_process::spawn_thread;
 use mcomp_wire::{Problem, ProblemKind};
 
 use super::LaunchError;
@@ -71,9 +72,9 @@ impl Supervisor<'_> {
         let servers = servers.to_vec();
         // We poll on a separate thread, so that we can keep handling events. If it can't be
         // spawned, the channel disconnects and we assume that the cluster is ready.
-        let _ = thread::Builder::new()
-            .name("wait-ready".into())
-            .spawn(move || sender.send(wait_for(&config, &servers)));
+        let _ = spawn_thread("wait-ready", move || {
+            sender.send(wait_for(&config, &servers))
+        });
         loop {
             match result.try_recv() {
                 Ok(readiness) => return Ok(readiness),

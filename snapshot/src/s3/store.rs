@@ -258,9 +258,7 @@ impl Store {
         let body = Arc::clone(body);
         let (sender, receiver) = channel();
         let work = move || drop(sender.send(run(&origin, &head, &body)));
-        let spawned = std::thread::Builder::new()
-            .name("s3".to_owned())
-            .spawn(work);
+        let spawned = mcomp_process::spawn_thread("s3", work);
         spawned.map_err(|error| no_reply(Cause::Outage, error.to_string()))?;
         let began = Instant::now();
         loop {

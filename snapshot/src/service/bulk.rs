@@ -10,7 +10,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
-use std::thread::Builder;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
@@ -213,7 +212,7 @@ fn open_masters_file(
                 let _ = sender.send(file);
             }
         };
-        let _ = Builder::new().name("open".into()).spawn(open);
+        let _ = mcomp_process::spawn_thread("open", open);
     }
     opening
 }

@@ -61,7 +61,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     (
         "launch",
         &[
-            "wire", "config", "shm", "net", "server", "client", "snapshot", "monitor",
+            "wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor",
         ],
     ),
     ("run/keeper", &["wire", "pager", "net", "client"]),
@@ -756,6 +756,7 @@ const GLOBAL_LOCKS: &[&str] = &[
     "std::thread::spawn",
     "std::thread::scope",
     "thread::Builder",
+    "spawn_thread",
     "use std::thread;",
     "LazyLock",
     "Once::new",

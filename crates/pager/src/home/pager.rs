@@ -11,10 +11,11 @@ use std::ops::Range;
 use std::sync::atomic::AtomicBool;
 use std::sync::atomic::Ordering::{Relaxed, SeqCst};
 use std::sync::{Arc, OnceLock};
-use std::thread::{Builder, JoinHandle};
+use std::thread::JoinHandle;
 
 use mcomp_coherence::Need;
 use mcomp_net::{KeptListeners, Listener, PeerOrigin};
+use mcomp_process::spawn_thread;
 use mcomp_shm::{Segment, ShmError};
 use mcomp_wire::BLOCK_SIZE;
 use mcomp_wire::mapping::{Attach, MappingSpec, MappingsReport, PagerReport};
@@ -157,11 +158,9 @@ impl Pager {
                 .settle(&context.segment, || context.directory.withhold_missing());
         })?;
         let accepting = Arc::clone(&pager.context);
-        *pager.acceptor.lock() = Some(
-            Builder::new()
-                .name("map-accept".to_owned())
-                .spawn(move || accepting.accept(&users))?,
-        );
+        *pager.acceptor.lock() = Some(spawn_thread("map-accept", move || {
+            accepting.accept(&users)
+        })?);
         pager
             .context
             .spawn("map-leases", |context| context.directory.run_timer())?;
@@ -527,9 +526,7 @@ impl Context {
         main: impl FnOnce(&Context) + Send + 'static,
     ) -> io::Result<()> {
         let context = Arc::clone(self);
-        let thread = Builder::new()
-            .name(name.to_owned())
-            .spawn(move || main(&context))?;
+        let thread = spawn_thread(name, move || main(&context))?;
         let mut threads = self.threads.lock();
         threads.retain(|thread| !thread.is_finished());
         threads.push(thread);

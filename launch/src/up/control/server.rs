@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
 use mcomp_net::{Endpoint, Listener, PeerProcess, Stream};
+use mcomp_process::spawn_thread;
 
 use super::line::LineStream;
 use super::{ControlReply, ControlRequest, PendingControl, socket_of};
@@ -51,9 +52,7 @@ impl ControlServer {
                 }
             }
         };
-        thread::Builder::new()
-            .name("control".into())
-            .spawn(accept)?;
+        spawn_thread("control", accept)?;
         Ok(server)
     }
 }

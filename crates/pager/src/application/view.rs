@@ -187,18 +187,6 @@ impl MappedMemory {
         Ok(unsafe { AtomicU32::from_ptr(word) })
     }
 
-    /// Returns the byte at offset `at` as an atomic, like [`MappedMemory::atomic_u64`].
-    ///
-    /// # Errors
-    /// [`MapError::Place`] if the byte is outside the mapping.
-    #[inline]
-    pub fn atomic_u8(&self, at: usize) -> Result<&AtomicU8, MapError> {
-        let byte: *mut u8 = self.array(at, 1)?;
-        // SAFETY: `array` has checked that the byte is mapped, and it stays mapped while `self` is
-        // borrowed.
-        Ok(unsafe { AtomicU8::from_ptr(byte) })
-    }
-
     /// Returns a view of the whole mapping as an array of numbers. Trailing bytes that don't form a
     /// complete element are left out.
     ///

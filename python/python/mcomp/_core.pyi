@@ -30,10 +30,10 @@ __all__ = [
     "Unbuffered",
     "address_of",
     "create_snapshot",
-    "snapshot_age",
     "main",
     "plain_copies",
     "printable",
+    "snapshot_age",
 ]
 
 _Pattern: TypeAlias = tuple[int, Sequence[tuple[int, int]]]

@@ -9,6 +9,7 @@ import os
 import re
 from pathlib import Path
 
+import ml_dtypes  # noqa: F401 (registers bfloat16 with NumPy)
 import numpy as np
 from support import ROOT, command, run
 

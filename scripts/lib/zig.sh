@@ -20,12 +20,22 @@ install_zig() {
         auditwheel cargo-zigbuild "maturin[zig]" wheel
 }
 
+# zigbuild LIBGCC ARGUMENT...: like `cargo build`. LIBGCC is the target's libgcc_s.so.1, with which
+# glibc unwinds a thread that exits or is cancelled. Zig would link LLVM's unwinder instead, which
+# crashes in the first Rust frame of such a thread. We don't ship LIBGCC, so it does no harm that
+# it needs symbols of a newer glibc.
+zigbuild() {
+    RUSTFLAGS="${RUSTFLAGS:-} -Clink-arg=$1 -Clink-arg=-Wl,--allow-shlib-undefined" \
+        with_zig cargo zigbuild --locked "${@:2}"
+}
+
 # Builds all binaries of a release, and their LICENSES.txt, in $release. Every package takes its files
 # from there, and so do the soak test and the lab, so that we test and measure what we ship.
 # Usage: build_release [--package ANOTHER]
 build_release() {
     install_zig
-    with_zig cargo zigbuild --release --locked --package=mcomp-{cli,capi,preload,python} "$@" \
+    zigbuild "$(cc -print-file-name=libgcc_s.so.1)" \
+        --release --package=mcomp-{cli,capi,preload,python} "$@" \
         --target "$host.$oldest_glibc" --target-dir "$target/zig"
     scripts/packaging/licenses >"$release/LICENSES.txt"
 }

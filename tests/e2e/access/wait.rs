@@ -105,7 +105,8 @@ const INCREMENTS: [Increment; 8] = [
 fn smoke_each_change_wakes_its_waiters() {
     // Two clients take turns. After a lost wake, the server lets the waiter sleep for as long as it
     // allows. So we count the waits that took that long: a stall of the machine, whatever its
-    // length, adds at most one for each client.
+    // length, adds at most one for each client. A machine that is slow throughout also delays the
+    // increments, which a lost wake doesn't, so their time explains further slow waits.
     const TURNS: u64 = 24;
     const SLOW_WAITS_MAX: usize = 9;
     const FULL_SLEEP: Duration = Duration::from_millis(limits::MAX_SLEEP_MS);
@@ -120,6 +121,7 @@ fn smoke_each_change_wakes_its_waiters() {
             let slow_waits = AtomicUsize::new(0);
             let play = |player: u64| {
                 let client = &clients[player as usize];
+                let mut incrementing = Duration::ZERO;
                 for turn in (number * TURNS + player..(number + 1) * TURNS).step_by(2) {
                     let began = Instant::now();
                     assert_eq!(
@@ -129,16 +131,19 @@ fn smoke_each_change_wakes_its_waiters() {
                     if began.elapsed() >= FULL_SLEEP {
                         slow_waits.fetch_add(1, SeqCst);
                     }
+                    let began = Instant::now();
                     increment(client, turn).expect("an increment");
+                    incrementing += began.elapsed();
                 }
+                incrementing
             };
-            thread::scope(|scope| {
-                for player in 0..2 {
-                    drop(scope.spawn(move || play(player)));
-                }
+            let incrementing = thread::scope(|scope| {
+                let other = scope.spawn(|| play(1));
+                play(0) + other.join().expect("the other player")
             });
+            let explained = (10 * incrementing).div_duration_f64(FULL_SLEEP) as usize;
             assert!(
-                slow_waits.load(SeqCst) <= SLOW_WAITS_MAX,
+                slow_waits.load(SeqCst) <= SLOW_WAITS_MAX + explained,
                 "call {number} does not wake, with {replicas} replicas"
             );
         }

@@ -113,7 +113,6 @@ mod fixture;
 mod gather;
 mod master;
 mod members;
-mod metrics;
 mod newest;
 mod parallel;
 mod peer_folder;

@@ -1,6 +1,8 @@
 //! The snapshot process. It accepts connections and serves each on its own thread. It also creates
 //! the scheduled snapshots if it is the master, or is standing in for an unresponsive master.
 
+mod metrics;
+
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -22,7 +24,6 @@ use crate::backup::Backups;
 use crate::connect::{snapshot_address, tls};
 use crate::master::{Master, SnapshotRequest};
 use crate::members::{cluster_id, has_departed, higher_priority_status, is_member};
-use crate::metrics;
 use crate::recovery::{Recovery, RecoveryReport};
 use crate::schedule::Schedule;
 use crate::service::{PeerConnection, Service, max_copies};

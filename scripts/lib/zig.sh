@@ -34,7 +34,8 @@ zigbuild() {
 # Usage: build_release [--package ANOTHER]
 build_release() {
     install_zig
-    zigbuild "$(cc -print-file-name=libgcc_s.so.1)" \
+    # If PyO3 had to search for Python, every change of $PATH would rebuild the extension.
+    PYO3_PYTHON=$zig_tools/bin/python zigbuild "$(cc -print-file-name=libgcc_s.so.1)" \
         --release --package=mcomp-{cli,capi,preload,python} "$@" \
         --target "$host.$oldest_glibc" --target-dir "$target/zig"
     scripts/packaging/licenses >"$release/LICENSES.txt"

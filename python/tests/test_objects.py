@@ -162,6 +162,14 @@ def test_get_reads_arrays_lists_of_numbers_and_plain_bytes(name):
     assert mcomp.get(name) == b""
 
 
+def test_a_list_of_hashes_is_not_rounded(name):
+    # NumPy's common dtype for these is float64.
+    hashes = [2**63 + 1, 1]
+    with pytest.raises(ValueError, match=str(hashes[0])):
+        mcomp.put(name, hashes)
+    assert mcomp.put(name, hashes, dtype="u8")[:].tolist() == hashes
+
+
 def test_an_object_can_be_placed(name, cluster):
     value = {"a": np.arange(100_000), "b": b"end"}
     for placement in {"server": 2}, {"split": True}, {"split": [2, 0]}:

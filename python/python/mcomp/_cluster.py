@@ -422,9 +422,9 @@ class Cluster:
         The name appears atomically, so other processes see either the whole value or none of it.
 
         An array becomes a writable `Array`. So does a list of numbers, or nested lists of equal
-        lengths, with the dtype and values that `numpy.asarray` gives it. Any other value, including
-        an empty list and a container of arrays, becomes an immutable object, which you load with
-        `get`. To read single rows of different lengths, use `mcomp.ragged.put` instead.
+        lengths, with the dtype that `numpy.asarray` gives it; it is an error if that would round an
+        integer. Any other value, including an empty list and a container of arrays, becomes an
+        immutable object for `get`. For rows of different lengths, see `mcomp.ragged.put`.
 
         With `dtype`, `dims`, `maxshape` or `split`, you get a mutable `Array` of any value that
         `Array.write` takes, such as a list, a masked array, a tensor or a table of numbers.

@@ -182,6 +182,8 @@ def _as_array_if_numbers(value: list[Any]) -> Any:
         return value
     import numpy as np
 
+    from mcomp._casts import _convert
+
     rows = [value]
     for _ in range(_MAX_DIMENSIONS):
         # Visit each distinct row once. Otherwise, if a list contains itself several times, the
@@ -192,7 +194,7 @@ def _as_array_if_numbers(value: list[Any]) -> Any:
         if not items or len(set(map(len, rows))) > 1:
             return value
         if all(issubclass(kind, (int, float, complex, np.number, np.bool_)) for kind in kinds):
-            array = np.asarray(value)
+            array = _convert.to_new_array(value, None)
             # No dtype holds an integer of more than 64 bits.
             return value if array.dtype.hasobject else array
         if kinds != {list}:

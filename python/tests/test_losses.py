@@ -196,7 +196,10 @@ def test_dask_keeps_the_last_worker_beside_a_server_and_saves_before_it_is_retir
 
 @pytest.mark.parametrize("how", ["scale", "lifetime"])
 def test_a_worker_that_closes_waits_for_the_snapshot(tmp_path, how):
-    def restart(dask_worker):
+    async def restart(dask_worker):
+        # If a heartbeat reaches the scheduler after the retirement, Dask closes the nanny too.
+        dask_worker.periodic_callbacks["heartbeat"].stop()
+        await dask_worker.heartbeat()
         dask_worker.loop.add_callback(dask_worker.close_gracefully, restart=True)
 
     with dask_on([2]) as client, mcomp.scratch(1, "1MiB", on=client, resume=tmp_path) as cluster:

@@ -245,7 +245,9 @@ class Ragged:  # numpydoc ignore=PR01
             starts = offsets[:-1]
             ends = offsets[1:]
         else:
-            starts, ends = self.offsets[np.concatenate([ids, ids + 1])].reshape(2, -1)
+            pairs = np.empty((len(ids), 2), np.int64)
+            self.offsets._storage.handle.read_ranges(ids * 8, np.full(len(ids), 16), pairs)
+            starts, ends = pairs.T
         if (at := _first((starts < 0) | (starts > ends) | (ends > len(self.values)))) is not None:
             raise make(
                 "usage",

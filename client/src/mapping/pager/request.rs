@@ -110,39 +110,24 @@ impl PagerRequest {
 
     pub(super) fn encode(self) -> Vec<u8> {
         let PagerRequest { options, name } = self;
-        let Options {
-            cluster,
-            space,
-            servers,
-            config_file,
-            unix,
-            checksum,
-            secret_file,
-            encrypt,
-            server_user,
-            pager,
-            cache_bytes,
-            ..
-        } = options;
-        let k = space.k();
-        let checksum = match checksum {
+        let checksum = match options.checksum {
             Checksum::Auto => None,
             Checksum::On => Some(true),
             Checksum::Off => Some(false),
         };
         control::encode(&EncodedRequest {
             name,
-            cluster,
-            k,
-            servers,
-            config_file,
-            unix,
+            cluster: options.cluster,
+            k: options.space.k(),
+            servers: options.servers,
+            config_file: options.config_file,
+            unix: options.unix,
             checksum,
-            secret_file,
-            encrypt,
-            server_user,
-            pager,
-            cache_bytes,
+            secret_file: options.secret_file,
+            encrypt: options.encrypt,
+            server_user: options.server_user,
+            pager: options.pager,
+            cache_bytes: options.cache_bytes,
         })
     }
 }

@@ -170,6 +170,12 @@ def test_a_list_of_hashes_is_not_rounded(name):
     assert mcomp.put(name, hashes, dtype="u8")[:].tolist() == hashes
 
 
+def test_a_list_of_mixed_numbers_gets_the_dtype_of_numpy(name):
+    for value in [1, 0.5], [True, 0.5], [1, 2j], [np.timedelta64(1, "s"), 0]:
+        stored = mcomp.put(name, value, replace=True)[:]
+        np.testing.assert_array_equal(stored, np.asarray(value), strict=True)
+
+
 def test_an_object_can_be_placed(name, cluster):
     value = {"a": np.arange(100_000), "b": b"end"}
     for placement in {"server": 2}, {"split": True}, {"split": [2, 0]}:

@@ -182,7 +182,7 @@ def _as_array_if_numbers(value: list[Any]) -> Any:
         return value
     import numpy as np
 
-    from mcomp._casts import _convert
+    from mcomp._casts import _lossless
 
     rows = [value]
     for _ in range(_MAX_DIMENSIONS):
@@ -194,7 +194,10 @@ def _as_array_if_numbers(value: list[Any]) -> Any:
         if not items or len(set(map(len, rows))) > 1:
             return value
         if all(issubclass(kind, (int, float, complex, np.number, np.bool_)) for kind in kinds):
-            array = _convert.to_new_array(value, None)
+            array = np.asarray(value)
+            has_integers = any(issubclass(kind, (int, np.integer)) for kind in kinds)
+            if has_integers and array.dtype.kind in "fc":
+                return _lossless.cast(value, array.dtype)
             # No dtype holds an integer of more than 64 bits.
             return value if array.dtype.hasobject else array
         if kinds != {list}:

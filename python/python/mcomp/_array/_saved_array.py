@@ -45,6 +45,9 @@ class FileHandle:
 
     def read_ranges(self, starts: NDArray[Any], lengths: NDArray[Any], into: NDArray[Any]) -> None:
         rest = _transfer.bytes_of(into)
+        if len(rest) > 0 and (lengths == lengths[0]).all():
+            self.read_strided((starts.view("u8"), (int(lengths[0]), ())), rest)
+            return
         for start, length in zip(starts.tolist(), lengths.tolist(), strict=True):
             self.read_into(start, rest[:length])
             rest = rest[length:]

@@ -51,6 +51,7 @@ use mcomp_net::{
     ConnectionLimiter, KeptListeners, ListenError, ListenScope, Listener, Phase, Stream, Watchdog,
     WatchdogLimits,
 };
+use mcomp_process::spawn_thread;
 
 use connection::GatewayContext;
 pub use error::GatewayError;
@@ -148,10 +149,7 @@ impl Gateway {
             let context = Arc::clone(&context);
             move || accept(&listener, &context)
         };
-        let acceptor = thread::Builder::new()
-            .name("accept-http".into())
-            .spawn(accept)
-            .map_err(GatewayError::Thread)?;
+        let acceptor = spawn_thread("accept-http", accept).map_err(GatewayError::Thread)?;
         Ok(Gateway {
             listener,
             context,
@@ -273,7 +271,7 @@ fn serve_or_reject(stream: Stream, context: &Arc<GatewayContext>, rejected: &mut
         tracing::debug!(?result, "a connection has ended");
         drop(permit);
     };
-    if let Err(error) = thread::Builder::new().name("http".into()).spawn(serve) {
+    if let Err(error) = spawn_thread("http", serve) {
         let detail = format!("this gateway cannot start a thread: {error}: try again");
         reject(socket, detail, rejected);
     }

@@ -21,6 +21,7 @@ use mcomp_client::admin::Activity;
 use mcomp_client::meta::Allocation;
 use mcomp_client::{Cluster, Error};
 use mcomp_config::Config;
+use mcomp_process::spawn_thread;
 use mcomp_wire::control::SnapshotterStatus;
 use parking_lot::{Condvar, Mutex};
 
@@ -183,10 +184,7 @@ impl MonitorContext {
 
     fn spawn(self: &Arc<Self>, main: impl FnOnce(Arc<Self>) + Send + 'static) -> io::Result<()> {
         let context = Arc::clone(self);
-        thread::Builder::new()
-            .name("monitor".into())
-            .spawn(move || main(context))
-            .map(drop)
+        spawn_thread("monitor", move || main(context)).map(drop)
     }
 
     fn members(&self) -> Arc<CurrentMembers> {

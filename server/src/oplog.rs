@@ -41,10 +41,8 @@ impl OpLog {
         let file = open_own(path, OFlags::APPEND)?;
         let (lines, received) = sync_channel(QUEUE);
         let name = path.to_owned();
-        let thread = std::thread::Builder::new()
-            .name("op-log".into())
-            .stack_size(128 << 10)
-            .spawn(move || write_lines(&name, file, &received))?;
+        let write = move || write_lines(&name, file, &received);
+        let thread = crate::threads::spawn("op-log", Box::new(write))?;
         Ok(OpLog {
             path: path.to_owned(),
             lines: Some(lines),

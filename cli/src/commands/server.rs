@@ -202,8 +202,8 @@ impl ServerProcess<'_> {
         let announcement = Announcement::new(self.globals, self.daemon.config(), self.id, server)?;
         let ready = server.ready_wait();
         let is_announced = self.is_announced;
-        let builder = std::thread::Builder::new().name("ready".into());
-        Ok(builder.spawn(move || is_announced || announcement.print(&ready))?)
+        let announce = move || is_announced || announcement.print(&ready);
+        Ok(mcomp_process::spawn_thread("ready", announce)?)
     }
 
     /// Waits for a stopping server's remaining requests if we are about to restart it, or if its

@@ -16,6 +16,7 @@ use std::time::Duration;
 use mcomp_client::{Cluster, Error, Options};
 use mcomp_net::{PeerProcess, socket_name};
 use mcomp_pager::Source;
+use mcomp_process::spawn_thread;
 use mcomp_wire::limits::SESSION_TTL_MS;
 use parking_lot::{Condvar, Mutex};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
@@ -156,7 +157,7 @@ impl Keeper {
     pub fn listen(self: &Arc<Self>, name: &str) -> io::Result<()> {
         let keeper = Arc::clone(self);
         let listener = socket_name::listen(name)?;
-        spawn("accept", move || keeper.accept(&listener))
+        spawn_thread("accept", move || keeper.accept(&listener)).map(drop)
     }
 
     /// Blocks until all processes under this `mcomp run` have exited, and then releases their
@@ -193,7 +194,7 @@ impl Keeper {
             let pidfd = pid.and_then(|pid| pidfd_open(pid, PidfdFlags::empty()).ok());
             let connection = Connection::new(&self, Channel(socket), pidfd);
             // If the thread can't be started, the connection is dropped and thereby closed.
-            let _ = spawn("connection", move || connection.serve());
+            let _ = spawn_thread("connection", move || connection.serve());
         }
     }
 
@@ -227,7 +228,7 @@ impl Keeper {
             let keeper = Arc::clone(self);
             // If watching for closed descriptors fails, their objects simply stay alive until the
             // keeper shuts down.
-            spawn("descriptors", move || {
+            spawn_thread("descriptors", move || {
                 drop(keeper.descriptors.wait().watch_for_closes())
             })?;
         }
@@ -494,11 +495,4 @@ impl Drop for Connection {
         self.keeper.processes.lock().connections -= 1;
         self.keeper.changed.notify_all();
     }
-}
-
-fn spawn(name: &str, main: impl FnOnce() + Send + 'static) -> io::Result<()> {
-    std::thread::Builder::new()
-        .name(name.to_owned())
-        .spawn(main)
-        .map(drop)
 }

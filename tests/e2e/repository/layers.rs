@@ -55,16 +55,21 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     (
         "monitor",
-        &["wire", "config", "shm", "net", "client", "snapshot"],
+        &[
+            "wire", "config", "process", "shm", "net", "client", "snapshot",
+        ],
     ),
-    ("gateway", &["wire", "config", "net", "client", "monitor"]),
+    (
+        "gateway",
+        &["wire", "config", "process", "net", "client", "monitor"],
+    ),
     (
         "launch",
         &[
             "wire", "config", "process", "shm", "net", "server", "client", "snapshot", "monitor",
         ],
     ),
-    ("run/keeper", &["wire", "pager", "net", "client"]),
+    ("run/keeper", &["wire", "process", "pager", "net", "client"]),
     (
         "run/preload",
         &["process", "shm", "pager", "keeper", "features"],

@@ -132,7 +132,8 @@ impl Watchdog {
         let thread = std::thread::Builder::new()
             .name("watchdog".into())
             .stack_size(128 << 10)
-            .spawn(move || state.run())?;
+            .spawn(move || state.run())
+            .map_err(mcomp_process::name_limit)?;
         Ok(Watchdog {
             shared,
             thread: Some(thread),

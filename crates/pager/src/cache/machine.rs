@@ -107,7 +107,8 @@ impl MachinePager {
             let accept = move || event::accept_programs(&self.listener, &[], serve);
             Builder::new()
                 .name("pager-accept".to_owned())
-                .spawn_scoped(scope, accept)?;
+                .spawn_scoped(scope, accept)
+                .map_err(mcomp_process::name_limit)?;
             self.await_end(idle);
             self.listener.close();
             io::Result::Ok(())
@@ -197,7 +198,8 @@ impl MachinePager {
                 main();
                 *self.threads.lock() -= 1;
                 self.changed.notify_all();
-            })?;
+            })
+            .map_err(mcomp_process::name_limit)?;
         *threads += 1;
         Ok(())
     }

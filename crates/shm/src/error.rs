@@ -6,8 +6,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use rustix::io::Errno;
-
 /// A failure that concerns a whole segment, such as opening, creating, listing or removing it.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -237,11 +235,15 @@ impl ShmError {
         }
     }
 
-    pub(crate) fn io(action: &'static str, path: impl Into<PathBuf>, errno: Errno) -> ShmError {
+    pub(crate) fn io(
+        action: &'static str,
+        path: impl Into<PathBuf>,
+        source: impl Into<io::Error>,
+    ) -> ShmError {
         ShmError::Io {
             action,
             path: path.into(),
-            source: errno.into(),
+            source: source.into(),
         }
     }
 }

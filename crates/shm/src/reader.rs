@@ -85,12 +85,8 @@ impl SegmentReader {
             return Err(ShmError::Retired { path: file.path });
         }
         let regions = header.verify(&file.path, file.file_bytes()?, cluster, id)?;
-        let map =
-            Map::new(&file.file, regions, Access::ReadOnly).map_err(|source| ShmError::Io {
-                action: "map",
-                path: file.path.clone(),
-                source,
-            })?;
+        let map = Map::new(&file.file, regions, Access::ReadOnly)
+            .map_err(|source| ShmError::io("map", &file.path, source))?;
         let SegmentFile { file, path, .. } = file;
         Ok(SegmentReader {
             map,

@@ -49,11 +49,7 @@ impl AnonymousFile {
     /// Creates an empty file for the next server to fill, and links to it from `path`. The caller
     /// must eventually delete that link.
     pub fn hold(path: PathBuf) -> Result<AnonymousFile, ShmError> {
-        let failure = |source| ShmError::Io {
-            action: "create anonymous memory for",
-            path: path.clone(),
-            source,
-        };
+        let failure = |source| ShmError::io("create anonymous memory for", &path, source);
         let file = create(&path).map_err(failure)?;
         link(&file, &path).map_err(failure)?;
         Ok(AnonymousFile { file, path })

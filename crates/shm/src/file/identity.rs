@@ -1,7 +1,6 @@
 //! Queries the operating system for the boot ID, the time and the user ID.
 
 use std::fs;
-use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use crate::error::ShmError;
@@ -12,11 +11,7 @@ const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 /// a segment with a different boot ID is invalid. Returns zeros on a system that shows none, such
 /// as gVisor.
 pub(crate) fn boot_id() -> Result<[u8; 16], ShmError> {
-    let unreadable = |source| ShmError::Io {
-        action: "read",
-        path: Path::new(BOOT_ID_PATH).into(),
-        source,
-    };
+    let unreadable = |source| ShmError::io("read", BOOT_ID_PATH, source);
     let text = match fs::read_to_string(BOOT_ID_PATH) {
         Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok([0; 16]),
         result => result.map_err(unreadable)?,

@@ -43,11 +43,7 @@ impl HeaderCopy {
 
     /// Like [`HeaderCopy::read`], but adds the file's path to any error.
     pub(crate) fn of(file: &SegmentFile) -> Result<HeaderCopy, ShmError> {
-        HeaderCopy::read(&file.file).map_err(|source| ShmError::Io {
-            action: "read",
-            path: file.path.clone(),
-            source,
-        })
+        HeaderCopy::read(&file.file).map_err(|source| ShmError::io("read", &file.path, source))
     }
 
     pub(crate) fn bytes(&self) -> &[u8; HEADER_BYTES] {
@@ -65,11 +61,7 @@ impl HeaderCopy {
     /// Completes a copy of the segment by setting the size of `target` and writing this header to
     /// it. The magic number is written last, because it marks the file as complete.
     pub(crate) fn finish(&self, target: &SegmentFile, regions: &Regions) -> Result<(), ShmError> {
-        let failure = |source| ShmError::Io {
-            action: "write",
-            path: target.path.clone(),
-            source,
-        };
+        let failure = |source| ShmError::io("write", &target.path, source);
         let (magic, rest) = self.bytes.split_at(size_of_val(&MAGIC));
         target.file.set_len(regions.file_bytes).map_err(failure)?;
         target

@@ -133,10 +133,8 @@ impl SegmentFile {
     }
 
     fn open_anonymous(path: PathBuf, access: OFlags) -> Result<SegmentFile, ShmError> {
-        let file = anonymous::open(&path, access).map_err(|source| ShmError::Io {
-            action: "reach the process that holds the memory of",
-            path: path.clone(),
-            source,
+        let file = anonymous::open(&path, access).map_err(|source| {
+            ShmError::io("reach the process that holds the memory of", &path, source)
         })?;
         Ok(SegmentFile {
             file,
@@ -234,11 +232,9 @@ impl SegmentFile {
     }
 
     pub(crate) fn stat(&self) -> Result<std::fs::Metadata, ShmError> {
-        self.file.metadata().map_err(|source| ShmError::Io {
-            action: "stat",
-            path: self.path.clone(),
-            source,
-        })
+        self.file
+            .metadata()
+            .map_err(|source| ShmError::io("stat", &self.path, source))
     }
 
     /// Returns the current size of the file.
@@ -286,11 +282,7 @@ impl SegmentFile {
         match anonymous::metadata(&self.path) {
             Ok(named) => Ok((named.dev(), named.ino()) == (mine.dev(), mine.ino())),
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(false),
-            Err(source) => Err(ShmError::Io {
-                action: "stat",
-                path: self.path.clone(),
-                source,
-            }),
+            Err(source) => Err(ShmError::io("stat", &self.path, source)),
         }
     }
 
@@ -312,11 +304,7 @@ fn foreign(path: PathBuf) -> ShmError {
             ours: identity::user_id(),
             path,
         },
-        Err(source) => ShmError::Io {
-            action: "open",
-            path,
-            source,
-        },
+        Err(source) => ShmError::io("open", path, source),
     }
 }
 

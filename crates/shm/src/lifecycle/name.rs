@@ -12,7 +12,6 @@
 //!   `.displaced`.
 
 use std::fs;
-use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt};
 
@@ -129,7 +128,7 @@ impl Segment {
         let path = self.path();
         if self.is_name_taken(cluster)? {
             let renamed = fs::rename(path, path.with_added_extension("displaced"));
-            renamed.map_err(|source| self.failure("rename", source))?;
+            renamed.map_err(|source| ShmError::io("rename", self.path(), source))?;
         }
         let own = format!("/proc/self/fd/{}", self.file.file.as_raw_fd());
         // Linking works if our file was merely renamed, but not if it was deleted.
@@ -185,7 +184,7 @@ impl Segment {
         free_source: bool,
     ) -> Result<(), ShmError> {
         let regions = self.map.regions();
-        let failure = |source| self.failure("copy the memory to", source);
+        let failure = |source| ShmError::io("copy the memory to", self.path(), source);
         target.allocate(0..HEADER_BYTES as u64)?;
         self.retire();
         let mut buffer = vec![0; STEP_BYTES as usize];
@@ -222,13 +221,5 @@ impl Segment {
     /// just stays allocated.
     fn free(&self, offset: u64, len_bytes: u64) {
         let _ = self.file.punch(offset..offset + len_bytes);
-    }
-
-    fn failure(&self, action: &'static str, source: io::Error) -> ShmError {
-        ShmError::Io {
-            action,
-            path: self.path().to_owned(),
-            source,
-        }
     }
 }

@@ -242,11 +242,8 @@ fn allocate_in_parallel(map: &Map, file: &SegmentFile, end: u64) -> Result<(), S
 }
 
 fn map_file(file: &SegmentFile, regions: Regions) -> Result<Map, ShmError> {
-    Map::new(&file.file, regions, Access::ReadWrite).map_err(|source| ShmError::Io {
-        action: "map",
-        path: file.path.clone(),
-        source,
-    })
+    Map::new(&file.file, regions, Access::ReadWrite)
+        .map_err(|source| ShmError::io("map", &file.path, source))
 }
 
 pub(crate) fn populate(
@@ -256,11 +253,7 @@ pub(crate) fn populate(
     len_bytes: u64,
 ) -> Result<(), ShmError> {
     map.populate(offset, len_bytes)
-        .map_err(|source| ShmError::Io {
-            action: "populate",
-            path: file.path.clone(),
-            source,
-        })
+        .map_err(|source| ShmError::io("populate", &file.path, source))
 }
 
 /// Writes the header of a new segment. The magic number goes last, because it marks the header as

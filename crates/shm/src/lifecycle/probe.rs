@@ -84,11 +84,7 @@ pub fn segment_file(cluster: &str, id: u32) -> Option<(FileId, u32)> {
 /// Returns the sorted names of all clusters that have a segment on this machine, including those of
 /// other users.
 pub fn clusters() -> Result<Vec<String>, ShmError> {
-    let unreadable = |source| ShmError::Io {
-        action: "list",
-        path: object::FOLDER.into(),
-        source,
-    };
+    let unreadable = |source| ShmError::io("list", object::FOLDER, source);
     let mut clusters = BTreeSet::new();
     for entry in std::fs::read_dir(object::FOLDER).map_err(unreadable)? {
         let name = entry.map_err(unreadable)?.file_name();

@@ -39,11 +39,7 @@ pub struct SegmentInfo {
 /// other users.
 pub fn list(cluster: &str) -> Result<Vec<SegmentInfo>, ShmError> {
     layout::check_cluster(cluster)?;
-    let unreadable = |source| ShmError::Io {
-        action: "list",
-        path: object::FOLDER.into(),
-        source,
-    };
+    let unreadable = |source| ShmError::io("list", object::FOLDER, source);
     let mut found = Vec::new();
     for entry in std::fs::read_dir(object::FOLDER).map_err(unreadable)? {
         let entry = entry.map_err(unreadable)?;
@@ -205,9 +201,5 @@ fn retire(file: &SegmentFile) -> Result<(), ShmError> {
     } else {
         file.file.write_all_at(&word, at)
     };
-    wrote.map_err(|source| ShmError::Io {
-        action: "retire",
-        path: file.path.clone(),
-        source,
-    })
+    wrote.map_err(|source| ShmError::io("retire", &file.path, source))
 }

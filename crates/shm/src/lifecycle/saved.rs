@@ -89,7 +89,7 @@ impl SavedMemory {
         if let Err(source) = save() {
             // If we can't remove the partial file, the next server will.
             let _ = fs::remove_file(&part);
-            return Err(self.failure("save the memory to", source));
+            return Err(ShmError::io("save the memory to", &self.path, source));
         }
         // We ignore a failed sync. The only risk is losing the memory in a power failure, which
         // would equally destroy a segment in `/dev/shm`.
@@ -135,7 +135,7 @@ impl SavedMemory {
         }
         saved.unlink()?;
         self.sync_folder()
-            .map_err(|source| self.failure("sync the removal of", source))
+            .map_err(|source| ShmError::io("sync the removal of", &self.path, source))
     }
 
     /// Removes the partial file of a server that was killed while saving its memory. Fails if that
@@ -188,14 +188,6 @@ impl SavedMemory {
     fn sync_folder(&self) -> io::Result<()> {
         File::open(self.folder())?.sync_all()
     }
-
-    fn failure(&self, action: &'static str, source: io::Error) -> ShmError {
-        ShmError::Io {
-            action,
-            path: self.path.clone(),
-            source,
-        }
-    }
 }
 
 /// Divides the file between the header and the shadow area into chunks for copying. Yields the
@@ -245,11 +237,7 @@ fn read_memory(
     target: &SegmentFile,
     regions: &Regions,
 ) -> Result<(), ShmError> {
-    let failure = |source| ShmError::Io {
-        action: "load the memory from",
-        path: saved.path.clone(),
-        source,
-    };
+    let failure = |source| ShmError::io("load the memory from", &saved.path, source);
     if saved.file_bytes()? != regions.shadow_offset + size_of_val(&header_crc) as u64 {
         return Err(ShmError::Damaged {
             path: saved.path.clone(),

@@ -57,11 +57,7 @@ impl Segment {
     /// # Errors
     /// [`ShmError::Io`] if the file can't be opened or locked.
     pub fn open_data(&self, blocks: &Range<u64>, is_plain: bool) -> Result<DataFile, ShmError> {
-        let failed = |source| ShmError::Io {
-            action: "open",
-            path: self.path().to_owned(),
-            source,
-        };
+        let failed = |source| ShmError::io("open", self.path(), source);
         if !has_mapping_locks() {
             return Err(failed(io::Error::other(
                 "this system has no open file description locks, which mappings need: use ordinary \
@@ -180,11 +176,7 @@ fn find_lock(
     if result.is_err() && !has_mapping_locks() {
         return Ok(None);
     }
-    result.map_err(|source| ShmError::Io {
-        action: "read the locks of",
-        path: file.path.clone(),
-        source,
-    })?;
+    result.map_err(|source| ShmError::io("read the locks of", &file.path, source))?;
     if i32::from(found.l_type) == libc::F_UNLCK {
         return Ok(None);
     }

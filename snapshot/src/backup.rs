@@ -30,7 +30,7 @@ use mcomp_wire::limits;
 use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
-use crate::file::{Dir, FileError, Receipts};
+use crate::file::{Dir, FileError, Receipts, io_error};
 use crate::s3::{SnapshotPath, Store};
 use crate::stats::MAX_WAITING;
 use copier::Copier;
@@ -345,11 +345,7 @@ pub fn had_copies(config: &Config, backup: &Path) -> bool {
 pub fn probe_backup(config: &Config, backup: &Path) -> Result<Result<(), FileError>, FileError> {
     let path = SnapshotPath::new(config, backup);
     let store = path.store().cloned();
-    let failed = |source| FileError::Io {
-        doing: "use",
-        path: backup.to_owned(),
-        source,
-    };
+    let failed = |source| io_error("use", backup)(source);
     let (sender, receiver) = channel();
     let probe = move || drop(sender.send(Dir::open(path).and_then(|dir| dir.probe())));
     mcomp_process::spawn_thread("probe", probe).map_err(failed)?;

@@ -79,6 +79,7 @@ pub(crate) use dir::PeerFolder;
 #[cfg(test)]
 pub(crate) use entry::sort_and_inherit;
 pub use entry::{SnapshotEntry, SnapshotState};
+pub(crate) use error::io_error;
 pub use error::{FileError, FilePart};
 pub use folder::{Folder, Pruned};
 pub(crate) use format::batch::chunk_ranges;

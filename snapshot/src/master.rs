@@ -40,7 +40,7 @@ use crate::file::{
     BLOCK_BYTES, Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_NUMBER, Meta,
     Parent, STRIPE_BYTES, SavedAllocation, SealedSnapshot, ServerRecord, SnapshotEntry,
     SnapshotFile, SnapshotKey, SnapshotKind, SnapshotState, SnapshotWriter, Unsigned, authenticate,
-    newest_lost,
+    io_error, newest_lost,
 };
 use crate::gather::{CopyStream, Sharing, StripeWriters, count_blocks, write_snapshot};
 use crate::members::Members;
@@ -960,11 +960,9 @@ impl SnapshotAttempt<'_> {
         {
             Ok(()) => Ok(()),
             Err(SnapshotError::File(error)) => Err(error),
-            Err(error) => Err(FileError::Io {
-                doing: "verify",
-                path: file.path().to_owned(),
-                source: std::io::Error::other(error),
-            }),
+            Err(error) => Err(io_error("verify", file.path())(std::io::Error::other(
+                error,
+            ))),
         }
     }
 }

@@ -18,7 +18,7 @@ use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, FileKeys, Folder, Meta, ProgressFn, SnapshotEntry, SnapshotFile, Unsigned,
-    authenticate,
+    authenticate, io_error,
 };
 use crate::members::current_config;
 use crate::peer_folder::{folder_of_peer, local_folder};
@@ -481,11 +481,7 @@ fn verify(
     let identity = |meta: &Meta| (meta.cut, meta.parent, meta.position());
     if entry.meta.as_ref().map(identity) != Some(identity(file.meta())) {
         let source = std::io::Error::other("it has changed since it was listed");
-        return Err(FileError::Io {
-            doing: "read",
-            path: entry.path.clone(),
-            source,
-        });
+        return Err(io_error("read", &entry.path)(source));
     }
     authenticate(&file, keys, unsigned)?;
     file.verify(progress)?;

@@ -34,7 +34,8 @@ use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, Folder, Meta, ProgressFn, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation,
-    SnapshotFile, SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume, last_saver,
+    SnapshotFile, SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume, io_error,
+    last_saver,
 };
 use crate::restore::reserve::addresses_of;
 use crate::restore::{Installation, Restore, RestoreOptions};
@@ -85,11 +86,7 @@ impl Resume {
     /// if we can't tell which file is the newest. We never fall back to an older snapshot. A
     /// folder with nothing but mid-step snapshots fails with [`SnapshotError::OnlyMidStep`].
     pub fn find(path: &Path) -> Result<Option<Resume>, SnapshotError> {
-        let unreadable = |source| FileError::Io {
-            doing: "open",
-            path: path.to_owned(),
-            source,
-        };
+        let unreadable = |source| io_error("open", path)(source);
         let path = std::path::absolute(path).map_err(unreadable)?;
         // A dangling symlink does exist. It might lead to a file system that isn't mounted.
         let is_absent = path

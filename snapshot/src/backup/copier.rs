@@ -32,6 +32,7 @@ use mcomp_wire::control::SnapshotOrigin;
 use super::{BackupState, Backups, CopyError};
 use crate::file::{
     Chain, CopyObserver, Dir, FileError, Folder, Meta, RECEIPTS_FILE, Receipts, SnapshotState,
+    io_error,
 };
 use crate::members::{Members, cluster_id, is_member};
 use crate::s3::{BACKOFF, MAX_OUTAGE_DELAY, SnapshotPath, is_in_object_store, is_outage};
@@ -317,11 +318,7 @@ impl Copier {
                 .join(RECEIPTS_FILE)
                 .display()
         );
-        Err(FileError::Io {
-            doing: "use",
-            path: self.backup.to_path_buf(),
-            source: io::Error::other(why),
-        })
+        Err(io_error("use", &self.backup)(io::Error::other(why)))
     }
 
     /// Fails if the backup folder used to contain copies but no longer exists. Its disk may come
@@ -334,11 +331,7 @@ impl Copier {
         }
         let why = "the folder had copies, and is gone: mount its disk, or create the folder for \
                    new copies";
-        Err(FileError::Io {
-            doing: "use",
-            path: self.backup.to_path_buf(),
-            source: io::Error::other(why),
-        })
+        Err(io_error("use", &self.backup)(io::Error::other(why)))
     }
 
     /// Copies snapshots until none is missing or the remaining ones are likely to fail too. Returns

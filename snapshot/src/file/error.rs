@@ -192,7 +192,7 @@ impl FormatError {
 }
 
 /// Returns a closure for `map_err` that adds the operation and the path to an I/O error.
-pub(super) fn io_error<E: Into<io::Error>>(
+pub(crate) fn io_error<E: Into<io::Error>>(
     doing: &'static str,
     path: &Path,
 ) -> impl FnOnce(E) -> FileError {

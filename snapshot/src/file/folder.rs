@@ -208,13 +208,7 @@ impl Folder {
         keep: usize,
         verify: VerifyFn<'_>,
     ) -> Result<Pruned, FileError> {
-        let rules = Retention {
-            keep,
-            scope: PruneScope::Scheduled,
-            owner: None,
-            head: None,
-            verifies_all: false,
-        };
+        let rules = Retention::scheduled(keep, None);
         self.retain(cluster, rules, None, verify)
     }
 
@@ -226,14 +220,9 @@ impl Folder {
     ///
     /// See [`Folder::prune`].
     pub fn prune_shared(&self, newest: &Meta, keep: usize) -> Result<Pruned, FileError> {
-        let owner = Some(newest.cluster_id);
-        let head = Some(newest.cut);
         let rules = Retention {
-            keep,
-            scope: PruneScope::Scheduled,
-            owner,
-            head,
-            verifies_all: false,
+            head: Some(newest.cut),
+            ..Retention::scheduled(keep, Some(newest.cluster_id))
         };
         self.retain(&newest.cluster, rules, None, &mut |file| {
             file.verify(&mut |_, _| {})

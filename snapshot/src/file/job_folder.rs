@@ -122,13 +122,7 @@ impl Folder {
         keys: Option<&FileKeys>,
         verify: VerifyFn<'_>,
     ) -> Result<Pruned, FileError> {
-        let rules = Retention {
-            keep,
-            scope: PruneScope::Scheduled,
-            owner: Some(cluster_id),
-            head: None,
-            verifies_all: false,
-        };
+        let rules = Retention::scheduled(keep, Some(cluster_id));
         self.remove_obsolete(self.job_snapshots(keys)?, rules, keys, verify)
     }
 

@@ -66,6 +66,17 @@ pub(crate) struct Retention {
 }
 
 impl Retention {
+    /// The rules for routine pruning, which keeps the newest `keep` snapshots of `owner`.
+    pub(crate) fn scheduled(keep: usize, owner: Option<u64>) -> Retention {
+        Retention {
+            keep,
+            scope: PruneScope::Scheduled,
+            owner,
+            head: None,
+            verifies_all: false,
+        }
+    }
+
     /// Chooses which snapshots to delete, and returns them with children before their parents.
     /// `entries` must be sorted oldest first, and either have one cluster name or come from jobs.
     ///

@@ -247,13 +247,7 @@ impl World {
     }
 
     fn prune(&mut self, cluster_id: u64) -> Verdict {
-        let rules = Retention {
-            keep: self.keep,
-            scope: PruneScope::Scheduled,
-            owner: Some(cluster_id),
-            head: None,
-            verifies_all: false,
-        };
+        let rules = Retention::scheduled(self.keep, Some(cluster_id));
         let verify = |name: &str| {
             let (number, _) = self
                 .folder

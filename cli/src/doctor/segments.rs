@@ -86,6 +86,7 @@ fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
         let fix = format!("change cluster.name in {config}; or stop the other cluster: kill {pid}");
         return Finding::fail(SEGMENT, path, what, fix);
     }
+    let start = || environment.start_command(ClusterProcess::Server(local.id));
     match &local.found {
         Ok(SegmentProbe::Served { pid }) => {
             Finding::ok(SEGMENT, path, format!("{size}, served by process {pid}"))
@@ -97,21 +98,11 @@ fn segment(environment: &Environment, listed: &SegmentInfo) -> Finding {
         ),
         Ok(SegmentProbe::Left { clean: false }) => {
             let what = format!("{size} of a server that died; its next start recovers the memory");
-            Finding::warn(
-                SEGMENT,
-                path,
-                what,
-                environment.start_command(ClusterProcess::Server(local.id)),
-            )
+            Finding::warn(SEGMENT, path, what, start())
         }
         Ok(SegmentProbe::Unfinished) => {
             let what = "its creation or deletion was interrupted; the next start creates it again";
-            Finding::warn(
-                SEGMENT,
-                path,
-                what,
-                environment.start_command(ClusterProcess::Server(local.id)),
-            )
+            Finding::warn(SEGMENT, path, what, start())
         }
         Err(error) => Finding::fail(SEGMENT, path, error, fix_for(environment, listed, error)),
     }

@@ -54,14 +54,14 @@ fn missing(environment: &Environment, dir: &Path) -> Vec<Finding> {
         }
         Err(error) => {
             let what = format!("it cannot be created in {}: {error}", parent.display());
-            vec![Finding::fail(
-                SNAPSHOT_DIR,
-                dir.display(),
-                what,
-                create_command(dir),
-            )]
+            vec![unusable(dir, what)]
         }
     }
+}
+
+/// Reports that the snapshot folder can't be used, and advises creating it.
+fn unusable(dir: &Path, what: impl std::fmt::Display) -> Finding {
+    Finding::fail(SNAPSHOT_DIR, dir.display(), what, create_command(dir))
 }
 
 fn existing(environment: &Environment, dir: &Path) -> Vec<Finding> {
@@ -72,14 +72,7 @@ fn existing(environment: &Environment, dir: &Path) -> Vec<Finding> {
     }
     let (folder, entries) = match &environment.snapshots {
         Ok(found) => found,
-        Err(error) => {
-            return vec![Finding::fail(
-                SNAPSHOT_DIR,
-                dir.display(),
-                error,
-                create_command(dir),
-            )];
-        }
+        Err(error) => return vec![unusable(dir, error)],
     };
     let ours: Vec<&SnapshotEntry> = entries
         .iter()
@@ -105,14 +98,7 @@ fn may_belong_to(entry: &SnapshotEntry, cluster: &str) -> bool {
 fn permissions(dir: &Path, flags: &str) -> Vec<Finding> {
     let stat = match dir.metadata() {
         Ok(stat) => stat,
-        Err(error) => {
-            return vec![Finding::fail(
-                SNAPSHOT_DIR,
-                dir.display(),
-                error,
-                create_command(dir),
-            )];
-        }
+        Err(error) => return vec![unusable(dir, error)],
     };
     let mode = stat.mode() & 0o7777;
     let owner = stat.uid();
@@ -150,9 +136,7 @@ fn space(environment: &Environment, folder: &Path, ours: &[&SnapshotEntry]) -> F
         is_memory,
     } = match Disk::of(folder) {
         Ok(disk) => disk,
-        Err(error) => {
-            return Finding::fail(SNAPSHOT_DIR, dir, error, create_command(&snapshot.dir));
-        }
+        Err(error) => return unusable(&snapshot.dir, error),
     };
     let complete: Vec<&&SnapshotEntry> = ours
         .iter()

@@ -256,10 +256,7 @@ impl OpenLog {
             LogProfile::DURABLE
         };
         let (store, mut recovered) = LogStore::open(&path, profile)?;
-        let corrupt = |source| MetadataError::Corrupt {
-            path: path.clone(),
-            source,
-        };
+        let corrupt = |source| store.corrupt(source);
         let space = Space::new(config.k(), config.n()).expect("mcomp.cfg has a valid space");
         let log_id = recovered.log_id(space).map_err(corrupt)?;
         if log_id != 0 && segment.log_id() != 0 && log_id != segment.log_id() {

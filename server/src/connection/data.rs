@@ -90,14 +90,7 @@ impl ServedConnection {
         if let Some(fence) = fence {
             wait_for_serial(&self.context, fence.number, &mut self.gave_up_waiting_at);
         }
-        if let Some(generation) = generation {
-            wait_for_serial(
-                &self.context,
-                generation.get(),
-                &mut self.gave_up_waiting_at,
-            );
-        }
-        if let Some(generation) = request.newest_generation() {
+        for generation in generation.into_iter().chain(request.newest_generation()) {
             wait_for_serial(
                 &self.context,
                 generation.get(),

@@ -172,19 +172,15 @@ impl LogStore {
             wal,
             profile,
         };
-        let corrupt = |source| MetadataError::Corrupt {
-            path: path.to_owned(),
-            source,
-        };
         catch_panic(|| store.begin())
             .map_err(|error| failed(path, error))?
-            .map_err(corrupt)?;
+            .map_err(|source| store.corrupt(source))?;
         if let Some(new) = new {
             new.commit().map_err(folder_error)?;
         }
         let recovered = catch_panic(|| store.read())
             .map_err(|error| failed(path, error))?
-            .map_err(corrupt)?;
+            .map_err(|source| store.corrupt(source))?;
         Ok((store, recovered))
     }
 

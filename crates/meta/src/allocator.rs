@@ -56,8 +56,7 @@ pub const MAX_SPACE_BYTES: u64 = 1 << 60;
 ///
 /// Invariants:
 /// - `taken_bytes` is the total capacity of the live runs, and `servers` breaks it down by server.
-/// - `free_pages` counts the pages that belong to no run and no slab. They form `free_runs`
-///   contiguous ranges.
+/// - The pages that belong to no run and no slab form `free_runs` contiguous ranges.
 /// - A page is a slab if and only if it contains a live small run.
 #[derive(Clone)]
 pub struct Allocator {
@@ -66,7 +65,6 @@ pub struct Allocator {
     servers: Servers,
     space_bytes: u64,
     taken_bytes: u64,
-    free_pages: u64,
     free_runs: u64,
 }
 
@@ -107,7 +105,6 @@ impl Allocator {
             servers: Servers::new(k_bytes / PAGE_BYTES, n),
             space_bytes,
             taken_bytes: 0,
-            free_pages: space_bytes / PAGE_BYTES,
             free_runs: 1,
         }
     }
@@ -282,7 +279,7 @@ impl Allocator {
 
     fn take_pages(&mut self, pages: Range<u64>) {
         let free_neighbours = self.pages.take(pages.clone());
-        self.count_taken(pages.end - pages.start, free_neighbours);
+        self.count_taken(free_neighbours);
         self.hand_out(pages, PAGE_BYTES);
     }
 
@@ -291,7 +288,7 @@ impl Allocator {
         let Some(free_neighbours) = self.pages.free_run(run.clone()) else {
             return false;
         };
-        self.count_freed(run.end - run.start, free_neighbours);
+        self.count_freed(free_neighbours);
         self.take_back(run, PAGE_BYTES);
         true
     }
@@ -299,13 +296,13 @@ impl Allocator {
     fn resize_pages(&mut self, from: u64, to: u64, new_to: u64) -> Option<Run> {
         if new_to < to {
             let free_neighbours = self.pages.free(new_to..to);
-            self.count_freed(to - new_to, free_neighbours);
+            self.count_freed(free_neighbours);
             self.take_back(new_to..to, PAGE_BYTES);
         } else if self.pages.end_of_free(to) < new_to {
             return None;
         } else {
             let free_neighbours = self.pages.extend(to..new_to);
-            self.count_taken(new_to - to, free_neighbours);
+            self.count_taken(free_neighbours);
             self.hand_out(to..new_to, PAGE_BYTES);
         }
         Some(Run::of_pages(from, new_to))
@@ -314,17 +311,15 @@ impl Allocator {
 
 /// Bookkeeping for the statistics.
 impl Allocator {
-    /// Updates the counters after allocating contiguous pages. `free_neighbours` says how many of
+    /// Updates `free_runs` after allocating contiguous pages. `free_neighbours` says how many of
     /// the two adjacent pages are free, and so whether a free range vanished, shrank or was split.
-    fn count_taken(&mut self, pages: u64, free_neighbours: u64) {
-        self.free_pages -= pages;
+    fn count_taken(&mut self, free_neighbours: u64) {
         self.free_runs = self.free_runs + free_neighbours - 1;
     }
 
-    /// Updates the counters after freeing contiguous pages. `free_neighbours` says how many of the
+    /// Updates `free_runs` after freeing contiguous pages. `free_neighbours` says how many of the
     /// two adjacent pages are free, and so how many free ranges were merged.
-    fn count_freed(&mut self, pages: u64, free_neighbours: u64) {
-        self.free_pages += pages;
+    fn count_freed(&mut self, free_neighbours: u64) {
         self.free_runs = self.free_runs + 1 - free_neighbours;
     }
 

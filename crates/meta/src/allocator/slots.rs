@@ -31,7 +31,7 @@ impl Allocator {
         let (slot, is_new) = self.slabs.take(page, class, slot);
         if is_new {
             let free_neighbours = self.pages.take_slab(page);
-            self.count_taken(1, free_neighbours);
+            self.count_taken(free_neighbours);
         }
         self.hand_out(page..page + 1, class.capacity());
         slot
@@ -53,7 +53,7 @@ impl Allocator {
         };
         if was_last {
             let free_neighbours = self.pages.free(page..page + 1);
-            self.count_freed(1, free_neighbours);
+            self.count_freed(free_neighbours);
         }
         self.take_back(page..page + 1, class.capacity());
         true

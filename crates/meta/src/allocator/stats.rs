@@ -15,8 +15,6 @@ pub struct Stats {
     pub taken_bytes: u64,
     /// Free bytes.
     pub free_bytes: u64,
-    /// Free bytes inside slabs, which can only be used for the slab's size class.
-    pub slab_spare_bytes: u64,
     /// The size of the largest range of free pages, in bytes.
     pub largest_free_run: u64,
     /// The number of separate ranges of free pages.
@@ -48,7 +46,6 @@ impl Allocator {
             space_bytes: self.space_bytes,
             taken_bytes: self.taken_bytes,
             free_bytes,
-            slab_spare_bytes: free_bytes - self.free_pages * PAGE_BYTES,
             largest_free_run: self.largest_free_run(),
             free_runs: self.free_runs,
             servers,

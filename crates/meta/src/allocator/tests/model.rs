@@ -165,11 +165,6 @@ impl Model {
             stats.largest_free_run,
             runs.iter().map(|run| run.1).max().unwrap_or(0) * PAGE_BYTES
         );
-        let free_pages: u64 = runs.iter().map(|run| run.1).sum();
-        assert_eq!(
-            stats.slab_spare_bytes,
-            stats.free_bytes - free_pages * PAGE_BYTES
-        );
         let pages_each = self.k_bytes / PAGE_BYTES;
         for (server, reported) in (0..).zip(&stats.servers) {
             let own = |run: &&(u64, u64)| run.0 / pages_each == server;

@@ -196,11 +196,6 @@ impl Segment {
         self.header().incarnation.load(Relaxed)
     }
 
-    /// Returns when the segment was created, in milliseconds since 1970.
-    pub fn created_unix_ms(&self) -> u64 {
-        self.header().created_unix_ms.load(Relaxed)
-    }
-
     /// Returns the number of torn (half-written or lost) blocks. Reading such a block fails until
     /// it is overwritten completely.
     pub fn torn_blocks(&self) -> u64 {

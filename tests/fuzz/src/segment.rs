@@ -126,7 +126,6 @@ fn serve(spec: SegmentSpec) {
         segment.is_closed(),
         segment.torn_blocks(),
         segment.bytes_used(),
-        segment.created_unix_ms(),
     );
     cut(&segment);
     let next = segment.restore_epoch().wrapping_add(1);

@@ -134,14 +134,13 @@ impl Cluster {
 
     fn of(inner: Arc<Inner>) -> Cluster {
         let layout = Layout::whole(inner.largest);
-        let prefix = RequestPrefix::default();
         Cluster {
             inner,
             pinned_epoch: None,
             fence: None,
             handle: None,
             layout,
-            prefix,
+            prefix: RequestPrefix::default(),
         }
     }
 

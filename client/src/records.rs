@@ -66,10 +66,9 @@ impl Records {
             n: addresses.len() as u32,
             ..ClusterSize::default()
         };
-        let position = ListPosition::default();
         Records {
             cluster_id: None,
-            position,
+            position: ListPosition::default(),
             placement: ReplicaPlacement::new(shape, replicas).expect("the options were checked"),
             checksum: address_checksum(addresses),
             report: None,

@@ -116,14 +116,13 @@ impl PeerConnection {
         service: Arc<Service>,
     ) -> PeerConnection {
         let input = ReceiveBuffer::new(limits::MAX_HELLO);
-        let role = Role::Client;
         let n = service.config.n();
         PeerConnection {
             stream,
             origin,
             input,
             watch,
-            role,
+            role: Role::Client,
             n,
             has_handshake: false,
             requires_checksums: false,

@@ -94,25 +94,20 @@ impl<'a> LocalProcess<'a> {
             .status
             .as_ref()
             .map(|status| status.pid);
-        let endpoint = &local.entry.address;
-        let holder = local.holder;
-        let installation = &environment.installation;
         let role = Role::Server(local.id);
-        let key = "address";
         let difference = status
             .err()
             .and_then(|error| ConfigDifference::from_error(environment, role, error));
-        let has_secret = environment.config.secret_file().is_some();
         LocalProcess {
             role,
-            key,
-            endpoint,
+            key: "address",
+            endpoint: &local.entry.address,
             status,
             difference,
-            holder,
+            holder: local.holder,
             is_required: false,
-            has_secret,
-            installation,
+            has_secret: environment.config.secret_file().is_some(),
+            installation: &environment.installation,
         }
     }
 
@@ -139,24 +134,21 @@ impl<'a> LocalProcess<'a> {
             .find(|process| process.id == local.id)?;
         let status = process.status.as_ref().map(|status| status.pid);
         let endpoint = local.entry.snapshot.as_ref()?;
-        let installation = &environment.installation;
         let is_required = environment.is_scheduled() && local.server_pid.is_some();
         let role = Role::Snapshotter(local.id);
-        let key = "snapshot";
         let difference = status
             .err()
             .and_then(|error| ConfigDifference::from_error(environment, role, error));
-        let has_secret = environment.config.secret_file().is_some();
         Some(LocalProcess {
             role,
-            key,
+            key: "snapshot",
             endpoint,
             status,
             difference,
             holder: None,
             is_required,
-            has_secret,
-            installation,
+            has_secret: environment.config.secret_file().is_some(),
+            installation: &environment.installation,
         })
     }
 

@@ -228,10 +228,9 @@ impl<'a> Batch<'a> {
             swapped: false,
             previous: 0,
         });
-        let op = AtomicOp::CompareExchange;
         self.add_atomic(addr, 8, exchanged, |addr| Request::Atomic {
             addr,
-            op,
+            op: AtomicOp::CompareExchange,
             operand: new,
             expected,
         })

@@ -184,7 +184,6 @@ impl MetadataState {
         }
         self.requested_bytes += size;
         self.text_bytes += crate::size::of_texts(name.as_ref(), &labels);
-        let lease = None;
         let zeroed = vec![(addr, 0)];
         let allocation = AllocationEntry {
             size,
@@ -192,7 +191,7 @@ impl MetadataState {
             generation: 0,
             name,
             owner,
-            lease,
+            lease: None,
             labels,
             created_ms,
             zeroed,

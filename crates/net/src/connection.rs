@@ -292,11 +292,10 @@ impl Connection {
     /// Builds a request header. It carries the restore epoch that the server reported in the
     /// handshake, so that the server can reject the request if a snapshot has been restored since.
     pub fn header(&self, kind: Kind, request_id: u64) -> Header {
-        let restore_epoch = self.handshake.welcome.restore_epoch;
         Header {
             kind: kind as u8,
             request_id,
-            restore_epoch,
+            restore_epoch: self.handshake.welcome.restore_epoch,
             ..Header::default()
         }
     }

@@ -69,15 +69,13 @@ impl Heap {
         let memory = config.registry.map(&allocation)?;
         let fill_client = config.fill_client.open_allocation(&allocation)?;
         let registry = Arc::clone(&config.registry);
-        let pages = Mutex::default();
-        let returned = Condvar::new();
         Ok(Heap {
             _session: session,
             memory,
             registry,
             fill_client,
-            pages,
-            returned,
+            pages: Mutex::default(),
+            returned: Condvar::new(),
         })
     }
 

@@ -164,15 +164,13 @@ impl RaftTransport {
     }
 
     fn start_sender(&self, state: &mut PeerSenders, server: u32, address: &str) {
-        let queue = Mutex::default();
-        let changed = Condvar::new();
         let context = Arc::clone(&self.context);
         let sender = Arc::new(PeerSender {
             server,
             address: address.to_owned(),
             context,
-            queue,
-            changed,
+            queue: Mutex::default(),
+            changed: Condvar::new(),
         });
         let run = Arc::clone(&sender);
         match (self.spawn)(&format!("raft-send-{server}"), Box::new(move || run.run())) {

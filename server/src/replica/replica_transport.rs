@@ -122,16 +122,14 @@ impl ReplicaTransport {
     ) -> ReplicaTransport {
         let sender = |peer: u32| {
             let configured_address = config.servers()[peer as usize].address.to_string();
-            let queue = Mutex::default();
-            let changed = Condvar::new();
             let liveness = Liveness::new(Instant::now());
             Arc::new(ReplicaSender {
                 peer,
                 configured_address,
                 connector: connector.clone(),
                 liveness,
-                queue,
-                changed,
+                queue: Mutex::default(),
+                changed: Condvar::new(),
             })
         };
         let senders = (0..config.n())

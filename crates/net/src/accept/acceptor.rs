@@ -87,13 +87,11 @@ struct Acceptor<'a, H: ConnectionHandler> {
 
 impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     fn new(handler: &'a H) -> Acceptor<'a, H> {
-        let lingering = VecDeque::new();
-        let room = WaitingRoom::new();
         Acceptor {
             handler,
             spare: spare(),
-            lingering,
-            room,
+            lingering: VecDeque::new(),
+            room: WaitingRoom::new(),
             unused_at: None,
             is_flooded: false,
         }

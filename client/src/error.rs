@@ -302,6 +302,11 @@ impl Error {
         }
     }
 
+    /// Whether this is an [`Error::Metadata`] with the given status.
+    pub fn is_metadata(&self, status: Status) -> bool {
+        matches!(self, Error::Metadata { status: actual, .. } if *actual == status)
+    }
+
     /// Whether the failed call may have changed memory.
     pub fn outcome(&self) -> Outcome {
         match self {

@@ -175,12 +175,7 @@ impl Cluster {
         // A "not found" error doesn't say whether the data's or the counter's allocation is gone.
         // We read the counter to find out, so that the message names the right one.
         let with_name = |error| match counters.client.read_vec(addr, 8) {
-            Err(
-                ended @ Error::Metadata {
-                    status: Status::NotFound,
-                    ..
-                },
-            ) => counters.with_name(ended),
+            Err(ended) if ended.is_metadata(Status::NotFound) => counters.with_name(ended),
             _ => self.with_name(error),
         };
         call(py, || {
@@ -189,12 +184,7 @@ impl Cluster {
                 addr,
             };
             match write(&self.client, signal) {
-                Err(
-                    error @ Error::Metadata {
-                        status: Status::NotFound,
-                        ..
-                    },
-                ) => Err(with_name(error)),
+                Err(error) if error.is_metadata(Status::NotFound) => Err(with_name(error)),
                 result => result,
             }
         })

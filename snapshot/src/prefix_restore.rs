@@ -157,10 +157,7 @@ impl<'a> PrefixRestore<'a> {
         let result = match attempt() {
             // Retry once with a new session. The old one may have expired long ago, for example
             // because the whole cluster was restored.
-            Err(SnapshotError::Cluster(Error::Metadata {
-                status: Status::NoSession,
-                ..
-            })) => attempt(),
+            Err(SnapshotError::Cluster(error)) if error.is_metadata(Status::NoSession) => attempt(),
             result => result,
         };
         if result.is_err() {
@@ -375,10 +372,7 @@ fn allocate_in_place(
         .all(|(server, _)| !unresponsive.contains(server))
     {
         match session.allocate(spec.clone()) {
-            Err(Error::Metadata {
-                status: Status::Full,
-                ..
-            }) => {}
+            Err(error) if error.is_metadata(Status::Full) => {}
             Err(Error::Unavailable(error) | Error::Timeout(error)) => {
                 unresponsive.insert(error.server);
             }

@@ -158,12 +158,10 @@ fn release(globals: &Globals, id: Uuid) -> anyhow::Result<Exit> {
 /// look the lease up again first, because the same error occurs when a reallocation has moved the
 /// allocation, and the lease survives that.
 fn explain_lost_lease(cluster: &Cluster, id: Uuid, error: Error) -> Error {
-    match error {
-        Error::Metadata {
-            status: Status::NotFound,
-            ..
-        } => leased(cluster, id).err().unwrap_or(error),
-        _ => error,
+    if error.is_metadata(Status::NotFound) {
+        leased(cluster, id).err().unwrap_or(error)
+    } else {
+        error
     }
 }
 

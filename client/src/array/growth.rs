@@ -271,10 +271,7 @@ pub(super) fn is_lock_lost(error: &Error) -> bool {
 fn wait_for_lock(session: &Session, name: &str) -> Result<Lock, Error> {
     loop {
         match session.lock(name, LOCK_WAIT) {
-            Err(Error::Metadata {
-                status: Status::Locked,
-                ..
-            }) => {}
+            Err(error) if error.is_metadata(Status::Locked) => {}
             result => return result,
         }
     }

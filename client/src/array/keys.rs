@@ -343,11 +343,5 @@ fn random_round() -> u64 {
 
 /// Whether a request failed because its allocation no longer exists.
 fn is_freed(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Metadata {
-            status: Status::NotFound,
-            ..
-        }
-    )
+    error.is_metadata(Status::NotFound)
 }

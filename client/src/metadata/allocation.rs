@@ -213,10 +213,7 @@ impl Session {
         while self.cluster().allocation_named(name)?.is_none() {
             match self.lock(&lock_name, wait) {
                 Ok(lock) => return Ok(Some(lock)),
-                Err(Error::Metadata {
-                    status: Status::Locked,
-                    ..
-                }) if may_wait => {}
+                Err(error) if error.is_metadata(Status::Locked) && may_wait => {}
                 Err(error) => return Err(error.of_unsent_request()),
             }
         }
@@ -376,10 +373,9 @@ impl Session {
             generation,
         }) {
             Ok(allocation) => self.cluster().await_ready(allocation),
-            Err(Error::Metadata {
-                status: Status::Full,
-                ..
-            }) => self.move_allocation(addr, size, generation),
+            Err(error) if error.is_metadata(Status::Full) => {
+                self.move_allocation(addr, size, generation)
+            }
             Err(error) => Err(error),
         }
     }
@@ -793,10 +789,7 @@ impl Cluster {
                 METADATA_REPLY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
             match self.call_outside_pool(server, Kind::Await, &body, reply_timeout) {
                 // The server is zeroing our memory, or other memory that has to come first.
-                Err(Error::Metadata {
-                    status: Status::Busy,
-                    ..
-                }) => {
+                Err(error) if error.is_metadata(Status::Busy) => {
                     // On demand, it is normal that a large allocation takes a while.
                     if !self.is_on_demand() {
                         let reason = format_args!("server {server} is zeroing new memory");

@@ -116,10 +116,7 @@ impl Cluster {
         };
         match self.send_idempotent(command) {
             Ok(_) => Ok(true),
-            Err(Error::Metadata {
-                status: Status::Exists,
-                ..
-            }) => Ok(false),
+            Err(error) if error.is_metadata(Status::Exists) => Ok(false),
             Err(error) => Err(error),
         }
     }

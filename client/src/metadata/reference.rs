@@ -107,10 +107,7 @@ impl Cluster {
             .and_then(upgrade);
         if let Some(session) = known {
             match reference.acquire_in(session) {
-                Err(Error::Metadata {
-                    status: Status::NoSession,
-                    ..
-                }) => {}
+                Err(error) if error.is_metadata(Status::NoSession) => {}
                 taken => return taken,
             }
         }

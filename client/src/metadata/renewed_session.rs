@@ -56,10 +56,7 @@ impl RenewedSession {
     /// because a snapshot was restored, we retry once in a new session.
     pub fn run<T>(&self, command: impl Fn(&Arc<Session>) -> Result<T, Error>) -> Result<T, Error> {
         match command(&self.current()?) {
-            Err(Error::Metadata {
-                status: Status::NoSession,
-                ..
-            }) => command(&self.current()?),
+            Err(error) if error.is_metadata(Status::NoSession) => command(&self.current()?),
             result => result,
         }
     }

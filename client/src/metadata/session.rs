@@ -546,10 +546,7 @@ impl Session {
                 self.cluster().await_freed(&reply.ended_on, reply.index);
                 Ok(())
             }
-            Err(Error::Metadata {
-                status: Status::NoSession,
-                ..
-            }) => Ok(()),
+            Err(error) if error.is_metadata(Status::NoSession) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -763,28 +760,23 @@ impl SessionInner {
             })
         };
         let result = send_encoded(&self.cluster, &request.command, encode, deadline, purpose);
-        match result {
+        match &result {
             Ok(_) => {
                 let expiry_ms = (sent + self.ttl).as_millis() as u64;
                 self.alive_until_ms.fetch_max(expiry_ms, Ordering::Relaxed);
             }
             // For a lease transfer, the missing session might be the recipient. If it is ours, the
             // next heartbeat will find out.
-            Err(Error::Metadata {
-                status: Status::NoSession,
-                ..
-            }) if matches!(request.command, Command::Transfer { .. }) => {}
-            Err(Error::Metadata {
-                status: Status::NoSession,
-                ..
-            }) => self.set_lost(),
+            Err(error)
+                if error.is_metadata(Status::NoSession)
+                    && matches!(request.command, Command::Transfer { .. }) => {}
+            Err(error) if error.is_metadata(Status::NoSession) => self.set_lost(),
             // The servers have discarded the reply to this command number although we never
             // acknowledged it. So another process must be using the same session, which happens
             // when our virtual machine is cloned.
-            Err(Error::Metadata {
-                status: Status::ResultLost,
-                ..
-            }) => return Err(self.report_copy(deadline)),
+            Err(error) if error.is_metadata(Status::ResultLost) => {
+                return Err(self.report_copy(deadline));
+            }
             Err(_) => {}
         }
         result
@@ -896,10 +888,7 @@ impl SessionInner {
         drop(numbers);
         self.replied.notify_all();
         match result {
-            Err(Error::Metadata {
-                status: Status::NotFound,
-                ..
-            }) => Ok(()),
+            Err(error) if error.is_metadata(Status::NotFound) => Ok(()),
             result => result.map(drop),
         }
     }

@@ -26,13 +26,7 @@ const ATTEMPTS: u32 = 2;
 
 /// Whether the servers have refused something for lack of room.
 pub(super) fn is_full(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Metadata {
-            status: Status::Full,
-            ..
-        }
-    )
+    error.is_metadata(Status::Full)
 }
 
 impl Session {

@@ -51,10 +51,7 @@ impl Session {
                 generation,
             })),
             Ok(_) => Err(self.cluster().unexpected_reply()),
-            Err(Error::Metadata {
-                status: Status::NotFound,
-                ..
-            }) => Ok(None),
+            Err(error) if error.is_metadata(Status::NotFound) => Ok(None),
             Err(error) => Err(error),
         }
     }

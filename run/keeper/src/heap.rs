@@ -87,10 +87,9 @@ impl Heap {
         let deadline = Instant::now() + 2 * RETURN_TIME;
         let copy = loop {
             match Heap::new(config) {
-                Err(Error::Metadata {
-                    status: Status::Full,
-                    ..
-                }) if Instant::now() < deadline => std::thread::sleep(RETRY_DELAY),
+                Err(error) if error.is_metadata(Status::Full) && Instant::now() < deadline => {
+                    std::thread::sleep(RETRY_DELAY)
+                }
                 copy => break copy?,
             }
         };

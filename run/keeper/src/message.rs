@@ -188,13 +188,7 @@ impl From<MapError> for KeeperError {
 
 impl From<Error> for KeeperError {
     fn from(error: Error) -> KeeperError {
-        let is_full = matches!(
-            error,
-            Error::Metadata {
-                status: Status::Full | Status::ExceedsCluster,
-                ..
-            }
-        );
+        let is_full = error.is_metadata(Status::Full) || error.is_metadata(Status::ExceedsCluster);
         KeeperError::new(if is_full { Errno::NOSPC } else { Errno::IO }, error)
     }
 }

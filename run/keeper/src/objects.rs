@@ -388,21 +388,9 @@ fn fixed_size(Object { name, .. }: &Object, size: u64, wanted: u64) -> KeeperErr
 
 /// Whether a request failed because the allocation was freed or replaced after we looked it up.
 fn is_stale_lookup(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Metadata {
-            status: Status::NotFound | Status::Fenced,
-            ..
-        }
-    )
+    error.is_metadata(Status::NotFound) || error.is_metadata(Status::Fenced)
 }
 
 fn is_name_taken(error: &Error) -> bool {
-    matches!(
-        error,
-        Error::Metadata {
-            status: Status::Exists,
-            ..
-        }
-    )
+    error.is_metadata(Status::Exists)
 }

@@ -359,16 +359,10 @@ impl CutParticipant {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
         if cut.switched {
-            return Err(RequestError::new(
-                Status::CutAborted,
-                "this cut has switched already",
-            ));
+            return Err(cut_aborted("this cut has switched already"));
         }
         if !cut.is_prepared {
-            return Err(RequestError::new(
-                Status::CutAborted,
-                "this cut is not prepared",
-            ));
+            return Err(cut_aborted("this cut is not prepared"));
         }
         cut.epoch = request.epoch;
         cut.zeroed = self.segment.applied_index(self.segment.log_id());
@@ -378,7 +372,7 @@ impl CutParticipant {
         let mut hold = self.hold.lock();
         self.segment
             .switch(request.epoch)
-            .map_err(|error| RequestError::new(Status::CutAborted, error.to_string()))?;
+            .map_err(|error| cut_aborted(error.to_string()))?;
         // We have switched the segment before setting `hold.since`, but both happen under the lock.
         // A thread that sees in the segment that replies are withheld therefore blocks on the lock
         // first, and then finds `since` set.
@@ -425,7 +419,7 @@ impl CutParticipant {
         // nothing else would.
         replicas.resume();
         self.abort_current(control, reason);
-        Err(RequestError::new(Status::CutAborted, reason))
+        Err(cut_aborted(reason))
     }
 
     /// Reports our positions in the metadata log, and brings any replicas of the requested blocks
@@ -439,10 +433,7 @@ impl CutParticipant {
         let mut control = self.control.lock();
         let cut = control.current_mut(connection, request.cut)?;
         if !cut.switched {
-            return Err(RequestError::new(
-                Status::CutAborted,
-                "this cut has not switched",
-            ));
+            return Err(cut_aborted("this cut has not switched"));
         }
         // Read this first. Syncing a large memory outlasts the pause of allocations, and those that
         // arrive afterwards can't be zeroed before the release.
@@ -473,9 +464,7 @@ impl CutParticipant {
             Some(held) if held <= self.hold_max => {
                 if self.replicas.is_some() && cut.held.is_none() {
                     let begun = self.segment.switch(cut.epoch);
-                    begun.map_err(|error| {
-                        RequestError::new(Status::CutAborted, error.to_string())
-                    })?;
+                    begun.map_err(|error| cut_aborted(error.to_string()))?;
                 }
                 self.end_hold(&mut hold);
                 cut.held = Some(held);
@@ -486,12 +475,11 @@ impl CutParticipant {
             }
             Some(_) => {
                 self.time_out_hold(&mut hold);
-                Err(RequestError::new(Status::CutAborted, self.hold_message()))
+                Err(cut_aborted(self.hold_message()))
             }
             // Either the hold has timed out and the timer is about to abort the cut, or the cut
             // never switched.
-            None => Err(RequestError::new(
-                Status::CutAborted,
+            None => Err(cut_aborted(
                 "this cut holds no replies: the hold has timed out, or there was no switch",
             )),
         }
@@ -740,15 +728,14 @@ impl Control {
     fn current_mut(&mut self, connection: u64, id: Uuid) -> Result<&mut Cut, RequestError> {
         match (&mut self.current, &self.lost) {
             (Some(cut), _) if cut.id == id && cut.connection == connection => Ok(cut),
-            (_, Some((lost, reason))) if *lost == id => {
-                Err(RequestError::new(Status::CutAborted, reason.clone()))
-            }
-            _ => Err(RequestError::new(
-                Status::CutAborted,
-                format!("cut {id} is not in progress here"),
-            )),
+            (_, Some((lost, reason))) if *lost == id => Err(cut_aborted(reason.clone())),
+            _ => Err(cut_aborted(format!("cut {id} is not in progress here"))),
         }
     }
+}
+
+fn cut_aborted(message: impl Into<String>) -> RequestError {
+    RequestError::new(Status::CutAborted, message)
 }
 
 #[cfg(test)]

@@ -246,22 +246,15 @@ impl ServerContext {
             problems.push(Problem::new(ProblemKind::PeerIncomplete, text, remedy));
         }
         let summary = self.metadata.status.summary();
-        if problems.is_empty() && summary.leader.is_some() && !has_all {
-            let text = "the leader has not reported the health of the other servers yet";
-            problems.push(Problem::new(
-                ProblemKind::PeerIncomplete,
-                text,
-                Remedy::plain("wait, and stop no server"),
-            ));
-        }
-        if problems.is_empty() && summary.leader.is_some() && !summary.is_ready {
-            let text = "the members of the metadata are changing, and some servers have not \
-                        stored the final ones";
-            problems.push(Problem::new(
-                ProblemKind::PeerIncomplete,
-                text,
-                Remedy::plain("wait, and stop no server"),
-            ));
+        if problems.is_empty() && summary.leader.is_some() && !(has_all && summary.is_ready) {
+            let text = if has_all {
+                "the members of the metadata are changing, and some servers have not stored the \
+                 final ones"
+            } else {
+                "the leader has not reported the health of the other servers yet"
+            };
+            let remedy = Remedy::plain("wait, and stop no server");
+            problems.push(Problem::new(ProblemKind::PeerIncomplete, text, remedy));
         }
         problems
     }

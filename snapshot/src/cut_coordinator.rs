@@ -327,10 +327,7 @@ impl CutCoordinator {
                 match reply {
                     Ok(()) => zeroing[home as usize].index = index,
                     // The server is still zeroing a large allocation, so we ask it again.
-                    Err(SnapshotError::Rejected {
-                        status: Status::Busy,
-                        ..
-                    }) => is_progressing = true,
+                    Err(error) if error.is_rejected(Status::Busy) => is_progressing = true,
                     Err(SnapshotError::Rejected { status, .. }) if status != Status::Stopping => {}
                     Err(error) => return Err(error),
                 }
@@ -469,13 +466,7 @@ impl CutCoordinator {
         let mut out_of_memory = None;
         for error in replies_of::<()>(sent, self.timeout).filter_map(Result::err) {
             tracing::debug!(%error, "a server did not confirm the end of the cut");
-            if matches!(
-                error,
-                SnapshotError::Rejected {
-                    status: Status::Full,
-                    ..
-                }
-            ) {
+            if error.is_rejected(Status::Full) {
                 out_of_memory = Some(error);
             }
         }
@@ -688,13 +679,7 @@ pub(crate) fn next_epoch(epochs: impl Iterator<Item = u64>) -> u64 {
 /// Whether an immediate retry might succeed, because a server merely aborted the cut, typically on
 /// a timeout.
 pub(crate) fn is_worth_retrying(error: &SnapshotError) -> bool {
-    matches!(
-        error,
-        SnapshotError::Rejected {
-            status: Status::CutAborted,
-            ..
-        }
-    )
+    error.is_rejected(Status::CutAborted)
 }
 
 fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
@@ -719,12 +704,7 @@ fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
     for result in opened {
         match result {
             Ok(server) => servers.push(server),
-            Err(
-                error @ SnapshotError::Rejected {
-                    status: Status::WrongCluster,
-                    ..
-                },
-            ) => return Err(error),
+            Err(error) if error.is_rejected(Status::WrongCluster) => return Err(error),
             Err(_) => {}
         }
     }

@@ -408,6 +408,11 @@ impl SnapshotError {
             _ => Status::Internal,
         }
     }
+
+    /// Whether the peer has rejected the request with the given status.
+    pub(crate) fn is_rejected(&self, status: Status) -> bool {
+        matches!(self, SnapshotError::Rejected { status: actual, .. } if *actual == status)
+    }
 }
 
 fn skip_advice(fallback: Option<&str>) -> String {

@@ -328,13 +328,9 @@ impl DedicatedConnection {
 
 /// Whether a replica has rejected a write because it or the other replicas were too slow.
 fn lacked_majority(error: &CallError) -> bool {
-    matches!(
-        error,
-        CallError::Rejected {
-            status: Status::Unknown | Status::Unavailable | Status::Busy,
-            ..
-        }
-    )
+    error.is_rejected(Status::Unknown)
+        || error.is_rejected(Status::Unavailable)
+        || error.is_rejected(Status::Busy)
 }
 
 impl Drop for DedicatedConnection {

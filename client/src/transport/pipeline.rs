@@ -670,10 +670,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         let may_be_done = self.to_resend.iter().any(InFlight::may_have_modified);
         let is_temporary = match &error {
             CallError::Lost(_) => true,
-            CallError::Rejected {
-                status: Status::Busy,
-                ..
-            } => pool.outages().waits(),
+            error if error.is_rejected(Status::Busy) => pool.outages().waits(),
             error => is_leaving(error),
         };
         if !is_temporary {
@@ -767,23 +764,11 @@ impl InFlight<'_> {
 /// Whether the server reported that it is shutting down or moving. In both cases, it guarantees
 /// that it didn't execute the connection's unanswered requests.
 fn is_leaving(error: &CallError) -> bool {
-    matches!(
-        error,
-        CallError::Rejected {
-            status: Status::Stopping | Status::Moved,
-            ..
-        }
-    )
+    error.is_rejected(Status::Stopping) || error.is_rejected(Status::Moved)
 }
 
 fn is_moved(error: &CallError) -> bool {
-    matches!(
-        error,
-        CallError::Rejected {
-            status: Status::Moved,
-            ..
-        }
-    )
+    error.is_rejected(Status::Moved)
 }
 
 fn moved_error() -> CallError {

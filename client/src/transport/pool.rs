@@ -19,7 +19,7 @@ use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering, fence};
 use std::time::{Duration, Instant};
 
 use arc_swap::ArcSwapOption;
-use mcomp_net::{CallError, Cancellation, Connection};
+use mcomp_net::{Cancellation, Connection};
 use mcomp_wire::control::Welcome;
 use mcomp_wire::{Kind, Request, Status};
 use serde::de::DeserializeOwned;
@@ -278,10 +278,7 @@ impl Pool {
             match connection.call(&request, Instant::now() + self.timeout) {
                 // Lost memory isn't a restore, so it shouldn't fail a call to another server. Calls
                 // that access this server will get the error themselves.
-                Err(CallError::Rejected {
-                    status: Status::MemoryLost,
-                    ..
-                }) => Ok(()),
+                Err(error) if error.is_rejected(Status::MemoryLost) => Ok(()),
                 result => result.map_err(|error| self.label.no_reply(error, false, self.timeout)),
             }
         } else {

@@ -43,6 +43,13 @@ pub enum CallError {
     Mismatch(Mismatch, String),
 }
 
+impl CallError {
+    /// Whether the peer has rejected the request with the given status.
+    pub fn is_rejected(&self, status: Status) -> bool {
+        matches!(self, CallError::Rejected { status: actual, .. } if *actual == status)
+    }
+}
+
 impl From<Malformed> for CallError {
     fn from(error: Malformed) -> CallError {
         CallError::BadReply(error.to_string())

@@ -58,6 +58,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     let daemon = Daemon::new(globals, args.parent)?;
     let id = own_id(daemon.config(), args.id)?;
     raise_open_files();
+    mcomp_process::release_freed_buffers();
     let mut process = ServerProcess {
         globals,
         args,

@@ -33,7 +33,7 @@ pub mod thread;
 
 pub use address_space::{
     check_addresses, explain_thread_error, fit_malloc_arenas, free_addresses, name_limit,
-    spawn_thread, use_one_malloc_arena,
+    release_freed_buffers, spawn_thread, use_one_malloc_arena,
 };
 pub use descriptor::Descriptor;
 pub use descriptor_table::{DescriptorTable, copy_stderr};

@@ -59,9 +59,7 @@ def fill_caches(replicas):
     def write_log_entry():
         mcomp.put("filler", np.zeros(1), attrs={"padding": "x" * 3000}, replace=True)
 
-    # The Raft log and the allocation table's undo log are each limited to 4 MiB. The undo log only
-    # estimates its size, and underestimates small records. So a server still gains 1 to 2 MiB while
-    # the soak's own records replace these large ones.
+    # The Raft log and the allocation table's undo log are each limited to 4 MiB.
     for _ in range(1500):
         persist(write_log_entry)
     if replicas > 1:

@@ -18,9 +18,10 @@ use crate::records::AllocationEntry;
 /// The size limit of the undo log, which is enough for several thousand commands.
 const MAX_BYTES: usize = 4 << 20;
 /// Estimated memory overhead of an undo record, a saved allocation and a label, excluding strings.
+/// It includes what malloc adds to each string and vector, which matters for small records.
 const CHANGE_BYTES: usize = 100;
-const ENTRY_BYTES: usize = 200;
-const LABEL_BYTES: usize = 64;
+const ENTRY_BYTES: usize = 272;
+const LABEL_BYTES: usize = 96;
 
 /// Allocations by address. Boxing the values keeps the tree's nodes small, so lookups touch fewer
 /// cache lines.

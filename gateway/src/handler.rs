@@ -87,8 +87,8 @@ impl RequestHandler {
         }
         check_own_user_or_root(stream).map_err(|peer| {
             let detail = format!(
-                "without a token, the gateway serves only its own user ({}) and root, but {peer}: \
-                 {USE_A_TOKEN}",
+                "without a token file, the gateway serves only its own user ({}) and root, but \
+                 {peer}: {USE_A_TOKEN}",
                 own_user()
             );
             Problem::new(403, "denied", detail)

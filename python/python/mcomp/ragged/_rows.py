@@ -12,12 +12,13 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from mcomp._casts import _convert, _masks_and_units, _protocols
+from mcomp._casts._lossless import MAX_DIMENSIONS
 from mcomp._named_bytes import is_instance
-from mcomp._storage._transfer import SLAB_BYTES
+from mcomp._storage._transfer import SLAB_BYTES, is_plain
 from mcomp._storage._view import split_subarray
 
 _SLAB_ROWS = 1 << 14
-_ARROW_BYTES = SLAB_BYTES // 8
+_ARROW_BYTES = SLAB_BYTES // 64
 """Less than a slab, because Arrow packs booleans into bits, and a cast can widen values too."""
 
 _BINARY_TYPES = bytes, bytearray, memoryview
@@ -51,7 +52,7 @@ class RowType(NamedTuple):
 
 
 class Slab(NamedTuple):
-    """The lengths of consecutive rows of the input, and their concatenated values."""
+    """The next values of the input, and the lengths of the rows that end among them."""
 
     lengths: NDArray[np.int64]
     values: NDArray[Any]
@@ -61,7 +62,7 @@ class Rows:
     """A sequence or an Arrow column, which we can read more than once.
 
     With a `dtype`, we cast each row to it. An error names a row by its entry in `ids`, or else by
-    its position.
+    its position. Without `ids`, a long row can span several slabs, which bounds our memory.
     """
 
     def __init__(self, rows: Any, dtype: DTypeLike | None, ids: NDArray[Any] | None = None) -> None:
@@ -83,7 +84,9 @@ class Rows:
             raise ValueError(f"{len(ids)} rows are selected, but {self.count} are assigned")
         self._rows: Any = rows
         self._ids = range(self.count) if ids is None else ids
+        self._splits_rows = ids is None
         self._requested = None if dtype is None else RowType.of(dtype)
+        self._dtype = None if self._requested is None else self._requested.dtype
 
     def infer_type(self) -> RowType:
         """Return the type of the first row that has one. An empty list, for example, has none."""
@@ -91,7 +94,7 @@ class Rows:
         if row_type.inner_shape:
             return row_type
         for _, kind, _, values in self._pieces():
-            row_type = RowType(kind, values.dtype, values.shape[1:])
+            row_type = self._type_of(kind, values)
             if not _is_untyped(kind, values):
                 break
         if self._requested is not None and self._requested.kind != row_type.kind:
@@ -104,13 +107,14 @@ class Rows:
         parts: list[NDArray[Any]] = []
         nbytes = 0
         for position, kind, own_lengths, values in self._pieces():
-            own_type = RowType(kind, values.dtype, values.shape[1:])
+            own_type = self._type_of(kind, values)
             if own_type != row_type and not _is_untyped(kind, values):
                 raise TypeError(
                     f"row {self._ids[position]} is {own_type}, but the table's rows are "
                     f"{row_type}: convert it"
                 )
-            if lengths and (nbytes + values.nbytes > SLAB_BYTES or len(lengths) >= _SLAB_ROWS):
+            own_bytes = values.size * row_type.dtype.itemsize
+            if (parts and nbytes + own_bytes > SLAB_BYTES) or len(lengths) >= _SLAB_ROWS:
                 yield _joined(lengths, parts, row_type)
                 lengths = []
                 parts = []
@@ -118,12 +122,16 @@ class Rows:
             lengths += own_lengths
             if len(values) > 0:
                 parts.append(values)
-                nbytes += values.nbytes
+                nbytes += own_bytes
         if lengths:
             yield _joined(lengths, parts, row_type)
 
+    def _type_of(self, kind: str, values: NDArray[Any]) -> RowType:
+        dtype = self._dtype if kind == "ndarray" and self._dtype is not None else values.dtype
+        return RowType(kind, dtype, values.shape[1:])
+
     def _pieces(self) -> Iterator[tuple[int, str, list[int], NDArray[Any]]]:
-        """Yield the position, kind, lengths and values of each row, or of several Arrow rows."""
+        """Yield the position, kind, lengths and values of a row, a part of one, or several."""
         if self._is_arrow:
             # Decoding a dictionary or string views would copy the whole column, so we take those
             # row by row. If there are no rows, only the decoded column can tell us their type.
@@ -137,35 +145,53 @@ class Rows:
         # or come too early.
         position = -1
         for position, row in enumerate(itertools.islice(self._rows, self.count)):
-            try:
-                if is_instance(row, "pyarrow", "Scalar"):
-                    row = _from_arrow_scalar(row)
-                if isinstance(row, str):
-                    kind = "str"
-                    values = np.frombuffer(row.encode(), "u1")
-                elif isinstance(row, _BINARY_TYPES):
-                    kind = "bytes"
-                    is_contiguous = not isinstance(row, memoryview) or row.c_contiguous
-                    values = np.frombuffer(row if is_contiguous else bytes(row), "u1")
-                else:
-                    kind = "ndarray"
-                    values = self._to_ndarray(row)
-            except (TypeError, ValueError, OverflowError) as error:
-                raise self._error_in(position, error) from error
-            yield position, kind, [len(values)], values
+            yield from self._row_pieces(position, row)
         if position + 1 < self.count:
             raise ValueError(
                 f"row {self._ids[position + 1]} is missing, because the sequence ended after "
                 f"{position + 1} of its {self.count} rows: correct its __len__ or __getitem__"
             )
 
+    def _row_pieces(self, position: int, row: Any) -> Iterator[Any]:
+        try:
+            if is_instance(row, "pyarrow", "Scalar"):
+                row = _from_arrow_scalar(row)
+            step = _part_length(row, self._dtype) if self._splits_rows else None
+            if step is None:
+                kind, values = _converted(row, self._dtype)
+                yield position, kind, [len(values)], values
+                return
+            dtype = self._dtype
+            if dtype is not None and is_plain(row) and row[:1].size * dtype.itemsize > SLAB_BYTES:
+                # Even one item exceeds a slab. We only check the cast, and leave it to the write.
+                count = max(SLAB_BYTES // max(dtype.itemsize, row.itemsize), 1)
+                for start in range(0, row.size, count):
+                    _to_ndarray(row.flat[start : start + count], dtype)
+                yield position, "ndarray", [len(row)], row
+                return
+            starts = range(0, len(row), step)
+            if dtype is None and isinstance(row, (list, tuple, range)):
+                # One float among integers decides the dtype of all parts.
+                dtypes = {_to_ndarray(row[start : start + step], None).dtype for start in starts}
+                dtype = np.result_type(*dtypes)
+            length = 0
+            for start in starts:
+                kind, values = _converted(row[start : start + step], dtype)
+                length += len(values)
+                yield position, kind, [length] if start == starts[-1] else [], values
+        except (TypeError, ValueError, OverflowError) as error:
+            raise self._error_in(position, error) from error
+
     def _arrow_pieces(self, position: int, column: Any) -> Iterator[Any]:
         """Halve a column until it can be converted, which also finds the row behind an error."""
+        if len(column) == 1 and str(column.type) not in _ARROW_KINDS:
+            yield from self._row_pieces(position, column[0])
+            return
         if len(column) <= 1 or _fits_slab(column):
             try:
                 kind, lengths, values = _from_arrow(column)
                 if kind == "ndarray":
-                    values = self._to_ndarray(values)
+                    values = _to_ndarray(values, self._dtype)
             except (TypeError, ValueError, OverflowError) as error:
                 if len(column) == 0:
                     raise
@@ -178,24 +204,61 @@ class Rows:
         yield from self._arrow_pieces(position, column[:half])
         yield from self._arrow_pieces(position + half, column[half:])
 
-    def _to_ndarray(self, row: Any) -> NDArray[Any]:
-        if row is None:
-            raise ValueError(_NULL)
-        if self._requested is not None:
-            values = _convert.convert(row, self._requested.dtype, "exact")
-        else:
-            values = row if type(row) is np.ndarray else _convert.to_new_array(row, None)
-        if values.ndim == 0 or values.dtype.hasobject:
-            raise TypeError(f"{row!r:.60} is no array of numbers: pass an array, bytes or a str")
-        # The conversion has turned any null into NaN or NaT, if the dtype has such a value.
-        if values.dtype.kind not in "biuSU" and _has_null(row):
-            raise ValueError(_NULL)
-        return values
-
     def _error_in(self, position: int, error: Exception) -> Exception:
         kinds = TypeError, OverflowError, ValueError
         kind = next(each for each in kinds if isinstance(error, each))
         return kind(f"row {self._ids[position]} can't be stored: {error}")
+
+
+def _part_length(row: Any, dtype: np.dtype[Any] | None) -> int | None:
+    """Return how many items of a row to convert at a time, or None to convert it as a whole."""
+    if type(row) is bytes or (type(row) is np.ndarray and (dtype is None or dtype == row.dtype)):
+        return None
+    element_bytes = max(16, 0 if dtype is None else dtype.itemsize)
+    nbytes = math.prod(_shape_of(row)) * element_bytes
+    if nbytes <= SLAB_BYTES:
+        return None
+    return max(len(row) * SLAB_BYTES // nbytes, 1)
+
+
+def _shape_of(row: Any) -> list[int]:
+    """Estimate a row's shape without converting it. We only look at the first item of a list."""
+    shape: list[int] = []
+    while isinstance(row, (list, tuple, range)) and row and len(shape) < MAX_DIMENSIONS:
+        shape.append(len(row))
+        row = row[0]
+    if isinstance(row, str):
+        return [*shape, len(row)]
+    if is_instance(row, "pyarrow", "Array"):
+        return shape + _flattened(row)[0]
+    return [*shape, *getattr(row, "shape", ())]
+
+
+def _converted(row: Any, dtype: np.dtype[Any] | None) -> tuple[str, NDArray[Any]]:
+    """Return the kind and the values of a row."""
+    if isinstance(row, str):
+        return "str", np.frombuffer(row.encode(), "u1")
+    if isinstance(row, _BINARY_TYPES):
+        is_contiguous = not isinstance(row, memoryview) or row.c_contiguous
+        return "bytes", np.frombuffer(row if is_contiguous else bytes(row), "u1")
+    if is_instance(row, "pyarrow", "Array"):
+        row = _from_arrow_items(row)
+    return "ndarray", _to_ndarray(row, dtype)
+
+
+def _to_ndarray(row: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
+    if row is None:
+        raise ValueError(_NULL)
+    if dtype is not None:
+        values = _convert.convert(row, dtype, "exact")
+    else:
+        values = row if type(row) is np.ndarray else _convert.to_new_array(row, None)
+    if values.ndim == 0 or values.dtype.hasobject:
+        raise TypeError(f"{row!r:.60} is no array of numbers: pass one, or dtype= to cast it")
+    # The conversion has turned any null into NaN or NaT, if the dtype has such a value.
+    if values.dtype.kind not in "biuSU" and _has_null(row):
+        raise ValueError(_NULL)
+    return values
 
 
 def _has_null(value: Any) -> bool:
@@ -218,11 +281,11 @@ def _is_untyped(kind: str, values: NDArray[Any]) -> bool:
 def _joined(lengths: list[int], parts: list[NDArray[Any]], row_type: RowType) -> Slab:
     # A row that is larger than a slab is alone in its slab, and we don't copy it.
     if len(parts) == 1:
-        return Slab(np.array(lengths), parts[0])
-    values = np.zeros((sum(lengths), *row_type.inner_shape), row_type.dtype)
+        return Slab(np.array(lengths, np.int64), parts[0])
+    values = np.zeros((sum(map(len, parts)), *row_type.inner_shape), row_type.dtype)
     if parts:
         np.concatenate(parts, out=values)
-    return Slab(np.array(lengths), values)
+    return Slab(np.array(lengths, np.int64), values)
 
 
 def _fits_slab(column: Any) -> bool:
@@ -259,21 +322,26 @@ def _from_arrow_scalar(scalar: Any) -> Any:
         _check_no_null(scalar.value.values)
         return scalar.to_numpy()
     if is_instance(scalar, "pyarrow", "ListScalar"):
-        return _from_arrow_items(scalar.values)
+        return scalar.values
     # The scalars of dictionaries, runs and extension types wrap another scalar.
     inner = getattr(scalar, "value", None)
     return _from_arrow_scalar(inner) if is_instance(inner, "pyarrow", "Scalar") else scalar.as_py()
 
 
-def _from_arrow_items(items: Any) -> NDArray[Any]:
-    """Convert the concatenated items of Arrow lists."""
+def _flattened(items: Any) -> tuple[list[int], Any]:
+    """Return the shape and the elements of an Arrow array. Lists of a fixed size are its axes."""
     shape = [len(items)]
     _check_no_null(items)
-    # Lists of a fixed size become further axes.
     while hasattr(items.type, "list_size"):
         shape.append(items.type.list_size)
         items = items.flatten()
         _check_no_null(items)
+    return shape, items
+
+
+def _from_arrow_items(items: Any) -> NDArray[Any]:
+    """Convert the concatenated items of Arrow lists."""
+    shape, items = _flattened(items)
     if items.type.num_fields > 0:
         raise TypeError(f"its items are nested ({items.type}): use numbers or fixed-size lists")
     if str(items.type) == "null" and math.prod(shape) == 0:

@@ -12,7 +12,6 @@ from numpy.typing import NDArray
 from mcomp import _core, _display, _named_bytes
 from mcomp._array._shared_array import Array
 from mcomp._errors import make
-from mcomp._places import no_such_name
 from mcomp._shards import Placement
 from mcomp._snapshots import Snapshot
 from mcomp._storage import _label
@@ -90,13 +89,15 @@ def _fill(draft: Storage, values: NDArray[Any]) -> None:
 
 def _fill_values(draft: Storage, offsets: NDArray[np.int64], slabs: Iterable[Slab]) -> None:
     row = 0
+    filled = 0
     with _display.progress(draft.name, draft.whole.nbytes) as advance:
         for lengths, values in slabs:
             bounds = offsets[row : row + len(lengths) + 1]
-            if not np.array_equal(np.diff(bounds), lengths):
+            if not np.array_equal(np.diff(bounds), lengths) or filled + len(values) > offsets[-1]:
                 break
-            _fill(draft.part(slice(int(bounds[0]), int(bounds[-1]))), values)
-            advance(values.nbytes)
+            _fill(draft.part(slice(filled, filled + len(values))), values)
+            advance(values.size * draft.dtype.itemsize)
+            filled += len(values)
             row += len(lengths)
     if row != len(offsets) - 1:
         raise ValueError(
@@ -131,7 +132,8 @@ def open_live(core: _core.Cluster, name: str, mode: str) -> Table:
     arrays = []
     for part in _named_bytes.ragged_parts(name):
         if part not in listed:
-            raise no_such_name(part)
+            text = f"{part!r} has been removed: remove({name!r}) deletes any rest of the table"
+            raise make("not_found", text)
         arrays.append(Array(Storage(core, listed[part], mode)))
     # The lengths never change.
     arrays[0]._storage.mode = "r"

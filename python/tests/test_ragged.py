@@ -1,7 +1,9 @@
 """`mcomp.ragged` behaves like a Python list of rows."""
 
 import itertools
+import os
 import pickle
+import signal
 import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -14,7 +16,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from mcomp import ragged
-from support import memory_below, run, wait_until
+from support import memory_below, program, run, wait_until
 
 MIB = 1 << 20
 CLUSTERS = {"one server": (1, 1), "three servers": (3, 1), "three replicas": (3, 3)}
@@ -363,6 +365,7 @@ def test_a_pickle_is_a_reference(name):
     [
         lambda: [np.ones(MIB // 8)] * 80,
         lambda: ["ü" * MIB] * 40,
+        lambda: ["a", "aü€" * (12 * MIB)],
         lambda: [np.ones(1), np.broadcast_to(np.arange(2.0), (5 * MIB, 2)).T.ravel()[::-1]],
     ],
 )
@@ -371,3 +374,76 @@ def test_put_never_copies_all_of_its_input(name, make):
     with memory_below(64 * MIB):
         table = ragged.put(name, rows)
     assert_same(table[[-1, 0]], [rows[-1], rows[0]])
+
+
+@pytest.mark.parametrize(
+    ("shape", "wrap"),
+    [
+        ((-1,), lambda row: [row]),
+        ((1, -1), lambda row: [row]),
+        ((-1, 1024), lambda row: [list(row)]),
+        ((-1,), lambda row: pa.ListArray.from_arrays([0, len(row)], row)),
+    ],
+    ids=["long", "wide", "list", "arrow"],
+)
+def test_put_casts_a_huge_row_in_parts(name, shape, wrap):
+    row = np.random.default_rng(0).integers(100, size=9 * MIB, dtype="i1").reshape(shape)
+    rows = wrap(row)
+    with memory_below(64 * MIB):
+        table = ragged.put(name, rows, dtype="u8")
+    assert_same(table[:], [row.astype("u8")])
+    row.flat[-1] = -1
+    with pytest.raises(OverflowError, match="row 0 "):
+        ragged.put(name, wrap(row), dtype="u8", replace=True)
+
+
+def test_all_parts_of_a_long_list_get_one_dtype(name):
+    rows = [[0.25], [1] * MIB + [0.5], [0.75]]
+    assert_same(ragged.put(name, rows)[:], [np.array(row) for row in rows])
+
+
+def test_a_stopped_or_killed_put_leaves_the_old_table(name):
+    code = """
+import signal
+class Stopping(list):
+    def __iter__(self):
+        for row in super().__iter__():
+            yield row
+            if core.usage(60) != before:
+                signal.raise_signal(signal.SIGSTOP)
+core = mcomp._cluster.default_cluster._core
+before = core.usage(60)
+mcomp.ragged.put(sys.argv[1], Stopping("new"), replace=True)
+"""
+    with mcomp.scratch(1, "4MiB"):
+        table = ragged.put(name, TEXTS)
+        with program(code, name) as writer:
+            assert os.WIFSTOPPED(os.waitpid(writer.pid, os.WUNTRACED)[1])
+            assert ragged.attach(name)[:] == TEXTS
+            writer.kill()
+        assert table[:] == TEXTS
+        assert ragged.put(name, BINARIES, replace=True)[:] == BINARIES
+
+
+@pytest.mark.parametrize("steps", [1, 2])
+def test_a_killed_removal_ends_the_table_and_can_be_repeated(name, steps):
+    code = f"""
+import signal
+free_all = mcomp._named_bytes.free_all
+def free_some(core, allocations):
+    free_all(core, allocations[:{steps}])
+    signal.raise_signal(signal.SIGKILL)
+mcomp._named_bytes.free_all = free_some
+mcomp.remove(sys.argv[1])
+"""
+    table = ragged.put(name, TEXTS)
+    with program(code, name) as remover:
+        assert remover.wait() == -signal.SIGKILL
+    with pytest.raises(FileNotFoundError):
+        table[0]
+    with pytest.raises(FileNotFoundError):
+        table[0] = "xy"
+    with pytest.raises(FileNotFoundError, match=r"remove\("):
+        ragged.attach(name)
+    mcomp.remove(name)
+    assert mcomp.ls(name) == []

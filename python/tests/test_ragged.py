@@ -1,5 +1,6 @@
 """`mcomp.ragged` behaves like a Python list of rows."""
 
+import copy
 import itertools
 import os
 import pickle
@@ -350,6 +351,13 @@ def test_both_arrays_are_saved_restored_and_removed_together(tmp_path):
         assert ragged.attach("old")[:] == TEXTS
     table = ragged.attach("texts", cluster=mcomp.open_snapshot(saved.path))
     assert pickle.loads(pickle.dumps(table))[::-1] == TEXTS[::-1]
+
+
+def test_a_deep_copy_is_independent_of_the_table(name):
+    table = ragged.put(name, TEXTS)
+    copied = copy.deepcopy(table)
+    table[0] = "xy"
+    assert copied == TEXTS
 
 
 def test_a_pickle_is_a_reference(name):

@@ -64,7 +64,8 @@ class Ragged:  # numpydoc ignore=PR01
     An assignment is not atomic, so a concurrent reader can see a part of it.
 
     A table is a map-style dataset for PyTorch, and is pickled as a reference. Once it has been
-    replaced or removed, reads and writes raise `FileNotFoundError`.
+    replaced or removed, reads and writes raise `FileNotFoundError`. As with an `Array`,
+    `copy.deepcopy` reads all values, here as a list.
 
     Examples
     --------
@@ -106,6 +107,9 @@ class Ragged:  # numpydoc ignore=PR01
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Ragged, (self._table,)
+
+    def __deepcopy__(self, memo: object) -> list[Any]:
+        return self[:]
 
     def __getitem__(self, index: Any) -> Any:
         ids = self._ids(index)

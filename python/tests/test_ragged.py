@@ -197,6 +197,7 @@ def test_wrapped_arrow_lists_keep_their_dtype_and_axes(name):
     tensors = np.arange(12, dtype="f4").reshape(2, 2, 3)
     column = pa.FixedShapeTensorArray.from_numpy_ndarray(tensors)
     assert_same(ragged.put(name, column, replace=True)[:], list(tensors))
+    assert_same(ragged.put(name, [column], replace=True)[0], tensors)
 
 
 def test_a_dataset_has_as_many_rows_as_its_length_says(name):
@@ -391,8 +392,9 @@ def test_put_never_copies_all_of_its_input(name, make):
         ((1, -1), lambda row: [row]),
         ((-1, 1024), lambda row: [list(row)]),
         ((-1,), lambda row: pa.ListArray.from_arrays([0, len(row)], row)),
+        ((-1,), lambda row: [pa.chunked_array([row])]),
     ],
-    ids=["long", "wide", "list", "arrow"],
+    ids=["long", "wide", "list", "arrow", "chunked"],
 )
 def test_put_casts_a_huge_row_in_parts(name, shape, wrap):
     row = np.random.default_rng(0).integers(100, size=9 * MIB, dtype="i1").reshape(shape)

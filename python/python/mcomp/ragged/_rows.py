@@ -5,6 +5,7 @@ from __future__ import annotations
 import importlib
 import itertools
 import math
+from array import ArrayType
 from collections.abc import Iterator, Mapping, Set, Sized
 from typing import Any, NamedTuple
 
@@ -18,8 +19,8 @@ from mcomp._storage._transfer import SLAB_BYTES, is_plain
 from mcomp._storage._view import split_subarray
 
 _SLAB_ROWS = 1 << 14
-_ARROW_BYTES = SLAB_BYTES // 64
-"""Less than a slab, because Arrow packs booleans into bits, and a cast can widen values too."""
+_ARROW_BYTES = SLAB_BYTES // 8
+"""Less than a slab, because a cast can widen values."""
 
 _BINARY_TYPES = bytes, bytearray, memoryview
 _ARROW_KINDS = {"binary": "bytes", "large_binary": "bytes", "string": "str", "large_string": "str"}
@@ -154,11 +155,13 @@ class Rows:
 
     def _row_pieces(self, position: int, row: Any) -> Iterator[Any]:
         try:
+            is_arrow = False
             if is_instance(row, "pyarrow", "Scalar"):
                 row = _from_arrow_scalar(row)
+                is_arrow = is_instance(row, "pyarrow", "Array")
             step = _part_length(row, self._dtype) if self._splits_rows else None
             if step is None:
-                kind, values = _converted(row, self._dtype)
+                kind, values = _converted(row, self._dtype, is_arrow)
                 yield position, kind, [len(values)], values
                 return
             dtype = self._dtype
@@ -176,7 +179,7 @@ class Rows:
                 dtype = np.result_type(*dtypes)
             length = 0
             for start in starts:
-                kind, values = _converted(row[start : start + step], dtype)
+                kind, values = _converted(row[start : start + step], dtype, is_arrow)
                 length += len(values)
                 yield position, kind, [length] if start == starts[-1] else [], values
         except (TypeError, ValueError, OverflowError) as error:
@@ -216,7 +219,7 @@ def _part_length(row: Any, dtype: np.dtype[Any] | None) -> int | None:
         return None
     element_bytes = max(16, 0 if dtype is None else dtype.itemsize)
     nbytes = math.prod(_shape_of(row)) * element_bytes
-    if nbytes <= SLAB_BYTES:
+    if nbytes <= SLAB_BYTES or not (isinstance(row, Sized) and hasattr(row, "__getitem__")):
         return None
     return max(len(row) * SLAB_BYTES // nbytes, 1)
 
@@ -227,21 +230,21 @@ def _shape_of(row: Any) -> list[int]:
     while isinstance(row, (list, tuple, range)) and row and len(shape) < MAX_DIMENSIONS:
         shape.append(len(row))
         row = row[0]
-    if isinstance(row, str):
+    if isinstance(row, (str, ArrayType)) or is_instance(row, "pyarrow", "ChunkedArray"):
         return [*shape, len(row)]
     if is_instance(row, "pyarrow", "Array"):
         return shape + _flattened(row)[0]
     return [*shape, *getattr(row, "shape", ())]
 
 
-def _converted(row: Any, dtype: np.dtype[Any] | None) -> tuple[str, NDArray[Any]]:
-    """Return the kind and the values of a row."""
+def _converted(row: Any, dtype: np.dtype[Any] | None, is_arrow: bool) -> tuple[str, NDArray[Any]]:
+    """Return the kind and the values of a row. `is_arrow` means the items of an Arrow list."""
     if isinstance(row, str):
         return "str", np.frombuffer(row.encode(), "u1")
     if isinstance(row, _BINARY_TYPES):
         is_contiguous = not isinstance(row, memoryview) or row.c_contiguous
         return "bytes", np.frombuffer(row if is_contiguous else bytes(row), "u1")
-    if is_instance(row, "pyarrow", "Array"):
+    if is_arrow:
         row = _from_arrow_items(row)
     return "ndarray", _to_ndarray(row, dtype)
 
@@ -291,8 +294,10 @@ def _joined(lengths: list[int], parts: list[NDArray[Any]], row_type: RowType) ->
 def _fits_slab(column: Any) -> bool:
     if len(column) > _SLAB_ROWS:
         return False
-    # Arrow can't measure a slice of list views, so we take those row by row.
-    return "list_view" not in str(column.type) and column.nbytes <= _ARROW_BYTES
+    # Arrow packs booleans into bits.
+    limit = _ARROW_BYTES // 8 if "bool" in str(column.type) else _ARROW_BYTES
+    # It can't measure a slice of list views, so we take those row by row.
+    return "list_view" not in str(column.type) and column.nbytes <= limit
 
 
 def _from_arrow(column: Any) -> tuple[str, list[int], NDArray[Any]]:

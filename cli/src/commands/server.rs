@@ -50,6 +50,11 @@ const NEEDS_HELP: [ProblemKind; 5] = [
 /// How often we check for a stop signal while waiting for slow requests to finish at shutdown.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+/// Freed buffers of this size go back to the kernel. Connections reuse theirs, but the largest
+/// replicated gathers and scatters fault in a temporary vector for every request. Twice the size
+/// would avoid that, but then a server keeps growing in the soak test.
+const LARGE_BUFFER_BYTES: i32 = 512 << 10;
+
 pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> {
     let globals = &Globals {
         json: globals.json || args.parent.json_status,
@@ -58,7 +63,7 @@ pub(crate) fn run(globals: &Globals, args: &ServerArgs) -> anyhow::Result<Exit> 
     let daemon = Daemon::new(globals, args.parent)?;
     let id = own_id(daemon.config(), args.id)?;
     raise_open_files();
-    mcomp_process::release_freed_buffers();
+    mcomp_process::release_freed_buffers(LARGE_BUFFER_BYTES);
     let mut process = ServerProcess {
         globals,
         args,

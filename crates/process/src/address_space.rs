@@ -17,21 +17,19 @@ const LIMIT_BYTES_PER_ARENA: u64 = 1 << 30;
 const MAX_ARENAS: u64 = 16;
 /// More than the stack of any of our threads.
 const THREAD_BYTES: u64 = 4 << 20;
-/// Half of a connection's largest buffer.
-#[cfg(target_env = "gnu")]
-const LARGE_BUFFER_BYTES: i32 = 512 << 10;
 
-/// Makes `free` return large buffers to the kernel, for a process that reuses those it needs often.
+/// Makes `free` return buffers of at least `bytes` to the kernel.
 ///
 /// By default, glibc raises both of these thresholds whenever a larger buffer is freed, up to 32
 /// and 64 MiB. The buffers of closed connections then remain at the top of one arena after another,
 /// where even malloc_trim(3) doesn't release them.
-pub fn release_freed_buffers() {
+#[cfg_attr(not(target_env = "gnu"), expect(unused_variables))]
+pub fn release_freed_buffers(bytes: i32) {
     #[cfg(target_env = "gnu")]
     // SAFETY: mallopt takes no pointers, and locks the allocator while it changes the setting.
     unsafe {
-        libc::mallopt(libc::M_MMAP_THRESHOLD, LARGE_BUFFER_BYTES);
-        libc::mallopt(libc::M_TRIM_THRESHOLD, LARGE_BUFFER_BYTES);
+        libc::mallopt(libc::M_MMAP_THRESHOLD, bytes);
+        libc::mallopt(libc::M_TRIM_THRESHOLD, bytes);
     }
 }
 

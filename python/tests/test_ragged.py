@@ -412,6 +412,21 @@ def test_all_parts_of_a_long_list_get_one_dtype(name):
     assert_same(ragged.put(name, rows)[:], [np.array(row) for row in rows])
 
 
+@pytest.mark.parametrize("wrap", [pd.Series, pd.DataFrame])
+def test_a_long_pandas_row_is_divided_by_position(name, wrap):
+    row = wrap(np.arange(MIB), index=np.arange(MIB) * 2.0)
+    assert_same(ragged.put(name, [row])[:], [row.to_numpy()])
+
+
+def test_a_long_row_with_other_rules_for_slices_is_refused(name):
+    class Inclusive(np.ndarray):
+        def __getitem__(self, index):
+            return np.asarray(self)[index.start : index.stop + 1]
+
+    with pytest.raises(TypeError, match=r"row 0 .* items: pass an ndarray"):
+        ragged.put(name, [np.arange(MIB).view(Inclusive)])
+
+
 def test_a_stopped_or_killed_put_leaves_the_old_table(name):
     code = """
 import signal

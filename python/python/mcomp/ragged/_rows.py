@@ -177,9 +177,14 @@ class Rows:
                 # One float among integers decides the dtype of all parts.
                 dtypes = {_to_ndarray(row[start : start + step], None).dtype for start in starts}
                 dtype = np.result_type(*dtypes)
+            # Before version 3, pandas slices an index of floats by label.
+            items = row.iloc if hasattr(type(row), "iloc") else row
             length = 0
             for start in starts:
-                kind, values = _converted(row[start : start + step], dtype, is_arrow)
+                stop = min(start + step, len(row))
+                kind, values = _converted(items[start:stop], dtype, is_arrow)
+                if kind == "ndarray" and len(values) != stop - start:
+                    raise TypeError(f"[{start}:{stop}] gives {len(values)} items: pass an ndarray")
                 length += len(values)
                 yield position, kind, [length] if start == starts[-1] else [], values
         except (TypeError, ValueError, OverflowError) as error:

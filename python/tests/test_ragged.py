@@ -393,8 +393,9 @@ def test_put_never_copies_all_of_its_input(name, make):
         ((-1, 1024), lambda row: [list(row)]),
         ((-1,), lambda row: pa.ListArray.from_arrays([0, len(row)], row)),
         ((-1,), lambda row: [pa.chunked_array([row])]),
+        ((-1, 1024), lambda row: [pa.FixedShapeTensorArray.from_numpy_ndarray(row)]),
     ],
-    ids=["long", "wide", "list", "arrow", "chunked"],
+    ids=["long", "wide", "list", "arrow", "chunked", "tensors"],
 )
 def test_put_casts_a_huge_row_in_parts(name, shape, wrap):
     row = np.random.default_rng(0).integers(100, size=9 * MIB, dtype="i1").reshape(shape)

@@ -235,11 +235,19 @@ def _shape_of(row: Any) -> list[int]:
     while isinstance(row, (list, tuple, range)) and row and len(shape) < MAX_DIMENSIONS:
         shape.append(len(row))
         row = row[0]
-    if isinstance(row, (str, ArrayType)) or is_instance(row, "pyarrow", "ChunkedArray"):
+    if isinstance(row, (str, ArrayType)):
         return [*shape, len(row)]
-    if is_instance(row, "pyarrow", "Array"):
-        return shape + _flattened(row)[0]
+    if is_instance(row, "pyarrow", "Array") or is_instance(row, "pyarrow", "ChunkedArray"):
+        return [*shape, len(row), _element_count(row.type)]
     return [*shape, *getattr(row, "shape", ())]
+
+
+def _element_count(arrow_type: Any) -> int:
+    """Return how many elements a tensor or a fixed-size list has, and 1 for any other type."""
+    storage = getattr(arrow_type, "storage_type", arrow_type)
+    if not hasattr(storage, "list_size"):
+        return 1
+    return int(storage.list_size) * _element_count(storage.value_type)
 
 
 def _converted(row: Any, dtype: np.dtype[Any] | None, is_arrow: bool) -> tuple[str, NDArray[Any]]:

@@ -408,6 +408,23 @@ def test_put_casts_a_huge_row_in_parts(name, shape, wrap):
         ragged.put(name, wrap(row), dtype="u8", replace=True)
 
 
+@pytest.mark.parametrize("permutation", [None, [0, 2, 1], [2, 0, 1]])
+def test_arrow_tensors_keep_the_order_of_their_axes(name, permutation):
+    def wrap(elements):
+        tensor_type = pa.fixed_shape_tensor(pa.float64(), [2, 3, 4], permutation=permutation)
+        return tensor_type.wrap_array(pa.FixedSizeListArray.from_arrays(elements, 24))
+
+    values = np.arange(72.0)
+    rows = [row.transpose(permutation or range(3)) for row in values.reshape(3, 2, 3, 4)]
+    assert_same(ragged.put(name, wrap(values))[:], rows)
+    lists = pa.ListArray.from_arrays([0, 1, 3], wrap(values))
+    assert_same(ragged.put(name, lists, replace=True)[:], np.split(np.stack(rows), [1]))
+    with_null = wrap(pa.array(values, mask=values == 30))
+    for column in with_null, pa.ListArray.from_arrays([0, 1, 3], with_null):
+        with pytest.raises(ValueError, match=r"row 1 .* null"):
+            ragged.put(name, column, replace=True)
+
+
 def test_all_parts_of_a_long_list_get_one_dtype(name):
     rows = [[0.25], [1] * MIB + [0.5], [0.75]]
     assert_same(ragged.put(name, rows)[:], [np.array(row) for row in rows])

@@ -337,8 +337,9 @@ def _from_arrow_scalar(scalar: Any) -> Any:
     if not scalar.is_valid:
         return None
     if is_instance(scalar, "pyarrow", "FixedShapeTensorScalar"):
-        _check_no_null(scalar.value.values)
-        return scalar.to_numpy()
+        # Arrow's own `to_numpy` gets the strides of a permuted tensor wrong.
+        tensor = _from_arrow_items(scalar.value.values).reshape(scalar.type.shape)
+        return tensor.transpose(scalar.type.permutation or range(tensor.ndim))
     if is_instance(scalar, "pyarrow", "ListScalar"):
         return scalar.values
     # The scalars of dictionaries, runs and extension types wrap another scalar.
@@ -346,25 +347,22 @@ def _from_arrow_scalar(scalar: Any) -> Any:
     return _from_arrow_scalar(inner) if is_instance(inner, "pyarrow", "Scalar") else scalar.as_py()
 
 
-def _flattened(items: Any) -> tuple[list[int], Any]:
-    """Return the shape and the elements of an Arrow array. Lists of a fixed size are its axes."""
+def _from_arrow_items(items: Any) -> NDArray[Any]:
+    """Convert the concatenated items of Arrow lists. Tensors and fixed-size lists become axes."""
     shape = [len(items)]
     _check_no_null(items)
     while hasattr(items.type, "list_size"):
         shape.append(items.type.list_size)
         items = items.flatten()
         _check_no_null(items)
-    return shape, items
-
-
-def _from_arrow_items(items: Any) -> NDArray[Any]:
-    """Convert the concatenated items of Arrow lists."""
-    shape, items = _flattened(items)
     if items.type.num_fields > 0:
         raise TypeError(f"its items are nested ({items.type}): use numbers or fixed-size lists")
     if str(items.type) == "null" and math.prod(shape) == 0:
         return np.zeros(shape)
-    return _convert.to_new_array(items, None).reshape(shape)
+    values = _convert.to_new_array(items, None)
+    if values.ndim > 1 and _has_null(items):
+        raise ValueError(_NULL)
+    return values.reshape(*shape, *values.shape[1:])
 
 
 def _check_no_null(array: Any) -> None:

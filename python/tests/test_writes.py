@@ -17,6 +17,7 @@ import xarray as xr
 import zarr
 from distributed import Client
 from mcomp._storage import _transfer
+from mcomp.ragged import _rows
 from mcomp.xarray import _update
 from numpy.testing import assert_array_equal
 from support import stop_server, wait_until
@@ -162,6 +163,29 @@ def test_every_call_takes_every_value(client, name, values, call, is_large, monk
             continue
         CALLS[call][1](array, value)
         assert_array_equal(mcomp.get(array.name), VALUES, kind)
+
+
+@pytest.mark.parametrize("slab_bytes", [1024, 48], ids=["at once", "in pieces"])
+def test_every_value_can_be_a_ragged_row(client, name, values, slab_bytes, monkeypatch):
+    monkeypatch.setattr(_rows, "SLAB_BYTES", slab_bytes)
+    for kind, value in values.items():
+        for dtype in None, "f8":
+            table = mcomp.ragged.put(name, [value], dtype=dtype, replace=True)
+            assert table[0].tolist() == VALUES.tolist(), kind
+        table[0] = [0] * 4
+        table[0] = value
+        assert table[0].tolist() == VALUES.tolist(), kind
+    matrix = xr.DataArray([VALUES, -VALUES], {"y": [5, 6], "x": VALUES})
+    assert_array_equal(mcomp.ragged.put(name, matrix, replace=True)[:], matrix)
+    assert_array_equal(mcomp.ragged.put(name, [matrix], replace=True)[0], matrix)
+
+
+def test_a_null_in_a_wrapped_ragged_row_is_refused(client, name):
+    masked = da.from_array(np.ma.masked_equal(VALUES, 2))
+    encoded = pd.arrays.ArrowExtensionArray(pa.array([1.0, None]).dictionary_encode("encode"))
+    for row in masked, pd.Series(encoded):
+        with pytest.raises(ValueError, match=r"row 0 .* null"):
+            mcomp.ragged.put(name, [row])
 
 
 def failing_values(folder, fault):

@@ -25,6 +25,9 @@ def exports_arrow(value: Any) -> bool:
     kind = type(value)
     if not (hasattr(kind, "__arrow_c_array__") or hasattr(kind, "__arrow_c_stream__")):
         return False
+    if is_instance(value, "xarray", "DataArray"):
+        # Its export is a table of its flattened values and coordinates.
+        return False
     return not (is_instance(value, "pandas", "DataFrame") or is_instance(value, "pandas", "Series"))
 
 

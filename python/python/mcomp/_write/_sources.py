@@ -278,7 +278,7 @@ def source_of(value: Any, to_ndarray: Callable[[Any], NDArray[Any]] = np.asanyar
     table, or an array with a mask.
     """
     if not is_source(value):
-        array = value if _transfer.is_plain(value) else to_ndarray(_with_loaded_items(value))
+        array = value if _transfer.is_plain(value) else to_ndarray(with_loaded_items(value))
         order = _transfer.order_of(array)
         return Source(array, array.dtype, array.shape, is_seekable=True, order=order)
     if isinstance(value, Source):
@@ -314,14 +314,14 @@ def of_storage(array: Storage) -> Source:
     return replace(source, is_seekable=type(array) is Storage, order=array.order)
 
 
-def _with_loaded_items(value: Any) -> Any:
+def with_loaded_items(value: Any) -> Any:
     """Load the sources at any depth of a sequence."""
     if is_source(value):
         return source_of(value).load()
     if is_lazy(value) and hasattr(type(value), "to_dask_array"):
         # The columns of a Dask DataFrame can have several dtypes, and nulls.
         return value.compute()
-    return _masks_and_units.map_objects(value, _with_loaded_items)
+    return _masks_and_units.map_objects(value, with_loaded_items)
 
 
 def units_of(value: Any) -> str | None:

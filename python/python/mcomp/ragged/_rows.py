@@ -17,6 +17,7 @@ from mcomp._casts._lossless import MAX_DIMENSIONS
 from mcomp._named_bytes import is_instance
 from mcomp._storage._transfer import SLAB_BYTES, is_plain
 from mcomp._storage._view import split_subarray
+from mcomp._write._sources import with_loaded_items
 
 _SLAB_ROWS = 1 << 14
 _ARROW_BYTES = SLAB_BYTES // 8
@@ -67,9 +68,8 @@ class Rows:
     """
 
     def __init__(self, rows: Any, dtype: DTypeLike | None, ids: NDArray[Any] | None = None) -> None:
-        if is_instance(getattr(rows, "dtype", None), "pandas", "ArrowDtype"):
-            # A loop over this column would yield Python lists, which have no dtype.
-            rows = importlib.import_module("pyarrow").array(rows)
+        # A loop over a column of pandas would yield Python lists, which have no dtype.
+        rows = _arrow_behind(rows)
         self._is_arrow = _protocols.exports_arrow(rows)
         if self._is_arrow:
             rows = _protocols.import_arrow(rows)
@@ -172,7 +172,8 @@ class Rows:
                     _to_ndarray(row.flat[start : start + count], dtype)
                 yield position, "ndarray", [len(row)], row
                 return
-            starts = range(0, len(row), step)
+            total = _shape_of(row)[0]  # An array of zarr 3 has no `len`.
+            starts = range(0, total, step)
             if dtype is None and isinstance(row, (list, tuple, range)):
                 # One float among integers decides the dtype of all parts.
                 dtypes = {_to_ndarray(row[start : start + step], None).dtype for start in starts}
@@ -181,7 +182,7 @@ class Rows:
             items = row.iloc if hasattr(type(row), "iloc") else row
             length = 0
             for start in starts:
-                stop = min(start + step, len(row))
+                stop = min(start + step, total)
                 kind, values = _converted(items[start:stop], dtype, is_arrow)
                 if kind == "ndarray" and len(values) != stop - start:
                     raise TypeError(f"[{start}:{stop}] gives {len(values)} items: pass an ndarray")
@@ -223,10 +224,11 @@ def _part_length(row: Any, dtype: np.dtype[Any] | None) -> int | None:
     if type(row) is bytes or (type(row) is np.ndarray and (dtype is None or dtype == row.dtype)):
         return None
     element_bytes = max(16, 0 if dtype is None else dtype.itemsize)
-    nbytes = math.prod(_shape_of(row)) * element_bytes
-    if nbytes <= SLAB_BYTES or not (isinstance(row, Sized) and hasattr(row, "__getitem__")):
-        return None
-    return max(len(row) * SLAB_BYTES // nbytes, 1)
+    shape = _shape_of(row)
+    nbytes = math.prod(shape) * element_bytes
+    if shape and nbytes > SLAB_BYTES and hasattr(row, "__getitem__"):
+        return max(shape[0] * SLAB_BYTES // nbytes, 1)
+    return None
 
 
 def _shape_of(row: Any) -> list[int]:
@@ -265,6 +267,8 @@ def _converted(row: Any, dtype: np.dtype[Any] | None, is_arrow: bool) -> tuple[s
 def _to_ndarray(row: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
     if row is None:
         raise ValueError(_NULL)
+    if type(row) is not np.ndarray:
+        row = with_loaded_items(row)
     if dtype is not None:
         values = _convert.convert(row, dtype, "exact")
     else:
@@ -284,10 +288,18 @@ def _has_null(value: Any) -> bool:
     if _masks_and_units.is_nested(value):
         return any(map(_has_null, value))
     if type(value) is not np.ndarray:
-        value = _masks_and_units.to_numpy(value)
+        # pandas overlooks a null in the dictionary of an Arrow column.
+        value = _masks_and_units.to_numpy(_arrow_behind(value))
     if is_instance(value, "numpy.ma", "MaskedArray"):
         return _masks_and_units.has_masked_elements(value)
     return getattr(value, "dtype", None) == np.dtype(object) and any(map(_has_null, value))
+
+
+def _arrow_behind(value: Any) -> Any:
+    """Return the Arrow array that backs a column of pandas, and any other value as it is."""
+    if is_instance(getattr(value, "dtype", None), "pandas", "ArrowDtype"):
+        return importlib.import_module("pyarrow").array(value)
+    return value
 
 
 def _is_untyped(kind: str, values: NDArray[Any]) -> bool:

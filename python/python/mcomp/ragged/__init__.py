@@ -339,8 +339,8 @@ def put(
     -----
     `rows` is read twice, first for the lengths. Apart from the offsets, the call needs up to 64 MiB
     of memory, because it converts a long row in parts. Only an ndarray is divided along its further
-    axes too, so pass a row as one if a single item, such as a video's frame, exceeds 8 MiB before or
-    after the cast.
+    axes too, so pass a row as one if a single item, such as a video's frame, exceeds 8 MiB before
+    or after the cast.
 
     Examples
     --------

@@ -188,6 +188,18 @@ def test_a_null_in_a_wrapped_ragged_row_is_refused(client, name):
             mcomp.ragged.put(name, [row])
 
 
+def test_a_permuted_arrow_tensor_keeps_its_values(client, name):
+    elements = np.arange(24.0)
+    tensor_type = pa.fixed_shape_tensor(pa.float64(), [2, 3, 4], permutation=[2, 0, 1])
+    [tensor] = tensor_type.wrap_array(pa.FixedSizeListArray.from_arrays(elements, 24))
+    expected = elements.reshape(2, 3, 4).transpose(2, 0, 1)
+    array = mcomp.create(name, expected.shape, "f8")
+    array[...] = tensor
+    assert_array_equal(array[...], expected)
+    mcomp.remove(name)
+    assert_array_equal(mcomp.ragged.put(name, [[tensor]])[0], [expected])
+
+
 def failing_values(folder, fault):
     """The first chunk suffers a fault while the second one runs, which then waits for a file."""
     caller = os.getpid()

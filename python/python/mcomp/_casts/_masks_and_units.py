@@ -121,6 +121,12 @@ def to_numpy(value: Any) -> Any:
         return to_numpy(value.table[[value.index]]).reshape(())
     if is_instance(value, "astropy.nddata", "NDData"):
         return np.ma.array(value.data, mask=False if value.mask is None else value.mask)
+    if is_instance(value, "pyarrow", "FixedShapeTensorScalar"):
+        # Arrow's own conversions get the strides of a permuted tensor wrong.
+        if not value.is_valid:
+            return np.ma.masked
+        tensor = to_numpy(value.value.values).reshape(value.type.shape)
+        return tensor.transpose(value.type.permutation or range(tensor.ndim))
     if _protocols.exports_arrow(value):
         return _from_arrow_column(_protocols.from_arrow(value))
     if _protocols.exports_dlpack(value):

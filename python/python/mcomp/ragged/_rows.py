@@ -349,9 +349,8 @@ def _from_arrow_scalar(scalar: Any) -> Any:
     if not scalar.is_valid:
         return None
     if is_instance(scalar, "pyarrow", "FixedShapeTensorScalar"):
-        # Arrow's own `to_numpy` gets the strides of a permuted tensor wrong.
-        tensor = _from_arrow_items(scalar.value.values).reshape(scalar.type.shape)
-        return tensor.transpose(scalar.type.permutation or range(tensor.ndim))
+        _check_no_null(scalar.value.values)
+        return _masks_and_units.to_numpy(scalar)
     if is_instance(scalar, "pyarrow", "ListScalar"):
         return scalar.values
     # The scalars of dictionaries, runs and extension types wrap another scalar.

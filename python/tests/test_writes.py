@@ -183,9 +183,12 @@ def test_every_value_can_be_a_ragged_row(client, name, values, slab_bytes, monke
 def test_a_null_in_a_wrapped_ragged_row_is_refused(client, name):
     masked = da.from_array(np.ma.masked_equal(VALUES, 2))
     encoded = pd.arrays.ArrowExtensionArray(pa.array([1.0, None]).dictionary_encode("encode"))
-    for row in masked, pd.Series(encoded):
+    frame = pd.DataFrame({"a": pd.array([1.0, None], "Float64"), "b": [1.0, 2.0]})
+    for row in masked, pd.Series(encoded), frame, pa.table(frame):
         with pytest.raises(ValueError, match=r"row 0 .* null"):
             mcomp.ragged.put(name, [row])
+    with pytest.raises(ValueError, match="row 1 is null"):
+        mcomp.ragged.create(name, masked.astype(int), "f8")
 
 
 def test_a_permuted_arrow_tensor_keeps_its_values(client, name):

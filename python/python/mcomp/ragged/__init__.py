@@ -39,7 +39,7 @@ from mcomp._snapshots import Snapshot
 from mcomp._storage import _transfer
 from mcomp._storage._storage import check_mode
 from mcomp._write import _create, _executor, _updates
-from mcomp._write._sources import source_of
+from mcomp._write._sources import source_of, with_loaded_items
 from mcomp._write._write import Copy
 from mcomp.ragged import _table
 from mcomp.ragged._rows import Rows, RowType
@@ -410,7 +410,7 @@ def create(
     _named_bytes.check_name(name)
     placement = Placement.of(None, split)
     row_type = RowType.of(dtype, _create.lengths_of(inner_shape))
-    nullable = _masks_and_units.to_numpy(lengths)
+    nullable = _masks_and_units.to_numpy(with_loaded_items(lengths))
     if np.ma.is_masked(nullable):
         raise make("usage", f"the length of row {_first(nullable.mask)} is null: use 0 instead")
     counts = np.asarray(nullable)

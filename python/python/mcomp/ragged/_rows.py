@@ -288,8 +288,15 @@ def _has_null(value: Any) -> bool:
     if _masks_and_units.is_nested(value):
         return any(map(_has_null, value))
     if type(value) is not np.ndarray:
+        if is_instance(value, "pandas", "DataFrame"):
+            return any(_has_null(column) for _, column in value.items())
         # pandas overlooks a null in the dictionary of an Arrow column.
-        value = _masks_and_units.to_numpy(_arrow_behind(value))
+        value = _arrow_behind(value)
+        if _protocols.exports_arrow(value):
+            value = _protocols.from_arrow(value)
+            if is_instance(value.type, "pyarrow", "StructType"):
+                return any(map(_has_null, value.flatten()))
+        value = _masks_and_units.to_numpy(value)
     if is_instance(value, "numpy.ma", "MaskedArray"):
         return _masks_and_units.has_masked_elements(value)
     return getattr(value, "dtype", None) == np.dtype(object) and any(map(_has_null, value))

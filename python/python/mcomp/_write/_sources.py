@@ -151,6 +151,7 @@ class Source:
         """Read all elements at once. The result can be a masked array."""
         if self.is_in_memory and self.data.shape == self.shape:
             return self.data
+        self.check_shape_is_known()
         return self.read((slice(None),) * len(self.shape))
 
     def read(self, box: Box) -> NDArray[Any]:

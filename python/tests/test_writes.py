@@ -20,6 +20,7 @@ from mcomp._storage import _transfer
 from mcomp.ragged import _rows
 from mcomp.xarray import _update
 from numpy.testing import assert_array_equal
+from PIL import Image
 from support import stop_server, wait_until
 
 pytestmark = pytest.mark.filterwarnings(
@@ -201,6 +202,17 @@ def test_a_permuted_arrow_tensor_keeps_its_values(client, name):
     assert_array_equal(array[...], expected)
     mcomp.remove(name)
     assert_array_equal(mcomp.ragged.put(name, [[tensor]])[0], [expected])
+
+
+@pytest.mark.parametrize("mode", ["L", "RGB", "RGBA", "F"])
+def test_an_image_of_pillow_has_the_values_that_numpy_gives_it(client, name, mode):
+    image = Image.fromarray(np.arange(18, dtype="u1").reshape(2, 3, 3)).convert(mode)
+    expected = np.asarray(image)
+    array = mcomp.create(name, expected.shape, expected.dtype)
+    array[...] = image
+    assert_array_equal(array[...], expected)
+    mcomp.remove(name)
+    assert_array_equal(mcomp.ragged.put(name, [image])[0], expected, strict=True)
 
 
 def failing_values(folder, fault):

@@ -25,8 +25,8 @@ def exports_arrow(value: Any) -> bool:
     kind = type(value)
     if not (hasattr(kind, "__arrow_c_array__") or hasattr(kind, "__arrow_c_stream__")):
         return False
-    if is_instance(value, "xarray", "DataArray"):
-        # Its export is a table of its flattened values and coordinates.
+    if is_instance(value, "xarray", "DataArray") or is_instance(value, "PIL.Image", "Image"):
+        # Both flatten their values. xarray adds the coordinates, and Pillow pads RGB to 4 bytes.
         return False
     return not (is_instance(value, "pandas", "DataFrame") or is_instance(value, "pandas", "Series"))
 

@@ -7,6 +7,7 @@ import pickle
 import signal
 import sys
 import threading
+from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
 import mcomp
@@ -14,9 +15,11 @@ import numpy as np
 import pandas as pd
 import pyarrow as pa
 import pytest
+import xarray as xr
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from mcomp import ragged
+from PIL import Image
 from support import memory_below, program, run, wait_until
 
 MIB = 1 << 20
@@ -229,6 +232,22 @@ def test_a_null_does_not_become_nan(name):
     assert_same(table.flat()[0], np.array([np.nan, 1]))
 
 
+def test_a_column_of_xarray_works_once_it_is_computed(name):
+    for rows in [np.arange(3), np.arange(1), np.arange(0)], [b"a\0", b""], TEXTS:
+        column = xr.DataArray(np.array(rows, object)).chunk(2)
+        for lazy in column, column.data:
+            with pytest.raises(TypeError, match="call compute"):
+                ragged.put(name, lazy, replace=True)
+            assert_same(ragged.put(name, lazy.compute(), replace=True)[:], rows)
+
+
+def test_a_tuple_can_be_a_record(name):
+    for field, value in ("U2", "a"), ("1536f4", np.ones(1536, "f4")):
+        dtype = np.dtype([("a", field), ("b", "i4")])
+        table = ragged.put(name, [[(value, 1)]], dtype=dtype, replace=True)
+        assert_same(table[:], [np.array([(value, 1)], dtype)])
+
+
 def test_other_sequences(name):
     assert ragged.put(name, pd.Series(TEXTS, [3, 2, 1, 0]))[:] == TEXTS
     assert ragged.put(name, ragged.attach(name), replace=True)[:] == TEXTS
@@ -406,6 +425,39 @@ def test_put_casts_a_huge_row_in_parts(name, shape, wrap):
     row.flat[-1] = -1
     with pytest.raises(OverflowError, match="row 0 "):
         ragged.put(name, wrap(row), dtype="u8", replace=True)
+
+
+@pytest.mark.parametrize("wrap", [list, xr.DataArray, pa.FixedShapeTensorArray.from_numpy_ndarray])
+@pytest.mark.parametrize(("source", "target"), [("i1", "f4"), ("f4", "i1"), ("i1", "u1")])
+def test_an_item_that_cannot_be_divided_may_take_8_mib(name, wrap, source, target):
+    width = 8 * MIB // max(np.dtype(source).itemsize, np.dtype(target).itemsize)
+    rows = [wrap(np.ones((3, width), source))]
+    with memory_below(64 * MIB):
+        table = ragged.put(name, rows, dtype=target)
+    with pytest.raises(ValueError, match=r"row 0 .* as a plain ndarray"):
+        ragged.put(name, [wrap(np.ones((1, width + 1), source))], dtype=target, replace=True)
+    assert_same(table[:], [np.ones((3, width), target)])
+
+
+@pytest.mark.parametrize("width", [MIB - 1, MIB + 1])
+def test_wide_rows_can_be_cast_to_less_than_a_slab(name, width):
+    rows = [np.full((1, width), value, "f8") for value in (1, 2)]
+    assert_same(ragged.put(name, rows, dtype="u1")[:], [row.astype("u1") for row in rows])
+
+
+@pytest.mark.parametrize(
+    "make",
+    [
+        lambda: [Image.new("RGB", (640, 480), (1, 2, 3))] * 40,
+        lambda: deque([np.ones(MIB, "u1")] * 40),
+        lambda: [[""], ["a" * 1000]] * 5000,
+    ],
+)
+def test_a_list_is_divided_by_the_size_of_its_items(name, make):
+    row = make()
+    with memory_below(64 * MIB):
+        table = ragged.put(name, [row])
+    assert_same(table[:], [np.array(row)])
 
 
 @pytest.mark.parametrize("permutation", [None, [0, 2, 1], [2, 0, 1]])

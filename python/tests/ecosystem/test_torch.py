@@ -117,6 +117,11 @@ def test_the_small_values_of_a_checkpoint_keep_their_types(name):
     assert [(type(each), each) for each in found] == [(type(each), each) for each in values]
 
 
+def test_a_tensor_with_huge_frames_is_a_row_of_a_ragged_table(name):
+    video = torch.rand(2, 1500, 1500, requires_grad=True)
+    assert np.array_equal(mcomp.ragged.put(name, [video])[0], video.detach().numpy())
+
+
 def test_a_rejected_checkpoint_names_the_key(name):
     with pytest.raises(TypeError, match=r"value\['run'\]\['args'\]: .*argparse.Namespace"):
         mcomp.put(name, {"run": {"epoch": 1, "args": argparse.Namespace()}})

@@ -338,9 +338,9 @@ def put(
     Notes
     -----
     `rows` is read twice, first for the lengths. Apart from the offsets, the call needs up to 64 MiB
-    of memory, because it converts a long row in parts. Only an ndarray is divided along its further
-    axes too, so pass a row as one if a single item, such as a video's frame, exceeds 8 MiB before
-    or after the cast.
+    of memory, because it converts a long row in parts. What another library loads to supply a row,
+    such as a chunk of Dask, counts as input. If a single item of a row, such as a video's frame,
+    exceeds 8 MiB before or after the cast, the row must be a plain ndarray or a tensor.
 
     Examples
     --------

@@ -17,11 +17,14 @@ from mcomp._casts._lossless import MAX_DIMENSIONS
 from mcomp._named_bytes import is_instance
 from mcomp._storage._transfer import SLAB_BYTES, is_plain
 from mcomp._storage._view import split_subarray
-from mcomp._write._sources import with_loaded_items
+from mcomp._write._sources import is_lazy, is_xarray, with_loaded_items
 
 _SLAB_ROWS = 1 << 14
 _ARROW_BYTES = SLAB_BYTES // 8
 """Less than a slab, because a cast can widen values."""
+
+_WORKING_BYTES = 16
+"""What an element can take while we convert it and check the cast, however narrow it is."""
 
 _BINARY_TYPES = bytes, bytearray, memoryview
 _ARROW_KINDS = {"binary": "bytes", "large_binary": "bytes", "string": "str", "large_string": "str"}
@@ -54,7 +57,10 @@ class RowType(NamedTuple):
 
 
 class Slab(NamedTuple):
-    """The next values of the input, and the lengths of the rows that end among them."""
+    """The next values of the input, and the lengths of the rows that end among them.
+
+    If a single row exceeds `SLAB_BYTES`, its values may still need their cast, which is checked.
+    """
 
     lengths: NDArray[np.int64]
     values: NDArray[Any]
@@ -114,7 +120,7 @@ class Rows:
                     f"row {self._ids[position]} is {own_type}, but the table's rows are "
                     f"{row_type}: convert it"
                 )
-            own_bytes = values.size * row_type.dtype.itemsize
+            own_bytes = max(values.nbytes, values.size * row_type.dtype.itemsize)
             if (parts and nbytes + own_bytes > SLAB_BYTES) or len(lengths) >= _SLAB_ROWS:
                 yield _joined(lengths, parts, row_type)
                 lengths = []
@@ -156,38 +162,17 @@ class Rows:
     def _row_pieces(self, position: int, row: Any) -> Iterator[Any]:
         try:
             is_arrow = False
+            if type(row) not in (np.ndarray, bytes, str, list):
+                row = _unboxed(row)
             if is_instance(row, "pyarrow", "Scalar"):
                 row = _from_arrow_scalar(row)
                 is_arrow = is_instance(row, "pyarrow", "Array")
-            step = _part_length(row, self._dtype) if self._splits_rows else None
-            if step is None:
+            if self._splits_rows and _needs_parts(row, self._dtype):
+                for kind, lengths, values in _converted_in_parts(row, self._dtype, is_arrow):
+                    yield position, kind, lengths, values
+            else:
                 kind, values = _converted(row, self._dtype, is_arrow)
                 yield position, kind, [len(values)], values
-                return
-            dtype = self._dtype
-            if dtype is not None and is_plain(row) and row[:1].size * dtype.itemsize > SLAB_BYTES:
-                # Even one item exceeds a slab. We only check the cast, and leave it to the write.
-                count = max(SLAB_BYTES // max(dtype.itemsize, row.itemsize), 1)
-                for start in range(0, row.size, count):
-                    _to_ndarray(row.flat[start : start + count], dtype)
-                yield position, "ndarray", [len(row)], row
-                return
-            total = _shape_of(row)[0]  # An array of zarr 3 has no `len`.
-            starts = range(0, total, step)
-            if dtype is None and isinstance(row, (list, tuple, range)):
-                # One float among integers decides the dtype of all parts.
-                dtypes = {_to_ndarray(row[start : start + step], None).dtype for start in starts}
-                dtype = np.result_type(*dtypes)
-            # Before version 3, pandas slices an index of floats by label.
-            items = row.iloc if hasattr(type(row), "iloc") else row
-            length = 0
-            for start in starts:
-                stop = min(start + step, total)
-                kind, values = _converted(items[start:stop], dtype, is_arrow)
-                if kind == "ndarray" and len(values) != stop - start:
-                    raise TypeError(f"[{start}:{stop}] gives {len(values)} items: pass an ndarray")
-                length += len(values)
-                yield position, kind, [length] if start == starts[-1] else [], values
         except (TypeError, ValueError, OverflowError) as error:
             raise self._error_in(position, error) from error
 
@@ -219,37 +204,127 @@ class Rows:
         return kind(f"row {self._ids[position]} can't be stored: {error}")
 
 
-def _part_length(row: Any, dtype: np.dtype[Any] | None) -> int | None:
-    """Return how many items of a row to convert at a time, or None to convert it as a whole."""
-    if type(row) is bytes or (type(row) is np.ndarray and (dtype is None or dtype == row.dtype)):
-        return None
-    element_bytes = max(16, 0 if dtype is None else dtype.itemsize)
-    shape = _shape_of(row)
-    nbytes = math.prod(shape) * element_bytes
-    if shape and nbytes > SLAB_BYTES and hasattr(row, "__getitem__"):
-        return max(shape[0] * SLAB_BYTES // nbytes, 1)
-    return None
+def _unboxed(row: Any) -> Any:
+    """Take a row out of an image, or out of the 0-d array that a loop over xarray yields."""
+    if is_instance(row, "PIL.Image", "Image"):
+        return np.asarray(row)
+    is_box = getattr(row, "ndim", None) == 0
+    if is_lazy(row) and (is_box or hasattr(type(row), "to_dask_array")):
+        # Dask would compute a whole chunk for each box, and doesn't know a table's length.
+        raise TypeError("it is a table or a single element of Dask: call compute() first")
+    return row.item() if is_box and is_xarray(row) else row
 
 
-def _shape_of(row: Any) -> list[int]:
-    """Estimate a row's shape without converting it. We only look at the first item of a list."""
+def _needs_parts(row: Any, dtype: np.dtype[Any] | None) -> bool:
+    """Return whether converting a row as a whole could take more memory than a slab."""
+    if type(row) is np.ndarray and (dtype is None or dtype == row.dtype):
+        return False
+    if type(row) is bytes or (isinstance(row, memoryview) and row.c_contiguous):
+        return False
+    shape, itemsize = _measure(row, dtype)
+    is_sliceable = len(shape) > 0 and hasattr(row, "__getitem__")
+    return is_sliceable and math.prod(shape) * max(itemsize, _WORKING_BYTES) > SLAB_BYTES
+
+
+def _converted_in_parts(row: Any, dtype: np.dtype[Any] | None, is_arrow: bool) -> Iterator[Any]:
+    """Yield the kind, lengths and values of each part. Only the last one has the row's length."""
+    (total, *item_shape), itemsize = _measure(row, dtype)
+    item_elements = math.prod(item_shape)
+    part_elements = max(SLAB_BYTES // max(itemsize, _WORKING_BYTES), 1)
+    if item_elements * itemsize > SLAB_BYTES:
+        if _protocols.exports_dlpack(row):
+            row = _masks_and_units.to_numpy(row)
+        if not is_plain(row):
+            raise ValueError(
+                f"one of its items takes {item_elements * itemsize} bytes, but the limit for a "
+                f"{type(row).__name__} is {SLAB_BYTES}: pass the row as a plain ndarray, or use "
+                "ragged.create and assign it"
+            )
+        # We only check the cast, and leave it to the write, which can divide an item.
+        for start in range(0, row.size, part_elements):
+            _to_ndarray(row.flat[start : start + part_elements], dtype)
+        yield "ndarray", [total], row
+        return
+
+    step = max(part_elements // item_elements, 1)
+    if dtype is None and _is_list(row):
+        # One float among integers decides the dtype of all parts, and so their length too.
+        dtypes = {_to_ndarray(part, None).dtype for part in _slices(row, total, step)}
+        yield from _converted_in_parts(row, np.result_type(*dtypes), is_arrow)
+        return
+    length = 0
+    for start, part in zip(range(0, total, step), _slices(row, total, step), strict=True):
+        stop = min(start + step, total)
+        kind, values = _converted(part, dtype, is_arrow)
+        if kind == "ndarray" and len(values) != stop - start:
+            raise TypeError(f"[{start}:{stop}] gives {len(values)} items: pass an ndarray")
+        length += len(values)
+        yield kind, [length] if stop == total else [], values
+
+
+def _slices(row: Any, total: int, step: int) -> Iterator[Any]:
+    starts = range(0, total, step)
+    if _masks_and_units.is_nested(row):
+        # A deque, for example, can't be sliced.
+        iterator = iter(row)
+        return (list(itertools.islice(iterator, step)) for _ in starts)
+    # Before version 3, pandas slices an index of floats by label.
+    items = row.iloc if hasattr(type(row), "iloc") else row
+    return (items[start : min(start + step, total)] for start in starts)
+
+
+def _is_list(value: Any) -> bool:
+    return isinstance(value, range) or _masks_and_units.is_nested(value)
+
+
+def _measure(row: Any, dtype: np.dtype[Any] | None) -> tuple[list[int], int]:
+    """Estimate a row's shape, and the larger of an element's sizes before and after the cast."""
     shape: list[int] = []
-    while isinstance(row, (list, tuple, range)) and row and len(shape) < MAX_DIMENSIONS:
+    whole = row
+    while _is_list(row) and len(row) > 0 and len(shape) < MAX_DIMENSIONS:
+        if isinstance(row, tuple) and dtype is not None and dtype.names is not None:
+            # This tuple is a record, not an axis.
+            return shape, dtype.itemsize
         shape.append(len(row))
         row = row[0]
+    if shape and isinstance(row, (str, bytes)):
+        # NumPy pads all strings to the longest one, with up to 4 bytes for a character.
+        return shape, max(4 * _longest_string(whole), 0 if dtype is None else dtype.itemsize)
+    if shape and type(row) not in _masks_and_units.SCALARS and not hasattr(row, "dtype"):
+        # Only a conversion tells us the size of this item, which might be an image.
+        row = _to_ndarray([row], dtype)[0, ...]
+
+    # NumPy gives a Python number 8 bytes.
+    itemsize = getattr(getattr(row, "dtype", None), "itemsize", 8)
     if isinstance(row, (str, ArrayType)):
-        return [*shape, len(row)]
-    if is_instance(row, "pyarrow", "Array") or is_instance(row, "pyarrow", "ChunkedArray"):
-        return [*shape, len(row), _element_count(row.type)]
-    return [*shape, *getattr(row, "shape", ())]
+        shape, itemsize = [len(row)], 8
+    elif is_instance(row, "pyarrow", "Array") or is_instance(row, "pyarrow", "ChunkedArray"):
+        item_elements, itemsize = _measure_arrow(row.type)
+        shape = [len(row), item_elements]
+    elif is_instance(row, "pyarrow", "Table") or is_instance(row, "pyarrow", "RecordBatch"):
+        shape = [len(row), sum(_measure_arrow(field.type)[0] for field in row.schema)]
+    else:
+        shape += getattr(row, "shape", ())
+    return shape, itemsize if dtype is None else max(itemsize, dtype.itemsize)
 
 
-def _element_count(arrow_type: Any) -> int:
-    """Return how many elements a tensor or a fixed-size list has, and 1 for any other type."""
+def _longest_string(value: Any) -> int:
+    if isinstance(value, (str, bytes)):
+        return len(value)
+    return max(map(_longest_string, value), default=0) if _is_list(value) else 0
+
+
+def _measure_arrow(arrow_type: Any) -> tuple[int, int]:
+    """Return the number of elements in a value of this type, such as a tensor, and their size."""
     storage = getattr(arrow_type, "storage_type", arrow_type)
-    if not hasattr(storage, "list_size"):
-        return 1
-    return int(storage.list_size) * _element_count(storage.value_type)
+    if hasattr(storage, "list_size"):
+        count, itemsize = _measure_arrow(storage.value_type)
+        return storage.list_size * count, itemsize
+    try:
+        return 1, math.ceil(storage.bit_width / 8)
+    except ValueError:
+        # Its values have no fixed width.
+        return 1, 8
 
 
 def _converted(row: Any, dtype: np.dtype[Any] | None, is_arrow: bool) -> tuple[str, NDArray[Any]]:

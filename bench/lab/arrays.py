@@ -355,10 +355,7 @@ def submit_tasks(size_mib, count):
 
         ours = typical(lambda number: submit_all(shared, number), count)
         theirs = typical(lambda number: submit_all("argument", number), count)
-    row = compared(f"100 submits with {size_mib} MiB", ours, "a string", theirs, at_most=1.2)
-    # The chart only has comparisons with other systems.
-    row.chart = ""
-    return row
+    return compared(f"100 submits with {size_mib} MiB", ours, "a string", theirs, at_most=1.2)
 
 
 SIDE = 256

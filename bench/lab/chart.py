@@ -15,7 +15,19 @@ from matplotlib.figure import Figure
 
 FASTER, SLOWER = "#1b7f5c", "#c0502c"
 TICKS = {1 / 8: "1/8", 1 / 4: "1/4", 1 / 2: "1/2", 1: "same", 2: "2", 4: "4"}
-WIDE_TICKS = {1 / 512: "1/512", 1 / 64: "1/64", 1 / 8: "1/8", 1: "same", 8: "8"}
+
+# The rows of `scripts/bench-lab arrays` that the README shows, with the labels of their bars. All
+# these peers work in memory too, because a win against files would say little about mcomp.
+ARRAYS = {
+    "step of sparse SGD / Ray": "step of sparse SGD / a Ray actor",
+    "read 1,024 random rows / Redis": "read 1,024 random rows / Redis",
+    "first result of a model of 100 MiB / Ray": "first use of a 100 MiB model / Ray",
+    "bin 50M points into 1800 x 3600 / Dask, shuffle": "bin 50 million points / a shuffle in Dask",
+    "read 1,024 ragged rows / Redis": "read 1,024 rows of varying length / Redis",
+    "write 1 MiB / Redis": "write 1 MiB / Redis",
+    "step of a stencil / sockets": "step of a stencil / plain sockets",
+    "Dask sum, 768 MiB / Dask's own array": "sum 768 MiB in Dask / Dask's own array",
+}
 
 # Each bar's label, its case in the JSON file, and the two systems that it compares.
 REQUESTS = [
@@ -37,6 +49,8 @@ def draw(ratios, network, path):
     """Draws one bar for each label of `ratios`, the lowest ratio first. The suffix of `path`
     selects the format.
     """
+    if not ratios:
+        sys.exit("nothing to draw: the chart shows none of the measured cases")
     labels = sorted(ratios, key=ratios.get, reverse=True)
     values = [ratios[label] for label in labels]
     figure = Figure(figsize=(8, 0.9 + 0.3 * len(labels)), layout="constrained")
@@ -49,8 +63,7 @@ def draw(ratios, network, path):
     )
     axes.axvline(1, color="black", linewidth=0.8)
     axes.set_xscale("log")
-    ticks = TICKS if min(values) > 1 / 32 else WIDE_TICKS
-    axes.set_xticks(list(ticks), ticks.values())
+    axes.set_xticks(list(TICKS), TICKS.values())
     # The labels of the bars need a fixed share of the width.
     margin = max((max(*values, 1) / min(*values, 1)) ** 0.22, 1.6)
     axes.set_xlim(min(*values, 1) / margin, max(*values, 1) * margin)
@@ -61,6 +74,11 @@ def draw(ratios, network, path):
     # With these settings, an SVG file is small, and changes only with the values.
     with matplotlib.rc_context({"svg.fonttype": "none", "svg.hashsalt": "mcomp"}):
         figure.savefig(path, metadata={"Date": None})
+
+
+def array_ratios(measured):
+    """Selects and labels the README's bars. A run with `--only` or `--quick` lacks some of them."""
+    return {label: measured[row] for row, label in ARRAYS.items() if row in measured}
 
 
 def request_ratios(report):

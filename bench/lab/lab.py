@@ -240,8 +240,7 @@ class Row:
     at_least: float | None = None
     at_most: float | None = None
     chart: str = ""
-    """Label in the chart, for a value that is the time of mcomp divided by that of another system.
-    """
+    """The name by which chart.py selects this row, if it compares mcomp's time with another."""
 
     HEAD = f"{'case':66} {'value':>8}  {'target':7} {'':6}  details"
 
@@ -289,7 +288,7 @@ def main(description, cases, machines, with_own_labs=()):
         "--quick", action="store_true", help="check that the cases run; their values mean little"
     )
     parser.add_argument(
-        "--chart", metavar="FILE", help="draw the comparisons with other systems; needs matplotlib"
+        "--chart", metavar="FILE", help="draw the README's chart of arrays; needs matplotlib"
     )
     options = parser.parse_args()
     has_failed, table = False, []
@@ -314,7 +313,7 @@ def main(description, cases, machines, with_own_labs=()):
         import chart
 
         chart.draw(
-            {row.chart: row.value for row in table if row.chart},
+            chart.array_ratios({row.chart: row.value for row in table}),
             f"{options.round_trip_us} µs per round trip",
             options.chart,
         )

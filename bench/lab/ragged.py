@@ -47,8 +47,6 @@ def time_rows(is_quick):
     flat = typical(lambda number: table.flat(ids[number]), count)
     of_equal = typical(lambda number: equal[ids[number]], count)
     flat_row = compared("read 1,024 ragged rows, flat", flat, "equal rows", of_equal, at_most=1.5)
-    # The chart only has comparisons with other systems.
-    flat_row.chart = ""
     return [compared("read 1,024 ragged rows", as_list, "Redis", mget, at_most=1), flat_row]
 
 

@@ -23,6 +23,7 @@ BUDGETS = {
     "docs/how-to/*": 500,
     "docs/operate/runbook.md": 2300,
     "docs/operate/*": 700,
+    "docs/explanation/performance.md": 900,
     "docs/explanation/*": 800,
 }
 TOTAL_BUDGET = 20_000

@@ -12,7 +12,8 @@ EXAMPLES = ROOT / "python/examples"
 
 
 def test_the_readme_works_without_a_cluster_and_a_path(tmp_path):
-    program = pages.blocks((ROOT / "README.md").read_text())[0]
+    blocks = pages.blocks((ROOT / "README.md").read_text())
+    [program] = [block for block in blocks if block.file_name == "count.py"]
     (tmp_path / "first.py").write_text(program.code)
     printed = run(
         sys.executable, "first.py", cwd=tmp_path, env={"DASK_TEMPORARY_DIRECTORY": str(tmp_path)}

@@ -153,7 +153,7 @@ class Climber:
         self.stairs[self.next_cell()] += 1
         self.acknowledge(self.steps + 1)
         if self.replicas > 1:
-            # Replicated memory can only be mapped in release mode.
+            # Replicated memory can only be mapped as a copy.
             with self.stairs.map_copy() as memory:
                 memory[self.next_cell()] += 1
             self.acknowledge(self.steps + 1)

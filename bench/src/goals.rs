@@ -5,13 +5,13 @@ mod transport;
 
 use crate::hostile::{ALONE, ATTACKED};
 use crate::limits::MAX_CONNECTIONS;
+use crate::map_copy::{self, RELEASE};
 use crate::mapped::{EXPORTED, MAPPED, PLAIN};
 use crate::mcomp;
 use crate::moves;
 use crate::paged;
 use crate::peer::{PLAINTEXT_NAME, REDIS_TLS_NAME};
 use crate::raw;
-use crate::release::{self, RELEASE};
 use crate::result::{CaseResult, Row, Unit};
 use crate::snapshot::COPY;
 use crate::stream;
@@ -91,7 +91,7 @@ pub(crate) fn judge(results: &[CaseResult]) -> Vec<Target> {
         found.streams_of_memory(),
         found.at_most(
             "a release of 512 pages with 8 changed bytes each: at most 2 ms",
-            release::ID,
+            map_copy::ID,
             RELEASE,
             2.0,
         ),

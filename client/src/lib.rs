@@ -229,11 +229,11 @@ pub mod array;
 pub use cluster::Cluster;
 pub use error::{Cause, Error, Outcome, ServerError};
 pub use handle::IMMUTABLE;
+pub use mapping::copy::{LockedCopy, MappedCopy};
 pub use mapping::map::Mapping;
-pub use mapping::release::{ReleaseGuard, ReleaseMapping};
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{
-    Element, MapError, MappedMemory, PinnedPages, Traffic, View, available_userfault,
+    MapError, MappedMemory, PinnedPages, Traffic, View, ViewElement, available_userfault,
     mapped_address,
 };
 pub use mcomp_shm::set_resident_limit;

@@ -327,10 +327,10 @@ impl Pinned {
 /// A private copy of cluster memory, whose changes reach the servers only when `release` is called.
 /// Like a [`Mapping`], it supports the buffer protocol.
 #[pyclass(module = "mcomp._core")]
-pub(crate) struct ReleaseMapping(pub(crate) mcomp_client::ReleaseMapping);
+pub(crate) struct MappedCopy(pub(crate) mcomp_client::MappedCopy);
 
 #[pymethods]
-impl ReleaseMapping {
+impl MappedCopy {
     /// Sends the bytes that the program has modified to the servers.
     fn release(&mut self, py: Python<'_>) -> PyResult<()> {
         call(py, || self.0.release()).map(drop)

@@ -15,7 +15,7 @@ use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 
-use crate::buffer::{Buffer, Mapping, Offsets, ReleaseMapping};
+use crate::buffer::{Buffer, MappedCopy, Mapping, Offsets};
 use crate::error::{call, cancellation, duration, exception, time_limit};
 use crate::resident::refresh_limit;
 use crate::strided::{Data, Selection};
@@ -543,9 +543,9 @@ impl Cluster {
 
     /// Fetches a private copy of the `length` bytes starting at `addr`. Changes to the copy reach
     /// the servers only when its `release` method is called.
-    fn map_copy(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<ReleaseMapping> {
+    fn map_copy(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<MappedCopy> {
         self.access(py, |client| client.map_copy_range(addr, length))
-            .map(ReleaseMapping)
+            .map(MappedCopy)
     }
 
     /// Returns the CRC-32 of the `length` bytes starting at `addr`. The servers compute the

@@ -35,7 +35,7 @@ mod _core {
     #[pymodule_export]
     use super::array::{Append, Layout};
     #[pymodule_export]
-    use super::buffer::{Mapping, Pinned, ReleaseMapping, Unbuffered, address_of};
+    use super::buffer::{MappedCopy, Mapping, Pinned, Unbuffered, address_of};
     #[pymodule_export]
     use super::cluster::{Allocation, AppendKey, Cluster, Group, Key, Keys, Lock, SoftReference};
     #[pymodule_export]

@@ -411,7 +411,7 @@ def in_mapping(array, at):
         memory[at] = 1
 
 
-def in_release_mode(array, at):
+def in_a_mapped_copy(array, at):
     with array.map_copy() as copy:
         copy[at] = 1
 
@@ -436,7 +436,7 @@ def in_thread(array, at):
         lambda array, at: mcomp.raw.compare_exchange((array.name, 8 * at), 0, 1),
         in_batch,
         in_mapping,
-        in_release_mode,
+        in_a_mapped_copy,
         in_thread,
     ],
 )

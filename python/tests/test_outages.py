@@ -179,7 +179,7 @@ def mapping(u):
     u.expect(u.array[0], u.count + 1)
 
 
-def release_mapping(u):
+def mapped_copy(u):
     with u.array.map_copy() as memory:
         memory[0] += 1
     u.expect(u.array[0], u.count + 1)
@@ -238,7 +238,7 @@ PYTHON = {
     "Array.append": append,
     "Array.resize": resize,
     "Array.to_dask Array.to_xarray": lambda u: u.expect(u.array.to_xarray().sum().values, 0),
-    "Array.map_copy": release_mapping,
+    "Array.map_copy": mapped_copy,
     "Raw.alloc Raw.free": lambda u: u.raw.free(u.raw.alloc(8, u.other)),
     "Raw.read Raw.read_into": lambda u: u.raw.read_into(u.name, bytearray(u.raw.read(u.name))),
     "Raw.write": lambda u: u.changes(lambda: u.raw.write(u.name, word(u.count + 1)), 0),

@@ -30,7 +30,7 @@ mod gateway;
 /// Keys, file owners and limits, against peers and local users that mean harm.
 mod hardening;
 
-/// Memory through pointers: coherent mappings, release mode and `mcomp run`.
+/// Memory through pointers: coherent mappings, `map_copy` and `mcomp run`.
 mod mapped_memory;
 
 /// How servers are found, join, move and leave, and how the cluster version rises.

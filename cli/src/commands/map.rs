@@ -20,8 +20,8 @@ use crate::position::offset_in;
 use crate::report;
 
 const FALSE_SHARING_REMEDY: &str = "false sharing: the machines use different bytes of one block. \
-                                    Give each machine its own 4 KiB blocks, or map the memory in \
-                                    release mode.";
+                                    Give each machine its own 4 KiB blocks, or work on private \
+                                    copies with `map_copy`.";
 const TRUE_SHARING_REMEDY: &str = "true sharing: the machines use the same word. Update it less \
                                    often, or use the client's atomic operations, which do not move \
                                    the block.";

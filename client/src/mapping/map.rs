@@ -416,8 +416,7 @@ impl Cluster {
         if self.replicas() > 1 {
             let replicas = self.replicas();
             let message = format!(
-                "memory with {replicas} replicas can only be mapped in release mode: use \
-                 `map_copy`"
+                "memory with {replicas} replicas can only be mapped as a copy: use `map_copy`"
             );
             return Err(Error::Usage(message));
         }

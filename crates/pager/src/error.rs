@@ -18,7 +18,7 @@ pub enum MapError {
     /// This process isn't permitted to use userfaultfd(2).
     #[error(
         "this user may not use userfaultfd: run `sudo setfacl -m u:$USER:rw /dev/userfaultfd`; in \
-         a container, also allow the system call userfaultfd; release mode and `mapping.users` \
+         a container, also allow the system call userfaultfd; `map_copy` and `mapping.users` \
          need neither ({0})"
     )]
     NotPermitted(io::Error),
@@ -26,7 +26,7 @@ pub enum MapError {
     #[error(
         "this kernel cannot report stores to shared memory: mapping the memory of another \
          machine and `mcomp run` need Linux 5.19 or newer (6.10 on AArch64); arrays, `put`, \
-         `get`, locks, snapshots and release mode work without it ({0})"
+         `get`, locks, snapshots and `map_copy` work without it ({0})"
     )]
     Kernel(io::Error),
     /// We only need userfaultfd(2) because we can't open a local server's anonymous segment.
@@ -39,7 +39,7 @@ pub enum MapError {
     /// This machine's pages aren't the size of a block.
     #[error(
         "this machine has pages of {bytes} bytes, but mappings and `mcomp run` need 4096: use a \
-         kernel with 4 KiB pages, or ordinary reads and writes or release mode"
+         kernel with 4 KiB pages, or ordinary reads and writes, or `map_copy`"
     )]
     PageSize {
         /// The size of this machine's pages.

@@ -121,7 +121,7 @@ pub use application::mapping::MappedMemory;
 pub use application::part::MapOptions;
 pub use application::pinned::PinnedPages;
 pub use application::reservation::{is_mapped_read_only, is_mapped_split, mapped_address};
-pub use application::view::{Element, View};
+pub use application::view::{View, ViewElement};
 pub use cache::machine::MachinePager;
 pub use cache::uplink::{Connector, PagerSettings};
 pub use error::{BoxError, MapError, NotReturned};

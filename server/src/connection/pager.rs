@@ -30,7 +30,7 @@ impl ServedConnection {
         let Some(pager) = &self.context.pager else {
             return Err(RequestError::new(
                 Status::UnknownKind,
-                "replicated memory has no pagers: use release mode",
+                "replicated memory has no pagers: use `map_copy`",
             ));
         };
         let link = pager.attach(&attach, self.guard.origin)?;

@@ -306,7 +306,7 @@ fn commands_list_mappings_and_false_sharing() {
         "{top:?}"
     );
     assert!(
-        String::from_utf8_lossy(&top.stderr).contains("release mode"),
+        String::from_utf8_lossy(&top.stderr).contains("`map_copy`"),
         "{top:?}"
     );
     for program in programs.iter_mut() {
@@ -489,5 +489,5 @@ fn replicated_memory_is_rejected_with_the_remedy() {
         .client()
         .map_range(0, BLOCK)
         .expect_err("a rejection");
-    assert!(error.to_string().contains("release mode"), "{error}");
+    assert!(error.to_string().contains("`map_copy`"), "{error}");
 }

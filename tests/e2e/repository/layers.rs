@@ -302,7 +302,7 @@ const MODULES: &[(&str, &str)] = &[
         "bench",
         "buffer limits peer placement raw_request scratch target usage | measure socket | lab \
          process raw_loops script | etcd machine memcached raw raw_server redis | case | result | \
-         bench | servers | hostile mcomp paged release replicas | memory metadata moves start \
+         bench | servers | hostile mcomp paged map_copy replicas | memory metadata moves start \
          stream systems | idle mapped snapshot sockets | goals table | report",
     ),
 ];
@@ -361,7 +361,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "session",
         "buffers deferred_reply progress_records reply_cache waiters",
     ),
-    ("client", "mapping", "overlap pager release | map"),
+    ("client", "mapping", "copy overlap pager | map"),
     (
         "client",
         "ops",

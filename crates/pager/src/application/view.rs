@@ -19,7 +19,7 @@ use crate::error::MapError;
 const CANCEL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A numeric type that can be loaded and stored atomically.
-pub trait Element: Copy + private::Sealed {
+pub trait ViewElement: Copy + private::Sealed {
     /// Atomically loads the value at `at`.
     ///
     /// # Safety
@@ -41,7 +41,7 @@ macro_rules! elements {
     ($($type:ty, $atomic:ty, $from:expr, $to:expr;)*) => {$(
         impl private::Sealed for $type {}
 
-        impl Element for $type {
+        impl ViewElement for $type {
             #[inline]
             unsafe fn load(at: *mut $type) -> $type {
                 // SAFETY: the caller guarantees that `at` is mapped and aligned, and atomic
@@ -84,11 +84,11 @@ pub struct View<'a, T> {
 }
 
 // SAFETY: a view accesses the memory only through atomics.
-unsafe impl<T: Element> Send for View<'_, T> {}
+unsafe impl<T: ViewElement> Send for View<'_, T> {}
 // SAFETY: a view accesses the memory only through atomics.
-unsafe impl<T: Element> Sync for View<'_, T> {}
+unsafe impl<T: ViewElement> Sync for View<'_, T> {}
 
-impl<T: Element> View<'_, T> {
+impl<T: ViewElement> View<'_, T> {
     /// Returns the number of elements.
     #[inline]
     pub fn len(&self) -> usize {
@@ -192,7 +192,7 @@ impl MappedMemory {
     ///
     /// # Errors
     /// [`MapError::Place`] if the first byte is not aligned for this type.
-    pub fn view<T: Element>(&self) -> Result<View<'_, T>, MapError> {
+    pub fn view<T: ViewElement>(&self) -> Result<View<'_, T>, MapError> {
         let len = self.len() / size_of::<T>();
         Ok(View {
             first: self.array(0, len)?,

@@ -61,7 +61,7 @@ impl Segment {
         if !has_mapping_locks() {
             return Err(failed(io::Error::other(
                 "this system has no open file description locks, which mappings need: use ordinary \
-                 reads and writes, or release mode",
+                 reads and writes, or `map_copy`",
             )));
         }
         // Going through `/proc` reopens our own file, even if the segment's path now refers to

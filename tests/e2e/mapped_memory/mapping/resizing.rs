@@ -9,7 +9,7 @@ use std::thread::ScopedJoinHandle;
 
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{
-    AccumulateOp, Cluster as Client, ElementType, Error, Mapping, Options, Pattern, ReleaseMapping,
+    AccumulateOp, Cluster as Client, ElementType, Error, MappedCopy, Mapping, Options, Pattern,
     Session,
 };
 
@@ -182,7 +182,7 @@ struct Share {
     handle: Client,
     count: u64,
     mapping: Option<Mapping>,
-    copy: Option<ReleaseMapping>,
+    copy: Option<MappedCopy>,
 }
 
 impl Worker {

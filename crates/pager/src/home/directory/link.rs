@@ -640,7 +640,7 @@ fn add_pager(
             let all = state.pagers.len();
             return Err(LinkError::busy(format!(
                 "too many pagers on this server ({all} in total, {own} from this address): stop a \
-                 job that maps its memory, or use release mode"
+                 job that maps its memory, or use `map_copy`"
             )));
         }
     };

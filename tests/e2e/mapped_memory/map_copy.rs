@@ -1,4 +1,4 @@
-//! Release mode: many writers of one page, with and without replicas.
+//! `map_copy`: many writers of one page, with and without replicas.
 
 use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -204,9 +204,9 @@ fn a_mapping_survives_a_killed_server_but_not_its_memory() {
     assert_eq!(client.read_vec(0, 1).expect("a read"), [2]);
 }
 
-/// Release mode sends requests, which carry the token. Plain loads and stores can't.
+/// `map_copy` sends requests, which carry the token. Plain loads and stores can't.
 #[test]
-fn only_release_mode_maps_through_a_lock() {
+fn only_map_copy_maps_through_a_lock() {
     let cluster = with_grid(1, 4096);
     let client = cluster.client();
     let session = client.session().expect("a session");

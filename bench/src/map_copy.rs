@@ -1,8 +1,8 @@
-//! Release mode: the time to send a few changed bytes of many pages, and to fetch these pages.
+//! `map_copy`: the time to send a few changed bytes of many pages, and to fetch these pages.
 
 use std::time::{Duration, Instant};
 
-use mcomp_client::ReleaseMapping;
+use mcomp_client::MappedCopy;
 use mcomp_shm::BLOCK_BYTES;
 
 use crate::bench::{Bench, System};
@@ -43,7 +43,7 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
         ),
     ];
     let rows = bench.interleave(ID, systems)?;
-    let title = "release mode over TCP, 512 pages with 8 changed bytes each".to_owned();
+    let title = "map_copy over TCP, 512 pages with 8 changed bytes each".to_owned();
     bench.keep(CaseResult {
         group: Group::Mapped,
         id: ID.to_owned(),
@@ -55,7 +55,7 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn mean_ms(grid: &mut ReleaseMapping, acquires: bool, window: Duration) -> anyhow::Result<Sample> {
+fn mean_ms(grid: &mut MappedCopy, acquires: bool, window: Duration) -> anyhow::Result<Sample> {
     let (start, mut count) = (Instant::now(), 0);
     while start.elapsed() < window {
         for word in grid.values_mut::<u64>().iter_mut().step_by(BLOCK_BYTES / 8) {

@@ -1,5 +1,5 @@
-//! Release mode: a program works on a private copy of the memory, and synchronizes with the servers
-//! only at locks and barriers. This is release consistency.
+//! Mapped copies: a program works on a private copy of the memory, and synchronizes with the
+//! servers only at locks and barriers. This is release consistency.
 //!
 //! The mapping keeps a second copy, the *twin*, which holds the bytes as they were last fetched or
 //! sent. Comparing the two copies reveals exactly what the program has modified. Several programs
@@ -16,7 +16,7 @@ use crate::cluster::zeros;
 use crate::{Barrier, Cluster, Error, Lock, Place, Session};
 
 /// How many bytes we fetch or send at a time. This bounds the temporary memory that we need on top
-/// of the two full copies in a [`ReleaseMapping`].
+/// of the two full copies in a [`MappedCopy`].
 const STEP_BYTES: usize = 2 << 20;
 /// Within a modified block, we compare chunks of this size first, and compare single bytes only in
 /// the chunks that differ.
@@ -37,7 +37,7 @@ const LINE_BYTES: usize = 64;
 ///   only part of it.
 /// - **Restores and frees.** Acquires and releases fail once the memory has been restored from a
 ///   snapshot or the allocation has been freed.
-pub struct ReleaseMapping {
+pub struct MappedCopy {
     /// The client for our reads and writes, which fail once the memory has been restored from a
     /// snapshot. While we hold a lock, they carry the lock's fencing token.
     cluster: Cluster,
@@ -48,11 +48,11 @@ pub struct ReleaseMapping {
 }
 
 impl Cluster {
-    /// Maps memory in release mode, where the program works on a private copy and synchronizes at
+    /// Maps a private copy of some memory, which the program synchronizes with the servers at
     /// locks and barriers. This suits many writers that share a page. `place` is an allocation's
     /// name or a part of one, in the syntax of [`Place::parse`].
     ///
-    /// Release mode works on any machine, with replicated memory, and without special privileges.
+    /// A mapped copy works on any machine, with replicated memory, and without special privileges.
     /// It uses twice the mapped size in private memory.
     ///
     /// ```no_run
@@ -65,7 +65,7 @@ impl Cluster {
     /// locked.unlock()?; // sends the changed bytes
     /// # Ok(()) }
     /// ```
-    pub fn map_copy(&self, place: &str) -> Result<ReleaseMapping, Error> {
+    pub fn map_copy(&self, place: &str) -> Result<MappedCopy, Error> {
         let place = Place::parse(place)?.open_named(self)?;
         place.memory.map_copy_range(place.offset, place.len)
     }
@@ -73,12 +73,12 @@ impl Cluster {
     /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_copy`]. On the whole
     /// cluster, as opposed to a [handle](Cluster::open) for one allocation, the mapping ignores
     /// allocations.
-    pub fn map_copy_range(&self, addr: u64, len: u64) -> Result<ReleaseMapping, Error> {
+    pub fn map_copy_range(&self, addr: u64, len: u64) -> Result<MappedCopy, Error> {
         self.check_mutable()?;
         self.check_range(addr, len)?;
         let twin = zeros(len)?;
         let words = vec![0; twin.len().div_ceil(8)];
-        let mut mapping = ReleaseMapping {
+        let mut mapping = MappedCopy {
             cluster: self.pin_epoch()?,
             addr,
             words,
@@ -89,7 +89,7 @@ impl Cluster {
     }
 }
 
-impl ReleaseMapping {
+impl MappedCopy {
     /// Views the memory as a slice of `T`, leaving out any incomplete value at the end. `T` must
     /// not need an alignment of more than 8.
     pub fn values<T: FromBytes + Immutable>(&self) -> &[T] {
@@ -99,7 +99,7 @@ impl ReleaseMapping {
             .0
     }
 
-    /// Like [`ReleaseMapping::values`], but mutable.
+    /// Like [`MappedCopy::values`], but mutable.
     pub fn values_mut<T: FromBytes + IntoBytes>(&mut self) -> &mut [T] {
         const { assert!(align_of::<T>() <= align_of::<u64>()) };
         <[T]>::mut_from_prefix(self)
@@ -187,14 +187,14 @@ impl ReleaseMapping {
         session: &Session,
         name: &str,
         wait: Duration,
-    ) -> Result<ReleaseGuard<'_>, Error> {
+    ) -> Result<LockedCopy<'_>, Error> {
         self.release()?;
         let lock = session.lock(name, wait)?;
         let fenced = self
             .cluster
             .fenced(self.cluster.fence().unwrap_or(lock.fence()));
         let unlocked = std::mem::replace(&mut self.cluster, fenced);
-        let mut guard = ReleaseGuard {
+        let mut guard = LockedCopy {
             mapping: self,
             held: Some((lock, unlocked)),
             process: mcomp_process::process_identity(),
@@ -209,7 +209,7 @@ impl ReleaseMapping {
     }
 }
 
-impl Deref for ReleaseMapping {
+impl Deref for MappedCopy {
     type Target = [u8];
 
     #[inline]
@@ -218,30 +218,30 @@ impl Deref for ReleaseMapping {
     }
 }
 
-impl DerefMut for ReleaseMapping {
+impl DerefMut for MappedCopy {
     #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
         &mut self.words.as_mut_bytes()[..self.twin.len()]
     }
 }
 
-impl fmt::Debug for ReleaseMapping {
+impl fmt::Debug for MappedCopy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("ReleaseMapping")
+        f.debug_struct("MappedCopy")
             .field("addr", &self.addr)
             .field("len", &self.len())
             .finish_non_exhaustive()
     }
 }
 
-/// A [`ReleaseMapping`] together with a held lock.
+/// A [`MappedCopy`] together with a held lock.
 ///
-/// Dropping the guard is like calling [`ReleaseGuard::unlock`], except that errors are only logged.
+/// Dropping the guard is like calling [`LockedCopy::unlock`], except that errors are only logged.
 /// During a panic, and in a forked child, the stores are discarded instead of sent.
 #[derive(Debug)]
 #[must_use = "dropping it releases the lock"]
-pub struct ReleaseGuard<'a> {
-    mapping: &'a mut ReleaseMapping,
+pub struct LockedCopy<'a> {
+    mapping: &'a mut MappedCopy,
     /// The lock, and the `Cluster` that the mapping used before it got the lock's fencing token.
     /// `None` after unlocking.
     held: Option<(Lock, Cluster)>,
@@ -249,7 +249,7 @@ pub struct ReleaseGuard<'a> {
     process: u32,
 }
 
-impl ReleaseGuard<'_> {
+impl LockedCopy<'_> {
     /// Sends the modified bytes and releases the lock. If sending fails, the unsent stores are
     /// discarded, because the next release would otherwise send them without holding the lock.
     pub fn unlock(mut self) -> Result<(), Error> {
@@ -274,7 +274,7 @@ impl ReleaseGuard<'_> {
     }
 }
 
-impl Drop for ReleaseGuard<'_> {
+impl Drop for LockedCopy<'_> {
     fn drop(&mut self) {
         if let Err(error) = self.release_and_unlock() {
             tracing::warn!(
@@ -285,16 +285,16 @@ impl Drop for ReleaseGuard<'_> {
     }
 }
 
-impl Deref for ReleaseGuard<'_> {
-    type Target = ReleaseMapping;
+impl Deref for LockedCopy<'_> {
+    type Target = MappedCopy;
 
-    fn deref(&self) -> &ReleaseMapping {
+    fn deref(&self) -> &MappedCopy {
         self.mapping
     }
 }
 
-impl DerefMut for ReleaseGuard<'_> {
-    fn deref_mut(&mut self) -> &mut ReleaseMapping {
+impl DerefMut for LockedCopy<'_> {
+    fn deref_mut(&mut self) -> &mut MappedCopy {
         self.mapping
     }
 }

@@ -62,7 +62,7 @@ unsafe extern "C" fn mcomp_create_array(
             ..ArraySpec::new(dtype_of(&dtype)?, shape)
         };
         let array = Array::create(&client.cluster, name.required("name")?, &spec)?;
-        *handle = Some(client.with_handle(array.handle().clone()));
+        *handle = Some(Client::new(array.handle().clone()));
         Ok(())
     })
 }
@@ -83,7 +83,7 @@ unsafe extern "C" fn mcomp_open_array(
         let dtype = dtype_of(&dtype)?;
         let order = order_of(order)?;
         let client = required(cluster, "cluster")?;
-        let opened = client.with_handle(client.cluster.open(name)?);
+        let opened = Client::new(client.cluster.open(name)?);
         let array = opened.array()?;
         array.layout().check_dtype(&dtype, name)?;
         array.check_ndim(ndim)?;

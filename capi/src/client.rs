@@ -1,17 +1,13 @@
 //! The object behind a C caller's `mcomp *`.
 
 use std::ffi::CString;
-use std::sync::Arc;
 
 use mcomp_client::array::Array;
 use mcomp_client::{Cluster, Error};
-use mcomp_config::Config;
 
 /// A client for the whole cluster, or a handle for one allocation.
 pub(crate) struct Client {
     pub(crate) cluster: Cluster,
-    /// The configuration, which tells us where the snapshot processes are.
-    pub(crate) config: Arc<Config>,
     /// The allocation as an array, or the error for a call that treats it as one.
     array: Result<Array, Error>,
     /// The array's dimension names, to which `mcomp_dim_name` returns pointers.
@@ -19,20 +15,14 @@ pub(crate) struct Client {
 }
 
 impl Client {
-    pub(crate) fn new(cluster: Cluster, config: Arc<Config>) -> Box<Client> {
+    pub(crate) fn new(cluster: Cluster) -> Box<Client> {
         let array = Array::open(cluster.clone());
         let dims = array.clone().and_then(|array| dims_of(&array));
         Box::new(Client {
             cluster,
-            config,
             array,
             dims,
         })
-    }
-
-    /// Wraps a handle that was opened through this client.
-    pub(crate) fn with_handle(&self, handle: Cluster) -> Box<Client> {
-        Client::new(handle, Arc::clone(&self.config))
     }
 
     pub(crate) fn array(&self) -> Result<&Array, Error> {

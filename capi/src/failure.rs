@@ -7,7 +7,6 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use mcomp_client::{Cancellation, Cluster, Error, printable};
-use mcomp_snapshot::SnapshotError;
 
 use crate::arguments::{Text, required};
 use crate::client::Client;
@@ -44,10 +43,6 @@ impl Failure {
     pub(crate) fn timeout(message: &str) -> Failure {
         Failure::new(124, "timeout", message)
     }
-
-    pub(crate) fn bad_data(message: &str) -> Failure {
-        Failure::new(65, "bad_data", message)
-    }
 }
 
 impl From<Error> for Failure {
@@ -57,12 +52,6 @@ impl From<Error> for Failure {
             _ => error.exit_code(),
         };
         Failure::new(code, error.kind(), &error.to_string())
-    }
-}
-
-impl From<SnapshotError> for Failure {
-    fn from(error: SnapshotError) -> Failure {
-        Failure::new(error.exit_code(), error.kind(), &error.to_string())
     }
 }
 

@@ -23,7 +23,6 @@ use std::num::NonZeroUsize;
 use std::ops::Range;
 use std::os::unix::ffi::OsStrExt;
 use std::ptr::NonNull;
-use std::sync::Arc;
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
 use mcomp_client::{
@@ -102,7 +101,7 @@ fn connect(seeds: Vec<HostPort>, search: &Search) -> Result<Box<Client>, Error> 
         cancellation: cancellation(),
         ..Options::from_config(&config)
     })?;
-    Ok(Client::new(cluster, Arc::new(config)))
+    Ok(Client::new(cluster))
 }
 
 #[unsafe(no_mangle)]
@@ -114,7 +113,7 @@ extern "C" fn mcomp_open(
     code_of(|| {
         let handle = required(handle.0, "handle")?.write(None);
         let client = required(cluster, "cluster")?;
-        *handle = Some(client.with_handle(client.cluster.open(name.required("name")?)?));
+        *handle = Some(Client::new(client.cluster.open(name.required("name")?)?));
         Ok(())
     })
 }

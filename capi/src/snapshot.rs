@@ -5,11 +5,10 @@ use std::ffi::{CString, c_char, c_int};
 use std::io::{self, Write};
 
 use mcomp_client::printable;
-use mcomp_snapshot::{SnapshotCreate, create_for_program, flaw_of};
 
 use crate::arguments::{Out, required};
 use crate::client::Client;
-use crate::failure::{Failure, cancellation, code_of};
+use crate::failure::code_of;
 
 thread_local! {
     /// The path of the calling thread's last snapshot.
@@ -22,17 +21,7 @@ thread_local! {
 extern "C" fn mcomp_snapshot(cluster: Option<&Client>, path: Out<'_, *const c_char>) -> c_int {
     code_of(|| {
         let client = required(cluster, "cluster")?;
-        let (_, created) = create_for_program(
-            &client.cluster,
-            &client.config,
-            SnapshotCreate::Full,
-            &cancellation(),
-            &mut |_| {},
-        )?;
-        // A program must not mistake such a file for its checkpoint.
-        if let Some(flaw) = flaw_of(&created) {
-            return Err(Failure::bad_data(&flaw));
-        }
+        let created = client.cluster.snapshot()?;
         let previous = WARNING.try_with(|last| last.replace(created.warning.clone()));
         if let Some(warning) = &created.warning
             && previous.as_ref() != Ok(&created.warning)
@@ -41,7 +30,9 @@ extern "C" fn mcomp_snapshot(cluster: Option<&Client>, path: Out<'_, *const c_ch
         }
         // The thread-local might already be destroyed if we are called from an `atexit` handler.
         let stored = PATH.try_with(|last| {
-            last.replace(CString::new(created.path).unwrap_or_default());
+            last.replace(
+                CString::new(created.path.as_os_str().as_encoded_bytes()).unwrap_or_default(),
+            );
             last.borrow().as_ptr()
         });
         path.set(stored.unwrap_or(c"".as_ptr()));

@@ -5,6 +5,7 @@ use std::error::Error;
 use std::io;
 use std::net::ToSocketAddrs;
 
+use mcomp_client::snapshot::RequestError;
 use mcomp_client::{Cause, Error as ClientError};
 use mcomp_config::Config;
 use mcomp_monitor::Installation;
@@ -44,7 +45,7 @@ fn about_cause(cause: &(dyn Error + 'static), config: &Config) -> Option<String>
         | (_, Some(SnapshotError::Cluster(ClientError::Unavailable(error)))) => {
             about_server(config, error.server, &error.address, error.cause)
         }
-        (_, Some(SnapshotError::NotRunning { id, address, .. })) => {
+        (_, Some(SnapshotError::Request(RequestError::NotRunning { id, address, .. }))) => {
             about_absent(config, ClusterProcess::Snapshotter(*id), address)
         }
         _ => None,
@@ -108,11 +109,11 @@ mod tests {
         }
         assert_eq!(hint(unavailable("192.0.2.1:1", Cause::NoListener)), None);
         assert_eq!(hint(unavailable("127.0.0.1:1", Cause::Other)), None);
-        let found = hint(SnapshotError::NotRunning {
+        let found = hint(SnapshotError::Request(RequestError::NotRunning {
             id: 0,
             address: "127.0.0.1:2".into(),
             reason: String::new(),
-        });
+        }));
         assert!(
             found.is_some_and(|found| found.contains("`mcomp snapshotter --id 0 --config /a.cfg`"))
         );

@@ -13,6 +13,7 @@ use mcomp_pager::MapError;
 use mcomp_wire::{FrameError, InvalidPattern, Mismatch, OutOfRange, Status};
 
 use crate::records::Records;
+use crate::request_error::RequestError;
 
 /// The reason why a call failed. Each variant documents what the caller should do.
 ///
@@ -71,8 +72,8 @@ pub enum Error {
         /// Maximum in bytes.
         max: u64,
     },
-    /// The [`Options`](crate::Options) contradict each other or don't match the cluster. Nothing
-    /// was sent. Fix the options.
+    /// There is no valid mcomp.cfg, or the [`Options`](crate::Options) contradict each other or
+    /// don't match the cluster. Nothing was sent. Fix the configuration.
     #[error("{0}")]
     Options(String),
     /// A file named in the [`Options`](crate::Options) can't be read. Check its path and
@@ -193,6 +194,9 @@ pub enum Error {
         /// The reason as a message for the user.
         message: String,
     },
+    /// A snapshot has failed. The memory is unchanged, and the message says what to do.
+    #[error(transparent)]
+    Snapshot(Box<RequestError>),
     /// A reader or writer that the caller supplied has failed, or we couldn't start a thread.
     #[error("{what}: {source}")]
     Io {
@@ -280,6 +284,7 @@ impl Error {
             Error::Usage(_) => "usage",
             Error::KeyReused { .. } => "key_reused",
             Error::Map(_) => "map",
+            Error::Snapshot(error) => error.kind(),
             Error::Unavailable(_) => "unavailable",
             Error::Timeout(_) => "timeout",
             Error::Unknown(_) => "unknown",
@@ -397,6 +402,7 @@ impl Error {
                 MapError::Ended(_) | MapError::Unconfirmed | MapError::NotPinned(_) => 75,
                 _ => 74,
             },
+            Error::Snapshot(error) => error.exit_code(),
             Error::Options(_) => 78,
             Error::Timeout(_) => 124,
             Error::Metadata { status, .. } | Error::Rejected(status, _) => match status {
@@ -429,6 +435,12 @@ impl From<OutOfRange> for Error {
 impl From<InvalidPattern> for Error {
     fn from(error: InvalidPattern) -> Error {
         Error::Usage(error.to_string())
+    }
+}
+
+impl From<RequestError> for Error {
+    fn from(error: RequestError) -> Error {
+        Error::Snapshot(Box::new(error))
     }
 }
 

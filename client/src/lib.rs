@@ -204,6 +204,7 @@ mod lock;
 mod options;
 mod place;
 mod records;
+mod request_error;
 
 // Server discovery, connection pools and request pipelines.
 mod transport;
@@ -213,6 +214,7 @@ mod cluster;
 
 // Features built on `Cluster`, mostly as additional methods: memory operations, mappings, metadata
 // and replication.
+mod environment;
 mod mapping;
 mod members;
 mod metadata;
@@ -223,8 +225,9 @@ mod replicated;
 // Administration, for mcomp's own commands and daemons.
 pub mod admin;
 
-// Arrays, which are built on all of the above.
+// Arrays and snapshots, which are built on all of the above.
 pub mod array;
+pub mod snapshot;
 
 pub use cluster::Cluster;
 pub use error::{Cause, Error, Outcome, ServerError};

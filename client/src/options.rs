@@ -1,6 +1,7 @@
 //! Client options, which a program sets directly or reads from mcomp.cfg.
 
 use std::path::{Path, PathBuf, absolute};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use mcomp_config::Checksum;
@@ -17,10 +18,13 @@ const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
 /// Addresses of the servers, and how the client uses them.
 ///
 /// ```
-/// use mcomp_client::{Options, Space};
-/// let space = Space::new(64 << 20, 2).unwrap();
-/// let mut options = Options::new("demo", space, ["127.0.0.1:7401", "127.0.0.1:7402"]);
-/// options.max_connections = 4;
+/// use mcomp_client::{Cluster, Options};
+///
+/// let mut options = Options::from_env()?;
+/// options.timeout = std::time::Duration::from_secs(300);
+/// let cluster = Cluster::with_options(options)?;
+/// # cluster.present_size()?;
+/// # Ok::<(), mcomp_client::Error>(())
 /// ```
 #[derive(Clone, Debug)]
 pub struct Options {
@@ -39,6 +43,9 @@ pub struct Options {
     /// address, we read it again for new addresses, because all servers might have moved while the
     /// program was idle. Default: none.
     pub config_file: Option<PathBuf>,
+    /// The configuration that these options came from, which has the settings for snapshots.
+    #[doc(hidden)]
+    pub config: Option<Arc<Config>>,
     /// Whether to use exactly the addresses in `servers` and never fetch the server list. This is
     /// for tools that inspect a process which might not be a member of the cluster. Default: false.
     pub has_fixed_servers: bool,
@@ -123,6 +130,7 @@ impl Options {
             servers: servers.into_iter().map(Into::into).collect(),
             seeds: Vec::new(),
             config_file: None,
+            config: None,
             has_fixed_servers: false,
             timeout: Duration::from_secs(30),
             fail_fast: false,
@@ -162,6 +170,7 @@ impl Options {
         Options {
             seeds: config.seeds().iter().map(ToString::to_string).collect(),
             config_file,
+            config: Some(Arc::new(config.clone())),
             timeout: client.timeout,
             connect_timeout: client.connect_timeout,
             max_connections: client.max_connections as usize,

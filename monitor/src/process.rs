@@ -1,5 +1,6 @@
 //! The result of asking one server or snapshot process for its status.
 
+use mcomp_client::snapshot::RequestError;
 use mcomp_client::{Cause, Error};
 use mcomp_snapshot::SnapshotError;
 use serde::Serialize;
@@ -67,11 +68,11 @@ impl From<Error> for NoStatus {
 impl From<SnapshotError> for NoStatus {
     fn from(error: SnapshotError) -> NoStatus {
         let cause = match error {
-            SnapshotError::NotRunning { .. } => Cause::NoListener,
-            SnapshotError::Rejected {
+            SnapshotError::Request(RequestError::NotRunning { .. }) => Cause::NoListener,
+            SnapshotError::Request(RequestError::Rejected {
                 mismatch: Some(mismatch),
                 ..
-            } => Cause::Mismatch(mismatch),
+            }) => Cause::Mismatch(mismatch),
             _ => Cause::Other,
         };
         NoStatus {

@@ -5,12 +5,13 @@ use std::io::ErrorKind;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
+use mcomp_client::snapshot::requests::flaw_of;
+use mcomp_client::snapshot::{RequestError, SnapshotOptions};
 use mcomp_client::{Outcome, Status};
 use mcomp_config::{Config, ConfigError, Search};
 use mcomp_snapshot::file::{Chain, FileError, Unsigned};
 use mcomp_snapshot::{
-    PrefixRestore, SnapshotCreate, SnapshotError, check_origin, create_for_program, flaw_of,
-    keys_for_file, snapshotter_status,
+    PrefixRestore, SnapshotError, check_origin, keys_for_file, snapshotter_status,
 };
 use pyo3::prelude::*;
 
@@ -47,13 +48,10 @@ pub(crate) fn create_snapshot(
     progress: Py<PyAny>,
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
-        create_for_program(
-            &cluster.client,
-            &cluster.settings,
-            SnapshotCreate::checkpoint(incremental, keep),
-            &cancellation(),
-            &mut |at| report(&progress, at.done, at.total),
-        )
+        let options = SnapshotOptions { incremental, keep };
+        Ok(cluster
+            .client
+            .request_snapshot(options, &mut |at| report(&progress, at.done, at.total))?)
     })?;
     Ok(Created {
         flaw: flaw_of(&created).or(created.warning),
@@ -225,7 +223,7 @@ fn default_config() -> Result<Option<Config>, SnapshotError> {
     match Config::load(&Search::of_process(None)) {
         Ok(config) => Ok(Some(config)),
         Err(ConfigError::NotFound { .. }) => Ok(None),
-        Err(error) => Err(SnapshotError::Config(error.to_string())),
+        Err(error) => Err(SnapshotError::config(error.to_string())),
     }
 }
 
@@ -275,10 +273,10 @@ fn exception_of(py: Python<'_>, error: &SnapshotError) -> PyErr {
         {
             "denied"
         }
-        SnapshotError::Rejected {
+        SnapshotError::Request(RequestError::Rejected {
             status: Status::Full,
             ..
-        } => "snapshot_full",
+        }) => "snapshot_full",
         SnapshotError::Cluster(error) => kind_of(error),
         error => error.kind(),
     };

@@ -1,26 +1,19 @@
-//! Opens connections to servers and snapshot processes, using the secret named in mcomp.cfg.
+//! A snapshot process's connections to servers, its long calls to peers, and its keys for files.
 
-use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
+use mcomp_client::snapshot::RequestError;
+use mcomp_client::snapshot::connect::{connect_with, keyring, timeouts};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
-use mcomp_net::tls::Tls;
-use mcomp_net::{
-    Backoff, CallError, Cancellation, ConnectError, Connection, Credentials, Dialer, PeerAddress,
-    Sockets, Timeouts, in_effect,
-};
-use mcomp_shm::segment_owner;
-use mcomp_wire::control::{self, Hello, SnapshotProgress, features};
+use mcomp_net::{CallError, Cancellation, Connection, Timeouts};
+use mcomp_wire::control::{self, SnapshotProgress};
 use mcomp_wire::{Kind, Role, Status};
 use serde::Serialize;
 
 use crate::SnapshotError;
 use crate::file::{FileKeys, SnapshotKey};
-
-/// The delays between attempts while a snapshot process is at its connection limit.
-const BUSY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(5), Duration::from_millis(200));
 
 /// Connects to a server in the node role. `name` identifies it in error messages.
 pub(crate) fn connect(
@@ -29,7 +22,7 @@ pub(crate) fn connect(
     name: &str,
 ) -> Result<Connection, SnapshotError> {
     let address = config.servers()[server as usize].address.to_string();
-    let to_error = |error| SnapshotError::connect(name, error);
+    let to_error = |error| RequestError::connect(name, error);
     let cancellation = Cancellation::default();
     match connect_with(
         config,
@@ -42,13 +35,13 @@ pub(crate) fn connect(
     ) {
         // The node role is exempt from the limit on clients, so `Busy` normally means that the
         // server is shutting down. If it is overloaded instead, the message says so.
-        Err(SnapshotError::Rejected {
+        Err(RequestError::Rejected {
             name,
             status: Status::Busy,
             message,
             ..
         }) => Err(SnapshotError::rejected(name, Status::Stopping, message)),
-        connected => connected,
+        connected => Ok(connected?),
     }
 }
 
@@ -71,47 +64,9 @@ pub(crate) fn connect_within(
         Role::Node,
         timeouts,
         &Cancellation::default(),
-        |error| SnapshotError::connect("a server", error),
+        |error| RequestError::connect("a server", error),
     )
-}
-
-fn connect_with(
-    config: &Config,
-    address: String,
-    (server, n): (u32, u32),
-    role: Role,
-    timeouts: Timeouts,
-    cancellation: &Cancellation,
-    to_error: impl FnOnce(ConnectError) -> SnapshotError,
-) -> Result<Connection, SnapshotError> {
-    let hello = Hello {
-        n,
-        features: features::CLUSTER_ID,
-        ..Hello::new(config.name(), role, server, config.k())
-    };
-    let tls = tls(config)?;
-    let server_users: Vec<u32> = config
-        .server_user()
-        .into_iter()
-        .chain(segment_owner(config.name(), server))
-        .collect();
-    let credentials = Credentials {
-        tls: tls.as_ref(),
-        server_users: &server_users,
-    };
-    let mut dialer = Dialer::new(hello, credentials, timeouts);
-    // Another user of this machine can use up the handshakes that our IP address is allowed. On a
-    // Unix socket, each user has a limit of their own.
-    if config.client().unix {
-        dialer.sockets = Sockets::UnixIfLocal;
-    }
-    dialer.cancellation = cancellation.clone();
-    dialer.open(&PeerAddress::new(address)).map_err(to_error)
-}
-
-/// Returns the keys that this process currently uses, or `None` if the cluster has no secret.
-pub(crate) fn keyring(config: &Config) -> Result<Option<Keyring>, SnapshotError> {
-    Ok(config.secret_file().map(in_effect::keyring).transpose()?)
+    .map_err(SnapshotError::from)
 }
 
 /// Loads the keys for signing and verifying snapshot files: the key in `snapshot.key_file` if that
@@ -122,7 +77,7 @@ pub(crate) fn keyring(config: &Config) -> Result<Option<Keyring>, SnapshotError>
 ///
 /// # Errors
 ///
-/// [`SnapshotError::Secret`] if the secret file named in mcomp.cfg cannot be loaded, and
+/// [`RequestError::Secret`] if the secret file named in mcomp.cfg cannot be loaded, and
 /// [`SnapshotError::File`] if the key file cannot.
 pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
     if let Some(path) = &config.snapshot().key_file {
@@ -147,89 +102,6 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
 /// to this user and that nobody else can access.
 pub fn ensure_snapshot_key(path: &Path) -> Result<String, SnapshotError> {
     Ok(SnapshotKey::load_or_create(path)?.fingerprint())
-}
-
-/// Returns the TLS configuration for this process's current keys, or `None` if the cluster has no
-/// secret.
-pub(crate) fn tls(config: &Config) -> Result<Option<Tls>, SnapshotError> {
-    Ok(keyring(config)?.map(|keyring| Tls::new(&keyring, config.encrypt())))
-}
-
-fn timeouts(config: &Config) -> Timeouts {
-    let client = config.client();
-    Timeouts {
-        connect: client.connect_timeout.min(client.command_timeout),
-        request: client.command_timeout,
-    }
-}
-
-/// Returns the address of server `id`'s snapshot process.
-pub(crate) fn snapshot_address(config: &Config, id: u32) -> Result<String, SnapshotError> {
-    let entry = config
-        .server(id)
-        .map_err(|error| SnapshotError::Config(error.to_string()))?;
-    match &entry.snapshot {
-        Some(address) => Ok(address.to_string()),
-        None => Err(SnapshotError::Config(format!(
-            "server {id} has no snapshot process: add `snapshot = \"host:port\"` to its \
-             [[server]] in its mcomp.cfg"
-        ))),
-    }
-}
-
-/// Connects to server `id`'s snapshot process, and returns the process's name (for error messages)
-/// along with the connection. Snapshot processes accept only a few connections, so we retry while
-/// it is busy, up to the request timeout.
-pub(crate) fn connect_snapshot_process(
-    config: &Config,
-    id: u32,
-    role: Role,
-) -> Result<(String, Connection), SnapshotError> {
-    connect_cancellable(config, id, role, &Cancellation::default())
-}
-
-/// Like [`connect_snapshot_process`], but `cancellation` can interrupt waits on the connection.
-pub(crate) fn connect_cancellable(
-    config: &Config,
-    id: u32,
-    role: Role,
-    cancellation: &Cancellation,
-) -> Result<(String, Connection), SnapshotError> {
-    let address = snapshot_address(config, id)?;
-    let name = format!("snapshot process {id} ({address})");
-    let to_error = |error: ConnectError| match &error {
-        ConnectError::Unreachable { source, .. }
-            if source.kind() == io::ErrorKind::ConnectionRefused =>
-        {
-            SnapshotError::NotRunning {
-                id,
-                address: address.clone(),
-                reason: error.to_string(),
-            }
-        }
-        _ => SnapshotError::connect(&name, error),
-    };
-    let began = Instant::now();
-    let mut backoff = BUSY_BACKOFF;
-    loop {
-        match connect_with(
-            config,
-            address.clone(),
-            (id, config.n()),
-            role,
-            timeouts(config),
-            cancellation,
-            to_error,
-        ) {
-            Err(SnapshotError::Rejected {
-                status: Status::Busy,
-                ..
-            }) if began.elapsed() < config.client().command_timeout => {
-                std::thread::sleep(backoff.next_delay());
-            }
-            connected => return Ok((name, connected?)),
-        }
-    }
 }
 
 /// Sends a request to the snapshot process `name`, and waits for as long as it makes progress.

@@ -43,6 +43,7 @@
 use std::time::{Duration, Instant};
 
 use mcomp_client::Cluster;
+use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Timeouts};
 use mcomp_shm::mutant;
@@ -152,7 +153,12 @@ impl CutCoordinator {
                 return Ok(cut);
             };
             cut.end(Some(&error.to_string()));
-            if config.replicas() == 1 || !matches!(error, SnapshotError::Unavailable { .. }) {
+            if config.replicas() == 1
+                || !matches!(
+                    error,
+                    SnapshotError::Request(RequestError::Unavailable { .. })
+                )
+            {
                 return Err(error);
             }
             // If a server has died during the cut, the other replicas can do without it.
@@ -328,7 +334,8 @@ impl CutCoordinator {
                     Ok(()) => zeroing[home as usize].index = index,
                     // The server is still zeroing a large allocation, so we ask it again.
                     Err(error) if error.is_rejected(Status::Busy) => is_progressing = true,
-                    Err(SnapshotError::Rejected { status, .. }) if status != Status::Stopping => {}
+                    Err(SnapshotError::Request(RequestError::Rejected { status, .. }))
+                        if status != Status::Stopping => {}
                     Err(error) => return Err(error),
                 }
             }
@@ -583,7 +590,7 @@ impl CutServer {
     /// as a sign of life.
     fn check_alive(&self, config: &Config) -> Result<(), SnapshotError> {
         match connect(config, self.id, &self.name) {
-            Err(error @ SnapshotError::Unavailable { .. }) => Err(error),
+            Err(error @ SnapshotError::Request(RequestError::Unavailable { .. })) => Err(error),
             _ => Ok(()),
         }
     }

@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use mcomp_client::Cause;
-use mcomp_net::auth::SecretError;
-use mcomp_net::{CallError, ConnectError};
-use mcomp_wire::{Mismatch, Status};
+use mcomp_client::snapshot::RequestError;
+use mcomp_net::CallError;
+use mcomp_wire::Status;
 
 use crate::file::FileError;
 use crate::stats::MAX_WAITING;
@@ -24,12 +24,9 @@ const FIT_ADVICE: &str = "to copy its named values to new addresses, run `mcomp 
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum SnapshotError {
-    /// The request is impossible with the settings in mcomp.cfg.
-    #[error("{0}")]
-    Config(String),
-    /// The secret cannot be loaded.
+    /// A request to a server or a snapshot process has failed. Nothing was changed.
     #[error(transparent)]
-    Secret(#[from] SecretError),
+    Request(#[from] RequestError),
     /// A snapshot process cannot listen on its address.
     #[error(
         "snapshot process {id} cannot listen on {address}: {source}{}",
@@ -49,53 +46,12 @@ pub enum SnapshotError {
         mcomp_process::explain_thread_error(.0)
     )]
     Thread(io::Error),
-    /// A server or snapshot process does not respond. Nothing was changed.
-    #[error("{name} is not available: {reason}")]
-    Unavailable {
-        /// The unavailable component, usually with its ID and address.
-        name: String,
-        /// Why it is unavailable.
-        reason: String,
-    },
-    /// Nothing is listening on a snapshot process's address. Nothing was changed.
-    #[error("snapshot process {id} ({address}) is not available: {reason}")]
-    NotRunning {
-        /// The ID of the server that the snapshot process belongs to.
-        id: u32,
-        /// The address we tried to connect to.
-        address: String,
-        /// The connection error.
-        reason: String,
-    },
-    /// A server, a snapshot process or the master has rejected the request. Nothing was changed.
-    #[error("{name} refused: {message}")]
-    Rejected {
-        /// The process that rejected the request, with its ID and address.
-        name: String,
-        /// The status code of the rejection.
-        status: Status,
-        /// The human-readable reason.
-        message: String,
-        /// The setting that differs, if that process has a different mcomp.cfg.
-        mismatch: Option<Mismatch>,
-    },
-    /// The peer has violated the protocol.
-    #[error(
-        "{name} sent an invalid reply: {reason}; check that all machines run the same version of \
-         mcomp"
-    )]
-    Protocol {
-        /// The peer, with its ID and address.
-        name: String,
-        /// What was wrong with the reply.
-        reason: String,
-    },
     /// A snapshot file could not be read or written, or is invalid.
     #[error(transparent)]
     File(#[from] FileError),
     /// A request to the cluster failed. Nothing was changed.
     #[error(transparent)]
-    Cluster(#[from] mcomp_client::Error),
+    Cluster(mcomp_client::Error),
     /// The snapshot contains data beyond the end of this cluster's address space. Nothing was
     /// changed.
     #[error(
@@ -159,17 +115,6 @@ pub enum SnapshotError {
         /// What we looked for, such as `name "grid"`.
         wanted: String,
     },
-    /// A stand-in for the master has saved a job's snapshot where a resume would not find it.
-    #[error(
-        "the master is not available, and {stand_in} has saved {path} in a folder that this \
-         machine doesn't share: to resume from that file, copy its folder from that machine"
-    )]
-    NotShared {
-        /// The snapshot process that wrote the file, with its ID and address.
-        stand_in: String,
-        /// The file's path on that process's machine.
-        path: PathBuf,
-    },
     /// A job cannot resume from a snapshot file or folder.
     #[error("cannot resume from {path}: {reason}")]
     CannotResume {
@@ -200,12 +145,18 @@ pub enum SnapshotError {
     },
 }
 
+impl From<mcomp_client::Error> for SnapshotError {
+    fn from(error: mcomp_client::Error) -> SnapshotError {
+        match error {
+            mcomp_client::Error::Snapshot(error) => SnapshotError::Request(*error),
+            error => SnapshotError::Cluster(error),
+        }
+    }
+}
+
 impl SnapshotError {
     pub(crate) fn unavailable(name: impl Into<String>, reason: impl Into<String>) -> SnapshotError {
-        SnapshotError::Unavailable {
-            name: name.into(),
-            reason: reason.into(),
-        }
+        RequestError::unavailable(name, reason).into()
     }
 
     pub(crate) fn rejected(
@@ -213,44 +164,22 @@ impl SnapshotError {
         status: Status,
         message: impl Into<String>,
     ) -> SnapshotError {
-        SnapshotError::Rejected {
-            name: name.into(),
-            status,
-            message: message.into(),
-            mismatch: None,
-        }
+        RequestError::rejected(name, status, message).into()
     }
 
     /// The error for a snapshot process that has no secret but would listen on an address reachable
     /// from other machines.
     pub(crate) fn exposed(id: u32, address: &str) -> SnapshotError {
-        SnapshotError::Config(format!(
+        SnapshotError::config(format!(
             "snapshot process {id} cannot listen on {address} without a secret, because other \
              machines could read the memory there: create one with `mcomp secret create`, and \
              name it in mcomp.cfg on every machine: [security] secret_file = \"mcomp.secret\""
         ))
     }
 
-    pub(crate) fn connect(name: impl Into<String>, error: ConnectError) -> SnapshotError {
-        let name = name.into();
-        match error {
-            ConnectError::Rejected {
-                status,
-                message,
-                mismatch,
-                ..
-            } => SnapshotError::Rejected {
-                name,
-                status,
-                message,
-                mismatch,
-            },
-            ConnectError::Protocol { message, .. } => SnapshotError::Protocol {
-                name,
-                reason: message,
-            },
-            error => SnapshotError::unavailable(name, error.to_string()),
-        }
+    /// The error for something that is impossible with the settings in mcomp.cfg.
+    pub fn config(message: String) -> SnapshotError {
+        RequestError::Config(message).into()
     }
 
     /// The error for a snapshot that was aborted because this process is shutting down.
@@ -290,32 +219,15 @@ impl SnapshotError {
     }
 
     pub(crate) fn call(name: impl Into<String>, error: CallError) -> SnapshotError {
-        let name = name.into();
-        match error {
-            CallError::Rejected { status, message } => {
-                SnapshotError::rejected(name, status, message)
-            }
-            CallError::TimedOut(_) | CallError::Lost(_) => {
-                SnapshotError::unavailable(name, error.to_string())
-            }
-            error => SnapshotError::Protocol {
-                name,
-                reason: error.to_string(),
-            },
-        }
+        RequestError::call(name, error).into()
     }
 
     /// Returns a machine-readable name for the kind of error.
     pub fn kind(&self) -> &'static str {
         match self {
-            SnapshotError::Config(_) => "config",
-            SnapshotError::Secret(error) if error.is_io() => "io",
-            SnapshotError::Secret(_) => "config",
+            SnapshotError::Request(error) => error.kind(),
             SnapshotError::Listen { .. } => "listen",
             SnapshotError::Thread(_) => "busy",
-            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => "unavailable",
-            SnapshotError::Rejected { status, .. } => status.word(),
-            SnapshotError::Protocol { .. } => "protocol",
             SnapshotError::File(FileError::Io { .. }) => "io",
             SnapshotError::File(FileError::Unauthenticated { .. } | FileError::Key { .. }) => {
                 "denied"
@@ -326,7 +238,7 @@ impl SnapshotError {
             SnapshotError::File(_) => "usage",
             SnapshotError::Cluster(error) => error.kind(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => "full",
-            SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => "unavailable",
+            SnapshotError::NewestUnknown { .. } => "unavailable",
             SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
@@ -339,11 +251,7 @@ impl SnapshotError {
     /// next attempt might succeed.
     pub fn is_outage(&self) -> bool {
         match self {
-            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => true,
-            SnapshotError::Rejected { status, .. } => matches!(
-                status,
-                Status::Unavailable | Status::Busy | Status::Stopping | Status::CutAborted
-            ),
+            SnapshotError::Request(error) => error.is_outage(),
             SnapshotError::Cluster(error) if error.server_cause() == Cause::ClusterLost => false,
             SnapshotError::Cluster(error) => {
                 matches!(
@@ -366,15 +274,10 @@ impl SnapshotError {
     /// Returns the exit code for a command that fails with this error.
     pub fn exit_code(&self) -> u8 {
         match self {
-            SnapshotError::Config(_) => 78,
-            SnapshotError::Secret(error) if error.is_io() => 74,
-            SnapshotError::Secret(_) => 78,
+            SnapshotError::Request(error) => error.exit_code(),
             SnapshotError::Listen { source, .. } if source.kind() == io::ErrorKind::AddrInUse => 75,
             SnapshotError::Listen { .. } => 78,
             SnapshotError::Thread(_) => 75,
-            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => 69,
-            SnapshotError::Rejected { status, .. } => rejected_exit_code(*status),
-            SnapshotError::Protocol { .. } => 76,
             SnapshotError::File(FileError::Io { .. }) => 74,
             SnapshotError::File(FileError::Unauthenticated { .. } | FileError::Key { .. }) => 77,
             SnapshotError::File(FileError::NotFound { .. }) => 1,
@@ -384,7 +287,7 @@ impl SnapshotError {
             SnapshotError::File(_) => 64,
             SnapshotError::Cluster(error) => error.exit_code(),
             SnapshotError::DoesNotFit { .. } | SnapshotError::NoRoom { .. } => 73,
-            SnapshotError::NewestUnknown { .. } | SnapshotError::NotShared { .. } => 69,
+            SnapshotError::NewestUnknown { .. } => 69,
             SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => 1,
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
@@ -396,22 +299,21 @@ impl SnapshotError {
     /// Returns the status code with which we report this error to a peer.
     pub(crate) fn status(&self) -> Status {
         match self {
-            SnapshotError::Unavailable { .. } | SnapshotError::NotRunning { .. } => {
-                Status::Unavailable
-            }
-            SnapshotError::Rejected { status, .. } => *status,
+            SnapshotError::Request(error) => error.status(),
             SnapshotError::File(FileError::Io { .. } | FileError::Key { .. }) => Status::LocalIo,
             SnapshotError::File(_) => Status::BadData,
             SnapshotError::Thread(_) => Status::Busy,
-            // This happens when a server has no snapshot process configured.
-            SnapshotError::Config(_) => Status::Unavailable,
             _ => Status::Internal,
         }
     }
 
     /// Whether the peer has rejected the request with the given status.
     pub(crate) fn is_rejected(&self, status: Status) -> bool {
-        matches!(self, SnapshotError::Rejected { status: actual, .. } if *actual == status)
+        matches!(
+            self,
+            SnapshotError::Request(RequestError::Rejected { status: actual, .. })
+                if *actual == status
+        )
     }
 }
 
@@ -422,22 +324,5 @@ fn skip_advice(fallback: Option<&str>) -> String {
              snapshot {origin}"
         ),
         None => String::new(),
-    }
-}
-
-fn rejected_exit_code(status: Status) -> u8 {
-    match status {
-        Status::Busy
-        | Status::StaleEpoch
-        | Status::Restoring
-        | Status::CutAborted
-        | Status::Moved => 75,
-        Status::Unavailable | Status::Stopping | Status::MemoryLost => 69,
-        Status::Full => 73,
-        Status::LocalIo => 74,
-        Status::BadData | Status::Torn | Status::Checksum => 65,
-        Status::Denied => 77,
-        Status::WrongCluster | Status::Version | Status::UnknownKind | Status::Malformed => 76,
-        _ => 70,
     }
 }

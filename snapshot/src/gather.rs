@@ -11,6 +11,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::thread::Builder;
 use std::time::Duration;
 
+use mcomp_client::snapshot::connect::connect_snapshot_process;
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Stream};
 use mcomp_shm::STEP_BYTES;
@@ -21,7 +22,6 @@ use mcomp_wire::{Kind, Role};
 use parking_lot::Mutex;
 
 use crate::SnapshotError;
-use crate::connect::connect_snapshot_process;
 use crate::cut_coordinator::{CopySource, CutCoordinator};
 use crate::deadline::Deadline;
 use crate::file::{BLOCK_BYTES, ChunkBatch, Meta, STRIPE_BYTES, SnapshotWriter};

@@ -137,8 +137,7 @@ pub use mcomp_wire::control::SnapshotCreate;
 pub use newest::Newest;
 pub use prefix_restore::PrefixRestore;
 pub use requests::{
-    create, create_as, create_for_job, create_for_program, find_lost_majority, flaw_of, list,
-    make_way, snapshotter_status,
+    create, create_as, create_for_job, find_lost_majority, list, make_way, snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
 pub use resume::{Resume, Resumed};

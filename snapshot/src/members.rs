@@ -3,6 +3,7 @@
 
 use std::sync::OnceLock;
 
+use mcomp_client::snapshot::connect::{connect_snapshot_process, order};
 use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, ServerEntry};
 use mcomp_net::Cancellation;
@@ -10,7 +11,7 @@ use mcomp_wire::control::SnapshotterStatus;
 use mcomp_wire::{Kind, Role};
 
 use crate::SnapshotError;
-use crate::connect::{connect_any_size, connect_snapshot_process};
+use crate::connect::connect_any_size;
 
 /// Keeps the server list from mcomp.cfg up to date by asking the cluster. It remembers the latest
 /// list, so it keeps working even after every server has moved away from its address in the file.
@@ -74,14 +75,6 @@ impl Members {
 /// A one-off [`Members::current_config`] for admin commands.
 pub(crate) fn current_config(config: &Config) -> Config {
     Members::new(config, Role::Admin, &Cancellation::default()).current_config()
-}
-
-/// Returns the snapshot process IDs in failover order: first the master, then the following IDs,
-/// wrapping around.
-pub(crate) fn order(config: &Config) -> impl Iterator<Item = u32> {
-    let n = config.n();
-    let master = config.snapshot().master;
-    (0..n).map(move |next| (master + next) % n)
 }
 
 /// Returns the status of the first responding snapshot process that precedes process `id` in

@@ -7,13 +7,13 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
+use mcomp_client::snapshot::connect::connect_snapshot_process;
 use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Rejection};
 use mcomp_wire::control::{self, SnapshotRead};
 use mcomp_wire::{Kind, Role, Status, limits};
 use parking_lot::Mutex;
 
-use crate::connect::connect_snapshot_process;
 use crate::file::{Dir, FileError, Folder, PeerFolder};
 
 /// Returns a handle to the folder of server `id`'s snapshot process. It connects only when first

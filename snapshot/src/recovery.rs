@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
+use mcomp_client::snapshot::RequestError;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_net::Backoff;
@@ -116,10 +117,12 @@ impl<'a> Recovery<'a> {
                 self.note_failure(&error);
                 // Retry sooner after these errors, because the next attempt is cheap or could
                 // succeed at any moment.
-                use SnapshotError::{NewestUnknown, NothingToRestore, Unavailable};
+                use SnapshotError::{NewestUnknown, NothingToRestore, Request};
                 let is_outage = matches!(
                     error,
-                    NewestUnknown { .. } | NothingToRestore { .. } | Unavailable { .. }
+                    NewestUnknown { .. }
+                        | NothingToRestore { .. }
+                        | Request(RequestError::Unavailable { .. })
                 );
                 if is_outage {
                     MAX_WAIT_DELAY

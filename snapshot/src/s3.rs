@@ -28,6 +28,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use mcomp_config::Config;
+use mcomp_config::STORE_SCHEME;
+pub use mcomp_config::is_in_object_store;
 use parking_lot::Mutex;
 use ureq::http::Method;
 
@@ -39,7 +41,6 @@ pub(crate) use store::{BACKOFF, MAX_OUTAGE_DELAY, Store};
 use store::{Call, RetryPolicy};
 pub use variables::{unreadable_credentials, use_variables_of_units};
 
-const SCHEME: &str = "s3://";
 /// Limits for a whole listing, across all its pages. A page holds up to 1,000 names, and each name
 /// takes about 400 bytes of XML.
 const MAX_LISTING_BYTES: usize = 32 << 20;
@@ -48,11 +49,6 @@ const LISTING_TIMEOUT: Duration = Duration::from_secs(300);
 /// The minimum size of a read request; we keep the surplus for subsequent reads. Transferring this
 /// much takes about as long as the request's latency.
 const READ_AHEAD_BYTES: usize = 64 << 10;
-
-/// Whether `path` is an `s3://` URL rather than a file system path.
-pub fn is_in_object_store(path: &Path) -> bool {
-    path.to_str().is_some_and(|path| path.starts_with(SCHEME))
-}
 
 /// The path of a snapshot file or folder. An `s3://` path names only a bucket and a key, so it also
 /// carries its object store: the endpoint, the region and the credentials.
@@ -136,7 +132,7 @@ impl Location {
         let store = path.store().ok_or(ErrorKind::InvalidFilename)?;
         let rest = path
             .to_str()
-            .and_then(|path| path.strip_prefix(SCHEME))
+            .and_then(|path| path.strip_prefix(STORE_SCHEME))
             .ok_or(ErrorKind::InvalidFilename)?;
         let (bucket, key) = rest.split_once('/').unwrap_or((rest, ""));
         if !mcomp_config::is_bucket_name(bucket) {

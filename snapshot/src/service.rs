@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::io::{self, Write};
 use std::sync::Arc;
 
+use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
@@ -450,12 +451,12 @@ impl Service {
 /// Converts an error into the rejection that we send to the requesting peer.
 fn error_for_peer(error: &SnapshotError) -> Rejection {
     match error {
-        SnapshotError::Rejected {
+        SnapshotError::Request(RequestError::Rejected {
             name,
             status,
             message,
             ..
-        } => Rejection::new(*status, format!("{name} refused: {message}")),
+        }) => Rejection::new(*status, format!("{name} refused: {message}")),
         error => Rejection::new(error.status(), error.to_string()),
     }
 }

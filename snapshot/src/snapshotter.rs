@@ -9,6 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use mcomp_client::snapshot::connect::{snapshot_address, tls};
 use mcomp_config::Config;
 use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::{
@@ -21,7 +22,6 @@ use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
 use crate::backup::Backups;
-use crate::connect::{snapshot_address, tls};
 use crate::master::{Master, SnapshotRequest};
 use crate::members::{cluster_id, has_departed, higher_priority_status, is_member};
 use crate::recovery::{Recovery, RecoveryReport};

@@ -61,4 +61,6 @@ pub use search::{Overrides, SYSTEM_FILE, Search};
 pub use seeds::{SEEDS_VARIABLE, parse_seeds};
 pub use shared::DATA_FOLDER;
 pub use size::{format_size, parse_address, parse_size};
-pub use store::{StoreEndpoint, StoreEndpointError, is_bucket_name};
+pub use store::{
+    STORE_SCHEME, StoreEndpoint, StoreEndpointError, is_bucket_name, is_in_object_store,
+};

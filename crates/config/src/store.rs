@@ -2,7 +2,17 @@
 //! process listings, so we reject anything that could contain credentials.
 
 use std::fmt;
+use std::path::Path;
 use std::str::FromStr;
+
+/// How the path of a file or folder in an object store begins.
+pub const STORE_SCHEME: &str = "s3://";
+
+/// Whether `path` is an `s3://` URL rather than a file system path.
+pub fn is_in_object_store(path: &Path) -> bool {
+    path.to_str()
+        .is_some_and(|path| path.starts_with(STORE_SCHEME))
+}
 
 /// The URL of an object store: `http[s]://HOST[:PORT][/PATH]`.
 #[derive(Clone, Debug, PartialEq, Eq)]

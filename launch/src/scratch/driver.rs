@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::time::{Duration, Instant};
 
+use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
 use mcomp_net::{Backoff, Cancellation};
 use mcomp_process::spawn_thread;
@@ -616,13 +617,13 @@ impl Driver<'_> {
     fn diagnose(&self) -> Diagnosis {
         let began = self.last_save.as_ref().map(|save| save.began);
         match self.save_error {
-            Some(SnapshotError::Rejected {
+            Some(SnapshotError::Request(RequestError::Rejected {
                 status: Status::MemoryLost | Status::Restoring,
                 ..
-            }) => Diagnosis::Hopeless,
+            })) => Diagnosis::Hopeless,
             _ if began < self.disrupted_at.map(|at| at + RECOVERY_TIME) => Diagnosis::Restart,
             // The memory is saved, and the error says where.
-            Some(SnapshotError::NotShared { .. }) => Diagnosis::Hopeless,
+            Some(SnapshotError::Request(RequestError::NotShared { .. })) => Diagnosis::Hopeless,
             _ => Diagnosis::Fixable,
         }
     }
@@ -680,10 +681,10 @@ impl Driver<'_> {
                 self.loss.take().unwrap_or_default()
             ))),
             Outcome::NotSaved => self.save_error.take().map(|error| match error {
-                SnapshotError::Rejected {
+                SnapshotError::Request(RequestError::Rejected {
                     status: Status::MemoryLost,
                     ..
-                } => Error::Lost(error.to_string()),
+                }) => Error::Lost(error.to_string()),
                 error => error.into(),
             }),
             Outcome::Cancelled => Some(signal_error(SIGINT)),

@@ -7,12 +7,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use mcomp_client::snapshot::connect::connect_snapshot_process;
 use mcomp_config::Config;
 use mcomp_wire::control::{self, SnapshotCheck};
 use mcomp_wire::{Kind, Role, Status, limits};
 
 use crate::SnapshotError;
-use crate::connect::{call_with_progress, connect_snapshot_process};
+use crate::connect::call_with_progress;
 use crate::deadline::Deadline;
 use crate::file::{Dir, STRIPE_BYTES, SnapshotFile, SpanBuffers, SpanReader};
 use crate::gather::StripeWriters;

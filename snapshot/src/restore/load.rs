@@ -8,6 +8,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_client::admin::DedicatedConnection;
+use mcomp_client::snapshot::connect::connect_snapshot_process;
 use mcomp_client::{Cluster, Error, Options, Outcome};
 use mcomp_config::Config;
 use mcomp_wire::control::{LoadRange, RestoreBegin, SnapshotLoad};
@@ -15,7 +16,7 @@ use mcomp_wire::{Kind, Role};
 use uuid::Uuid;
 
 use crate::SnapshotError;
-use crate::connect::{call_with_progress, connect_snapshot_process};
+use crate::connect::call_with_progress;
 use crate::file::{Chain, MemoryCursor, ProgressFn, RangeContents, STRIPE_BYTES};
 use crate::parallel::{Effort, cores, for_each, with_reports};
 

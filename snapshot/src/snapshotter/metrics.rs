@@ -26,7 +26,7 @@ pub(crate) fn serve(
     let listener = kept
         .open_tcp(address.as_str(), scope)
         .map_err(|error| match error {
-            ListenError::Exposed => SnapshotError::Config(format!(
+            ListenError::Exposed => SnapshotError::config(format!(
                 "snapshot_http of server {id} is {address}, which is not a loopback address, and \
                  there is no secret: write \"127.0.0.1:PORT\", or make a secret with `mcomp \
                  secret create`"

@@ -85,7 +85,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
         "python",
         &["config", "process", "client", "snapshot", "cli"],
     ),
-    ("capi", &["config", "client", "snapshot", "features"]),
+    ("capi", &["config", "client", "features"]),
     ("tests/support", &["wire", "config", "net"]),
     (
         "tests/sim",
@@ -251,8 +251,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "client",
-        "health | records | error handle lock | layout options | transport | cluster | \
-         members metadata ops place placement replicated | mapping | admin array",
+        "health request_error | records | error handle lock | layout options | transport | cluster | \
+         members metadata ops place placement replicated | environment mapping | admin array | snapshot",
     ),
     (
         "snapshot",
@@ -361,6 +361,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "session",
         "buffers deferred_reply progress_records reply_cache waiters",
     ),
+    ("client", "snapshot", "connect | requests"),
     ("client", "mapping", "copy overlap pager | map"),
     (
         "client",

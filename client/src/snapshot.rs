@@ -1,0 +1,121 @@
+//! Snapshots: the whole cluster's memory at one instant, in one file. Start with
+//! [`Cluster::snapshot`].
+//!
+//! A client only asks for a snapshot. The servers' snapshot processes copy the memory, and one of
+//! them, the *master*, writes the file.
+
+#[doc(hidden)]
+pub mod connect;
+#[doc(hidden)]
+pub mod requests;
+
+use std::num::NonZeroU32;
+use std::path::PathBuf;
+
+use mcomp_net::Cancellation;
+use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
+
+pub use crate::request_error::RequestError;
+use crate::{Cluster, Error};
+use requests::{flaw_of, request_snapshot, wait_for_queue};
+
+/// A snapshot that has been written to disk.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct Snapshot {
+    /// The file's path, on the machine of the snapshot process that wrote it.
+    pub path: PathBuf,
+    /// The size of the file in bytes.
+    pub file_bytes: u64,
+    /// A problem that has slowed the snapshot down, in words for the user.
+    pub warning: Option<String>,
+}
+
+/// The arguments of [`Cluster::snapshot_with`], which mean the same as those of Python's
+/// `mcomp.snapshot`.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct SnapshotOptions {
+    /// Saves only the blocks that have changed, if there is an earlier file to build on. The new
+    /// file then needs that one.
+    pub incremental: bool,
+    /// Keeps only this many of the snapshots that were taken with `keep`, and deletes older ones.
+    pub keep: Option<NonZeroU32>,
+}
+
+/// # Snapshots
+impl Cluster {
+    /// Saves all of the cluster's memory in one file, and waits until that file is on disk.
+    ///
+    /// The file shows one instant, although other threads and programs go on writing. Python reads
+    /// it with `mcomp.open_snapshot`, and `mcomp restore` or `mcomp scratch --resume` loads it.
+    ///
+    /// The file goes to the folder `snapshot.dir` of mcomp.cfg. A scratch cluster deletes its
+    /// folder at the end, unless it was started with `--snapshots` or `--resume`.
+    ///
+    /// ```
+    /// # let cluster = mcomp_client::Cluster::from_env()?;
+    /// let snapshot = cluster.snapshot()?;
+    /// assert_eq!(snapshot.path.metadata()?.len(), snapshot.file_bytes);
+    /// # Ok::<(), Box<dyn std::error::Error>>(())
+    /// ```
+    ///
+    /// # Errors
+    ///
+    /// - [`Error::Snapshot`]: for example, the disk is full, this client's secret has no admin key,
+    ///   or a process stayed away for longer than [`Options::timeout`](crate::Options::timeout).
+    /// - [`Error::Options`]: the client's options don't come from an mcomp.cfg or from seeds.
+    pub fn snapshot(&self) -> Result<Snapshot, Error> {
+        self.snapshot_with(SnapshotOptions::default())
+    }
+
+    /// Like [`Cluster::snapshot`], but can save only the changes, and delete older snapshots.
+    pub fn snapshot_with(&self, options: SnapshotOptions) -> Result<Snapshot, Error> {
+        let (_, created) = self.request_snapshot(options, &mut |_| {})?;
+        // A program must not mistake such a file for its checkpoint.
+        if let Some(flaw) = flaw_of(&created) {
+            return Err(RequestError::Incomplete(flaw).into());
+        }
+        Ok(Snapshot {
+            path: created.path.into(),
+            file_bytes: created.file_bytes,
+            warning: created.warning,
+        })
+    }
+
+    /// Asks the master for a snapshot, and waits out an outage as this client's other calls do.
+    /// Also returns the name of the snapshot process whose folder holds the new file.
+    #[doc(hidden)]
+    pub fn request_snapshot(
+        &self,
+        options: SnapshotOptions,
+        progress: &mut dyn FnMut(SnapshotProgress),
+    ) -> Result<(String, SnapshotCreated), Error> {
+        let Some(config) = &self.list().options().config else {
+            return Err(Error::Options(
+                "these options don't say where the snapshot processes are: start from \
+                 Options::from_env or Options::from_file"
+                    .to_owned(),
+            ));
+        };
+        let request = SnapshotCreate::checkpoint(options.incremental, options.keep);
+        // The master itself might be on the machine that a scratch cluster loses.
+        let cancellation = Cancellation::when({
+            let cluster = self.clone();
+            move || cluster.cancellation().check().is_err() || cluster.check_not_lost().is_err()
+        });
+        let is_outage =
+            |error: &Error| matches!(error, Error::Snapshot(error) if error.is_outage());
+        self.admin().retry_during_outage(is_outage, || {
+            self.check_not_lost()?;
+            let config = self.admin().current_config(config);
+            let created = wait_for_queue(&config, || {
+                request_snapshot(&config, &request, &cancellation, progress, &mut drop)
+            });
+            if created.is_err() {
+                self.check_not_lost()?;
+                self.cancellation().check()?;
+            }
+            Ok(created?)
+        })
+    }
+}

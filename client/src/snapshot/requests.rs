@@ -1,0 +1,227 @@
+//! The requests to snapshot processes that programs share with mcomp's own commands.
+
+use std::path::Path;
+use std::time::Duration;
+
+use mcomp_config::{Config, is_in_object_store, is_scratch_name};
+use mcomp_net::auth::Keyring;
+use mcomp_net::{Backoff, CallError, Cancellation};
+use mcomp_wire::control::{
+    self, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus,
+};
+use mcomp_wire::{Kind, Role, Status};
+
+use super::connect::{connect_master, connect_snapshot_process, keyring};
+use crate::request_error::RequestError;
+use crate::{Cluster, Options};
+
+const QUEUE_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
+
+/// Sends `request` to the master, or to the next snapshot process if the master doesn't respond,
+/// and waits for the result. Also returns the name of the process whose folder holds the new file.
+///
+/// For a job's snapshot, `published` is told when the file is in place, and gets `None` if it is
+/// removed again.
+pub fn request_snapshot(
+    config: &Config,
+    request: &SnapshotCreate,
+    cancellation: &Cancellation,
+    progress: &mut dyn FnMut(SnapshotProgress),
+    published: &mut dyn FnMut(Option<SnapshotCreated>),
+) -> Result<(String, SnapshotCreated), RequestError> {
+    let current = current_config(config, cancellation);
+    let (id, name, mut connection) = connect_master(&current, cancellation)?;
+    let failed = |error| RequestError::call(&name, error);
+    // Check whether the snapshot process has the same backup configured. If it doesn't, it will
+    // report success without copying the snapshot to the backup that we expect.
+    let mut mismatch = None;
+    if config.snapshot().backup.is_some() {
+        let status: SnapshotterStatus =
+            connection.call(Kind::SnapshotStatus, &()).map_err(failed)?;
+        mismatch = backup_mismatch(config, &status);
+    }
+    // The master sends frames for as long as it advances, and should notice a stall before we do.
+    let timeout = config.snapshot().time_limit * 2;
+    connection
+        .set_request_timeout(timeout)
+        .map_err(|error| failed(error.into()))?;
+    connection
+        .start(Kind::SnapshotCreate, &control::encode(request))
+        .map_err(failed)?;
+    loop {
+        // The connection checks for cancellation only during a long wait, which never happens while
+        // progress frames keep arriving. So we check here.
+        cancellation
+            .check()
+            .map_err(|cancelled| failed(CallError::Cancelled(cancelled)))?;
+        let (header, body) = match connection.next_reply() {
+            Err(error @ CallError::TimedOut(_)) => {
+                let folder = config.snapshot().dir.display();
+                let reason = format!("{error}: check whether its access to {folder} hangs");
+                return Err(RequestError::unavailable(name, reason));
+            }
+            reply => reply.map_err(failed)?,
+        };
+        match Kind::from_wire(header.kind) {
+            Some(Kind::SnapshotProgress) => {
+                progress(control::decode(body).map_err(|error| failed(error.into()))?)
+            }
+            Some(Kind::SnapshotCreate) if header.has_more() => {
+                // A stand-in's file might be in a folder where the next job won't look.
+                if id == current.snapshot().master {
+                    published(control::decode(body).map_err(|error| failed(error.into()))?);
+                }
+            }
+            Some(Kind::SnapshotCreate) => {
+                let created = control::decode(body).map_err(|error| failed(error.into()))?;
+                if let Some(mismatch) = mismatch {
+                    return Err(not_copied(&name, &mismatch, &created));
+                }
+                if id != current.snapshot().master {
+                    check_folder_is_shared(config, &name, &created)?;
+                }
+                return Ok((name, created));
+            }
+            _ => {
+                return Err(RequestError::Protocol {
+                    name,
+                    reason: format!("unexpected frame: {header}"),
+                });
+            }
+        }
+    }
+}
+
+/// Repeats `request` for as long as the master is busy with other snapshots that make progress.
+pub fn wait_for_queue<T>(
+    config: &Config,
+    mut request: impl FnMut() -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
+    let is_advancing = || {
+        let status = snapshotter_status(config, config.snapshot().master);
+        status.is_ok_and(|status| status.is_advancing)
+    };
+    let mut backoff = QUEUE_BACKOFF;
+    loop {
+        match request() {
+            Err(error) if error.status() == Status::Busy && is_advancing() => {
+                std::thread::sleep(backoff.next_delay())
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Describes what is missing from a new snapshot and what to do, or returns `None` if it is
+/// complete.
+pub fn flaw_of(created: &SnapshotCreated) -> Option<String> {
+    let path = &created.path;
+    if created.allocations.is_none() {
+        return Some(format!(
+            "the snapshot {path} contains no names, because the metadata was unavailable: take \
+             another snapshot"
+        ));
+    }
+    let blocks = created.poisoned_blocks;
+    (blocks > 0).then(|| {
+        format!(
+            "the snapshot {path} has {blocks} poisoned (torn or lost) blocks: run `mcomp health`"
+        )
+    })
+}
+
+/// Fails if `stand_in` has saved a job's snapshot in a folder that this machine doesn't see. The
+/// next job wouldn't find that file either, and would resume from an older one.
+fn check_folder_is_shared(
+    config: &Config,
+    stand_in: &str,
+    created: &SnapshotCreated,
+) -> Result<(), RequestError> {
+    let is_for_job = is_scratch_name(config.name()) && config.snapshot().key_file.is_some();
+    if !is_for_job || Path::new(&created.path).exists() {
+        return Ok(());
+    }
+    Err(RequestError::NotShared {
+        stand_in: stand_in.to_owned(),
+        path: created.path.clone().into(),
+    })
+}
+
+/// Describes how the backup of the snapshot process with this `status` differs from the one in
+/// `config`, if it does. We compare the same values as `mcomp health`, which leave out a folder or
+/// an endpoint that a variable sets for one machine.
+fn backup_mismatch(config: &Config, status: &SnapshotterStatus) -> Option<String> {
+    let file = config.path().display();
+    if status.backup.is_none() {
+        return Some(format!("runs without the snapshot.backup of {file}"));
+    }
+    let mut keys = vec!["snapshot.backup"];
+    let snapshot = config.snapshot();
+    if snapshot.backup.as_deref().is_some_and(is_in_object_store) && snapshot.s3_endpoint.is_some()
+    {
+        keys.push("snapshot.s3_endpoint");
+    }
+    let settings = config.snapshotter_settings();
+    for key in keys {
+        // Compare the values as paths, so that a trailing slash makes no difference.
+        if let Some(ours) = settings.get(key)
+            && let Some(theirs) = status.settings.values.get(key)
+            && Path::new(ours) != Path::new(theirs)
+        {
+            return Some(format!("runs with {key} = {theirs}, but {file} has {ours}"));
+        }
+    }
+    None
+}
+
+/// Returns the error for a snapshot that was created but not copied to the backup that we expect.
+/// `mismatch` comes from [`backup_mismatch`].
+fn not_copied(process: &str, mismatch: &str, created: &SnapshotCreated) -> RequestError {
+    RequestError::unavailable(
+        "the backup",
+        format!(
+            "{process} {mismatch}, so the snapshot {} was not copied there: install the same \
+             settings on both machines, and restart that process",
+            created.path
+        ),
+    )
+}
+
+/// Requests the status and counters of server `id`'s snapshot process.
+///
+/// # Errors
+///
+/// [`RequestError::NotRunning`] if the process isn't listening, or [`RequestError::Unavailable`]
+/// if it doesn't respond in time.
+pub fn snapshotter_status(config: &Config, id: u32) -> Result<SnapshotterStatus, RequestError> {
+    let (name, mut connection) = connect_snapshot_process(config, id, viewer_role(config)?)?;
+    connection
+        .call(Kind::SnapshotStatus, &())
+        .map_err(|error| RequestError::call(name, error))
+}
+
+/// Returns a role that we have a key for, preferring the client role. Any role is allowed to
+/// request the status and the snapshot list.
+pub fn viewer_role(config: &Config) -> Result<Role, RequestError> {
+    let has_key = |keyring: Keyring| {
+        Role::ALL
+            .iter()
+            .copied()
+            .find(|role| keyring.of(*role).next().is_some())
+    };
+    Ok(keyring(config)?.and_then(has_key).unwrap_or(Role::Client))
+}
+
+/// Returns `config` with the cluster's current server list, or unchanged if no server replies.
+fn current_config(config: &Config, cancellation: &Cancellation) -> Config {
+    let options = Options {
+        role: Role::Admin,
+        cancellation: cancellation.clone(),
+        ..Options::for_command(config)
+    };
+    match Cluster::with_options(options) {
+        Ok(cluster) => cluster.admin().current_config(config),
+        // The keys can't be loaded, which the next connection will report.
+        Err(_) => config.clone(),
+    }
+}

@@ -4,7 +4,7 @@ use std::ffi::{c_char, c_int};
 use std::ptr::{self, NonNull};
 
 use mcomp_client::Error;
-use mcomp_client::array::{Array, ArraySpec, Dtype, Order, Placement};
+use mcomp_client::array::{ArraySpec, Dtype, Order, Placement, UntypedArray};
 
 use crate::arguments::{Out, Text, buffer, required};
 use crate::client::Client;
@@ -59,9 +59,14 @@ unsafe extern "C" fn mcomp_create_array(
                 servers => Placement::Split(servers.to_vec()),
             },
             replace: flags & REPLACE != 0,
-            ..ArraySpec::new(dtype_of(&dtype)?, shape)
+            ..ArraySpec::new(shape)
         };
-        let array = Array::create(&client.cluster, name.required("name")?, &spec)?;
+        let array = UntypedArray::create(
+            &client.cluster,
+            name.required("name")?,
+            dtype_of(&dtype)?,
+            &spec,
+        )?;
         *handle = Some(Client::new(array.handle().clone()));
         Ok(())
     })
@@ -153,7 +158,7 @@ extern "C" fn mcomp_dim_name(
 
 /// Checks that the array has the order that the caller expects, and no padding. Otherwise the
 /// caller would misread it through a plain pointer.
-fn check_dense(array: &Array, order: Order) -> Result<(), Error> {
+fn check_dense(array: &UntypedArray, order: Order) -> Result<(), Error> {
     let layout = array.layout();
     let problem = if layout.is_dense_in(order) {
         return Ok(());

@@ -2,21 +2,21 @@
 
 use std::ffi::CString;
 
-use mcomp_client::array::Array;
+use mcomp_client::array::UntypedArray;
 use mcomp_client::{Cluster, Error};
 
 /// A client for the whole cluster, or a handle for one allocation.
 pub(crate) struct Client {
     pub(crate) cluster: Cluster,
     /// The allocation as an array, or the error for a call that treats it as one.
-    array: Result<Array, Error>,
+    array: Result<UntypedArray, Error>,
     /// The array's dimension names, to which `mcomp_dim_name` returns pointers.
     dims: Result<Option<Vec<CString>>, Error>,
 }
 
 impl Client {
     pub(crate) fn new(cluster: Cluster) -> Box<Client> {
-        let array = Array::open(cluster.clone());
+        let array = UntypedArray::open(cluster.clone());
         let dims = array.clone().and_then(|array| dims_of(&array));
         Box::new(Client {
             cluster,
@@ -25,7 +25,7 @@ impl Client {
         })
     }
 
-    pub(crate) fn array(&self) -> Result<&Array, Error> {
+    pub(crate) fn array(&self) -> Result<&UntypedArray, Error> {
         self.array.as_ref().map_err(Error::clone)
     }
 
@@ -35,7 +35,7 @@ impl Client {
     }
 }
 
-fn dims_of(array: &Array) -> Result<Option<Vec<CString>>, Error> {
+fn dims_of(array: &UntypedArray) -> Result<Option<Vec<CString>>, Error> {
     let to_c = |dim: String| {
         CString::new(dim).map_err(|_| {
             Error::Usage(format!(

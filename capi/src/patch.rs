@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::ffi::{c_char, c_int};
 use std::ptr::NonNull;
 
-use mcomp_client::array::{Array, Growth, Layout, Order, Runs, Selection};
+use mcomp_client::array::{Growth, Layout, Order, Runs, UntypedArray, UntypedSelection};
 use mcomp_client::{AccumulateOp, Error};
 
 use crate::arguments::{Out, Text, buffer, constant, required};
@@ -192,7 +192,7 @@ unsafe extern "C" fn mcomp_append_once(
 
 /// The caller's buffer for a patch of `array`.
 struct LocalArray<'a> {
-    array: &'a Array,
+    array: &'a UntypedArray,
     order: Order,
     /// The shape of the patch.
     count: &'a [u64],
@@ -236,7 +236,7 @@ impl<'a> LocalArray<'a> {
 
     /// # Safety
     /// `start` must be NULL or hold one number for each dimension.
-    unsafe fn patch_at(&self, start: Option<NonNull<u64>>) -> Result<Selection<'a>, Error> {
+    unsafe fn patch_at(&self, start: Option<NonNull<u64>>) -> Result<UntypedSelection<'a>, Error> {
         // SAFETY: the caller guarantees this length.
         let start = unsafe { buffer(start, self.count.len(), "start")?.as_ref() };
         self.array.patch(start, self.count)
@@ -279,7 +279,7 @@ impl<'a> LocalArray<'a> {
     /// # Safety
     /// `patch` must have the shape `count`, and its elements in the buffer must be readable for as
     /// long as the result lives.
-    unsafe fn pack(&self, patch: &Selection<'_>) -> Result<Cow<'_, [u8]>, Error> {
+    unsafe fn pack(&self, patch: &UntypedSelection<'_>) -> Result<Cow<'_, [u8]>, Error> {
         // SAFETY: we pass on the caller's guarantees.
         unsafe { self.pack_runs(&patch.runs_in(&self.strides()?)) }
     }
@@ -312,7 +312,7 @@ impl<'a> LocalArray<'a> {
     /// # Safety
     /// `patch` must have the shape `count`, and its elements in the buffer must be writable and
     /// unused by anyone else.
-    unsafe fn read(&self, patch: &Selection<'_>) -> Result<(), Error> {
+    unsafe fn read(&self, patch: &UntypedSelection<'_>) -> Result<(), Error> {
         let runs = patch.runs_in(&self.strides()?);
         let mut into = buffer(self.data, patch.nbytes(), "into")?;
         if runs.is_contiguous() {

@@ -4,7 +4,7 @@
 use std::ffi::c_int;
 use std::ptr::NonNull;
 
-use mcomp_client::array::Array;
+use mcomp_client::array::UntypedArray;
 use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{Error, Status};
 
@@ -133,7 +133,7 @@ unsafe extern "C" fn mcomp_server_patch(
 /// # Safety
 /// `start` and `count` must each be NULL or have room for `ndim` numbers.
 unsafe fn store_patch_of(
-    array: &Array,
+    array: &UntypedArray,
     is_chosen: impl Fn(u32) -> Result<bool, Error>,
     ndim: usize,
     start: Option<NonNull<u64>>,

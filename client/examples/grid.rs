@@ -5,26 +5,19 @@
 //!
 //!     cargo run -p mcomp-client --example grid
 
-use mcomp_client::Cluster;
-use mcomp_client::array::{Array, ArraySpec};
-use mcomp_config::{Config, Search};
+use mcomp_client::{Array, ArraySpec, Cluster, Error};
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+fn main() -> Result<(), Error> {
     // Reads ./mcomp.cfg, or the file that $MCOMP_CONFIG names.
-    let config = Config::load(&Search::of_process(None))?;
-    let cluster = Cluster::connect(&config)?;
+    let cluster = Cluster::from_env()?;
 
-    let spec = ArraySpec {
-        replace: true,
-        ..ArraySpec::of::<f64>(&[3, 2])
-    };
-    let grid = Array::create(&cluster, "grid", &spec)?;
+    let spec = ArraySpec::new(&[3, 2]).replace();
+    let grid = Array::<f64>::create(&cluster, "grid", &spec)?;
     // Write the first column: 3 x 1 elements, starting at (0, 0).
     grid.patch(&[0, 0], &[3, 1])?.write(&[1.0, 2.0, 3.0])?;
     // The servers add to the last row, so no concurrent addition is lost.
     grid.rows(&[2])?.add(&[0.5, 0.5])?;
 
-    let values: Vec<f64> = grid.all()?.to_vec()?;
-    println!("{values:?}");
+    println!("{:?}", grid.all()?.to_vec()?);
     Ok(())
 }

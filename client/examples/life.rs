@@ -16,15 +16,10 @@
 use std::error::Error;
 use std::time::Duration;
 
-use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Session};
-use mcomp_config::{Config, Search};
+use mcomp_client::{Array, ArraySpec, Cluster};
 
 /// The width and height of the grid, in cells. The grid wraps around at its edges.
 const SIZE: u64 = 64;
-/// The offset of the two copies of the grid, with one byte per cell. The block before them holds
-/// the number of completed steps.
-const GRID: u64 = 4096;
 /// The initial pattern: five live cells that keep evolving for a thousand steps.
 const START: [(u64, u64); 5] = [(33, 32), (34, 32), (32, 33), (33, 33), (33, 34)];
 
@@ -33,68 +28,41 @@ fn main() -> Result<(), Box<dyn Error>> {
     let Ok([part, parts, last_step]) = args.as_deref() else {
         return Err("usage: life PART PARTS LAST-STEP, such as life 0 1 100".into());
     };
-    let config = Config::load(&Search::of_process(None))?;
-    let session = Cluster::connect(&config)?.session()?;
+    let cluster = Cluster::from_env()?;
+    let session = cluster.session()?;
     let all_are_here = || session.barrier("life", *parts as u32, Duration::from_secs(30));
 
-    if *part == 0 {
-        create_grid(&session)?;
+    let grids = Array::<u8>::create_or_attach(&cluster, "life", &ArraySpec::new(&[2, SIZE, SIZE]))?;
+    let steps = Array::<u64>::create_or_attach(&cluster, "life-steps", &ArraySpec::new(&[1]))?;
+    let complete_steps = steps.atomic(&[0])?;
+    if *part == 0 && complete_steps.load()? == 0 {
+        for (x, y) in START {
+            grids.set(&[0, y, x], 1)?;
+        }
     }
     all_are_here()?;
-    // The handle's addresses are offsets into the allocation. Its calls fail if the grid is freed.
-    let memory = session.cluster().open("life")?;
-    let copy = |step: u64| GRID + step % 2 * SIZE * SIZE;
-    let rows = SIZE * part / parts..SIZE * (part + 1) / parts;
 
-    for step in complete_steps(&memory)?..*last_step {
-        let cells = memory.read_vec(copy(step), SIZE * SIZE)?;
+    let rows = SIZE * part / parts..SIZE * (part + 1) / parts;
+    for step in complete_steps.load()?..*last_step {
+        let cells = grids.rows(&[step % 2])?.to_vec()?;
         let next: Vec<u8> = rows
             .clone()
             .flat_map(|y| (0..SIZE).map(move |x| (x, y)))
             .map(|at| next(&cells, at))
             .collect();
-        memory.write_at(copy(step + 1) + rows.start * SIZE, &next)?;
+        let start = [(step + 1) % 2, rows.start, 0];
+        let count = [1, rows.end - rows.start, SIZE];
+        grids.patch(&start, &count)?.write(&next)?;
         all_are_here()?;
-        memory.fetch_max(0, step + 1)?;
+        complete_steps.fetch_max(step + 1)?;
     }
     if *part == 0 {
-        let step = complete_steps(&memory)?;
-        let living = memory
-            .read_vec(copy(step), SIZE * SIZE)?
-            .iter()
-            .filter(|cell| **cell == 1)
-            .count();
+        let step = complete_steps.load()?;
+        let cells = grids.rows(&[step % 2])?.to_vec()?;
+        let living = cells.iter().filter(|cell| **cell == 1).count();
         println!("step {step}: {living} living cells");
     }
     Ok(())
-}
-
-fn create_grid(session: &Session) -> Result<(), mcomp_client::Error> {
-    let cluster = session.cluster();
-    let grid = match cluster.allocation_named("life")? {
-        Some(grid) => grid,
-        None => {
-            let size = GRID + 2 * SIZE * SIZE;
-            session.allocate(AllocationSpec {
-                size,
-                name: Some("life".to_owned()),
-                ..AllocationSpec::default()
-            })?
-        }
-    };
-    let memory = cluster.open_allocation(&grid)?;
-    if complete_steps(&memory)? == 0 {
-        for (x, y) in START {
-            memory.write_at(GRID + y * SIZE + x, &[1])?;
-        }
-    }
-    Ok(())
-}
-
-fn complete_steps(memory: &Cluster) -> Result<u64, mcomp_client::Error> {
-    let mut steps = [0; 8];
-    memory.read_at(0, &mut steps)?;
-    Ok(u64::from_le_bytes(steps))
 }
 
 /// Returns the state of the cell at (`x`, `y`) after one step: 1 if it is alive, otherwise 0.

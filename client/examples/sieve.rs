@@ -6,59 +6,38 @@
 //!     for worker in 1 2 3; do cargo run -p mcomp-client --example sieve & done; wait
 //!
 //! The last process to finish prints the number of primes below one million, 78498. Free the memory
-//! afterwards with `mcomp free primes`.
+//! afterwards with `mcomp free sieve` and `mcomp free sieve-counters`.
 
-use std::error::Error;
-use std::sync::atomic::Ordering::SeqCst;
+use mcomp_client::{Array, ArraySpec, Cluster, Error};
 
-use mcomp_client::meta::AllocationSpec;
-use mcomp_client::{Cluster, Status};
-use mcomp_config::{Config, Search};
+const NUMBERS: u64 = 1_000_000;
 
-const NUMBERS: usize = 1_000_000;
-/// The offset of the sieve, which has one byte per number: 1 if the number is composite. The block
-/// before it holds two counters.
-const FLAGS: usize = 4096;
+fn main() -> Result<(), Error> {
+    let cluster = Cluster::from_env()?;
+    let counters =
+        Array::<u64>::create_or_attach(&cluster, "sieve-counters", &ArraySpec::new(&[2]))?;
+    let next = counters.atomic(&[0])?;
+    let running = counters.atomic(&[1])?;
+    // An element is 1 if its index is a composite number.
+    let sieve = Array::<u8>::create_or_attach(&cluster, "sieve", &ArraySpec::new(&[NUMBERS]))?;
+    let sieve = sieve.map()?;
 
-fn main() -> Result<(), Box<dyn Error>> {
-    let config = Config::load(&Search::of_process(None))?;
-    let session = Cluster::connect(&config)?.session()?;
-    let spec = AllocationSpec {
-        size: (FLAGS + NUMBERS) as u64,
-        name: Some("primes".to_owned()),
-        ..AllocationSpec::default()
-    };
-    match session.allocate(spec) {
-        // Another process has already allocated the sieve.
-        Err(mcomp_client::Error::Metadata {
-            status: Status::Exists,
-            ..
-        }) => {}
-        allocated => drop(allocated?),
-    }
-
-    let memory = session.cluster().map("primes")?;
-    let next = memory.atomic_u64(0)?;
-    let running = memory.atomic_u64(8)?;
-    let bytes = memory.view::<u8>()?;
-    running.fetch_add(1, SeqCst);
+    running.fetch_add(1)?;
     loop {
         // The shared counter hands each number to exactly one process.
-        let number = 2 + next.fetch_add(1, SeqCst) as usize;
+        let number = 2 + next.fetch_add(1)?;
         if number * number >= NUMBERS {
             break;
         }
-        if bytes.get(FLAGS + number) == 0 {
-            for multiple in (number * number..NUMBERS).step_by(number) {
-                bytes.set(FLAGS + multiple, 1);
+        if sieve.get(&[number]) == 0 {
+            for multiple in (number * number..NUMBERS).step_by(number as usize) {
+                sieve.set(&[multiple], 1);
             }
         }
     }
-    if running.fetch_sub(1, SeqCst) == 1 {
-        let primes = (2..NUMBERS)
-            .filter(|number| bytes.get(FLAGS + number) == 0)
-            .count();
-        println!("{primes} prime numbers below {NUMBERS}");
+    if running.fetch_sub(1)? == 1 {
+        let primes = (2..NUMBERS).filter(|number| sieve.get(&[*number]) == 0);
+        println!("{} prime numbers below {NUMBERS}", primes.count());
     }
     Ok(())
 }

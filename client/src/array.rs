@@ -1,38 +1,40 @@
-//! Arrays: allocations with a dtype and a shape, which Python, C and Fortran can use too.
+//! Arrays: named memory with an element type and a shape, which Python, C and Fortran can use too.
 //!
 //! [`Array::create`] and [`Array::attach`] return an [`Array`]. You select some of its elements,
-//! either a rectangular *patch* or a list of rows, and then read, write or add to that
-//! [`Selection`]. Each of these calls checks that your element type is the array's dtype.
+//! such as a list of rows or a rectangular *patch*, and then read, write or add to that
+//! [`Selection`].
 //!
-//! ```no_run
-//! use mcomp_client::array::{Array, ArraySpec, Placement};
-//!
-//! # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
-//! let spec = ArraySpec {
-//!     placement: Placement::Split(Vec::new()),
-//!     ..ArraySpec::of::<f32>(&[1_000_000, 3])
-//! };
-//! let table = Array::create(cluster, "table", &spec)?;
-//! table.rows(&[7, 99])?.add(&[1f32, 2., 3., 4., 5., 6.])?;
-//! let last_column: Vec<f32> = table.patch(&[0, 2], &[100, 1])?.to_vec()?;
-//! # Ok(()) }
 //! ```
+//! use mcomp_client::{Array, ArraySpec, Cluster};
 //!
-//! Servers know nothing about arrays. An array is an allocation with a label that describes its
-//! [`Layout`]. This module is the only code that reads or writes that label, in any language, and
-//! `docs/internals/arrays.md` specifies it.
+//! let cluster = Cluster::from_env()?;
+//! let spec = ArraySpec::new(&[100_000, 3]).split();
+//! let table = Array::<f32>::create(&cluster, "table", &spec)?;
+//! table.rows(&[7, 8])?.add(&[1.0, 2.0, 3.0, 4.0, 5.0, 6.0])?;
+//! assert_eq!(table.slice(8..9)?.to_vec()?, [4.0, 5.0, 6.0]);
+//! // The 2 x 1 elements that start at (7, 2).
+//! assert_eq!(table.patch(&[7, 2], &[2, 1])?.to_vec()?, [3.0, 6.0]);
+//! # Ok::<(), mcomp_client::Error>(())
+//! ```
+
+// Servers know nothing about arrays. An array is an allocation with a label that describes its
+// `Layout`. This module is the only code that reads or writes that label, in any language, and
+// `docs/internals/arrays.md` specifies it.
 
 mod annotations;
+mod atomic;
 mod dataset;
 mod dtype;
 mod growth;
 mod keys;
 mod layout;
+mod mapped;
 #[cfg(feature = "ndarray")]
 mod ndarray_views;
 mod selection;
 mod shards;
 mod spec;
+mod typed;
 
 use std::any::Any;
 use std::ops::Range;
@@ -41,15 +43,27 @@ use std::sync::{Arc, Weak};
 use arc_swap::ArcSwapOption;
 use mcomp_wire::meta::{Allocation, AllocationSpec, EPHEMERAL, Replaces};
 
-pub use annotations::{dims_label, dims_of, fill_value_label, fill_value_of};
-pub use dataset::{dataset_of, required_dataset};
-pub use dtype::{Dtype, Element};
-pub use growth::{Append, Growth};
-pub use keys::{Addition, AppendKey, Claims, Group, Key, Keys};
-pub use layout::{LABEL, Layout, MAX_DIMS, Order};
-pub use selection::{Runs, Selection};
-pub use shards::{Placement, was_created_split};
+pub use atomic::Atomic;
+pub use dtype::{AtomicElement, Element, Numeric};
+pub use keys::Key;
+pub use layout::Order;
+pub use mapped::MappedArray;
+pub use shards::Placement;
 pub use spec::ArraySpec;
+pub use typed::{Array, Selection};
+
+// For mcomp's own bindings and commands.
+#[doc(hidden)]
+pub use {
+    annotations::{dims_label, dims_of, fill_value_label, fill_value_of},
+    dataset::{dataset_of, required_dataset},
+    dtype::Dtype,
+    growth::{Append, Growth},
+    keys::{Addition, AppendKey, Claims, Group, Keys},
+    layout::{LABEL, Layout, MAX_DIMS},
+    selection::{Runs, UntypedSelection},
+    shards::was_created_split,
+};
 
 use crate::{Cluster, Error, RenewedSession, Session, Status};
 
@@ -58,6 +72,7 @@ use crate::{Cluster, Error, RenewedSession, Session, Status};
 const MAX_LOST_TURNS: u32 = 10;
 
 /// The keys of all labels that belong to an array, and which [`summary`] replaces in a listing.
+#[doc(hidden)]
 pub const LABELS: [&str; 8] = [
     LABEL,
     annotations::DIMS,
@@ -72,15 +87,10 @@ pub const LABELS: [&str; 8] = [
 /// The label that marks an array as empty, because an allocation always has at least one byte.
 const EMPTY: (&str, &str) = ("length", "0");
 
-/// An array in a cluster's memory, shared by every process that attaches to its name.
-///
-/// Clones are cheap, and any number of threads can use one array. Once the array has been freed or
-/// replaced, all calls fail with [`Status::NotFound`].
-///
-/// If the array can grow, [`Array::shape`], [`Array::shards`] and each selection first read its
-/// length, which costs a round trip.
+/// An [`Array`] whose dtype is only known at run time, for the bindings. It transfers bytes.
+#[doc(hidden)]
 #[derive(Clone, Debug)]
-pub struct Array {
+pub struct UntypedArray {
     handle: Cluster,
     layout: Arc<Layout>,
     keys: Keys,
@@ -90,25 +100,20 @@ pub struct Array {
     session: Arc<RenewedSession>,
 }
 
-impl Array {
-    /// Creates an array whose elements are zero. It exists until some program frees it.
-    ///
-    /// Programs that create the same name [take turns](Session::lock_creation), so only one of them
-    /// needs the memory. The others get [`Status::Exists`], and can then attach.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::Usage`]: `spec` contradicts itself.
-    /// - [`Status::Exists`]: the name is taken, and [`ArraySpec::replace`] is false.
-    /// - [`Status::Full`]: the cluster, or a server that `spec` names, has too little free memory.
-    /// - [`Status::ExceedsCluster`]: even an empty cluster would be too small.
-    pub fn create(cluster: &Cluster, name: &str, spec: &ArraySpec) -> Result<Array, Error> {
-        let layout = spec.layout()?;
+impl UntypedArray {
+    /// See [`Array::create`].
+    pub fn create(
+        cluster: &Cluster,
+        name: &str,
+        dtype: Dtype,
+        spec: &ArraySpec,
+    ) -> Result<UntypedArray, Error> {
+        let layout = spec.layout(dtype)?;
         let mut labels = vec![(LABEL.to_owned(), layout.label())];
         if let Some(dims) = &spec.dims {
             labels.push(dims_label(dims, &layout)?);
         }
-        if spec.placement == Placement::Split(Vec::new()) {
+        if spec.placement == Placement::ALL_SERVERS {
             labels.push((shards::SPLIT.0.to_owned(), shards::SPLIT.1.to_owned()));
         }
         if layout.allocation_size() == 0 {
@@ -124,7 +129,7 @@ impl Array {
             Replaces::Nothing
         };
         let published = session.publish(&draft, name, labels, replaces)?;
-        Array::open(cluster.open_allocation(&published)?)
+        UntypedArray::open(cluster.open_allocation(&published)?)
     }
 
     /// Opens the array that currently has this name, whichever language has created it.
@@ -132,14 +137,14 @@ impl Array {
     /// # Errors
     ///
     /// [`Status::NotFound`] if the name doesn't exist, and [`Error::Usage`] if it is not an array.
-    pub fn attach(cluster: &Cluster, name: &str) -> Result<Array, Error> {
-        Array::open(cluster.open(name)?)
+    pub fn attach(cluster: &Cluster, name: &str) -> Result<UntypedArray, Error> {
+        UntypedArray::open(cluster.open(name)?)
     }
 
     /// Like [`Array::attach`], for a [handle](Cluster::open). This sends no message.
-    pub fn open(handle: Cluster) -> Result<Array, Error> {
+    pub fn open(handle: Cluster) -> Result<UntypedArray, Error> {
         let layout = Layout::of(allocation_of(&handle)?)?;
-        Ok(Array {
+        Ok(UntypedArray {
             keys: Keys::new(&handle, &layout),
             layout: Arc::new(layout),
             dataset: Arc::default(),
@@ -163,7 +168,7 @@ impl Array {
         &self.layout
     }
 
-    /// Returns the number of elements that each dimension has now.
+    /// See [`Array::shape`].
     pub fn shape(&self) -> Result<Vec<u64>, Error> {
         let mut shape = self.layout.maxshape().to_vec();
         if self.layout.can_grow() {
@@ -188,13 +193,12 @@ impl Array {
         Ok(handle)
     }
 
-    /// Returns the names of the dimensions, or `None` if the array was created without them.
+    /// See [`Array::dims`].
     pub fn dims(&self) -> Result<Option<Vec<String>>, Error> {
         dims_of(allocation_of(&self.handle)?, &self.layout)
     }
 
-    /// Returns the ID of each server that holds a part of the array, together with that part's
-    /// positions along [`Layout::split_axis`]. This is Python's `Array.shards`.
+    /// See [`Array::shards`].
     pub fn shards(&self) -> Result<Vec<(u32, Range<u64>)>, Error> {
         let shape = self.shape()?;
         let rows = shape.get(self.layout.split_axis()).copied().unwrap_or(1);
@@ -202,20 +206,14 @@ impl Array {
     }
 
     /// Selects the whole array.
-    pub fn all(&self) -> Result<Selection<'_>, Error> {
+    pub fn all(&self) -> Result<UntypedSelection<'_>, Error> {
         let shape = self.shape()?;
         let start = vec![0; shape.len()];
-        Selection::patch(&self.handle, &self.layout, Some(&self.keys), &start, &shape)
+        UntypedSelection::patch(&self.handle, &self.layout, Some(&self.keys), &start, &shape)
     }
 
-    /// Selects the patch that has `count[d]` elements in dimension `d`, beginning at the index
-    /// `start[d]`. It can be empty.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Usage`] unless both lists have one number for each dimension, and the patch lies
-    /// within the array.
-    pub fn patch(&self, start: &[u64], count: &[u64]) -> Result<Selection<'_>, Error> {
+    /// See [`Array::patch`].
+    pub fn patch(&self, start: &[u64], count: &[u64]) -> Result<UntypedSelection<'_>, Error> {
         self.check_ndim(start.len())?;
         self.check_ndim(count.len())?;
         let shape = self.shape()?;
@@ -229,66 +227,50 @@ impl Array {
                 )));
             }
         }
-        Selection::patch(&self.handle, &self.layout, Some(&self.keys), start, count)
+        UntypedSelection::patch(&self.handle, &self.layout, Some(&self.keys), start, count)
     }
 
-    /// Selects the rows at these positions of the first dimension, like `a[positions]` in NumPy. If
-    /// a position is repeated, the last write wins, and additions accumulate.
-    ///
-    /// # Errors
-    ///
-    /// [`Error::Usage`] if a row doesn't exist.
-    pub fn rows(&self, positions: &[u64]) -> Result<Selection<'_>, Error> {
-        let shape = self.shape()?;
-        let Some(&length) = shape.first() else {
+    /// Selects the rows from `start` up to `end`, or up to the array's current length.
+    fn slice(&self, start: u64, end: Option<u64>) -> Result<UntypedSelection<'_>, Error> {
+        let mut count = self.shape()?;
+        let length = self.length_in(&count)?;
+        let end = end.unwrap_or(length);
+        if start > end || end > length {
             return Err(Error::Usage(format!(
-                "{:?} has no dimensions, and so no rows: select all of it",
+                "{:?} has no rows {start}..{end}: use a range within 0..{length}",
                 self.name()
             )));
-        };
+        }
+        count[0] = end - start;
+        // The other dimensions start at zero, so they add nothing to the offset.
+        UntypedSelection::patch(
+            &self.handle,
+            &self.layout,
+            Some(&self.keys),
+            &[start],
+            &count,
+        )
+    }
+
+    fn length_in(&self, shape: &[u64]) -> Result<u64, Error> {
+        shape.first().copied().ok_or_else(|| {
+            Error::Usage(format!(
+                "{:?} has no dimensions, and so no rows: select all of it",
+                self.name()
+            ))
+        })
+    }
+
+    /// See [`Array::rows`].
+    pub fn rows(&self, positions: &[u64]) -> Result<UntypedSelection<'_>, Error> {
+        let length = self.length_in(&self.shape()?)?;
         if let Some(position) = positions.iter().find(|position| **position >= length) {
             return Err(Error::Usage(format!(
                 "{:?} has no row {position}: use positions below {length}",
                 self.name()
             )));
         }
-        Selection::rows(&self.handle, &self.layout, Some(&self.keys), positions)
-    }
-
-    /// Adds one or more rows to the end of an array that was created with
-    /// [`ArraySpec::maxshape`], and returns their positions. `values` is in row-major order.
-    ///
-    /// The call is atomic: readers and snapshots see either all of the new rows or none. Appenders
-    /// in all languages take turns through a lock, which costs five round trips per call. If one of
-    /// them is stopped or killed, the others continue after at most 10 seconds.
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::Usage`]: `values` is not a whole number of rows of the array's dtype, or the
-    ///   array has no room for them. Also if the array was opened with a fencing token: use
-    ///   [`Append::begin`] then.
-    /// - [`Status::Fenced`]: this process was stopped for so long that it lost its turn.
-    ///
-    /// Unless the error's [outcome](Error::outcome) is unknown, no rows were added.
-    pub fn append<T: Element>(&self, values: &[T]) -> Result<Range<u64>, Error> {
-        let count = self.count_rows(values)?;
-        self.grow(Growth::By(count), |rows| rows.write(values))
-    }
-
-    /// Like [`Array::append`], but adds the rows only once, however many threads and processes make
-    /// this call with this key. All of them get the same positions. If no rows are added, the key
-    /// stays unused. If this process is paused until it loses its turn, the call tries again.
-    ///
-    /// # Errors
-    ///
-    /// Also [`Error::KeyReused`], if the key belongs to a call with other values. After an unknown
-    /// outcome, repeat the call.
-    pub fn append_once<T: Element>(
-        &self,
-        values: &[T],
-        key: impl Into<Key>,
-    ) -> Result<Range<u64>, Error> {
-        self.append_packed_once(self.count_rows(values)?, T::bytes_of(values), key.into())
+        UntypedSelection::rows(&self.handle, &self.layout, Some(&self.keys), positions)
     }
 
     /// Like [`Array::append_once`], for the bytes of `count` rows of any dtype.
@@ -314,21 +296,16 @@ impl Array {
         attempt()
     }
 
-    /// Returns a clone whose keyed calls compare their values with those of the key's first call,
-    /// as they do by default, or only their positions (for an append, the number of rows).
-    ///
-    /// Pass `false` if your results vary between runs, as the last digits from a GPU do. Each
-    /// element then gets its value from exactly one attempt, even if the first one checked values.
+    /// See [`Array::check_values`].
     #[must_use]
-    pub fn check_values(&self, check_values: bool) -> Array {
-        Array {
+    pub fn check_values(&self, check_values: bool) -> UntypedArray {
+        UntypedArray {
             keys: self.keys.check_values(check_values),
             ..self.clone()
         }
     }
 
-    /// Returns, for each key, whether its call has yet to finish, so that a job which is run again
-    /// can skip the finished tasks.
+    /// See [`Array::pending`].
     pub fn pending(&self, keys: &[Key]) -> Result<Vec<bool>, Error> {
         self.keys.pending(keys)
     }
@@ -343,22 +320,7 @@ impl Array {
         self.keys.count()
     }
 
-    fn count_rows<T: Element>(&self, values: &[T]) -> Result<u64, Error> {
-        self.layout.check_dtype(&Dtype::of::<T>(), self.name())?;
-        let row_len: u64 = self.layout.maxshape().iter().skip(1).product();
-        let len = values.len() as u64;
-        if !len.is_multiple_of(row_len) {
-            return Err(Error::Usage(format!(
-                "cannot append {len} elements to {:?}: pass whole rows of {row_len} elements",
-                self.name()
-            )));
-        }
-        Ok(len.checked_div(row_len).unwrap_or(0))
-    }
-
-    /// Grows the array to `length` rows. The new elements get the array's fill value, which is zero
-    /// unless Python has chosen another. Atomicity and errors are those of [`Array::append`], and
-    /// the array can't shrink.
+    /// See [`Array::resize`].
     pub fn resize(&self, length: u64) -> Result<(), Error> {
         let element = fill_value_of(allocation_of(&self.handle)?, &self.layout)?;
         self.grow(Growth::To(length), |rows| rows.fill(&element))?;
@@ -370,7 +332,7 @@ impl Array {
     pub fn grow(
         &self,
         growth: Growth,
-        write: impl FnOnce(&Selection<'_>) -> Result<(), Error>,
+        write: impl FnOnce(&UntypedSelection<'_>) -> Result<(), Error>,
     ) -> Result<Range<u64>, Error> {
         self.run_append(
             |session| Append::begin(&self.handle, &self.layout, session, growth),
@@ -381,12 +343,12 @@ impl Array {
     fn run_append(
         &self,
         begin: impl Fn(&Arc<Session>) -> Result<Append, Error>,
-        write: impl FnOnce(&Selection<'_>) -> Result<(), Error>,
+        write: impl FnOnce(&UntypedSelection<'_>) -> Result<(), Error>,
     ) -> Result<Range<u64>, Error> {
         if self.handle.fence().is_some() {
             return Err(Error::Usage(format!(
-                "{:?} was opened with a fencing token: call Append::begin with the session that \
-                 holds that lock",
+                "{:?} was opened with a fencing token: append without it, because appends take a \
+                 lock of their own",
                 self.name()
             )));
         }
@@ -439,6 +401,7 @@ impl Array {
 ///
 /// The current length of an array that can grow is not in its labels, so we show its limit instead,
 /// as in `<=1000`. We mention the order only if it is not the default, "C".
+#[doc(hidden)]
 pub fn summary(allocation: &Allocation) -> Option<String> {
     let layout = Layout::of(allocation).ok()?;
     let dims = dims_of(allocation, &layout).ok()?;

@@ -229,6 +229,7 @@ pub mod admin;
 pub mod array;
 pub mod snapshot;
 
+pub use array::{Array, ArraySpec};
 pub use cluster::Cluster;
 pub use error::{Cause, Error, Outcome, ServerError};
 pub use handle::IMMUTABLE;

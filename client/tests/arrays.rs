@@ -3,8 +3,11 @@
 use std::fs;
 use std::sync::Barrier;
 use std::thread;
+use std::time::Duration;
 
-use mcomp_client::array::{Array, ArraySpec, Dtype, Growth, Key, Keys, Layout, Order, Placement};
+use mcomp_client::array::{
+    Array, ArraySpec, Dtype, Growth, Key, Keys, Layout, Order, Placement, UntypedArray,
+};
 use mcomp_client::{AccumulateOp, ElementType, Error, Pattern};
 use ndarray::{ArrayD, Axis, IxDyn, Slice};
 use serde_json::Value;
@@ -81,12 +84,12 @@ fn patches_and_rows_agree_with_ndarray() {
                 order,
                 align_rows,
                 replace: true,
-                ..ArraySpec::of::<i32>(shape)
+                ..ArraySpec::new(shape)
             };
             if !shape.is_empty() {
-                spec.placement = Placement::Split(Vec::new());
+                spec.placement = Placement::ALL_SERVERS;
             }
-            let array = Array::create(&cluster, "array", &spec).unwrap();
+            let array = Array::<i32>::create(&cluster, "array", &spec).unwrap();
             let mut model = random_values(&mut random, shape);
             array.all().unwrap().write_view(model.view()).unwrap();
             for _ in 0..8 {
@@ -94,14 +97,22 @@ fn patches_and_rows_agree_with_ndarray() {
                 if shape.first().is_some_and(|rows| *rows > 0) {
                     change_rows(&array, &mut model, &mut random);
                 }
-                let attached = Array::attach(&cluster, "array").unwrap();
-                assert_eq!(attached.all().unwrap().to_ndarray::<i32>().unwrap(), model);
+                if !model.is_empty() {
+                    change_an_element(&array, &mut model, &mut random);
+                }
+                if let Some(length) = shape.first() {
+                    let start = random.u64(0..=*length);
+                    let tail = model.slice_axis(Axis(0), Slice::from(start as usize..));
+                    assert_eq!(array.slice(start..).unwrap().to_ndarray().unwrap(), tail);
+                }
+                let attached = Array::<i32>::attach(&cluster, "array").unwrap();
+                assert_eq!(attached.all().unwrap().to_ndarray().unwrap(), model);
             }
         }
     }
 }
 
-fn change_a_patch(array: &Array, model: &mut ArrayD<i32>, random: &mut fastrand::Rng) {
+fn change_a_patch(array: &Array<i32>, model: &mut ArrayD<i32>, random: &mut fastrand::Rng) {
     let mut start = Vec::new();
     let mut count = Vec::new();
     for length in array.shape().unwrap() {
@@ -129,7 +140,16 @@ fn change_a_patch(array: &Array, model: &mut ArrayD<i32>, random: &mut fastrand:
     assert_eq!(values, part);
 }
 
-fn change_rows(array: &Array, model: &mut ArrayD<i32>, random: &mut fastrand::Rng) {
+fn change_an_element(array: &Array<i32>, model: &mut ArrayD<i32>, random: &mut fastrand::Rng) {
+    let position = Vec::from_iter(model.shape().iter().map(|length| random.usize(0..*length)));
+    let index = Vec::from_iter(position.iter().map(|at| *at as u64));
+    array.set(&index, array.get(&index).unwrap() + 1).unwrap();
+    let mapped = array.map().unwrap();
+    mapped.set(&index, mapped.get(&index) + 2);
+    model[&position[..]] += 3;
+}
+
+fn change_rows(array: &Array<i32>, model: &mut ArrayD<i32>, random: &mut fastrand::Rng) {
     let length = model.len_of(Axis(0));
     let positions: Vec<usize> = (0..random.usize(0..6))
         .map(|_| random.usize(0..length))
@@ -152,7 +172,7 @@ fn change_rows(array: &Array, model: &mut ArrayD<i32>, random: &mut fastrand::Rn
         }
     }
     assert_eq!(
-        rows.to_ndarray::<i32>().unwrap(),
+        rows.to_ndarray().unwrap(),
         model.select(Axis(0), &positions)
     );
 }
@@ -163,18 +183,27 @@ fn wrong_types_and_shapes_are_refused() {
     let cluster = servers.client();
     let spec = ArraySpec {
         maxshape: Some(vec![3, 2]),
-        ..ArraySpec::of::<f32>(&[2, 2])
+        ..ArraySpec::new(&[2, 2])
     };
-    let array = Array::create(&cluster, "array", &spec).unwrap();
+    let array = Array::<f32>::create(&cluster, "array", &spec).unwrap();
     let all = array.all().unwrap();
-    assert_refused(all.write(&[1i32; 4]), r#"has dtype "float32", not "int32""#);
-    assert_refused(all.to_vec::<f64>(), "has dtype");
+    assert_refused(
+        Array::<i32>::attach(&cluster, "array"),
+        r#"has dtype "float32", not "int32""#,
+    );
+    assert_refused(array.get(&[2, 0]), "no element [2, 0]");
+    assert_refused(array.set(&[0], 1.0), "no element [0]");
+    assert_refused(array.slice(1..=2), "no rows 1..3");
+    assert_refused(array.slice(3..), "no rows 3..2");
+    let open = |spec| Array::<f32>::create_or_attach(&cluster, "array", &spec);
+    assert_refused(open(ArraySpec::new(&[3, 2])), "exists as");
+    assert_refused(open(spec.clone().replace()), "cannot both");
+    open(ArraySpec::new(&[0, 2]).max_rows(3)).unwrap();
     assert_refused(all.add(&[1f32; 5]), "has 5 elements");
     assert_refused(all.write_view(ndarray::aview1(&[1f32; 4])), "has shape [4]");
     assert_refused(array.patch(&[1, 0], &[2, 1]), "outside");
     assert_refused(array.patch(&[0], &[1, 1]), "not 1 dimensions");
     assert_refused(array.rows(&[0, 2]), "no row 2");
-    assert_refused(array.append(&[1u32; 2]), "has dtype");
     assert_refused(array.append(&[1f32; 3]), "whole rows");
     assert_refused(
         array.append_view(ndarray::aview2(&[[1f32], [2.]])),
@@ -182,18 +211,18 @@ fn wrong_types_and_shapes_are_refused() {
     );
     assert_refused(array.append(&[1f32; 4]), "exceed");
     assert_refused(array.resize(1), "cannot shrink");
-    assert_eq!(array.all().unwrap().to_vec::<f32>().unwrap(), [0.; 4]);
+    assert_eq!(array.all().unwrap().to_vec().unwrap(), [0.; 4]);
 
-    let taken = Array::create(&cluster, "array", &spec).unwrap_err();
+    let taken = Array::<f32>::create(&cluster, "array", &spec).unwrap_err();
     assert_eq!(taken.kind(), "exists");
     let session = cluster.session().unwrap();
-    let lock = session.lock("own", std::time::Duration::MAX).unwrap();
-    let fenced = Array::attach(&cluster.fenced(lock.fence()), "array").unwrap();
+    let lock = session.lock("own", Duration::MAX).unwrap();
+    let fenced = array.fenced(lock.fence()).unwrap();
     assert_refused(fenced.append(&[1f32; 2]), "fencing token");
 
-    let text = ArraySpec::new(Dtype::from_json(r#""|S4""#, 4).unwrap(), &[1]);
-    let text = Array::create(&cluster, "text", &text).unwrap();
-    assert_refused(text.all().unwrap().to_vec::<u32>(), "|S4");
+    let dtype = Dtype::from_json(r#""|S4""#, 4).unwrap();
+    let text = UntypedArray::create(&cluster, "text", dtype, &ArraySpec::new(&[1])).unwrap();
+    assert_refused(Array::<u32>::attach(&cluster, "text"), "|S4");
     assert_refused(text.resize(2), "fixed size");
 }
 
@@ -201,20 +230,16 @@ fn wrong_types_and_shapes_are_refused() {
 fn booleans_and_complex_numbers() {
     let servers = TestCluster::start(1 << 20, 1, "");
     let cluster = servers.client();
-    let mask = Array::create(&cluster, "mask", &ArraySpec::of::<bool>(&[3])).unwrap();
+    let mask = Array::<bool>::create(&cluster, "mask", &ArraySpec::new(&[3])).unwrap();
     mask.rows(&[0]).unwrap().write(&[true]).unwrap();
     mask.handle().write_at(2, &[7]).unwrap();
     let all = mask.all().unwrap();
-    assert_eq!(all.to_vec::<bool>().unwrap(), [true, false, true]);
-    assert_refused(all.add(&[true; 3]), "can't accumulate");
+    assert_eq!(all.to_vec().unwrap(), [true, false, true]);
 
-    let waves = Array::create(&cluster, "waves", &ArraySpec::of::<[f64; 2]>(&[1])).unwrap();
+    let waves = Array::<[f64; 2]>::create(&cluster, "waves", &ArraySpec::new(&[1])).unwrap();
     let twice = waves.rows(&[0, 0]).unwrap();
     twice.add(&[[1., 2.], [3., 4.]]).unwrap();
-    assert_eq!(
-        waves.all().unwrap().to_vec::<[f64; 2]>().unwrap(),
-        [[4., 6.]]
-    );
+    assert_eq!(waves.all().unwrap().to_vec().unwrap(), [[4., 6.]]);
     assert_refused(
         twice.accumulate(AccumulateOp::Max, &[[0f64; 2]; 2]),
         "no minimum",
@@ -226,17 +251,18 @@ fn a_failed_append_leaves_nothing_behind() {
     let servers = TestCluster::start(1 << 20, 1, "");
     let spec = ArraySpec {
         maxshape: Some(vec![4]),
-        ..ArraySpec::of::<u8>(&[1])
+        ..ArraySpec::new(&[1])
     };
-    let array = Array::create(&servers.client(), "array", &spec).unwrap();
-    let failed = array.grow(Growth::By(2), |rows| {
-        rows.write(&[7u8, 7])?;
+    let array = Array::<u8>::create(&servers.client(), "array", &spec).unwrap();
+    let untyped = UntypedArray::open(array.handle().clone()).unwrap();
+    let failed = untyped.grow(Growth::By(2), |rows| {
+        rows.write_packed(&[7, 7])?;
         Err(Error::Usage("the caller gives up".to_owned()))
     });
     assert_refused(failed, "gives up");
     array.resize(3).unwrap();
     assert_eq!(array.append(&[5u8]).unwrap(), 3..4);
-    assert_eq!(array.all().unwrap().to_vec::<u8>().unwrap(), [0, 0, 0, 5]);
+    assert_eq!(array.all().unwrap().to_vec().unwrap(), [0, 0, 0, 5]);
 }
 
 #[test]
@@ -247,23 +273,23 @@ fn many_threads_append_through_one_session() {
     let cluster = servers.client();
     let spec = ArraySpec {
         maxshape: Some(vec![THREADS, WIDTH as u64]),
-        placement: Placement::Split(Vec::new()),
-        ..ArraySpec::of::<u64>(&[0, WIDTH as u64])
+        placement: Placement::ALL_SERVERS,
+        ..ArraySpec::new(&[0, WIDTH as u64])
     };
-    let array = Array::create(&cluster, "array", &spec).unwrap();
+    let array = Array::<u64>::create(&cluster, "array", &spec).unwrap();
     thread::scope(|scope| {
         for value in 0..THREADS {
             let cluster = &cluster;
             scope.spawn(move || {
                 let own = Array::attach(cluster, "array").unwrap();
                 let added = own.append(&[value; WIDTH]).unwrap();
-                let row = own.rows(&[added.start]).unwrap().to_vec::<u64>().unwrap();
+                let row = own.rows(&[added.start]).unwrap().to_vec().unwrap();
                 assert_eq!(row, [value; WIDTH]);
             });
         }
     });
     let first_column = array.patch(&[0, 0], &[THREADS, 1]).unwrap();
-    let mut values = first_column.to_vec::<u64>().unwrap();
+    let mut values = first_column.to_vec().unwrap();
     values.sort_unstable();
     assert_eq!(values, Vec::from_iter(0..THREADS));
     assert_eq!(cluster.admin().sessions().unwrap().len(), 1);
@@ -274,11 +300,11 @@ fn only_one_creator_of_a_name_needs_the_memory() {
     const THREADS: usize = 200;
     let servers = TestCluster::start(1 << 20, 3, "");
     let cluster = servers.client();
-    let spec = ArraySpec::of::<u8>(&[2 << 20]);
+    let spec = ArraySpec::new(&[2 << 20]);
     let start = Barrier::new(THREADS);
     let create = || {
         start.wait();
-        Array::create(&cluster, "array", &spec).err()
+        Array::<u8>::create(&cluster, "array", &spec).err()
     };
     let errors: Vec<Error> = thread::scope(|scope| {
         let threads: Vec<_> = (0..THREADS).map(|_| scope.spawn(create)).collect();
@@ -289,6 +315,47 @@ fn only_one_creator_of_a_name_needs_the_memory() {
     for error in errors {
         assert_eq!(error.kind(), "exists", "{error}");
     }
+}
+
+#[test]
+fn many_threads_draw_distinct_tickets() {
+    let servers = TestCluster::start(1 << 20, 3, "");
+    let cluster = servers.client();
+    let spec = ArraySpec::new(&[1000, 3]).split();
+    let draw = || {
+        let array = Array::<i64>::create_or_attach(&cluster, "tickets", &spec).unwrap();
+        array.atomic(&[999, 1]).unwrap().fetch_sub(1).unwrap()
+    };
+    let mut tickets: Vec<i64> = thread::scope(|scope| {
+        let threads: Vec<_> = (0..64).map(|_| scope.spawn(draw)).collect();
+        threads
+            .into_iter()
+            .map(|thread| thread.join().unwrap())
+            .collect()
+    });
+    tickets.sort_unstable();
+    assert_eq!(tickets, Vec::from_iter(-63..=0));
+
+    let array = Array::<i64>::attach(&cluster, "tickets").unwrap();
+    assert_eq!(array.slice(999..).unwrap().to_vec().unwrap(), [0, -64, 0]);
+    let counter = array.atomic(&[999, 1]).unwrap();
+    assert_eq!(counter.compare_exchange(0, 1).unwrap(), Err(-64));
+    assert_eq!(counter.wait(0, Duration::MAX).unwrap(), Some(-64));
+    assert_eq!(counter.wait(-64, Duration::ZERO).unwrap(), None);
+}
+
+#[test]
+fn removing_a_replaced_array_spares_its_successor() {
+    let servers = TestCluster::start(1 << 20, 1, "");
+    let cluster = servers.client();
+    let spec = ArraySpec::new(&[3]).replace();
+    let old = Array::<u8>::create(&cluster, "array", &spec).unwrap();
+    let new = Array::<u8>::create(&cluster, "array", &spec).unwrap();
+    assert_eq!(old.remove().unwrap_err().kind(), "not_found");
+    new.slice(1..).unwrap().fill(7).unwrap();
+    assert_eq!(new.all().unwrap().to_vec().unwrap(), [0, 7, 7]);
+    new.remove().unwrap();
+    assert!(cluster.allocation_named("array").unwrap().is_none());
 }
 
 fn key_of(value: &Value) -> Key {
@@ -314,10 +381,10 @@ fn calls_store_the_pinned_claims() {
             order: example["order"].as_str().unwrap_or("C").parse().unwrap(),
             maxshape: numbers(&example["maxshape"]),
             replace: true,
-            ..ArraySpec::of::<i32>(&shape)
+            ..ArraySpec::new(&shape)
         };
-        let array = Array::create(&cluster, "array", &spec).unwrap();
-        let keys = Keys::new(array.handle(), array.layout());
+        let array = Array::<i32>::create(&cluster, "array", &spec).unwrap();
+        let keys = Keys::new(array.handle(), &spec.layout(Dtype::of::<i32>()).unwrap());
         let key = key_of(&example["key"]);
         if let Some(start) = numbers(&example["patch"][0]) {
             let count = numbers(&example["patch"][1]).unwrap();

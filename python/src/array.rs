@@ -43,9 +43,9 @@ impl Layout {
                 maxshape,
                 order: order.parse()?,
                 align_rows,
-                ..ArraySpec::new(Dtype::from_json(dtype, itemsize)?, &shape)
+                ..ArraySpec::new(&shape)
             };
-            spec.layout().map(Layout)
+            spec.layout(Dtype::from_json(dtype, itemsize)?).map(Layout)
         })
     }
 

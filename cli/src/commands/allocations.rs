@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use mcomp_client::array::{self, Array};
+use mcomp_client::array::{self, UntypedArray};
 use mcomp_client::meta::{Allocation, AllocationSpec, Owner, is_plain_name};
 use mcomp_client::{Cluster, Error};
 use mcomp_config::{format_duration, format_size};
@@ -150,7 +150,9 @@ fn count_keys<'a>(
         if has_timed_out {
             continue;
         }
-        let array = cluster.open_allocation(allocation).and_then(Array::open);
+        let array = cluster
+            .open_allocation(allocation)
+            .and_then(UntypedArray::open);
         match array.and_then(|array| array.key_count()) {
             Ok(count) => {
                 counts.insert(allocation.addr, Some(count));
@@ -228,7 +230,7 @@ fn row(allocation: &Allocation, keys: &KeyCounts, k: u64) -> Vec<String> {
         Some(None) => labels.push("keys=?".to_owned()),
         None => {}
     }
-    for (key, value) in &allocation.labels {
+    for (key, value) in shown_labels(allocation) {
         if !(is_array && array::LABELS.contains(&key.as_str())) {
             labels.push(format!("{key}={value}"));
         }
@@ -257,6 +259,22 @@ fn row(allocation: &Allocation, keys: &KeyCounts, k: u64) -> Vec<String> {
             labels.join(" ")
         },
     ]
+}
+
+/// Returns the labels that a listing shows to people.
+///
+/// An allocation has at least one byte, so clients mark one without contents as `length=0`. On an
+/// array or a ragged table that would read as the number of rows, so we leave it out. A table keeps
+/// its rows in two other allocations, and an array of shape (5, 0) has five rows but no bytes.
+pub(super) fn shown_labels(allocation: &Allocation) -> Vec<(String, String)> {
+    let mut labels = allocation.labels.clone();
+    let is_table = labels
+        .iter()
+        .any(|(key, value)| key == "table" && value == "ragged");
+    if is_table || array::summary(allocation).is_some() {
+        labels.retain(|(key, value)| key != "length" || value != "0");
+    }
+    labels
 }
 
 fn owner(owner: Owner) -> String {

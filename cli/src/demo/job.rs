@@ -8,7 +8,7 @@
 use std::io;
 use std::ops::Range;
 
-use mcomp_client::array::{Array, ArraySpec, Key, Placement};
+use mcomp_client::array::{Array, ArraySpec, Key};
 use mcomp_client::{Cluster, Error};
 use mcomp_config::Config;
 
@@ -23,20 +23,16 @@ pub(super) const WORKERS: usize = 4;
 /// The job's shared arrays.
 pub(super) struct Job {
     /// The bytes of the file.
-    pub(super) input: Array,
+    pub(super) input: Array<u8>,
     /// Element (a, b) counts how often the byte b follows the byte a.
-    pairs: Array,
+    pairs: Array<u64>,
 }
 
 impl Job {
     /// Creates both arrays, filled with zeros.
     pub(super) fn create(cluster: &Cluster, input_bytes: u64) -> Result<Job, Error> {
-        let split = |spec| ArraySpec {
-            placement: Placement::Split(Vec::new()),
-            ..spec
-        };
-        let input = split(ArraySpec::of::<u8>(&[input_bytes]));
-        let pairs = split(ArraySpec::of::<u64>(&[256, 256]));
+        let input = ArraySpec::new(&[input_bytes]).split();
+        let pairs = ArraySpec::new(&[256, 256]).split();
         Ok(Job {
             input: Array::create(cluster, "input", &input)?,
             pairs: Array::create(cluster, "pairs", &pairs)?,
@@ -52,11 +48,9 @@ impl Job {
 
     fn run_task(&self, task: u64, uses_keys: bool) -> Result<(), Error> {
         let range = bytes_of(task..task + 1, self.input.shape()?[0]);
-        let slice = self
-            .input
-            .patch(&[range.start], &[range.end - range.start])?;
-        let mut bytes = vec![0; slice.nbytes()];
-        slice.read_packed(&mut bytes)?;
+        let slice = self.input.slice(range)?;
+        let mut bytes = vec![0; slice.shape()[0] as usize];
+        slice.read(&mut bytes)?;
         let counts = count_pairs(&bytes);
         if uses_keys {
             self.pairs.all()?.add_once(&counts, task)

@@ -170,7 +170,7 @@ impl<'a> DemoSteps<'a> {
     fn store(&self, job: &Job) -> anyhow::Result<StepResult> {
         let file_bytes = self.file.len() as u64;
         let began = Instant::now();
-        job.input.all()?.write_packed(&self.file)?;
+        job.input.all()?.write(&self.file)?;
         let mut text = format!("a file of {} in one array", BinaryBytes(file_bytes));
         if let Some(rate) = rate(file_bytes, began) {
             text += &format!(", at {rate}");

@@ -191,7 +191,42 @@ impl fmt::Display for Dtype {
 
 /// A Rust type that an array's elements can have: `bool`, the integers of 8 to 64 bits, `f32` and
 /// `f64`. A complex number is a pair of floats, such as `[f64; 2]` for complex128.
-pub trait Element: Copy + Default + private::Sealed {}
+pub trait Element: Copy + Default + Send + Sync + private::Sealed {}
+
+/// An [`Element`] that servers can add to, which is any but `bool`.
+pub trait Numeric: Element {}
+
+/// An [`Element`] that has [atomic operations](super::Atomic): `i64` or `u64`.
+#[diagnostic::on_unimplemented(
+    message = "atomics need an array of `i64` or `u64`, not of `{Self}`",
+    note = "to update other numbers atomically, select them and call `add` or `accumulate`"
+)]
+pub trait AtomicElement: Element {
+    #[doc(hidden)]
+    fn to_word(self) -> u64;
+    #[doc(hidden)]
+    fn from_word(word: u64) -> Self;
+}
+
+impl AtomicElement for u64 {
+    fn to_word(self) -> u64 {
+        self
+    }
+
+    fn from_word(word: u64) -> u64 {
+        word
+    }
+}
+
+impl AtomicElement for i64 {
+    fn to_word(self) -> u64 {
+        self.cast_unsigned()
+    }
+
+    fn from_word(word: u64) -> i64 {
+        word.cast_signed()
+    }
+}
 
 pub(super) mod private {
     use crate::Error;
@@ -213,6 +248,7 @@ pub(super) mod private {
 macro_rules! numbers {
     ($($type:ty = $name:literal),*) => {$(
         impl Element for $type {}
+        impl Numeric for $type {}
 
         impl private::Sealed for $type {
             const NAME: &'static str = $name;

@@ -30,7 +30,7 @@ use std::time::Duration;
 
 use mcomp_wire::meta::Fence;
 
-use super::{AppendKey, Layout, Selection, allocation_of, name_of};
+use super::{AppendKey, Layout, UntypedSelection, allocation_of, name_of};
 use crate::{Cluster, Error, Lock, Session, Status};
 
 /// The longest wait of a single request for the lock. We then ask again.
@@ -192,12 +192,12 @@ impl Append {
     }
 
     /// Selects the new rows, with the fencing token.
-    pub fn selection(&self) -> Result<Selection<'_>, Error> {
+    pub fn selection(&self) -> Result<UntypedSelection<'_>, Error> {
         let mut count = self.layout.maxshape().to_vec();
         count[0] = self.rows.end - self.rows.start;
         let mut start = vec![0; count.len()];
         start[0] = self.rows.start;
-        Selection::patch(&self.handle, &self.layout, None, &start, &count)
+        UntypedSelection::patch(&self.handle, &self.layout, None, &start, &count)
     }
 
     /// Makes the new rows visible, releases the lock, and returns their positions.

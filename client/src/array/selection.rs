@@ -4,28 +4,15 @@
 //! We call that form *packed*. If the caller's buffer has another order, we copy through a
 //! temporary buffer.
 
-use std::borrow::Cow;
-
 use mcomp_wire::limits::MAX_AXES;
 use mcomp_wire::{AccumulateOp, Pattern, Source};
 
-use super::{Addition, Dtype, Element, Key, Keys, Layout, Order, name_of};
+use super::{Addition, Element, Key, Keys, Layout, Order, name_of};
 use crate::{Cluster, Error};
 
-/// Some elements of an [`Array`](super::Array): a patch, or a list of rows.
-///
-/// Your buffers hold the elements in row-major order, whatever the array's order is. So a value has
-/// the same indices in every language. With an array in order "F", that costs a copy.
-///
-/// The servers locate the selected elements, so only those cross the network. Each number is
-/// accessed atomically, but a call as a whole is not atomic.
-///
-/// # Errors
-///
-/// Besides the errors of a [`Cluster`], a call fails with [`Error::Usage`] unless the buffer has
-/// the array's dtype and exactly the selected number of elements.
+/// A [`Selection`](super::Selection) of any dtype, whose calls take bytes in the packed form.
 #[derive(Debug)]
-pub struct Selection<'a> {
+pub struct UntypedSelection<'a> {
     handle: &'a Cluster,
     layout: &'a Layout,
     /// `None` for the rows of an append in progress.
@@ -38,7 +25,7 @@ pub struct Selection<'a> {
     pattern: Pattern,
 }
 
-impl<'a> Selection<'a> {
+impl<'a> UntypedSelection<'a> {
     /// Selects a patch, which must be in bounds.
     pub(super) fn patch(
         handle: &'a Cluster,
@@ -46,13 +33,13 @@ impl<'a> Selection<'a> {
         keys: Option<&'a Keys>,
         start: &[u64],
         count: &[u64],
-    ) -> Result<Selection<'a>, Error> {
+    ) -> Result<UntypedSelection<'a>, Error> {
         let mut offsets = Vec::new();
         if !count.contains(&0) {
             let steps = start.iter().zip(layout.strides());
             offsets.push(steps.map(|(index, stride)| index * stride).sum());
         }
-        Selection::new(handle, layout, keys, count.to_vec(), 0, offsets)
+        UntypedSelection::new(handle, layout, keys, count.to_vec(), 0, offsets)
     }
 
     /// Selects the rows at `positions`, which must be in bounds.
@@ -61,7 +48,7 @@ impl<'a> Selection<'a> {
         layout: &'a Layout,
         keys: Option<&'a Keys>,
         positions: &[u64],
-    ) -> Result<Selection<'a>, Error> {
+    ) -> Result<UntypedSelection<'a>, Error> {
         let mut shape = layout.maxshape().to_vec();
         shape[0] = positions.len() as u64;
         // Repeated rows can make the selection larger than the array, so check its size too.
@@ -69,7 +56,7 @@ impl<'a> Selection<'a> {
         let offsets = positions.iter().map(|row| row * layout.strides()[0]);
         let offsets: Vec<u64> = offsets.collect();
         if layout.order() == Order::C || offsets.len() < 2 || shape.contains(&0) {
-            return Selection::new(handle, layout, keys, shape, 1, offsets);
+            return UntypedSelection::new(handle, layout, keys, shape, 1, offsets);
         }
         // The rows are interleaved, so we list their elements in the order of memory, and a server
         // visits each block once. Python does the same, which makes it the same call for a key.
@@ -82,7 +69,7 @@ impl<'a> Selection<'a> {
         visit_axes(&outer, 0, &mut |column| {
             starts.extend(offsets.iter().map(|offset| column + offset));
         });
-        Ok(Selection {
+        Ok(UntypedSelection {
             handle,
             layout,
             keys,
@@ -102,7 +89,7 @@ impl<'a> Selection<'a> {
         shape: Vec<u64>,
         first_axis: usize,
         offsets: Vec<u64>,
-    ) -> Result<Selection<'a>, Error> {
+    ) -> Result<UntypedSelection<'a>, Error> {
         let mut axes: Vec<usize> = (0..shape.len()).collect();
         if layout.order() == Order::F {
             axes[first_axis..].reverse();
@@ -119,7 +106,7 @@ impl<'a> Selection<'a> {
             }
             pattern = Pattern::new(runs.len, inner)?;
         }
-        Ok(Selection {
+        Ok(UntypedSelection {
             handle,
             layout,
             keys,
@@ -135,75 +122,19 @@ impl<'a> Selection<'a> {
         &self.shape
     }
 
-    /// Reads the elements into a new vector.
-    pub fn to_vec<T: Element>(&self) -> Result<Vec<T>, Error> {
-        self.check_type::<T>()?;
-        let mut values = zeroed(self.nbytes() / size_of::<T>())?;
-        self.read(&mut values)?;
-        Ok(values)
-    }
-
-    /// Reads the elements into `into`.
-    pub fn read<T: Element>(&self, into: &mut [T]) -> Result<(), Error> {
-        let runs = self.runs_in_slice(into)?;
-        T::read_with(into, |bytes| {
-            if runs.is_contiguous() {
-                return self.read_packed(bytes);
-            }
-            let mut packed = runs.packed_buffer()?;
-            self.read_packed(&mut packed)?;
-            runs.visit(|at, from, len| bytes[at..][..len].copy_from_slice(&packed[from..][..len]));
-            Ok(())
-        })
-    }
-
-    /// Overwrites the elements. When the call returns, every process sees the new values.
-    pub fn write<T: Element>(&self, values: &[T]) -> Result<(), Error> {
-        self.write_packed(&self.pack(values)?)
-    }
-
-    /// Adds `values` to the elements, like `numpy.add.at`. The servers compute the sums, so
-    /// concurrent additions are never lost. Integers wrap around, and NaN propagates.
-    pub fn add<T: Element>(&self, values: &[T]) -> Result<(), Error> {
-        self.accumulate(AccumulateOp::Add, values)
-    }
-
-    /// Like [`Selection::add`], but counts only once, however many threads and processes make this
-    /// call with this key.
-    ///
-    /// If an earlier call with the key has finished, this one sends no data. If it was interrupted
-    /// or is still running, this one adds what is missing. The key costs three more round trips,
-    /// and belongs to the array until [`Array::forget`](super::Array::forget).
-    ///
-    /// # Errors
-    ///
-    /// - [`Error::KeyReused`]: the key belongs to a call with other elements or values.
-    /// - [`Status::Full`](crate::Status::Full): a server of the array has no room for more keys.
-    /// - [`Error::Unknown`]: repeat the call. With replicas, an interrupted call can't be resumed,
-    ///   so each repetition waits for the timeout and fails in this way, without adding anything.
-    pub fn add_once<T: Element>(&self, values: &[T], key: impl Into<Key>) -> Result<(), Error> {
-        self.add_packed_once(&self.pack(values)?, key.into())
-    }
-
-    /// Like [`Selection::add`], but can also keep the minimum or the maximum. Complex numbers only
-    /// support additions, and `bool` supports no operation.
-    pub fn accumulate<T: Element>(&self, op: AccumulateOp, values: &[T]) -> Result<(), Error> {
-        self.accumulate_packed(op, &self.pack(values)?)
-    }
-
-    /// Reads the bytes of elements of any dtype, in the packed form that [`Selection::runs_in`]
+    /// Reads the bytes of elements of any dtype, in the packed form that [`Self::runs_in`]
     /// describes.
     pub fn read_packed(&self, into: &mut [u8]) -> Result<(), Error> {
         self.handle.read_strided(&self.starts, &self.pattern, into)
     }
 
-    /// The reverse of [`Selection::read_packed`].
+    /// The reverse of [`Self::read_packed`].
     pub fn write_packed(&self, data: &[u8]) -> Result<(), Error> {
         self.handle
             .write_strided(&self.starts, &self.pattern, data.into())
     }
 
-    /// Like [`Selection::accumulate`], with operands in the packed form.
+    /// Like `Selection::accumulate`, with operands in the packed form.
     pub fn accumulate_packed(&self, op: AccumulateOp, operands: &[u8]) -> Result<(), Error> {
         let element = self.layout.dtype().element_for(op)?;
         if self.starts.is_empty() && operands.is_empty() {
@@ -213,12 +144,12 @@ impl<'a> Selection<'a> {
             .accumulate_strided(op, element, &self.starts, &self.pattern, operands.into())
     }
 
-    /// Like [`Selection::add_once`], with operands in the packed form.
+    /// Like `Selection::add_once`, with operands in the packed form.
     pub fn add_packed_once(&self, operands: &[u8], key: Key) -> Result<(), Error> {
         self.packed_addition(operands, key)?.run().map(drop)
     }
 
-    /// Prepares [`Selection::add_packed_once`], so that it can share its round trips with others
+    /// Prepares [`Self::add_packed_once`], so that it can share its round trips with others
     /// through [`Claims`](super::Claims).
     pub fn packed_addition<'s>(
         &'s self,
@@ -246,6 +177,11 @@ impl<'a> Selection<'a> {
         self.handle.write_strided(&self.starts, &self.pattern, data)
     }
 
+    /// Returns the array's name, for error messages.
+    pub(super) fn name(&self) -> &str {
+        name_of(self.handle)
+    }
+
     /// Returns the total size of the elements in bytes.
     pub fn nbytes(&self) -> usize {
         (self.shape.iter().product::<u64>() * self.layout.dtype().itemsize()) as usize
@@ -256,40 +192,9 @@ impl<'a> Selection<'a> {
         let itemsize = self.layout.dtype().itemsize();
         Runs::new(itemsize, &self.axes, &self.shape, strides)
     }
-
-    fn check_type<T: Element>(&self) -> Result<(), Error> {
-        self.layout
-            .check_dtype(&Dtype::of::<T>(), name_of(self.handle))
-    }
-
-    fn runs_in_slice<T: Element>(&self, values: &[T]) -> Result<Runs, Error> {
-        self.check_type::<T>()?;
-        if size_of_val(values) != self.nbytes() {
-            return Err(Error::Usage(format!(
-                "the slice has {} elements, but the selection of {:?} has shape {:?}: pass {}",
-                values.len(),
-                name_of(self.handle),
-                self.shape,
-                self.nbytes() / size_of::<T>()
-            )));
-        }
-        let row_major = Layout::dense(Dtype::of::<T>(), &self.shape, Order::C)?;
-        Ok(self.runs_in(row_major.strides()))
-    }
-
-    fn pack<'v, T: Element>(&self, values: &'v [T]) -> Result<Cow<'v, [u8]>, Error> {
-        let runs = self.runs_in_slice(values)?;
-        let bytes = T::bytes_of(values);
-        if runs.is_contiguous() {
-            return Ok(Cow::Borrowed(bytes));
-        }
-        let mut packed = runs.packed_buffer()?;
-        runs.visit(|at, to, len| packed[to..][..len].copy_from_slice(&bytes[at..][..len]));
-        Ok(Cow::Owned(packed))
-    }
 }
 
-fn zeroed<T: Element>(len: usize) -> Result<Vec<T>, Error> {
+pub(super) fn zeroed<T: Element>(len: usize) -> Result<Vec<T>, Error> {
     let mut values = Vec::new();
     if values.try_reserve_exact(len).is_err() {
         return Err(Error::Usage(format!(
@@ -302,7 +207,7 @@ fn zeroed<T: Element>(len: usize) -> Result<Vec<T>, Error> {
     Ok(values)
 }
 
-/// Where the elements of a [`Selection`] lie in some memory: contiguous runs at regular distances.
+/// Where the elements of a `Selection` lie in some memory: contiguous runs at regular distances.
 #[derive(Debug)]
 pub struct Runs {
     /// The length of a run in bytes.

@@ -31,12 +31,15 @@ pub enum Placement {
     Anywhere,
     /// The server with this ID holds the whole array.
     On(u32),
-    /// The array is divided evenly among the servers with these IDs, in this order. An empty list
-    /// means all servers, and if one of them is full, the rest take its excess.
+    /// The array is divided evenly among the servers with these IDs, in this order. The empty list
+    /// is [`Placement::ALL_SERVERS`].
     Split(Vec<u32>),
 }
 
 impl Placement {
+    /// The array is divided evenly among all servers. If one is full, the rest take its excess.
+    pub const ALL_SERVERS: Placement = Placement::Split(Vec::new());
+
     /// Whether any free memory will do. Only servers that the caller has named are required.
     pub fn is_flexible(&self) -> bool {
         match self {

@@ -1,14 +1,21 @@
 //! The description of an array that is to be created.
 
-use super::{Dtype, Element, Layout, Order, Placement};
+use super::{Dtype, Layout, Order, Placement};
 use crate::Error;
 
 /// The arguments of [`Array::create`](super::Array::create), which mean the same as those of
-/// Python's `mcomp.create`. Start from [`ArraySpec::of`], because later releases can add fields.
+/// Python's `mcomp.create`. Start from [`ArraySpec::new`], because later releases can add fields.
+///
+/// ```
+/// # use mcomp_client::{Array, ArraySpec, Cluster};
+/// # let cluster = Cluster::from_env()?;
+/// let spec = ArraySpec::new(&[0, 2]).max_rows(1000).split();
+/// let log = Array::<f32>::create(&cluster, "log", &spec)?;
+/// assert_eq!(log.append(&[0.5, 1.5])?, 0..1);
+/// # Ok::<(), mcomp_client::Error>(())
+/// ```
 #[derive(Clone, Debug)]
 pub struct ArraySpec {
-    /// The type of the elements.
-    pub dtype: Dtype,
     /// The number of elements in each dimension.
     pub shape: Vec<u64>,
     /// Lets the array grow up to this shape, which can differ from `shape` only in the first
@@ -29,15 +36,9 @@ pub struct ArraySpec {
 }
 
 impl ArraySpec {
-    /// Describes a row-major array of fixed size with elements of type `T`, on any server.
-    pub fn of<T: Element>(shape: &[u64]) -> ArraySpec {
-        ArraySpec::new(Dtype::of::<T>(), shape)
-    }
-
-    /// Like [`ArraySpec::of`], for any dtype.
-    pub fn new(dtype: Dtype, shape: &[u64]) -> ArraySpec {
+    /// Describes a row-major array of fixed size, on any server.
+    pub fn new(shape: &[u64]) -> ArraySpec {
         ArraySpec {
-            dtype,
             shape: shape.to_vec(),
             maxshape: None,
             order: Order::C,
@@ -48,14 +49,40 @@ impl ArraySpec {
         }
     }
 
+    /// Splits the array evenly over [all servers](Placement::ALL_SERVERS).
+    #[must_use]
+    pub fn split(mut self) -> ArraySpec {
+        self.placement = Placement::ALL_SERVERS;
+        self
+    }
+
+    /// Replaces any allocation that has the name, instead of failing.
+    #[must_use]
+    pub fn replace(mut self) -> ArraySpec {
+        self.replace = true;
+        self
+    }
+
+    /// Lets the array grow until its first dimension has this length, by setting `maxshape`.
+    #[must_use]
+    pub fn max_rows(mut self, rows: u64) -> ArraySpec {
+        let mut maxshape = self.shape.clone();
+        if let Some(length) = maxshape.first_mut() {
+            *length = rows;
+        }
+        self.maxshape = Some(maxshape);
+        self
+    }
+
     /// Returns the layout that such an array has.
     ///
     /// # Errors
     ///
     /// [`Error::Usage`] if the fields contradict each other, or the shape is too large for NumPy.
-    pub fn layout(&self) -> Result<Layout, Error> {
+    #[doc(hidden)]
+    pub fn layout(&self, dtype: Dtype) -> Result<Layout, Error> {
         let maxshape = self.maxshape.as_ref().unwrap_or(&self.shape);
-        let mut layout = Layout::dense(self.dtype.clone(), maxshape, self.order)?;
+        let mut layout = Layout::dense(dtype, maxshape, self.order)?;
         if self.align_rows {
             layout.align_rows()?;
         }

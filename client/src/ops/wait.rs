@@ -127,7 +127,7 @@ impl Cluster {
         self.call(home, request, |body| Ok(body == [1]))
     }
 
-    fn read_word(&self, addr: u64) -> Result<u64, Error> {
+    pub(crate) fn read_word(&self, addr: u64) -> Result<u64, Error> {
         let mut word = [0; 8];
         self.read_at(addr, &mut word)?;
         Ok(u64::from_le_bytes(word))

@@ -3,9 +3,8 @@
 
 use std::io;
 
-use mcomp_client::array::{Array, ArraySpec, Dtype, Placement};
-use mcomp_client::{Cluster, Error};
-use mcomp_config::{Config, Search};
+use mcomp_client::array::{ArraySpec, Dtype, Placement, UntypedArray};
+use mcomp_client::{Array, Cluster, Error};
 use serde::Deserialize;
 use serde_json::{Value, json};
 
@@ -42,12 +41,15 @@ fn execute(cluster: &Cluster, command: Command) -> Result<Value, Error> {
                 maxshape,
                 dims,
                 placement: Placement::Split(split),
-                ..ArraySpec::new(Dtype::number(&dtype).expect("a number"), &shape)
+                ..ArraySpec::new(&shape)
             };
-            Ok(json!(Array::create(cluster, &name, &spec)?.dims()?))
+            let dtype = Dtype::number(&dtype).expect("a number");
+            Ok(json!(
+                UntypedArray::create(cluster, &name, dtype, &spec)?.dims()?
+            ))
         }
         Command::Shards(name) => {
-            let shards = Array::attach(cluster, &name)?.shards()?.into_iter();
+            let shards = UntypedArray::attach(cluster, &name)?.shards()?.into_iter();
             let listed = shards.map(|(server, rows)| json!([server, rows.start, rows.end]));
             Ok(listed.collect())
         }
@@ -55,14 +57,14 @@ fn execute(cluster: &Cluster, command: Command) -> Result<Value, Error> {
             Ok(json!(Array::attach(cluster, &name)?.append(&values)?.start))
         }
         Command::Resize(name, length) => {
-            Array::attach(cluster, &name)?.resize(length)?;
+            UntypedArray::attach(cluster, &name)?.resize(length)?;
             Ok(Value::Null)
         }
     }
 }
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let cluster = Cluster::connect(&Config::load(&Search::of_process(None))?)?;
+    let cluster = Cluster::from_env()?;
     for line in io::stdin().lines() {
         println!("{}", execute(&cluster, serde_json::from_str(&line?)?)?);
     }

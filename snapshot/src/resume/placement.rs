@@ -264,7 +264,7 @@ fn emptiest(free: &[u64]) -> u32 {
 
 #[cfg(test)]
 mod tests {
-    use mcomp_client::array::ArraySpec;
+    use mcomp_client::array::{ArraySpec, Dtype};
     use mcomp_meta::allocator::{Allocator, Run};
     use proptest::prelude::*;
 
@@ -280,7 +280,10 @@ mod tests {
         let choices = (size, 0..3u64, 0..4usize, any::<bool>());
         choices.prop_map(|(size, server, kind, is_split)| {
             let addr = server * SAVED_K;
-            let array = ArraySpec::of::<u8>(&[size]).layout().unwrap().label();
+            let array = ArraySpec::new(&[size])
+                .layout(Dtype::of::<u8>())
+                .unwrap()
+                .label();
             let key = ["object", "raw", "array", "child"][kind];
             let mut saved = SavedAllocation {
                 addr,

@@ -231,9 +231,9 @@ fn an_array_refuses_keys_after_an_accepted_loss_until_it_forgets_them() {
     cluster.wait_until_serving();
     let spec = ArraySpec {
         placement: Placement::Split(vec![1, 0]),
-        ..ArraySpec::of::<i64>(&[1024])
+        ..ArraySpec::new(&[1024])
     };
-    let add = |array: &Array| array.all()?.add_once(&[1i64; 1024], "file");
+    let add = |array: &Array<i64>| array.all()?.add_once(&[1i64; 1024], "file");
     add(&Array::create(&cluster.client(), "total", &spec).unwrap()).unwrap();
     lose_memory(&mut cluster);
     cluster.ok(&["member", "accept-loss", "1"]);
@@ -245,7 +245,7 @@ fn an_array_refuses_keys_after_an_accepted_loss_until_it_forgets_them() {
     array.all().unwrap().write(&[0i64; 1024]).unwrap();
     array.forget().unwrap();
     add(&array).unwrap();
-    assert_eq!(array.all().unwrap().to_vec::<i64>().unwrap(), [1; 1024]);
+    assert_eq!(array.all().unwrap().to_vec().unwrap(), [1; 1024]);
 }
 
 #[test]

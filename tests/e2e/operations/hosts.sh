@@ -109,10 +109,10 @@ check_addition() {
 
 # Maps memory in place and through the unit of the pager.
 check_mapped_memory() {
-    ssh 10.0.0.1 'until mcomp health; do sleep 0.2; done; mcomp alloc 1MiB --name primes'
+    ssh 10.0.0.1 'until mcomp health; do sleep 0.2; done'
     for host in "${HOSTS[@]}"; do
         # Without the command, the program cannot start a pager of its own.
-        ssh "$host" 'mcomp fill primes 16 0; MCOMP_PROGRAM=/nonexistent sieve | grep 78498'
+        ssh "$host" 'MCOMP_PROGRAM=/nonexistent sieve | grep 78498 && mcomp free sieve-counters'
     done
     ssh 10.0.0.1 'mcomp snapshot create'
 }

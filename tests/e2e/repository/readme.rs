@@ -7,6 +7,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use mcomp_client::Array;
 use mcomp_config::{Config, Overrides};
 
 use crate::harness::{Cluster, MCOMP, Setup, skip, wait_until};
@@ -229,16 +230,8 @@ fn the_life_example_resumes_from_any_snapshot() {
     };
     let client = cluster.client();
     let complete_steps = || {
-        let grid = client
-            .allocation_named("life")
-            .expect("the servers reply")?;
-        Some(u64::from_le_bytes(
-            client
-                .read_vec(grid.addr, 8)
-                .expect("a read")
-                .try_into()
-                .expect("8 bytes"),
-        ))
+        let steps = Array::<u64>::attach(&client, "life-steps").ok()?;
+        Some(steps.get(&[0]).expect("a read"))
     };
 
     let endless = (0..3).map(|part| Running(life(part, 3, u64::MAX).spawn().expect("it starts")));
@@ -253,6 +246,7 @@ fn the_life_example_resumes_from_any_snapshot() {
     output((0..3).map(|part| life(part, 3, last_step)));
     let resumed = cluster.ok(&["read", "life"]);
     cluster.ok(&["free", "life"]);
+    cluster.ok(&["free", "life-steps"]);
     output([life(0, 1, last_step)]);
     assert!(
         resumed == cluster.ok(&["read", "life"]),

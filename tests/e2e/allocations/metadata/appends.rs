@@ -2,7 +2,7 @@
 //! hasn't heard of that loss.
 
 use mcomp_client::Outcome;
-use mcomp_client::array::{Append, Array, ArraySpec, Growth, Placement};
+use mcomp_client::array::{Append, Array, ArraySpec, Growth, Placement, UntypedArray};
 
 use super::leader::one_leader;
 use super::partitions::{REQUEST_TIMEOUT, client_of};
@@ -23,15 +23,22 @@ fn the_length_is_not_read_from_a_server_that_accepts_the_previous_appender() {
     let spec = ArraySpec {
         maxshape: Some(vec![4, WIDTH as u64]),
         placement: Placement::Split(vec![0, 2]),
-        ..ArraySpec::of::<u64>(&[0, WIDTH as u64])
+        ..ArraySpec::new(&[0, WIDTH as u64])
     };
-    let array = Array::create(&client, "log", &spec).expect("an array");
+    let array = Array::<u64>::create(&client, "log", &spec).expect("an array");
+    let untyped = UntypedArray::open(array.handle().clone()).expect("an array");
     let majority = client_of(&cluster, &[0, 1], TIMEOUT);
     let late_session = session_of(&majority);
-    let late = Append::begin(array.handle(), array.layout(), &late_session, Growth::By(1));
+    let late = Append::begin(
+        array.handle(),
+        untyped.layout(),
+        &late_session,
+        Growth::By(1),
+    );
     let late = late.expect("the lock is free");
     let row = late.selection().expect("one row");
-    row.write(&[1u64; WIDTH]).expect("the lock is held");
+    row.write_packed(&1u64.to_le_bytes().repeat(WIDTH))
+        .expect("the lock is held");
 
     cluster
         .network()
@@ -43,7 +50,7 @@ fn the_length_is_not_read_from_a_server_that_accepts_the_previous_appender() {
     let handle = hasty.open_allocation(array.handle().allocation().expect("a handle"));
     let handle = handle.expect("a handle");
     let session = session_of(&majority);
-    let successor = Append::begin(&handle, array.layout(), &session, Growth::By(1));
+    let successor = Append::begin(&handle, untyped.layout(), &session, Growth::By(1));
     let error = successor.expect_err("server 2 doesn't know the new token");
     assert_eq!(
         error.server().map(|failed| failed.server),
@@ -56,6 +63,6 @@ fn the_length_is_not_read_from_a_server_that_accepts_the_previous_appender() {
 
     cluster.network().heal();
     assert_eq!(array.append(&[2u64; WIDTH]).expect("an append"), 1..2);
-    let values = array.all().and_then(|all| all.to_vec::<u64>());
+    let values = array.all().and_then(|all| all.to_vec());
     assert_eq!(values.expect("a read"), [[1; WIDTH], [2; WIDTH]].concat());
 }

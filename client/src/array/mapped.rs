@@ -1,0 +1,90 @@
+//! Arrays in the program's own address space.
+
+use std::marker::PhantomData;
+
+use mcomp_pager::{View, ViewElement};
+
+use super::typed::offset_in;
+use super::{Array, Element};
+use crate::{Error, Mapping};
+
+/// An [`Array`] whose elements are accessed with loads and stores instead of requests.
+///
+/// Each access is atomic, with relaxed ordering. [`Mapping`] describes the consistency between
+/// machines, and what happens after failures and forks.
+///
+/// ```
+/// # use mcomp_client::{Array, ArraySpec, Cluster};
+/// # let cluster = Cluster::from_env()?;
+/// let heat = Array::<f64>::create(&cluster, "heat", &ArraySpec::new(&[100, 100]))?;
+/// let cells = heat.map()?;
+/// cells.set(&[3, 4], cells.get(&[3, 5]) + 0.5);
+/// assert_eq!(heat.get(&[3, 4])?, 0.5);
+/// # Ok::<(), mcomp_client::Error>(())
+/// ```
+#[derive(Debug)]
+pub struct MappedArray<T> {
+    mapping: Mapping,
+    shape: Vec<u64>,
+    strides: Vec<u64>,
+    element: PhantomData<T>,
+}
+
+impl<T: Element + ViewElement> Array<T> {
+    /// Maps the rows that the array has now. It fails like [`Cluster::map`](crate::Cluster::map).
+    pub fn map(&self) -> Result<MappedArray<T>, Error> {
+        let mapping = self.handle().map_range(0, self.handle().size())?;
+        // Check the alignment now, so that no access has to return an error.
+        mapping.view::<T>()?;
+        Ok(MappedArray {
+            mapping,
+            shape: self.shape()?,
+            strides: self.untyped.layout().strides().to_vec(),
+            element: PhantomData,
+        })
+    }
+}
+
+impl<T: Element + ViewElement> MappedArray<T> {
+    /// Returns the number of mapped elements in each dimension.
+    pub fn shape(&self) -> &[u64] {
+        &self.shape
+    }
+
+    /// Loads an element.
+    ///
+    /// # Panics
+    ///
+    /// Unless `index` has one position for each dimension, and is in bounds.
+    #[inline]
+    #[track_caller]
+    pub fn get(&self, index: &[u64]) -> T {
+        self.view().get(self.position_of(index))
+    }
+
+    /// Stores an element. It panics like [`MappedArray::get`].
+    #[inline]
+    #[track_caller]
+    pub fn set(&self, index: &[u64], value: T) {
+        self.view().set(self.position_of(index), value);
+    }
+
+    /// Waits until the servers have all earlier stores; see [`Mapping::sync`].
+    pub fn sync(&self) -> Result<(), Error> {
+        Ok(self.mapping.sync()?)
+    }
+
+    #[inline]
+    fn view(&self) -> View<'_, T> {
+        self.mapping.view().expect("`map` has checked it")
+    }
+
+    #[inline]
+    #[track_caller]
+    fn position_of(&self, index: &[u64]) -> usize {
+        match offset_in(&self.shape, &self.strides, index) {
+            Some(offset) => offset as usize / size_of::<T>(),
+            None => panic!("index {index:?} is outside the shape {:?}", self.shape),
+        }
+    }
+}

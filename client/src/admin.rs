@@ -37,6 +37,7 @@ pub struct Admin<'a> {
 impl Cluster {
     /// Returns the administrative methods. They use this client's connections and role, so the call
     /// grants no additional rights.
+    #[doc(hidden)]
     pub fn admin(&self) -> Admin<'_> {
         Admin { cluster: self }
     }

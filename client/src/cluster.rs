@@ -100,11 +100,13 @@ const _: fn() = || {
 impl Cluster {
     /// Creates a client for the cluster that an mcomp.cfg describes. Connections are opened lazily,
     /// by the first call that needs each server.
+    #[doc(hidden)]
     pub fn connect(config: &Config) -> Result<Cluster, Error> {
         Cluster::with_options(Options::from_config(config))
     }
 
     /// Like [`Cluster::connect`], with the [options of mcomp's own commands](Options::for_command).
+    #[doc(hidden)]
     pub fn for_command(config: &Config) -> Result<Cluster, Error> {
         Cluster::with_options(Options::for_command(config))
     }

@@ -20,10 +20,13 @@ use crate::request_error::RequestError;
 /// Variants that concern a particular server carry a [`ServerError`], which you can get with
 /// [`Error::server`].
 ///
-/// ```no_run
-/// use mcomp_client::{Cluster, Error};
+/// ```
+/// # use mcomp_client::{Array, ArraySpec, Cluster};
+/// # let cluster = Cluster::from_env()?;
+/// # let array = Array::<u8>::create(&cluster, "counter", &ArraySpec::new(&[4096]))?;
+/// # let cluster = array.handle();
+/// # use mcomp_client::Error;
 /// # fn rebuild(cluster: &Cluster) -> Result<(), Error> { Ok(()) }
-/// # fn f(cluster: &Cluster) -> Result<(), Error> {
 /// match cluster.fetch_add(0, 1) {
 ///     Ok(before) => println!("the counter was {before}"),
 ///     // The memory was restored. What this program computed from it may be wrong.
@@ -36,7 +39,7 @@ use crate::request_error::RequestError;
 ///     // The counter is unchanged.
 ///     Err(error) => return Err(error),
 /// }
-/// # Ok(()) }
+/// # Ok::<(), mcomp_client::Error>(())
 /// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -381,6 +384,7 @@ impl Error {
 
     /// Returns the exit code that the `mcomp` command uses for this error. Most codes come from
     /// sysexits.h.
+    #[doc(hidden)]
     pub fn exit_code(&self) -> u8 {
         match self {
             Error::Unknown(_) | Error::Cancelled(Outcome::Unknown) => 2,

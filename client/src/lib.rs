@@ -1,30 +1,57 @@
 //! The client library of mcomp: shared memory for processes on several machines.
 //!
 //! The servers of a cluster each contribute `k` bytes of memory, and together they form one address
-//! space. A [`Cluster`] reads, writes and atomically updates any byte of it, from any process on
-//! any machine.
+//! space. Any process on any machine can read, write and atomically update it, either as named
+//! [`Array`]s or as the plain bytes of a [`Cluster`].
 //!
-//! ```no_run
-//! use mcomp_client::{Cluster, Options, Space};
+//! ```
+//! use mcomp_client::{Array, ArraySpec, Cluster, Error};
 //!
-//! # fn main() -> Result<(), mcomp_client::Error> {
-//! let space = Space::new(64 << 20, 3).expect("a valid size"); // 64 MiB on each of 3 servers
-//! let servers = ["127.0.0.1:7401", "127.0.0.1:7402", "127.0.0.1:7403"];
-//! let cluster = Cluster::with_options(Options::new("demo", space, servers))?;
-//!
-//! cluster.write_at(0, b"hello")?;
-//! assert_eq!(cluster.read_vec(0, 5)?, b"hello");
-//!
-//! // Counts exactly once, even if the connection breaks and the request is resent.
-//! let visitors = cluster.fetch_add(4096, 1)? + 1;
-//! println!("visitor number {visitors}");
-//! # Ok(()) }
+//! fn main() -> Result<(), Error> {
+//!     let cluster = Cluster::from_env()?; // finds mcomp.cfg
+//!     let spec = ArraySpec::new(&[100_000]).split().replace();
+//!     let hits = Array::<i64>::create(&cluster, "hits", &spec)?;
+//!     hits.rows(&[7, 99_999])?.add(&[1, 1])?;
+//!     println!("saved {}", cluster.snapshot()?.path.display());
+//!     Ok(())
+//! }
 //! ```
 //!
-//! `mcomp config init` and `mcomp up` start such a cluster. Programs usually take their options
-//! from the cluster's mcomp.cfg, with [`Cluster::connect`].
+//! To run this program, start a cluster in the same folder with `mcomp config init` and `mcomp up`,
+//! or give it a temporary one with `mcomp scratch --snapshots saved -- cargo run`. The crate's
+//! folder `examples` has longer programs.
 //!
 //! This crate's interface may change until mcomp 1.0.
+//!
+//! # Where to start
+//!
+//! | task | start with |
+//! |---|---|
+//! | connect | [`Cluster::from_env`], [`Options`] |
+//! | share an array with Rust, Python, C or Fortran | [`Array::create`], [`Array::attach`] |
+//! | read, write or add to its elements | [`Array::slice`], [`Array::rows`], [`array::Selection`] |
+//! | count a repeated task once | [`array::Selection::add_once`] |
+//! | counters, waits and barriers | [`Array::atomic`] |
+//! | loads and stores instead of requests | [`Array::map`] |
+//! | locks | [`Cluster::session`], [`Session::lock`] |
+//! | save all memory in one file | [`Cluster::snapshot`] |
+//!
+//! Arrays are built on calls that take addresses and bytes:
+//!
+//! | task | start with |
+//! |---|---|
+//! | read and write | [`Cluster::read_at`], [`Cluster::write_at`] |
+//! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
+//! | a tile, a column or a channel | [`Cluster::read_strided`], [`Cluster::write_strided`] |
+//! | sums, minima and maxima from many writers | [`Cluster::accumulate_strided`] |
+//! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
+//! | plain pointers to the memory | [`Cluster::map`] |
+//! | a plain slice with many writers, synchronized at locks and barriers | [`Cluster::map_copy`] |
+//! | many small requests at once | [`Cluster::batch`] |
+//! | sleep until another program changes a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
+//! | more data than fits into local memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
+//! | memory on chosen servers, or split over several | [`split_rows`], [`Cluster::shards`], [`Cluster::local_server`] |
+//! | named memory and leases | [`Session::allocate`], [`Cluster::open`] |
 //!
 //! # Terms
 //!
@@ -75,7 +102,7 @@
 //! The addresses in the options are only seeds. The client fetches the current server list from any
 //! of them, and follows servers that are added, moved or removed while it runs. It ignores outdated
 //! lists and lists from other clusters. As long as its list is correct, a read or write needs
-//! neither a lock nor a message to consult it. [`ask_seeds`] bootstraps a client from a single
+//! neither a lock nor a message to consult it. With `$MCOMP_SEEDS`, a client starts from a single
 //! address, without an mcomp.cfg.
 //!
 //! # Threads
@@ -100,10 +127,10 @@
 //! # Forked processes
 //!
 //! After a fork, both processes can keep using the same [`Cluster`]; the child opens its own
-//! connections. A [`Session`], its locks and an [`admin::DedicatedConnection`] remain with the
-//! parent. In the child, their methods fail with [`Error::Usage`], and dropping them doesn't affect
-//! the parent. A [`Mapping`] also remains with the parent: accessing it in the child raises
-//! SIGSEGV, until the child calls [`Mapping::renew_after_fork`].
+//! connections. A [`Session`] and its locks remain with the parent. In the child, their methods
+//! fail with [`Error::Usage`], and dropping them doesn't affect the parent. A [`Mapping`] also
+//! remains with the parent: accessing it in the child raises SIGSEGV, until the child calls
+//! [`Mapping::renew_after_fork`].
 //!
 //! The child is allowed to close all file descriptors between calls, as a daemon does. The library
 //! then opens new connections, and neither uses nor closes the files that have reused its
@@ -133,27 +160,6 @@
 //! The library retries by itself during an [outage](#outages). It does not retry after a restore or
 //! after an unknown outcome, because only the program knows whether a retry makes sense. Match on
 //! an error's variant, [`Status`] or [`Cause`], never on its text.
-//!
-//! # Where to go next
-//!
-//! | task | start with |
-//! |---|---|
-//! | arrays with a dtype and a shape, shared with Python, C and Fortran | [`array`](mod@array) |
-//! | read and write | [`Cluster::read_at`], [`Cluster::write_at`] |
-//! | many rows of a table in one round trip | [`Cluster::gather`], [`Cluster::scatter`] |
-//! | a tile, a column or a channel | [`Cluster::read_strided`], [`Cluster::write_strided`] |
-//! | sums, minima and maxima from many writers | [`Cluster::accumulate_strided`] |
-//! | counters, flags, compare-exchange | [`Cluster::fetch_add`], [`Cluster::compare_exchange`] |
-//! | plain pointers to the memory | [`Cluster::map`] |
-//! | a plain slice with many writers, synchronized at locks and barriers | [`Cluster::map_copy`] |
-//! | many small requests at once | [`Cluster::batch`] |
-//! | sleep until another program changes a word | [`Cluster::wait`], [`Cluster::notify`], [`Cluster::barrier`] |
-//! | more data than fits into local memory | [`Cluster::chunks`], [`Cluster::copy_from`], [`Cluster::range`] |
-//! | memory on chosen servers, or split over several | [`split_rows`], [`Cluster::shards`], [`Cluster::local_server`] |
-//! | named memory, leases, locks, barriers | [`Cluster::session`], [`Session::allocate`], [`Cluster::open`], [`Session::lock`] |
-//!
-//! `client/examples` contains complete programs: a counter, a job queue, and three computations
-//! that run on several processes.
 
 // # The path of a write
 //
@@ -223,6 +229,7 @@ mod placement;
 mod replicated;
 
 // Administration, for mcomp's own commands and daemons.
+#[doc(hidden)]
 pub mod admin;
 
 // Arrays and snapshots, which are built on all of the above.
@@ -232,23 +239,19 @@ pub mod snapshot;
 pub use array::{Array, ArraySpec};
 pub use cluster::Cluster;
 pub use error::{Cause, Error, Outcome, ServerError};
-pub use handle::IMMUTABLE;
 pub use mapping::copy::{LockedCopy, MappedCopy};
 pub use mapping::map::Mapping;
 pub use mcomp_net::Cancellation;
-pub use mcomp_pager::{
-    MapError, MappedMemory, PinnedPages, Traffic, View, ViewElement, available_userfault,
-    mapped_address,
-};
-pub use mcomp_shm::set_resident_limit;
-pub use mcomp_wire::limits::MAX_AXES;
+pub use mcomp_pager::{MapError, MappedMemory, PinnedPages, Traffic, View, ViewElement};
 pub use mcomp_wire::mapping::UserfaultLevel;
-pub use mcomp_wire::{AccumulateOp, AtomicOp, ElementType, Kind, Role, Space};
-pub use mcomp_wire::{
-    ClusterSize, InvalidPattern, Mismatch, Pattern, Source, Status, meta, printable,
+pub use mcomp_wire::meta::{
+    Allocation, AllocationSpec, Fence, Lease, LockReport, Replaces, SpaceReport,
 };
-pub use members::ask_seeds;
-pub use metadata::{Lock, RenewedSession, Session, SoftReference};
+pub use mcomp_wire::{
+    AccumulateOp, AtomicOp, ElementType, InvalidPattern, Mismatch, Pattern, Role, Source, Space,
+    Status,
+};
+pub use metadata::{Lock, Session};
 pub use ops::atomics::{Exchanged, Exchanged16};
 pub use ops::barrier::Barrier;
 pub use ops::batch::{Batch, BatchOutcome};
@@ -258,3 +261,14 @@ pub use ops::stream::Chunks;
 pub use options::{Checksum, Options};
 pub use place::{OpenPlace, Place};
 pub use placement::{Shard, split_rows};
+
+// For mcomp's own bindings and commands.
+#[doc(hidden)]
+pub use {
+    handle::IMMUTABLE,
+    mcomp_pager::{available_userfault, mapped_address},
+    mcomp_shm::set_resident_limit,
+    mcomp_wire::{ClusterSize, Kind, limits::MAX_AXES, meta, printable},
+    members::ask_seeds,
+    metadata::{RenewedSession, SoftReference},
+};

@@ -95,16 +95,6 @@ pub(crate) fn entry_of(
 /// Asks the seeds in a configuration from [`Config::of_client`] for their cluster's name, sizes and
 /// servers, and returns the completed configuration.
 ///
-/// ```no_run
-/// # fn f() -> Result<(), Box<dyn std::error::Error>> {
-/// use mcomp_client::{Cancellation, Cluster, ask_seeds};
-/// use mcomp_config::{Config, Search};
-///
-/// let local = Config::of_client(vec!["10.0.0.1:7401".parse()?], &Search::of_process(None))?;
-/// let cluster = Cluster::connect(&ask_seeds(local, &Cancellation::default())?)?;
-/// # Ok(()) }
-/// ```
-///
 /// A configuration without seeds is returned unchanged.
 ///
 /// # Errors

@@ -92,12 +92,14 @@ impl Cluster {
     /// allocation, so a call either accesses this allocation's memory or fails, no matter how long
     /// any program was paused. The check doesn't need a quorum of servers.
     ///
-    /// ```no_run
-    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "results", &ArraySpec::new(&[4096]))?;
     /// let results = cluster.open("results")?;
     /// results.write_at(0, b"first bytes of the allocation")?;
     /// let all = results.read_vec(0, results.size())?;
-    /// # Ok(()) }
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// A handle keeps the size that the allocation had when it was opened. Its calls fail with
@@ -127,6 +129,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::allocations`], but includes children, and so covers all allocated memory.
+    #[doc(hidden)]
     pub fn allocations_and_children(&self) -> Result<Vec<Allocation>, Error> {
         all_pages(0, |from| {
             match self.query(&Query::Allocations { from })? {
@@ -196,6 +199,7 @@ impl Cluster {
     }
 
     /// Like [`Cluster::space_report`], but waits for at most `timeout` for each reply.
+    #[doc(hidden)]
     pub fn space_report_within(&self, timeout: Duration) -> Result<SpaceReport, Error> {
         let mut space = self.address_report(timeout)?;
         if self.is_on_demand() {

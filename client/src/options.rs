@@ -48,6 +48,7 @@ pub struct Options {
     pub config: Option<Arc<Config>>,
     /// Whether to use exactly the addresses in `servers` and never fetch the server list. This is
     /// for tools that inspect a process which might not be a member of the cluster. Default: false.
+    #[doc(hidden)]
     pub has_fixed_servers: bool,
     /// How long a call waits for a server that is away, busy or makes no progress. A large transfer
     /// can take longer in total. Default: 30 s, which covers a restart of the server.
@@ -107,6 +108,7 @@ pub struct Options {
     /// A number that is attached to all of this client's mappings, so that others can ask whether
     /// they still exist with [`Admin::is_mapped`](crate::admin::Admin::is_mapped). A forked child
     /// keeps the tag. Default: 0, which means no tag.
+    #[doc(hidden)]
     pub mapping_tag: u64,
     /// The IDs of other users that the servers allow to map their shared memory segments directly.
     /// Default: none.
@@ -158,6 +160,7 @@ impl Options {
     }
 
     /// Creates options from a parsed mcomp.cfg.
+    #[doc(hidden)]
     pub fn from_config(config: &Config) -> Options {
         let space = Space::new(config.k(), config.n())
             .expect("a checked configuration has a space that fits");
@@ -198,6 +201,7 @@ impl Options {
 
     /// Creates the options of mcomp's own commands and processes from a parsed mcomp.cfg. They
     /// [fail fast](Options::fail_fast), and their default timeout is 5 s.
+    #[doc(hidden)]
     pub fn for_command(config: &Config) -> Options {
         Options {
             timeout: config.client().command_timeout,

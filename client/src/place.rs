@@ -122,11 +122,13 @@ impl Place {
     /// Opens the first `len` bytes of the place. If `len` is `None`, a named place extends to the
     /// end of its range, and an address to the end of the memory.
     ///
-    /// ```no_run
-    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
-    /// let place = mcomp_client::Place::parse("results[8:16]")?.open(cluster, None)?;
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "header", &ArraySpec::new(&[4096]))?;
+    /// let place = mcomp_client::Place::parse("header[8:16]")?.open(&cluster, None)?;
     /// let bytes = place.memory.read_vec(place.offset, place.len)?;
-    /// # Ok(()) }
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// # Errors
@@ -170,6 +172,7 @@ impl Place {
 
     /// Opens `len` bytes at this place and at `other`, as the two sides of a copy. If both use the
     /// same name, we look it up only once, so that they are sure to refer to the same allocation.
+    #[doc(hidden)]
     pub fn open_with(
         &self,
         other: &Place,
@@ -245,6 +248,7 @@ impl OpenPlace {
     /// Atomics and waits need this for a word that extends past the allocation's last byte.
     ///
     /// Including its padding, every allocation starts and ends at a multiple of 16 bytes.
+    #[doc(hidden)]
     pub fn padded_memory(&self) -> Result<Cluster, Error> {
         let Some(allocation) = self.memory.allocation() else {
             return Ok(self.memory.clone());

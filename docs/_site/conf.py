@@ -5,6 +5,7 @@ therefore works the same way on the site and in the repository, and the pages ar
 """
 
 import importlib
+import re
 import shutil
 import sys
 from pathlib import Path
@@ -71,6 +72,15 @@ def add_navigation(_app, name, source):
         source[0] += "\n" + (HERE / "navigation.md").read_text()
 
 
+def link_rustdoc(_app, _name, source):
+    """Leads links to the client's `lib.rs` to its rustdoc, which scripts/docs adds to the site."""
+    source[0] = re.sub(
+        r"\[([^]]+)\]\(((?:\.\./)*)client/src/lib\.rs\)",
+        r'<a href="\2rust/mcomp_client/index.html">\1</a>',
+        source[0],
+    )
+
+
 def link_python_names(app, document):
     """Turns a name in backticks, such as `mcomp.create`, into a link if it has a reference page."""
     if not str(app.env.doc2path(app.env.docname)).endswith(".md"):
@@ -106,6 +116,7 @@ def add_index_page(app, error):
 
 def setup(app):
     app.connect("source-read", add_navigation)
+    app.connect("source-read", link_rustdoc)
     app.connect("doctree-read", link_python_names)
     app.connect("env-check-consistency", check_python_reference)
     app.connect("build-finished", add_index_page)

@@ -41,6 +41,7 @@ impl Placement {
     pub const ALL_SERVERS: Placement = Placement::Split(Vec::new());
 
     /// Whether any free memory will do. Only servers that the caller has named are required.
+    #[doc(hidden)]
     pub fn is_flexible(&self) -> bool {
         match self {
             Placement::Anywhere => true,

@@ -55,15 +55,17 @@ impl Cluster {
     /// A mapped copy works on any machine, with replicated memory, and without special privileges.
     /// It uses twice the mapped size in private memory.
     ///
-    /// ```no_run
-    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "cells", &ArraySpec::new(&[4096]))?;
     /// let session = cluster.session()?;
-    /// let mut grid = cluster.map_copy("grid")?;
+    /// let mut grid = cluster.map_copy("cells")?;
     /// let wait = std::time::Duration::from_secs(10);
     /// let mut locked = grid.lock(&session, "grid-lock", wait)?; // fetches the latest bytes
     /// locked.values_mut::<f64>()[7] += 0.5;
     /// locked.unlock()?; // sends the changed bytes
-    /// # Ok(()) }
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     pub fn map_copy(&self, place: &str) -> Result<MappedCopy, Error> {
         let place = Place::parse(place)?.open_named(self)?;

@@ -247,15 +247,17 @@ impl Cluster {
     /// Maps memory into this program, so that it can be accessed with ordinary loads and stores.
     /// `place` is an allocation's name or a part of one, in the syntax of [`Place::parse`].
     ///
-    /// ```no_run
-    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "grid", &ArraySpec::new(&[4096]))?;
     /// use std::sync::atomic::Ordering::SeqCst;
     ///
     /// let grid = cluster.map("grid")?;
     /// grid.atomic_u64(0)?.fetch_add(1, SeqCst); // visible to all other mappings and clients
     /// let cells = grid.view::<f64>()?;
     /// cells.set(8, cells.get(7) / 2.0);
-    /// # Ok(()) }
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// Memory on another machine, or owned by another user, is served by an `mcomp pager` process.

@@ -194,6 +194,7 @@ impl Session {
     ///
     /// [`Status::Locked`] if we would have to wait, but `may_wait` is false. No error has an
     /// unknown outcome.
+    #[doc(hidden)]
     pub fn lock_creation(
         &self,
         name: &str,
@@ -281,6 +282,7 @@ impl Session {
     ///
     /// [`Error::Usage`] if the list needs more than about 64 KiB. Each entry needs the length of
     /// its name and labels, plus about 25 bytes.
+    #[doc(hidden)]
     pub fn check_publications(publications: &[Publication]) -> Result<(), Error> {
         let longest = |one: &Publication| Publication {
             addr: u64::MAX,

@@ -23,6 +23,7 @@ impl Cluster {
     ///
     /// - [`Status::NotFound`]: this handle's allocation no longer exists.
     /// - [`Error::Usage`]: this is not a handle.
+    #[doc(hidden)]
     pub fn children(&self) -> Result<Vec<Allocation>, Error> {
         let mut page = self.children_page(0)?;
         let mut children = std::mem::take(&mut page.children);
@@ -44,6 +45,7 @@ impl Cluster {
     /// # Errors
     ///
     /// The errors of [`Cluster::children`].
+    #[doc(hidden)]
     pub fn last_child(&self) -> Result<Option<Allocation>, Error> {
         Ok(self.children_page(u32::MAX)?.children.pop())
     }
@@ -54,6 +56,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Fails if no Raft leader answers within `timeout`, or the client's if that is shorter.
+    #[doc(hidden)]
     pub fn have_children(
         &self,
         parents: &[ParentId],
@@ -97,6 +100,7 @@ impl Cluster {
     ///   [`MAX_CHILDREN`](mcomp_wire::limits::MAX_CHILDREN) children.
     /// - [`Status::Invalid`]: `spec` has a name or a lease, or the parent is itself a child.
     /// - The errors of [`Cluster::children`].
+    #[doc(hidden)]
     pub fn add_child(&self, after: Option<u64>, spec: AllocationSpec) -> Result<bool, Error> {
         // We look first, so that we notice below if a rival's child has taken the memory.
         let memory_check = self.check_memory_for_child(&spec);
@@ -127,6 +131,7 @@ impl Cluster {
     /// # Errors
     ///
     /// The errors of [`Cluster::children`].
+    #[doc(hidden)]
     pub fn free_children(&self, first: u64) -> Result<(), Error> {
         let parent = self.parent_id()?;
         let reply = self.send_idempotent(Command::FreeChildren { parent, first })?;

@@ -161,6 +161,7 @@ impl Cluster {
 
     /// Asks a server how much memory it has taken and can still get. Returns `None` if it has
     /// reserved all of its `k` bytes at its start.
+    #[doc(hidden)]
     pub fn memory_report(&self, server: u32) -> Result<Option<MemoryReport>, Error> {
         self.memory_report_within(server, METADATA_REPLY_TIMEOUT)
     }

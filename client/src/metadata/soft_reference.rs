@@ -33,6 +33,7 @@ impl Session {
     /// Taking and dropping the reference each add an entry to the replicated metadata log, which is
     /// slow. So first try to read through an ordinary [handle](Cluster::open), and use a soft
     /// reference only if a writer replaced the value during that read.
+    #[doc(hidden)]
     pub fn retain_softly(self: &Arc<Session>, name: &str) -> Result<Option<SoftReference>, Error> {
         let command = Command::RetainSoftly {
             name: name.to_owned(),

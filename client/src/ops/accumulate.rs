@@ -21,9 +21,12 @@ impl Cluster {
     ///
     /// No operand is ever applied twice, even if a server is killed during the call.
     ///
-    /// ```no_run
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "accumulate", &ArraySpec::new(&[4096]))?;
+    /// # let sums = array.handle();
     /// # use mcomp_client::{AccumulateOp, ElementType, Pattern};
-    /// # fn f(sums: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
     /// // Add 0.5 to the float64 at offset 64, and twice to the one at offset 0.
     /// let halves = 0.5f64.to_le_bytes().repeat(3);
     /// sums.accumulate_strided(
@@ -33,7 +36,8 @@ impl Cluster {
     ///     &Pattern::new(8, &[])?,
     ///     halves.as_slice().into(),
     /// )?;
-    /// # Ok(()) }
+    /// assert_eq!(sums.read_vec(0, 8)?, 1f64.to_le_bytes());
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// # Errors

@@ -54,14 +54,17 @@ const MAX_COPIED_WRITE: usize = 256;
 /// If a server runs on this machine, reads that precede all modifications on that server access its
 /// memory directly, as [`Cluster::read_at`] does.
 ///
-/// ```no_run
-/// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+/// ```
+/// # use mcomp_client::{Array, ArraySpec, Cluster};
+/// # let cluster = Cluster::from_env()?;
+/// # let array = Array::<u8>::create(&cluster, "batch", &ArraySpec::new(&[4096]))?;
+/// # let cluster = array.handle();
 /// let mut batch = cluster.batch();
 /// batch.write(0, b"new value").atomic(64, mcomp_client::AtomicOp::Add, 1).read(128, 16);
 /// for outcome in batch.run() {
 ///     println!("{:?}", outcome?);
 /// }
-/// # Ok(()) }
+/// # Ok::<(), mcomp_client::Error>(())
 /// ```
 #[derive(Debug)]
 pub struct Batch<'a> {

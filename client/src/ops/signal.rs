@@ -36,15 +36,20 @@ impl Cluster {
     /// 1 MiB long. Otherwise, it needs two. If `data` is empty, the call just increments the
     /// counter.
     ///
-    /// ```no_run
-    /// # use mcomp_client::{Cluster, Error, Signal};
-    /// # fn f(grid: &Cluster, counters: &Cluster) -> Result<(), Error> {
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "borders", &ArraySpec::new(&[4096]))?;
+    /// # let grid = array.handle();
+    /// # let array = Array::<u8>::create(&cluster, "signals", &ArraySpec::new(&[4096]))?;
+    /// # let counters = array.handle();
+    /// # use mcomp_client::Signal;
     /// // One program:
     /// grid.write_and_signal(0, b"a border", Signal { counters, addr: 0 })?;
     /// // Another program:
     /// counters.wait_at_least(0, 1, std::time::Duration::MAX)?;
-    /// let border = grid.read_vec(0, 8)?;
-    /// # Ok(()) }
+    /// assert_eq!(grid.read_vec(0, 8)?, b"a border");
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// # Errors

@@ -45,11 +45,14 @@ impl Cluster {
     /// limited to 1 MiB and 1,024 blocks per server, and concurrent calls in this process share
     /// that budget of blocks.
     ///
-    /// ```no_run
-    /// # fn f(table: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "gather", &ArraySpec::new(&[256_000]))?;
+    /// # let table = array.handle();
     /// let mut rows = [0; 3 * 256];
     /// table.gather(&[7 * 256, 0, 900 * 256], 256, &mut rows)?;
-    /// # Ok(()) }
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// # Errors
@@ -120,13 +123,16 @@ impl Cluster {
     /// With one start, the call takes one round trip, even with replication. Otherwise it behaves
     /// like [`Cluster::gather`].
     ///
-    /// ```no_run
-    /// # fn f(matrix: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "column", &ArraySpec::new(&[80_000]))?;
+    /// # let matrix = array.handle();
     /// // Column 7 of a matrix of 100 x 100 float64.
     /// let column = mcomp_client::Pattern::new(8, &[(100, 800)])?;
     /// let mut values = [0; 100 * 8];
     /// matrix.read_strided(&[7 * 8], &column, &mut values)?;
-    /// # Ok(()) }
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// # Errors
@@ -145,15 +151,18 @@ impl Cluster {
     /// Writes `data` to the bytes that `pattern` selects at each of the `starts`, and leaves the
     /// gaps untouched. This is the reverse of [`Cluster::read_strided`].
     ///
-    /// ```no_run
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "diagonal", &ArraySpec::new(&[80_000]))?;
+    /// # let matrix = array.handle();
     /// # use mcomp_client::{Pattern, Source};
-    /// # fn f(matrix: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
     /// // Set the diagonal of a matrix of 100 x 100 float64 to 1, by sending that number once.
     /// let diagonal = Pattern::new(8, &[(100, 808)])?;
     /// let repeated = Pattern::new(8, &[(100, 0)])?;
     /// let one = 1f64.to_le_bytes();
     /// matrix.write_strided(&[0], &diagonal, Source::broadcast(&one, &repeated).unwrap())?;
-    /// # Ok(()) }
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     pub fn write_strided(
         &self,

@@ -32,13 +32,16 @@ impl Cluster {
     /// counters that only grow. If the server is away, the call [waits for it](crate#outages) even
     /// beyond `timeout`, because only the server knows the answer.
     ///
-    /// ```no_run
-    /// # fn f(cluster: &mcomp_client::Cluster) -> Result<(), mcomp_client::Error> {
-    /// // One program:
-    /// let jobs = cluster.wait(4096, 0, std::time::Duration::MAX)?;
-    /// // Another program:
-    /// cluster.fetch_add(4096, 1)?;
-    /// # Ok(()) }
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<u8>::create(&cluster, "wait", &ArraySpec::new(&[4096]))?;
+    /// # let counters = array.handle();
+    /// let producer = counters.clone();
+    /// std::thread::spawn(move || producer.fetch_add(8, 1));
+    /// let jobs = counters.wait(8, 0, std::time::Duration::MAX)?;
+    /// assert_eq!(jobs, Some(1));
+    /// # Ok::<(), mcomp_client::Error>(())
     /// ```
     ///
     /// Waiting costs one round trip, plus one for each further second. Each waiting thread uses its

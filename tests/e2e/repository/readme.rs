@@ -95,6 +95,17 @@ fn the_readme_names_the_commands_that_ci_runs() {
     }
 }
 
+/// `scripts/test --second-tier` runs the examples of the client's documentation in a real cluster.
+#[test]
+fn the_rust_program_of_the_readme_is_on_the_clients_front_page() {
+    let front_page = read("client/src/lib.rs")
+        .replace("//! ", "")
+        .replace("//!", "");
+    let readme = read("README.md");
+    let program = blocks(&readme, "rust")[0];
+    assert!(front_page.contains(&format!("```\n{program}```")));
+}
+
 #[test]
 fn the_program_of_the_rust_page_is_an_example() {
     let page = read("docs/reference/rust.md");

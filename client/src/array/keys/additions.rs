@@ -220,16 +220,24 @@ impl Addition<'_> {
 
 /// Several keyed additions that share their round trips, with each other and with a [`Batch`].
 ///
-/// ```no_run
-/// # use mcomp_client::array::{Addition, Claims};
-/// # fn f(cluster: &mcomp_client::Cluster, sum: Addition<'_>, count: Addition<'_>) {
+/// ```
+/// # use mcomp_client::{Array, ArraySpec, Cluster};
+/// # let cluster = Cluster::from_env()?;
+/// # use mcomp_client::array::{Claims, UntypedArray};
+/// # let array = Array::<u8>::create(&cluster, "claims", &ArraySpec::new(&[1]))?;
+/// # let untyped = UntypedArray::open(array.handle().clone())?;
+/// # let all = untyped.all()?;
+/// # let sum = all.packed_addition(&[5], "sum".into())?;
+/// # let count = all.packed_addition(&[1], "count".into())?;
+/// # let cluster = &cluster;
 /// let mut claims = Claims::acquire(cluster, vec![sum, count]);
 /// let mut batch = cluster.batch();
 /// claims.add_to(&mut batch, 0);
 /// claims.add_to(&mut batch, 1);
 /// let applied = batch.run().into_iter().map(|outcome| outcome.map(drop));
 /// let results = claims.finish(applied.collect());
-/// # }
+/// # assert_eq!(array.get(&[0])?, 6);
+/// # Ok::<(), mcomp_client::Error>(())
 /// ```
 #[derive(Debug)]
 pub struct Claims<'a> {

@@ -41,12 +41,14 @@ impl Key {
     }
 
     /// Returns the key for an integer of any size, given in its shortest decimal form.
+    #[doc(hidden)]
     pub fn decimal(digits: &str) -> Key {
         Key::of(b'i', digits.as_bytes())
     }
 
     /// Returns the key that owns the slot `index` of a [private
     /// table](super::Keys::create_private).
+    #[doc(hidden)]
     pub fn of_slot(index: u64) -> Key {
         Key(index.into())
     }

@@ -41,9 +41,9 @@ fn main() -> Result<(), Box<dyn Error>> {
     // New arrays are zeroed, which is an empty queue.
     let ring = Array::create_or_attach(&cluster, "jobs", &ArraySpec::new(&[SLOTS, SLOT_LEN]))?;
     let counts = Array::create_or_attach(&cluster, "job-counts", &ArraySpec::new(&[2]))?;
-    let counts = counts.fenced(lock.fence())?;
+    let counts = counts.fenced(lock.fence());
     let queue = Queue {
-        ring: ring.fenced(lock.fence())?,
+        ring: ring.fenced(lock.fence()),
         jobs_put: counts.atomic(&[0])?,
         jobs_taken: counts.atomic(&[1])?,
     };

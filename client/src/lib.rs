@@ -239,13 +239,15 @@ pub mod snapshot;
 pub use array::{Array, ArraySpec};
 pub use cluster::Cluster;
 pub use error::{Cause, Error, Outcome, ServerError};
+pub use handle::IMMUTABLE;
 pub use mapping::copy::{LockedCopy, MappedCopy};
 pub use mapping::map::Mapping;
 pub use mcomp_net::Cancellation;
 pub use mcomp_pager::{MapError, MappedMemory, PinnedPages, Traffic, View, ViewElement};
 pub use mcomp_wire::mapping::UserfaultLevel;
 pub use mcomp_wire::meta::{
-    Allocation, AllocationSpec, Fence, Lease, LockReport, Replaces, SpaceReport,
+    Allocation, AllocationSpec, EPHEMERAL, Extent, Fence, Lease, LockReport, Owner, Replaces,
+    SpaceReport,
 };
 pub use mcomp_wire::{
     AccumulateOp, AtomicOp, ElementType, InvalidPattern, Mismatch, Pattern, Role, Source, Space,
@@ -265,7 +267,6 @@ pub use placement::{Shard, split_rows};
 // For mcomp's own bindings and commands.
 #[doc(hidden)]
 pub use {
-    handle::IMMUTABLE,
     mcomp_pager::{available_userfault, mapped_address},
     mcomp_shm::set_resident_limit,
     mcomp_wire::{ClusterSize, Kind, limits::MAX_AXES, meta, printable},

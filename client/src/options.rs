@@ -82,7 +82,8 @@ pub struct Options {
     pub role: Role,
     /// The file that contains the cluster's authentication keys. If it is set, the client refuses
     /// servers that don't authenticate. The client follows changes of the file, so it needs no
-    /// restart when the keys are rotated. Default: none.
+    /// restart when the keys are rotated. Snapshots always use the file that mcomp.cfg names.
+    /// Default: none.
     pub secret_file: Option<PathBuf>,
     /// Whether to insist on encrypting TCP connections. If this is false and a server has
     /// `security.encrypt = false` too, only the handshake is protected, and anyone on the network

@@ -35,7 +35,7 @@ pub struct Shard {
 /// list is empty.
 ///
 /// Returns each part's server and size in bytes, for use as
-/// [`AllocationSpec::parts`](crate::meta::AllocationSpec::parts). Every part except the last is a
+/// [`AllocationSpec::parts`](crate::AllocationSpec::parts). Every part except the last is a
 /// whole number of 4 KiB blocks. We put each boundary on a row that starts a block, if there is one
 /// within an eighth of a server's share. Otherwise one row spans two servers. If there are fewer
 /// rows or blocks than servers, only the first servers get a part. An empty array gets one byte.

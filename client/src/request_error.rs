@@ -70,8 +70,8 @@ pub enum RequestError {
         /// The file's path on that process's machine.
         path: PathBuf,
     },
-    /// A file was written, but it lacks the names or some blocks, so it is no checkpoint. The
-    /// message contains its path.
+    /// A file was written, but it lacks the names or some blocks, so don't rely on it as a
+    /// checkpoint. The message contains its path.
     #[error("{0}")]
     Incomplete(String),
 }

@@ -13,6 +13,7 @@ use std::num::NonZeroU32;
 use std::path::PathBuf;
 
 use mcomp_net::Cancellation;
+pub use mcomp_net::auth::SecretError;
 use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
 
 pub use crate::request_error::RequestError;
@@ -32,7 +33,7 @@ pub struct Snapshot {
 }
 
 /// The arguments of [`Cluster::snapshot_with`], which mean the same as those of Python's
-/// `mcomp.snapshot`.
+/// `mcomp.snapshot`. Start from the default, because later releases can add fields.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct SnapshotOptions {
     /// Saves only the blocks that have changed, if there is an earlier file to build on. The new
@@ -61,9 +62,11 @@ impl Cluster {
     ///
     /// # Errors
     ///
-    /// - [`Error::Snapshot`]: for example, the disk is full, this client's secret has no admin key,
+    /// - [`Error::Snapshot`]: for example, the disk is full, mcomp.cfg's secret has no admin key,
     ///   or a process stayed away for longer than [`Options::timeout`](crate::Options::timeout).
     /// - [`Error::Options`]: the client's options don't come from an mcomp.cfg or from seeds.
+    ///
+    /// A call that fails or is cancelled can still leave a file.
     pub fn snapshot(&self) -> Result<Snapshot, Error> {
         self.snapshot_with(SnapshotOptions::default())
     }

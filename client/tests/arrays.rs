@@ -217,7 +217,7 @@ fn wrong_types_and_shapes_are_refused() {
     assert_eq!(taken.kind(), "exists");
     let session = cluster.session().unwrap();
     let lock = session.lock("own", Duration::MAX).unwrap();
-    let fenced = array.fenced(lock.fence()).unwrap();
+    let fenced = array.fenced(lock.fence());
     assert_refused(fenced.append(&[1f32; 2]), "fencing token");
 
     let dtype = Dtype::from_json(r#""|S4""#, 4).unwrap();

@@ -49,7 +49,7 @@ impl Job {
     fn run_task(&self, task: u64, uses_keys: bool) -> Result<(), Error> {
         let range = bytes_of(task..task + 1, self.input.shape()?[0]);
         let slice = self.input.slice(range)?;
-        let mut bytes = vec![0; slice.shape()[0] as usize];
+        let mut bytes = vec![0; slice.len()];
         slice.read(&mut bytes)?;
         let counts = count_pairs(&bytes);
         if uses_keys {

@@ -57,6 +57,11 @@ impl<T: AtomicElement> Atomic<'_, T> {
         self.handle.read_word(self.offset).map(T::from_word)
     }
 
+    /// Stores `new`, and wakes the calls that wait for a change.
+    pub fn store(&self, new: T) -> Result<(), Error> {
+        self.swap(new).map(drop)
+    }
+
     /// Stores `new`, and returns the previous value.
     pub fn swap(&self, new: T) -> Result<T, Error> {
         self.handle

@@ -22,7 +22,7 @@ mod table;
 use std::sync::Arc;
 
 use arc_swap::ArcSwap;
-use mcomp_wire::meta::{Allocation, EPHEMERAL};
+use mcomp_wire::meta::{Allocation, EPHEMERAL, Fence};
 
 pub use additions::{Addition, Claims, Group};
 pub use appends::AppendKey;
@@ -73,6 +73,16 @@ impl Keys {
     pub fn check_values(&self, check_values: bool) -> Keys {
         Keys {
             check_values,
+            ..self.clone()
+        }
+    }
+
+    /// Returns keys with the same settings, whose requests carry this fencing token.
+    pub(super) fn fenced(&self, fence: Fence) -> Keys {
+        Keys {
+            array: self.array.fenced(fence),
+            // The tables that we know were opened without the token.
+            known: Arc::default(),
             ..self.clone()
         }
     }

@@ -11,7 +11,8 @@ use crate::{Error, Mapping};
 /// An [`Array`] whose elements are accessed with loads and stores instead of requests.
 ///
 /// Each access is atomic, with relaxed ordering. [`Mapping`] describes the consistency between
-/// machines, and what happens after failures and forks.
+/// machines, and what happens after failures. For a mapping that is read-only, can be prefetched or
+/// survives a fork, map the array's [handle](Array::handle) instead.
 ///
 /// ```
 /// # use mcomp_client::{Array, ArraySpec, Cluster};

@@ -52,7 +52,7 @@ impl Placement {
 }
 
 impl Layout {
-    /// Returns the [parts](crate::meta::AllocationSpec::parts) of the allocation for a new array.
+    /// Returns the [parts](crate::AllocationSpec::parts) of the allocation for a new array.
     ///
     /// # Errors
     ///

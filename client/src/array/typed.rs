@@ -22,8 +22,8 @@ use crate::{Cluster, Error, Status};
 /// Clones are cheap, and any number of threads can use one array. Once the array has been freed or
 /// replaced, all calls fail with [`Status::NotFound`].
 ///
-/// If the array can grow, each call that takes an index or returns a shape first reads the array's
-/// length, which costs a round trip.
+/// If the array can grow, each call that selects elements or returns a shape first reads the
+/// array's length, which costs a round trip.
 ///
 /// Other processes can change any element at any time, so an array never lends a reference to its
 /// memory. Values are copied in and out, and have the array's type:
@@ -84,9 +84,9 @@ impl<T: Element> Array<T> {
     ///
     /// # Errors
     ///
-    /// Those of both calls. Also [`Error::Usage`] if `spec` asks to replace the array, or if the
-    /// existing one has another shape, order or alignment. For an array that can grow, we only
-    /// compare the largest shape.
+    /// Those of [`Array::create`] and [`Array::attach`]. Also [`Error::Usage`] if `spec` asks to
+    /// replace the array, or if the existing one has another shape, order or alignment. For an
+    /// array that can grow, we only compare the largest shape.
     pub fn create_or_attach(
         cluster: &Cluster,
         name: &str,
@@ -255,8 +255,9 @@ impl<T: Element> Array<T> {
         self.untyped.resize(length)
     }
 
-    /// Returns a clone whose keyed calls compare their values with those of the key's first call,
-    /// as they do by default, or only their positions (for an append, the number of rows).
+    /// Returns a clone that checks repeated keys differently. With `true`, the default, a call must
+    /// have the same values as its key's first call. With `false`, only the positions must match
+    /// (for an append, the number of rows).
     ///
     /// Pass `false` if your results vary between runs, as the last digits from a GPU do. Each
     /// element then gets its value from exactly one attempt, even if the first one checked values.
@@ -285,11 +286,20 @@ impl<T: Element> Array<T> {
         self.untyped.key_count()
     }
 
-    /// Opens the same array again with the fencing token of a [`Lock`](crate::Lock), so that a
+    /// Returns a clone whose calls carry the fencing token of a [`Lock`](crate::Lock), so that a
     /// holder that has lost the lock can't overwrite its successor's values. See
     /// [`Cluster::fenced`].
-    pub fn fenced(&self, fence: Fence) -> Result<Self, Error> {
-        Self::checked(UntypedArray::open(self.handle().fenced(fence))?)
+    #[must_use]
+    pub fn fenced(&self, fence: Fence) -> Self {
+        let untyped = UntypedArray {
+            handle: self.handle().fenced(fence),
+            keys: self.untyped.keys.fenced(fence),
+            ..self.untyped.clone()
+        };
+        Array {
+            untyped,
+            element: PhantomData,
+        }
     }
 
     /// Returns the [handle](Cluster::open) for the array's bytes, for example to use them in a
@@ -374,9 +384,19 @@ impl<'a, T: Element> Selection<'a, T> {
         self.untyped.shape()
     }
 
+    /// Returns the number of selected elements, which your slices must have too.
+    pub fn len(&self) -> usize {
+        self.untyped.nbytes() / size_of::<T>()
+    }
+
+    /// Whether no element is selected.
+    pub fn is_empty(&self) -> bool {
+        self.len() == 0
+    }
+
     /// Reads the elements into a new vector.
     pub fn to_vec(&self) -> Result<Vec<T>, Error> {
-        let mut values = zeroed(self.untyped.nbytes() / size_of::<T>())?;
+        let mut values = zeroed(self.len())?;
         self.read(&mut values)?;
         Ok(values)
     }
@@ -412,7 +432,7 @@ impl<'a, T: Element> Selection<'a, T> {
                 values.len(),
                 self.untyped.name(),
                 self.shape(),
-                self.untyped.nbytes() / size_of::<T>()
+                self.len()
             )));
         }
         let row_major = Layout::dense(Dtype::of::<T>(), self.shape(), Order::C)?;

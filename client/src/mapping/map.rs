@@ -132,6 +132,7 @@ impl Mapping {
     /// # Errors
     ///
     /// The same as for [`Mapping::sync`].
+    #[doc(hidden)]
     pub fn confirm(&self) -> Result<(), MapError> {
         if let Some(reference) = &self.reference
             && reference.is_unconfirmed()

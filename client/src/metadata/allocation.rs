@@ -85,7 +85,7 @@ impl From<NotReady> for Error {
 
 impl Session {
     /// Allocates zeroed memory. The allocation exists until some session frees it or its lease
-    /// expires. With the label [`EPHEMERAL`](crate::meta::EPHEMERAL), it is also freed when this
+    /// expires. With the label [`EPHEMERAL`](crate::EPHEMERAL), it is also freed when this
     /// session closes or expires.
     ///
     /// If a server doesn't reply, the allocation is placed on other servers. If those have no
@@ -223,7 +223,7 @@ impl Session {
 
     /// Attaches a name and labels to one of this session's allocations. From then on, the
     /// allocation belongs to the cluster rather than to the session, unless the labels include
-    /// [`EPHEMERAL`](crate::meta::EPHEMERAL).
+    /// [`EPHEMERAL`](crate::EPHEMERAL).
     ///
     /// To create a value atomically, allocate without a name, write the contents, and then publish.
     /// Other programs see either the complete contents or nothing. If another allocation already
@@ -269,6 +269,7 @@ impl Session {
     /// # Errors
     ///
     /// The errors of [`Session::check_publications`] and [`Session::publish`].
+    #[doc(hidden)]
     pub fn publish_all(&self, publications: Vec<Publication>) -> Result<(), Error> {
         Session::check_publications(&publications)?;
         self.command(Command::Publish(publications)).map(drop)

@@ -57,7 +57,7 @@ const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 ///
 /// A background thread keeps the session alive with heartbeats. When the session is closed or
 /// expires, its locks are released, and its allocations with the label
-/// [`EPHEMERAL`](crate::meta::EPHEMERAL) are freed. Its other unleased allocations remain. They
+/// [`EPHEMERAL`](crate::EPHEMERAL) are freed. Its other unleased allocations remain. They
 /// pass to the cluster if the session was closed, and become *orphans* if it expired. Dropping a
 /// session closes it, like [`Session::close`].
 ///
@@ -499,12 +499,13 @@ impl Session {
 
     /// Closes the session even though another thread is still using it to wait for a lock or at a
     /// barrier. That thread gets an error.
+    #[doc(hidden)]
     pub fn abandon(&self) -> Result<(), Error> {
         self.command(Command::CloseSession).map(drop)
     }
 
     /// Closes the session and releases its locks. Its allocations without a lease then belong to
-    /// the cluster, except that [ephemeral](crate::meta::EPHEMERAL) ones are freed.
+    /// the cluster, except that [ephemeral](crate::EPHEMERAL) ones are freed.
     pub fn close(mut self) -> Result<(), Error> {
         self.shut_down(Purpose::Call)
     }
@@ -929,6 +930,7 @@ impl Lock {
     ///
     /// This waits for a few seconds at most. After an error, a server that lags behind the metadata
     /// log might still accept the token.
+    #[doc(hidden)]
     pub fn revoke(self, handles: &[&Cluster]) -> Result<(), Error> {
         let cluster = self.session.cluster.clone();
         let timeout = REVOKE_TIMEOUT.min(cluster.pool(0).timeout());

@@ -34,7 +34,7 @@ impl Cluster {
     /// # Errors
     ///
     /// Returns [`Error::Usage`] in these cases:
-    /// - `self` and `target` don't originate from the same call to [`Cluster::connect`].
+    /// - `self` and `target` don't originate from the same call to [`Cluster::from_env`].
     /// - One side is an allocation that is split into several ranges, the other side is the whole
     ///   cluster, and the two ranges overlap.
     pub fn copy_into(&self, from: u64, target: &Cluster, to: u64, len: u64) -> Result<(), Error> {

@@ -64,6 +64,18 @@ impl From<&str> for Key {
     }
 }
 
+impl From<&String> for Key {
+    fn from(text: &String) -> Key {
+        text.as_str().into()
+    }
+}
+
+impl From<String> for Key {
+    fn from(text: String) -> Key {
+        text.as_str().into()
+    }
+}
+
 impl From<&Path> for Key {
     fn from(path: &Path) -> Key {
         Key::of(b's', path.as_os_str().as_bytes())

@@ -14,6 +14,9 @@ use crate::{Error, Mapping};
 /// machines, and what happens after failures. For a mapping that is read-only, can be prefetched or
 /// survives a fork, map the array's [handle](Array::handle) instead.
 ///
+/// If the array is removed or replaced, this value keeps its old memory, like an open file that
+/// has been deleted.
+///
 /// ```
 /// # use mcomp_client::{Array, ArraySpec, Cluster};
 /// # let cluster = Cluster::from_env()?;

@@ -177,6 +177,11 @@ impl<'a> UntypedSelection<'a> {
         self.handle.write_strided(&self.starts, &self.pattern, data)
     }
 
+    /// Whether the packed form has the dimensions in their own sequence.
+    pub(super) fn is_row_major(&self) -> bool {
+        self.axes.is_sorted()
+    }
+
     /// Returns the array's name, for error messages.
     pub(super) fn name(&self) -> &str {
         name_of(self.handle)

@@ -405,9 +405,9 @@ impl<'a, T: Element> Selection<'a, T> {
     pub fn read(&self, into: &mut [T]) -> Result<(), Error> {
         let runs = self.runs_in_slice(into)?;
         T::read_with(into, |bytes| {
-            if runs.is_contiguous() {
+            let Some(runs) = runs else {
                 return self.untyped.read_packed(bytes);
-            }
+            };
             let mut packed = runs.packed_buffer()?;
             self.untyped.read_packed(&mut packed)?;
             runs.visit(|at, from, len| bytes[at..][..len].copy_from_slice(&packed[from..][..len]));
@@ -425,7 +425,8 @@ impl<'a, T: Element> Selection<'a, T> {
         self.untyped.fill(T::bytes_of(&[value]))
     }
 
-    fn runs_in_slice(&self, values: &[T]) -> Result<Runs, Error> {
+    /// Checks the length of a slice, and returns how to reorder it, unless it is packed already.
+    fn runs_in_slice(&self, values: &[T]) -> Result<Option<Runs>, Error> {
         if size_of_val(values) != self.untyped.nbytes() {
             return Err(Error::Usage(format!(
                 "the slice has {} elements, but the selection of {:?} has shape {:?}: pass {}",
@@ -435,16 +436,20 @@ impl<'a, T: Element> Selection<'a, T> {
                 self.len()
             )));
         }
+        if self.untyped.is_row_major() {
+            return Ok(None);
+        }
         let row_major = Layout::dense(Dtype::of::<T>(), self.shape(), Order::C)?;
-        Ok(self.untyped.runs_in(row_major.strides()))
+        let runs = self.untyped.runs_in(row_major.strides());
+        Ok((!runs.is_contiguous()).then_some(runs))
     }
 
     fn pack<'v>(&self, values: &'v [T]) -> Result<Cow<'v, [u8]>, Error> {
         let runs = self.runs_in_slice(values)?;
         let bytes = T::bytes_of(values);
-        if runs.is_contiguous() {
+        let Some(runs) = runs else {
             return Ok(Cow::Borrowed(bytes));
-        }
+        };
         let mut packed = runs.packed_buffer()?;
         runs.visit(|at, to, len| packed[to..][..len].copy_from_slice(&bytes[at..][..len]));
         Ok(Cow::Owned(packed))

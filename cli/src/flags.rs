@@ -42,7 +42,7 @@ pub(crate) use data::{
     SwapArgs, WatchArgs, WriteArgs,
 };
 pub(crate) use gateway::{Buttons, GatewayArgs};
-pub(crate) use install::{BundleArgs, InitArgs, JoinArgs, ManArgs};
+pub(crate) use install::{BundleArgs, FIRST_PORT, InitArgs, JoinArgs, ManArgs};
 pub(crate) use map::{MapArgs, MapCommand, PagerArgs};
 pub(crate) use member::{MemberArgs, MemberCommand, ReplaceArgs};
 pub(crate) use process::{DemoArgs, ParentFlag, ProcessArgs, ServerArgs, SnapshotterArgs, UpArgs};
@@ -279,6 +279,9 @@ pub(crate) enum Command {
 }
 
 const STATUS_EXAMPLES: &str = "\
+WRITTEN (bytes_used in JSON) is the size of all blocks that were ever written, including those \
+that a restore has cleared. To see how much memory is allocated or free, run `mcomp stat`.
+
 Exits with 69 if a server does not reply, if memory has been lost, or if `mcomp health` still \
 reports DOWN 5 seconds after the servers started. Exits with 77 if all servers reject this user. \
 Processes that do reply are always shown.
@@ -407,14 +410,24 @@ pub(crate) struct ConfigArgs {
 /// Subcommands of `mcomp config`.
 #[derive(Clone, Copy, Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
-    /// Create a commented configuration for three local servers, and its secret
+    /// Create a commented configuration for local servers, and its secret
     #[command(after_help = "\
 Creates ./mcomp.cfg, or the file given by --config, and mcomp.secret next to it. Exits with 1 if \
 the configuration already exists. An existing secret is kept.
 
 Examples:
-  mcomp config init && mcomp up")]
-    Init,
+  mcomp config init && mcomp up
+  mcomp config init --servers 4 --size 1GiB")]
+    Init {
+        /// Number of servers
+        #[arg(long, value_name = "N", default_value_t = 3)]
+        #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
+        servers: u16,
+        /// Memory per server, a multiple of 4KiB
+        #[arg(short = 'k', long, alias = "k", value_name = "SIZE")]
+        #[arg(default_value = "64MiB", value_parser = value::size)]
+        size: u64,
+    },
     /// Check the configuration and list all errors
     #[command(after_help = "\
 Also tests the secret against the running processes, so use it before a reload. Exits with 78 if \

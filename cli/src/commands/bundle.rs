@@ -33,7 +33,7 @@ use history::{HISTORY_FILE, History};
 /// The name of the bundle that all client machines share. Other bundles are named after their host.
 const CLIENT: &str = "client";
 /// Added to a new server's port to get the port of its snapshot process.
-const SNAPSHOT_PORT_OFFSET: u16 = 100;
+pub(super) const SNAPSHOT_PORT_OFFSET: u16 = 100;
 
 /// Writes bundles (the files that `mcomp join` installs) into a folder, using the cluster's secret.
 pub(super) struct BundleMaker {
@@ -248,7 +248,12 @@ fn translate_endpoint(endpoint: &HostPort, from: &HostPort, to: &HostPort) -> Op
 /// Validates a draft of the configuration file at `path`. The draft hasn't been written yet, so an
 /// error names the offending key but no line number.
 pub(super) fn check(draft: &Draft, path: &Path) -> anyhow::Result<Config> {
-    match Config::parse(&draft.to_string(), path, &Overrides::default()) {
+    check_text(&draft.to_string(), path)
+}
+
+/// Like [`check`], for the text of a configuration file.
+pub(super) fn check_text(text: &str, path: &Path) -> anyhow::Result<Config> {
+    match Config::parse(text, path, &Overrides::default()) {
         Err(ConfigError::Invalid(problems)) if !problems.is_empty() => {
             let ConfigProblem { key, text, .. } = &problems[0];
             Err(CliError::usage(format!(

@@ -5,17 +5,18 @@ use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
-use mcomp_config::{Config, Value};
+use mcomp_config::{Config, Value, format_size};
 use mcomp_monitor::Topology;
 use mcomp_net::auth::Keyring;
 use mcomp_server::segment_spec;
 use serde_json::{Map, json};
 use uuid::Uuid;
 
+use super::bundle::{SNAPSHOT_PORT_OFFSET, check_text};
 use super::cut_off::Settings;
 use crate::exit::{CliError, Exit};
 use crate::exposed::{EDIT, exposed};
-use crate::flags::{ConfigArgs, ConfigCommand};
+use crate::flags::{ConfigArgs, ConfigCommand, FIRST_PORT};
 use crate::globals::Globals;
 use crate::{output, secret_file};
 
@@ -23,15 +24,15 @@ use crate::{output, secret_file};
 /// that Cargo includes that file in the source package.
 const SAMPLE: &str = include_str!("../../sample.cfg");
 
-/// The line of the template that we replace with the new cluster's name.
-const SAMPLE_NAME: &str = "name = \"demo\"";
+/// The column at which the template's trailing comments start.
+const COMMENT_COLUMN: usize = 30;
 /// A new cluster is named after its folder, using at most this many characters of the folder's
 /// name.
 const MAX_FOLDER_NAME: usize = 24;
 
 pub(crate) fn run(globals: &Globals, args: &ConfigArgs) -> anyhow::Result<Exit> {
     match args.command {
-        ConfigCommand::Init => init(globals),
+        ConfigCommand::Init { servers, size } => init(globals, servers, size),
         ConfigCommand::Check => check(globals),
         ConfigCommand::Show => show(globals),
     }
@@ -72,13 +73,15 @@ pub(super) fn zone_warning(topology: &Topology) -> Option<String> {
     Some(format!("WARNING: {warning}: {}", warning.remedy))
 }
 
-fn init(globals: &Globals) -> anyhow::Result<Exit> {
+fn init(globals: &Globals, servers: u16, size: u64) -> anyhow::Result<Exit> {
     let path = globals
         .config_path
         .clone()
         .unwrap_or_else(|| PathBuf::from("mcomp.cfg"));
     let name = new_name(std::path::absolute(&path).unwrap_or_default().parent());
-    let text = SAMPLE.replacen(SAMPLE_NAME, &format!("name = \"{name}\""), 1);
+    let text = new_text(&name, servers, size);
+    let config = check_text(&text, &path)?;
+    segment_spec(&config, 0).sizes()?;
     // We set the mode explicitly, because mcomp ignores a configuration file that other users can
     // write.
     let created = File::options()
@@ -106,6 +109,32 @@ fn init(globals: &Globals) -> anyhow::Result<Exit> {
         output::line(path.display())?;
     }
     Ok(Exit::DONE)
+}
+
+/// Fills in the template for a cluster of local servers with `size` bytes each.
+fn new_text(name: &str, servers: u16, size: u64) -> String {
+    // We keep the first server's entry, which has comments, and generate the others.
+    let (head, rest) = SAMPLE
+        .split_once("[[server]]\n")
+        .expect("the template has a second server");
+    let (_, tail) = rest
+        .split_once("[security]")
+        .expect("the template has a secret");
+    let padded = |setting: &str| format!("{setting:COMMENT_COLUMN$}");
+    let k = format_size(size).replace(' ', "");
+    let mut text = head
+        .replace("name = \"demo\"", &format!("name = \"{name}\""))
+        .replace(&padded("k = \"64MiB\""), &padded(&format!("k = \"{k}\"")))
+        .replace(&padded("n = 3"), &padded(&format!("n = {servers}")));
+    for id in 1..servers {
+        // After every hundred servers, skip the ports of their snapshot processes.
+        let skipped = id / SNAPSHOT_PORT_OFFSET * SNAPSHOT_PORT_OFFSET;
+        let port = FIRST_PORT + id + skipped;
+        let snapshot_port = port + SNAPSHOT_PORT_OFFSET;
+        text += &format!("[[server]]\naddress = \"127.0.0.1:{port}\"\n");
+        text += &format!("snapshot = \"127.0.0.1:{snapshot_port}\"\n\n");
+    }
+    format!("{text}[security]{tail}")
 }
 
 /// Creates the cluster's secret unless the file already exists. We keep an existing secret because
@@ -240,7 +269,7 @@ mod tests {
         ] {
             let [one, other] = [(); 2].map(|()| new_name(Some(Path::new(folder))));
             assert!(one.starts_with(start) && one != other, "{one} and {other}");
-            let text = SAMPLE.replacen(SAMPLE_NAME, &format!("name = \"{one}\""), 1);
+            let text = new_text(&one, 3, 64 << 20);
             assert_eq!(
                 Config::parse(&text, Path::new("mcomp.cfg"), &Overrides::default())
                     .unwrap()
@@ -248,6 +277,11 @@ mod tests {
                 one
             );
         }
+    }
+
+    #[test]
+    fn the_defaults_reproduce_the_template() {
+        assert_eq!(new_text("demo", 3, 64 << 20), SAMPLE);
     }
 
     #[test]

@@ -9,7 +9,7 @@ use mcomp_config::{HostPort, parse_zone};
 use super::value;
 
 /// Default port of the first server on each host.
-const FIRST_PORT: u16 = 7401;
+pub(crate) const FIRST_PORT: u16 = 7401;
 
 /// Arguments of `mcomp init`.
 #[derive(Args, Debug)]

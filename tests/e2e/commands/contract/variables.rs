@@ -159,6 +159,50 @@ fn config_init_writes_a_valid_file_and_replaces_none() {
 }
 
 #[test]
+fn config_init_takes_the_number_of_servers_and_their_size() {
+    for (servers, size, k) in [
+        (1, "-k4096", 4096),
+        (4, "--size=1GiB", 1 << 30),
+        (256, "--k=1M", 1 << 20),
+    ] {
+        let folder = tempfile::tempdir().expect("a folder");
+        let run = |args: &[&str]| {
+            mcomp(args)
+                .current_dir(folder.path())
+                .output()
+                .expect("mcomp runs")
+        };
+        let created = run(&["config", "init", "--servers", &servers.to_string(), size]);
+        assert!(created.status.success(), "{created:?}");
+        let output = run(&["config", "show", "--json"]);
+        let shown: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+        assert_eq!(shown["cluster.n"]["value"], servers);
+        assert_eq!(shown["cluster.k"]["value"], k);
+    }
+}
+
+#[test]
+fn config_init_names_a_bad_value_and_leaves_no_file() {
+    let folder = tempfile::tempdir().expect("a folder");
+    for (flag, value) in [
+        ("--servers", "0"),
+        ("--servers", "257"),
+        ("--size", "0"),
+        ("--size", "5000"),
+        ("--size", "much"),
+    ] {
+        let output = mcomp(&["config", "init", flag, value])
+            .current_dir(folder.path())
+            .output()
+            .expect("mcomp runs");
+        assert_eq!(output.status.code(), Some(64), "{output:?}");
+        let message = String::from_utf8_lossy(&output.stderr);
+        assert!(message.contains(value), "{message}");
+        assert_eq!(folder.path().read_dir().expect("a folder").count(), 0);
+    }
+}
+
+#[test]
 fn config_show_names_the_origin_of_every_value() {
     let cluster: Cluster = setup().with("[snapshot]\nkeep = 3").prepare();
     let mut command = cluster.command(&["config", "show", "--json", "--timeout", "2s"]);

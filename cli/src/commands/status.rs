@@ -104,7 +104,7 @@ fn text(status: &ClusterStatus) -> String {
         "STATE",
         "PID",
         "UP",
-        "USED",
+        "WRITTEN",
         "CONNECTIONS",
         "OPS",
         "EPOCH",
@@ -285,6 +285,7 @@ mod tests {
             "{text}"
         );
         for part in [
+            "WRITTEN",
             "127.0.0.1:2  unreachable",
             "running, master",
             "x.mcs",

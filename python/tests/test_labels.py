@@ -5,6 +5,7 @@ import pickle
 from concurrent.futures import ThreadPoolExecutor
 
 import mcomp
+import mcomp.ragged
 import ml_dtypes
 import numpy as np
 import pytest
@@ -206,3 +207,15 @@ def test_ls_describes_arrays():
         "growing": "float32 (<=1000, 180)",
         "forged": f'array={growing} dims=["x"]',
     }
+
+
+def test_ls_gives_the_length_0_only_to_empty_bytes():
+    with mcomp.scratch(1, "1MiB") as cluster:
+        mcomp.ragged.put("documents", ["a", "bcd"])
+        mcomp.create("no-columns", (5, 0), "f4")
+        _named_bytes.store(cluster._core, "no-bytes", None, 0)
+        header, *lines = command("ls").splitlines()
+    labels = {line.split()[3]: line[header.index("LABELS") :] for line in lines}
+    assert labels["documents"] == "table=ragged"
+    assert labels["no-columns"] == "float32 (5, 0)"
+    assert labels["no-bytes"] == "length=0"

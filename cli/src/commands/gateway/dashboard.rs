@@ -11,6 +11,7 @@ use mcomp_monitor::{LiveState, Monitor};
 use serde::Serialize;
 use serde_json::json;
 
+use crate::commands::allocations::shown_labels;
 use crate::commands::snapshot::created_warning;
 use crate::commands::up;
 use crate::exit::{ErrorReport, Exit};
@@ -150,7 +151,7 @@ impl Dashboard for ClusterDashboard {
         Some(to_json(&json!({
             "addr": addr,
             "array": array::summary(allocation),
-            "labels": allocation.labels,
+            "labels": shown_labels(allocation),
             "lease_s": catalog.lease_left_s(allocation),
             "bytes": bytes.as_ref().ok(),
             "error": bytes.as_ref().err().map(ToString::to_string),

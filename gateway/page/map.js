@@ -43,18 +43,20 @@ export class MemoryMap {
 
   /**
    * Redraws the canvases whose inputs have changed. In a large cluster, each server gets only one
-   * thin line, except for the server `open`, which is expanded to show allocation names.
+   * thin line, except for the server `open`, which is expanded to show allocation names. With
+   * `isZoomed`, we leave out the addresses that have never had memory.
    */
-  draw({ live, allocations, open, selected, hovered, theme }) {
+  draw({ live, allocations, open, selected, hovered, theme, isZoomed }) {
     if (!this.#width) return
-    const servers = live.servers.map(server => [server.state, server.is_leader, server.has_memory, server.span_bytes])
+    const servers = live.servers.map(server => [server.state, server.is_leader, server.has_memory])
+    const sizes = live.servers.map(server => Math.min(server.map_bytes, isZoomed ? server.span_bytes : Infinity))
     const view = [this.#width, devicePixelRatio, theme, open]
-    const drawn = JSON.stringify([view, live.k, allocations.revision, servers])
+    const drawn = JSON.stringify([view, live.k, allocations.revision, servers, sizes])
     if (drawn !== this.#drawn) {
       this.#drawn = drawn
       this.#inked = this.#framed = undefined
       this.#readColours()
-      this.#label(live, this.#layOut(live, open))
+      this.#label(live, this.#layOut(live, sizes, open))
       this.#drawMemory(live, allocations)
     }
     const inked = live.servers.map(({ heat, mapped }) => [heat, mapped.map(range => [range.addr, range.end])]).join()
@@ -98,22 +100,23 @@ export class MemoryMap {
 
   /**
    * Computes the position and address range of each line of the map. Returns one band per server,
-   * which is the vertical span that the server's lines occupy.
+   * which is the vertical span that the server's lines occupy. `sizes` says how many bytes of each
+   * server to show.
    */
-  #layOut({ servers, k }, open) {
+  #layOut({ servers, k }, sizes, open) {
     const pitch = 460 / servers.length
     const isDense = servers.length > 9
     let y = 0
     this.#lines = []
-    const bands = servers.map(({ span_bytes }, server) => {
+    const bands = sizes.map((size, server) => {
       const isWide = !isDense || server === open
       const count = isDense ? (isWide ? 8 : 1) : Math.max(2, Math.min(8, Math.floor(pitch / 36)))
       const [height, gap] = isWide ? [LINE, LINE_GAP] : [Math.max(4, Math.min(20, Math.floor(pitch))), 1]
       const margin = isWide ? 8 : 0
       const top = (y += server ? margin : 0)
       for (let line = 0; line < count; line++, y += height + gap) {
-        const from = server * k + (line / count) * span_bytes
-        const to = server * k + ((line + 1) / count) * span_bytes
+        const from = server * k + (line / count) * size
+        const to = server * k + ((line + 1) / count) * size
         this.#lines.push({ server, y, height, isWide, from, to, scale: this.#width / (to - from) })
       }
       this.#height = y - gap

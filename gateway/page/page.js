@@ -36,6 +36,7 @@ const state = {
   place: undefined,
   pointed: undefined,
   isPaused: false,
+  isZoomed: false,
   /** Whether the last button press was rejected because the token was missing or wrong. */
   needsToken: false,
   theme: localStorage.getItem('theme'),
@@ -51,12 +52,14 @@ function update(changes) {
 }
 
 function render() {
-  const { live, allocations, open, place, details } = state
+  const { live, allocations, open, place, details, isZoomed } = state
   renderHead()
   if (!live) return
   const allocation = selected()
   const hovered = place && allocations.within(place.from, place.to)
-  map.draw({ live, allocations, open, selected: allocation, hovered, theme: theme() })
+  map.draw({ live, allocations, open, selected: allocation, hovered, theme: theme(), isZoomed })
+  $('zoom').hidden = live.servers.every(server => server.span_bytes >= server.map_bytes)
+  $('zoom').ariaPressed = isZoomed
   put($('numbers'), views.numbers(live))
   put($('readout'), views.readout(place, place ? hovered : allocation))
   if (allocation) put($('panel'), views.allocationPanel(live, allocation, details?.addr === state.addr ? details : null))
@@ -243,6 +246,7 @@ $('login').addEventListener('submit', event => {
   update({ needsToken: false })
 })
 $('pause').addEventListener('click', () => update({ isPaused: !state.isPaused }))
+$('zoom').addEventListener('click', () => update({ isZoomed: !state.isZoomed }))
 $('theme').addEventListener('click', () => {
   update({ theme: theme() === 'dark' ? 'light' : 'dark' })
   localStorage.setItem('theme', state.theme)

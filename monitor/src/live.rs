@@ -16,7 +16,7 @@ use crate::health::{ClusterHealth, Level, Replicas, has_complete_memory};
 use crate::history::Rates;
 use crate::mapped::MappedRange;
 use crate::results::PollResults;
-use crate::status::OnDemandMemory;
+use crate::status::{OnDemandMemory, on_demand_capacities};
 
 /// We show at most this many locks, this many leases, and this many snapshots.
 const MAX_ROWS: usize = 60;
@@ -95,7 +95,10 @@ pub struct LiveServer {
     pub is_usable: bool,
     /// The memory that the server has taken for its own address range, if we know it.
     reserved_bytes: Option<u64>,
-    /// How much of the server's address range a map shows. The rest has never had memory.
+    /// How much of the server's address range a map shows. If the server takes memory on demand,
+    /// this is about as much as it could hold, so that the map only looks full when memory is.
+    pub map_bytes: u64,
+    /// How much of the server's address range `heat` covers. The rest has never had memory.
     pub span_bytes: u64,
     /// A heat map of recent writes to those addresses, with one byte (0 to 255) for each equally
     /// sized slice. Each value is the maximum over all complete replicas.
@@ -134,8 +137,11 @@ impl LiveState {
         );
         health.add_blockers(config, &snapshotters);
         health.compare_settings(None, &statuses, &snapshotters);
-        let server =
-            |id| LiveServer::of(results, id, Replicas::of(config.replicas(), &statuses, id));
+        let capacities = on_demand_capacities(&statuses);
+        let server = |id| {
+            let copies = Replicas::of(config.replicas(), &statuses, id);
+            LiveServer::of(results, id, copies, capacities.get(&id).copied())
+        };
         let servers: Vec<_> = (0..config.n()).map(server).collect();
         let mut snapshots: Vec<_> = results.snapshots.values().flatten().collect();
         snapshots.sort_by_key(|snapshot| (snapshot.created_us, &snapshot.name));
@@ -182,8 +188,15 @@ impl LiveState {
     }
 }
 
+/// Rounds the size of a map up to five significant bits. A machine's free memory changes all the
+/// time, and we don't want the allocations on the map to move with it.
+fn steady_scale(bytes: u64) -> u64 {
+    let bytes = bytes.max(mcomp_wire::BLOCK_SIZE);
+    bytes.next_multiple_of(1 << (bytes.ilog2() - 4))
+}
+
 impl LiveServer {
-    fn of(results: &PollResults, id: u32, copies: Replicas) -> LiveServer {
+    fn of(results: &PollResults, id: u32, copies: Replicas, capacity: Option<u64>) -> LiveServer {
         let servers = &results.servers;
         let server = &servers[id as usize];
         let mut heat = vec![0; server.slices];
@@ -202,6 +215,17 @@ impl LiveServer {
             Some(memory) => Some(memory.reserved_bytes),
             None if config.is_on_demand() => None,
             None => Some(config.k()),
+        };
+        let span_bytes = server.span_bytes.unwrap_or(config.k());
+        let first = u64::from(id) * config.k();
+        let allocated = results.catalog.overlapping(first..first + config.k());
+        let allocated_end = allocated
+            .last()
+            .map_or(0, |range| range.addr.saturating_add(range.size) - first);
+        let map_bytes = match capacity {
+            // Gaps between allocations take no memory, so the last one can lie beyond the capacity.
+            Some(capacity) => steady_scale(capacity.max(allocated_end).min(config.k())),
+            None => span_bytes,
         };
         LiveServer {
             address: server.process.address.clone(),
@@ -223,7 +247,8 @@ impl LiveServer {
             is_usable: copies.has_quorum(),
             copies: copies.servers,
             reserved_bytes,
-            span_bytes: server.span_bytes.unwrap_or(config.k()),
+            map_bytes: map_bytes.min(config.k()),
+            span_bytes,
             heat,
             mapped: results.mapped.get(&id).cloned().unwrap_or_default(),
             pagers: status

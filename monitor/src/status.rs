@@ -1,6 +1,7 @@
 //! Fetches the status of every server and snapshot process once, and derives the cluster's health
 //! from the replies.
 
+use std::collections::BTreeMap;
 use std::thread;
 
 use mcomp_client::Cluster;
@@ -73,6 +74,20 @@ impl OnDemandMemory {
                 .fold(0, u64::saturating_add),
         })
     }
+}
+
+/// Returns how many bytes each on-demand server could hold, by ID: the memory that it has taken,
+/// plus its share of the room on its machine. Servers that didn't reply are left out.
+pub(crate) fn on_demand_capacities(servers: &[ProcessStatus<ServerStatus>]) -> BTreeMap<u32, u64> {
+    let (ids, reports): (Vec<u32>, Vec<MemoryReport>) = servers
+        .iter()
+        .filter_map(|server| Some((server.id, server.status.as_ref().ok()?.memory.clone()?)))
+        .unzip();
+    let capacities = reports
+        .iter()
+        .zip(room_of_each(&reports))
+        .map(|(report, room)| report.reserved_bytes.saturating_add(room));
+    ids.into_iter().zip(capacities).collect()
 }
 
 impl ClusterStatus {

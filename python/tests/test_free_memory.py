@@ -62,6 +62,12 @@ def test_reports_show_memory():
 
         wait_until(shows_the_write, 0.1)
 
+        # The maps include the memory that the servers could still take, so they look nearly empty.
+        live = request("GET", "/v1/live/0")
+        shown = sum(server["map_bytes"] for server in live["servers"])
+        assert shown == pytest.approx(live["memory_bytes"], rel=0.2)
+        assert sum("·" * 40 in line for line in command("top").splitlines()) == 2
+
         bench = command("--json", "bench", "--count=1", "--warm-up=0s", "--size=8", "--depth=1")
         assert json.loads(bench)["len"] == 64 * MIB
         assert "16 MiB used" in repr(cluster)

@@ -165,6 +165,46 @@ fn a_split_allocation_is_listed_once_and_drawn_in_extents() {
 }
 
 #[test]
+fn the_map_includes_memory_that_is_not_taken_yet() {
+    let Some(mut browser) = Browser::start_or_skip() else {
+        return;
+    };
+    let cluster = Setup::new(1, "1MiB").start_servers();
+    cluster.ok(&["alloc", "1MiB", "--name", "grid"]);
+    let gateway = Gateway::start(&cluster, &[]);
+    browser.open(&url(&gateway));
+    browser.wait_for_text("#panel", "1 in all");
+    assert_eq!(browser.eval("$('#zoom').hidden"), true);
+
+    browser.call(
+        "Page.addScriptToEvaluateOnNewDocument",
+        json!({"source": include_str!("page/on_demand.js")}),
+    );
+    browser.open(&url(&gateway));
+    browser.wait("!$('#zoom').hidden");
+    browser.wait_for_text("#panel", "1 in all");
+    browser.click_inside(".sheet", 200);
+    browser.wait_for_text("#panel h2", "Server 0");
+    browser.click("#zoom");
+    browser.click_inside(".sheet", 200);
+    browser.wait_for_text("#panel h2", "grid");
+}
+
+#[test]
+fn a_ragged_table_is_not_shown_as_empty() {
+    let cluster = Setup::new(1, "1MiB").start_servers();
+    let addr = cluster.ok(&["alloc", "1", "--label=table=ragged", "--label=length=0"]);
+    let listing = String::from_utf8(cluster.ok(&["ls"])).expect("text");
+    assert!(!listing.contains("length"), "{listing}");
+    let gateway = Gateway::start(&cluster, &[]);
+    let path = format!("/v1/allocations/{}", String::from_utf8_lossy(&addr).trim());
+    wait_until("the page has the table's label, and no length", || {
+        gateway.get("/v1/live/0");
+        gateway.get(&path).json()["labels"] == json!([["table", "ragged"]])
+    });
+}
+
+#[test]
 fn the_age_of_the_newest_verified_copy_is_shown() {
     let Some(mut browser) = Browser::start_or_skip() else {
         return;

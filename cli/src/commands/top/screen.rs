@@ -193,13 +193,18 @@ impl<'a> Screen<'a> {
     /// region is free, allocated, mapped, recently written or unusable.
     fn map(&self, id: u64, server: &LiveServer, width: u64) -> String {
         let first = id * self.live.k;
-        let span = server.span_bytes;
         let slices = server.heat.len() as u64;
+        let slice_bytes = server.span_bytes.div_ceil(slices.max(1)).max(1);
+        let cell_bytes = server.map_bytes.div_ceil(width.max(1));
         let sign = |cell: u64| {
-            let heat = &server.heat
-                [(cell * slices / width) as usize..((cell + 1) * slices).div_ceil(width) as usize];
-            let from = first + span.min(cell * span.div_ceil(width));
-            let to = first + span.min((cell + 1) * span.div_ceil(width));
+            let start = server.map_bytes.min(cell * cell_bytes);
+            let end = server.map_bytes.min(start + cell_bytes);
+            // The map can extend beyond the addresses that `heat` covers.
+            let first_slice = slices.min(start / slice_bytes);
+            let end_slice = slices.min(end.div_ceil(slice_bytes));
+            let heat = &server.heat[first_slice as usize..end_slice as usize];
+            let from = first + start;
+            let to = first + end;
             let is_mapped = server
                 .mapped
                 .iter()

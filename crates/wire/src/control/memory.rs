@@ -27,7 +27,7 @@ pub struct MemoryReport {
     /// The bytes that the server has taken for data.
     pub reserved_bytes: u64,
     /// The length of a prefix of the server's addresses that contains all that ever had memory.
-    /// Maps of the memory show only this part.
+    /// Heat maps cover only this part.
     pub span_bytes: u64,
 }
 

@@ -23,7 +23,7 @@
     const live = await response.json()
     frame++
     const heat = id => btoa(('\0'.repeat((3 * frame + id) % (SLICES - trail.length)) + trail).padEnd(SLICES, '\0'))
-    const servers = list(SERVERS, id => ({ ...live.servers[0], copies: [id], span_bytes: K, heat: heat(id) }))
+    const servers = list(SERVERS, id => ({ ...live.servers[0], copies: [id], map_bytes: K, span_bytes: K, heat: heat(id) }))
     return Response.json({ ...live, k: K, memory_bytes: SERVERS * K, revision: 1, servers })
   }
 }

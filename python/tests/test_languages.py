@@ -249,6 +249,16 @@ def test_three_languages_append_at_once(tmp_path, replicas):
         assert (expected[:-1] >= 0).all()
 
 
+def test_python_reads_the_snapshot_of_the_rust_example(tmp_path):
+    file = ROOT / "Cargo.lock"
+    data = np.fromfile(file, "u1").astype("i8")
+    expected = np.bincount(256 * data[:-1] + data[1:], minlength=1 << 16).reshape(256, 256)
+    with mcomp.scratch(3, resume=tmp_path / "saved"):
+        path = run(BUILT / "examples/pairs", file, timeout=TIMEOUT)
+        assert len(mcomp.attach("pairs").shards) == 3
+        assert_array_equal(mcomp.open_snapshot(path)["pairs"][...], expected)
+
+
 def test_python_reads_the_array_of_the_rust_page():
     page = (ROOT / "docs/reference/rust.md").read_text()
     line = "python -c 'import mcomp; print(mcomp.attach(\"grid\")[...])'"

@@ -2,9 +2,6 @@
 
 use std::cell::RefCell;
 use std::ffi::{CString, c_char, c_int};
-use std::io::{self, Write};
-
-use mcomp_client::printable;
 
 use crate::arguments::{Out, required};
 use crate::client::Client;
@@ -13,8 +10,6 @@ use crate::failure::code_of;
 thread_local! {
     /// The path of the calling thread's last snapshot.
     static PATH: RefCell<CString> = RefCell::default();
-    /// That snapshot's warning, which we don't repeat at every checkpoint.
-    static WARNING: RefCell<Option<String>> = RefCell::default();
 }
 
 #[unsafe(no_mangle)]
@@ -22,12 +17,6 @@ extern "C" fn mcomp_snapshot(cluster: Option<&Client>, path: Out<'_, *const c_ch
     code_of(|| {
         let client = required(cluster, "cluster")?;
         let created = client.cluster.snapshot()?;
-        let previous = WARNING.try_with(|last| last.replace(created.warning.clone()));
-        if let Some(warning) = &created.warning
-            && previous.as_ref() != Ok(&created.warning)
-        {
-            let _ = writeln!(io::stderr(), "mcomp: {}", printable::line(warning));
-        }
         // The thread-local might already be destroyed if we are called from an `atexit` handler.
         let stored = PATH.try_with(|last| {
             last.replace(

@@ -9,6 +9,10 @@ use crate::members::ask_seeds;
 use crate::transport::outage::warn;
 use crate::{Cluster, Error, Options};
 
+/// What the user of a program can do if we find no configuration.
+const REMEDY: &str = "name a cluster's mcomp.cfg in $MCOMP_CONFIG, write one with `mcomp config \
+                      init`, or run this program with `mcomp scratch -- PROGRAM`";
+
 /// # Connecting
 impl Cluster {
     /// Creates a client for the cluster that the first of these describes:
@@ -42,8 +46,9 @@ impl Options {
     }
 
     fn find(search: &Search) -> Result<Options, Error> {
+        let line = |path: &Path| format!("export MCOMP_CONFIG={path:?}");
         let config = Config::of_client(Vec::new(), search)
-            .map_err(|error| Error::Options(error.to_string()))?;
+            .map_err(|error| Error::Options(error.to_string_with(REMEDY, line)))?;
         for file in config.distrusted() {
             warn(&file.to_string());
         }

@@ -9,6 +9,7 @@ pub mod connect;
 #[doc(hidden)]
 pub mod requests;
 
+use std::cell::RefCell;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
@@ -17,8 +18,14 @@ pub use mcomp_net::auth::SecretError;
 use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
 
 pub use crate::request_error::RequestError;
+use crate::transport::outage::warn;
 use crate::{Cluster, Error};
 use requests::{flaw_of, request_snapshot, wait_for_queue};
+
+thread_local! {
+    /// The warning of this thread's last snapshot, which we don't repeat at every checkpoint.
+    static LAST_WARNING: RefCell<Option<String>> = RefCell::default();
+}
 
 /// A snapshot that has been written to disk.
 #[derive(Clone, Debug)]
@@ -28,8 +35,6 @@ pub struct Snapshot {
     pub path: PathBuf,
     /// The size of the file in bytes.
     pub file_bytes: u64,
-    /// A problem that has slowed the snapshot down, in words for the user.
-    pub warning: Option<String>,
 }
 
 /// The arguments of [`Cluster::snapshot_with`], which mean the same as those of Python's
@@ -51,7 +56,8 @@ impl Cluster {
     /// it with `mcomp.open_snapshot`, and `mcomp restore` or `mcomp scratch --resume` loads it.
     ///
     /// The file goes to the folder `snapshot.dir` of mcomp.cfg. A scratch cluster deletes its
-    /// folder at the end, unless it was started with `--snapshots` or `--resume`.
+    /// folder at the end, unless it was started with `--snapshots` or `--resume`. The call warns of
+    /// that, and of anything that has slowed it down, through `tracing` or on stderr.
     ///
     /// ```
     /// # let cluster = mcomp_client::Cluster::from_env()?;
@@ -78,10 +84,15 @@ impl Cluster {
         if let Some(flaw) = flaw_of(&created) {
             return Err(RequestError::Incomplete(flaw).into());
         }
+        let previous = LAST_WARNING.try_with(|last| last.replace(created.warning.clone()));
+        if let Some(warning) = &created.warning
+            && previous.as_ref() != Ok(&created.warning)
+        {
+            warn(warning);
+        }
         Ok(Snapshot {
             path: created.path.into(),
             file_bytes: created.file_bytes,
-            warning: created.warning,
         })
     }
 

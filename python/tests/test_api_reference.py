@@ -53,8 +53,9 @@ def match_arms(function):
         if variant:
             variants.append(variant)
             continue
-        # The arms of a nested `match` follow, and name their own variants.
-        if result not in ("match", "status"):
+        # The arms of a nested `match` follow, and name their own variants. A wrapped `error`
+        # has several kinds and codes.
+        if result not in ("match", "status", "error"):
             for each in variants:
                 yield each, result
         variants = []

@@ -511,7 +511,7 @@ pub struct Publication {
     pub replaces: Replaces,
 }
 
-/// Whether a [`Command::Publish`] can take a name away from an existing allocation. If it does,
+/// Whether publishing a draft can take a name away from an existing allocation. If it does,
 /// that allocation is freed in the same step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Replaces {
@@ -555,7 +555,7 @@ impl Command {
     }
 }
 
-/// The parameters of a [`Command::Allocate`].
+/// The description of an allocation that is to be created.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AllocationSpec {
     /// The requested size in bytes, at least 1.
@@ -1180,7 +1180,7 @@ impl MembersReport {
     }
 }
 
-/// Usage statistics for the cluster's address space, in reply to [`Query::Space`].
+/// Usage statistics for the cluster's address space.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SpaceReport {
     /// The total size of the address space in bytes.
@@ -1205,7 +1205,7 @@ pub struct SpaceReport {
     pub servers: Vec<(u64, u64)>,
 }
 
-/// The state of one lock, semaphore or barrier, as listed by [`Query::Locks`].
+/// The state of one lock, semaphore or barrier.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockReport {
     /// The name of the lock, semaphore or barrier.
@@ -1248,7 +1248,7 @@ pub struct ConsensusReport {
 }
 
 /// A fencing token, which proves that the sender of a request still holds a lease or lock. It
-/// precedes the body of a data request that has the [`crate::flags::FENCED`] flag.
+/// precedes the body of a data request that has the flag FENCED.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Fence {
     /// The ID of the lease, or the lock's ID as returned in [`CommandResult::Locked`].

@@ -65,13 +65,14 @@ def test_operators_raise(name):
 def test_errors_say_how_to_compute(name):
     array = mcomp.put(name, np.array([1, 2]))
     for call in (
-        lambda: array.sum(),
+        lambda: array.std(),
         lambda: array.T,
         lambda: array + 1,
         lambda: 2.0 * array,
         lambda: array < 1,
+        lambda: array == 1,
     ):
-        with pytest.raises((AttributeError, TypeError), match=r"a\[\.\.\.\].*map"):
+        with pytest.raises((AttributeError, TypeError), match=r"a\[\.\.\.\].*to_dask.*mapped"):
             call()
     assert not hasattr(array, "astype")
     for result in (array + np.ones(2), np.ones(2) + array, array + np.float64(1)):

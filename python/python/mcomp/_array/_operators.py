@@ -2,8 +2,8 @@
 
 Most of them exist because Python's default would silently do the wrong thing. A few only replace
 Python's error with a more helpful one. We don't define numeric conversions or unary operators, so
-those raise Python's usual `TypeError`. Except for those in `_functions`, NumPy's functions read the
-whole array through `__array__`. They all refuse to use it as an output.
+those raise Python's usual `TypeError`. Except for those in `_functions` and `_reductions`, NumPy's
+functions read the whole array through `__array__`. They all refuse to use it as an output.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ from mcomp._storage._storage import Stored
 
 XARRAY_ATTRIBUTES = ("coords", "isel", "sel", "to_netcdf", "to_zarr", "values")
 """What users of xarray are likely to try on an array that has dimension names."""
+
+_WITHOUT_A_COPY = "or use a.to_dask() or a.mapped() if the array is large"
 
 
 class Operators(Stored):
@@ -39,7 +41,7 @@ class Operators(Stored):
             if name in XARRAY_ATTRIBUTES:
                 raise AttributeError(f"only xarray has {name!r}: use a.to_xarray().{name}")
             remedy = (
-                f": use a[...].{name} to work on a copy, or use map()"
+                f": use a[...].{name} to work on a copy, {_WITHOUT_A_COPY}"
                 if hasattr(np.ndarray, name)
                 else ""
             )
@@ -62,12 +64,14 @@ class Operators(Stored):
         if any(length != 1 for length in array.shape):
             raise ValueError(
                 f"the truth value of an array of shape {array.shape} is ambiguous: "
-                "use a[...].any() or a.size"
+                "use a.any() or a.size"
             )
         return bool(array[...])
 
     def __eq__(self, other: object) -> NoReturn:
-        raise TypeError("a shared array has no operators: compare a[...], or use `is`")
+        raise TypeError(
+            f"a shared array has no operators: use `is`, or compare a[...], {_WITHOUT_A_COPY}"
+        )
 
     __ne__ = __eq__
     __hash__ = None  # type: ignore[assignment]
@@ -76,7 +80,7 @@ class Operators(Stored):
         if type(other) in (bool, int, float, complex) or isinstance(other, Operators):
             raise TypeError(
                 "a shared array has no operators: "
-                "compute with a[...], which is a copy, or use map()"
+                f"compute with a[...], which is a copy, {_WITHOUT_A_COPY}"
             )
         # Let the other operand, such as an ndarray, compute the result.
         return NotImplemented

@@ -158,7 +158,8 @@ class SavedArray(Array):
                 f"{self.name!r} is in a snapshot file, so it has no {name}: restore() it"
             )
         raise AttributeError(
-            f"a saved array has no attribute {name!r}: compute with a[...], which is a copy"
+            f"a saved array has no attribute {name!r}: compute with a[...], which is a copy, "
+            "or use a.to_dask() if the array is large"
         )
 
 

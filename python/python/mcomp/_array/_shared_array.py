@@ -12,6 +12,7 @@ from mcomp import _core, _display, _keys, _mapping_registry, _pickles, _shards, 
 from mcomp._array import _collate, _mapped_array, _remedies
 from mcomp._array._operators import Operators
 from mcomp._array._read_ahead import ReadAhead
+from mcomp._array._reductions import Axis, reduce
 from mcomp._client import reports_change
 from mcomp._errors import MapError, NotFoundError, make
 from mcomp._places import find
@@ -641,6 +642,127 @@ class Array(Operators):  # numpydoc ignore=PR01
                 f"keep the shape {row_shape} of its rows",
             )
         _growth.resize(self._storage, lengths[0])
+
+    # Reductions
+
+    def sum(
+        self,
+        axis: Axis = None,
+        dtype: DTypeLike | None = None,
+        out: Any = None,
+        keepdims: bool = False,
+        **options: Any,
+    ) -> Any:
+        """Add up the elements, like `numpy.sum`, which also calls this method.
+
+        This process reads the array in slabs, and needs at most 64 MiB besides the result. To
+        compute on several machines instead, use `to_dask`.
+
+        Parameters
+        ----------
+        axis : int or tuple of int, optional
+            The axes to reduce. Defaults to all of them.
+        dtype : dtype, optional
+            The type of the result. The default is NumPy's.
+        out : ndarray, optional
+            The array to fill. If you pass it, the whole array is read at once.
+        keepdims : bool, default False
+            Whether the reduced axes stay in the result, with length 1.
+        **options
+            NumPy's ``initial`` and ``where``. With these too, the whole array is read at once.
+
+        Returns
+        -------
+        ndarray or scalar
+            The sums, in private memory.
+
+        Notes
+        -----
+        As with `read`, the elements are not all read at the same instant. Floats can round
+        differently than in NumPy, because the sums of the slabs are added in double precision.
+
+        Examples
+        --------
+        >>> grid = mcomp.put("grid", np.arange(6).reshape(2, 3))
+        >>> grid.sum(axis=0)
+        array([3, 5, 7])
+        """
+        return reduce(np.sum, self._storage, axis, out, keepdims, dtype=dtype, **options)
+
+    def mean(
+        self,
+        axis: Axis = None,
+        dtype: DTypeLike | None = None,
+        out: Any = None,
+        keepdims: bool = False,
+        **options: Any,
+    ) -> Any:  # numpydoc ignore=PR01,RT01
+        """Return the average, like `numpy.mean`.
+
+        See `sum` for the parameters, and the memory that this needs.
+
+        Examples
+        --------
+        >>> mcomp.put("grid", np.arange(6).reshape(2, 3)).mean(axis=1)
+        array([1., 4.])
+        """
+        return reduce(np.mean, self._storage, axis, out, keepdims, dtype=dtype, **options)
+
+    def min(
+        self, axis: Axis = None, out: Any = None, keepdims: bool = False, **options: Any
+    ) -> Any:  # numpydoc ignore=PR01,RT01
+        """Return the minimum, like `numpy.min`.
+
+        See `sum` for the parameters, and the memory that this needs.
+
+        Examples
+        --------
+        >>> mcomp.put("grid", np.arange(6).reshape(2, 3)).min(axis=1)
+        array([0, 3])
+        """
+        return reduce(np.min, self._storage, axis, out, keepdims, **options)
+
+    def max(
+        self, axis: Axis = None, out: Any = None, keepdims: bool = False, **options: Any
+    ) -> Any:  # numpydoc ignore=PR01,RT01
+        """Return the maximum, like `numpy.max`.
+
+        See `sum` for the parameters, and the memory that this needs.
+
+        Examples
+        --------
+        >>> mcomp.put("grid", np.arange(6).reshape(2, 3)).max(axis=1)
+        array([2, 5])
+        """
+        return reduce(np.max, self._storage, axis, out, keepdims, **options)
+
+    def any(
+        self, axis: Axis = None, out: Any = None, keepdims: bool = False, **options: Any
+    ) -> Any:  # numpydoc ignore=PR01,RT01
+        """Return whether any element is true, like `numpy.any`.
+
+        See `sum` for the parameters, and the memory that this needs.
+
+        Examples
+        --------
+        >>> mcomp.put("grid", np.arange(6).reshape(2, 3)).any(axis=1)
+        array([ True,  True])
+        """
+        return reduce(np.any, self._storage, axis, out, keepdims, **options)
+
+    def all(
+        self, axis: Axis = None, out: Any = None, keepdims: bool = False, **options: Any
+    ) -> Any:  # numpydoc ignore=PR01,RT01
+        """Return whether all elements are true, like `numpy.all`.
+
+        See `sum` for the parameters, and the memory that this needs.
+
+        Examples
+        --------
+        >>> mcomp.put("grid", np.arange(6).reshape(2, 3)).all(axis=1)
+        array([False,  True])
+        """
+        return reduce(np.all, self._storage, axis, out, keepdims, **options)
 
     # Mappings
 

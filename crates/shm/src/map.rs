@@ -133,11 +133,12 @@ impl Map {
         // SAFETY: we have just created this mapping, and the calls change none of its bytes.
         unsafe {
             if regions.is_on_demand() {
-                // Both mlockall(MCL_FUTURE) and a core dump would touch every page, and thereby
-                // allocate it. The former is why the mapping starts out inaccessible.
+                // mlockall(MCL_FUTURE) would touch every page, and thereby allocate it. That is
+                // also why the mapping starts out inaccessible.
                 let _ = mm::munlock(base, len_bytes);
-                let _ = mm::madvise(base, len_bytes, Advice::LinuxDontDump);
             }
+            // By default, a core file includes all of a mapped file that has no name.
+            let _ = mm::madvise(base, len_bytes, Advice::LinuxDontDump);
             mm::mprotect(base, len_bytes, protection)?;
         }
         Ok(map)

@@ -57,13 +57,15 @@ impl PartPages {
     }
 
     /// Maps a file over the pages, with all access forbidden. We exclude the mapping from forks,
-    /// because the kernel wouldn't report a child's page faults to the pager.
+    /// because the kernel wouldn't report a child's page faults to the pager. We also exclude it from
+    /// core files, which by default include all of a mapped file that has no name.
     pub(crate) fn map(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
         let none = ProtFlags::empty();
         let flags = MapFlags::SHARED | MapFlags::FIXED;
         // SAFETY: we own these reserved addresses, and no Rust reference other than to atomics
         // points into them.
         unsafe { mm::mmap(self.start(), self.bytes.len(), none, flags, file, offset) }?;
+        self.advise(Advice::LinuxDontDump)?;
         self.advise(Advice::LinuxDontFork)
     }
 
@@ -93,6 +95,7 @@ impl PartPages {
         // SAFETY: we own these reserved addresses, and `MappedMemory` documents that accessing
         // revoked memory raises SIGBUS.
         unsafe { mm::mmap(self.start(), self.bytes.len(), all, flags, empty, 0) }?;
+        self.advise(Advice::LinuxDontDump)?;
         self.advise(Advice::LinuxDontFork)
     }
 

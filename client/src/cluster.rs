@@ -800,24 +800,6 @@ pub(crate) fn immutable(allocation: &Allocation) -> Error {
     ))
 }
 
-/// Allocates a buffer of `len` zero bytes. Returns [`Error::TooLarge`] if this machine doesn't have
-/// enough memory.
-pub(crate) fn zeros(len: u64) -> Result<Vec<u8>, Error> {
-    let too_large = Error::TooLarge {
-        len,
-        max: isize::MAX as u64,
-    };
-    let Ok(len) = usize::try_from(len) else {
-        return Err(too_large);
-    };
-    // `vec![0; len]` gets pages that the kernel has already zeroed, but it aborts the process if
-    // the allocation fails. So we try a fallible allocation first.
-    if Vec::<u8>::new().try_reserve_exact(len).is_err() {
-        return Err(too_large);
-    }
-    Ok(vec![0; len])
-}
-
 fn fixed_reply<const LEN: usize>(body: &[u8]) -> [u8; LEN] {
     body.try_into()
         .expect("the length of the reply was checked")

@@ -66,8 +66,7 @@ pub enum Error {
         /// Size of the atomic or of the element in bytes.
         align: u64,
     },
-    /// The range is too large for one call, either for this machine's memory or for the protocol.
-    /// Nothing was sent. Use smaller ranges.
+    /// The range is too large for one call. Nothing was sent. Use smaller ranges.
     #[error("{len} bytes are too many for one call (at most {max}): use smaller ranges")]
     TooLarge {
         /// Requested length in bytes.
@@ -75,6 +74,10 @@ pub enum Error {
         /// Maximum in bytes.
         max: u64,
     },
+    /// This machine has too little free memory for a copy that the call needs. Work on smaller
+    /// parts, or map the memory.
+    #[error("{0}")]
+    NoMemory(String),
     /// There is no valid mcomp.cfg, or the [`Options`](crate::Options) contradict each other or
     /// don't match the cluster. Nothing was sent. Fix the configuration.
     #[error("{0}")]
@@ -283,6 +286,7 @@ impl Error {
             Error::OutOfRange { .. } => "out_of_range",
             Error::Unaligned { .. } => "unaligned",
             Error::TooLarge { .. } => "too_large",
+            Error::NoMemory(_) => "full",
             Error::Options(_) => "config",
             Error::Usage(_) => "usage",
             Error::KeyReused { .. } => "key_reused",
@@ -396,6 +400,7 @@ impl Error {
             | Error::Usage(_) => 64,
             Error::Torn(_) | Error::Corrupt(_) => 65,
             Error::Unavailable(_) | Error::MemoryLost(_) => 69,
+            Error::NoMemory(_) => 73,
             Error::Io { .. } | Error::File(_) => 74,
             Error::StaleEpoch(_) | Error::Reconnected | Error::Busy(_) | Error::Restoring(_) => 75,
             Error::Protocol(_) | Error::WrongCluster(_) => 76,
@@ -461,6 +466,7 @@ impl From<Error> for io::Error {
                 io::ErrorKind::InvalidInput
             }
             Error::Options(_) | Error::Usage(_) => io::ErrorKind::InvalidInput,
+            Error::NoMemory(_) => io::ErrorKind::OutOfMemory,
             Error::Unavailable(_) => io::ErrorKind::NotConnected,
             Error::Timeout(_) => io::ErrorKind::TimedOut,
             Error::Denied(_) => io::ErrorKind::PermissionDenied,

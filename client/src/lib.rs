@@ -206,6 +206,7 @@ mod error;
 mod handle;
 mod health;
 mod layout;
+mod local_memory;
 mod lock;
 mod options;
 mod place;
@@ -267,6 +268,7 @@ pub use placement::{Shard, split_rows};
 // For mcomp's own bindings and commands.
 #[doc(hidden)]
 pub use {
+    local_memory::{LARGE_COPY_BYTES, check_copy},
     mcomp_pager::{available_userfault, mapped_address},
     mcomp_shm::set_resident_limit,
     mcomp_wire::{ClusterSize, Kind, limits::MAX_AXES, meta, printable},

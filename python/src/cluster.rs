@@ -17,6 +17,7 @@ use pyo3::types::PyBytes;
 
 use crate::buffer::{Buffer, MappedCopy, Mapping, Offsets};
 use crate::error::{call, cancellation, duration, exception, time_limit};
+use crate::local_memory::{check_copy, retry_without_garbage};
 use crate::resident::refresh_limit;
 use crate::strided::{Data, Selection};
 
@@ -403,6 +404,7 @@ impl Cluster {
         // Check the bounds first, so that an invalid length doesn't make us allocate a huge `bytes`
         // object.
         call(py, || self.client.range(addr, length as u64))?;
+        check_copy(py, length as u64, "use raw.read() on smaller parts")?;
         PyBytes::new_with(py, length, |bytes| {
             self.access(py, |client| client.read_at(addr, bytes))
         })
@@ -544,8 +546,8 @@ impl Cluster {
     /// Fetches a private copy of the `length` bytes starting at `addr`. Changes to the copy reach
     /// the servers only when its `release` method is called.
     fn map_copy(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<MappedCopy> {
-        self.access(py, |client| client.map_copy_range(addr, length))
-            .map(MappedCopy)
+        let fetch = || self.access(py, |client| client.map_copy_range(addr, length));
+        retry_without_garbage(py, fetch).map(MappedCopy)
     }
 
     /// Returns the CRC-32 of the `length` bytes starting at `addr`. The servers compute the
@@ -658,7 +660,8 @@ impl Cluster {
             flexible,
             ..AllocationSpec::default()
         };
-        let allocation = cluster.command(py, |session| session.allocate(spec.clone()))?;
+        let allocate = || cluster.command(py, |session| session.allocate(spec.clone()));
+        let allocation = retry_without_garbage(py, allocate)?;
         // If a signal such as Ctrl-C is pending, Python would raise its exception before the caller
         // can store our result, and the allocation would leak. So we run the signal handlers here,
         // and free the allocation if one of them raises.

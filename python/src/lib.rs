@@ -17,6 +17,7 @@ mod buffer;
 mod cluster;
 mod dataset;
 mod error;
+mod local_memory;
 mod resident;
 #[expect(unsafe_code, reason = "the interpreter's sockets and signal handler")]
 mod signals;
@@ -40,6 +41,8 @@ mod _core {
     use super::cluster::{Allocation, AppendKey, Cluster, Group, Key, Keys, Lock, SoftReference};
     #[pymodule_export]
     use super::dataset::{Created, Dataset, create_snapshot, snapshot_age};
+    #[pymodule_export]
+    use super::local_memory::check_copy;
     #[pymodule_export]
     use super::signals::SignalPipe;
     #[pymodule_export]

@@ -20,7 +20,9 @@ use std::time::{Duration, Instant};
 
 use mcomp_meta::MemoryEffect;
 use mcomp_pager::{Need, Pager};
-use mcomp_shm::{AREA_BYTES, Margin, NoMemory, Released, Segment, tightest_capacity};
+use mcomp_shm::{
+    AREA_BYTES, Margin, NoMemory, Released, Segment, object_copies, tightest_capacity,
+};
 use mcomp_wire::control::GetActivity;
 use mcomp_wire::control::memory::MemoryReport;
 use mcomp_wire::{BLOCK_SIZE, Status};
@@ -202,8 +204,10 @@ impl Reservations {
     pub(crate) fn report(&self) -> MemoryReport {
         // In this order, an area that we release meanwhile can't be missing from both figures.
         let unowned_bytes = self.unowned_bytes();
+        // We delete these copies as soon as a reservation needs their memory.
+        let cached_bytes: u64 = object_copies::unused().map(|copy| copy.bytes).sum();
         let mut report = machine_report();
-        report.room_bytes += unowned_bytes;
+        report.room_bytes += unowned_bytes + cached_bytes;
         report.reserved_bytes = self.segment.reserved_bytes(0..u64::MAX);
         let last = self.segment.table_ranges(0..u64::MAX).last();
         let end = last.map_or(0, |blocks| blocks.end * BLOCK_SIZE);
@@ -264,6 +268,7 @@ impl Reservations {
         let room_before = room();
         let kept_by_cut = self.bytes_kept_by_cut();
         self.release_unowned();
+        object_copies::reclaim();
         std::thread::sleep(SETTLE_TIME);
         let room = room();
         let has_grown = room >= room_before + AREA_BYTES;

@@ -7,7 +7,8 @@
 use mcomp_wire::limits::MAX_AXES;
 use mcomp_wire::{AccumulateOp, Pattern, Source};
 
-use super::{Addition, Element, Key, Keys, Layout, Order, name_of};
+use super::{Addition, Key, Keys, Layout, Order, name_of};
+use crate::local_memory::zeros;
 use crate::{Cluster, Error};
 
 /// A [`Selection`](super::Selection) of any dtype, whose calls take bytes in the packed form.
@@ -199,19 +200,6 @@ impl<'a> UntypedSelection<'a> {
     }
 }
 
-pub(super) fn zeroed<T: Element>(len: usize) -> Result<Vec<T>, Error> {
-    let mut values = Vec::new();
-    if values.try_reserve_exact(len).is_err() {
-        return Err(Error::Usage(format!(
-            "there is not enough memory for a copy of the selection ({} bytes): select fewer \
-             elements at a time",
-            len * size_of::<T>()
-        )));
-    }
-    values.resize(len, T::default());
-    Ok(values)
-}
-
 /// Where the elements of a `Selection` lie in some memory: contiguous runs at regular distances.
 #[derive(Debug)]
 pub struct Runs {
@@ -253,7 +241,7 @@ impl Runs {
     /// Returns zeroed memory for the packed form. Unlike `vec!`, this doesn't abort the program if
     /// there is not enough memory.
     pub fn packed_buffer(&self) -> Result<Vec<u8>, Error> {
-        zeroed(self.nbytes())
+        zeros(self.nbytes() as u64)
     }
 
     /// Whether the memory has the packed form already.

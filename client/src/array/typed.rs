@@ -10,11 +10,11 @@ use std::ops::{Bound, Range, RangeBounds};
 use mcomp_wire::AccumulateOp;
 use mcomp_wire::meta::Fence;
 
-use super::selection::zeroed;
 use super::{
     ArraySpec, Dtype, Element, Growth, Key, Layout, Numeric, Order, Runs, UntypedArray,
     UntypedSelection, allocation_of,
 };
+use crate::local_memory::with_capacity;
 use crate::{Cluster, Error, Status};
 
 /// An array of `T` in a cluster's memory, shared by every process that attaches to its name.
@@ -396,7 +396,9 @@ impl<'a, T: Element> Selection<'a, T> {
 
     /// Reads the elements into a new vector.
     pub fn to_vec(&self) -> Result<Vec<T>, Error> {
-        let mut values = zeroed(self.len())?;
+        let mut values = with_capacity(self.len() as u64)?;
+        // Touch the pages now, so that they count if the read checks for a temporary buffer.
+        values.resize(self.len(), T::default());
         self.read(&mut values)?;
         Ok(values)
     }

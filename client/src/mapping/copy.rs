@@ -12,7 +12,7 @@ use std::time::Duration;
 use mcomp_shm::BLOCK_BYTES;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
-use crate::cluster::zeros;
+use crate::local_memory::{check_copy, zeros};
 use crate::{Barrier, Cluster, Error, Lock, Place, Session};
 
 /// How many bytes we fetch or send at a time. This bounds the temporary memory that we need on top
@@ -78,8 +78,12 @@ impl Cluster {
     pub fn map_copy_range(&self, addr: u64, len: u64) -> Result<MappedCopy, Error> {
         self.check_mutable()?;
         self.check_range(addr, len)?;
+        check_copy(
+            len.saturating_mul(2),
+            "`map_copy` keeps the data twice, so use `map`, or read and write smaller parts",
+        )?;
         let twin = zeros(len)?;
-        let words = vec![0; twin.len().div_ceil(8)];
+        let words = zeros(len.div_ceil(8))?;
         let mut mapping = MappedCopy {
             cluster: self.pin_epoch()?,
             addr,

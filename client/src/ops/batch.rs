@@ -13,7 +13,8 @@ use std::time::Instant;
 
 use mcomp_wire::{AtomicOp, Request, ServerRange, Status, limits};
 
-use crate::cluster::{MAX_PART, bytes_of, zeros};
+use crate::cluster::{MAX_PART, bytes_of};
+use crate::local_memory::{USE_PARTS, check_copy, zeros};
 use crate::ops::atomics::aligned_word;
 use crate::transport::outage::SharedTimeout;
 use crate::transport::pipeline::Pipeline;
@@ -71,6 +72,8 @@ pub struct Batch<'a> {
     handles: BatchHandles<'a>,
     frames: Frames<'a>,
     progress: BatchProgress<'a>,
+    /// The total size of the results of [`Batch::read`], which take memory only once they arrive.
+    result_bytes: u64,
 }
 
 const _: () = {
@@ -100,6 +103,7 @@ impl Cluster {
             handles: BatchHandles::new(self),
             frames: Frames::default(),
             progress: BatchProgress::default(),
+            result_bytes: 0,
         }
     }
 }
@@ -128,6 +132,7 @@ impl<'a> Batch<'a> {
                 Err(error) => return self.add_failed(error),
             }
         }
+        self.result_bytes += len;
         self.add(
             (addr, len),
             BatchOutcome::Bytes(bytes),
@@ -269,7 +274,11 @@ impl<'a> Batch<'a> {
             handles,
             frames,
             mut progress,
+            result_bytes,
         } = self;
+        if let Err(error) = check_copy(result_bytes, USE_PARTS) {
+            return progress.fail_all(&error);
+        }
         let cluster = handles.batch_cluster();
         let reconnect_epoch = match cluster.reconnect_epoch() {
             Ok(reconnect_epoch) => reconnect_epoch,

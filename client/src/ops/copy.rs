@@ -6,7 +6,7 @@
 
 use mcomp_wire::Request;
 
-use crate::cluster::zeros;
+use crate::local_memory::zeros;
 use crate::transport::request::OutgoingRequest;
 use crate::{Cluster, Error};
 

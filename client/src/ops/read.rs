@@ -6,9 +6,10 @@
 use mcomp_pager::mapped_address;
 use mcomp_wire::{Request, ServerRange, StridedRange};
 
-use crate::cluster::{MAX_PART, zeros};
+use crate::cluster::MAX_PART;
 use crate::handle::Handle;
 use crate::layout::Located;
+use crate::local_memory::zeros;
 use crate::transport::request::{OutgoingRequest, ReadTarget};
 use crate::transport::segment::LocalRange;
 use crate::{Cluster, Error};

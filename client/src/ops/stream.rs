@@ -9,7 +9,7 @@ use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use mcomp_net::HelperThreads;
 use mcomp_process::thread;
 
-use crate::cluster::zeros;
+use crate::local_memory::zeros;
 use crate::{Cluster, Error, Outcome};
 
 /// How many bytes the chunk iterator fetches at a time if its chunks are smaller than this.

@@ -18,7 +18,7 @@ use std::ops::Range;
 use mcomp_pager::{is_mapped_read_only, mapped_address};
 use mcomp_wire::{Kind, Pattern, Source};
 
-use crate::cluster::zeros;
+use crate::local_memory::zeros;
 use crate::ops::list::{Action, List, Piece};
 use crate::ops::plan::{Frame, Part, Share, TransferPlan};
 use crate::ops::resumable::Progress;

@@ -5,4 +5,5 @@ pub mod anonymous;
 pub(crate) mod identity;
 pub(crate) mod image;
 pub(crate) mod object;
+pub mod object_copies;
 pub(crate) mod preflight;

@@ -132,9 +132,10 @@ pub use error::{BlockError, CutError, NoMemory, ReadError, ShmError, StreamError
 pub use export::{MissingProgram, PageTables};
 pub use file::anonymous::{self, AnonymousFile};
 pub use file::object::FileId;
+pub use file::object_copies;
 pub use file::preflight::{
-    Capacity, Limiter, Margin, capacities, cgroups, free_memory, machine_bytes, memory_capacities,
-    tightest_capacity,
+    Capacity, Limiter, Margin, capacities, capacity_with_swap, cgroups, free_memory, machine_bytes,
+    memory_capacities, tightest_capacity,
 };
 pub use gate::MemoryState;
 pub use layout::{

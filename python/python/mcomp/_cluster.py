@@ -574,7 +574,8 @@ class Cluster:
         FileNotFoundError
             If the name does not exist after `wait` seconds.
         MemoryError
-            If the value keeps being replaced, and the cluster has no room to keep an old version.
+            If this machine has no room for the copy. Also if the value keeps being replaced, and
+            the cluster has no room to keep an old version.
         ValueError
             If the value is damaged, or if it is a pickle and `allow_pickle` is false. Also if a
             column has an Arrow extension type whose package you have not imported yet.
@@ -590,7 +591,8 @@ class Cluster:
         -----
         The shared copy is a file in /dev/shm, even on a machine that runs a server. The first call
         fills it, and later calls only look up the name. Files that no process uses any more are
-        removed by the next `get`, when a process exits, and by ``mcomp purge``.
+        removed by the next `get`, when a process exits, when an array or another copy needs their
+        memory, and by ``mcomp purge``.
 
         If a value is replaced often, leave room in the cluster for two versions, plus one for each
         slow reader. A reader never makes a writer fail: the writer takes the memory back, and the

@@ -29,6 +29,7 @@ __all__ = [
     "SoftReference",
     "Unbuffered",
     "address_of",
+    "check_copy",
     "create_snapshot",
     "main",
     "plain_copies",
@@ -330,6 +331,7 @@ class SoftReference:
     def has_expired(self) -> bool: ...
 
 def address_of(buffer: Any) -> int | None: ...
+def check_copy(nbytes: int, remedy: str) -> None: ...
 def snapshot_age(cluster: Cluster, timeout: float) -> int | None: ...
 def create_snapshot(
     cluster: Cluster, keep: int | None, incremental: bool, progress: Callable[[int, int], None]

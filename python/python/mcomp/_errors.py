@@ -48,7 +48,7 @@ class ExistsError(Error, FileExistsError):
 # Dask unpickles exceptions through tblib, which calls `FullError.__new__`. That resolves to
 # `MemoryError.__new__`, which CPython rejects unless `MemoryError` is the first base class.
 class FullError(MemoryError, Error):
-    """The cluster, or a requested server, has too little free memory for the allocation."""
+    """The servers have too little free memory for an allocation, or this machine for a copy."""
 
 
 class RangeError(Error, IndexError):

@@ -20,6 +20,7 @@ from mcomp import _core, _display, _named_bytes, _pickles, _put_get
 from mcomp._client import Client, reports_change
 from mcomp._default_client import default_client
 from mcomp._errors import DeniedError, Error, NotFoundError, make
+from mcomp._objects import _copies
 
 if TYPE_CHECKING:
     from mcomp._array._shared_array import Array
@@ -218,6 +219,8 @@ class Snapshot:  # numpydoc ignore=PR01
         labels = dict(allocation.labels)
         if _named_bytes.ARRAY in labels and _named_bytes.OBJECT not in labels:
             return self[name].read()
+        copies = 1 if _named_bytes.OBJECT in labels else 2
+        _core.check_copy(copies * allocation.size, _copies.USE_ARRAYS)
         # An anonymous mapping starts at a page boundary, which gives an object's buffers the
         # alignment they need.
         memory = mmap.mmap(-1, allocation.size, mmap.MAP_PRIVATE)

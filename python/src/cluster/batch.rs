@@ -12,6 +12,7 @@ use pyo3::prelude::*;
 use super::{Cluster, Key, Keys, named};
 use crate::buffer::Buffer;
 use crate::error::{call, exception_of};
+use crate::local_memory::check_copy;
 use crate::strided::{Data, Selection};
 
 /// The name of the operation that adds with an idempotency key.
@@ -42,6 +43,8 @@ pub(super) fn run(
     for item in items {
         operations.push(Operation::of(item)?);
     }
+    let needed_bytes = result_bytes(&operations, cluster);
+    check_copy(py, needed_bytes, "read less in each batch")?;
     let mut steps = Vec::new();
     for (operation, (_, handle, ..)) in operations.iter_mut().zip(items) {
         steps.push((&handle.get().client, operation.step()?));
@@ -88,6 +91,27 @@ pub(super) fn run(
         results[position] = false.into_py_any(py)?;
     }
     Ok(results)
+}
+
+/// Returns how much memory the reads will take. Nothing has touched their buffers yet.
+fn result_bytes(operations: &[Operation<'_>], cluster: &Cluster) -> u64 {
+    let mut total = 0_u64;
+    let mut longest_raw = 0;
+    for operation in operations {
+        match operation {
+            Operation::ReadStrided(_, buffer) => {
+                total = total.saturating_add(buffer.bytes().len() as u64);
+            }
+            // A read that is longer than the cluster's memory fails on its own.
+            Operation::Read(_, len) if *len <= cluster.client.size() => {
+                total = total.saturating_add(*len);
+                longest_raw = longest_raw.max(*len);
+            }
+            _ => {}
+        }
+    }
+    // We convert raw results to `bytes` one at a time, which copies them.
+    total.saturating_add(longest_raw)
 }
 
 /// The arguments of an addition with an idempotency key.

@@ -251,7 +251,8 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "client",
-        "health request_error | records | error handle lock | layout options | transport | cluster | \
+        "health request_error | records | error handle lock | layout local_memory options | \
+         transport | cluster | \
          members metadata ops place placement replicated | environment mapping | admin array | snapshot",
     ),
     (
@@ -292,7 +293,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "python",
-        "error resident signals subclass | buffer | strided | cluster | array dataset",
+        "error resident signals subclass | buffer local_memory | strided | cluster | array dataset",
     ),
     (
         "capi",
@@ -313,7 +314,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/shm",
         "file",
-        "identity preflight | anonymous | object | image",
+        "identity object_copies preflight | anonymous | object | image",
     ),
     ("crates/shm", "lifecycle", "open purge | probe saved | name"),
     ("crates/shm", "mapping", "holders mapping_lock"),

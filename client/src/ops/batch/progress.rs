@@ -7,7 +7,7 @@ use mcomp_wire::{AtomicReply, Cas16Reply, Malformed};
 
 use super::frame::ItemPart;
 use super::{BatchOutcome, INITIAL_CAPACITY};
-use crate::cluster::zeros;
+use crate::local_memory::{with_capacity, zeros};
 use crate::ops::list::Repeats;
 use crate::{Cluster, Error, Exchanged, Exchanged16, Outcome};
 
@@ -244,12 +244,7 @@ impl<'a> BatchProgress<'a> {
 /// Allocates `bytes` if it is still empty.
 fn store_bytes(bytes: &mut Vec<u8>, len: u64, offset: usize, body: &[u8]) -> Result<(), Error> {
     if body.len() as u64 == len {
-        bytes
-            .try_reserve_exact(body.len())
-            .map_err(|_| Error::TooLarge {
-                len,
-                max: isize::MAX as u64,
-            })?;
+        *bytes = with_capacity(len)?;
         bytes.extend_from_slice(body);
         return Ok(());
     }

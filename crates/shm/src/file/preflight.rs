@@ -207,6 +207,47 @@ pub fn memory_capacities() -> Vec<Capacity> {
     capacities
 }
 
+/// Returns the limit at which the kernel would first kill a process if this one kept growing. Its
+/// free bytes include the swap that we may use.
+pub fn capacity_with_swap() -> Option<Capacity> {
+    let mut capacities = memory_capacities();
+    for capacity in &mut capacities {
+        if capacity.limiter != Limiter::Machine {
+            capacity.free_bytes += usable_swap();
+        }
+    }
+    capacities
+        .into_iter()
+        .min_by_key(|capacity| capacity.free_bytes)
+}
+
+/// Returns how much of the machine's free swap our cgroups allow us.
+fn usable_swap() -> u64 {
+    let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
+    let free_bytes = meminfo_bytes(&meminfo, "SwapFree:").unwrap_or(0);
+    if free_bytes == 0 {
+        return 0;
+    }
+    let allowances = cgroups("memory").into_iter().filter_map(|folder| {
+        swap_allowance(|name| parse_limit(&fs::read_to_string(folder.join(name)).ok()?))
+    });
+    allowances.fold(free_bytes, u64::min)
+}
+
+/// Returns how much more a cgroup may swap out, or `None` if it sets no limit. `number` reads one of
+/// its control files.
+fn swap_allowance(number: impl Fn(&str) -> Option<u64>) -> Option<u64> {
+    if number("memory.swappiness") == Some(0) {
+        return Some(0);
+    }
+    let left = |limit, usage| Some(number(limit)?.saturating_sub(number(usage)?));
+    left("memory.swap.max", "memory.swap.current").or_else(|| {
+        // Cgroup v1 limits the sum of RAM and swap instead.
+        let both = left("memory.memsw.limit_in_bytes", "memory.memsw.usage_in_bytes")?;
+        Some(both.saturating_sub(left("memory.limit_in_bytes", "memory.usage_in_bytes")?))
+    })
+}
+
 /// Returns how many more bytes this process can allocate before the machine starts swapping or one
 /// of our cgroups reaches its limit. We also count `memory.high` as a limit, because cgroup v2
 /// throttles processes above it.
@@ -382,6 +423,18 @@ mod tests {
             "{message}"
         );
         assert!(compare(u64::MAX, &[]).is_ok());
+    }
+
+    #[test]
+    fn both_cgroup_versions_limit_the_swap() {
+        let allowance = |files| swap_allowance(|name| number_after(files, name));
+        let version_1 = "memory.limit_in_bytes 100\nmemory.usage_in_bytes 60\n\
+                         memory.memsw.limit_in_bytes 200\nmemory.memsw.usage_in_bytes 70";
+        assert_eq!(allowance(version_1), Some(90));
+        assert_eq!(allowance("memory.swappiness 0"), Some(0));
+        let version_2 = "memory.swap.max 9\nmemory.swap.current 2";
+        assert_eq!(allowance(version_2), Some(7));
+        assert_eq!(allowance("memory.swap.current 2"), None);
     }
 
     #[test]

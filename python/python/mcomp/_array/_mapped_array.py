@@ -154,7 +154,9 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
             return np.asarray(self).__reduce__()
         # A cache gets a reference, or the program would write to a private copy after a hit.
         if _pickles.purpose() == "save":
-            # We make a copy, because a system call can fail on mapped memory.
+            # We make a copy, because a system call can fail on mapped memory. Before protocol 5,
+            # NumPy then makes another one.
+            _core.check_copy(2 * self.nbytes, "save slices of the array, or take a snapshot()")
             return np.asarray, (np.array(self),)
         return _map_again, tuple(place)
 
@@ -340,6 +342,8 @@ def _on_plain_view(method: Callable[..., Any]) -> Callable[..., Any]:
     @functools.wraps(method)
     def call(self: MappedArray, *arguments: Any, **keywords: Any) -> Any:
         plain = np.asarray(self)
+        if method.__name__ in ("__copy__", "__deepcopy__", "copy"):
+            _core.check_copy(plain.nbytes, "copy slices of the array, or use it in place")
         result = method(plain, *arguments, **keywords)
         return self if result is plain else _plain_if_copy(result)
 

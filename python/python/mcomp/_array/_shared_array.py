@@ -16,7 +16,7 @@ from mcomp._array._reductions import Axis, reduce
 from mcomp._client import reports_change
 from mcomp._errors import MapError, NotFoundError, make
 from mcomp._places import find
-from mcomp._storage import _variable
+from mcomp._storage import _transfer, _variable
 from mcomp._storage._storage import Storage, check_mode, read_only
 from mcomp._storage._view import View, is_element
 from mcomp._write import (
@@ -301,6 +301,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     def __array__(self, dtype: DTypeLike | None = None, copy: bool | None = None) -> NDArray[Any]:
         needs_cast = dtype is not None and np.dtype(dtype) != self.dtype
         if copy or (needs_cast and copy is None):
+            if needs_cast:
+                both = self.dtype.itemsize + np.dtype(dtype).itemsize
+                _core.check_copy(self.size * both, _transfer.USE_SLICES)
             return np.asarray(self.read(), dtype)
         if copy is None:
             return read_only(self.read())
@@ -929,6 +932,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         ------
         FileNotFoundError
             If the array is removed or replaced before the `with` block exits.
+        MemoryError
+            If this machine has no room for twice the array.
         ValueError
             If the array is read-only.
 

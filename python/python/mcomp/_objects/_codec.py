@@ -42,11 +42,11 @@ import sys
 from collections import Counter, OrderedDict
 from typing import Any
 
-from mcomp import _pickles
+from mcomp import _core, _pickles
 from mcomp._errors import Error, make
 from mcomp._libraries import xarray_internals
 from mcomp._named_bytes import OBJECT, is_instance
-from mcomp._objects import _tables, _tensors
+from mcomp._objects import _copies, _tables, _tensors
 from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError, aligned
 
 __all__ = ["OBJECT", "decode", "encode"]
@@ -333,7 +333,9 @@ def _split(memory: memoryview) -> tuple[Any, Buffers]:
 def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
     match leaf["kind"]:
         case "bytes":
-            return bytes(buffers.take(leaf["buffer"]))
+            data = buffers.take(leaf["buffer"])
+            _core.check_copy(len(data), _copies.USE_ARRAYS)
+            return bytes(data)
         case "array" | "scalar":
             from mcomp._objects import _ndarrays
 

@@ -1,8 +1,8 @@
 """A cache in /dev/shm that lets all of a user's processes share one copy of each object.
 
 Each copy is a file named `mcomp.CLUSTER.copy-USER-GENERATION-DIGEST`, a pattern that
-cli/src/commands/purge/copies.rs also relies on. Processes coordinate only through flock(2), so a
-killed process never leaves a lock behind:
+crates/shm/src/file/object_copies.rs also relies on. Processes coordinate only through flock(2), so
+a killed process never leaves a lock behind:
 
 - One process, the *filler*, locks `NAME-new` exclusively, downloads the object into it, and renames
   it to `NAME`. Other processes wait for as long as that file keeps changing.
@@ -35,6 +35,9 @@ FOLDER = "/dev/shm"
 
 STALL_SECONDS = 5.0
 """If a download makes no progress for this long, we assume that its process has been stopped."""
+
+USE_ARRAYS = "put() the value's large parts as arrays, which can be read in slices or mapped()"
+"""What to do if there is no memory for the copy of an object."""
 
 _NEW = "-new"
 _POLL = 0.002
@@ -70,6 +73,7 @@ def memory_of(handle: _core.Cluster, allocation: _core.Allocation) -> memoryview
     except Error:
         raise
     except OSError as error:
+        _core.check_copy(allocation.size, USE_ARRAYS)
         text = (
             f"{allocation.name!r} was copied privately into this process, "
             f"because {FOLDER} cannot hold a shared copy: {error}"
@@ -222,6 +226,7 @@ def _fill(file: int, handle: _core.Cluster, allocation: _core.Allocation) -> Non
         raise _UnusableError(
             f"it needs {_display.size(size)}, but only {_display.size(free)} are available"
         )
+    _core.check_copy(size, USE_ARRAYS)
     parts = [_anonymous(min(size, _PART)) for _ in range(2)]
     with _display.progress(allocation.name or "", size) as advance, Overlap() as writer:
         for offset in range(0, size, _PART):

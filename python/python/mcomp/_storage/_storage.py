@@ -253,6 +253,7 @@ class Storage:
         We zero it because NumPy never writes the padding bytes of records, which would otherwise
         keep whatever was on the heap.
         """
+        _core.check_copy(view.nbytes, _transfer.USE_SLICES)
         return np.zeros(view.shape, view.dtype, self.order)
 
     def read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:

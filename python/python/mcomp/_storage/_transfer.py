@@ -44,6 +44,9 @@ _BLOCK_BYTES = 4096
 _REQUEST_BYTES = 32 << 10
 """About how many bytes we could transfer in the time that an additional request takes."""
 
+USE_SLICES = "work on slices of the array, or use its to_dask() or, outside a snapshot, mapped()"
+"""What to do if there is no memory for a copy of an array's elements."""
+
 Send = Callable[["_core._Selection", "_core._Data"], None]
 """A native call that modifies the selected elements."""
 
@@ -207,6 +210,7 @@ def copy_of(array: NDArray[Any], dtype: np.dtype[Any] | None = None) -> NDArray[
     NumPy's own copy leaves them uninitialized, which would leak heap contents to the cluster.
     """
     copy = np.zeros(array.shape, array.dtype if dtype is None else dtype)
+    _core.check_copy(copy.nbytes, USE_SLICES)
     copy[...] = array
     return copy
 
@@ -289,6 +293,8 @@ def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str
         for lookup in view.lookups
         if not isinstance(lookup, MaskLookup)
     )
+    if is_input:
+        _core.check_copy(out.nbytes, USE_SLICES)
     found = np.zeros(out.shape, out.dtype) if is_input else out
     with _display.progress(name, view.nbytes) as advance:
         for index, piece in with_private_lookups(view).pieces(max_size):
@@ -300,10 +306,14 @@ def _read_pieces(handle: _core.Cluster, view: View, out: NDArray[Any], name: str
 
 def _read_piece(handle: _core.Cluster, view: View, out: NDArray[Any]) -> None:
     """Read a view into `out` with a single native call."""
-    packed = out if out.flags.c_contiguous else np.empty(out.shape, out.dtype)
+    if out.flags.c_contiguous:
+        handle.read_strided(view.selection(), out)
+        return
+    # If `out` is new, it hasn't taken its own memory yet.
+    _core.check_copy(2 * out.nbytes, USE_SLICES)
+    packed = np.empty(out.shape, out.dtype)
     handle.read_strided(view.selection(), packed)
-    if packed is not out:
-        out[...] = packed
+    out[...] = packed
 
 
 def _piece_size(view: View, uncut: int, offsets: int) -> int:

@@ -108,6 +108,8 @@ class Objects(Form):
         return self.encode(value)
 
     def decode(self, elements: NDArray[Any]) -> NDArray[Any]:
+        # We copy the elements, and each then needs a pointer and an object of about 56 bytes.
+        _core.check_copy(elements.nbytes + 64 * elements.size, "load a part of the variable")
         objects = np.full(elements.shape, np.nan, object)
         is_present = ~self.is_missing(elements)
         if is_present.any():

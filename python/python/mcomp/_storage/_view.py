@@ -24,8 +24,8 @@ MAX_AXES = 8
 _FEW_ROWS = 64
 """The longest index list that a Python loop resolves faster than NumPy."""
 
-_FEW_ROWS_BYTES = 1 << 20
-"""Longer rows take the general path, which transfers in pieces and shows its progress."""
+_FEW_ROWS_BYTES = 8 << 20
+"""Larger results take the general path, which checks the free memory and shows its progress."""
 
 _BLOCK = 4096
 """The size of a block in bytes."""
@@ -93,7 +93,7 @@ class View:
                 return None
             offsets.append(self.offset + row % length * stride)
         row_bytes = self.dtype.itemsize * math.prod(self.shape[1:])
-        if not 0 < row_bytes <= _FEW_ROWS_BYTES or self.run()[0] > 1:
+        if not 0 < len(index) * row_bytes <= _FEW_ROWS_BYTES or self.run()[0] > 1:
             return None
         return offsets, (row_bytes, [])
 

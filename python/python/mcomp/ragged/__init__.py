@@ -27,7 +27,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
-from mcomp import _client, _display, _named_bytes
+from mcomp import _client, _core, _display, _named_bytes
 from mcomp._array._shared_array import Array
 from mcomp._casts import _masks_and_units
 from mcomp._client import reports_change
@@ -114,6 +114,10 @@ class Ragged:  # numpydoc ignore=PR01
     def __getitem__(self, index: Any) -> Any:
         ids = self._ids(index)
         values, offsets = self._read(*self._locate(ids.ravel()))
+        # Strings are copied into one `bytes`, cut up, and perhaps decoded. The objects for a row
+        # and its offset take at least 80 bytes more.
+        copies = {"ndarray": 0, "bytes": 2, "str": 3}[self._table.kind]
+        _core.check_copy(copies * values.nbytes + 80 * ids.size, "read fewer rows, or use flat()")
         data = values if self._table.kind == "ndarray" else values.tobytes()
         rows: list[Any] = [data[start:end] for start, end in itertools.pairwise(offsets.tolist())]
         if self._table.kind == "str":
@@ -265,8 +269,9 @@ class Ragged:  # numpydoc ignore=PR01
         total = int(offsets[-1])
         if len(starts) > 0 and (starts - offsets[:-1] == starts[0]).all():
             return self.values[starts[0] : starts[0] + total], offsets
-        values = np.empty((total, *self.values.shape[1:]), self.values.dtype)
         size = self._item_bytes
+        _core.check_copy(total * size, "read fewer rows at a time")
+        values = np.empty((total, *self.values.shape[1:]), self.values.dtype)
         self.values._storage.handle.read_ranges(starts * size, lengths * size, values)
         return values, offsets
 

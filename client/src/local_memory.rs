@@ -1,7 +1,7 @@
 //! Checks a large copy against this machine's free memory before we make it.
 //!
-//! Linux grants almost any allocation, and kills a process when the pages are touched later. Nothing
-//! is reserved here, so two copies at the same moment can still be too much.
+//! Linux grants almost any allocation, and kills a process when the pages are touched later.
+//! Nothing is reserved here, so two copies at the same moment can still be too much.
 
 use std::time::Duration;
 
@@ -23,9 +23,9 @@ const SETTLE_TIME: Duration = Duration::from_millis(50);
 
 pub(crate) const USE_PARTS: &str = "work on smaller parts, or map the memory";
 
-/// Fails with [`Error::NoMemory`], whose message ends with `remedy`, if this process has no room for
-/// `len` more bytes. Pages count as free until they are touched, so check the sum of all buffers
-/// that are yet to be filled.
+/// Fails with [`Error::NoMemory`], whose message ends with `remedy`, if this process has no room
+/// for `len` more bytes. Pages count as free until they are touched, so check the sum of all
+/// buffers that are yet to be filled.
 #[inline]
 pub fn check_copy(len: u64, remedy: &str) -> Result<(), Error> {
     if len < LARGE_COPY_BYTES {

@@ -57,8 +57,8 @@ impl PartPages {
     }
 
     /// Maps a file over the pages, with all access forbidden. We exclude the mapping from forks,
-    /// because the kernel wouldn't report a child's page faults to the pager. We also exclude it from
-    /// core files, which by default include all of a mapped file that has no name.
+    /// because the kernel wouldn't report a child's page faults to the pager. We also exclude it
+    /// from core files, which by default include all of a mapped file that has no name.
     pub(crate) fn map(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
         let none = ProtFlags::empty();
         let flags = MapFlags::SHARED | MapFlags::FIXED;

@@ -234,8 +234,8 @@ fn usable_swap() -> u64 {
     allowances.fold(free_bytes, u64::min)
 }
 
-/// Returns how much more a cgroup may swap out, or `None` if it sets no limit. `number` reads one of
-/// its control files.
+/// Returns how much more a cgroup may swap out, or `None` if it sets no limit. `number` reads one
+/// of its control files.
 fn swap_allowance(number: impl Fn(&str) -> Option<u64>) -> Option<u64> {
     if number("memory.swappiness") == Some(0) {
         return Some(0);

@@ -253,8 +253,14 @@ class Storage:
         We zero it because NumPy never writes the padding bytes of records, which would otherwise
         keep whatever was on the heap.
         """
-        _core.check_copy(view.nbytes, _transfer.USE_SLICES)
-        return np.zeros(view.shape, view.dtype, self.order)
+        # A large array takes no memory until we fill it. So we can check afterwards, and spare
+        # small reads the slower `view.nbytes`.
+        try:
+            zeros = np.zeros(view.shape, view.dtype, self.order)
+        except MemoryError as error:
+            raise make("full", f"no memory for a copy ({error}): {_transfer.USE_SLICES}") from None
+        _core.check_copy(zeros.nbytes, _transfer.USE_SLICES)
+        return zeros
 
     def read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
         """Read the elements of a view into `out`, and return that."""

@@ -313,6 +313,17 @@ impl<'a> TransferPlan<'a> {
         }
     }
 
+    /// Yields ranges that touch the same blocks as the parts for `server`.
+    pub(crate) fn footprint(&self, server: u32) -> impl Iterator<Item = StridedRange<'a>> + Clone {
+        self.parts[server as usize].iter().map(|part| {
+            if self.piece.is_listed {
+                StridedRange::contiguous(part.addr, BLOCK_SIZE)
+            } else {
+                self.range_of(part)
+            }
+        })
+    }
+
     /// Whether the caller has listed several ranges, and some server gets more than a few.
     pub(crate) fn is_long_list(&self) -> bool {
         self.range_count > 1 && self.parts.iter().any(|parts| is_scattered(parts.len()))

@@ -16,7 +16,7 @@
 use std::ops::Range;
 
 use mcomp_pager::{is_mapped_read_only, mapped_address};
-use mcomp_wire::{Kind, Pattern, Source};
+use mcomp_wire::{BLOCK_SIZE, Kind, Pattern, Source};
 
 use crate::local_memory::zeros;
 use crate::ops::list::{Action, List, Piece};
@@ -24,11 +24,18 @@ use crate::ops::plan::{Frame, Part, Share, TransferPlan};
 use crate::ops::resumable::Progress;
 use crate::transport::request::{MAX_COPIED_REPLY, ReplySink};
 use crate::transport::scattered::ScatteredCall;
+use crate::transport::segment::UnsortedElements;
 use crate::{Cluster, Error};
 
-/// The number of blocks of a sorted list that we copy from a local server's memory at a time. Their
-/// pages stay resident at least until the copy is complete.
+/// The number of blocks of a sorted list that we copy from a local server's memory at a time.
 const LOCAL_BLOCKS: u64 = 128;
+
+/// The fewest elements that we try to read without sorting them.
+const MIN_UNSORTED: usize = 512;
+
+/// The largest mean distance between elements that we read without sorting them. Beyond it,
+/// checking the blocks in between would cost more than the sort.
+const MAX_UNSORTED_GAP: u64 = 2 * BLOCK_SIZE;
 
 /// The number of ranges that [`Cluster::gather_ranges`] plans at a time, which bounds its memory.
 const PLANNED_RANGES: usize = 1 << 18;
@@ -212,6 +219,9 @@ impl Cluster {
     fn read_list(&self, list: List<'_>, into: &mut [u8]) -> Result<(), Error> {
         list.check(self, into.len() as u64)?;
         self.read_with(into, |into, reconnect_epoch| {
+            if self.read_unsorted(list, into)? {
+                return self.check_epoch(reconnect_epoch);
+            }
             for_each_piece(list, |piece, meanwhile| {
                 let mut plan = self.plan_piece(&list, piece, &mut Progress::default())?;
                 if self.read_from_segments(&mut plan, into)? {
@@ -221,6 +231,40 @@ impl Cluster {
                 self.check_epoch(reconnect_epoch)
             })
         })
+    }
+
+    /// Tries to read a long list of single elements directly from one server on this machine,
+    /// without sorting it. Returns whether that has succeeded.
+    fn read_unsorted(&self, list: List<'_>, into: &mut [u8]) -> Result<bool, Error> {
+        let starts = list.starts;
+        let has_elements = list.pattern.is_contiguous() && matches!(list.row_len, 1 | 2 | 4 | 8);
+        if !has_elements || starts.len() < MIN_UNSORTED {
+            return Ok(false);
+        }
+        let server = self.home_server(starts[0]);
+        if !self.pool(server).is_local() {
+            return Ok(false);
+        }
+        let mut origin = u64::MAX;
+        let mut last = 0;
+        for &start in starts {
+            origin = origin.min(start);
+            last = last.max(start);
+        }
+        let len = last - origin + list.row_len;
+        let is_dense = len / starts.len() as u64 <= MAX_UNSORTED_GAP;
+        if !is_dense || self.home_server(origin) != self.home_server(last) {
+            return Ok(false);
+        }
+        let Some(hull) = self.locate(origin, len)?.single_piece(self.k()) else {
+            return Ok(false);
+        };
+        let elements = UnsortedElements {
+            hull,
+            origin,
+            starts,
+        };
+        self.read_segment(server, elements, into)
     }
 
     /// Fills `into` with `read`, which also gets the current reconnect epoch. If `into` lies in a
@@ -291,7 +335,7 @@ impl Cluster {
         })
     }
 
-    /// Reads as many parts as possible directly from the shared memory of servers on this machine,
+    /// Reads parts directly from the shared memory of servers on this machine where that pays,
     /// and removes them from the plan. Returns whether any parts remain.
     fn read_from_segments(
         &self,
@@ -300,7 +344,10 @@ impl Cluster {
     ) -> Result<bool, Error> {
         for index in 0..plan.parts.len() {
             let server = index as u32;
-            if plan.parts[index].is_empty() || !self.pool(server).is_local() {
+            if plan.parts[index].is_empty()
+                || self.has_fence()
+                || !self.pool(server).admit_local(plan.footprint(server))
+            {
                 continue;
             }
             let parts = std::mem::take(&mut plan.parts[index]);

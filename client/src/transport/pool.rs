@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 use arc_swap::ArcSwapOption;
 use mcomp_net::{Cancellation, Connection};
 use mcomp_wire::control::Welcome;
-use mcomp_wire::{Kind, Request, Status};
+use mcomp_wire::{Kind, Request, Status, StridedRange};
 use serde::de::DeserializeOwned;
 use uuid::Uuid;
 
@@ -366,6 +366,21 @@ impl Pool {
     /// if necessary.
     pub(crate) fn is_local(&self) -> bool {
         self.segment.load().is_some() || self.attach_segment()
+    }
+
+    /// Decides whether a call should try to read its `ranges` directly. A single contiguous range
+    /// needn't ask, because its page faults cost no more than a request.
+    pub(crate) fn admit_local<'p>(
+        &self,
+        ranges: impl Iterator<Item = StridedRange<'p>> + Clone,
+    ) -> bool {
+        if !self.is_local() {
+            return false;
+        }
+        let segment = self.segment.load();
+        segment
+            .as_ref()
+            .is_some_and(|segment| segment.admit(ranges))
     }
 
     /// Tries to map the shared memory segment that the latest handshake named, and returns whether

@@ -11,13 +11,14 @@
 //! server, and detach soon after it closes.
 //!
 //! Pages that we have read count as our resident memory, so a [`BoundedReader`] drops them again.
+//! It also decides which scattered reads would fault so often that we send a request instead.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use mcomp_net::Stream;
 use mcomp_shm::{BoundedReader, MoveStage, ReadError, SegmentReader, Selection, Span};
-use mcomp_wire::{BLOCK_SIZE, ListedBlock, StridedRange};
+use mcomp_wire::{BLOCK_SIZE, ListedBlock, ServerRange, StridedRange};
 use uuid::Uuid;
 
 use crate::health::now_ms;
@@ -25,6 +26,10 @@ use crate::records::ServerAddress;
 
 /// How often direct reads check that the server is still running, in milliseconds.
 const CHECK_INTERVAL_MS: u64 = 10;
+
+/// For how many milliseconds we don't try to read [`UnsortedElements`] after that has failed. The
+/// usual reason is a writer, which would make us waste the next attempt too.
+const UNSORTED_BACKOFF_MS: u64 = 500;
 
 /// What a handshake told us about a local server's shared memory segment. We use it to map the
 /// segment when a read first needs it.
@@ -58,6 +63,8 @@ pub(crate) struct LocalSegment {
     /// When we last checked that the server is still connected. Relaxed is enough, because a race
     /// costs at most an extra check.
     checked_at_ms: AtomicU64,
+    /// When we may next try to read [`UnsortedElements`].
+    unsorted_from_ms: AtomicU64,
 }
 
 /// The result of trying to read directly from a local server's shared memory.
@@ -79,7 +86,7 @@ pub(crate) trait LocalRange: Copy {
     fn addr(self) -> u64;
 
     /// Copies the selected bytes like [`SegmentReader::read_as_client`]. Returns `None` if they
-    /// don't lie in the segment.
+    /// don't lie in the segment, or if an attempt isn't worthwhile.
     fn copy(self, segment: &LocalSegment, buffer: &mut [u8]) -> Option<Result<u64, ReadError>>;
 }
 
@@ -93,12 +100,10 @@ impl LocalRange for StridedRange<'_> {
     fn copy(self, segment: &LocalSegment, buffer: &mut [u8]) -> Option<Result<u64, ReadError>> {
         let reader = segment.pages.reader();
         let span = segment.span(self.addr, self.span())?;
-        let result = if self.pattern.is_contiguous() {
-            reader.read_as_client(span, buffer, segment.restore_epoch)
-        } else {
-            let selections = [Selection::new(span, self)];
-            reader.read_selections_as_client(&selections, buffer, segment.restore_epoch)
-        };
+        if !self.pattern.is_contiguous() {
+            return Some(segment.copy_selections(&[Selection::new(span, self)], buffer));
+        }
+        let result = reader.read_as_client(span, buffer, segment.restore_epoch);
         segment.pages.record_read(span);
         Some(result)
     }
@@ -117,12 +122,39 @@ impl LocalRange for &[ListedBlock<'_>] {
                 *listed,
             ));
         }
+        Some(segment.copy_selections(&selections, buffer))
+    }
+}
+
+/// Single elements in any order; see [`SegmentReader::read_unsorted_as_client`].
+#[derive(Clone, Copy)]
+pub(crate) struct UnsortedElements<'a> {
+    /// The memory from the lowest element to the end of the highest.
+    pub(crate) hull: ServerRange,
+    /// The lowest of the `starts`.
+    pub(crate) origin: u64,
+    pub(crate) starts: &'a [u64],
+}
+
+impl LocalRange for UnsortedElements<'_> {
+    fn addr(self) -> u64 {
+        self.hull.addr
+    }
+
+    fn copy(self, segment: &LocalSegment, buffer: &mut [u8]) -> Option<Result<u64, ReadError>> {
+        let span = segment.span(self.hull.addr, self.hull.len)?;
+        let is_backing_off = now_ms() < segment.unsorted_from_ms.load(Ordering::Relaxed);
+        // We can't drop pages during this copy, so they must already be within the budget.
+        if is_backing_off || !segment.pages.is_mapped(span) {
+            return None;
+        }
         let reader = segment.pages.reader();
-        let result = reader.read_selections_as_client(&selections, buffer, segment.restore_epoch);
-        for listed in self {
-            segment
-                .pages
-                .record_read(segment.span(listed.addr, BLOCK_SIZE)?);
+        let epoch = segment.restore_epoch;
+        let result = reader.read_unsorted_as_client(span, self.origin, self.starts, buffer, epoch);
+        segment.pages.record_read(span);
+        if result.is_err() {
+            let next_ms = now_ms() + UNSORTED_BACKOFF_MS;
+            segment.unsorted_from_ms.store(next_ms, Ordering::Relaxed);
         }
         Some(result)
     }
@@ -164,6 +196,7 @@ impl LocalSegment {
             connection,
             address,
             checked_at_ms,
+            unsorted_from_ms: AtomicU64::new(0),
         })
     }
 
@@ -189,6 +222,27 @@ impl LocalSegment {
             Err(ReadError::Retired | ReadError::Restored) => LocalRead::Detach,
             Err(_) => LocalRead::AskServer,
         }
+    }
+
+    /// Decides whether a call should read its `ranges` directly; see [`BoundedReader::admit`].
+    pub(crate) fn admit<'p>(&self, ranges: impl Iterator<Item = StridedRange<'p>> + Clone) -> bool {
+        let span_of = |range: StridedRange<'_>| self.span(range.addr, range.span());
+        let mut hulls = ranges.clone().filter_map(span_of);
+        if hulls.all(|hull| self.pages.is_mapped(hull)) {
+            return true;
+        }
+        let pieces = ranges.flat_map(StridedRange::dense_pieces);
+        self.pages.admit(pieces.filter_map(span_of))
+    }
+
+    fn copy_selections(
+        &self,
+        selections: &[Selection<'_>],
+        buffer: &mut [u8],
+    ) -> Result<u64, ReadError> {
+        let record = |block| self.pages.record_block(block);
+        let reader = self.pages.reader();
+        reader.read_selections_as_client(selections, buffer, self.restore_epoch, record)
     }
 
     #[inline]

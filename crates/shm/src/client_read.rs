@@ -36,7 +36,7 @@ impl SegmentReader {
     /// Checking after a copy is enough: a segment that is still valid now wasn't purged or replaced
     /// during the copy.
     #[inline]
-    fn check_state(&self) -> Result<(), ReadError> {
+    pub(crate) fn check_state(&self) -> Result<(), ReadError> {
         if matches!(self.state(), SegmentState::Serving | SegmentState::Clean) {
             Ok(())
         } else {
@@ -79,22 +79,26 @@ impl SegmentReader {
     }
 
     /// Like [`SegmentReader::read_as_client`], but for selections. Their bytes are stored back to
-    /// back.
+    /// back. We call `touched` with each block after we have accessed it.
     pub fn read_selections_as_client(
         &self,
         selections: &[Selection<'_>],
         mut bytes: &mut [u8],
         restore_epoch: u64,
+        touched: impl Fn(u64),
     ) -> Result<u64, ReadError> {
         for part in strided::prefetching(&self.map, selections).flat_map(Selection::parts) {
             let packed = bytes.split_off_mut(..part.len_bytes());
-            self.read_selected_part(part, packed.expect("room for all selections"))?;
+            let result = self.read_selected_part(part, packed.expect("room for all selections"));
+            touched(part.block());
+            result?;
         }
         assert!(bytes.is_empty(), "buffer of a read");
         self.check_state()?;
         self.check_served(restore_epoch)
     }
 
+    #[inline]
     fn read_selected_part(
         &self,
         part: SelectedPart<'_>,
@@ -115,7 +119,7 @@ impl SegmentReader {
 
     /// Makes the three checks that [`SegmentReader::read_as_client`] describes.
     #[inline]
-    fn check_served(&self, restore_epoch: u64) -> Result<u64, ReadError> {
+    pub(crate) fn check_served(&self, restore_epoch: u64) -> Result<u64, ReadError> {
         if self.is_closed() || self.restore_epoch() != restore_epoch {
             return Err(ReadError::Restored);
         }

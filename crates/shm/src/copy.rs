@@ -135,7 +135,7 @@ unsafe fn copy_listed<const TO_SHARED: bool>(
 /// # Safety
 /// As for [`copy_selected`]. Only set `is_aligned` if each run's address is a multiple of `run`.
 #[inline]
-unsafe fn copy_runs<const TO_SHARED: bool>(
+pub(crate) unsafe fn copy_runs<const TO_SHARED: bool>(
     shared: *mut u8,
     offsets: impl Iterator<Item = usize>,
     run: usize,

@@ -119,6 +119,7 @@ mod staging;
 mod stream;
 mod strided;
 mod sync;
+mod unsorted_read;
 mod written;
 
 #[cfg(test)]

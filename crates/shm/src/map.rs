@@ -339,6 +339,18 @@ impl Map {
         };
     }
 
+    /// Sets whether the kernel counts our accesses when it chooses pages to swap out. If it does,
+    /// [`Map::drop_pages`] marks each page as recently used, which takes two thirds of its time.
+    pub(crate) fn set_tracks_recency(&self, is_tracked: bool) {
+        let advice = if is_tracked {
+            Advice::Normal
+        } else {
+            Advice::Random
+        };
+        // SAFETY: the range is our mapping, and this advice changes none of its bytes.
+        let _ = unsafe { mm::madvise(self.base.as_ptr().cast(), self.addresses().len(), advice) };
+    }
+
     /// Prefaults a range of already allocated pages, so that later writes cause no page faults.
     pub(crate) fn populate(&self, offset: u64, len_bytes: u64) -> io::Result<()> {
         let end = offset

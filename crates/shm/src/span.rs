@@ -47,6 +47,15 @@ impl Span {
         self.offset + self.len_bytes as u64
     }
 
+    /// Returns the blocks that contain the span's bytes.
+    #[inline]
+    pub(crate) fn blocks(self) -> Range<u64> {
+        if self.is_empty() {
+            return 0..0;
+        }
+        self.offset / BLOCK_BYTES as u64..self.end().div_ceil(BLOCK_BYTES as u64)
+    }
+
     /// Splits the span at block boundaries, in ascending order.
     #[inline]
     pub(crate) fn block_spans(self) -> BlockSpans {

@@ -231,7 +231,7 @@ const MODULES: &[(&str, &str)] = &[
         "background error mutant sync | layout semaphore | file map resume span | areas copy | change \
          export reader register segment shadow slot | applied_index block cut cut_read mapping progress \
          recovery replica send | staging strided | accumulate client_read gate omitted resident stream \
-         release reserve written | lifecycle | moves",
+         release reserve unsorted_read written | lifecycle | moves",
     ),
     (
         "crates/pager",

@@ -381,6 +381,21 @@ impl<'a> BatchFrame<'a> {
         handles: &BatchHandles<'_>,
         progress: &mut BatchProgress<'_>,
     ) -> bool {
+        let reads = self.parts.iter().map_while(|part| {
+            Some(StridedRange::contiguous(
+                part.read_from?,
+                part.reply_len as u64,
+            ))
+        });
+        if let Some(first) = self.parts.first()
+            && first.read_from.is_some()
+            && !handles
+                .get(first.handle)
+                .pool(self.server)
+                .admit_local(reads)
+        {
+            return false;
+        }
         let mut count = 0;
         for part in &self.parts {
             let Some(addr) = part.read_from else { break };

@@ -411,7 +411,8 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         **Local reads.** From a server on this machine, the elements are copied directly out of its
         memory. A sequential read leaves about 16 MiB of it resident in this process. Pages that you
-        read repeatedly or at random all stay resident, although they are shared and not copied.
+        read repeatedly or at random become resident, although they are shared and not copied. Until
+        then, scattered rows are requested from the server.
 
         A long transfer shows a progress bar in terminals and notebooks.
 

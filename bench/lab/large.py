@@ -1,0 +1,152 @@
+"""What a table costs when it takes much of its machine's memory. This runs on one machine, so it
+needs neither root nor a lab.
+"""
+
+import argparse
+import multiprocessing
+import os
+import statistics
+import time
+from pathlib import Path
+
+import mcomp
+import numpy as np
+from distributed import Client
+
+from lab import Row
+
+MIB = 1 << 20
+ROW_BYTES = 512
+BATCH_ROWS = 1024
+
+
+def create_table(mib):
+    return mcomp.create("table", (mib * MIB // ROW_BYTES, ROW_BYTES // 4), "f4", fill_value=1)
+
+
+def through_socket(cluster):
+    """Returns the table, for a client that reads only with requests."""
+    os.environ["MCOMP_CLIENT_SEGMENT"] = "false"
+    try:
+        return mcomp.connect(cluster.config).attach("table")
+    finally:
+        del os.environ["MCOMP_CLIENT_SEGMENT"]
+
+
+def processor_ms(server_pid):
+    """Returns the processor time of this thread and of the server together."""
+    threads = Path(f"/proc/{server_pid}/task").glob("*/schedstat")
+    server_ns = sum(int(path.read_text().split()[0]) for path in threads)
+    return (time.thread_time_ns() + server_ns) / 1e6
+
+
+def gather_ms(table, server_pid, skipped=0, batches=200, batch_rows=BATCH_ROWS):
+    """Returns the mean cost of a batch of random rows. A median would hide occasional faults."""
+    indices = np.random.default_rng().integers(len(table), size=(skipped + batches, batch_rows))
+    table[0]  # Connecting is not part of a read.
+    for index in indices[:skipped]:
+        table[index]
+    start = processor_ms(server_pid)
+    for index in indices[skipped:]:
+        table[index]
+    return (processor_ms(server_pid) - start) / batches
+
+
+def in_turns(title, local, other, theirs, rounds, at_most):
+    """Compares two measurements, which take turns so that both meet the same load."""
+    pairs = [(local(), theirs()) for _ in range(rounds)]
+    own, rival = map(statistics.median, zip(*pairs, strict=True))
+    details = f"local: {own:,.2f} ms; {other}: {rival:,.2f} ms"
+    return Row(f"{title}: processor time / {other}", own / rival, details, at_most=at_most)
+
+
+def rows(mib, rounds):
+    options = {"n_workers": 1, "memory_limit": "1GiB", "dashboard_address": None}
+    with Client(**options) as dask, mcomp.scratch(on=dask) as cluster:
+        table = create_table(mib)
+        remote = through_socket(cluster)
+        pid = mcomp.status()[0]["pid"]
+
+        def in_new_process():
+            with multiprocessing.get_context("spawn").Pool(1) as pool:
+                return pool.apply(gather_ms, (table, pid))
+
+        def in_worker():
+            return dask.submit(gather_ms, table, pid, 300, pure=False).result()
+
+        for reader, local in ("a new process", in_new_process), ("a Dask worker", in_worker):
+            title = f"{BATCH_ROWS:,} random rows of {mib:,} MiB in {reader}"
+            yield in_turns(title, local, "socket", lambda: gather_ms(remote, pid), rounds, 1.2)
+
+
+def hot_rows(mib, rounds):
+    with mcomp.scratch() as cluster:
+        table = create_table(256)
+        remote = through_socket(cluster)
+        pid = mcomp.status()[0]["pid"]
+        yield in_turns(
+            f"{BATCH_ROWS:,} random rows of 256 MiB that are read often",
+            lambda: gather_ms(table, pid, skipped=1000),
+            "socket",
+            lambda: gather_ms(remote, pid),
+            rounds,
+            0.6,
+        )
+
+
+def elements(mib, rounds):
+    values = np.random.default_rng(0).random(128 * MIB // 8)
+    with mcomp.scratch():
+        table = mcomp.put("table", values)
+        pid = mcomp.status()[0]["pid"]
+        options = {"skipped": 5, "batches": 10, "batch_rows": 10**6}
+        yield in_turns(
+            "a million random elements of 128 MiB",
+            lambda: gather_ms(table, pid, **options),
+            "NumPy",
+            lambda: gather_ms(values, pid, **options),
+            rounds,
+            2.5,
+        )
+
+
+def sum_ms(table, server_pid):
+    start = processor_ms(server_pid)
+    table.sum()
+    return processor_ms(server_pid) - start
+
+
+def sums(mib, rounds):
+    # The private copy has to fit beside the table.
+    mib //= 2
+    with mcomp.scratch():
+        table = create_table(mib)
+        values = np.ones(table.shape, table.dtype)
+        pid = mcomp.status()[0]["pid"]
+        yield in_turns(
+            f"the sum of {mib:,} MiB",
+            lambda: sum_ms(table, pid),
+            "NumPy",
+            lambda: sum_ms(values, pid),
+            rounds,
+            2,
+        )
+
+
+def main():
+    cases = {case.__name__: case for case in [rows, hot_rows, elements, sums]}
+    parser = argparse.ArgumentParser(description="Measure a table that fills much of the memory")
+    parser.add_argument(
+        "--only", action="append", choices=cases, help="run only this case; may be repeated"
+    )
+    parser.add_argument("--mib", type=int, default=8192, help="size of the table (default: 8192)")
+    parser.add_argument("--rounds", type=int, default=3, help="turns of a candidate (default: 3)")
+    options = parser.parse_args()
+    print(Row.HEAD, flush=True)
+    for name in options.only or cases:
+        for row in cases[name](options.mib, options.rounds):
+            print(row, flush=True)
+
+
+if __name__ == "__main__":
+    main()

@@ -24,11 +24,11 @@ def create_table(mib):
     return mcomp.create("table", (mib * MIB // ROW_BYTES, ROW_BYTES // 4), "f4", fill_value=1)
 
 
-def through_socket(cluster):
+def through_socket(config):
     """Returns the table, for a client that reads only with requests."""
     os.environ["MCOMP_CLIENT_SEGMENT"] = "false"
     try:
-        return mcomp.connect(cluster.config).attach("table")
+        return mcomp.connect(config).attach("table")
     finally:
         del os.environ["MCOMP_CLIENT_SEGMENT"]
 
@@ -60,38 +60,45 @@ def in_turns(title, local, other, theirs, rounds, at_most):
     return Row(f"{title}: processor time / {other}", own / rival, details, at_most=at_most)
 
 
+def against_socket(table, config, server_pid, skipped):
+    """Returns the mean cost of a batch of rows, locally and through the socket. Both run in this
+    thread and in short turns, because a request's cost varies with the process and over time.
+    """
+    readers = table, through_socket(config)
+    gather_ms(table, server_pid, skipped, batches=1)
+    turns = [[gather_ms(reader, server_pid, batches=20) for reader in readers] for _ in range(15)]
+    return np.mean(turns, axis=0)
+
+
+def row_of_batches(source, costs, at_most):
+    local, socket = np.mean(costs, axis=0)
+    title = f"{BATCH_ROWS:,} random rows of {source}: processor time / socket"
+    details = f"local: {local:,.2f} ms; socket: {socket:,.2f} ms"
+    return Row(title, local / socket, details, at_most=at_most)
+
+
 def rows(mib, rounds):
     options = {"n_workers": 1, "memory_limit": "1GiB", "dashboard_address": None}
     with Client(**options) as dask, mcomp.scratch(on=dask) as cluster:
-        table = create_table(mib)
-        remote = through_socket(cluster)
-        pid = mcomp.status()[0]["pid"]
+        task = create_table(mib), cluster.config, mcomp.status()[0]["pid"]
 
         def in_new_process():
             with multiprocessing.get_context("spawn").Pool(1) as pool:
-                return pool.apply(gather_ms, (table, pid))
+                return pool.apply(against_socket, (*task, 0))
 
         def in_worker():
-            return dask.submit(gather_ms, table, pid, 300, pure=False).result()
+            return dask.submit(against_socket, *task, 300, pure=False).result()
 
-        for reader, local in ("a new process", in_new_process), ("a Dask worker", in_worker):
-            title = f"{BATCH_ROWS:,} random rows of {mib:,} MiB in {reader}"
-            yield in_turns(title, local, "socket", lambda: gather_ms(remote, pid), rounds, 1.2)
+        for reader, measure in ("a new process", in_new_process), ("a Dask worker", in_worker):
+            costs = [measure() for _ in range(rounds)]
+            yield row_of_batches(f"{mib:,} MiB in {reader}", costs, 1.2)
 
 
 def hot_rows(mib, rounds):
     with mcomp.scratch() as cluster:
-        table = create_table(256)
-        remote = through_socket(cluster)
-        pid = mcomp.status()[0]["pid"]
-        yield in_turns(
-            f"{BATCH_ROWS:,} random rows of 256 MiB that are read often",
-            lambda: gather_ms(table, pid, skipped=1000),
-            "socket",
-            lambda: gather_ms(remote, pid),
-            rounds,
-            0.6,
-        )
+        task = create_table(256), cluster.config, mcomp.status()[0]["pid"]
+        costs = [against_socket(*task, 1000) for _ in range(rounds)]
+        yield row_of_batches("256 MiB that are read often", costs, 0.6)
 
 
 def elements(mib, rounds):

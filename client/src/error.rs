@@ -543,7 +543,7 @@ impl ServerLabel {
         };
         let error = self.error_with(cause, message);
         match status {
-            Status::Busy => Error::Busy(error),
+            Status::Busy | Status::Paused => Error::Busy(error),
             Status::StaleEpoch => self.stale_epoch(),
             Status::Restoring => Error::Restoring(error),
             Status::MemoryLost => Error::MemoryLost(error),

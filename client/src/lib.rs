@@ -80,7 +80,8 @@
 //! - A request that modifies memory is executed at most once, however often we resend it. If we
 //!   can't tell whether it was executed, the call fails with [`Outcome::Unknown`].
 //! - Every wait for a server times out after [`Options::timeout`]. The exceptions are page faults
-//!   in a [`Mapping`] and [`Mapping::sync`].
+//!   in a [`Mapping`], [`Mapping::sync`], and by [default](Options::default_timeout) the writes
+//!   that a job's snapshot pauses for lack of memory.
 //! - A call on a handle either accesses the handle's own allocation or fails, no matter how long
 //!   the program was paused. Calls with plain addresses are not checked: they access the memory of
 //!   whoever owns that address now.

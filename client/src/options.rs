@@ -11,6 +11,8 @@ use mcomp_wire::{BLOCK_SIZE, Role, Space, limits};
 
 use crate::Error;
 
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// Upper limit for `timeout` and `connect_timeout`. Much larger values would overflow when added to
 /// the current time.
 const MAX_TIMEOUT: Duration = Duration::from_secs(86_400);
@@ -53,6 +55,10 @@ pub struct Options {
     /// How long a call waits for a server that is away, busy or makes no progress. A large transfer
     /// can take longer in total. Default: 30 s, which covers a restart of the server.
     pub timeout: Duration,
+    /// The initial value of `timeout`, unless mcomp.cfg has set it. As long as the two are equal, a
+    /// write that a job's snapshot has paused waits for as long as that snapshot advances. Set this
+    /// to `None` to apply even an unchanged `timeout` to such writes.
+    pub default_timeout: Option<Duration>,
     /// Whether a call fails at once if its server is down or busy when it begins. This suits tools
     /// that report the state of a cluster. A call still waits for up to `timeout` if it is under
     /// way, or for a majority of replicas. Default: false.
@@ -135,7 +141,8 @@ impl Options {
             config_file: None,
             config: None,
             has_fixed_servers: false,
-            timeout: Duration::from_secs(30),
+            timeout: DEFAULT_TIMEOUT,
+            default_timeout: Some(DEFAULT_TIMEOUT),
             fail_fast: false,
             connect_timeout: Duration::from_secs(2),
             max_connections: 64,
@@ -176,6 +183,7 @@ impl Options {
             config_file,
             config: Some(Arc::new(config.clone())),
             timeout: client.timeout,
+            default_timeout: client.has_default_timeout.then_some(client.timeout),
             connect_timeout: client.connect_timeout,
             max_connections: client.max_connections as usize,
             replicas: config.replicas(),
@@ -204,8 +212,10 @@ impl Options {
     /// [fail fast](Options::fail_fast), and their default timeout is 5 s.
     #[doc(hidden)]
     pub fn for_command(config: &Config) -> Options {
+        let client = config.client();
         Options {
-            timeout: config.client().command_timeout,
+            timeout: client.command_timeout,
+            default_timeout: client.has_default_timeout.then_some(client.command_timeout),
             fail_fast: true,
             ..Options::from_config(config)
         }

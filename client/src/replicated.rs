@@ -49,6 +49,8 @@ enum Attempt {
     /// This replica didn't execute the request, because it can no longer tell whether the request
     /// is a duplicate.
     RetryExpired(Error),
+    /// This replica didn't execute the request because of a snapshot, for which we have waited.
+    WasPaused,
 }
 
 impl Cluster {
@@ -68,6 +70,19 @@ impl Cluster {
             let _ = mcomp_process::thread::spawn(c"mcomp-probe", probe);
         }
         health.is_healthy()
+    }
+
+    /// Waits while a snapshot pauses writes on any server, for a call that started at `began`. This
+    /// only serves to extend that call's timeout, so we ignore errors.
+    pub(crate) fn wait_while_paused(&self, began: Instant) {
+        for server in 0..self.space().n() {
+            if self.is_responsive(server)
+                && let Ok(epoch) = self.reconnect_epoch()
+                && let Ok(mut connection) = self.checkout(server, epoch)
+            {
+                let _ = connection.resume_writes(began);
+            }
+        }
     }
 
     /// Sends a test read to a server and records whether it succeeded. A replicated read only
@@ -173,14 +188,14 @@ impl Cluster {
         let reconnect_epoch = self.reconnect_epoch()?;
         let retry_ids = self.pool(home).retry_ids();
         let timeout = self.pool(home).timeout();
-        let began = Instant::now();
-        let deadline = began + timeout;
+        let mut began = Instant::now();
         let mut unknown = None;
         let mut expired_rounds = 0;
         let mut rounds = 0;
         let mut slow_servers = Vec::new();
         let mut stalled_servers = BTreeSet::new();
-        loop {
+        'rounds: loop {
+            let deadline = began + timeout;
             let mut last = None;
             let mut has_expired = false;
             let mut expired_at = 0;
@@ -223,6 +238,10 @@ impl Cluster {
                     }
                     Attempt::Rejected(error) => {
                         return self.note_result(reconnect_epoch, Err(error));
+                    }
+                    Attempt::WasPaused => {
+                        began = Instant::now();
+                        continue 'rounds;
                     }
                     Attempt::NotDone(error) => last = Some(error),
                     Attempt::Unknown(error) => {
@@ -403,6 +422,19 @@ fn try_replica(
                     } else {
                         error
                     })
+                }
+            }
+        }
+        // Another replica would forward the write to this one, so failing over wouldn't help.
+        Err(error) if error.is_rejected(Status::Paused) => {
+            match connection.resume_writes(Instant::now()) {
+                Ok(()) => Attempt::WasPaused,
+                Err(error) => {
+                    connection.mark_broken();
+                    match failed_attempt(pool, error, false, request.modifies) {
+                        rejected @ Attempt::Rejected(_) => rejected,
+                        _ => Attempt::WasPaused,
+                    }
                 }
             }
         }

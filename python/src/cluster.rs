@@ -268,6 +268,7 @@ impl Cluster {
         options.pager_program = pager_program;
         if let Some(timeout) = timeout {
             options.timeout = duration(timeout)?;
+            options.default_timeout = None;
         }
         let client = call(py, || Client::with_options(options))?;
         let seeds: Vec<&str> = config.seeds().iter().map(HostPort::as_str).collect();

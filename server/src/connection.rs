@@ -5,6 +5,7 @@
 //! - `data` executes *data requests*, which read or modify the memory.
 //! - `wait` sleeps until a word of memory meets a condition.
 //! - `settle` makes sure that requests on which a client has given up can't take effect later.
+//! - `pause` rejects writes for which a job's snapshot has no memory.
 //! - `pager` serves the pagers, which cache mapped memory on other machines.
 //! - `control` executes all other requests.
 //! - `deferred_write` and `pipelined_write` speed up small and large writes to replicated memory.
@@ -44,6 +45,7 @@ mod data;
 mod deferred_write;
 mod handshake;
 mod pager;
+mod pause;
 mod pipelined_write;
 mod settle;
 mod wait;
@@ -87,6 +89,8 @@ pub(crate) struct ServedConnection {
     /// request has been applied.
     progress_record: Option<u32>,
     said_goodbye: bool,
+    /// Whether we reject all modifying requests, until the peer sends RESUME_WRITES.
+    is_paused: bool,
     /// When a request last gave up waiting for this server to catch up with the metadata log. The
     /// requests right behind it then skip the wait.
     gave_up_waiting_at: Option<Instant>,
@@ -144,6 +148,7 @@ impl ServedConnection {
             replies: ReplyCache::default(),
             progress_record: None,
             said_goodbye: false,
+            is_paused: false,
             gave_up_waiting_at: None,
             identified: None,
             peer_inbox: PeerInbox::default(),

@@ -19,9 +19,13 @@
 //! With replicated memory, the switch quiesces all block operations instead of withholding replies.
 //! The sync then also brings the replicas up to date, and the new epoch starts at the release.
 //!
-//! A write that finds no memory for a shadow page aborts the cut, unless the master has *protected*
-//! it. The write then waits for the end, and can hold the locks of its block, the pager and the
-//! replicas meanwhile. So no step after the start of the epoch may wait for those locks.
+//! A write that finds no memory for a shadow page aborts the cut. The master therefore *protects* a
+//! job's cuts before the switch, which gives them a memory budget. We reject a request that would
+//! exceed it with PAUSED, before it holds anything, and its client waits for the end of the cut.
+//!
+//! If the cut might be the job's last, even a write that is under way waits for memory. It can hold
+//! the locks of its block, the pager and the replicas meanwhile. So no step after the start of the
+//! epoch may wait for those locks.
 //!
 //! Clients never wait indefinitely for a dead master. A pause ends by itself, a hold times out
 //! after `hold_max`, and a cut is aborted if its connection closes or the master stops renewing it.
@@ -33,12 +37,13 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use mcomp_pager::{NotReturned, Pager};
-use mcomp_shm::{Segment, ShmError, mutant};
-use mcomp_wire::Status;
+use mcomp_shm::{Segment, ShadowReservation, ShmError, SnapshotBudget, mutant};
 use mcomp_wire::control::{
-    CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch, CutSync, CutSynced,
+    CutEnd, CutPrepare, CutPrepared, CutProtect, CutRelease, CutReleased, CutSwitch, CutSync,
+    CutSynced,
 };
-use mcomp_wire::timeouts::SWITCH_TIMEOUT;
+use mcomp_wire::timeouts::{STALLED_PAUSE_TIMEOUT, SWITCH_TIMEOUT};
+use mcomp_wire::{BLOCK_SIZE, Request, Status};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use uuid::Uuid;
 
@@ -92,7 +97,7 @@ struct Control {
     current: Option<Cut>,
     /// The ID of the last cut that this server aborted, and the reason, which we report when the
     /// master next refers to that cut.
-    lost: Option<(Uuid, String)>,
+    lost: Option<(Uuid, RequestError)>,
 }
 
 #[derive(Debug, Default)]
@@ -124,14 +129,18 @@ struct Hold {
     /// Whether we had to release the withheld replies because `hold_max` passed. The timer thread
     /// then aborts the cut.
     timed_out: bool,
-    /// The ID of the cut in progress, and the time by which it must end or be renewed.
-    cut_deadline: Option<(Uuid, Instant)>,
+    /// The ID of the cut in progress, and when the master last reported progress.
+    renewed: Option<(Uuid, Instant)>,
+    /// When the cut first rejected a write with PAUSED.
+    writes_paused_at: Option<Instant>,
+    /// See [`CutProtect::may_be_last`].
+    may_be_last: bool,
     /// When we abort a cut that hasn't switched yet, if it is blocking programs that map the
     /// memory. This is set for as long as any pager might be paused.
     switch_due: Option<Instant>,
     /// Whether the cut has paused allocations, which we resume when the hold ends.
     has_paused_allocations: bool,
-    /// The thread that resumes the replicas or the pagers after the hold of a protected cut.
+    /// The thread that resumes the replicas or the pagers after the hold of a job's last cut.
     resumer: Option<JoinHandle<()>>,
     stop: bool,
 }
@@ -212,7 +221,7 @@ impl CutParticipant {
     }
 
     fn restart_time_limit(&self, cut: Uuid) {
-        self.hold.lock().cut_deadline = Some((cut, Instant::now() + self.time_limit));
+        self.hold.lock().renewed = Some((cut, Instant::now()));
     }
 
     /// Joins a snapshot cut, and collects all stores that programs have made through mappings, so
@@ -336,18 +345,59 @@ impl CutParticipant {
         Ok(self.log.applied_index())
     }
 
-    /// Makes writes wait for the end of this cut if there is no memory for their shadow pages.
+    /// Makes writes pause once this cut has used our share of the machine's `budget`.
     pub(crate) fn protect(
         &self,
         connection: u64,
-        request: &CutPrepare,
+        request: &CutProtect,
+        budget: Option<SnapshotBudget>,
     ) -> Result<(), RequestError> {
         let mut control = self.control.lock();
         control.current_mut(connection, request.cut)?;
+        if let Some(budget) = &budget {
+            self.segment.set_shadow_budget(budget);
+        }
         // The timer might be ending a hold, and has then decided that no writer can wait.
-        let _hold = self.hold.lock();
-        self.segment.set_writers_yield(true);
+        let mut hold = self.hold.lock();
+        hold.may_be_last = request.may_be_last;
+        self.segment.set_writers_yield(request.may_be_last);
         Ok(())
+    }
+
+    /// Reserves the shadow pages that a modifying request needs. If they don't fit, it returns
+    /// `None`, and [`CutParticipant::are_writes_paused`] is true until the cut ends.
+    #[cold]
+    #[inline(never)]
+    pub(crate) fn reserve_shadow(&self, request: &Request<'_>) -> Option<ShadowReservation<'_>> {
+        let segment = &*self.segment;
+        let ranges = request
+            .access()
+            .writes
+            .iter()
+            .map(|(addr, len)| addr..addr.saturating_add(len));
+        let reservation = if self.replicas.is_some() {
+            // Our own blocks don't tell what the other replicas need, so we count all of them.
+            segment.reserve_shadow(
+                ranges.flat_map(|bytes| bytes.start / BLOCK_SIZE..bytes.end.div_ceil(BLOCK_SIZE)),
+            )
+        } else {
+            let blocks = ranges.flat_map(|bytes| segment.blocks_overlapping(bytes));
+            segment.reserve_shadow(blocks.filter(|block| segment.might_need_shadow_page(*block)))
+        };
+        if reservation.is_none() {
+            let mut hold = self.hold.lock();
+            // The cut might have just ended. The client then finds no pause, and resends at once.
+            if segment.is_shadow_scarce() && hold.writes_paused_at.is_none() {
+                hold.writes_paused_at = Some(Instant::now());
+                self.timer.notify_all();
+            }
+        }
+        reservation
+    }
+
+    /// Whether the current cut has rejected a write for lack of memory.
+    pub(crate) fn are_writes_paused(&self) -> bool {
+        self.hold.lock().writes_paused_at.is_some()
     }
 
     /// Starts the new snapshot epoch, and withholds replies from now on.
@@ -487,13 +537,13 @@ impl CutParticipant {
 
     /// Ends the cut after the snapshot has been copied or has failed, and counts the outcome. If
     /// this server had already aborted the cut, returns the reason as an error, which tells the
-    /// master why its copy failed.
-    pub(crate) fn end(&self, connection: u64, request: &CutEnd) -> Result<(), RequestError> {
+    /// master why its copy failed. Otherwise returns for how long writes were paused.
+    pub(crate) fn end(&self, connection: u64, request: &CutEnd) -> Result<Duration, RequestError> {
         if request.cut.is_nil()
             && let Some(reason) = &request.failure
         {
             self.counters.failed_outside_cut(reason);
-            return Ok(());
+            return Ok(Duration::ZERO);
         }
         let mut control = self.control.lock();
         control.current_mut(connection, request.cut)?;
@@ -550,11 +600,13 @@ impl CutParticipant {
             if let Some(cut) = hold.cut_overdue_to_switch(now) {
                 hold.switch_due = Some(now + SWITCH_TIMEOUT);
                 if let Some(reason) = self.blocked_programs_message() {
-                    MutexGuard::unlocked(&mut hold, || self.abort_overdue(cut, &reason));
+                    MutexGuard::unlocked(&mut hold, || {
+                        self.abort_overdue(cut, cut_aborted(reason))
+                    });
                 }
             } else if let Some((cut, reason)) = self.timed_out_cut(&mut hold, now) {
-                MutexGuard::unlocked(&mut hold, || self.abort_overdue(cut, &reason));
-            } else if let Some(deadline) = hold.next_deadline(self.hold_max) {
+                MutexGuard::unlocked(&mut hold, || self.abort_overdue(cut, reason));
+            } else if let Some(deadline) = hold.next_deadline(self.hold_max, self.time_limit) {
                 self.timer.wait_until(&mut hold, deadline);
             } else {
                 self.timer.wait(&mut hold);
@@ -563,14 +615,23 @@ impl CutParticipant {
     }
 
     /// Returns the current cut and the reason to abort it, if it has withheld replies for too long
-    /// or exceeded its time limit. Clears `hold.timed_out`.
-    fn timed_out_cut(&self, hold: &mut Hold, now: Instant) -> Option<(Uuid, String)> {
+    /// or made no progress. Clears `hold.timed_out`.
+    fn timed_out_cut(&self, hold: &mut Hold, now: Instant) -> Option<(Uuid, RequestError)> {
         let has_hold_timed_out = std::mem::take(&mut hold.timed_out);
-        let (cut, deadline) = hold.cut_deadline?;
+        let (cut, renewed_at) = hold.renewed?;
         if has_hold_timed_out {
-            Some((cut, self.hold_message()))
-        } else if now >= deadline {
-            Some((cut, self.time_limit_message()))
+            Some((cut, cut_aborted(self.hold_message())))
+        } else if now >= renewed_at + self.time_limit {
+            Some((cut, cut_aborted(self.time_limit_message())))
+        } else if hold
+            .pause_deadline()
+            .is_some_and(|deadline| now >= deadline)
+        {
+            let message = format!(
+                "the snapshot made no progress for {STALLED_PAUSE_TIMEOUT:?} while writes were \
+                 waiting for it: check the disk of the snapshot folder"
+            );
+            Some((cut, RequestError::new(Status::LocalIo, message)))
         } else {
             None
         }
@@ -578,37 +639,40 @@ impl CutParticipant {
 
     /// Aborts a cut that has missed a deadline, unless it has ended in the meantime. A newer cut is
     /// not affected.
-    fn abort_overdue(&self, cut: Uuid, reason: &str) {
+    fn abort_overdue(&self, cut: Uuid, reason: RequestError) {
         let mut control = self.control.lock();
         if control
             .current
             .as_ref()
             .is_some_and(|current| current.id == cut)
         {
-            self.abort_current(&mut control, reason);
+            self.abort_current(&mut control, &reason.message);
+            control.lost = Some((cut, reason));
         }
     }
 
     fn abort_current(&self, control: &mut Control, reason: &str) {
         if let Some(cut) = &control.current {
-            control.lost = Some((cut.id, reason.to_owned()));
+            control.lost = Some((cut.id, cut_aborted(reason)));
             // `finish` has logged the error, and the snapshot has already failed anyway.
             let _ = self.finish(control, Some(reason));
         }
     }
 
     /// Ends the current cut: releases any withheld replies, tells writers to stop saving old block
-    /// contents in shadow pages, and frees those pages.
-    fn finish(&self, control: &mut Control, failure: Option<&str>) -> Result<(), ShmError> {
+    /// contents in shadow pages, and frees those pages. Returns for how long writes were paused.
+    fn finish(&self, control: &mut Control, failure: Option<&str>) -> Result<Duration, ShmError> {
         control.current = None;
         let mut hold = self.hold.lock();
         self.end_hold(&mut hold);
         hold.timed_out = false;
-        hold.cut_deadline = None;
+        hold.renewed = None;
         let resumer = hold.resumer.take();
         drop(hold);
         let ended = self.segment.end_cut();
         self.segment.set_writers_yield(false);
+        self.segment.clear_shadow_budget();
+        let paused_at = self.hold.lock().writes_paused_at.take();
         if let Some(resumer) = resumer {
             // It must not resume what the next cut pauses. A panic has already been reported.
             let _ = resumer.join();
@@ -621,7 +685,8 @@ impl CutParticipant {
             None => tracing::debug!("cut ended"),
             Some(reason) => tracing::warn!(reason, "cut aborted"),
         }
-        ended
+        ended?;
+        Ok(paused_at.map_or(Duration::ZERO, |at| at.elapsed()))
     }
 
     /// Holds the control lock, to simulate a cut that takes a long time to end.
@@ -659,8 +724,8 @@ impl CutParticipant {
     }
 
     /// Runs `resume`, which executes deferred writes or needs the locks of other writers. In a
-    /// protected cut that can block until we end the cut, so it gets its own thread. Without a
-    /// thread, we give up the protection.
+    /// job's last cut that can block until we end the cut, so it gets its own thread. Without a
+    /// thread, such writes abort the cut instead of waiting.
     fn resume_writers(&self, hold: &mut Hold, resume: impl FnOnce() + Clone + Send + 'static) {
         if self.segment.writers_yield()
             && let Ok(resumer) = threads::spawn("resume", Box::new(resume.clone()))
@@ -698,19 +763,31 @@ impl CutParticipant {
 impl Hold {
     /// Returns the current cut if the master should have switched it by now, but hasn't.
     fn cut_overdue_to_switch(&self, now: Instant) -> Option<Uuid> {
-        let (cut, _) = self.cut_deadline?;
+        let (cut, _) = self.renewed?;
         let is_overdue = self.since.is_none() && now >= self.switch_due?;
         is_overdue.then_some(cut)
     }
 
+    /// Returns when paused writes have waited long enough for a snapshot that makes no progress.
+    fn pause_deadline(&self) -> Option<Instant> {
+        if self.may_be_last {
+            return None;
+        }
+        let (_, renewed_at) = self.renewed?;
+        Some(renewed_at.max(self.writes_paused_at?) + STALLED_PAUSE_TIMEOUT)
+    }
+
     /// Returns when the timer thread must next wake up.
-    fn next_deadline(&self, hold_max: Duration) -> Option<Instant> {
+    fn next_deadline(&self, hold_max: Duration, time_limit: Duration) -> Option<Instant> {
         let step_deadline = match self.since {
             Some(since) => Some(since + hold_max),
             None => self.switch_due,
         };
-        let cut_deadline = self.cut_deadline.map(|(_, deadline)| deadline);
-        step_deadline.into_iter().chain(cut_deadline).min()
+        let cut_deadline = self.renewed.map(|(_, at)| at + time_limit);
+        [step_deadline, cut_deadline, self.pause_deadline()]
+            .into_iter()
+            .flatten()
+            .min()
     }
 }
 
@@ -728,7 +805,9 @@ impl Control {
     fn current_mut(&mut self, connection: u64, id: Uuid) -> Result<&mut Cut, RequestError> {
         match (&mut self.current, &self.lost) {
             (Some(cut), _) if cut.id == id && cut.connection == connection => Ok(cut),
-            (_, Some((lost, reason))) if *lost == id => Err(cut_aborted(reason.clone())),
+            (_, Some((lost, reason))) if *lost == id => {
+                Err(RequestError::new(reason.status, reason.message.clone()))
+            }
             _ => Err(cut_aborted(format!("cut {id} is not in progress here"))),
         }
     }
@@ -811,9 +890,12 @@ mod tests {
         let cuts = cuts(&scratch);
         let first = prepare(&cuts, 1);
         let second = prepare(&cuts, 2);
-        cuts.abort_overdue(first.cut, "timed out just before the second one began");
+        cuts.abort_overdue(
+            first.cut,
+            cut_aborted("timed out just before the second one began"),
+        );
         cuts.switch(MASTER, &second).unwrap();
-        cuts.abort_overdue(second.cut, "timed out");
+        cuts.abort_overdue(second.cut, cut_aborted("timed out"));
         assert_eq!(
             cuts.release(MASTER, &CutRelease { cut: second.cut })
                 .unwrap_err()
@@ -842,6 +924,24 @@ mod tests {
             [("ok", 0), ("aborted", 0)],
             "all steps belong to one cut"
         );
+    }
+
+    #[test]
+    fn only_a_last_save_keeps_writes_paused_without_progress() {
+        let began = Instant::now();
+        let later = began + Duration::from_secs(90);
+        let mut hold = Hold {
+            renewed: Some((Uuid::nil(), began)),
+            ..Hold::default()
+        };
+        assert_eq!(hold.pause_deadline(), None, "nobody is waiting");
+        for (renewed_at, paused_at) in [(began, later), (later, began)] {
+            hold.renewed = Some((Uuid::nil(), renewed_at));
+            hold.writes_paused_at = Some(paused_at);
+            assert_eq!(hold.pause_deadline(), Some(later + STALLED_PAUSE_TIMEOUT));
+        }
+        hold.may_be_last = true;
+        assert_eq!(hold.pause_deadline(), None);
     }
 
     #[test]

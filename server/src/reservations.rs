@@ -343,10 +343,12 @@ impl Reservations {
             .sum()
     }
 
-    /// Returns how much memory will come back when the snapshot in progress ends.
+    /// Returns how much memory might come back when the snapshot in progress ends. Its budget
+    /// covers what the machine's other servers and its snapshot processes hold.
     fn bytes_kept_by_cut(&self) -> u64 {
         if self.segment.is_shadow_in_use() && self.segment.can_punch_holes() {
-            self.unowned_bytes() + self.segment.shadow_bytes()
+            let budget = self.segment.snapshot_budget_bytes();
+            self.unowned_bytes() + self.segment.shadow_bytes().max(budget)
         } else {
             0
         }

@@ -48,10 +48,10 @@ use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Timeouts};
 use mcomp_shm::mutant;
 use mcomp_wire::control::{
-    self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutRelease, CutReleased, CutSwitch,
-    CutSync, CutSynced,
+    self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutProtect, CutRelease, CutReleased,
+    CutSwitch, CutSync, CutSynced,
 };
-use mcomp_wire::timeouts::DRAIN_INTERVAL;
+use mcomp_wire::timeouts::{DRAIN_INTERVAL, RENEW_INTERVAL};
 use mcomp_wire::{Kind, Status, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -71,8 +71,32 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 /// larger memory.
 const PROBE_INTERVAL: Duration = Duration::from_secs(30);
 
+/// How long we look for the reply to the previous renewal, which has normally arrived long ago.
+const RENEWAL_POLL: Duration = Duration::from_millis(100);
+
 /// The delay before we repeat a request that a busy server has rejected.
 const BUSY_DELAY: Duration = Duration::from_millis(20);
+
+/// What the servers do when they run short of memory for the old contents of changed blocks.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum OnShortage {
+    /// They abort the snapshot, so that no client has to wait.
+    Abort,
+    /// They pause new requests, and abort the snapshot only if other writes need too much.
+    PauseRequests,
+    /// They pause new requests, and block all other writes too.
+    BlockAllWrites,
+}
+
+/// What the servers report at the end of a cut.
+#[derive(Debug, Default)]
+pub(crate) struct EndedCut {
+    /// The longest time for which any of them has paused writes.
+    pub(crate) paused_us: u64,
+    /// Set if a server had already aborted the cut, because it ran out of memory or its writers had
+    /// waited in vain. That is the real cause of a failed copy.
+    pub(crate) abort_cause: Option<SnapshotError>,
+}
 
 /// Drives one snapshot cut on all servers, from the epoch switch until the memory has been copied.
 #[derive(Debug)]
@@ -89,6 +113,7 @@ pub(crate) struct CutCoordinator {
     log_index: u64,
     /// Whether we still have to tell the servers that the cut has ended.
     open: bool,
+    on_shortage: OnShortage,
     /// Total time allowed for all servers to reply to one step. The drain and prepare steps have
     /// their own limits.
     timeout: Duration,
@@ -120,18 +145,19 @@ struct CutServer {
     connection: Connection,
     /// Whether we are still waiting for the server's reply to CUT_DRAIN.
     is_draining: bool,
+    /// The same for CUT_RENEW.
+    is_renewing: bool,
 }
 
 impl CutCoordinator {
     /// Performs a cut: all servers switch to a new snapshot epoch and then resume replying to
     /// clients. With replication, unreachable servers are left out. `can_copy` says whether a
-    /// server's snapshot process is available to copy its segment. If the cut `is_protected`, a
-    /// server without memory for shadow pages delays writes, rather than abort it.
+    /// server's snapshot process is available to copy its segment.
     pub(crate) fn make(
         config: &Config,
         metadata: &Cluster,
         limit: &Deadline<'_>,
-        is_protected: bool,
+        on_shortage: OnShortage,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<CutCoordinator, SnapshotError> {
         let mut servers = connect_all(config)?;
@@ -147,9 +173,10 @@ impl CutCoordinator {
                 position: None,
                 log_index: 0,
                 open: true,
+                on_shortage,
                 timeout: config.client().command_timeout,
             };
-            let Err(error) = cut.cut_all(config, metadata, limit, is_protected, &can_copy) else {
+            let Err(error) = cut.cut_all(config, metadata, limit, &can_copy) else {
                 return Ok(cut);
             };
             cut.end(Some(&error.to_string()));
@@ -174,7 +201,6 @@ impl CutCoordinator {
         config: &Config,
         metadata: &Cluster,
         limit: &Deadline<'_>,
-        is_protected: bool,
         can_copy: impl Fn(u32) -> bool,
     ) -> Result<(), SnapshotError> {
         if self.cluster_ids().min() != self.cluster_ids().max() {
@@ -212,8 +238,12 @@ impl CutCoordinator {
             })
             .collect();
         self.sources = sources(config, &candidates, can_copy)?;
-        if is_protected {
-            self.call_all::<_, ()>(Kind::CutProtect, &CutPrepare { cut: id }, timeout)?;
+        if self.on_shortage != OnShortage::Abort {
+            let request = CutProtect {
+                cut: id,
+                may_be_last: self.on_shortage == OnShortage::BlockAllWrites,
+            };
+            self.call_all::<_, ()>(Kind::CutProtect, &request, timeout)?;
         }
         if let Some(committed) = committed {
             let applied: Vec<u64> =
@@ -433,30 +463,31 @@ impl CutCoordinator {
         limit: &Deadline<'_>,
         work: impl FnOnce() -> T + Send,
     ) -> T {
-        let mut renewed_at = Duration::ZERO;
+        let mut interval = limit.time_limit() / 4;
+        if self.on_shortage == OnShortage::PauseRequests {
+            interval = interval.min(RENEW_INTERVAL);
+        }
+        let body = control::encode(&CutPrepare { cut: self.id });
+        let mut renewed_at = Instant::now() - limit.elapsed();
         with_reports(work, || {
-            if limit.elapsed() - renewed_at >= limit.time_limit() / 4 && !limit.has_expired() {
-                renewed_at = limit.elapsed();
-                // If a server has lost the cut and we still need it, its copy fails.
-                let request = CutPrepare { cut: self.id };
-                let timeout = self.timeout.min(limit.time_limit() / 4);
-                let _ = self.call_all::<_, ()>(Kind::CutRenew, &request, timeout);
+            if renewed_at.elapsed() >= interval && limit.has_advanced_since(renewed_at) {
+                renewed_at = Instant::now();
+                for server in &mut self.servers {
+                    server.renew(&body);
+                }
             }
         })
     }
 
     /// Ends the cut, so that the servers can free the old block contents they saved for it. If the
     /// snapshot failed, `failure` tells them why.
-    ///
-    /// Returns an error if a server had already aborted the cut because it ran out of memory. That
-    /// is the real cause of a failed copy.
-    pub(crate) fn end(mut self, failure: Option<&str>) -> Option<SnapshotError> {
+    pub(crate) fn end(mut self, failure: Option<&str>) -> EndedCut {
         self.end_all(failure)
     }
 
-    fn end_all(&mut self, failure: Option<&str>) -> Option<SnapshotError> {
+    fn end_all(&mut self, failure: Option<&str>) -> EndedCut {
         if !std::mem::take(&mut self.open) {
-            return None;
+            return EndedCut::default();
         }
         let body = control::encode(&CutEnd {
             cut: self.id,
@@ -470,14 +501,19 @@ impl CutCoordinator {
                 sent.push(server);
             }
         }
-        let mut out_of_memory = None;
-        for error in replies_of::<()>(sent, self.timeout).filter_map(Result::err) {
-            tracing::debug!(%error, "a server did not confirm the end of the cut");
-            if error.is_rejected(Status::Full) {
-                out_of_memory = Some(error);
+        let mut ended = EndedCut::default();
+        for reply in replies_of::<u64>(sent, self.timeout) {
+            match reply {
+                Ok(paused_us) => ended.paused_us = ended.paused_us.max(paused_us),
+                Err(error) if matches!(error.status(), Status::Full | Status::LocalIo) => {
+                    ended.abort_cause = Some(error)
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "a server did not confirm the end of the cut")
+                }
             }
         }
-        out_of_memory
+        ended
     }
 
     /// Sends a request to all servers, then waits up to `timeout` in total for their replies.
@@ -595,7 +631,28 @@ impl CutServer {
         }
     }
 
+    /// Sends CUT_RENEW, unless the previous one is unanswered. We don't wait for the reply, so that
+    /// a frozen server delays nobody. If it has lost the cut and we still need it, its copy fails.
+    fn renew(&mut self, body: &[u8]) {
+        if self.finish_renewal(Instant::now() + RENEWAL_POLL).is_ok() {
+            self.is_renewing = self.connection.start(Kind::CutRenew, body).is_ok();
+        }
+    }
+
+    fn finish_renewal(&mut self, deadline: Instant) -> Result<(), CallError> {
+        if self.is_renewing {
+            self.connection
+                .set_request_timeout(deadline.saturating_duration_since(Instant::now()))?;
+            match self.connection.next_reply() {
+                Ok(_) | Err(CallError::Rejected { .. }) => self.is_renewing = false,
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    }
+
     fn receive_reply<A: DeserializeOwned>(&mut self, deadline: Instant) -> Result<A, CallError> {
+        self.finish_renewal(deadline)?;
         self.connection
             .set_request_timeout(deadline.saturating_duration_since(Instant::now()))?;
         let (_, body) = self.connection.next_reply()?;
@@ -698,6 +755,7 @@ fn connect_all(config: &Config) -> Result<Vec<CutServer>, SnapshotError> {
             name,
             connection,
             is_draining: false,
+            is_renewing: false,
         })
     };
     let opened = (0..).zip(config.servers()).map(connect_one);
@@ -731,6 +789,7 @@ mod tests {
             name: "a server".to_owned(),
             connection: peers.connect(),
             is_draining: false,
+            is_renewing: false,
         };
         let mut servers: Vec<CutServer> = peers.iter_mut().map(connect_one).collect();
         for server in &mut servers {

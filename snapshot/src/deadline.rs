@@ -145,6 +145,10 @@ impl Deadline<'_> {
         self.control.is_cancelled.load(Ordering::Relaxed)
     }
 
+    pub(crate) fn has_advanced_since(&self, instant: Instant) -> bool {
+        self.control.advanced_at() >= Some(instant)
+    }
+
     pub(crate) fn has_expired(&self) -> bool {
         let advanced_at = self.control.advanced_at();
         advanced_at.is_none_or(|at| at.elapsed() >= self.time_limit)

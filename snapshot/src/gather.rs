@@ -25,15 +25,15 @@ use crate::SnapshotError;
 use crate::cut_coordinator::{CopySource, CutCoordinator};
 use crate::deadline::Deadline;
 use crate::file::{BLOCK_BYTES, ChunkBatch, Meta, STRIPE_BYTES, SnapshotWriter};
-use crate::parallel::{Effort, affordable};
+use crate::parallel::{BufferBudget, Effort};
 
 /// Maximum number of batches, from all servers together, that are queued for the writer.
 const QUEUE: usize = 16;
 
-/// How much memory must be free for each queued batch, and for each receiving thread. They take
-/// about 1 MiB and 2 MiB, and a cluster that has filled its machine must still be able to save.
-const FREE_BYTES_PER_BATCH: u64 = 16 << 20;
-const FREE_BYTES_PER_RECEIVER: u64 = 4 << 20;
+/// How much of the master's buffer budget we count for each queued batch, and for each receiving
+/// thread. They take about 1 MiB and 2 MiB.
+const BUDGET_PER_BATCH: u64 = 8 << 20;
+const BUDGET_PER_RECEIVER: u64 = 2 << 20;
 
 /// How often an idle writer checks for shutdown and for the snapshot's time limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -211,7 +211,7 @@ impl CopyStream {
             };
             Ok(events.send(event).is_ok())
         };
-        Effort::for_snapshot(request.is_urgent, k).repeat(|| match receive_next() {
+        Effort::for_snapshot(request.is_urgent, k, 1).repeat(|| match receive_next() {
             Ok(true) => ControlFlow::Continue(()),
             ended => ControlFlow::Break(ended.map(drop)),
         })
@@ -224,13 +224,14 @@ pub(crate) fn write_snapshot(
     meta: &Meta,
     requests: &[SnapshotCollect],
     writer: &mut SnapshotWriter,
+    buffers: BufferBudget,
     limit: &Deadline<'_>,
     progress: &mut (dyn FnMut(SnapshotProgress) + Send),
 ) -> Result<Sharing, SnapshotError> {
     let handles: Vec<Stream> = copiers.iter().map(CopyStream::handle).collect();
     let k = meta.k_bytes;
-    let (sender, events) = sync_channel(QUEUE.min(affordable(FREE_BYTES_PER_BATCH)));
-    let threads = requests.len().min(affordable(FREE_BYTES_PER_RECEIVER));
+    let (sender, events) = sync_channel(QUEUE.min(buffers.affords(BUDGET_PER_BATCH)));
+    let threads = requests.len().min(buffers.affords(BUDGET_PER_RECEIVER));
     // If some threads can't be started, the others take over their copies when they are done.
     let copies = Mutex::new(copiers.into_iter().zip(requests));
     let next_copy = || copies.lock().next();
@@ -251,7 +252,7 @@ pub(crate) fn write_snapshot(
                 }
             }
             drop(sender);
-            let effort = Effort::for_snapshot(requests[0].is_urgent, k);
+            let effort = Effort::for_snapshot(requests[0].is_urgent, k, 1);
             // Only its first report tells us how much an on-demand server has to copy.
             let total = if meta.is_on_demand { 0 } else { k };
             let by_server = vec![SnapshotProgress { done: 0, total }; requests.len()];
@@ -541,8 +542,16 @@ mod tests {
         let request = SnapshotCollect::default();
         let going = SnapshotControl::default();
         let limit = Deadline::new(&going, Duration::from_millis(1));
-        let aborted = write_snapshot(copiers, &meta, &[request], &mut writer, &limit, &mut |_| {})
-            .unwrap_err();
+        let aborted = write_snapshot(
+            copiers,
+            &meta,
+            &[request],
+            &mut writer,
+            BufferBudget(u64::MAX),
+            &limit,
+            &mut |_| {},
+        )
+        .unwrap_err();
         assert_eq!(aborted.kind(), "cut_aborted", "{aborted}");
     }
 

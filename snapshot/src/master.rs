@@ -11,6 +11,7 @@
 
 mod check;
 mod parent;
+mod policy;
 
 use std::collections::{BTreeSet, HashSet};
 use std::num::NonZeroU32;
@@ -23,7 +24,7 @@ use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, is_scratch_name};
 use mcomp_net::Cancellation;
 use mcomp_wire::control::{
-    Baseline, ListedSnapshot, Occasion, SnapshotCollect, SnapshotCreated, SnapshotProgress,
+    ListedSnapshot, Occasion, SnapshotCollect, SnapshotCreated, SnapshotProgress,
 };
 use mcomp_wire::lineage::{CompletedSnapshot, Position, SnapshotEvent, SnapshotRecords, Work};
 use mcomp_wire::{Role, Status};
@@ -32,6 +33,8 @@ use uuid::Uuid;
 
 use self::check::{Checkers, Coverage};
 use self::parent::Parents;
+use self::policy::SavePolicy;
+pub(crate) use self::policy::SnapshotRequest;
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
@@ -44,6 +47,7 @@ use crate::file::{
 };
 use crate::gather::{CopyStream, Sharing, StripeWriters, count_blocks, write_snapshot};
 use crate::members::Members;
+use crate::parallel::BufferBudget;
 use crate::peer_folder::local_folder;
 use crate::resume::baseline::find_unchanged;
 use crate::stats::{SnapshotQueue, SnapshotStats};
@@ -59,67 +63,14 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 /// For how long we write every byte ourselves, after the other processes have failed to.
 const WRITE_ALONE_TIME: Duration = Duration::from_secs(3600);
 
+/// A shorter pause of writes is not worth a warning.
+const NOTICEABLE_PAUSE: Duration = Duration::from_secs(1);
+
 /// Maximum number of snapshots in a listing that we send to a peer.
 const MAX_LISTED: usize = 100;
 
 const TEMPORARY_FOLDER_WARNING: &str = "this snapshot will be deleted when the scratch cluster \
      ends: to keep it, copy its file, or give the cluster a folder with resume= (--resume)";
-
-/// The kind of snapshot to create.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum SnapshotRequest {
-    /// Save all blocks.
-    Full,
-    /// Save only the blocks that have changed since the newest snapshot. Falls back to a full
-    /// snapshot if there is no suitable parent.
-    Incremental,
-    /// A periodic snapshot. It is incremental, except for an occasional full one that keeps chains
-    /// short, and is subject to automatic pruning.
-    Scheduled,
-    /// Save all blocks, in a file that this many later ones of its kind replace.
-    Rotating(NonZeroU32),
-    /// Like `Rotating`, but incremental in the same way as `Scheduled`.
-    RotatingIncremental(NonZeroU32),
-    /// Save the memory for a scratch cluster's controller, unless it still matches the baseline.
-    Job(Occasion, Option<Baseline>),
-}
-
-impl SnapshotRequest {
-    fn kind(self, work: Work) -> SnapshotKind {
-        match self {
-            SnapshotRequest::Full | SnapshotRequest::Incremental => SnapshotKind::Checkpoint,
-            SnapshotRequest::Rotating(keep) | SnapshotRequest::RotatingIncremental(keep) => {
-                SnapshotKind::Rotating(keep)
-            }
-            SnapshotRequest::Scheduled => SnapshotKind::Scheduled,
-            SnapshotRequest::Job(occasion, _) => SnapshotKind::of_job(occasion, work),
-        }
-    }
-
-    fn is_checkpoint(self) -> bool {
-        !matches!(self, SnapshotRequest::Scheduled | SnapshotRequest::Job(..))
-    }
-
-    fn is_preemptible(self) -> bool {
-        match self {
-            SnapshotRequest::Job(Occasion::Interrupted { is_preemptible, .. }, _) => is_preemptible,
-            _ => false,
-        }
-    }
-
-    /// Whether the job might be killed at any moment.
-    fn expects_kill(self) -> bool {
-        matches!(
-            self,
-            SnapshotRequest::Job(Occasion::Interrupted { .. } | Occasion::FinalChanges, _)
-        )
-    }
-
-    /// Whether a job is ending or has to hurry, so that the snapshot should use all cores.
-    fn is_urgent(self) -> bool {
-        matches!(self, SnapshotRequest::Job(occasion, _) if occasion != Occasion::Periodic)
-    }
-}
 
 /// What a running snapshot reports.
 pub(crate) enum SnapshotUpdate {
@@ -152,6 +103,9 @@ pub(crate) struct Master {
     faults: Mutex<FolderFaults>,
     /// Whether the job has been told to end. Relaxed, because it guards no other data.
     is_job_ending: AtomicBool,
+    /// Whether we have told the job that a snapshot has paused its writes. Relaxed too.
+    has_reported_pause: AtomicBool,
+    is_scratch: bool,
 }
 
 impl Master {
@@ -164,6 +118,8 @@ impl Master {
             control: SnapshotControl::default(),
             faults: Mutex::default(),
             is_job_ending: AtomicBool::new(false),
+            has_reported_pause: AtomicBool::new(false),
+            is_scratch: is_scratch_name(config.name()),
         }
     }
 
@@ -197,27 +153,25 @@ impl Master {
         stats: &SnapshotStats,
         observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
-        if request.is_urgent() {
+        let policy = SavePolicy::of(request, self.is_scratch);
+        if policy.is_urgent {
             self.control.cancel();
         }
-        if request.expects_kill() {
+        if policy.expects_kill {
             self.is_job_ending.store(true, Ordering::Relaxed);
         }
         let control = &self.control;
-        let _hurry = control.expecting_kill.include_if(request.expects_kill());
+        let _hurry = control.expecting_kill.include_if(policy.expects_kill);
         let (_turn, created) = loop {
-            let waiting = control
-                .waiting_checkpoints
-                .include_if(request.is_checkpoint());
+            let waiting = control.waiting_checkpoints.include_if(policy.is_checkpoint);
             let turn = self
                 .queue
                 .wait_for_turn()
                 .ok_or_else(SnapshotError::queue_full)?;
             drop(waiting);
             stats.record_start();
-            let limit =
-                Deadline::new(control, self.time_limit).preemptible(request.is_preemptible());
-            let created = self.create_with_retries(request, &limit, observer);
+            let limit = Deadline::new(control, self.time_limit).preemptible(policy.is_preemptible);
+            let created = self.create_with_retries(request, policy, &limit, observer);
             // A preempted snapshot queues up again, in case the checkpoint fails.
             if created.is_ok() || !limit.is_preempted() {
                 break (turn, created);
@@ -256,6 +210,7 @@ impl Master {
     fn create_with_retries(
         &self,
         request: SnapshotRequest,
+        policy: SavePolicy,
         limit: &Deadline<'_>,
         observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
@@ -270,6 +225,7 @@ impl Master {
                 shares_file: can_share && shared_failure.is_none() && config.k() >= STRIPE_BYTES,
                 config,
                 request,
+                policy,
                 limit,
                 faults: &self.faults,
                 is_job_ending: &self.is_job_ending,
@@ -286,6 +242,9 @@ impl Master {
                              not returned them: overwrite them after a resume",
                             created.poisoned_blocks
                         ));
+                    }
+                    if let Some(warning) = self.first_pause_warning(&created) {
+                        attempt.warn(warning);
                     }
                     let warnings = Vec::from_iter(std::mem::take(&mut self.faults.lock().warnings));
                     if !warnings.is_empty() {
@@ -314,6 +273,19 @@ impl Master {
             }
             std::thread::sleep(RESTART_DELAY);
         }
+    }
+
+    /// Explains the first noticeable pause of the job's writes.
+    fn first_pause_warning(&self, created: &SnapshotCreated) -> Option<String> {
+        let paused = Duration::from_micros(created.paused_us);
+        if paused < NOTICEABLE_PAUSE || self.has_reported_pause.swap(true, Ordering::Relaxed) {
+            return None;
+        }
+        Some(format!(
+            "writes waited {paused:.1?} for a snapshot, because too little memory is free to keep \
+             the old values while it is saved. Later snapshots can do the same: to wait less, give \
+             the job more memory or a faster disk, or save less often"
+        ))
     }
 
     /// Remembers that we could save alone after a shared file had failed with `error`, and warns
@@ -361,6 +333,7 @@ struct SnapshotAttempt<'a> {
     /// The configuration, with the server list as of the start of the attempt.
     config: Config,
     request: SnapshotRequest,
+    policy: SavePolicy,
     limit: &'a Deadline<'a>,
     faults: &'a Mutex<FolderFaults>,
     is_job_ending: &'a AtomicBool,
@@ -446,7 +419,7 @@ impl SnapshotAttempt<'_> {
         };
         if sharing.writers.is_empty() {
             return match self.publish(&plan, sealed, observer) {
-                Ok(created) => Ok(end_during(cut, || conclude(created))),
+                Ok(created) => end_during(cut, || Ok(conclude(created))),
                 Err(error) => Err(abort(cut, error)),
             };
         }
@@ -472,7 +445,7 @@ impl SnapshotAttempt<'_> {
                 count_blocks(copiers, cut, parent.cut_epoch, true)?.unchanged,
             ));
         }
-        if self.request.is_preemptible() {
+        if self.policy.is_preemptible {
             // The exit snapshot can build on us, but the job might overwrite everything first.
             let since = plan.meta.parent.map_or(0, |parent| parent.epoch);
             return Ok(Some(count_blocks(copiers, cut, since, true)?.changed / 2));
@@ -486,26 +459,13 @@ impl SnapshotAttempt<'_> {
         self.depends_on_mounts.load(Ordering::Relaxed) && (is_bad_file || self.limit.has_expired())
     }
 
-    /// Whether the snapshot belongs to a job, whose successor will load it unattended.
-    fn is_for_job(&self) -> bool {
-        matches!(self.request, SnapshotRequest::Job(..)) || is_scratch_name(self.config.name())
-    }
-
-    /// Whether a job might get no other chance to save, so that the snapshot matters more than the
-    /// progress of its writes. A waiting write can stall its server's metadata, so a checkpoint
-    /// only counts after SIGTERM.
-    fn may_be_last(&self) -> bool {
-        let is_job_ending = self.is_job_ending.load(Ordering::Relaxed);
-        self.request.is_urgent() || (self.request.is_checkpoint() && is_job_ending)
-    }
-
     fn warn(&self, warning: String) {
         self.faults.lock().warnings.insert(warning);
     }
 
     fn signing_keys(&self) -> Result<Option<FileKeys>, SnapshotError> {
         match &self.config.snapshot().key_file {
-            Some(path) if self.is_for_job() => {
+            Some(path) if self.policy.is_for_job => {
                 let key = SnapshotKey::for_saving(path, |warning| self.warn(warning))?;
                 Ok(Some(key.file_keys()))
             }
@@ -530,7 +490,7 @@ impl SnapshotAttempt<'_> {
             cut,
             table?,
             folder,
-            self.request.is_urgent(),
+            self.policy.is_urgent,
         )
         .ok()??;
         (chain.meta().is_full() || occasion != Occasion::Finished).then_some(chain)
@@ -544,7 +504,7 @@ impl SnapshotAttempt<'_> {
         records: Option<&SnapshotRecords>,
         previous: Option<&Meta>,
     ) -> Result<Work, SnapshotError> {
-        if !self.is_for_job() {
+        if !self.policy.is_for_job {
             return Ok(Work::default());
         }
         let unknown = || {
@@ -583,7 +543,7 @@ impl SnapshotAttempt<'_> {
                     Ok(table) => return Ok((cut, Some(table))),
                     Err(error) => error.to_string(),
                 },
-                None if attempts == 1 && !self.is_for_job() => {
+                None if attempts == 1 && !self.policy.is_for_job => {
                     tracing::warn!("saving a snapshot without the allocations");
                     return Ok((cut, None));
                 }
@@ -618,8 +578,9 @@ impl SnapshotAttempt<'_> {
         let deadline = Instant::now() + self.config.client().command_timeout;
         let mut attempts = 1;
         loop {
-            let made =
-                CutCoordinator::make(&self.config, metadata, limit, self.may_be_last(), can_copy);
+            let is_job_ending = self.is_job_ending.load(Ordering::Relaxed);
+            let on_shortage = self.policy.on_shortage(is_job_ending);
+            let made = CutCoordinator::make(&self.config, metadata, limit, on_shortage, can_copy);
             let error = match made {
                 Err(error) if is_worth_retrying(&error) => error,
                 made => return made,
@@ -738,7 +699,7 @@ impl SnapshotAttempt<'_> {
             since: server.change_from_epoch,
             level: self.config.snapshot().level,
             is_signed: writer.is_signed(),
-            is_urgent: self.request.is_urgent(),
+            is_urgent: self.policy.is_urgent,
             file: file.clone(),
             is_dry_run: false,
         };
@@ -749,6 +710,7 @@ impl SnapshotAttempt<'_> {
             &plan.meta,
             &requests,
             &mut writer,
+            BufferBudget::measure(&self.config),
             self.limit,
             progress,
         );
@@ -766,7 +728,7 @@ impl SnapshotAttempt<'_> {
         observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
         let created = plan.describe(&sealed.publish()?);
-        if self.request.is_urgent() {
+        if self.policy.is_urgent {
             observer(SnapshotUpdate::Published(Some(created.clone())));
         }
         Ok(created)
@@ -788,7 +750,7 @@ impl SnapshotAttempt<'_> {
             self.checkers(plan.folder, sharing)
                 .check(&file?, &sharing.writers, coverage)
         };
-        if !self.request.expects_kill() {
+        if !self.policy.expects_kill {
             // The job can also be interrupted during this check.
             let could_be_cancelled = self.limit.allow_cancelling(true);
             let checked = check(sealed.open(), Coverage::Stripes);
@@ -826,7 +788,7 @@ impl SnapshotAttempt<'_> {
             dir: folder.dir(),
             limit: self.limit,
             processes: &sharing.processes,
-            is_urgent: self.request.is_urgent() || self.limit.is_cancelled(),
+            is_urgent: self.policy.is_urgent || self.limit.is_cancelled(),
         }
     }
 
@@ -983,6 +945,7 @@ impl PlannedSnapshot<'_> {
                 listed.count() as u64
             }),
             poisoned_blocks: finished.poisoned_blocks,
+            paused_us: 0,
             warning: None,
         }
     }
@@ -990,16 +953,22 @@ impl PlannedSnapshot<'_> {
 
 /// Ends the cut of a snapshot that has failed with `error`, and returns the error to report.
 fn abort(cut: CutCoordinator, error: SnapshotError) -> SnapshotError {
-    cut.end(Some(&error.to_string())).unwrap_or(error)
+    cut.end(Some(&error.to_string()))
+        .abort_cause
+        .unwrap_or(error)
 }
 
 /// Ends a cut whose memory has been copied. The servers need about 0.1 s per GiB of old blocks to
 /// free them, so we run `work` meanwhile.
-fn end_during<T>(cut: CutCoordinator, work: impl FnOnce() -> T) -> T {
+fn end_during(
+    cut: CutCoordinator,
+    work: impl FnOnce() -> Result<SnapshotCreated, SnapshotError>,
+) -> Result<SnapshotCreated, SnapshotError> {
+    let mut paused_us = 0;
     let mut cut = Some(cut);
     let mut end = || {
         if let Some(cut) = cut.take() {
-            cut.end(None);
+            paused_us = cut.end(None).paused_us;
         }
     };
     let result = std::thread::scope(|scope| {
@@ -1010,7 +979,10 @@ fn end_during<T>(cut: CutCoordinator, work: impl FnOnce() -> T) -> T {
     });
     // The thread might not have started.
     end();
-    result
+    Ok(SnapshotCreated {
+        paused_us,
+        ..result?
+    })
 }
 
 /// Builds the reply to a request that an existing snapshot has made unnecessary.
@@ -1027,6 +999,7 @@ fn describe_existing(chain: &Chain, hold_us: u64, limit: &Deadline<'_>) -> Snaps
         took_us: limit.elapsed().as_micros() as u64,
         allocations: file.allocation_count(),
         poisoned_blocks: chain.poisoned_blocks().count(),
+        paused_us: 0,
         warning: None,
     }
 }

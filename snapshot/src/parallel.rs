@@ -8,8 +8,9 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::{Builder, available_parallelism, scope};
 use std::time::Duration;
 
+use mcomp_config::{Config, is_scratch_name};
 use mcomp_process::free_addresses;
-use mcomp_shm::{free_memory, in_background};
+use mcomp_shm::{SnapshotBudget, free_memory, in_background, segment_owner};
 use parking_lot::Mutex;
 
 /// How often we report the progress of long work.
@@ -19,30 +20,31 @@ pub(crate) const REPORT_EVERY: Duration = Duration::from_millis(100);
 const BACKGROUND_THREADS: usize = 4;
 /// A thread needs only a few MiB, but several snapshot processes can share the machine.
 const FREE_BYTES_PER_THREAD: u64 = 64 << 20;
+/// The threads take less than half of a [`BufferBudget`], which leaves the rest for the queues.
+const BUDGET_PER_THREAD: u64 = 8 << 20;
 
 /// How much of the machine some work is allowed to use.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Effort {
     /// This many threads at normal priority.
     Threads(usize),
-    /// A few threads that yield to other programs, for work on this many bytes in total.
-    Background(u64),
+    /// Threads that yield to other programs, for work on `bytes` in total.
+    Background { threads: usize, bytes: u64 },
 }
 
 impl Effort {
-    /// Returns all cores if the work is urgent, and otherwise the background.
-    pub(crate) fn for_snapshot(is_urgent: bool, bytes: u64) -> Effort {
+    /// Returns all `threads` if the work is urgent, and otherwise a few in the background.
+    pub(crate) fn for_snapshot(is_urgent: bool, bytes: u64, threads: usize) -> Effort {
         if is_urgent {
-            Effort::Threads(cores())
-        } else {
-            Effort::Background(bytes)
+            return Effort::Threads(threads);
         }
+        let threads = threads.min(BACKGROUND_THREADS);
+        Effort::Background { threads, bytes }
     }
 
     pub(crate) fn threads(self) -> usize {
         match self {
-            Effort::Threads(threads) => threads,
-            Effort::Background(_) => cores().min(BACKGROUND_THREADS),
+            Effort::Threads(threads) | Effort::Background { threads, .. } => threads,
         }
     }
 
@@ -50,8 +52,38 @@ impl Effort {
     pub(crate) fn repeat<T: Send>(self, step: impl FnMut() -> ControlFlow<T> + Send) -> T {
         match self {
             Effort::Threads(_) => in_background(0, step),
-            Effort::Background(bytes) => in_background(bytes, step),
+            Effort::Background { bytes, .. } => in_background(bytes, step),
         }
+    }
+}
+
+/// The bytes that this snapshot process can use for buffers. However few that are, it still gets
+/// one buffer of each kind, because a cluster that has filled its machine must be able to save.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BufferBudget(pub(crate) u64);
+
+impl BufferBudget {
+    /// Divides a job's [`SnapshotBudget`] among this machine's snapshot processes. A permanent
+    /// cluster's processes share half of the free memory.
+    pub(crate) fn measure(config: &Config) -> BufferBudget {
+        let of_machine = if is_scratch_name(config.name()) {
+            SnapshotBudget::measure(config.name(), config.n()).map(|budget| budget.buffer_bytes)
+        } else {
+            free_memory().map(|free| free / 2)
+        };
+        let local = (0..config.n()).filter(|id| segment_owner(config.name(), *id).is_some());
+        let share = of_machine.unwrap_or(u64::MAX) / local.count().max(1) as u64;
+        BufferBudget(share.min(free_addresses().unwrap_or(u64::MAX) / 2))
+    }
+
+    /// Returns how many times `bytes` fit into the budget, but at least 1.
+    pub(crate) fn affords(self, bytes: u64) -> usize {
+        (self.0 / bytes).max(1) as usize
+    }
+
+    /// Returns how many threads can copy or check a snapshot.
+    pub(crate) fn threads(self) -> usize {
+        cores().min(self.affords(BUDGET_PER_THREAD))
     }
 }
 
@@ -59,13 +91,8 @@ impl Effort {
 /// and their buffers must not exhaust its memory.
 pub(crate) fn cores() -> usize {
     let cores = available_parallelism().map_or(1, usize::from);
-    cores.min(affordable(FREE_BYTES_PER_THREAD))
-}
-
-/// Returns how many times `bytes` fit into the free memory and addresses, but at least 1.
-pub(crate) fn affordable(bytes: u64) -> usize {
     let free = free_memory().into_iter().chain(free_addresses()).min();
-    (free.unwrap_or(u64::MAX) / bytes).max(1) as usize
+    cores.min((free.unwrap_or(u64::MAX) / FREE_BYTES_PER_THREAD).max(1) as usize)
 }
 
 /// Calls `work` for each item, along with a state that belongs to the thread, such as a buffer.

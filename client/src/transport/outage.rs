@@ -4,6 +4,9 @@
 //! A call that hasn't sent anything yet fails at once instead if the client has never reached any
 //! server, because the configuration is then probably wrong, or as [`Options::fail_fast`]
 //! describes. No call waits for a server that a scratch cluster has [lost](LostServers).
+//!
+//! A server that has paused writes for a snapshot is not away. It ends the pause itself if the
+//! snapshot stops advancing, so only a timeout that the program has set applies.
 
 use std::cell::Cell;
 use std::fmt::Display;
@@ -19,6 +22,10 @@ use crate::{Error, Options};
 
 /// How long a call waits in silence.
 pub(crate) const NOTICE_AFTER: Duration = Duration::from_secs(2);
+
+/// The bounds of the delay before we ask again whether a snapshot still pauses our writes.
+const MIN_RESUME_DELAY: Duration = Duration::from_millis(5);
+const MAX_RESUME_DELAY: Duration = Duration::from_millis(500);
 
 thread_local! {
     /// While this thread has a [`SharedTimeout`], whether one of its waits has timed out.
@@ -59,6 +66,7 @@ impl Drop for SharedTimeout {
 #[derive(Debug)]
 pub(crate) struct OutagePolicy {
     timeout: Duration,
+    has_default_timeout: bool,
     cancellation: Cancellation,
     fails_fast: bool,
     lost_servers: LostServers,
@@ -70,6 +78,8 @@ pub(crate) struct OutagePolicy {
     has_reached_server: AtomicBool,
     /// When a thread last reported a wait, in milliseconds since boot.
     reported_at_ms: AtomicU64,
+    /// When a call last waited for a snapshot without a timeout, on the same clock.
+    paused_at_ms: AtomicU64,
 }
 
 impl OutagePolicy {
@@ -81,6 +91,8 @@ impl OutagePolicy {
         OutagePolicy {
             lost_servers,
             timeout: options.timeout,
+            has_default_timeout: options.default_timeout == Some(options.timeout),
+            paused_at_ms: AtomicU64::new(0),
             cancellation: options.cancellation.clone(),
             fails_fast: options.fail_fast,
             has_cluster_ended: AtomicBool::new(false),
@@ -204,6 +216,30 @@ impl OutagePolicy {
         self.report(began.elapsed(), reason);
         self.cancellation.sleep(pause)?;
         Ok(true)
+    }
+
+    /// Sleeps until it is time to ask again whether writes that were paused at `began` can resume.
+    /// Returns `false` without sleeping if the program's own timeout would pass.
+    ///
+    /// The delay grows with the wait, so that thousands of workers don't slow a long save down. We
+    /// print nothing, because the job hears about its pauses once, from the snapshot's result.
+    #[cold]
+    pub(crate) fn wait_for_snapshot(&self, began: Instant) -> Result<bool, Cancelled> {
+        let delay = (began.elapsed() / 16).clamp(MIN_RESUME_DELAY, MAX_RESUME_DELAY);
+        if self.has_default_timeout {
+            self.paused_at_ms.store(now_ms(), Relaxed);
+        } else if began.elapsed() + delay >= self.timeout {
+            return Ok(false);
+        }
+        self.cancellation.sleep(delay)?;
+        Ok(true)
+    }
+
+    /// Returns for how long a call has been waiting since `began` for other calls of this client,
+    /// without the time up to their last [wait for a snapshot](OutagePolicy::wait_for_snapshot).
+    pub(crate) fn waited_since_pause(&self, began: Instant) -> Duration {
+        let since_pause_ms = now_ms().saturating_sub(self.paused_at_ms.load(Relaxed));
+        began.elapsed().min(Duration::from_millis(since_pause_ms))
     }
 
     /// Says why a call has been waiting for this long, unless that is still normal. We skip the

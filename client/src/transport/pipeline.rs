@@ -22,6 +22,10 @@
 //! rejects one for a temporary reason, it therefore rejects the later ones too, and we resend them
 //! all.
 //!
+//! A job's snapshot can pause writes. The server then rejects all of ours, with or without a
+//! progress record, until we ask it to resume them. That can take minutes, so we resend nothing
+//! before it has agreed.
+//!
 //! With replication, the pipeline never reconnects. It hands its unfinished requests back to the
 //! caller, which fails over to other replicas.
 
@@ -76,6 +80,8 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     postponed: Vec<InFlight<'a>>,
     /// Why the first request in `postponed` was rejected.
     postponed_for: Option<Error>,
+    /// When a request in `postponed` was first rejected with PAUSED.
+    writes_paused_at: Option<Instant>,
     window: SendWindow,
     /// Set when the send window fills up. We then pause until at most this many requests are in
     /// flight, so that small requests go out in large groups instead of one per reply.
@@ -132,6 +138,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             moved: Vec::new(),
             postponed: Vec::new(),
             postponed_for: None,
+            writes_paused_at: None,
             window: SendWindow::default(),
             paused_above: None,
             send_error: None,
@@ -381,6 +388,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.next_to_send().is_none() && !self.connection.is_blocked()
     }
 
+    /// Whether all that is left to do is to wait for the snapshot that has paused our writes.
+    pub(crate) fn awaits_snapshot(&self) -> bool {
+        self.writes_paused_at.is_some() && self.in_flight.is_empty()
+    }
+
     fn awaits_reply_or_retry(&self) -> bool {
         !self.in_flight.is_empty() || !self.moved.is_empty() || !self.postponed.is_empty()
     }
@@ -395,6 +407,8 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 self.reconnect_and_resend(moved_error());
             } else if let Some(error) = send_error {
                 self.reconnect_and_resend(error);
+            } else if let Some(began) = self.writes_paused_at.take() {
+                self.resend_after_snapshot(began);
             } else if let Some(error) = self.postponed_for.take() {
                 self.resend_postponed(error);
             }
@@ -452,6 +466,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             // MOVED doesn't undo the parts that the server applied before it restarted.
             entry.may_be_done &= has_record;
             self.moved.push(entry);
+            return;
+        }
+        if status == Status::Paused {
+            self.writes_paused_at.get_or_insert_with(Instant::now);
+            self.postponed.push(entry);
             return;
         }
         // With a progress record, UNKNOWN means that the request has stopped at a block that is
@@ -519,6 +538,34 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             Ok(true) => self.to_resend.extend(entries),
             Ok(false) => self.drop_and_fail(entries, error),
             Err(cancelled) => self.drop_and_fail(entries, cancelled.into()),
+        }
+    }
+
+    /// Waits until the server resumes the writes that it paused at `began`, and then queues the
+    /// postponed requests for resending.
+    #[cold]
+    fn resend_after_snapshot(&mut self, began: Instant) {
+        let failure = match self.failure.clone() {
+            Some(failure) => Some(failure),
+            None => match self.connection.resume_writes(began) {
+                Ok(()) => None,
+                Err(CallError::Rejected {
+                    status: Status::Paused,
+                    message,
+                }) => Some(self.pool().label().rejected(Status::Paused, message)),
+                Err(error) => {
+                    self.broken_since = None;
+                    return self.reconnect_and_resend(error);
+                }
+            },
+        };
+        self.postponed_for = None;
+        self.broken_since = None;
+        let mut entries = std::mem::take(&mut self.postponed);
+        entries.extend(self.to_resend.drain(..));
+        match failure {
+            Some(error) => self.drop_and_fail(entries, error),
+            None => self.to_resend.extend(entries),
         }
     }
 
@@ -599,6 +646,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.window = SendWindow::default();
         self.paused_above = None;
         self.send_error = None;
+        self.writes_paused_at = None;
         if self.pool().is_replicated() {
             return self.leave_replica(&error);
         }
@@ -634,7 +682,12 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     fn leave_replica(&mut self, error: &CallError) {
         self.has_left_replica = true;
         let is_unexecuted = is_leaving(error);
-        for entry in self.in_flight.drain(..) {
+        let oldest_first = self
+            .postponed
+            .drain(..)
+            .chain(self.in_flight.drain(..))
+            .chain(self.to_resend.drain(..));
+        for entry in oldest_first {
             let may_be_done = entry.is_sent && !is_unexecuted;
             self.unfinished.push((entry.request, may_be_done));
         }

@@ -44,7 +44,15 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         if pipelines.iter().all(Pipeline::has_sent_all) {
             sink.note_all_sent();
         }
+        // A snapshot can take minutes, and no other server would wait that long for us to read its
+        // replies. So we finish with the others first.
+        let has_other_work = pipelines
+            .iter()
+            .any(|pipeline| pipeline.is_open() && !pipeline.awaits_snapshot());
         for (index, pipeline) in pipelines.iter_mut().enumerate() {
+            if has_other_work && pipeline.awaits_snapshot() {
+                continue;
+            }
             if pipeline.should_receive() {
                 pipeline.receive_one(index, sink);
             }

@@ -377,6 +377,7 @@ impl Checker {
             } else {
                 timeout?
             },
+            has_default_timeout: self.is_default("client.timeout"),
             connect_timeout: connect_timeout?,
             max_connections: max_connections?,
             unix: unix?,

@@ -164,6 +164,8 @@ pub struct ClientConfig {
     /// The same for mcomp's own commands and processes, which report an outage instead of sitting
     /// it out. It equals `timeout` if that key is set, and has a shorter default.
     pub command_timeout: Duration,
+    /// Whether those two are defaults, because nobody has set a timeout.
+    pub has_default_timeout: bool,
     /// Timeout for establishing a connection, including the handshake.
     pub connect_timeout: Duration,
     /// Maximum number of connections that one client opens to each server.
@@ -238,6 +240,7 @@ impl Config {
         let mut config = self.clone();
         config.client.timeout = timeout;
         config.client.command_timeout = timeout;
+        config.client.has_default_timeout = false;
         config
     }
 

@@ -17,7 +17,7 @@ use crate::file::object::{FileId, SegmentFile};
 use crate::layout::{BLOCK_BYTES, ENTRY_BYTES, SegmentHeader, SegmentState};
 use crate::map::{Map, page_bytes};
 use crate::mutant::{self, Mutant};
-use crate::shadow::{Allowance, Shadow};
+use crate::shadow::{Shadow, ShadowAccount};
 use crate::span::{Span, Word8, Word16};
 
 /// The number of stream locks. Unrelated calls should rarely share one, but each snapshot cut takes
@@ -40,7 +40,7 @@ pub struct Segment {
     /// a stream in the lock order, and before blocks.
     pub(crate) areas: Mutex<()>,
     /// The remaining budget for the shadow pages of a snapshot.
-    pub(crate) allowance: Allowance,
+    pub(crate) shadow_account: ShadowAccount,
     pub(crate) can_punch_holes: bool,
     /// The number of torn (poisoned) blocks. This is just a statistic, so accesses are Relaxed.
     pub(crate) torn: AtomicU64,
@@ -94,7 +94,7 @@ impl Segment {
             file,
             shadow: Mutex::new(Shadow { is_in_use: false }),
             areas: Mutex::new(()),
-            allowance: Allowance::default(),
+            shadow_account: ShadowAccount::default(),
             can_punch_holes,
             torn: AtomicU64::new(torn),
             next_mapping: 0.into(),

@@ -3,8 +3,13 @@
 //!
 //! Each block has a fixed page in the file's sparse shadow area. That page is only allocated when a
 //! writer saves the block, so a snapshot costs memory only for the blocks that change while it
-//! runs. If memory runs out, we normally abort the snapshot and let the write proceed. During a
-//! job's last save, the write waits instead.
+//! runs. If memory runs out, we abort the snapshot and let the write proceed. During a job's last
+//! save, the write waits instead.
+//!
+//! A job's snapshots rarely get that far, because they have a [budget](crate::budget). The server
+//! [reserves](Segment::reserve_shadow) a request's pages before it starts the request, and pauses
+//! the writer if they don't fit. Other writes, such as stores through a mapping, can exceed the
+//! budget until only a tenth of the memory is free.
 //!
 //! Where holes can't be punched, the pages stay after the snapshot, and later ones overwrite them.
 
@@ -15,9 +20,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::time::Duration;
 
 use parking_lot::MutexGuard;
+use rustix::fs::{SeekFrom, seek};
 
+use crate::budget::SnapshotBudget;
 use crate::error::ShmError;
-use crate::file::preflight;
+use crate::file::preflight::{self, Capacity, Limiter, Margin};
 use crate::layout::BLOCK_BYTES;
 use crate::map::page_bytes;
 use crate::segment::Segment;
@@ -38,50 +45,222 @@ pub(crate) struct Shadow {
     pub(crate) is_in_use: bool,
 }
 
-/// The number of shadow pages that writers may still allocate for a snapshot before we check the
-/// free memory again.
-///
-/// A full `/dev/shm` just makes `pwrite` fail, but at the limit of a memory cgroup or of the
-/// machine, the kernel kills a process. So we hand out memory in small portions, and check before
-/// each one.
+/// Accounts for the memory of shadow pages. All accesses are relaxed: the numbers guard no other
+/// data, and a race only makes us wrong by a page for each thread.
 #[derive(Default)]
-pub(crate) struct Allowance {
-    pages: AtomicU64,
-    /// How many pages writers have taken since the shadow area was last freed.
-    taken: AtomicU64,
+pub(crate) struct ShadowAccount {
+    /// How much writers can still allocate before we check the free memory again.
+    ///
+    /// A full `/dev/shm` just makes `pwrite` fail, but at the limit of a memory cgroup or of the
+    /// machine, the kernel kills a process. So we hand out memory in small portions.
+    portion_bytes: AtomicU64,
+    /// How much writers have taken since the shadow area was last freed.
+    taken_bytes: AtomicU64,
+    /// The cached result of [`Segment::shadow_page_bytes`], or 0.
+    page_bytes: AtomicU64,
+    /// Whether the cut has a budget, so that the next four fields apply.
+    has_budget: AtomicBool,
+    /// See [`Segment::snapshot_budget_bytes`].
+    machine_bytes: AtomicU64,
+    /// The size of the shadow area up to which we admit requests.
+    request_limit_bytes: AtomicU64,
+    /// The size up to which the area can grow even if less than a tenth of the memory is free.
+    granted_bytes: AtomicU64,
+    /// Whether the budget might run out. Otherwise it is enough for all blocks.
+    is_scarce: AtomicBool,
+    /// The total of all [`ShadowReservation`]s.
+    reserved_bytes: AtomicU64,
     /// See [`Segment::set_writers_yield`].
     writers_yield: AtomicBool,
 }
 
-impl Allowance {
-    /// Takes one page from the budget, refilling the budget if necessary. Returns `false` if memory
-    /// is short.
-    fn take(&self) -> bool {
-        let take_one = |left: u64| left.checked_sub(1);
-        while self.pages.fetch_update(Relaxed, Relaxed, take_one).is_err() {
-            // Saving one block can allocate a whole page of the machine.
-            let portion = preflight::portion_bytes() / page_bytes();
-            if portion == 0 {
-                return false;
-            }
-            // If several threads race to refill the budget, only one of them succeeds.
-            let _ = self.pages.compare_exchange(0, portion, Relaxed, Relaxed);
-        }
-        self.taken.fetch_add(1, Relaxed);
-        true
+/// Keeps a part of the snapshot's budget for a running request, until it is dropped.
+#[derive(Debug)]
+pub struct ShadowReservation<'a> {
+    total: &'a AtomicU64,
+    bytes: u64,
+}
+
+impl Drop for ShadowReservation<'_> {
+    fn drop(&mut self) {
+        self.total.fetch_sub(self.bytes, Relaxed);
     }
 }
 
 impl Segment {
+    /// Gives the next cut this segment's share of the machine's `budget`.
+    pub fn set_shadow_budget(&self, budget: &SnapshotBudget) {
+        let own_bytes = self.allocated_bytes();
+        let mut machine_bytes = budget.shadow_bytes;
+        for capacity in self.file.capacities() {
+            if capacity.limiter == Limiter::Shm {
+                machine_bytes = machine_bytes.min(capacity.free_bytes / 2);
+            }
+        }
+        // Without holes, the pages of earlier cuts are still there.
+        let limit = self.shadow_bytes() + budget.share_of(machine_bytes, own_bytes);
+        let allowance = budget.share_of(budget.allowance_bytes, own_bytes);
+        let account = &self.shadow_account;
+        account.request_limit_bytes.store(limit, Relaxed);
+        account.granted_bytes.store(limit + allowance, Relaxed);
+        account
+            .machine_bytes
+            .store(machine_bytes + budget.buffer_bytes, Relaxed);
+        account.has_budget.store(true, Relaxed);
+        account.is_scarce.store(limit < own_bytes, Relaxed);
+    }
+
+    /// Removes the budget, after its cut has ended.
+    pub fn clear_shadow_budget(&self) {
+        self.shadow_account.machine_bytes.store(0, Relaxed);
+        self.shadow_account.has_budget.store(false, Relaxed);
+        self.shadow_account.is_scarce.store(false, Relaxed);
+    }
+
+    /// Returns the budget of the running snapshot for this whole machine, or 0 if it has none.
+    pub fn snapshot_budget_bytes(&self) -> u64 {
+        self.shadow_account.machine_bytes.load(Relaxed)
+    }
+
+    /// Whether a request must call [`Segment::reserve_shadow`] before it modifies memory.
+    #[inline]
+    pub fn is_shadow_scarce(&self) -> bool {
+        self.shadow_account.is_scarce.load(Relaxed)
+    }
+
+    /// Whether a write to this block might have to allocate a shadow page, for the active cut or
+    /// else for the next one.
+    pub fn might_need_shadow_page(&self, block: u64) -> bool {
+        if !self.is_cutting() {
+            return true;
+        }
+        let is_saved = self.map.peek(block).shadow_epoch.load(Relaxed) >= self.epoch();
+        !is_saved && self.map.has_table(block) && !self.is_zero_in_snapshot(block)
+    }
+
+    /// Reserves the shadow pages of these blocks, or returns `None` if they exceed the budget.
+    pub fn reserve_shadow(
+        &self,
+        blocks: impl Iterator<Item = u64>,
+    ) -> Option<ShadowReservation<'_>> {
+        let account = &self.shadow_account;
+        let limit = account.request_limit_bytes.load(Relaxed);
+        let page_bytes = self.shadow_page_bytes();
+        let blocks_per_page = page_bytes / BLOCK_BYTES as u64;
+        let mut bytes = 0;
+        let mut last_page = None;
+        for block in blocks {
+            let page = Some(block / blocks_per_page);
+            if page != last_page {
+                last_page = page;
+                bytes += page_bytes;
+            }
+            if bytes > limit {
+                return None;
+            }
+        }
+        let total = &account.reserved_bytes;
+        let wanted = total.fetch_add(bytes, Relaxed) + bytes;
+        let reservation = ShadowReservation { total, bytes };
+        // Our own count is cheap to read, but can be too high.
+        let fits = bytes == 0
+            || account.taken_bytes.load(Relaxed) + wanted <= limit
+            || self.shadow_bytes() + wanted <= limit;
+        fits.then_some(reservation)
+    }
+
+    /// Accounts for the shadow page of a block. Returns `false` if memory is short.
+    fn take_shadow_page(&self, block: u64) -> bool {
+        let account = &self.shadow_account;
+        let page_bytes = self.shadow_page_bytes();
+        let offset = self.map.shadow_offset(block);
+        // A neighboring block might have allocated our page already.
+        if page_bytes > BLOCK_BYTES as u64
+            && self.can_punch_holes()
+            && seek(&self.file.file, SeekFrom::Data(offset)) == Ok(offset)
+        {
+            return true;
+        }
+        let portion = &account.portion_bytes;
+        let take_one = |left: u64| left.checked_sub(page_bytes);
+        while let Err(left) = portion.fetch_update(Relaxed, Relaxed, take_one) {
+            let next = self.next_portion_bytes();
+            if next < page_bytes {
+                return false;
+            }
+            // If several threads race to refill the portion, only one of them succeeds.
+            let _ = portion.compare_exchange(left, next, Relaxed, Relaxed);
+        }
+        account.taken_bytes.fetch_add(page_bytes, Relaxed);
+        true
+    }
+
+    /// Returns how much writers can allocate before we must check the free memory again. We ignore
+    /// the limit of `/dev/shm`, since hitting it just makes the allocation fail.
+    fn next_portion_bytes(&self) -> u64 {
+        // We take only 1/16 of what is spare, because other servers may be doing the same.
+        let portion_of = |capacity: &Capacity, margin| capacity.spare_bytes(margin) / 16;
+        let capacities = preflight::memory_capacities();
+        let portions = capacities
+            .iter()
+            .map(|capacity| portion_of(capacity, Margin::Minimal));
+        let largest = portions
+            .min()
+            .unwrap_or(self.shadow_page_bytes().max(1 << 20));
+        let account = &self.shadow_account;
+        if !account.has_budget.load(Relaxed) {
+            return largest;
+        }
+        let beyond_tenth = preflight::tightest_capacity(Margin::Tenth)
+            .map_or(largest, |capacity| portion_of(&capacity, Margin::Tenth));
+        if beyond_tenth == 0 {
+            // The job has grown since the cut, so we only finish the requests that are running.
+            account.request_limit_bytes.store(0, Relaxed);
+            account.is_scarce.store(true, Relaxed);
+        }
+        let granted = account
+            .granted_bytes
+            .load(Relaxed)
+            .saturating_sub(self.shadow_bytes());
+        beyond_tenth.max(granted).min(largest)
+    }
+
+    /// Returns how much the kernel allocates when we write one block into a hole. With transparent
+    /// huge pages, that is usually 2 MiB, which tmpfs reports as the file's `st_blksize`.
+    fn shadow_page_bytes(&self) -> u64 {
+        let cached = &self.shadow_account.page_bytes;
+        let mut bytes = cached.load(Relaxed);
+        if bytes == 0 {
+            bytes = self
+                .file
+                .stat()
+                .map_or(0, |file| file.blksize())
+                .max(page_bytes());
+            cached.store(bytes, Relaxed);
+        }
+        bytes
+    }
+
+    fn is_zero_in_snapshot(&self, block: u64) -> bool {
+        let was_ever_written = self.map.entry(block).change_epoch.load(Relaxed) != 0;
+        !was_ever_written || self.is_omitted(block)
+    }
+
+    fn allocated_bytes(&self) -> u64 {
+        self.file.stat().map_or(0, |file| file.blocks() * 512)
+    }
+
     /// Decides what happens in the following cuts if there is no memory for a shadow page: either
     /// the writer waits for the end of the snapshot (`true`), or the snapshot is aborted.
     pub fn set_writers_yield(&self, writers_yield: bool) {
-        self.allowance.writers_yield.store(writers_yield, Relaxed);
+        self.shadow_account
+            .writers_yield
+            .store(writers_yield, Relaxed);
     }
 
     /// Returns the value of [`Segment::set_writers_yield`].
     pub fn writers_yield(&self) -> bool {
-        self.allowance.writers_yield.load(Relaxed)
+        self.shadow_account.writers_yield.load(Relaxed)
     }
 
     /// Pauses a writer that has found no memory for a shadow page. We poll, because no event tells
@@ -96,14 +275,13 @@ impl Segment {
     /// `pwrite` allocates the page and copies in one step. It returns an error if `/dev/shm` is
     /// full, whereas a store through the mapping would raise SIGBUS.
     pub(crate) fn write_shadow_page(&self, block: u64) -> bool {
-        let was_ever_written = self.map.entry(block).change_epoch.load(Relaxed) != 0;
-        let wants_zeros = !was_ever_written || self.is_omitted(block);
+        let wants_zeros = self.is_zero_in_snapshot(block);
         if !self.has_stale_shadow_page(block) {
             if wants_zeros {
                 // That is how an unallocated shadow page reads.
                 return true;
             }
-            if !self.allowance.take() {
+            if !self.take_shadow_page(block) {
                 return false;
             }
         }
@@ -135,11 +313,13 @@ impl Segment {
 
     /// Frees all shadow pages, if the system can punch holes. The file's size doesn't change.
     pub(crate) fn punch_shadow(&self) -> Result<(), ShmError> {
-        self.allowance.pages.store(0, Relaxed);
+        self.shadow_account.portion_bytes.store(0, Relaxed);
+        // An administrator can enable huge pages before the next cut.
+        self.shadow_account.page_bytes.store(0, Relaxed);
         if !self.can_punch_holes() {
             return Ok(());
         }
-        self.allowance.taken.store(0, Relaxed);
+        self.shadow_account.taken_bytes.store(0, Relaxed);
         let regions = self.map.regions();
         self.file
             .punch(regions.shadow_offset..regions.file_bytes.next_multiple_of(page_bytes()))
@@ -155,12 +335,12 @@ impl Segment {
     /// Returns how many bytes are currently allocated to preserve overwritten blocks for a
     /// snapshot.
     pub fn shadow_bytes(&self) -> u64 {
-        let allocated = self.file.stat().map_or(0, |file| file.blocks() * 512);
+        let allocated = self.allocated_bytes();
         let reserved = self.reserved_bytes(0..u64::MAX);
-        // Both figures can be too high: gVisor counts holes as allocated, and writers take a page
-        // for each block, although several blocks can share one.
+        // Both figures can be too high: gVisor counts holes as allocated, and writers count a huge
+        // page even if the kernel had only a small one for them.
         let by_kernel = allocated.saturating_sub(self.table_bytes() + reserved);
-        let by_writers = self.allowance.taken.load(Relaxed) * page_bytes();
+        let by_writers = self.shadow_account.taken_bytes.load(Relaxed);
         by_kernel.min(by_writers).min(reserved)
     }
 

@@ -484,12 +484,22 @@ pub struct Activity {
 }
 
 /// The body of CUT_DRAIN, CUT_PREPARE and CUT_PAUSE, with which the snapshot master asks a server
-/// to get ready for a new cut (the instant that a snapshot captures). CUT_PROTECT and CUT_RENEW
-/// have the same body.
+/// to get ready for a new cut (the instant that a snapshot captures). CUT_RENEW has the same body.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CutPrepare {
     /// A random ID for this cut, which all later messages about it repeat.
     pub cut: Uuid,
+}
+
+/// The body of CUT_PROTECT, which makes a server pause writes rather than abort a job's snapshot
+/// for lack of memory.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CutProtect {
+    /// The cut's ID.
+    pub cut: Uuid,
+    /// Whether the job might get no other chance to save. Even the writes that can't be paused then
+    /// wait for memory, and a hanging disk doesn't end the pause early.
+    pub may_be_last: bool,
 }
 
 /// A server's reply to CUT_PREPARE, which says that it is ready to switch to a new snapshot epoch.
@@ -725,6 +735,8 @@ pub struct SnapshotCreated {
     /// The number of blocks that were unreadable (half-written or lost) when the snapshot was
     /// taken.
     pub poisoned_blocks: u64,
+    /// The longest time for which any server has paused writes, in microseconds.
+    pub paused_us: u64,
     /// A problem that has slowed the snapshot down, and that the user should hear about.
     pub warning: Option<String>,
 }

@@ -104,6 +104,9 @@ numbered! {
         /// Makes sure that requests on which the client has given up have either taken effect or
         /// never will. The body is a list of [`crate::control::Abandoned`].
         Settle = 0x26 "settle",
+        /// Asks whether a connection that has got [`crate::Status::Paused`] can write again. Until
+        /// this succeeds, the server rejects all its writes, so that they keep their order.
+        ResumeWrites = 0x27 "resume_writes",
         /// Sent by `mcomp top` and the web page to poll a server. The reply is a
         /// [`crate::control::Activity`]: the server's status, its request latencies, and which
         /// parts of its memory are being written.
@@ -111,8 +114,8 @@ numbered! {
         /// Asks a snapshot process for the newest snapshots in its folder. The reply is a list of
         /// [`crate::control::ListedSnapshot`], newest first.
         SnapshotList = 0x2d "snapshot_list",
-        /// Sent by the snapshot master before CUT_SWITCH, if the snapshot might be a job's last. A
-        /// write that finds no memory to preserve its block then waits, and the cut survives.
+        /// Sent by the snapshot master before CUT_SWITCH, if the snapshot is a job's. The server
+        /// fixes its memory budget, near which writes pause. See [`crate::control::CutProtect`].
         CutProtect = 0x2f "cut_protect",
         /// Sent by the snapshot master to each server, to prepare it for the cut (the instant that
         /// the snapshot captures). The reply is a [`crate::control::CutPrepared`].
@@ -126,7 +129,8 @@ numbered! {
         /// resume replying to clients. The reply is a [`crate::control::CutReleased`].
         CutRelease = 0x32 "cut_release",
         /// Sent by the snapshot master when a snapshot has been copied or has failed. The server
-        /// frees the old block contents that it was preserving for the snapshot.
+        /// frees the old block contents that it was preserving for the snapshot. The reply is the
+        /// number of microseconds for which it has paused writes.
         CutEnd = 0x33 "cut_end",
         /// Sent by the snapshot master between CUT_SWITCH and CUT_RELEASE. The server brings any
         /// replicas that will be copied from it up to date. The reply is a

@@ -129,6 +129,9 @@ statuses! {
     /// The allocation is larger than the whole cluster. Unlike with [`Status::Full`], freeing
     /// memory can't help.
     ExceedsCluster = 34 "exceeds_cluster",
+    /// Like [`Status::Busy`], for a write that a job's running snapshot has no memory for. The
+    /// client should poll with RESUME_WRITES, and then resend it.
+    Paused = 35 "paused",
 }
 
 impl std::fmt::Display for Status {

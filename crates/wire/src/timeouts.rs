@@ -69,6 +69,13 @@ pub const DRAIN_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server waits for the master's next message after the drain or prepare step, if
 /// programs that map the memory are blocked in the meantime.
 pub const SWITCH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a server keeps writes paused for a snapshot that makes no progress, unless that might
+/// be a job's last.
+pub const STALLED_PAUSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// How often the master tells the servers that a job's snapshot has made progress.
+pub const RENEW_INTERVAL: Duration = Duration::from_secs(2);
 // A server that has drained must not let its pagers resume while the others are still draining.
 const _: () = assert!(is_shorter(DRAIN_INTERVAL, SWITCH_TIMEOUT));
 

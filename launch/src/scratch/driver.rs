@@ -42,8 +42,10 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delays between attempts while we wait for the user to fix a problem such as a full disk.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 const RETRIES_MAX: u32 = 40;
-/// The longest delay after a periodic snapshot has failed.
+/// The longest delay after a periodic snapshot has failed, unless that attempt took even longer.
 const PERIOD_AFTER_FAILURE: Duration = Duration::from_secs(60);
+/// The delays between reminders while a job's snapshots keep failing.
+const REMINDERS: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
 /// How long after a process's restart we blame a failed snapshot on that restart. The servers might
 /// have to elect a leader first.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
@@ -142,6 +144,13 @@ struct Driver<'a> {
     save_error: Option<SnapshotError>,
     /// The warning and the kind of error that we have reported since the last successful snapshot.
     warned: Option<(Action, &'static str)>,
+    /// When we repeat that warning if snapshots still fail, and the delays after that.
+    remind_at: Instant,
+    reminders: Backoff,
+    /// When our last successful snapshot began.
+    saved_at: Option<Instant>,
+    /// An upper bound on how long the last snapshot has paused the job's writes.
+    last_pause: Duration,
     backoff: Backoff,
     /// When a process last was restarted, or a machine was lost.
     disrupted_at: Option<Instant>,
@@ -188,6 +197,10 @@ pub(super) fn run(
         last_warning: None,
         save_error: None,
         warned: None,
+        remind_at: Instant::now(),
+        reminders: REMINDERS,
+        saved_at: None,
+        last_pause: Duration::ZERO,
         backoff: BACKOFF,
         disrupted_at: None,
         first_crash_loop: None,
@@ -426,8 +439,11 @@ impl Driver<'_> {
     fn duration_of(&self, timer: Timer) -> Duration {
         let every = self.controller.plan().snapshots.every.unwrap_or_default();
         match timer {
-            Timer::Period if self.save_error.is_some() => every.min(PERIOD_AFTER_FAILURE),
-            Timer::Period => every,
+            // A job must be able to write for at least half of its time.
+            Timer::Period if self.save_error.is_some() => {
+                every.min(PERIOD_AFTER_FAILURE).max(self.last_pause)
+            }
+            Timer::Period => every.max(self.last_pause),
             Timer::Gather => GATHER_TIME,
             Timer::Linger => LINGER_TIME,
             Timer::Retry => RETRY_DELAY,
@@ -545,15 +561,20 @@ impl Driver<'_> {
         if let Some(file) = self.take_published() {
             self.last_path = Some(file.path);
         }
+        let began = self.last_save.as_ref().map(|save| save.began);
         let created = match result {
             Ok(created) => created,
             Err(error) => {
+                self.last_pause = began.map_or(Duration::ZERO, |began| began.elapsed());
                 self.save_error = Some(error);
                 return self.inputs.push_back(Input::SaveFailed);
             }
         };
         self.save_error = None;
         self.warned = None;
+        self.reminders = REMINDERS;
+        self.saved_at = began;
+        self.last_pause = Duration::from_micros(created.paused_us);
         self.baseline = self.baseline.filter(|baseline| baseline.cut == created.cut);
         let occasion = self.last_save.as_ref().map(|save| save.occasion);
         if occasion == Some(Occasion::FinalChanges) && !created.full {
@@ -633,13 +654,27 @@ impl Driver<'_> {
             return;
         };
         // The message names a new temporary file on each attempt, so we compare the kind.
-        if self.warned == Some((warning, error.kind())) {
+        let is_reminder = self.warned == Some((warning, error.kind()));
+        if is_reminder && (warning != Action::WarnNotSaved || Instant::now() < self.remind_at) {
             return;
         }
+        self.remind_at = Instant::now() + self.reminders.next_delay();
         self.warned = Some((warning, error.kind()));
         let mut reason = error.to_string();
         if let Some(crash_loop) = &self.last_crash_loop {
             reason += &format!("; {crash_loop}");
+        }
+        if is_reminder {
+            let last = match self.saved_at {
+                Some(at) => format!(
+                    "the last good one is {} min old",
+                    at.elapsed().as_secs() / 60
+                ),
+                None => "this run has saved none".to_owned(),
+            };
+            return self.job.warn(&format!(
+                "automatic snapshots keep failing, and {last}: {reason}"
+            ));
         }
         if warning == Action::WarnNotSaved {
             return self.job.warn(&format!(

@@ -3,6 +3,7 @@
 import contextlib
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -63,6 +64,20 @@ def run_step(cgroup, step):
 def test_a_cluster_works_within_the_limits(cgroup, step):
     run_in_lab(run_step, cgroup, step, machines=1)
     assert counter(cgroup, "oom_kill") == 0
+
+
+def run_full_table(cgroup, *arguments):
+    enter = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
+    program = sys.executable, PROGRAM.with_name("full_table.py"), *map(str, arguments)
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        subprocess.check_call([*enter, *lab.command_on(0, "env", "-C", folder, *program)])
+
+
+@pytest.mark.parametrize(("framework", "limit_mib"), [("dask", 1024), ("ray", 1536)])
+def test_a_table_that_fills_its_limit_is_saved_beside_its_writers(framework, limit_mib):
+    with memory_cgroup(limit_mib << 20) as cgroup:
+        run_in_lab(run_full_table, cgroup, framework, limit_mib, 550, 2, machines=1)
+        assert counter(cgroup, "oom_kill") == 0
 
 
 def intrude_and_kill(cgroup):

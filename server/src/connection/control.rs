@@ -50,6 +50,11 @@ impl ServedConnection {
         if kind == Kind::PagerAttach {
             return self.attach_pager(frame);
         }
+        if kind == Kind::ResumeWrites {
+            decode::<()>(self.input.body(frame))?;
+            self.resume_writes(frame.header);
+            return Ok(());
+        }
         if kind == Kind::Notify {
             return self.notify(frame);
         }
@@ -79,12 +84,15 @@ impl ServedConnection {
                 encode(&cuts.prepare(id, &request, self.context.garbage_filter())?)
             }
             Kind::CutPause => encode(&cuts.pause(id, &self.read_control(frame, Role::Node)?)?),
-            Kind::CutProtect => encode(&cuts.protect(id, &self.read_control(frame, Role::Node)?)?),
+            Kind::CutProtect => encode(&self.protect_cut(&self.read_control(frame, Role::Node)?)?),
             Kind::CutSwitch => encode(&cuts.switch(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutSync => encode(&cuts.sync(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutRelease => encode(&cuts.release(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutRenew => encode(&cuts.renew(id, &self.read_control(frame, Role::Node)?)?),
-            Kind::CutEnd => encode(&cuts.end(id, &self.read_control(frame, Role::Node)?)?),
+            Kind::CutEnd => {
+                let paused = cuts.end(id, &self.read_control(frame, Role::Node)?)?;
+                encode(&(paused.as_micros() as u64))
+            }
             Kind::RestoreBegin => {
                 let request = self.read_control(frame, Role::Admin)?;
                 self.check_servers()?;

@@ -116,6 +116,20 @@ impl ServedConnection {
             self.reject_buffers(header);
             return Ok(());
         }
+        let mut reservation = None;
+        if self.might_pause() && request.modifies() && !matches!(rights, Rights::Restorer) {
+            if !self.is_paused {
+                reservation = self.context.cuts.reserve_shadow(&request);
+            }
+            if reservation.is_none() {
+                drop(reservation);
+                if is_cached {
+                    self.replies.remember_rejection(header.request_id);
+                }
+                self.pause_writes(header);
+                return Ok(());
+            }
+        }
         let started = self.context.oplog.is_some().then(Instant::now);
         let record = self.progress_record.filter(|_| is_cached);
         let progress = record.map(|record| Progress {
@@ -141,6 +155,7 @@ impl ServedConnection {
             &mut self.counters,
             out,
         );
+        drop(reservation);
         if !was_executed
             && matches!(
                 status,

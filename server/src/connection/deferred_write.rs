@@ -54,8 +54,8 @@ impl ServedConnection {
         if !is_small_write || self.input.is_mid_frame() || !self.can_defer() {
             return None;
         }
-        // Only the ordinary path can record the result in the operation log.
-        if self.context.oplog.is_some() {
+        // Only the ordinary path can record the result in the operation log, or pause a write.
+        if self.context.oplog.is_some() || self.might_pause() {
             return None;
         }
         self.guard.busy.begin();

@@ -121,7 +121,7 @@ impl ServedConnection {
         received: &Arc<Vec<u8>>,
     ) -> Option<(replica::StartedOps, usize)> {
         let replicas = self.context.replicas.as_ref()?;
-        if self.context.oplog.is_some() {
+        if self.context.oplog.is_some() || self.might_pause() {
             return None;
         }
         let (prefix, request) = parse(&frame.header, frame.body_in(received)).ok()?;

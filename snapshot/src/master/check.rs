@@ -17,7 +17,7 @@ use crate::connect::call_with_progress;
 use crate::deadline::Deadline;
 use crate::file::{Dir, STRIPE_BYTES, SnapshotFile, SpanBuffers, SpanReader};
 use crate::gather::StripeWriters;
-use crate::parallel::{Effort, for_each};
+use crate::parallel::{BufferBudget, Effort, for_each};
 
 /// We stop adding spans to a request at this size. A single span takes about 16 KiB at most.
 const REQUEST_BYTES: usize = limits::MAX_CONTROL / 2;
@@ -153,7 +153,8 @@ impl Checkers<'_> {
 
     fn check_here(&self, file: &SnapshotFile, spans: &[Range<u64>]) -> Result<(), SnapshotError> {
         let reader = SpanReader::open(self.dir, &name_of(file), file.meta().cut)?;
-        let effort = Effort::for_snapshot(self.is_urgent, file.file_bytes());
+        let threads = BufferBudget::measure(self.config).threads();
+        let effort = Effort::for_snapshot(self.is_urgent, file.file_bytes(), threads);
         for_each(spans, effort, |range, buffers: &mut SpanBuffers| {
             reader.check(&file.span(range), buffers)?;
             self.limit.advance();

@@ -11,7 +11,7 @@ use uuid::Uuid;
 
 use crate::SnapshotError;
 use crate::connect::file_keys;
-use crate::cut_coordinator::CutCoordinator;
+use crate::cut_coordinator::{CutCoordinator, OnShortage};
 use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
     Chain, Folder, SavedAllocation, Unsigned, choose_for_resume, write_allocation_table,
@@ -23,7 +23,7 @@ use crate::gather::{CopyStream, count_blocks};
 pub(super) fn take(config: &Config, cluster: &Cluster, loaded: Uuid) -> Option<Baseline> {
     let control = SnapshotControl::default();
     let limit = Deadline::new(&control, config.snapshot().time_limit);
-    let cut = CutCoordinator::make(config, cluster, &limit, false, |_| true).ok()?;
+    let cut = CutCoordinator::make(config, cluster, &limit, OnShortage::Abort, |_| true).ok()?;
     let table = cut.position()?.read_table(cluster).ok()?;
     let baseline = Baseline {
         cut: loaded,

@@ -12,9 +12,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-use mcomp_config::Config;
 use mcomp_net::Rejection;
-use mcomp_shm::{free_memory, segment_owner};
 use mcomp_wire::control::{
     FileSpan, SnapshotCheck, SnapshotCollect, SnapshotCollected, SnapshotLoad, SnapshotPoison,
 };
@@ -28,7 +26,7 @@ use crate::file::{
     BLOCK_BYTES, Chain, ChunkBatch, Dir, FileError, STRIPE_BYTES, SnapshotOutput, SpanBuffers,
     SpanReader,
 };
-use crate::parallel::{Effort, REPORT_EVERY, cores, for_each, with_reports};
+use crate::parallel::{BufferBudget, Effort, REPORT_EVERY, cores, for_each, with_reports};
 use crate::restore::load::{Loader, connect_for_restore};
 
 /// Counts the bytes that a request has processed. Relaxed ordering suffices, because neither value
@@ -75,8 +73,10 @@ impl PeerConnection {
             )
         };
         let _permit = service.copies.try_acquire().ok_or_else(too_many)?;
-        let effort = Effort::for_snapshot(request.is_urgent, config.k());
-        let can_fill_stripes = request.file.is_some() && has_memory_for_stripes(config);
+        let buffers = BufferBudget::measure(config);
+        let effort = Effort::for_snapshot(request.is_urgent, config.k(), buffers.threads());
+        // Without memory for a stripe and its queue, we send our chunks to the master.
+        let can_fill_stripes = request.file.is_some() && buffers.affords(STRIPE_BYTES) >= 2;
         let mut delivery = Delivery {
             opening: open_masters_file(&service, &request),
             collection: Collection::start(
@@ -121,7 +121,8 @@ impl PeerConnection {
         let checked = self.with_progress(header, total, |progress| {
             let dir = Dir::open(&service.config.snapshot().dir)?;
             let reader = SpanReader::open(&dir, &request.name, request.cut)?;
-            let effort = Effort::for_snapshot(request.is_urgent, service.config.k());
+            let threads = BufferBudget::measure(&service.config).threads();
+            let effort = Effort::for_snapshot(request.is_urgent, service.config.k(), threads);
             for_each(&request.spans, effort, |span, buffers: &mut SpanBuffers| {
                 reader.check(span, buffers)?;
                 progress.advance(bytes_of(span))
@@ -232,14 +233,6 @@ fn open_chain(request: &SnapshotLoad) -> Result<Chain, FileError> {
         name: request.fingerprint.clone(),
         folder: path.with_file_name(""),
     })
-}
-
-/// Whether all snapshot processes on this machine can buffer a stripe and their queue, with room to
-/// spare. Otherwise we send our chunks to the master, which is slower but risks no OOM kill.
-fn has_memory_for_stripes(config: &Config) -> bool {
-    let local = (0..config.n()).filter(|id| segment_owner(config.name(), *id).is_some());
-    let needed = local.count().max(1) as u64 * 4 * STRIPE_BYTES;
-    free_memory().is_none_or(|free| free >= needed)
 }
 
 fn aborted(error: CollectError) -> Rejection {

@@ -4,6 +4,8 @@
 //! small /dev/shm of their own, in a mount namespace that their processes enter. Where the machine
 //! does not allow that, one test requests more than the whole /dev/shm, and the others are skipped.
 
+mod pauses;
+
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::PathBuf;

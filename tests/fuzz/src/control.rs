@@ -5,8 +5,8 @@
 use std::fmt::Debug;
 
 use mcomp_wire::control::{
-    Abandoned, Activity, ByteCounters, Counters, CutEnd, CutPrepare, CutPrepared, CutRelease,
-    CutReleased, CutSwitch, CutSync, CutSynced, FileSpan, GetActivity, Hello, Identify,
+    Abandoned, Activity, ByteCounters, Counters, CutEnd, CutPrepare, CutPrepared, CutProtect,
+    CutRelease, CutReleased, CutSwitch, CutSync, CutSynced, FileSpan, GetActivity, Hello, Identify,
     Introduction, ListedSnapshot, LoadRange, Notify, RestoreAbort, RestoreBegin, RestoreEnd,
     RestorePoison, RestoreReserve, ServerStatus, SnapshotCheck, SnapshotCollect, SnapshotCollected,
     SnapshotCounters, SnapshotCreate, SnapshotCreated, SnapshotLoad, SnapshotPoison,
@@ -99,6 +99,7 @@ messages! {
     "server_status" ServerStatus = a_status(),
     "cut_prepare" CutPrepare = CutPrepare { cut: ID },
     "cut_prepared" CutPrepared = CutPrepared { epoch: 4, segment: ID, restore_epoch: 300, has_all_blocks: true },
+    "cut_protect" CutProtect = CutProtect { cut: ID, may_be_last: true },
     "cut_switch" CutSwitch = CutSwitch { cut: ID, epoch: 5 },
     "cut_settle" CutSync = CutSync { cut: ID, homes: vec![0, 300] },
     "cut_synced" CutSynced = CutSynced { zeroed: 7, applied: 300 },
@@ -294,6 +295,7 @@ fn a_snapshot() -> SnapshotCreated {
         took_us: 3_000_000,
         allocations: Some(20),
         poisoned_blocks: 3,
+        paused_us: 300,
         warning: None,
     }
 }

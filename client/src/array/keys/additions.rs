@@ -9,7 +9,7 @@
 //! one Paxos round. Only the attempt that has won the claim applies it, and the others wait.
 
 use std::collections::HashSet;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use mcomp_wire::{AccumulateOp, Accumulation, ElementType, Pattern, Source};
 
@@ -21,6 +21,9 @@ use crate::array::name_of;
 use crate::ops::list::{Action, List};
 use crate::ops::resumable::Progress;
 use crate::{Batch, BatchOutcome, Cluster, Error};
+
+/// How often an attempt that waits for another one checks whether a snapshot has paused writes.
+const PAUSE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// How often we look again after a claim's compare-and-swap has ended with an unknown outcome.
 const MAX_UNKNOWN_CLAIMS: u32 = 3;
@@ -368,15 +371,24 @@ impl Request<'_> {
         }
     }
 
-    /// Waits for another attempt to finish, until the client's timeout has passed since `began`.
+    /// Waits for another attempt to finish, until the client's timeout has passed since `began`, or
+    /// since a snapshot has paused that attempt.
     fn wait_for(self, slot: &Slot, began: Instant) -> Result<(), Error> {
         let table = &slot.table().handle;
-        let timeout = table.pool(0).timeout().saturating_sub(began.elapsed());
-        // The state is in the claim's first 8 bytes, and its only change is to finished.
-        match table.wait(slot.offset(), self.claim.to_bits() as u64, timeout) {
-            Ok(Some(_)) => Ok(()),
-            Ok(None) => Err(self.interrupted()),
-            Err(error) => Err(self.explain(error)),
+        loop {
+            let waited = table.outages().waited_since_pause(began);
+            let left = table.pool(0).timeout().saturating_sub(waited);
+            // The state is in the claim's first 8 bytes, and its only change is to finished.
+            match table.wait(
+                slot.offset(),
+                self.claim.to_bits() as u64,
+                left.min(PAUSE_CHECK_INTERVAL),
+            ) {
+                Ok(Some(_)) => return Ok(()),
+                Ok(None) if left <= PAUSE_CHECK_INTERVAL => return Err(self.interrupted()),
+                Ok(None) => table.wait_while_paused(began),
+                Err(error) => return Err(self.explain(error)),
+            }
         }
     }
 

@@ -13,7 +13,10 @@ use std::sync::Arc;
 use std::sync::atomic::{Ordering, fence};
 use std::time::{Duration, Instant};
 
+use mcomp_net::CallError;
 use mcomp_wire::control::features;
+use mcomp_wire::timeouts::SLOW_REPLICA_TIMEOUT;
+use mcomp_wire::{Kind, Status};
 use uuid::Uuid;
 
 use super::thread_cache::IdleConnection;
@@ -278,14 +281,16 @@ impl Pool {
         }
         let timeout = self.timeout;
         let began = Instant::now();
-        let reserved = self.cancellation().wait(began + timeout, |time| {
+        // The connections might all belong to writes that a snapshot has paused.
+        let waited = || self.outages().waited_since_pause(began);
+        let mut wait = |time: Duration| {
             self.reserved.wait_for(state, time.min(NOTICE_AFTER));
-            if began.elapsed() >= NOTICE_AFTER {
+            if waited() >= NOTICE_AFTER {
                 let reason = format!(
                     "all {max} connections to server {} are in use",
                     self.label.server
                 );
-                let report = || self.outages().report(began.elapsed(), &reason);
+                let report = || self.outages().report(waited(), &reason);
                 self.state.unlocked(state, report);
             }
             if let Err(error) = self.check_reconnect_epoch(reconnect_epoch) {
@@ -296,12 +301,17 @@ impl Pool {
             }
             state.reserved -= 1;
             Some(Ok(state.take_available(max)))
-        })?;
-        reserved.unwrap_or_else(|| {
-            Err(self
-                .label
-                .timeout(format!("all {max} connections were in use for {timeout:?}")))
-        })
+        };
+        loop {
+            let deadline = Instant::now() + timeout.saturating_sub(waited());
+            if let Some(reserved) = self.cancellation().wait(deadline, &mut wait)? {
+                return reserved;
+            }
+            if waited() >= timeout {
+                let message = format!("all {max} connections were in use for {timeout:?}");
+                return Err(self.label.timeout(message));
+            }
+        }
     }
 
     /// Fails if the program has called `Cluster::reconnect` since the call began in
@@ -338,6 +348,24 @@ impl PoolState {
 }
 
 impl<'p> PooledConnection<'p> {
+    /// Polls the server until its snapshot no longer pauses writes. No reply may be outstanding. If
+    /// the program's own timeout passes, counted from `began`, this fails with PAUSED.
+    pub(crate) fn resume_writes(&mut self, began: Instant) -> Result<(), CallError> {
+        let mut timeout = self.pool.timeout;
+        if self.pool.is_replicated() {
+            timeout = timeout.min(SLOW_REPLICA_TIMEOUT);
+        }
+        loop {
+            let resumed = self.control(Kind::ResumeWrites, Vec::new(), Instant::now() + timeout);
+            let is_paused = resumed
+                .as_ref()
+                .is_err_and(|error| error.is_rejected(Status::Paused));
+            if !is_paused || !self.pool.outages().wait_for_snapshot(began)? {
+                return resumed;
+            }
+        }
+    }
+
     pub(crate) fn pool(&self) -> &'p Pool {
         self.pool
     }

@@ -20,6 +20,9 @@ const HARD_LIMIT: &[&str] = &["memory.max", "memory.limit_in_bytes"];
 /// How much memory must stay free when a segment grows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Margin {
+    /// A tenth of the limit, however large that is. A job's snapshot leaves it alone, because Ray
+    /// starts to kill workers at 95 %.
+    Tenth,
     /// A tenth of the limit, but at most 1 GiB. Large arrays leave that much for the job itself.
     /// It always exceeds the narrow margin, so that a full job can still add keys.
     Wide,
@@ -69,9 +72,10 @@ impl Capacity {
         self.spare_bytes(margin) / 131 * 128
     }
 
-    fn spare_bytes(&self, margin: Margin) -> u64 {
+    pub(crate) fn spare_bytes(&self, margin: Margin) -> u64 {
         let minimal = (self.total_bytes / 32).clamp(32 << 20, 256 << 20);
         self.free_bytes.saturating_sub(match margin {
+            Margin::Tenth => (self.total_bytes / 10).max(minimal),
             Margin::Wide => (self.total_bytes / 10).clamp(minimal + minimal / 2, 1 << 30),
             Margin::Narrow => minimal + minimal / 4,
             Margin::Minimal => minimal,
@@ -133,20 +137,6 @@ pub(crate) fn full(needed_bytes: u64, capacities: &[Capacity]) -> ShmError {
             what: "/dev/shm or the memory (another program has just filled it)".into(),
             remedy: Limiter::Shm.remedy(),
         })
-}
-
-/// Returns how many bytes this server may allocate for a snapshot's shadow pages before it must
-/// check the free memory again. Returns 0 if memory is too short.
-///
-/// We take only 1/16 of what is spare, because other servers on this machine may be doing the same.
-/// We ignore the limit of `/dev/shm`, since hitting it just makes the allocation fail.
-pub(crate) fn portion_bytes() -> u64 {
-    let usable = |capacity: &Capacity| capacity.spare_bytes(Margin::Minimal) / 16;
-    memory_capacities()
-        .iter()
-        .map(usable)
-        .min()
-        .unwrap_or(1 << 20)
 }
 
 /// Builds the error for a snapshot that ran out of memory after allocating `saved_bytes` of shadow

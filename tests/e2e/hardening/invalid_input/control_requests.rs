@@ -30,7 +30,10 @@ pub(super) fn control_requests() -> Vec<(Kind, Role, Vec<u8>)> {
         (
             Kind::CutProtect,
             Role::Node,
-            control::encode(&CutPrepare { cut }),
+            control::encode(&control::CutProtect {
+                cut,
+                may_be_last: true,
+            }),
         ),
         (
             Kind::CutRenew,

@@ -110,8 +110,8 @@ impl Master {
         }
         for server in servers.iter_mut() {
             server
-                .call(Kind::CutEnd, &CutEnd { cut, failure: None })
-                .expect("ended")
+                .call::<_, u64>(Kind::CutEnd, &CutEnd { cut, failure: None })
+                .expect("ended");
         }
     }
 }
@@ -265,7 +265,7 @@ fn a_drain_pauses_no_writer_for_longer_than_its_master_lives() {
     has_ended("connection closed");
     drain(&|mut server, cut| {
         server
-            .call::<_, ()>(
+            .call::<_, u64>(
                 Kind::CutEnd,
                 &CutEnd {
                     cut,

@@ -1,0 +1,106 @@
+//! Decides how much of a machine's free memory a job's snapshot can use.
+//!
+//! A job needs more than it holds at any one moment, because its temporaries come and go. So a
+//! snapshot takes only half of what is free beyond a tenth of the limit. With 9 of 12 GiB in use,
+//! that is 0.9 GiB. It covers the buffers of all snapshot processes on the machine, and the shadow
+//! pages of all its servers, which share them in proportion to their sizes.
+//!
+//! If less than a tenth is free, requests get no shadow pages at all. The save then takes only a
+//! small allowance for its buffers, and the same for the writes that can't be paused.
+
+use std::os::unix::fs::MetadataExt;
+use std::thread::available_parallelism;
+
+use crate::file::preflight::{self, Capacity, Margin};
+use crate::file::{anonymous, object};
+
+/// The most that a snapshot process needs for a stripe and its queues, and for each thread.
+const BYTES_PER_PROCESS: u64 = 128 << 20;
+const BYTES_PER_THREAD: u64 = 8 << 20;
+
+/// The memory that one snapshot of a job can use on this machine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct SnapshotBudget {
+    /// For the buffers of all snapshot processes together.
+    pub buffer_bytes: u64,
+    /// For the shadow pages that requests cause, on all servers together.
+    pub(crate) shadow_bytes: u64,
+    /// For further shadow pages of writes that can't be paused, even within the last tenth.
+    pub(crate) allowance_bytes: u64,
+    /// The memory of all of the cluster's segments on this machine.
+    pub(crate) segment_bytes: u64,
+}
+
+impl SnapshotBudget {
+    /// Computes the budget from the memory that is free now, for a cluster of `n` servers. Returns
+    /// `None` if no limit can be read.
+    pub fn measure(cluster: &str, n: u32) -> Option<SnapshotBudget> {
+        let capacity = preflight::tightest_capacity(Margin::Tenth)?;
+        let files = (0..n).filter_map(|id| anonymous::metadata(&object::path(cluster, id)).ok());
+        let segments: Vec<u64> = files.map(|file| file.blocks() * 512).collect();
+        let cores = available_parallelism().map_or(1, usize::from) as u64;
+        Some(SnapshotBudget::of(&capacity, &segments, cores))
+    }
+
+    fn of(capacity: &Capacity, segments: &[u64], cores: u64) -> SnapshotBudget {
+        let segment_bytes: u64 = segments.iter().sum();
+        // The snapshot processes map the segments, which takes 8 bytes for each page.
+        let page_table_bytes = segment_bytes.min(capacity.total_bytes) / 512;
+        let total_bytes =
+            (capacity.spare_bytes(Margin::Tenth) / 2).saturating_sub(page_table_bytes);
+        let processes = segments.len().max(1) as u64;
+        let useful_buffer_bytes = processes * (BYTES_PER_PROCESS + cores * BYTES_PER_THREAD);
+        let allowance_bytes = (capacity.total_bytes / 256).min(capacity.free_bytes / 4);
+        let buffer_bytes = useful_buffer_bytes.min(allowance_bytes.max(total_bytes / 2));
+        SnapshotBudget {
+            buffer_bytes,
+            shadow_bytes: total_bytes.saturating_sub(buffer_bytes),
+            allowance_bytes,
+            segment_bytes,
+        }
+    }
+
+    /// Returns the part of `bytes` that belongs to a segment with `own_bytes` of memory.
+    pub(crate) fn share_of(&self, bytes: u64, own_bytes: u64) -> u64 {
+        let all_bytes = self.segment_bytes.max(own_bytes).max(1);
+        (u128::from(bytes) * u128::from(own_bytes) / u128::from(all_bytes)) as u64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::file::preflight::Limiter;
+
+    const GIB: u64 = 1 << 30;
+
+    fn budget(free_bytes: u64, segments: &[u64], cores: u64) -> SnapshotBudget {
+        let capacity = Capacity {
+            limiter: Limiter::Machine,
+            free_bytes,
+            total_bytes: 100 * GIB,
+        };
+        SnapshotBudget::of(&capacity, segments, cores)
+    }
+
+    #[test]
+    fn all_servers_together_take_half_of_what_is_free_beyond_a_tenth() {
+        for segments in [&[60 * GIB][..], &[50 * GIB, 10 * GIB, 0], &[GIB; 60]] {
+            for cores in [1, 128] {
+                let budget = budget(30 * GIB, segments, cores);
+                let shares = segments
+                    .iter()
+                    .map(|own| budget.share_of(budget.shadow_bytes, *own));
+                let total = shares.sum::<u64>() + budget.buffer_bytes;
+                assert!((9 * GIB..=10 * GIB).contains(&total), "{budget:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn a_full_machine_has_buffers_but_no_shadow_pages_for_requests() {
+        let budget = budget(8 * GIB, &[90 * GIB], 128);
+        assert_eq!(budget.shadow_bytes, 0);
+        assert_eq!(budget.buffer_bytes, 400 << 20);
+    }
+}

@@ -251,7 +251,7 @@ fn cut(node: &Cluster) -> anyhow::Result<Sample> {
     )?;
     let _: CutReleased = server.call(Kind::CutRelease, &CutRelease { cut })?;
     let held = since.elapsed();
-    let () = server.call(Kind::CutEnd, &CutEnd { cut, failure: None })?;
+    let _paused_us: u64 = server.call(Kind::CutEnd, &CutEnd { cut, failure: None })?;
     Ok(sample(held.as_secs_f64() * 1e3))
 }
 

@@ -216,7 +216,8 @@ impl Cluster {
                         } else {
                             usual
                         };
-                        let attempt = try_replica(connection, request, retry_ids, reply_by, sink);
+                        let attempt =
+                            try_replica(connection, request, retry_ids, began, reply_by, sink);
                         let has_failed = !matches!(attempt, Attempt::Done);
                         if has_failed && !was_slow && Instant::now() >= usual {
                             slow_servers.push(server);
@@ -240,7 +241,11 @@ impl Cluster {
                         return self.note_result(reconnect_epoch, Err(error));
                     }
                     Attempt::WasPaused => {
-                        began = Instant::now();
+                        began = Instant::now() - self.outages().waited_since_pause(began);
+                        if !*may_be_done {
+                            // The ID would probably count as expired by now.
+                            request.retry_id = None;
+                        }
                         continue 'rounds;
                     }
                     Attempt::NotDone(error) => last = Some(error),
@@ -392,10 +397,14 @@ fn no_majority(
 /// Sends a request to one replica and classifies the result. A replica that rejects the request's
 /// retry ID as too old also reports the block's logical clock. We advance `retry_ids` past that
 /// clock, so that the next ID is accepted.
+///
+/// The reply is due by `deadline`. If a snapshot has paused writes, we then wait for it, and count
+/// any timeout for that from `began`.
 fn try_replica(
     mut connection: PooledConnection<'_>,
     request: &OutgoingRequest<'_>,
     retry_ids: &RetryIds,
+    began: Instant,
     deadline: Instant,
     sink: &mut impl ReplySink,
 ) -> Attempt {
@@ -426,18 +435,16 @@ fn try_replica(
             }
         }
         // Another replica would forward the write to this one, so failing over wouldn't help.
-        Err(error) if error.is_rejected(Status::Paused) => {
-            match connection.resume_writes(Instant::now()) {
-                Ok(()) => Attempt::WasPaused,
-                Err(error) => {
-                    connection.mark_broken();
-                    match failed_attempt(pool, error, false, request.modifies) {
-                        rejected @ Attempt::Rejected(_) => rejected,
-                        _ => Attempt::WasPaused,
-                    }
+        Err(error) if error.is_rejected(Status::Paused) => match connection.resume_writes(began) {
+            Ok(()) => Attempt::WasPaused,
+            Err(error) => {
+                connection.mark_broken();
+                match failed_attempt(pool, error, false, request.modifies) {
+                    rejected @ Attempt::Rejected(_) => rejected,
+                    _ => Attempt::WasPaused,
                 }
             }
-        }
+        },
         Err(error) => {
             let is_ordinary_rejection =
                 matches!(error, CallError::Rejected { status, .. } if status != Status::Moved);

@@ -352,7 +352,7 @@ fn no_local_read_returns_later_writes_during_a_cut() {
         assert_eq!(read.join().unwrap(), b"after!");
     });
     master
-        .call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: None })
+        .call::<_, u64>(Kind::CutEnd, &CutEnd { cut, failure: None })
         .unwrap();
     assert_eq!(reader.read_vec(0, 6).unwrap(), b"after!");
     assert!(

@@ -463,7 +463,7 @@ fn cut(servers: &TestCluster, places: &[usize]) -> Vec<u64> {
     let words = places.iter().map(word).collect();
     for master in &mut masters {
         master
-            .call::<_, ()>(Kind::CutEnd, &CutEnd { cut, failure: None })
+            .call::<_, u64>(Kind::CutEnd, &CutEnd { cut, failure: None })
             .unwrap();
     }
     words

@@ -51,7 +51,7 @@ use mcomp_wire::control::{
     self, AwaitApplied, CutEnd, CutPrepare, CutPrepared, CutProtect, CutRelease, CutReleased,
     CutSwitch, CutSync, CutSynced,
 };
-use mcomp_wire::timeouts::{DRAIN_INTERVAL, RENEW_INTERVAL};
+use mcomp_wire::timeouts::{DRAIN_INTERVAL, RENEW_INTERVAL, STALLED_PAUSE_TIMEOUT};
 use mcomp_wire::{Kind, Status, limits};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -91,8 +91,9 @@ pub(crate) enum OnShortage {
 /// What the servers report at the end of a cut.
 #[derive(Debug, Default)]
 pub(crate) struct EndedCut {
-    /// The longest time for which any of them has paused writes.
-    pub(crate) paused_us: u64,
+    /// The longest time for which any of them has paused writes. If a server has aborted the cut,
+    /// this is only an upper bound.
+    pub(crate) paused: Duration,
     /// Set if a server had already aborted the cut, because it ran out of memory or its writers had
     /// waited in vain. That is the real cause of a failed copy.
     pub(crate) abort_cause: Option<SnapshotError>,
@@ -114,6 +115,9 @@ pub(crate) struct CutCoordinator {
     /// Whether we still have to tell the servers that the cut has ended.
     open: bool,
     on_shortage: OnShortage,
+    began: Instant,
+    /// When we last told the servers that the snapshot is making progress.
+    renewed_at: Instant,
     /// Total time allowed for all servers to reply to one step. The drain and prepare steps have
     /// their own limits.
     timeout: Duration,
@@ -174,6 +178,8 @@ impl CutCoordinator {
                 log_index: 0,
                 open: true,
                 on_shortage,
+                began: Instant::now(),
+                renewed_at: Instant::now(),
                 timeout: config.client().command_timeout,
             };
             let Err(error) = cut.cut_all(config, metadata, limit, &can_copy) else {
@@ -468,10 +474,9 @@ impl CutCoordinator {
             interval = interval.min(RENEW_INTERVAL);
         }
         let body = control::encode(&CutPrepare { cut: self.id });
-        let mut renewed_at = Instant::now() - limit.elapsed();
         with_reports(work, || {
-            if renewed_at.elapsed() >= interval && limit.has_advanced_since(renewed_at) {
-                renewed_at = Instant::now();
+            if self.renewed_at.elapsed() >= interval && limit.has_advanced_since(self.renewed_at) {
+                self.renewed_at = Instant::now();
                 for server in &mut self.servers {
                     server.renew(&body);
                 }
@@ -504,15 +509,19 @@ impl CutCoordinator {
         let mut ended = EndedCut::default();
         for reply in replies_of::<u64>(sent, self.timeout) {
             match reply {
-                Ok(paused_us) => ended.paused_us = ended.paused_us.max(paused_us),
+                Ok(paused_us) => ended.paused = ended.paused.max(Duration::from_micros(paused_us)),
                 Err(error) if matches!(error.status(), Status::Full | Status::LocalIo) => {
-                    ended.abort_cause = Some(error)
+                    ended.abort_cause = Some(error);
+                    let latest_end = Instant::now().min(self.renewed_at + STALLED_PAUSE_TIMEOUT);
+                    ended.paused = latest_end - self.began;
                 }
                 Err(error) => {
                     tracing::debug!(%error, "a server did not confirm the end of the cut")
                 }
             }
         }
+        // No pause can outlast its cut, whatever a peer says.
+        ended.paused = ended.paused.min(self.began.elapsed());
         ended
     }
 

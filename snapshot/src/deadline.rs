@@ -59,6 +59,16 @@ impl SnapshotControl {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
+    /// Whether a more urgent snapshot is waiting.
+    pub(crate) fn is_cancelled(&self) -> bool {
+        self.is_cancelled.load(Ordering::Relaxed)
+    }
+
+    /// Records that the master isn't stuck.
+    pub(crate) fn advance(&self) {
+        *self.advanced_at.lock() = Some(Instant::now());
+    }
+
     pub(crate) fn advanced_at(&self) -> Option<Instant> {
         *self.advanced_at.lock()
     }
@@ -110,7 +120,7 @@ impl Deadline<'_> {
 
     /// Records progress, which restarts the time limit.
     pub(crate) fn advance(&self) {
-        *self.control.advanced_at.lock() = Some(Instant::now());
+        self.control.advance();
     }
 
     pub(crate) fn count_saved(&self, bytes: u64) {
@@ -142,7 +152,7 @@ impl Deadline<'_> {
 
     /// Whether a more urgent snapshot is waiting.
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.control.is_cancelled.load(Ordering::Relaxed)
+        self.control.is_cancelled()
     }
 
     pub(crate) fn has_advanced_since(&self, instant: Instant) -> bool {

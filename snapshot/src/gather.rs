@@ -31,9 +31,9 @@ use crate::parallel::{BufferBudget, Effort};
 const QUEUE: usize = 16;
 
 /// How much of the master's buffer budget we count for each queued batch, and for each receiving
-/// thread. They take about 1 MiB and 2 MiB.
-const BUDGET_PER_BATCH: u64 = 8 << 20;
-const BUDGET_PER_RECEIVER: u64 = 2 << 20;
+/// thread. They take at most 1 MiB and 2 MiB, and leave the rest for this process's own copy.
+const BUDGET_PER_BATCH: u64 = 16 << 20;
+const BUDGET_PER_RECEIVER: u64 = 4 << 20;
 
 /// How often an idle writer checks for shutdown and for the snapshot's time limit.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);

@@ -33,8 +33,8 @@ use uuid::Uuid;
 
 use self::check::{Checkers, Coverage};
 use self::parent::Parents;
-use self::policy::SavePolicy;
 pub(crate) use self::policy::SnapshotRequest;
+use self::policy::{SavePolicy, WritePauses};
 use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::cut_coordinator::{CopySource, CutCoordinator, is_worth_retrying, report_failure};
@@ -47,7 +47,7 @@ use crate::file::{
 };
 use crate::gather::{CopyStream, Sharing, StripeWriters, count_blocks, write_snapshot};
 use crate::members::Members;
-use crate::parallel::BufferBudget;
+use crate::parallel::{BufferBudget, REPORT_EVERY};
 use crate::peer_folder::local_folder;
 use crate::resume::baseline::find_unchanged;
 use crate::stats::{SnapshotQueue, SnapshotStats};
@@ -62,9 +62,6 @@ const RESTART_DELAY: Duration = Duration::from_millis(100);
 
 /// For how long we write every byte ourselves, after the other processes have failed to.
 const WRITE_ALONE_TIME: Duration = Duration::from_secs(3600);
-
-/// A shorter pause of writes is not worth a warning.
-const NOTICEABLE_PAUSE: Duration = Duration::from_secs(1);
 
 /// Maximum number of snapshots in a listing that we send to a peer.
 const MAX_LISTED: usize = 100;
@@ -103,8 +100,7 @@ pub(crate) struct Master {
     faults: Mutex<FolderFaults>,
     /// Whether the job has been told to end. Relaxed, because it guards no other data.
     is_job_ending: AtomicBool,
-    /// Whether we have told the job that a snapshot has paused its writes. Relaxed too.
-    has_reported_pause: AtomicBool,
+    pauses: Mutex<WritePauses>,
     is_scratch: bool,
 }
 
@@ -118,7 +114,7 @@ impl Master {
             control: SnapshotControl::default(),
             faults: Mutex::default(),
             is_job_ending: AtomicBool::new(false),
-            has_reported_pause: AtomicBool::new(false),
+            pauses: Mutex::default(),
             is_scratch: is_scratch_name(config.name()),
         }
     }
@@ -169,6 +165,14 @@ impl Master {
                 .wait_for_turn()
                 .ok_or_else(SnapshotError::queue_full)?;
             drop(waiting);
+            let is_delayed = self.pauses.lock().delays(policy, Instant::now());
+            if is_delayed && !control.is_cancelled() && !control.is_stopping() {
+                // A checkpoint can go ahead meanwhile.
+                drop(turn);
+                control.advance();
+                std::thread::sleep(REPORT_EVERY);
+                continue;
+            }
             stats.record_start();
             let limit = Deadline::new(control, self.time_limit).preemptible(policy.is_preemptible);
             let created = self.create_with_retries(request, policy, &limit, observer);
@@ -228,6 +232,7 @@ impl Master {
                 policy,
                 limit,
                 faults: &self.faults,
+                pauses: &self.pauses,
                 is_job_ending: &self.is_job_ending,
                 depends_on_mounts: AtomicBool::new(false),
             };
@@ -242,9 +247,6 @@ impl Master {
                              not returned them: overwrite them after a resume",
                             created.poisoned_blocks
                         ));
-                    }
-                    if let Some(warning) = self.first_pause_warning(&created) {
-                        attempt.warn(warning);
                     }
                     let warnings = Vec::from_iter(std::mem::take(&mut self.faults.lock().warnings));
                     if !warnings.is_empty() {
@@ -273,19 +275,6 @@ impl Master {
             }
             std::thread::sleep(RESTART_DELAY);
         }
-    }
-
-    /// Explains the first noticeable pause of the job's writes.
-    fn first_pause_warning(&self, created: &SnapshotCreated) -> Option<String> {
-        let paused = Duration::from_micros(created.paused_us);
-        if paused < NOTICEABLE_PAUSE || self.has_reported_pause.swap(true, Ordering::Relaxed) {
-            return None;
-        }
-        Some(format!(
-            "writes waited {paused:.1?} for a snapshot, because too little memory is free to keep \
-             the old values while it is saved. Later snapshots can do the same: to wait less, give \
-             the job more memory or a faster disk, or save less often"
-        ))
     }
 
     /// Remembers that we could save alone after a shared file had failed with `error`, and warns
@@ -336,6 +325,7 @@ struct SnapshotAttempt<'a> {
     policy: SavePolicy,
     limit: &'a Deadline<'a>,
     faults: &'a Mutex<FolderFaults>,
+    pauses: &'a Mutex<WritePauses>,
     is_job_ending: &'a AtomicBool,
     /// Whether we let the snapshot processes write to the file.
     shares_file: bool,
@@ -403,7 +393,7 @@ impl SnapshotAttempt<'_> {
         };
         let (plan, sealed, sharing) = match save() {
             Ok(saved) => saved,
-            Err(error) => return Err(abort(cut, error)),
+            Err(error) => return Err(self.abort(cut, error)),
         };
         let conclude = |mut created: SnapshotCreated| {
             if let Some(records) = &records {
@@ -418,17 +408,49 @@ impl SnapshotAttempt<'_> {
             created
         };
         if sharing.writers.is_empty() {
-            return match self.publish(&plan, sealed, observer) {
-                Ok(created) => end_during(cut, || Ok(conclude(created))),
-                Err(error) => Err(abort(cut, error)),
+            limit.advance();
+            return match cut.renew_during(limit, || self.publish(&plan, sealed, observer)) {
+                Ok(created) => Ok(self.end_during(cut, || conclude(created))),
+                Err(error) => Err(self.abort(cut, error)),
             };
         }
         // The check takes long, and the servers needn't keep old blocks for it.
-        let checked = end_during(cut, || {
+        let checked = self.end_during(cut, || {
             let created = self.check_and_publish(&plan, sealed, &sharing, observer)?;
             Ok(conclude(created))
         });
         checked.inspect_err(|error| report_failure(&self.config, error))
+    }
+
+    /// Ends the cut of a snapshot that has failed with `error`, and returns the error to report.
+    fn abort(&self, cut: CutCoordinator, error: SnapshotError) -> SnapshotError {
+        let ended = cut.end(Some(&error.to_string()));
+        self.pauses.lock().record(ended.paused, Instant::now());
+        ended.abort_cause.unwrap_or(error)
+    }
+
+    /// Ends a cut whose memory has been copied. The servers need about 0.1 s per GiB of old blocks
+    /// to free them, so we run `work` meanwhile.
+    fn end_during<T>(&self, cut: CutCoordinator, work: impl FnOnce() -> T) -> T {
+        let mut cut = Some(cut);
+        let mut end = || {
+            let Some(cut) = cut.take() else { return };
+            let paused = cut.end(None).paused;
+            self.pauses.lock().record(paused, Instant::now());
+            let warning = self.pauses.lock().warning_for(paused);
+            if let Some(warning) = warning {
+                self.warn(warning);
+            }
+        };
+        let result = std::thread::scope(|scope| {
+            let _ = std::thread::Builder::new()
+                .name("end-cut".into())
+                .spawn_scoped(scope, &mut end);
+            work()
+        });
+        // The thread might not have started.
+        end();
+        result
     }
 
     /// If a more urgent snapshot of the job could replace this one, returns the number of written
@@ -945,44 +967,9 @@ impl PlannedSnapshot<'_> {
                 listed.count() as u64
             }),
             poisoned_blocks: finished.poisoned_blocks,
-            paused_us: 0,
             warning: None,
         }
     }
-}
-
-/// Ends the cut of a snapshot that has failed with `error`, and returns the error to report.
-fn abort(cut: CutCoordinator, error: SnapshotError) -> SnapshotError {
-    cut.end(Some(&error.to_string()))
-        .abort_cause
-        .unwrap_or(error)
-}
-
-/// Ends a cut whose memory has been copied. The servers need about 0.1 s per GiB of old blocks to
-/// free them, so we run `work` meanwhile.
-fn end_during(
-    cut: CutCoordinator,
-    work: impl FnOnce() -> Result<SnapshotCreated, SnapshotError>,
-) -> Result<SnapshotCreated, SnapshotError> {
-    let mut paused_us = 0;
-    let mut cut = Some(cut);
-    let mut end = || {
-        if let Some(cut) = cut.take() {
-            paused_us = cut.end(None).paused_us;
-        }
-    };
-    let result = std::thread::scope(|scope| {
-        let _ = std::thread::Builder::new()
-            .name("end-cut".into())
-            .spawn_scoped(scope, &mut end);
-        work()
-    });
-    // The thread might not have started.
-    end();
-    Ok(SnapshotCreated {
-        paused_us,
-        ..result?
-    })
 }
 
 /// Builds the reply to a request that an existing snapshot has made unnecessary.
@@ -999,7 +986,6 @@ fn describe_existing(chain: &Chain, hold_us: u64, limit: &Deadline<'_>) -> Snaps
         took_us: limit.elapsed().as_micros() as u64,
         allocations: file.allocation_count(),
         poisoned_blocks: chain.poisoned_blocks().count(),
-        paused_us: 0,
         warning: None,
     }
 }

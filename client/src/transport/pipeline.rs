@@ -563,9 +563,15 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         self.broken_since = None;
         let mut entries = std::mem::take(&mut self.postponed);
         entries.extend(self.to_resend.drain(..));
-        match failure {
-            Some(error) => self.drop_and_fail(entries, error),
-            None => self.to_resend.extend(entries),
+        if let Some(error) = failure {
+            return self.drop_and_fail(entries, error);
+        }
+        for mut entry in entries {
+            // No replica has seen this retry ID, which would probably count as expired by now.
+            if self.pool().is_replicated() {
+                entry.request.retry_id = Some(self.pool().retry_ids().next());
+            }
+            self.to_resend.push_back(entry);
         }
     }
 

@@ -14,15 +14,21 @@ use std::thread::available_parallelism;
 use crate::file::preflight::{self, Capacity, Margin};
 use crate::file::{anonymous, object};
 
-/// The most that a snapshot process needs for a stripe and its queues, and for each thread.
-const BYTES_PER_PROCESS: u64 = 128 << 20;
-const BYTES_PER_THREAD: u64 = 8 << 20;
+/// The most data that a snapshot process buffers, in a stripe and its queue.
+const BUFFERED_BYTES: u64 = 96 << 20;
+/// What it needs for each copying thread.
+const BYTES_PER_THREAD: u64 = 4 << 20;
+/// What the master needs for its queue, and for each server of the cluster.
+const MASTER_BYTES: u64 = 16 << 20;
+const MASTER_BYTES_PER_SERVER: u64 = 2 << 20;
 
 /// The memory that one snapshot of a job can use on this machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotBudget {
-    /// For the buffers of all snapshot processes together.
+    /// The limit for the buffers of all snapshot processes together.
     pub buffer_bytes: u64,
+    /// The part of that limit which they can really use. The rest goes to the shadow pages.
+    pub(crate) used_buffer_bytes: u64,
     /// For the shadow pages that requests cause, on all servers together.
     pub(crate) shadow_bytes: u64,
     /// For further shadow pages of writes that can't be paused, even within the last tenth.
@@ -39,22 +45,27 @@ impl SnapshotBudget {
         let files = (0..n).filter_map(|id| anonymous::metadata(&object::path(cluster, id)).ok());
         let segments: Vec<u64> = files.map(|file| file.blocks() * 512).collect();
         let cores = available_parallelism().map_or(1, usize::from) as u64;
-        Some(SnapshotBudget::of(&capacity, &segments, cores))
+        Some(SnapshotBudget::of(&capacity, &segments, n, cores))
     }
 
-    fn of(capacity: &Capacity, segments: &[u64], cores: u64) -> SnapshotBudget {
+    fn of(capacity: &Capacity, segments: &[u64], n: u32, cores: u64) -> SnapshotBudget {
         let segment_bytes: u64 = segments.iter().sum();
         // The snapshot processes map the segments, which takes 8 bytes for each page.
         let page_table_bytes = segment_bytes.min(capacity.total_bytes) / 512;
         let total_bytes =
             (capacity.spare_bytes(Margin::Tenth) / 2).saturating_sub(page_table_bytes);
-        let processes = segments.len().max(1) as u64;
-        let useful_buffer_bytes = processes * (BYTES_PER_PROCESS + cores * BYTES_PER_THREAD);
+        // Any snapshot process might stand in for the master.
+        let mut useful_bytes = MASTER_BYTES + u64::from(n) * MASTER_BYTES_PER_SERVER;
+        for bytes in segments {
+            useful_bytes += BUFFERED_BYTES.min(*bytes) + cores * BYTES_PER_THREAD;
+        }
         let allowance_bytes = (capacity.total_bytes / 256).min(capacity.free_bytes / 4);
-        let buffer_bytes = useful_buffer_bytes.min(allowance_bytes.max(total_bytes / 2));
+        let buffer_bytes = allowance_bytes.max(total_bytes / 2);
+        let used_buffer_bytes = buffer_bytes.min(useful_bytes);
         SnapshotBudget {
             buffer_bytes,
-            shadow_bytes: total_bytes.saturating_sub(buffer_bytes),
+            used_buffer_bytes,
+            shadow_bytes: total_bytes.saturating_sub(used_buffer_bytes),
             allowance_bytes,
             segment_bytes,
         }
@@ -80,7 +91,7 @@ mod tests {
             free_bytes,
             total_bytes: 100 * GIB,
         };
-        SnapshotBudget::of(&capacity, segments, cores)
+        SnapshotBudget::of(&capacity, segments, 64, cores)
     }
 
     #[test]
@@ -91,7 +102,7 @@ mod tests {
                 let shares = segments
                     .iter()
                     .map(|own| budget.share_of(budget.shadow_bytes, *own));
-                let total = shares.sum::<u64>() + budget.buffer_bytes;
+                let total = shares.sum::<u64>() + budget.used_buffer_bytes;
                 assert!((9 * GIB..=10 * GIB).contains(&total), "{budget:?}");
             }
         }

@@ -39,7 +39,7 @@ pub struct Segment {
     /// Held for one step of reserving or releasing areas. It comes after `shadow`, a redo slot and
     /// a stream in the lock order, and before blocks.
     pub(crate) areas: Mutex<()>,
-    /// The remaining budget for the shadow pages of a snapshot.
+    /// How much memory a snapshot's shadow pages have taken, and can still take.
     pub(crate) shadow_account: ShadowAccount,
     pub(crate) can_punch_holes: bool,
     /// The number of torn (poisoned) blocks. This is just a statistic, so accesses are Relaxed.

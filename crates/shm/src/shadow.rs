@@ -24,7 +24,7 @@ use rustix::fs::{SeekFrom, seek};
 
 use crate::budget::SnapshotBudget;
 use crate::error::ShmError;
-use crate::file::preflight::{self, Capacity, Limiter, Margin};
+use crate::file::preflight::{self, Limiter, Margin};
 use crate::layout::BLOCK_BYTES;
 use crate::map::page_bytes;
 use crate::segment::Segment;
@@ -87,6 +87,11 @@ impl Drop for ShadowReservation<'_> {
     }
 }
 
+fn spare_beyond_tenth() -> u64 {
+    preflight::tightest_capacity(Margin::Tenth)
+        .map_or(u64::MAX, |capacity| capacity.spare_bytes(Margin::Tenth))
+}
+
 impl Segment {
     /// Gives the next cut this segment's share of the machine's `budget`.
     pub fn set_shadow_budget(&self, budget: &SnapshotBudget) {
@@ -105,7 +110,7 @@ impl Segment {
         account.granted_bytes.store(limit + allowance, Relaxed);
         account
             .machine_bytes
-            .store(machine_bytes + budget.buffer_bytes, Relaxed);
+            .store(machine_bytes + budget.used_buffer_bytes, Relaxed);
         account.has_budget.store(true, Relaxed);
         account.is_scarce.store(limit < own_bytes, Relaxed);
     }
@@ -138,7 +143,8 @@ impl Segment {
         !is_saved && self.map.has_table(block) && !self.is_zero_in_snapshot(block)
     }
 
-    /// Reserves the shadow pages of these blocks, or returns `None` if they exceed the budget.
+    /// Reserves the shadow pages of these blocks. Returns `None` if they exceed the budget, or if
+    /// the job has meanwhile taken the memory for them.
     pub fn reserve_shadow(
         &self,
         blocks: impl Iterator<Item = u64>,
@@ -162,11 +168,15 @@ impl Segment {
         let total = &account.reserved_bytes;
         let wanted = total.fetch_add(bytes, Relaxed) + bytes;
         let reservation = ShadowReservation { total, bytes };
-        // Our own count is cheap to read, but can be too high.
-        let fits = bytes == 0
-            || account.taken_bytes.load(Relaxed) + wanted <= limit
+        if bytes == 0 {
+            return Some(reservation);
+        }
+        // In both checks, we first try our own count, which is cheap to read but pessimistic.
+        let is_within_budget = account.taken_bytes.load(Relaxed) + wanted <= limit
             || self.shadow_bytes() + wanted <= limit;
-        fits.then_some(reservation)
+        let is_free =
+            || wanted <= account.portion_bytes.load(Relaxed) || wanted <= spare_beyond_tenth();
+        (is_within_budget && is_free()).then_some(reservation)
     }
 
     /// Accounts for the shadow page of a block. Returns `false` if memory is short.
@@ -199,11 +209,10 @@ impl Segment {
     /// the limit of `/dev/shm`, since hitting it just makes the allocation fail.
     fn next_portion_bytes(&self) -> u64 {
         // We take only 1/16 of what is spare, because other servers may be doing the same.
-        let portion_of = |capacity: &Capacity, margin| capacity.spare_bytes(margin) / 16;
         let capacities = preflight::memory_capacities();
         let portions = capacities
             .iter()
-            .map(|capacity| portion_of(capacity, Margin::Minimal));
+            .map(|capacity| capacity.spare_bytes(Margin::Minimal) / 16);
         let largest = portions
             .min()
             .unwrap_or(self.shadow_page_bytes().max(1 << 20));
@@ -211,11 +220,9 @@ impl Segment {
         if !account.has_budget.load(Relaxed) {
             return largest;
         }
-        let beyond_tenth = preflight::tightest_capacity(Margin::Tenth)
-            .map_or(largest, |capacity| portion_of(&capacity, Margin::Tenth));
+        let beyond_tenth = spare_beyond_tenth() / 16;
         if beyond_tenth == 0 {
-            // The job has grown since the cut, so we only finish the requests that are running.
-            account.request_limit_bytes.store(0, Relaxed);
+            // The job has grown since the cut, so even a generous budget might not be available.
             account.is_scarce.store(true, Relaxed);
         }
         let granted = account

@@ -735,8 +735,6 @@ pub struct SnapshotCreated {
     /// The number of blocks that were unreadable (half-written or lost) when the snapshot was
     /// taken.
     pub poisoned_blocks: u64,
-    /// The longest time for which any server has paused writes, in microseconds.
-    pub paused_us: u64,
     /// A problem that has slowed the snapshot down, and that the user should hear about.
     pub warning: Option<String>,
 }

@@ -42,7 +42,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The delays between attempts while we wait for the user to fix a problem such as a full disk.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(60));
 const RETRIES_MAX: u32 = 40;
-/// The longest delay after a periodic snapshot has failed, unless that attempt took even longer.
+/// The longest delay after a periodic snapshot has failed.
 const PERIOD_AFTER_FAILURE: Duration = Duration::from_secs(60);
 /// The delays between reminders while a job's snapshots keep failing.
 const REMINDERS: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_secs(3600));
@@ -147,10 +147,8 @@ struct Driver<'a> {
     /// When we repeat that warning if snapshots still fail, and the delays after that.
     remind_at: Instant,
     reminders: Backoff,
-    /// When our last successful snapshot began.
-    saved_at: Option<Instant>,
-    /// An upper bound on how long the last snapshot has paused the job's writes.
-    last_pause: Duration,
+    /// When our last successful snapshot began, or else the job.
+    saved_at: Instant,
     backoff: Backoff,
     /// When a process last was restarted, or a machine was lost.
     disrupted_at: Option<Instant>,
@@ -199,8 +197,7 @@ pub(super) fn run(
         warned: None,
         remind_at: Instant::now(),
         reminders: REMINDERS,
-        saved_at: None,
-        last_pause: Duration::ZERO,
+        saved_at: Instant::now(),
         backoff: BACKOFF,
         disrupted_at: None,
         first_crash_loop: None,
@@ -439,11 +436,8 @@ impl Driver<'_> {
     fn duration_of(&self, timer: Timer) -> Duration {
         let every = self.controller.plan().snapshots.every.unwrap_or_default();
         match timer {
-            // A job must be able to write for at least half of its time.
-            Timer::Period if self.save_error.is_some() => {
-                every.min(PERIOD_AFTER_FAILURE).max(self.last_pause)
-            }
-            Timer::Period => every.max(self.last_pause),
+            Timer::Period if self.save_error.is_some() => every.min(PERIOD_AFTER_FAILURE),
+            Timer::Period => every,
             Timer::Gather => GATHER_TIME,
             Timer::Linger => LINGER_TIME,
             Timer::Retry => RETRY_DELAY,
@@ -561,11 +555,9 @@ impl Driver<'_> {
         if let Some(file) = self.take_published() {
             self.last_path = Some(file.path);
         }
-        let began = self.last_save.as_ref().map(|save| save.began);
         let created = match result {
             Ok(created) => created,
             Err(error) => {
-                self.last_pause = began.map_or(Duration::ZERO, |began| began.elapsed());
                 self.save_error = Some(error);
                 return self.inputs.push_back(Input::SaveFailed);
             }
@@ -573,8 +565,9 @@ impl Driver<'_> {
         self.save_error = None;
         self.warned = None;
         self.reminders = REMINDERS;
-        self.saved_at = began;
-        self.last_pause = Duration::from_micros(created.paused_us);
+        if let Some(save) = &self.last_save {
+            self.saved_at = save.began;
+        }
         self.baseline = self.baseline.filter(|baseline| baseline.cut == created.cut);
         let occasion = self.last_save.as_ref().map(|save| save.occasion);
         if occasion == Some(Occasion::FinalChanges) && !created.full {
@@ -665,12 +658,10 @@ impl Driver<'_> {
             reason += &format!("; {crash_loop}");
         }
         if is_reminder {
-            let last = match self.saved_at {
-                Some(at) => format!(
-                    "the last good one is {} min old",
-                    at.elapsed().as_secs() / 60
-                ),
-                None => "this run has saved none".to_owned(),
+            let minutes = self.saved_at.elapsed().as_secs() / 60;
+            let last = match &self.last_path {
+                Some(path) => format!("the last good one, {path}, is {minutes} min old"),
+                None => format!("none has succeeded since this run began {minutes} min ago"),
             };
             return self.job.warn(&format!(
                 "automatic snapshots keep failing, and {last}: {reason}"

@@ -2,12 +2,16 @@
 //! to writers if memory runs short. These rules involve no IO.
 
 use std::num::NonZeroU32;
+use std::time::{Duration, Instant};
 
 use mcomp_wire::control::{Baseline, Occasion};
 use mcomp_wire::lineage::Work;
 
 use crate::cut_coordinator::OnShortage;
 use crate::file::SnapshotKind;
+
+/// A shorter pause of writes is not worth a warning.
+const NOTICEABLE_PAUSE: Duration = Duration::from_secs(1);
 
 /// The kind of snapshot to create.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,6 +52,8 @@ pub(super) struct SavePolicy {
     pub(super) is_for_job: bool,
     /// Whether a program or a user has asked for it.
     pub(super) is_checkpoint: bool,
+    /// Whether it is a job's periodic snapshot, which nobody is waiting for.
+    pub(super) is_periodic: bool,
     /// Whether it makes way for a checkpoint.
     pub(super) is_preemptible: bool,
     /// Whether a job is ending or has to hurry, so that the snapshot should use all cores.
@@ -68,6 +74,7 @@ impl SavePolicy {
         SavePolicy {
             is_for_job: true,
             is_checkpoint: false,
+            is_periodic: occasion == Occasion::Periodic,
             is_preemptible: matches!(
                 occasion,
                 Occasion::Interrupted {
@@ -96,9 +103,64 @@ impl SavePolicy {
     }
 }
 
+/// What we remember about the pauses that a job's snapshots have caused its writers.
+#[derive(Debug, Default)]
+pub(super) struct WritePauses {
+    /// Until then, no periodic snapshot starts, so that a job can write for half of its time.
+    writers_turn_until: Option<Instant>,
+    has_warned: bool,
+}
+
+impl WritePauses {
+    /// Records a pause that has ended `now`.
+    pub(super) fn record(&mut self, paused: Duration, now: Instant) {
+        self.writers_turn_until = self.writers_turn_until.max(Some(now + paused));
+    }
+
+    pub(super) fn delays(&self, policy: SavePolicy, now: Instant) -> bool {
+        policy.is_periodic && self.writers_turn_until > Some(now)
+    }
+
+    /// Explains a pause to the user, if it is the first that they might have noticed.
+    pub(super) fn warning_for(&mut self, paused: Duration) -> Option<String> {
+        if paused < NOTICEABLE_PAUSE || self.has_warned {
+            return None;
+        }
+        self.has_warned = true;
+        Some(format!(
+            "writes waited {paused:.1?} for a snapshot, because too little memory is free to keep \
+             the old values while it is saved. Later snapshots can do the same: to wait less, give \
+             the job more memory or a faster disk, or save less often"
+        ))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_periodic_snapshot_waits_for_as_long_as_the_writers_have() {
+        let job = |occasion| SavePolicy::of(SnapshotRequest::Job(occasion, None), true);
+        let now = Instant::now();
+        let paused = Duration::from_secs(90);
+        let mut pauses = WritePauses::default();
+        assert!(!pauses.delays(job(Occasion::Periodic), now));
+        pauses.record(paused, now);
+        pauses.record(Duration::ZERO, now);
+        assert!(pauses.delays(job(Occasion::Periodic), now + paused / 2));
+        assert!(!pauses.delays(job(Occasion::Periodic), now + paused));
+        assert!(!pauses.delays(job(Occasion::Finished), now));
+        assert!(!pauses.delays(SavePolicy::of(SnapshotRequest::Full, true), now));
+    }
+
+    #[test]
+    fn only_the_first_noticeable_pause_is_reported() {
+        let mut pauses = WritePauses::default();
+        let pauses_ms = [10, 2000, 9000];
+        let warned = pauses_ms.map(|ms| pauses.warning_for(Duration::from_millis(ms)).is_some());
+        assert_eq!(warned, [false, true, false]);
+    }
 
     #[test]
     fn only_a_job_waits_for_its_snapshots() {

@@ -76,7 +76,7 @@ impl PeerConnection {
         let buffers = BufferBudget::measure(config);
         let effort = Effort::for_snapshot(request.is_urgent, config.k(), buffers.threads());
         // Without memory for a stripe and its queue, we send our chunks to the master.
-        let can_fill_stripes = request.file.is_some() && buffers.affords(STRIPE_BYTES) >= 2;
+        let can_fill_stripes = request.file.is_some() && buffers.affords(STRIPE_BYTES) >= 3;
         let mut delivery = Delivery {
             opening: open_masters_file(&service, &request),
             collection: Collection::start(

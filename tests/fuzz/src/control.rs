@@ -295,7 +295,6 @@ fn a_snapshot() -> SnapshotCreated {
         took_us: 3_000_000,
         allocations: Some(20),
         poisoned_blocks: 3,
-        paused_us: 300,
         warning: None,
     }
 }

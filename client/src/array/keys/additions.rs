@@ -375,19 +375,20 @@ impl Request<'_> {
     /// since a snapshot has paused that attempt.
     fn wait_for(self, slot: &Slot, began: Instant) -> Result<(), Error> {
         let table = &slot.table().handle;
-        loop {
+        let time_left = || {
             let waited = table.outages().waited_since_pause(began);
-            let left = table.pool(0).timeout().saturating_sub(waited);
+            table.pool(0).timeout().saturating_sub(waited)
+        };
+        loop {
+            let timeout = time_left().min(PAUSE_CHECK_INTERVAL);
             // The state is in the claim's first 8 bytes, and its only change is to finished.
-            match table.wait(
-                slot.offset(),
-                self.claim.to_bits() as u64,
-                left.min(PAUSE_CHECK_INTERVAL),
-            ) {
+            match table.wait(slot.offset(), self.claim.to_bits() as u64, timeout) {
                 Ok(Some(_)) => return Ok(()),
-                Ok(None) if left <= PAUSE_CHECK_INTERVAL => return Err(self.interrupted()),
                 Ok(None) => table.wait_while_paused(began),
                 Err(error) => return Err(self.explain(error)),
+            }
+            if time_left().is_zero() {
+                return Err(self.interrupted());
             }
         }
     }

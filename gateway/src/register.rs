@@ -48,9 +48,9 @@ pub(crate) fn write(
         return Err(Problem::new(413, "too_large", detail));
     }
     let addr = addr_of(cluster, number)?;
-    let start = Instant::now();
+    let mut first_conflict = None;
     let mut last_head = None;
-    let mut since = start;
+    let mut since = Instant::now();
     loop {
         let bytes = read_block(cluster, addr)?;
         let block = Block::parse(&bytes).ok_or_else(|| not_a_register(number))?;
@@ -64,7 +64,8 @@ pub(crate) fn write(
                 return Ok(plan.tag);
             }
         }
-        if start.elapsed() >= timeout {
+        // A snapshot might have paused our first attempt, which is not the other clients' fault.
+        if first_conflict.get_or_insert_with(Instant::now).elapsed() >= timeout {
             let detail = format!(
                 "register {number} is busy: other clients have written it for {timeout:?}; try \
                  again"

@@ -390,6 +390,8 @@ impl CutParticipant {
             if segment.is_shadow_scarce() && hold.writes_paused_at.is_none() {
                 hold.writes_paused_at = Some(Instant::now());
                 self.timer.notify_all();
+                drop(hold);
+                tracing::info!("pausing writes, because the snapshot has used its memory budget");
             }
         }
         reservation

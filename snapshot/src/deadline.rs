@@ -59,9 +59,9 @@ impl SnapshotControl {
         self.is_cancelled.store(true, Ordering::Relaxed);
     }
 
-    /// Whether a more urgent snapshot is waiting.
-    pub(crate) fn is_cancelled(&self) -> bool {
-        self.is_cancelled.load(Ordering::Relaxed)
+    /// Returns and clears the flag that [`SnapshotControl::cancel`] sets.
+    pub(crate) fn take_cancellation(&self) -> bool {
+        self.is_cancelled.swap(false, Ordering::Relaxed)
     }
 
     /// Records that the master isn't stuck.
@@ -90,7 +90,7 @@ pub(crate) struct Deadline<'a> {
 impl Deadline<'_> {
     /// Starts the clock for a snapshot.
     pub(crate) fn new(control: &SnapshotControl, time_limit: Duration) -> Deadline<'_> {
-        control.is_cancelled.store(false, Ordering::Relaxed);
+        control.take_cancellation();
         let deadline = Deadline {
             control,
             began: Instant::now(),
@@ -152,7 +152,7 @@ impl Deadline<'_> {
 
     /// Whether a more urgent snapshot is waiting.
     pub(crate) fn is_cancelled(&self) -> bool {
-        self.control.is_cancelled()
+        self.control.is_cancelled.load(Ordering::Relaxed)
     }
 
     pub(crate) fn has_advanced_since(&self, instant: Instant) -> bool {

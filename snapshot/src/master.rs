@@ -166,7 +166,10 @@ impl Master {
                 .ok_or_else(SnapshotError::queue_full)?;
             drop(waiting);
             let is_delayed = self.pauses.lock().delays(policy, Instant::now());
-            if is_delayed && !control.is_cancelled() && !control.is_stopping() {
+            if is_delayed && !control.is_stopping() {
+                if control.take_cancellation() {
+                    return Err(SnapshotError::cancelled());
+                }
                 // A checkpoint can go ahead meanwhile.
                 drop(turn);
                 control.advance();
@@ -426,6 +429,10 @@ impl SnapshotAttempt<'_> {
     fn abort(&self, cut: CutCoordinator, error: SnapshotError) -> SnapshotError {
         let ended = cut.end(Some(&error.to_string()));
         self.pauses.lock().record(ended.paused, Instant::now());
+        if ended.abort_cause.is_some() && !self.limit.has_expired() {
+            // No mount is hanging now, and a retry without them would pause the writers again.
+            self.depends_on_mounts.store(false, Ordering::Relaxed);
+        }
         ended.abort_cause.unwrap_or(error)
     }
 
@@ -732,7 +739,7 @@ impl SnapshotAttempt<'_> {
             &plan.meta,
             &requests,
             &mut writer,
-            BufferBudget::measure(&self.config),
+            BufferBudget::measure(&self.config, self.policy.is_urgent),
             self.limit,
             progress,
         );

@@ -65,9 +65,15 @@ pub(crate) struct BufferBudget(pub(crate) u64);
 impl BufferBudget {
     /// Divides a job's [`SnapshotBudget`] among this machine's snapshot processes. A permanent
     /// cluster's processes share half of the free memory.
-    pub(crate) fn measure(config: &Config) -> BufferBudget {
+    pub(crate) fn measure(config: &Config, is_urgent: bool) -> BufferBudget {
         let of_machine = if is_scratch_name(config.name()) {
-            SnapshotBudget::measure(config.name(), config.n()).map(|budget| budget.buffer_bytes)
+            SnapshotBudget::measure(config.name(), config.n()).map(|budget| {
+                if is_urgent {
+                    budget.urgent_buffer_bytes
+                } else {
+                    budget.buffer_bytes
+                }
+            })
         } else {
             free_memory().map(|free| free / 2)
         };

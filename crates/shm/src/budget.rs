@@ -5,8 +5,8 @@
 //! that is 0.9 GiB. It covers the buffers of all snapshot processes on the machine, and the shadow
 //! pages of all its servers, which share them in proportion to their sizes.
 //!
-//! If less than a tenth is free, requests get no shadow pages at all. The save then takes only a
-//! small allowance for its buffers, and the same for the writes that can't be paused.
+//! If less than a tenth is free, new requests get no shadow pages. The save then takes only a small
+//! allowance for its buffers, and the same for the writes that can't be paused.
 
 use std::os::unix::fs::MetadataExt;
 use std::thread::available_parallelism;
@@ -27,7 +27,10 @@ const MASTER_BYTES_PER_SERVER: u64 = 2 << 20;
 pub struct SnapshotBudget {
     /// The limit for the buffers of all snapshot processes together.
     pub buffer_bytes: u64,
-    /// The part of that limit which they can really use. The rest goes to the shadow pages.
+    /// The same for a job's last save, which must end before the job is killed. It can use up to
+    /// 1/32 of the limit, so that each machine can still buffer and write its own stripes.
+    pub urgent_buffer_bytes: u64,
+    /// The part of `buffer_bytes` that can really be used. The rest goes to the shadow pages.
     pub(crate) used_buffer_bytes: u64,
     /// For the shadow pages that requests cause, on all servers together.
     pub(crate) shadow_bytes: u64,
@@ -41,7 +44,7 @@ impl SnapshotBudget {
     /// Computes the budget from the memory that is free now, for a cluster of `n` servers. Returns
     /// `None` if no limit can be read.
     pub fn measure(cluster: &str, n: u32) -> Option<SnapshotBudget> {
-        let capacity = preflight::tightest_capacity(Margin::Tenth)?;
+        let capacity = preflight::own_capacity()?;
         let files = (0..n).filter_map(|id| anonymous::metadata(&object::path(cluster, id)).ok());
         let segments: Vec<u64> = files.map(|file| file.blocks() * 512).collect();
         let cores = available_parallelism().map_or(1, usize::from) as u64;
@@ -62,8 +65,10 @@ impl SnapshotBudget {
         let allowance_bytes = (capacity.total_bytes / 256).min(capacity.free_bytes / 4);
         let buffer_bytes = allowance_bytes.max(total_bytes / 2);
         let used_buffer_bytes = buffer_bytes.min(useful_bytes);
+        let urgent_allowance_bytes = (capacity.total_bytes / 32).min(capacity.free_bytes / 2);
         SnapshotBudget {
             buffer_bytes,
+            urgent_buffer_bytes: buffer_bytes.max(urgent_allowance_bytes),
             used_buffer_bytes,
             shadow_bytes: total_bytes.saturating_sub(used_buffer_bytes),
             allowance_bytes,
@@ -113,5 +118,6 @@ mod tests {
         let budget = budget(8 * GIB, &[90 * GIB], 128);
         assert_eq!(budget.shadow_bytes, 0);
         assert_eq!(budget.buffer_bytes, 400 << 20);
+        assert_eq!(budget.urgent_buffer_bytes, 3200 << 20);
     }
 }

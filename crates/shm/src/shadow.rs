@@ -88,8 +88,7 @@ impl Drop for ShadowReservation<'_> {
 }
 
 fn spare_beyond_tenth() -> u64 {
-    preflight::tightest_capacity(Margin::Tenth)
-        .map_or(u64::MAX, |capacity| capacity.spare_bytes(Margin::Tenth))
+    preflight::own_capacity().map_or(u64::MAX, |capacity| capacity.spare_bytes(Margin::Tenth))
 }
 
 impl Segment {

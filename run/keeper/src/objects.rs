@@ -46,7 +46,8 @@ pub(crate) struct Objects {
 pub(crate) struct Object {
     pub(crate) id: u64,
     pub(crate) name: String,
-    /// We hold this lock across metadata requests about the object, all of which have timeouts.
+    /// We hold this lock across requests about the object. They all have timeouts, except that a
+    /// write can wait for a job's snapshot.
     state: Mutex<ObjectState>,
 }
 

@@ -117,11 +117,12 @@ impl ServedConnection {
             return Ok(());
         }
         let mut reservation = None;
-        if self.might_pause() && request.modifies() && !matches!(rights, Rights::Restorer) {
+        if self.might_pause() && can_be_paused(&request, rights, retry_id) {
             if !self.is_paused {
                 reservation = self.context.cuts.reserve_shadow(&request);
             }
             if reservation.is_none() {
+                // This only ends its borrow of `self`.
                 drop(reservation);
                 if is_cached {
                     self.replies.remember_rejection(header.request_id);
@@ -237,6 +238,13 @@ impl ServedConnection {
         self.replies_to_data = true;
         Ok(())
     }
+}
+
+/// Whether a snapshot without memory can pause this request. One that another replica might have
+/// executed counts as running, because its result could be forgotten during a long pause.
+fn can_be_paused(request: &Request<'_>, rights: Rights, retry_id: Option<Attempt>) -> bool {
+    let is_running = retry_id.is_some_and(|attempt| attempt.is_repeated);
+    request.modifies() && !is_running && !matches!(rights, Rights::Restorer)
 }
 
 /// Waits until this server has applied the log entry that issued `number`, which is an allocation

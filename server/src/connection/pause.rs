@@ -27,7 +27,7 @@ impl ServedConnection {
         let budget = SnapshotBudget::measure(&context.cluster, context.space.n());
         context.cuts.protect(self.guard.id, request, budget)?;
         if context.segment.is_shadow_scarce() {
-            // They have reserved nothing, so we let them finish before the switch.
+            // The running requests have reserved nothing, so we let them finish before the switch.
             let deadline = Instant::now() + RUNNING_REQUESTS_TIMEOUT;
             context
                 .connections

@@ -153,7 +153,7 @@ impl Checkers<'_> {
 
     fn check_here(&self, file: &SnapshotFile, spans: &[Range<u64>]) -> Result<(), SnapshotError> {
         let reader = SpanReader::open(self.dir, &name_of(file), file.meta().cut)?;
-        let threads = BufferBudget::measure(self.config).threads();
+        let threads = BufferBudget::measure(self.config, self.is_urgent).threads();
         let effort = Effort::for_snapshot(self.is_urgent, file.file_bytes(), threads);
         for_each(spans, effort, |range, buffers: &mut SpanBuffers| {
             reader.check(&file.span(range), buffers)?;

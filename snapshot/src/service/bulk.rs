@@ -73,10 +73,10 @@ impl PeerConnection {
             )
         };
         let _permit = service.copies.try_acquire().ok_or_else(too_many)?;
-        let buffers = BufferBudget::measure(config);
+        let buffers = BufferBudget::measure(config, request.is_urgent);
         let effort = Effort::for_snapshot(request.is_urgent, config.k(), buffers.threads());
         // Without memory for a stripe and its queue, we send our chunks to the master.
-        let can_fill_stripes = request.file.is_some() && buffers.affords(STRIPE_BYTES) >= 3;
+        let can_fill_stripes = request.file.is_some() && buffers.affords(STRIPE_BYTES) >= 2;
         let mut delivery = Delivery {
             opening: open_masters_file(&service, &request),
             collection: Collection::start(
@@ -121,7 +121,7 @@ impl PeerConnection {
         let checked = self.with_progress(header, total, |progress| {
             let dir = Dir::open(&service.config.snapshot().dir)?;
             let reader = SpanReader::open(&dir, &request.name, request.cut)?;
-            let threads = BufferBudget::measure(&service.config).threads();
+            let threads = BufferBudget::measure(&service.config, request.is_urgent).threads();
             let effort = Effort::for_snapshot(request.is_urgent, service.config.k(), threads);
             for_each(&request.spans, effort, |span, buffers: &mut SpanBuffers| {
                 reader.check(span, buffers)?;

@@ -251,6 +251,20 @@ pub fn tightest_capacity(margin: Margin) -> Option<Capacity> {
     ram_capacities().min_by_key(|capacity| capacity.spare_bytes(margin))
 }
 
+/// Returns the smallest limit, with the free memory under all limits. A job's share of a large
+/// machine is then measured against its own cgroup, even if its neighbors have filled the rest.
+pub(crate) fn own_capacity() -> Option<Capacity> {
+    let capacities: Vec<Capacity> = ram_capacities().collect();
+    let free_bytes = capacities.iter().map(|limit| limit.free_bytes).min()?;
+    let smallest = capacities
+        .into_iter()
+        .min_by_key(|limit| limit.total_bytes)?;
+    Some(Capacity {
+        free_bytes,
+        ..smallest
+    })
+}
+
 fn ram_capacities() -> impl Iterator<Item = Capacity> {
     let meminfo = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let of_cgroups = cgroups("memory").into_iter().flat_map(|folder| {

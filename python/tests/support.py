@@ -50,8 +50,8 @@ def program(code, *arguments, **options):
             process.kill()
 
 
-def wait_until(event, interval=0.01):
-    deadline = time.monotonic() + TIMEOUT
+def wait_until(event, interval=0.01, timeout=TIMEOUT):
+    deadline = time.monotonic() + timeout
     while not event():
         assert time.monotonic() < deadline, "the event did not happen"
         time.sleep(interval)

@@ -84,9 +84,16 @@ def test_a_failed_periodic_snapshot_is_a_warning_and_the_job_goes_on(tmp_path):
     (tmp_path / "first").mkdir()
     point_to("first")
     with mcomp.scratch(1, "1MiB", resume=link, every="100ms"):
+        await_new_snapshots(link, 2)
         with pytest.warns(RuntimeWarning, match="cannot save a snapshot.*link") as warned:  # noqa: PT031
             point_to("/dev/null")
             wait_until(lambda: any(warning.category is RuntimeWarning for warning in warned))
+        reminder = r"keep failing, and the last good one, .*mcs, is [12] min old"
+        with pytest.warns(RuntimeWarning, match=reminder) as warned:
+            wait_until(
+                lambda: any("keep failing" in str(warning.message) for warning in warned),
+                timeout=60 + TIMEOUT,
+            )
         with pytest.warns(RuntimeWarning, match="has a new key") as warned:  # noqa: PT031
             point_to(tmp_path)
             wait_until(lambda: any("new key" in str(warning.message) for warning in warned))

@@ -6,7 +6,9 @@ import argparse
 import multiprocessing
 import os
 import statistics
+import tempfile
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import mcomp
@@ -140,8 +142,38 @@ def sums(mib, rounds):
         )
 
 
+def save_beside_writer(table, update):
+    """Returns the seconds of a full snapshot, and the mean milliseconds of a write meanwhile."""
+    dice = np.random.default_rng()
+    writes = 0
+    start = time.perf_counter()
+    with ThreadPoolExecutor(1) as pool:
+        save = pool.submit(mcomp.snapshot, keep=1)
+        while not save.done():
+            table.add_at(dice.integers(len(table), size=BATCH_ROWS), update[:BATCH_ROWS])
+            writes += 1
+        save.result()
+    seconds = time.perf_counter() - start
+    return seconds, seconds * 1e3 / writes
+
+
+def saves(mib, rounds):
+    """These figures have no target of their own: compare them between two builds."""
+    mib //= 4
+    values = np.random.default_rng(0).random((MIB // ROW_BYTES, ROW_BYTES // 4), "f4")
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder, mcomp.scratch(resume=folder):
+        table = create_table(mib)
+        for row in range(0, len(table), len(values)):
+            table[row : row + len(values)] = values
+        costs = [save_beside_writer(table, values) for _ in range(rounds)]
+        mcomp.remove("table")
+    seconds, write_ms = np.median(costs, axis=0)
+    yield Row(f"a snapshot of {mib:,} MiB beside a writer: s", seconds)
+    yield Row(f"adding to {BATCH_ROWS:,} random rows meanwhile: ms", write_ms)
+
+
 def main():
-    cases = {case.__name__: case for case in [rows, hot_rows, elements, sums]}
+    cases = {case.__name__: case for case in [rows, hot_rows, elements, sums, saves]}
     parser = argparse.ArgumentParser(description="Measure a table that fills much of the memory")
     parser.add_argument(
         "--only", action="append", choices=cases, help="run only this case; may be repeated"

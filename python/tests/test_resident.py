@@ -54,6 +54,9 @@ def sparse_gather():
 def sparse_column():
     assert np.array_equal(table[::8, 7], np.arange(0, len(table), 8))
 
+def dense_column():
+    assert np.array_equal(table[:, ::128].mean(axis=1), np.arange(len(table)))
+
 def checksum():
     joblib.hash(table)
 
@@ -81,7 +84,7 @@ def test_one_pass_leaves_little_resident(read):
     assert resident_mib_after(f"{read}(); print(resident_mib())") < 32
 
 
-@pytest.mark.parametrize("read", ["sparse_gather", "sparse_column"])
+@pytest.mark.parametrize("read", ["sparse_gather", "sparse_column", "dense_column"])
 def test_scattered_reads_are_requests_until_repetition_has_mapped_their_pages(read):
     code = f"""
 import os

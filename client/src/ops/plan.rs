@@ -313,11 +313,12 @@ impl<'a> TransferPlan<'a> {
         }
     }
 
-    /// Yields ranges that touch the same blocks as the parts for `server`.
+    /// Yields ranges that touch the same blocks as the parts for `server`, and have about as many
+    /// bytes.
     pub(crate) fn footprint(&self, server: u32) -> impl Iterator<Item = StridedRange<'a>> + Clone {
         self.parts[server as usize].iter().map(|part| {
             if self.piece.is_listed {
-                StridedRange::contiguous(part.addr, BLOCK_SIZE)
+                StridedRange::contiguous(part.addr, part.len.min(BLOCK_SIZE))
             } else {
                 self.range_of(part)
             }

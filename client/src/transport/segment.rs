@@ -162,14 +162,15 @@ impl LocalRange for UnsortedElements<'_> {
 
 impl LocalSegment {
     /// Maps the segment that a server's handshake named. Returns `None` if this process can't open
-    /// it, or if the segment on this machine isn't the one that the server is using.
+    /// it, if the segment on this machine isn't the one that the server is using, or if we couldn't
+    /// bound its resident pages.
     pub(crate) fn attach(
         offer: SegmentOffer,
         cluster: &str,
         server: u32,
         k: u64,
     ) -> Option<LocalSegment> {
-        let reader = SegmentReader::open(cluster, server).ok()?.without_file();
+        let reader = SegmentReader::open(cluster, server).ok()?;
         let incarnation = reader.incarnation();
         let is_served = Uuid::from_bytes(reader.segment_id()) == offer.segment_id;
         if !is_served || incarnation < offer.incarnation || reader.k_bytes() != k {
@@ -189,7 +190,7 @@ impl LocalSegment {
         let base = u64::from(server) * k;
         let checked_at_ms = AtomicU64::new(now_ms());
         Some(LocalSegment {
-            pages: BoundedReader::new(reader),
+            pages: BoundedReader::new(reader)?,
             base,
             incarnation,
             restore_epoch,
@@ -231,8 +232,9 @@ impl LocalSegment {
         if hulls.all(|hull| self.pages.is_mapped(hull)) {
             return true;
         }
+        let lengths = ranges.clone().map(|range| range.len);
         let pieces = ranges.flat_map(StridedRange::dense_pieces);
-        self.pages.admit(pieces.filter_map(span_of))
+        self.pages.admit(pieces.filter_map(span_of), lengths)
     }
 
     fn copy_selections(

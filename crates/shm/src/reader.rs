@@ -13,7 +13,7 @@
 use std::fs::File;
 use std::io;
 use std::ops::Range;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -101,8 +101,14 @@ impl SegmentReader {
     /// Closes the file descriptor but keeps the mapping. Only snapshot reads need the descriptor,
     /// and the client library shouldn't keep one that the application might close behind its back.
     #[must_use]
-    pub fn without_file(self) -> SegmentReader {
+    pub(crate) fn without_file(self) -> SegmentReader {
         SegmentReader { file: None, ..self }
+    }
+
+    /// Returns the file's `st_blksize`, in which tmpfs reports the size of its huge pages if it
+    /// uses them, and otherwise that of a base page.
+    pub(crate) fn max_page_bytes(&self) -> Option<u64> {
+        Some(self.file.as_ref()?.metadata().ok()?.blksize())
     }
 
     pub(crate) fn header(&self) -> &SegmentHeader {

@@ -35,7 +35,8 @@ use crate::span::Span;
 const WINDOW_BYTES: usize = 64 << 10;
 
 /// The aligned address range that one page table of 4 KiB pages covers. No fault maps more than
-/// that, whether through fault-around, a large folio or a huge page.
+/// that, whether through fault-around, a large folio or a huge page. Kernels with larger base pages
+/// also have larger huge pages, which [`BoundedReader::new`] refuses.
 const REGION_BYTES: usize = 2 << 20;
 
 const WINDOW_BLOCKS: u64 = (WINDOW_BYTES / BLOCK_BYTES) as u64;
@@ -44,8 +45,12 @@ const WORD_BITS: usize = u32::BITS as usize;
 const _: () = assert!(REGION_WINDOWS == WORD_BITS, "a word of windows is a region");
 
 /// The cost of a page fault. Our unit of cost is what the server needs to read from one block,
-/// about half a microsecond. This is less than [`WINDOW_BLOCKS`], so a scan is always local.
+/// about half a microsecond.
 const FAULT_COST: u64 = 14;
+
+/// How many bytes a socket carries for one unit of cost. Sending a whole window thus costs more
+/// than its fault, so a scan is always local.
+const SENT_BYTES_PER_COST: u64 = 2048;
 
 /// The cost of a request's round trip.
 const ROUND_TRIP_COST: u64 = 4 * FAULT_COST;
@@ -115,7 +120,15 @@ impl std::fmt::Debug for BoundedReader {
 impl BoundedReader {
     /// Starts tracking the pages of `reader`. The caller must report each read by calling
     /// [`BoundedReader::record_read`] or [`BoundedReader::record_block`].
-    pub fn new(reader: SegmentReader) -> BoundedReader {
+    ///
+    /// Returns `None` if a single fault can map more than a region. That takes transparent huge
+    /// pages on top of base pages of 16 or 64 KiB, where one huge page has 32 or 512 MiB and so
+    /// exceeds the whole budget.
+    pub fn new(reader: SegmentReader) -> Option<BoundedReader> {
+        if reader.max_page_bytes()? > REGION_BYTES as u64 {
+            return None;
+        }
+        let reader = reader.without_file();
         let addresses = reader.map.addresses();
         let origin = addresses.start - addresses.start % REGION_BYTES;
         let regions = (addresses.end - origin).div_ceil(REGION_BYTES);
@@ -123,7 +136,7 @@ impl BoundedReader {
         // SAFETY: zero is a valid `AtomicU32`.
         let bitmap = |words| unsafe { Box::new_zeroed_slice(words).assume_init() };
         READERS.fetch_add(1, Relaxed);
-        BoundedReader {
+        Some(BoundedReader {
             reader,
             origin,
             mapped: bitmap(regions),
@@ -133,7 +146,7 @@ impl BoundedReader {
             last_region: AtomicUsize::new(0),
             granted_windows: AtomicU64::new(0),
             credit: AtomicU64::new(BASE_BYTES / WINDOW_BYTES as u64 * FAULT_COST),
-        }
+        })
     }
 
     /// Returns the reader whose pages we track.
@@ -150,8 +163,17 @@ impl BoundedReader {
     }
 
     /// Decides whether a call that touches every block of `spans` should read them directly, and
-    /// not with a request. If it shouldn't, we map a few of its pages for later calls.
-    pub fn admit(&self, spans: impl Iterator<Item = Span>) -> bool {
+    /// not with a request. If it shouldn't, we map a few of its pages for later calls. `lengths`
+    /// has the number of bytes in each range that the request would list.
+    pub fn admit(
+        &self,
+        spans: impl Iterator<Item = Span>,
+        lengths: impl Iterator<Item = u64>,
+    ) -> bool {
+        // Somebody has to visit the blocks either way, so a direct read saves only the messages.
+        // For a column, that is much less than the cost of the request.
+        let sending_cost: u64 = lengths.map(|len| len.div_ceil(SENT_BYTES_PER_COST)).sum();
+        let saving = ROUND_TRIP_COST + sending_cost;
         let mut request_cost = ROUND_TRIP_COST;
         let mut faulting = Vec::new();
         for span in spans {
@@ -164,8 +186,8 @@ impl BoundedReader {
         }
         faulting.sort_unstable();
         faulting.dedup_by_key(|block| self.data_window(*block));
-        let local_cost = faulting.len() as u64 * FAULT_COST;
-        if local_cost <= request_cost || self.spend(local_cost - request_cost) {
+        let fault_cost = faulting.len() as u64 * FAULT_COST;
+        if fault_cost <= saving || self.spend(fault_cost - saving) {
             return true;
         }
         self.warm(&faulting, request_cost / WARMING_DIVISOR);

@@ -49,6 +49,10 @@ mod _core {
     use super::subclass::plain_copies;
     #[pymodule_export]
     use super::{main, printable};
+
+    /// The size from which `check_copy` checks. Hot paths compare with it to save the call.
+    #[pymodule_export]
+    const LARGE_COPY_BYTES: u64 = mcomp_client::LARGE_COPY_BYTES;
 }
 
 /// Runs the `mcomp` command and returns its exit code. As in `sys.argv`, the first of the

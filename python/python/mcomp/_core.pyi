@@ -11,6 +11,7 @@ from typing import Any, Literal, Self, TypeAlias, final
 from mcomp._errors import Error
 
 __all__ = [
+    "LARGE_COPY_BYTES",
     "Allocation",
     "Append",
     "AppendKey",
@@ -50,6 +51,8 @@ _BatchItem: TypeAlias = (
 )
 _Rows: TypeAlias = tuple[int, int]
 _Draft: TypeAlias = tuple[Allocation, str, list[tuple[str, str]]]
+
+LARGE_COPY_BYTES: int
 
 @final
 class Allocation:

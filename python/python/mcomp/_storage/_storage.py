@@ -259,7 +259,8 @@ class Storage:
             zeros = np.zeros(view.shape, view.dtype, self.order)
         except MemoryError as error:
             raise make("full", f"no memory for a copy ({error}): {_transfer.USE_SLICES}") from None
-        _core.check_copy(zeros.nbytes, _transfer.USE_SLICES)
+        if zeros.nbytes >= _core.LARGE_COPY_BYTES:
+            _core.check_copy(zeros.nbytes, _transfer.USE_SLICES)
         return zeros
 
     def read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:

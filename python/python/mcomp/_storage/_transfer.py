@@ -210,7 +210,8 @@ def copy_of(array: NDArray[Any], dtype: np.dtype[Any] | None = None) -> NDArray[
     NumPy's own copy leaves them uninitialized, which would leak heap contents to the cluster.
     """
     copy = np.zeros(array.shape, array.dtype if dtype is None else dtype)
-    _core.check_copy(copy.nbytes, USE_SLICES)
+    if copy.nbytes >= _core.LARGE_COPY_BYTES:
+        _core.check_copy(copy.nbytes, USE_SLICES)
     copy[...] = array
     return copy
 
@@ -309,8 +310,9 @@ def _read_piece(handle: _core.Cluster, view: View, out: NDArray[Any]) -> None:
     if out.flags.c_contiguous:
         handle.read_strided(view.selection(), out)
         return
-    # If `out` is new, it hasn't taken its own memory yet.
-    _core.check_copy(2 * out.nbytes, USE_SLICES)
+    if 2 * out.nbytes >= _core.LARGE_COPY_BYTES:
+        # If `out` is new, it hasn't taken its own memory yet.
+        _core.check_copy(2 * out.nbytes, USE_SLICES)
     packed = np.empty(out.shape, out.dtype)
     handle.read_strided(view.selection(), packed)
     out[...] = packed

@@ -30,7 +30,7 @@ def run_within(mib, code, *arguments):
 
 
 TOO_LARGE = """
-a, half = mcomp.attach("a"), mcomp.attach("half")
+a, half, wide = mcomp.attach("a"), mcomp.attach("half"), mcomp.attach("wide")
 rows, text = mcomp.ragged.attach("rows"), mcomp.ragged.attach("text")
 saved = mcomp.open_snapshot(sys.argv[2])
 
@@ -53,10 +53,16 @@ for call in [
     lambda: mcomp.raw.read("a"),
     lambda: mcomp.get("a"),
     lambda: mcomp.get("object"),
+    lambda: mcomp.get("many bytes"),
+    lambda: mcomp.get("text object"),
+    lambda: mcomp.get("pickle", allow_pickle=True),
     lambda: saved.get("a"),
     lambda: saved.get("object"),
     lambda: rows[[0] * 64],
     lambda: text[[0] * 15],
+    lambda: rows[[1] * 400_000],
+    lambda: a.add_at(..., np.broadcast_to(True, a.shape)),
+    lambda: wide.write(..., np.ma.array(np.zeros(wide.shape, "u1"), mask=True)),
 ]:
     with pytest.raises(mcomp.errors.FullError, match="no memory for a copy.*cgroup.*room for"):
         call()
@@ -70,7 +76,12 @@ def test_a_copy_that_cannot_fit_is_an_error():
         mcomp.create("a", (64, MIB), "u1")
         mcomp.create("half", 24 * MIB, "u1", fill_value=1)
         mcomp.put("object", {"a": np.zeros(64 * MIB, "u1")})
-        mcomp.ragged.put("rows", [np.zeros(MIB, "u1")])
+        mcomp.create("wide", 8 * MIB, "f8")
+        # The shared copies of these objects fit, but not what we decode from them.
+        mcomp.put("many bytes", [bytes([at]) * MIB for at in range(28)])
+        mcomp.put("text object", ["x" * 24 * MIB])
+        mcomp.put("pickle", {"x" * 24 * MIB}, allow_pickle=True)
+        mcomp.ragged.put("rows", [np.zeros(MIB, "u1"), np.zeros(1, "u1")])
         mcomp.ragged.put("text", ["x" * MIB])
         run_within(76, TOO_LARGE, mcomp.snapshot().path)
 

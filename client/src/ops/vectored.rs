@@ -18,7 +18,7 @@ use std::ops::Range;
 use mcomp_pager::{is_mapped_read_only, mapped_address};
 use mcomp_wire::{BLOCK_SIZE, Kind, Pattern, Source};
 
-use crate::local_memory::zeros;
+use crate::local_memory::{with_capacity, zeros};
 use crate::ops::list::{Action, List, Piece};
 use crate::ops::plan::{Frame, Part, Share, TransferPlan};
 use crate::ops::resumable::Progress;
@@ -306,16 +306,18 @@ impl Cluster {
         let pinned = self.pin_epoch()?;
         // Our own requests could overwrite arguments that lie in a mapping before we have used
         // them.
-        let mut data = Vec::new();
-        let mut starts = Vec::new();
+        let mut data;
+        let mut starts;
         let mut list = list;
         if let Action::Write(source) | Action::Accumulate(_, source) = &mut list.action
             && mapped_address(source.buffer().as_ptr()).is_some()
         {
+            data = with_capacity(source.buffer().len() as u64)?;
             data.extend_from_slice(source.buffer());
             *source = source.with_buffer(&data);
         }
         if list.piece_count() > 1 && mapped_address(list.starts.as_ptr().cast()).is_some() {
+            starts = with_capacity(list.starts.len() as u64)?;
             starts.extend_from_slice(list.starts);
             list.starts = &starts;
         }

@@ -7,6 +7,7 @@ from typing import Any, Literal
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp import _core
 from mcomp._casts import _lossless, _masks_and_units, _protocols
 from mcomp._casts._masks_and_units import has_objects
 from mcomp._named_bytes import is_instance
@@ -21,6 +22,9 @@ Casting = Literal["unsafe", "exact", "same_kind", "in_range"]
 
 The last two refuse masked elements, which the others turn into NaN.
 """
+
+_USE_PARTS = "pass fewer values at a time"
+"""What to do if there is no memory for the converted values."""
 
 
 def convert(value: Any, dtype: np.dtype[Any], casting: Casting) -> Any:
@@ -133,6 +137,8 @@ def _filled(masked: Any, dtype: np.dtype[Any], casting: Casting) -> NDArray[Any]
             "the values have masked elements, which the servers cannot skip: leave them out, or "
             "replace them with a neutral value, as with filled(0) for a sum"
         )
+    # Besides the result, we copy the elements that aren't masked, and invert the mask.
+    _core.check_copy(masked.size * (dtype.itemsize + masked.itemsize + 1), _USE_PARTS)
     return _masks_and_units.filled(masked, dtype, is_exact=casting == "exact")
 
 
@@ -146,6 +152,8 @@ def _cast_same_kind(values: Any, dtype: np.dtype[Any], casting: Casting) -> NDAr
     is_untyped = is_integer and isinstance(values, (int, list, tuple, range))
     # NumPy doesn't know that bfloat16, from another package, is of the same kind as its floats.
     is_real = dtype.kind == "V" and array.dtype.kind in "biuf"
+    if array.size * dtype.itemsize >= _core.LARGE_COPY_BYTES and array.dtype != dtype:
+        _core.check_copy(array.size * dtype.itemsize, _USE_PARTS)
     result = array.astype(
         dtype, casting="unsafe" if is_untyped or is_real else "same_kind", copy=False
     )

@@ -101,6 +101,9 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
     """
     try:
         tree, buffers = _split(memoryview(memory).cast("B"))
+        copied = {leaf["buffer"] for leaf in tree["leaves"] if leaf["kind"] == "bytes"}
+        sizes = [size for index, size in enumerate(tree["buffers"]) if index in copied]
+        _core.check_copy(sum(sizes), _copies.USE_ARRAYS)
         leaves = [_load_leaf(leaf, buffers) for leaf in tree["leaves"]]
         match tree["value"]:
             case ["pickle", first, *others]:
@@ -118,6 +121,8 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
             "the object is a pickle, which can run arbitrary code: "
             "pass allow_pickle=True if you trust all clients of the cluster",
         )
+    # `io.BytesIO` copies the pickle, and the objects take at least as much again.
+    _core.check_copy(2 * len(pickled), _copies.USE_ARRAYS)
     return _Unpickler(pickled, outside, leaves).load()
 
 
@@ -326,6 +331,8 @@ def _split(memory: memoryview) -> tuple[Any, Buffers]:
     end = _HEAD.size + length
     if magic != _MAGIC or end > len(memory):
         raise ValueError(f"invalid header with magic {magic!r} and a tree of {length} bytes")
+    # We copy the JSON into a `str`, and its values take at least as much again.
+    _core.check_copy(2 * length, _copies.USE_ARRAYS)
     tree = json.loads(str(memory[_HEAD.size : end], "utf-8", "surrogatepass"))
     return tree, Buffers.of(memory, aligned(end), tree["buffers"])
 
@@ -333,9 +340,7 @@ def _split(memory: memoryview) -> tuple[Any, Buffers]:
 def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
     match leaf["kind"]:
         case "bytes":
-            data = buffers.take(leaf["buffer"])
-            _core.check_copy(len(data), _copies.USE_ARRAYS)
-            return bytes(data)
+            return bytes(buffers.take(leaf["buffer"]))
         case "array" | "scalar":
             from mcomp._objects import _ndarrays
 

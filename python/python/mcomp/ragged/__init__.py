@@ -115,9 +115,11 @@ class Ragged:  # numpydoc ignore=PR01
         ids = self._ids(index)
         values, offsets = self._read(*self._locate(ids.ravel()))
         # Strings are copied into one `bytes`, cut up, and perhaps decoded. The objects for a row
-        # and its offset take at least 80 bytes more.
+        # and its offset take up to 180 bytes more.
         copies = {"ndarray": 0, "bytes": 2, "str": 3}[self._table.kind]
-        _core.check_copy(copies * values.nbytes + 80 * ids.size, "read fewer rows, or use flat()")
+        needed = copies * values.nbytes + 180 * ids.size
+        if needed >= _core.LARGE_COPY_BYTES:
+            _core.check_copy(needed, "read fewer rows, or use flat()")
         data = values if self._table.kind == "ndarray" else values.tobytes()
         rows: list[Any] = [data[start:end] for start, end in itertools.pairwise(offsets.tolist())]
         if self._table.kind == "str":
@@ -270,7 +272,8 @@ class Ragged:  # numpydoc ignore=PR01
         if len(starts) > 0 and (starts - offsets[:-1] == starts[0]).all():
             return self.values[starts[0] : starts[0] + total], offsets
         size = self._item_bytes
-        _core.check_copy(total * size, "read fewer rows at a time")
+        if total * size >= _core.LARGE_COPY_BYTES:
+            _core.check_copy(total * size, "read fewer rows at a time")
         values = np.empty((total, *self.values.shape[1:]), self.values.dtype)
         self.values._storage.handle.read_ranges(starts * size, lengths * size, values)
         return values, offsets

@@ -84,6 +84,20 @@ def test_the_sums_of_slabs_neither_overflow_nor_get_lost(name, dtype, terms):
     assert (total.dtype, float(total)) == (dtype, sum(terms))
 
 
+def test_the_means_of_long_columns_are_accurate(name):
+    """NumPy's own result is off by several percent: https://github.com/numpy/numpy/issues/29772"""
+    array = mcomp.create(name, (MIB, 2), "f4", fill_value=273.15)
+    np.testing.assert_allclose(array.mean(axis=0), 273.15, rtol=1e-6)
+
+
+def test_the_memory_of_a_reduction_does_not_grow_with_the_number_of_slabs(name, monkeypatch):
+    monkeypatch.setattr("mcomp._array._reductions._SLAB_BYTES", 8)
+    array = mcomp.create(name, 2000, "i8", fill_value=1)
+    array.sum()
+    with memory_below(100_000):
+        assert array.sum() == 2000
+
+
 @pytest.mark.usefixtures("small_slabs")
 @pytest.mark.parametrize(
     "options", [{"maxshape": (99, 5)}, {"align_rows": True}, {"order": "F"}], ids=str

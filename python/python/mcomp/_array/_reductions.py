@@ -8,9 +8,8 @@ Functions such as `numpy.sum` need no dispatch, because they call their argument
 
 from __future__ import annotations
 
-import itertools
 import math
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import numpy as np
@@ -72,8 +71,12 @@ def _reduce_slabs(
     if ufunc is np.add and _is_inexact(result.dtype):
         # A slab's sum could overflow float16 although the total fits, and adding up thousands of
         # sums in float32 would be less accurate than NumPy's pairwise summation.
-        partial_dtype = np.promote_types(result.dtype, "f4")
         total_dtype = np.promote_types(result.dtype, "f8")
+        # NumPy sums pairwise only along contiguous elements, so the columns of a slab need double
+        # precision too.
+        fastest_first = sorted(range(array.ndim), reverse=array.order == "C")
+        is_pairwise = set(axes) == set(fastest_first[: len(axes)])
+        partial_dtype = np.promote_types(result.dtype, "f4") if is_pairwise else total_dtype
     steps = _slab_shape(array, _SLAB_BYTES // max(array.dtype.itemsize, total_dtype.itemsize))
     buffer = np.empty(steps, array.dtype, array.order)
     count = math.prod(array.shape[at] for at in axes)
@@ -109,11 +112,17 @@ def _slab_shape(array: Storage, max_size: int) -> list[int]:
 
 
 def _cut(
-    box: Sequence[slice], axes: Iterable[int], steps: Sequence[int]
+    box: Sequence[slice], axes: Sequence[int], steps: Sequence[int]
 ) -> Iterator[tuple[slice, ...]]:
-    """Cut a box along some axes, into parts with the lengths in `steps`."""
-    parts = [[whole] for whole in box]
-    for axis in axes:
-        starts = range(box[axis].start, box[axis].stop, steps[axis])
-        parts[axis] = [slice(start, start + steps[axis]) for start in starts]
-    return itertools.product(*parts)
+    """Cut a box along some axes, into parts with the lengths in `steps`.
+
+    `itertools.product` would hold all slices at once, and a terabyte has millions of them.
+    """
+    if not axes:
+        yield tuple(box)
+        return
+    axis, *later_axes = axes
+    part = list(box)
+    for start in range(box[axis].start, box[axis].stop, steps[axis]):
+        part[axis] = slice(start, start + steps[axis])
+        yield from _cut(part, later_axes, steps)

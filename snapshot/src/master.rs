@@ -430,7 +430,8 @@ impl SnapshotAttempt<'_> {
         let ended = cut.end(Some(&error.to_string()));
         self.pauses.lock().record(ended.paused, Instant::now());
         if ended.abort_cause.is_some() && !self.limit.has_expired() {
-            // No mount is hanging now, and a retry without them would pause the writers again.
+            // A server has aborted the cut, so we don't blame the shared folder. An immediate retry
+            // in which we write alone would only pause the writers again.
             self.depends_on_mounts.store(false, Ordering::Relaxed);
         }
         ended.abort_cause.unwrap_or(error)

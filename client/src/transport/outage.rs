@@ -235,8 +235,8 @@ impl OutagePolicy {
         Ok(true)
     }
 
-    /// Returns for how long a call has been waiting since `began` for other calls of this client,
-    /// without the time up to their last [wait for a snapshot](OutagePolicy::wait_for_snapshot).
+    /// Returns the time since `began`, or since any of this client's calls last
+    /// [waited for a snapshot](OutagePolicy::wait_for_snapshot), whichever is later.
     pub(crate) fn waited_since_pause(&self, began: Instant) -> Duration {
         let since_pause_ms = now_ms().saturating_sub(self.paused_at_ms.load(Relaxed));
         began.elapsed().min(Duration::from_millis(since_pause_ms))

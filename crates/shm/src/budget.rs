@@ -28,9 +28,9 @@ pub struct SnapshotBudget {
     /// The limit for the buffers of all snapshot processes together.
     pub buffer_bytes: u64,
     /// The same for a job's last save, which must end before the job is killed. It can use up to
-    /// 1/32 of the limit, so that each machine can still buffer and write its own stripes.
+    /// 1/32 of the limit, so that a server with 4 GiB can still write its own stripes of the file.
     pub urgent_buffer_bytes: u64,
-    /// The part of `buffer_bytes` that can really be used. The rest goes to the shadow pages.
+    /// How much of `buffer_bytes` the processes can fill at most. Shadow pages get the remainder.
     pub(crate) used_buffer_bytes: u64,
     /// For the shadow pages that requests cause, on all servers together.
     pub(crate) shadow_bytes: u64,

@@ -170,8 +170,8 @@ impl BoundedReader {
         spans: impl Iterator<Item = Span>,
         lengths: impl Iterator<Item = u64>,
     ) -> bool {
-        // Somebody has to visit the blocks either way, so a direct read saves only the messages.
-        // For a column, that is much less than the cost of the request.
+        // Copying the blocks costs the same here as on the server, so a direct read saves only the
+        // round trip and the bytes sent. A column sends few bytes per block, so it saves little.
         let sending_cost: u64 = lengths.map(|len| len.div_ceil(SENT_BYTES_PER_COST)).sum();
         let saving = ROUND_TRIP_COST + sending_cost;
         let mut request_cost = ROUND_TRIP_COST;

@@ -240,8 +240,8 @@ impl ServedConnection {
     }
 }
 
-/// Whether a snapshot without memory can pause this request. One that another replica might have
-/// executed counts as running, because its result could be forgotten during a long pause.
+/// Whether we can pause this request when a snapshot is short of memory. We never pause a retry
+/// that another replica might have executed, because the result that deduplicates it could expire.
 fn can_be_paused(request: &Request<'_>, rights: Rights, retry_id: Option<Attempt>) -> bool {
     let is_running = retry_id.is_some_and(|attempt| attempt.is_repeated);
     request.modifies() && !is_running && !matches!(rights, Rights::Restorer)

@@ -251,8 +251,8 @@ pub fn tightest_capacity(margin: Margin) -> Option<Capacity> {
     ram_capacities().min_by_key(|capacity| capacity.spare_bytes(margin))
 }
 
-/// Returns the smallest limit, with the free memory under all limits. A job's share of a large
-/// machine is then measured against its own cgroup, even if its neighbors have filled the rest.
+/// Returns the smallest limit's total, paired with the least free memory under any limit. A margin
+/// is then a fraction of the job's cgroup, and not of a large host that its neighbors have filled.
 pub(crate) fn own_capacity() -> Option<Capacity> {
     let capacities: Vec<Capacity> = ram_capacities().collect();
     let free_bytes = capacities.iter().map(|limit| limit.free_bytes).min()?;

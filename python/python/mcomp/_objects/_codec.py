@@ -101,9 +101,10 @@ def decode(memory: Any, allow_pickle: bool) -> Any:
     """
     try:
         tree, buffers = _split(memoryview(memory).cast("B"))
-        copied = {leaf["buffer"] for leaf in tree["leaves"] if leaf["kind"] == "bytes"}
-        sizes = [size for index, size in enumerate(tree["buffers"]) if index in copied]
-        _core.check_copy(sum(sizes), _copies.USE_ARRAYS)
+        if len(memory) >= _core.LARGE_COPY_BYTES:
+            copied = {leaf["buffer"] for leaf in tree["leaves"] if leaf["kind"] == "bytes"}
+            sizes = [size for index, size in enumerate(tree["buffers"]) if index in copied]
+            _core.check_copy(sum(sizes), _copies.USE_ARRAYS)
         leaves = [_load_leaf(leaf, buffers) for leaf in tree["leaves"]]
         match tree["value"]:
             case ["pickle", first, *others]:

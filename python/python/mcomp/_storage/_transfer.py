@@ -44,7 +44,10 @@ _BLOCK_BYTES = 4096
 _REQUEST_BYTES = 32 << 10
 """About how many bytes we could transfer in the time that an additional request takes."""
 
-USE_SLICES = "work on slices of the array, or use its to_dask() or, outside a snapshot, mapped()"
+USE_SLICES = (
+    'work on smaller slices of the array, for example with to_dask(chunks="8MiB"). Outside a '
+    "snapshot, mapped() needs no copy either, but whatever NumPy computes from it must fit"
+)
 """What to do if there is no memory for a copy of an array's elements."""
 
 Send = Callable[["_core._Selection", "_core._Data"], None]

@@ -79,19 +79,19 @@ fn grow_move_and_shrink(replicas: u32) {
             beside_a_snapshot(&cluster, || {
                 cluster.ok(&["member", "add", &cluster.address(id)])
             });
-            cluster.ok(&["snapshot", "create"]);
+            take_snapshot(&cluster);
             load.use_servers(id + 1);
         }
         for id in 0..MOST {
             targets.push(move_server(&mut cluster, id));
-            cluster.ok(&["snapshot", "create"]);
+            take_snapshot(&cluster);
             load.use_servers(MOST);
         }
         for id in (FIRST..MOST).rev() {
             load.use_servers(id);
             beside_a_snapshot(&cluster, || cluster.ok(&["member", "remove"]));
             targets[id as usize].await_end();
-            cluster.ok(&["snapshot", "create"]);
+            take_snapshot(&cluster);
         }
         load.use_servers(FIRST);
         cluster.ok(&["health"]);
@@ -108,6 +108,16 @@ fn move_server(cluster: &mut Cluster, id: u32) -> Target {
     cluster.stop_snapshotter(id);
     fs::copy(&target.config, cluster.config_path()).expect("mcomp.cfg is written");
     target
+}
+
+/// On a busy machine, the pager can return its blocks too late for a cut, which says "try again".
+fn take_snapshot(cluster: &Cluster) {
+    wait_at_most(TIMEOUT, "a snapshot is saved", || {
+        let output = cluster.run(&["snapshot", "create"]);
+        let is_late = String::from_utf8_lossy(&output.stderr).contains("has not returned mapped");
+        assert!(output.status.success() || is_late, "{output:?}");
+        output.status.success()
+    });
 }
 
 /// Makes a change while a snapshot is requested. That may be rejected.

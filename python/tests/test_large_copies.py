@@ -1,5 +1,6 @@
 """Under a memory limit, a copy that can't fit is an error, and one that can fit succeeds."""
 
+import os
 import re
 import sys
 from pathlib import Path
@@ -26,7 +27,10 @@ def run_within(mib, code, *arguments):
         for swap in cgroup / "memory.swappiness", cgroup / "memory.swap.max":
             if swap.exists():
                 swap.write_text("0")
-        run(sys.executable, "-c", PROLOGUE + code, cgroup, *arguments, timeout=TIMEOUT)
+        # Otherwise glibc raises this threshold, and keeps freed arrays of up to 32 MiB.
+        environment = os.environ | {"MALLOC_MMAP_THRESHOLD_": str(128 << 10)}
+        program = sys.executable, "-c", PROLOGUE + code, cgroup, *arguments
+        run(*program, env=environment, timeout=TIMEOUT)
 
 
 TOO_LARGE = """

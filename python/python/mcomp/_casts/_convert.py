@@ -138,7 +138,7 @@ def _filled(masked: Any, dtype: np.dtype[Any], casting: Casting) -> NDArray[Any]
             "replace them with a neutral value, as with filled(0) for a sum"
         )
     # Besides the result, we copy the elements that aren't masked, and invert the mask.
-    unmasked_bytes = int(masked.count()) * masked.itemsize
+    unmasked_bytes = (masked.size - int(np.count_nonzero(masked.mask))) * masked.itemsize
     _core.check_copy(masked.size * (dtype.itemsize + 1) + unmasked_bytes, _USE_PARTS)
     return _masks_and_units.filled(masked, dtype, is_exact=casting == "exact")
 

@@ -48,8 +48,8 @@ const _: () = assert!(REGION_WINDOWS == WORD_BITS, "a word of windows is a regio
 /// about half a microsecond.
 const FAULT_COST: u64 = 14;
 
-/// How many bytes a socket carries for one unit of cost. Sending a whole window thus costs more
-/// than its fault, so a scan is always local.
+/// Sending this many bytes through the socket costs one unit. A whole window thus costs more to
+/// send than to fault in, so we always read a scan directly.
 const SENT_BYTES_PER_COST: u64 = 2048;
 
 /// The cost of a request's round trip.
@@ -97,7 +97,7 @@ pub struct BoundedReader {
     mapped: Box<[AtomicU32]>,
     /// A bitmap of the windows of data that we have ever read, directly or through the server.
     seen: Box<[AtomicU32]>,
-    /// A bitmap of the regions that have a window in `mapped`.
+    /// A bitmap of the regions in which we have mapped at least one window.
     resident: Box<[AtomicU32]>,
     /// The number of bits set in `resident`. It can briefly be negative, because a bit can be
     /// cleared before the thread that set it has counted it.

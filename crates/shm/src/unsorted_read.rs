@@ -77,7 +77,7 @@ impl SegmentReader {
             let offset = start.wrapping_add(shift);
             let block = offset / BLOCK_BYTES as u64;
             let is_aligned = offset & (len as u64 - 1) == 0;
-            // The array can be freed at any time, and loading from its holes would allocate them.
+            // The array can be freed at any time, and reading a freed page would allocate it again.
             if is_aligned && inside.contains(&offset) && self.map.is_reserved(block) {
                 return Some(offset as usize);
             }

@@ -353,7 +353,8 @@ impl Waiting {
 }
 
 /// Tells when a process's main thread has slept for a while, rather than for a moment during its
-/// start.
+/// start. On a busy machine it can sleep for long while it waits for a new thread to be scheduled,
+/// so all other threads must be asleep too.
 #[derive(Default)]
 struct Sleep {
     /// The thread's count of context switches, and when we first saw it asleep with that count.
@@ -362,9 +363,10 @@ struct Sleep {
 
 impl Sleep {
     fn has_lasted(&mut self, pid: u32) -> bool {
+        let is_idle = are_all_threads_asleep(pid);
         let status = proc_file(pid, "status");
         let switches = status.lines().find(|line| line.starts_with("voluntary"));
-        let switches = switches.filter(|_| status.contains("State:\tS"));
+        let switches = switches.filter(|_| is_idle && status.contains("State:\tS"));
         if let Some((earlier, since)) = &self.since
             && Some(earlier.as_str()) == switches
         {
@@ -373,6 +375,14 @@ impl Sleep {
         self.since = switches.map(|switches| (switches.to_owned(), Instant::now()));
         false
     }
+}
+
+fn are_all_threads_asleep(pid: u32) -> bool {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("the child has not been reaped");
+    threads.flatten().all(|thread| {
+        let status = fs::read_to_string(thread.path().join("status"));
+        status.is_ok_and(|status| status.contains("State:\tS"))
+    })
 }
 
 fn proc_file(pid: u32, name: &str) -> String {

@@ -9,6 +9,10 @@ use std::time::Duration;
 /// longer by default.
 pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 
+/// How long a scratch cluster waits for a machine that has gone silent, before it concludes that
+/// the machine won't return.
+pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+
 /// How long a server lets a request wait for a result from the metadata log.
 pub const LOG_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a client waits for one server's reply to a metadata request, before it tries the next.

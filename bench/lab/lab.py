@@ -149,14 +149,16 @@ def wait_for(event):
         time.sleep(0.01)
 
 
-def start_cluster(k, *, servers=1, replicas=1, encrypt=True, snapshot_level=1, sections=""):
+def start_cluster(
+    k, *, servers=1, replicas=1, encrypt=True, snapshot_level=1, sections="", by_name=False
+):
     """Starts a server with `k` of memory on each of the first machines. Later calls use that
-    cluster, which has a secret.
+    cluster, which has a secret. With `by_name`, its configuration has host names.
     """
     lines = ["[cluster]", 'name = "lab"', f'k = "{k}"', f"n = {servers}"]
     lines += [f"replicas = {replicas}"]
     for machine in range(servers):
-        address = socket.gethostbyname(f"m{machine}")
+        address = f"m{machine}" if by_name else socket.gethostbyname(f"m{machine}")
         lines += ["[[server]]", f'address = "{address}:7401"', f'snapshot = "{address}:7501"']
     lines += ["[snapshot]", 'every = "off"', f"level = {snapshot_level}"]
     lines += ["[security]", 'secret_file = "mcomp.secret"', f"encrypt = {str(encrypt).lower()}"]

@@ -217,10 +217,7 @@ impl Cluster {
         if found.is_err() {
             self.cancellation().check_if_already_cancelled()?;
         }
-        found.map_err(|error| {
-            pool.label()
-                .unavailable(format!("its host name cannot be looked up: {error}"))
-        })
+        found.map_err(|error| pool.label().unavailable(error.to_string()))
     }
 }
 

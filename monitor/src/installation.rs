@@ -10,15 +10,17 @@
 
 use std::cell::Cell;
 use std::fs;
+use std::net::SocketAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::OnceLock;
+use std::time::{Duration, Instant};
 
 use mcomp_client::Cause;
 use mcomp_client::admin::ServerStatus;
 use mcomp_config::{Config, HostPort};
 use mcomp_net::auth::Keyring;
-use mcomp_net::{is_local, own_user};
+use mcomp_net::{Cancellation, is_local, own_user};
 use mcomp_shm::segment_owner;
 use mcomp_wire::control::Launch;
 use mcomp_wire::{ClusterProcess, Needs, Remedy, Role, ShellCommand, Supervision, shell_word};
@@ -28,6 +30,9 @@ use crate::sockets::{abstract_names, holder_of_tcp, is_frozen};
 use crate::units;
 
 const ROOT: u32 = 0;
+
+/// How long a remedy waits for the DNS, which might be the very problem that we are reporting.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// What we know about how a cluster is installed: its configuration files, users and supervisors.
 #[derive(Clone, Debug)]
@@ -311,10 +316,7 @@ impl Installation {
         is_frozen(holder.pid).then_some(holder.pid)
     }
 
-    fn local_addresses(
-        &self,
-        process: ClusterProcess,
-    ) -> impl Iterator<Item = std::net::SocketAddr> {
+    fn local_addresses(&self, process: ClusterProcess) -> impl Iterator<Item = SocketAddr> {
         let address: Option<&HostPort> =
             self.config
                 .server(process.id())
@@ -323,9 +325,7 @@ impl Installation {
                     ClusterProcess::Server(_) => Some(&entry.address),
                     ClusterProcess::Snapshotter(_) => entry.snapshot.as_ref(),
                 });
-        let resolved = address
-            .and_then(|address| address.resolve().ok())
-            .unwrap_or_default();
+        let resolved = address.map(resolve).unwrap_or_default();
         resolved.into_iter().filter(|address| is_local(*address))
     }
 }
@@ -350,6 +350,12 @@ fn is_whole_secret(file: &Path) -> bool {
         .all(|role| keyring.of(*role).next().is_some())
 }
 
+/// Returns the addresses of `endpoint`, or none if the DNS doesn't supply them in time.
+fn resolve(endpoint: &HostPort) -> Vec<SocketAddr> {
+    let deadline = Instant::now() + LOOKUP_TIMEOUT;
+    mcomp_net::resolve(endpoint.as_str(), deadline, &Cancellation::default()).unwrap_or_default()
+}
+
 /// Whether any process on this machine listens on one of the addresses in mcomp.cfg. If we can't
 /// read the kernel's socket table, we assume so.
 fn has_listener(config: &Config) -> bool {
@@ -357,9 +363,7 @@ fn has_listener(config: &Config) -> bool {
         .servers()
         .iter()
         .flat_map(|server| server.snapshot.iter().chain([&server.address]));
-    let addresses: Vec<_> = endpoints
-        .flat_map(|endpoint| endpoint.resolve().unwrap_or_default())
-        .collect();
+    let addresses: Vec<_> = endpoints.flat_map(resolve).collect();
     let Ok(mut sockets) = mcomp_net::tcp_sockets() else {
         return true;
     };

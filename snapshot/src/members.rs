@@ -119,7 +119,7 @@ pub(crate) fn has_departed(listed: &Config, current: &Config, id: u32) -> bool {
 /// Whether the server's machine refuses connections to it. A server that is slow or turns us away
 /// doesn't count, because a stranger can cause that with a flood of connections.
 pub(crate) fn is_down(server: &ServerEntry) -> bool {
-    server.address.refuses_connections()
+    mcomp_net::refuses_connections(server.address.as_str())
 }
 
 /// Asks server `id` for the cluster's ID. Returns `None` if the server is unreachable or doesn't

@@ -133,7 +133,7 @@ impl Connector {
                 connect: timeout,
                 request: options.timeout,
             },
-            extra_lookup_time: Duration::ZERO,
+            first_lookup_timeout: options.timeout,
             sockets: if options.unix && has_name {
                 Sockets::UnixIfLocal
             } else {

@@ -4,10 +4,8 @@
 //! while DNS is down.
 
 use std::fmt;
-use std::io::ErrorKind;
-use std::net::{IpAddr, SocketAddr, TcpStream, ToSocketAddrs};
+use std::net::{IpAddr, SocketAddr, ToSocketAddrs};
 use std::str::FromStr;
-use std::time::Duration;
 
 use crate::error::ConfigError;
 
@@ -65,17 +63,6 @@ impl HostPort {
         format!("{host}:{port}").parse().ok()
     }
 
-    /// Whether all addresses of the host refuse a connection, which proves that nothing listens on
-    /// the port. Waits up to a second for each address.
-    pub fn refuses_connections(&self) -> bool {
-        let is_refused = |address| {
-            TcpStream::connect_timeout(&address, Duration::from_secs(1))
-                .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
-        };
-        self.resolve()
-            .is_ok_and(|addresses| addresses.into_iter().all(is_refused))
-    }
-
     /// Returns the port, which is never 0.
     pub fn port(&self) -> u16 {
         self.port
@@ -90,7 +77,8 @@ impl HostPort {
     }
 
     /// Returns the socket addresses to try, in order; there is always at least one. If the host is
-    /// a name, this queries the system's resolver.
+    /// a name, this queries the system's resolver, without a deadline. Code that connects to the
+    /// endpoint uses `mcomp_net::resolve` instead.
     pub fn resolve(&self) -> Result<Vec<SocketAddr>, ConfigError> {
         let name = match &self.host {
             Host::Literal(address) => return Ok(vec![*address]),

@@ -1,8 +1,8 @@
 //! Opens a connection to a server or snapshot process: resolves its address, chooses between a Unix
 //! socket and TCP, and performs the handshake.
 //!
-//! - The DNS lookup, all connection attempts and the handshake share one deadline, which a slow
-//!   lookup can extend by up to [`Dialer::extra_lookup_time`].
+//! - All connection attempts and the handshake share one deadline. A DNS lookup doesn't count
+//!   toward it, and has the same timeout for itself, or else [`Dialer::first_lookup_timeout`].
 //! - The application can cancel every step.
 //! - We fall back from a Unix socket to TCP only if no trusted server listens on it, its accept
 //!   queue stays full, or a security policy forbids it. A server that has rejected our HELLO
@@ -21,8 +21,8 @@ use mcomp_wire::control::{Hello, features};
 
 use crate::connection::handshake_error;
 use crate::peer::may_be_server;
-use crate::socket::dial;
 use crate::socket::local::{is_local, unix_name};
+use crate::socket::{dial, resolver};
 use crate::{
     Cancellation, ConnectError, Connection, Credentials, Endpoint, Stream, Timeouts, socket_name,
 };
@@ -40,9 +40,10 @@ pub struct Dialer<'a> {
     pub credentials: Credentials<'a>,
     /// The timeouts for connecting and for subsequent requests.
     pub timeouts: Timeouts,
-    /// Extra time for an address's first DNS lookup, which doesn't count toward the connect
-    /// timeout. Zero by default.
-    pub extra_lookup_time: Duration,
+    /// The timeout for this process's first DNS lookup of a name, if it exceeds the connect
+    /// timeout. Later connections don't have to wait for the DNS. The default is the request
+    /// timeout.
+    pub first_lookup_timeout: Duration,
     /// Which kinds of socket to try. The default is TCP only.
     pub sockets: Sockets,
     /// If set, the protocol features to request instead of `hello.features` when connecting over
@@ -87,7 +88,7 @@ impl<'a> Dialer<'a> {
             hello,
             credentials,
             timeouts,
-            extra_lookup_time: Duration::ZERO,
+            first_lookup_timeout: timeouts.request,
             sockets: Sockets::Tcp,
             network_features: None,
             cancellation: Cancellation::default(),
@@ -116,13 +117,11 @@ impl<'a> Dialer<'a> {
         address: &PeerAddress,
         mut deadline: Instant,
     ) -> Result<Connection, ConnectError> {
-        let began = Instant::now();
         // Resolve the address up front only the first time, to learn whether it is local. After
         // that, connecting over the Unix socket needs no DNS lookup.
         let mut found = None;
         if address.reach.get().is_none() {
-            found = Some(self.look_up(address, deadline + self.extra_lookup_time)?);
-            deadline += began.elapsed().min(self.extra_lookup_time);
+            found = Some(self.look_up(address, &mut deadline)?);
         }
         if self.sockets == Sockets::UnixIfLocal && address.is_local() {
             let now = Instant::now();
@@ -138,17 +137,26 @@ impl<'a> Dialer<'a> {
         }
         let found = match found {
             Some(found) => found,
-            None => self.look_up(address, deadline)?,
+            None => self.look_up(address, &mut deadline)?,
         };
         self.open_tcp(address, found, deadline)
     }
 
+    /// Resolves `address`, and postpones `deadline` by the time that this took.
     fn look_up(
         &self,
         address: &PeerAddress,
-        deadline: Instant,
+        deadline: &mut Instant,
     ) -> Result<Vec<SocketAddr>, ConnectError> {
-        let found = dial::resolve(&address.text, deadline, &self.cancellation);
+        let began = Instant::now();
+        let first_deadline = (began + self.first_lookup_timeout).max(*deadline);
+        let found = resolver::resolve_patiently(
+            &address.text,
+            *deadline,
+            first_deadline,
+            &self.cancellation,
+        );
+        *deadline += began.elapsed();
         let found =
             found.map_err(|error| handshake_error(&address.tcp(), error.into(), self.timeouts))?;
         address.reach.get_or_init(|| Reach {
@@ -235,8 +243,10 @@ fn should_try_tcp(error: &io::Error) -> bool {
 impl PeerAddress {
     /// Creates an address from `host:port`, without resolving it yet.
     pub fn new(text: impl Into<String>) -> PeerAddress {
+        let text = text.into();
+        resolver::expect(&text);
         PeerAddress {
-            text: text.into(),
+            text,
             reach: OnceLock::new(),
         }
     }

@@ -4,6 +4,7 @@
 pub(crate) mod dial;
 pub(crate) mod local;
 pub(crate) mod no_signal;
+pub(crate) mod resolver;
 pub(crate) mod socket_table;
 pub(crate) mod state;
 pub(crate) mod unix_table;

@@ -101,7 +101,7 @@ impl Stream {
         let never = Cancellation::default();
         match endpoint {
             Endpoint::Tcp(address) => {
-                let found = dial::resolve(address, deadline, &never)?;
+                let found = crate::resolve(address, deadline, &never)?;
                 dial::tcp(found, deadline, &never).map(Stream::tcp)
             }
             Endpoint::Unix(name) => dial::unix(name, deadline, &never).map(Stream::unix),

@@ -4,9 +4,9 @@
 //! The host program can fork, close descriptors and handle signals without telling us. The
 //! client library and the crates that it uses therefore follow three rules:
 //!
-//! 1. **Locks live in a [`PerProcess`], never in a static.** A forked child inherits all of its
-//!    parent's locks but only one thread, so a lock that another thread held stays locked forever.
-//!    `Once` and `LazyLock` count as locks.
+//! 1. **Locks live in a [`PerProcess`] or a [`StaticPerProcess`], never in a plain static.** A
+//!    forked child inherits all of its parent's locks but only one thread, so a lock that another
+//!    thread held stays locked forever. `Once` and `LazyLock` count as locks.
 //! 2. **Threads are started with [`thread`].** `std::thread` takes a global lock that a fork can
 //!    inherit. Our threads also block the program's signals, so they never receive one in its
 //!    place.
@@ -38,4 +38,4 @@ pub use address_space::{
 pub use descriptor::Descriptor;
 pub use descriptor_table::{DescriptorTable, copy_stderr};
 pub use detached::spawn_detached;
-pub use per_process::{PerProcess, process_identity};
+pub use per_process::{PerProcess, StaticPerProcess, process_identity};

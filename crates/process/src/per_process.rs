@@ -6,6 +6,7 @@
 //! identity tells us whether we are still the process that created a value.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::mem::ManuallyDrop;
 use std::ptr;
 use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
@@ -217,6 +218,41 @@ impl<T> fmt::Debug for PerProcess<T> {
         f.debug_struct("PerProcess")
             .field("process", &self.first.process)
             .finish_non_exhaustive()
+    }
+}
+
+/// A [`PerProcess`] for a `static`, which starts with the default value on first use. Unlike a
+/// `LazyLock`, it can't be left half initialized by a fork.
+#[derive(Debug, Default)]
+pub struct StaticPerProcess<T> {
+    /// Null, or from `Box::into_raw` and never freed.
+    value: AtomicPtr<PerProcess<T>>,
+    owns: PhantomData<T>,
+}
+
+impl<T: Default + Send + Sync> StaticPerProcess<T> {
+    /// Creates an instance that has no value yet.
+    pub const fn new() -> StaticPerProcess<T> {
+        StaticPerProcess {
+            value: AtomicPtr::new(ptr::null_mut()),
+            owns: PhantomData,
+        }
+    }
+
+    /// Returns the current process's value, like [`PerProcess::get`].
+    pub fn get(&self, renew: impl Fn(&T) -> T) -> &T {
+        if self.value.load(Ordering::Acquire).is_null() {
+            let new = Box::into_raw(Box::new(PerProcess::new(T::default())));
+            // If this fails, another thread installed its value first, and we leak ours.
+            let _ = self.value.compare_exchange(
+                ptr::null_mut(),
+                new,
+                Ordering::AcqRel,
+                Ordering::Acquire,
+            );
+        }
+        // SAFETY: the pointer is no longer null, and its box is never freed.
+        unsafe { &*self.value.load(Ordering::Acquire) }.get(renew)
     }
 }
 

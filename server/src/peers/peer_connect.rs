@@ -28,9 +28,9 @@ const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(2500);
 /// The timeout for each address that we try when verifying another server's identity.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Extra time allowed for a slow DNS lookup. More wouldn't help, because the peer also has to
-/// resolve our name before it can answer IDENTIFY, and that would then time out.
-const SLOW_LOOKUP: Duration = IDENTIFY_TIMEOUT;
+/// How long we wait for the first DNS lookup of a peer's name. If it takes longer, our next attempt
+/// finds the answer.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Why we couldn't connect to another server, or couldn't prove our identity to it with IDENTIFY.
 #[derive(Debug, thiserror::Error)]
@@ -343,7 +343,7 @@ impl PeerConnector {
         };
         let dialer = Dialer {
             sockets: Sockets::UnixIfLocal,
-            extra_lookup_time: SLOW_LOOKUP,
+            first_lookup_timeout: FIRST_LOOKUP_TIMEOUT,
             ..Dialer::new(hello, credentials, timeouts)
         };
         dialer.open(&PeerAddress::new(address))

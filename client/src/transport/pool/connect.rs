@@ -5,7 +5,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mcomp_config::{HostPort, is_missing_scratch_file};
+use mcomp_config::is_missing_scratch_file;
 use mcomp_net::{ConnectError, Connection};
 use mcomp_wire::control::Hello;
 use mcomp_wire::timeouts::REPLICA_TIMEOUT;
@@ -216,11 +216,7 @@ impl Pool {
     /// nothing, because this machine might merely have left the cluster.
     fn has_scratch_cluster_ended(&self) -> bool {
         let options = self.options();
-        let is_down = |address: &String| {
-            address
-                .parse::<HostPort>()
-                .is_ok_and(|address| address.refuses_connections())
-        };
+        let is_down = |address: &String| mcomp_net::refuses_connections(address);
         options
             .config_file
             .as_deref()

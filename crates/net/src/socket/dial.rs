@@ -1,61 +1,31 @@
-//! Connects TCP and Unix sockets. Every step has a deadline and can be cancelled, including the DNS
-//! lookup.
+//! Connects TCP and Unix sockets. Every step has a deadline and can be cancelled.
 
 use std::io;
-use std::net::{SocketAddr, ToSocketAddrs};
-use std::sync::mpsc::{RecvTimeoutError, channel};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use mcomp_process::{Descriptor, thread};
+use mcomp_process::Descriptor;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use socket2::{Domain, SockAddr, Socket, Type};
 
-use crate::Cancellation;
 use crate::cancel::is_timeout;
+use crate::{Cancellation, resolve};
 
 /// The longest that we wait for one address before also trying the host's next one, as in Happy
 /// Eyeballs (RFC 8305). An unreachable address therefore causes only a short delay.
 const NEXT_ADDRESS: Duration = Duration::from_millis(250);
 
-/// Resolves `host:port` to socket addresses.
-///
-/// The system resolver has its own timeouts, which can exceed our deadline. We therefore run the
-/// lookup on a separate thread, and abandon that thread if the deadline passes.
-pub fn resolve(
-    address: &str,
-    deadline: Instant,
-    cancellation: &Cancellation,
-) -> io::Result<Vec<SocketAddr>> {
-    resolve_with(address, deadline, cancellation, |name| {
-        name.to_socket_addrs().map(Vec::from_iter)
-    })
-}
-
-/// Like [`resolve`], with `look_up` as the name service.
-fn resolve_with(
-    address: &str,
-    deadline: Instant,
-    cancellation: &Cancellation,
-    look_up: fn(&str) -> io::Result<Vec<SocketAddr>>,
-) -> io::Result<Vec<SocketAddr>> {
-    if let Ok(address) = address.parse() {
-        return Ok(vec![address]);
-    }
-    let (send, receive) = channel();
-    let name = address.to_owned();
-    thread::spawn(c"mcomp-resolve", move || {
-        // Sending fails only if the caller has timed out or been cancelled.
-        let _ = send.send(look_up(&name));
-    })?;
-    let found = cancellation.wait(deadline, |time| match receive.recv_timeout(time) {
-        Err(RecvTimeoutError::Timeout) => None,
-        found => found.ok(),
-    })?;
-    found.unwrap_or_else(|| {
-        let message = format!("the name service did not find {address} in time");
-        Err(io::Error::new(io::ErrorKind::TimedOut, message))
-    })
+/// Whether all addresses of `host:port` refuse a connection, which proves that nothing listens on
+/// the port. Waits up to a second for the DNS, and for each address.
+pub fn refuses_connections(address: &str) -> bool {
+    let never = Cancellation::default();
+    let deadline = || Instant::now() + Duration::from_secs(1);
+    let is_refused = |address| {
+        tcp(vec![address], deadline(), &never)
+            .is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+    };
+    resolve(address, deadline(), &never).is_ok_and(|found| found.into_iter().all(is_refused))
 }
 
 /// Connects to one of a host's addresses. We start staggered, concurrent attempts and return the
@@ -242,18 +212,11 @@ mod tests {
     }
 
     #[test]
-    fn names_and_silent_addresses_have_a_deadline() {
+    fn silent_addresses_have_a_deadline() {
         let limit = Duration::from_millis(20);
         let (silent, _queued) = silent_listener();
         let error = connect(&silent.local_addr().unwrap().to_string(), limit).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::TimedOut);
         assert_eq!(error.raw_os_error(), None, "we give up before the kernel");
-
-        let never = Cancellation::default();
-        let found = resolve_with("slow.invalid:7401", Instant::now() + limit, &never, |_| {
-            std::thread::sleep(TIMEOUT);
-            Ok(Vec::new())
-        });
-        assert_eq!(found.unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 }

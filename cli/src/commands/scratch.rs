@@ -25,6 +25,7 @@ pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> 
         owner_config: args.owner_config,
         interface: args.interface,
         remote_workers: args.remote_workers,
+        own_address: args.own_address,
         servers: args.servers,
         size: args.size,
         replicas: Some(args.replicas),

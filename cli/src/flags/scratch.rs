@@ -2,6 +2,7 @@
 //! processes that the command starts on each machine.
 
 use std::ffi::OsString;
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -102,6 +103,9 @@ pub(crate) struct ScratchArgs {
     /// Avoid loopback addresses, because workers on other machines will join
     #[arg(long, hide = true)]
     pub(crate) remote_workers: bool,
+    /// This machine's address on the network of those workers
+    #[arg(long, value_name = "IP", hide = true, conflicts_with_all = ["on", "machine"])]
+    pub(crate) own_address: Option<IpAddr>,
     /// Append these sections to the configuration
     #[arg(long, value_name = "TOML", hide = true, default_value = "")]
     pub(crate) sections: String,

@@ -42,6 +42,7 @@ pub(super) fn listen(
             candidates
         }
         Network::Interface(name) => addresses_of(name)?,
+        Network::Address(ip) => vec![*ip],
     };
     let listeners: Vec<TcpListener> = candidates
         .iter()

@@ -4,7 +4,7 @@
 //! The *launch spec* goes to the node daemon's stdin and carries the cluster's secret. The
 //! *announcement* comes back on its stdout, and lists the addresses on which it listens.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use mcomp_net::auth::Keyring;
 use serde::{Deserialize, Serialize};
@@ -45,6 +45,8 @@ pub(super) enum Network {
     NotLoopback,
     /// The network interface with this name.
     Interface(String),
+    /// The network on which the machine has this address.
+    Address(IpAddr),
 }
 
 /// The startup parameters that a node daemon reads from the first line of its stdin. This type

@@ -1,5 +1,6 @@
 //! What the user can choose about a scratch cluster.
 
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -21,6 +22,8 @@ pub struct ScratchOptions {
     pub interface: Option<String>,
     /// Whether to avoid loopback addresses, because workers on other machines will join.
     pub remote_workers: bool,
+    /// This machine's address on the network of those workers, if all servers run here.
+    pub own_address: Option<IpAddr>,
     /// The number of servers. The default is one per machine, or one per replica on this machine.
     pub servers: Option<u32>,
     /// The memory per server, in bytes. By default, the servers take memory on demand, unless

@@ -96,10 +96,11 @@ impl ScratchPlan {
         if options.no_compress {
             snapshot_settings += "\nlevel = 0";
         }
-        let network = match &options.interface {
-            Some(name) => Network::Interface(name.clone()),
-            None if options.remote_workers => Network::NotLoopback,
-            None => Network::OfLauncher,
+        let network = match (&options.interface, options.own_address) {
+            (Some(name), _) => Network::Interface(name.clone()),
+            (None, Some(ip)) => Network::Address(ip),
+            (None, None) if options.remote_workers => Network::NotLoopback,
+            (None, None) => Network::OfLauncher,
         };
         let memory = if options.size.is_none() && replicas == 1 {
             Memory::Undecided

@@ -50,14 +50,21 @@ Reading a rank's token takes a few iterations, during which a flood must not dis
 _SILENCE_MAX = 30
 """Seconds for which the kernel holds back a connection that has sent nothing."""
 
+_DEAD_PEER_TIMEOUT = 300 + 120
+"""Seconds after which we give up on a silent connection between a rank and the proxy.
+
+A job outlives an outage of 300 s (`OUTAGE_TIMEOUT` in crates/wire), after which TCP can take
+another 120 s to retransmit.
+"""
+
 _ENDS = ("call_failed", "failed", "succeeded", "idle")
 """How ranks can end. The first of these that any rank reports is the end of the job."""
 
 _LINE_BYTES_MAX = 1 << 22
 
 
-def detect_dead_peer(connection: Any) -> None:
-    """Make a TCP socket fail if its peer's machine is silent for 45 s, as a node daemon's does."""
+def detect_dead_peer(connection: Any, seconds: int = _DEAD_PEER_TIMEOUT) -> None:
+    """Make a TCP socket fail if its peer's machine is silent for this long."""
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)

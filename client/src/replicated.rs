@@ -12,7 +12,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use mcomp_net::{Backoff, CallError, HelperThreads, ReceivedFrame};
+use mcomp_net::{Backoff, CallError, HelperThreads, ReceivedFrame, TransferDeadline};
 use mcomp_quorum::{Ballot, ReplicaVersion, is_chosen};
 use mcomp_wire::timeouts::{REPLICA_TIMEOUT, SLOW_REPLICA_TIMEOUT};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
@@ -216,6 +216,7 @@ impl Cluster {
                         } else {
                             usual
                         };
+                        let reply_by = TransferDeadline::since(now, reply_by - now);
                         let attempt =
                             try_replica(connection, request, retry_ids, began, reply_by, sink);
                         let has_failed = !matches!(attempt, Attempt::Done);
@@ -405,12 +406,14 @@ fn try_replica(
     request: &OutgoingRequest<'_>,
     retry_ids: &RetryIds,
     began: Instant,
-    deadline: Instant,
+    deadline: TransferDeadline,
     sink: &mut impl ReplySink,
 ) -> Attempt {
     let pool = connection.pool();
     let id = connection.next_id();
-    let sent = connection.send(id, request);
+    let sent = connection
+        .set_socket_timeout(deadline.left())
+        .and_then(|()| connection.send(id, request));
     let is_sent = sent.is_ok();
     let received = sent.and_then(|()| {
         connection.flush()?;

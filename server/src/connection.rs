@@ -191,8 +191,8 @@ impl ServedConnection {
 
     fn serve(&mut self) -> Result<std::convert::Infallible, ConnectionEnd> {
         // Whether the watchdog's deadline is running for a partially received frame or Raft
-        // message. A frame's deadline starts once we can read its first byte, and is never
-        // extended. A peer that stalls before it completes a TLS record is simply idle.
+        // message. A frame's deadline starts once we can read its first byte, and follows its
+        // progress. A peer that stalls before it completes a TLS record is simply idle.
         let mut is_timed = false;
         loop {
             while let Some(frame) = self.next_frame()? {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_net::CallError;
+use mcomp_net::{CallError, TransferDeadline};
 use mcomp_process::process_identity;
 use mcomp_wire::control::{self, Welcome};
 use mcomp_wire::{AddressRange, Kind, Request, ServerRange, Status};
@@ -275,7 +275,7 @@ impl DedicatedConnection {
         while let Some(request) = self.in_flight.pop_front() {
             let (request_len, reply_len) = request.frame_lens;
             self.window.remove(request_len, reply_len);
-            let deadline = Instant::now() + self.timeout;
+            let deadline = TransferDeadline::after(self.timeout);
             let received = self
                 .connection()?
                 .receive(request.id, request.kind, deadline);
@@ -297,7 +297,7 @@ impl DedicatedConnection {
     fn repeat(&mut self, request: &OutgoingRequest<'_>) -> Result<(), Error> {
         let began = Instant::now();
         loop {
-            let deadline = Instant::now() + self.timeout;
+            let deadline = TransferDeadline::after(self.timeout);
             let Err(error) = self.connection()?.call(request, deadline) else {
                 return Ok(());
             };

@@ -12,7 +12,9 @@ use std::io::IoSlice;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use mcomp_net::{CallError, Connection, ReceivedFrame, SocketState, WriteProgress, begin_frame};
+use mcomp_net::{
+    CallError, Connection, ReceivedFrame, SocketState, TransferDeadline, WriteProgress, begin_frame,
+};
 use mcomp_pager::mapped_address;
 use mcomp_shm::Staging;
 use mcomp_wire::control::{self, Welcome, features};
@@ -418,6 +420,12 @@ impl SessionConnection {
         self.socket.has_buffered() || self.socket.stream_mut().socket_state() != SocketState::Empty
     }
 
+    /// Returns the socket, so that the caller can wait for several at once. Replies must still be
+    /// received through `self`.
+    pub(crate) fn socket(&mut self) -> &mut Connection {
+        &mut self.socket
+    }
+
     /// Sends as much of the send buffer as the socket accepts without blocking.
     pub(crate) fn flush_without_blocking(&mut self) -> Result<(), CallError> {
         let progress = self.socket.send_now(&mut [IoSlice::new(&self.send_buffer)]);
@@ -457,9 +465,10 @@ impl SessionConnection {
         &mut self,
         id: u64,
         kind: Kind,
-        deadline: Instant,
+        deadline: impl Into<TransferDeadline>,
     ) -> Result<ReceivedFrame, CallError> {
-        self.set_socket_timeout(deadline.saturating_duration_since(Instant::now()))?;
+        let deadline = deadline.into();
+        self.set_socket_timeout(deadline.left())?;
         let received = self.socket.receive_any(deadline);
         let received = self.track(received)?;
         self.check_reply(received, id, kind)
@@ -472,7 +481,7 @@ impl SessionConnection {
         &mut self,
         id: u64,
         request: &OutgoingRequest<'_>,
-        deadline: Instant,
+        deadline: TransferDeadline,
         sink: &mut impl ReplySink,
     ) -> Result<Option<ReceivedFrame>, CallError> {
         // A system call can fail with EFAULT on mapped memory, so such a buffer gets a copy.
@@ -480,7 +489,7 @@ impl SessionConnection {
         let Some(target) = target.filter(|target| mapped_address(target.as_ptr()).is_none()) else {
             return self.receive(id, request.kind, deadline).map(Some);
         };
-        self.set_socket_timeout(deadline.saturating_duration_since(Instant::now()))?;
+        self.set_socket_timeout(deadline.left())?;
         let received = self.socket.receive_into(deadline, id, request.kind, target);
         match self.track(received)? {
             Some(received) => self.check_reply(received, id, request.kind).map(Some),
@@ -547,7 +556,7 @@ impl SessionConnection {
     pub(crate) fn call(
         &mut self,
         request: &OutgoingRequest<'_>,
-        deadline: Instant,
+        deadline: impl Into<TransferDeadline>,
     ) -> Result<(), CallError> {
         let id = self.next_id();
         self.send(id, request)?;
@@ -651,7 +660,10 @@ impl SessionConnection {
 
     /// Sets the socket's timeout to `left`. That costs system calls, so we skip it if the current
     /// timeout is close enough.
-    fn set_socket_timeout(&mut self, left: Duration) -> Result<(), CallError> {
+    ///
+    /// Call this before a send that might block. It would otherwise inherit whatever time was left
+    /// for the previous reply.
+    pub(crate) fn set_socket_timeout(&mut self, left: Duration) -> Result<(), CallError> {
         // A slightly too long timeout is harmless, but a too short one would fail the call before
         // its deadline.
         let slack = self.socket_timeout / 4;

@@ -32,7 +32,7 @@
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use mcomp_net::{Backoff, CallError};
+use mcomp_net::{Backoff, CallError, Connection, TransferDeadline};
 use mcomp_wire::control::Abandoned;
 use mcomp_wire::timeouts::{REPLICA_TIMEOUT, SLOW_REPLICA_TIMEOUT};
 use mcomp_wire::{Kind, Status, limits};
@@ -270,6 +270,11 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     }
 
     fn send_while_possible(&mut self) -> Result<(), CallError> {
+        let oldest = self.in_flight.front().map(|entry| &entry.request);
+        if let Some(request) = oldest.or(self.next_to_send()) {
+            let timeout = self.timeout(request);
+            self.connection.set_socket_timeout(timeout)?;
+        }
         if self.connection.is_blocked() {
             // Once all earlier requests are answered, the server is sure to read this one.
             if self.in_flight.len() == 1 {
@@ -363,7 +368,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     }
 
     /// Whether the pipeline can't send anything more until it has received a reply or reconnected.
-    fn must_wait(&self) -> bool {
+    pub(crate) fn must_wait(&self) -> bool {
         let has_sent_all = self.paused_above.is_some()
             || self.connection.is_blocked()
             || self.next_to_send().is_none();
@@ -376,6 +381,14 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     pub(crate) fn should_receive(&mut self) -> bool {
         self.must_wait()
             || (self.window.request_bytes > SMALL_WINDOW && self.connection.has_input())
+    }
+
+    /// Returns the socket on which [`Pipeline::receive_one`] would wait for a reply, if any.
+    pub(crate) fn awaited_socket(&mut self) -> Option<&mut Connection> {
+        if self.in_flight.is_empty() {
+            return None;
+        }
+        Some(self.connection.socket())
     }
 
     /// Whether the pipeline still has requests to send or replies to receive.
@@ -400,7 +413,6 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
     /// Waits for the next reply and delivers it to `sink`, or handles the failure. `index` tells
     /// the sink which of the call's pipelines the reply came from.
     pub(crate) fn receive_one(&mut self, index: usize, sink: &mut impl ReplySink) {
-        let deadline = self.deadline();
         let Some(first) = self.in_flight.front() else {
             let send_error = self.send_error.take();
             if !self.moved.is_empty() {
@@ -414,6 +426,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             }
             return;
         };
+        let deadline = self.deadline(&first.request);
         match self
             .connection
             .receive_into(first.id, &first.request, deadline, sink)
@@ -585,18 +598,23 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
     }
 
-    /// Returns the deadline for the reply to the oldest request in flight.
+    /// Returns how long `request` or its reply can stall.
+    fn timeout(&self, request: &OutgoingRequest<'_>) -> Duration {
+        let timeout = self.pool().timeout();
+        if self.pool().is_replicated() {
+            return timeout.min(replica_timeout(request));
+        }
+        timeout
+    }
+
+    /// Returns the deadline for the reply to `request`, which is the oldest one in flight.
     ///
     /// The deadline is always a little in the future. This thread might have been busy with other
     /// servers for a long time, and the reply could already be waiting in the socket.
-    fn deadline(&self) -> Instant {
-        let mut timeout = self.pool().timeout();
-        if self.pool().is_replicated()
-            && let Some(first) = self.in_flight.front()
-        {
-            timeout = timeout.min(replica_timeout(&first.request));
-        }
-        (self.last_progress + timeout).max(Instant::now() + MAX_GRACE.min(timeout / 8))
+    fn deadline(&self, request: &OutgoingRequest<'_>) -> TransferDeadline {
+        let timeout = self.timeout(request);
+        TransferDeadline::since(self.last_progress, timeout)
+            .not_before(Instant::now() + MAX_GRACE.min(timeout / 8))
     }
 
     /// Removes the oldest request in flight after its reply has arrived, and resets the reconnect

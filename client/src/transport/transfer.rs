@@ -4,13 +4,19 @@
 //! Each server gets its own [`Pipeline`], which handles broken connections. A pipeline also limits
 //! the requests in flight, so memory use is bounded however much data the call transfers.
 
-use std::time::Instant;
+use std::time::{Duration, Instant};
+
+use mcomp_net::{Connection, TransferDeadline};
 
 use crate::Error;
 use crate::transport::outage::SharedTimeout;
 use crate::transport::pipeline::{Pipeline, checked_body};
 use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::request::{OutgoingRequest, ReplySink};
+
+/// If one reply from each server takes longer than this in total, we assume that the link is slow.
+/// If no reply moves for this long, we assume that the link isn't what we are waiting for.
+const SLOW_ROUND: Duration = Duration::from_secs(1);
 
 /// What happens to a call's other pipelines when the pipeline to one server fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,12 +31,16 @@ pub(crate) enum OnFailure {
 ///
 /// We send to all servers before we wait for any of them, so that they work in parallel. We then
 /// receive one reply from each server in turn, and send more as space becomes free.
+///
+/// On a slow link, a server could wait so long for its turn that it disconnects us. There we
+/// receive from all servers at once, and take the replies as they become complete.
 pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
     pipelines: &mut [Pipeline<'_, 'a, W>],
     on_failure: OnFailure,
     sink: &mut impl ReplySink,
 ) {
     let _timeout = SharedTimeout::begin();
+    let mut is_link_slow = false;
     while pipelines.iter().any(Pipeline::is_open) {
         let mut must_stop = false;
         for pipeline in pipelines.iter_mut() {
@@ -49,12 +59,23 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
         let has_other_work = pipelines
             .iter()
             .any(|pipeline| pipeline.is_open() && !pipeline.awaits_snapshot());
+        if is_link_slow {
+            is_link_slow = await_any_reply(pipelines);
+        }
+        let began = (pipelines.len() > 1).then(Instant::now);
         for (index, pipeline) in pipelines.iter_mut().enumerate() {
             if has_other_work && pipeline.awaits_snapshot() {
                 continue;
             }
+            if is_link_slow
+                && let Some(socket) = pipeline.awaited_socket()
+                && !socket.has_frame()
+            {
+                continue;
+            }
             if pipeline.should_receive() {
                 pipeline.receive_one(index, sink);
+                is_link_slow |= began.is_some_and(|began| began.elapsed() > SLOW_ROUND);
             }
         }
         if on_failure == OnFailure::StopAll
@@ -72,6 +93,28 @@ pub(crate) fn run_pipelines<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
             sink.note_repetition(index);
         }
     }
+}
+
+/// Receives from all servers until some pipeline can go on. Returns false if no reply is moving,
+/// so that the caller must let each pipeline wait for its own, and handle the timeout.
+#[cold]
+fn await_any_reply<'a, W: Iterator<Item = OutgoingRequest<'a>>>(
+    pipelines: &mut [Pipeline<'_, 'a, W>],
+) -> bool {
+    let mut sockets = Vec::new();
+    for pipeline in pipelines {
+        if !pipeline.is_open() || pipeline.awaits_snapshot() {
+            continue;
+        }
+        if !pipeline.must_wait() {
+            return true;
+        }
+        let Some(socket) = pipeline.awaited_socket() else {
+            return true;
+        };
+        sockets.push(socket);
+    }
+    Connection::await_any_frame(&mut sockets, SLOW_ROUND)
 }
 
 /// Combines the results of a call's pipelines. The call fails if any pipeline failed, and its
@@ -121,11 +164,12 @@ pub(crate) fn run_single(
     let pool = connection.pool();
     let id = connection.next_id();
     let sent = connection
-        .send(id, &request)
+        .set_socket_timeout(pool.timeout())
+        .and_then(|()| connection.send(id, &request))
         .and_then(|()| connection.flush());
     let is_sent = sent.is_ok();
     let received = sent.and_then(|()| {
-        connection.receive_into(id, &request, Instant::now() + pool.timeout(), sink)
+        connection.receive_into(id, &request, TransferDeadline::after(pool.timeout()), sink)
     });
     match received {
         Ok(None) => Ok(()),

@@ -4,6 +4,7 @@
 //! The client library, the snapshot processes and the `mcomp` command all use it. It never
 //! reconnects or retries, because only the caller knows whether that is safe.
 
+mod interleave;
 pub(crate) mod probe;
 
 use std::io::{self, IoSlice, Read, Write};
@@ -25,7 +26,8 @@ use crate::server_trust::{ServerKeyCheck, ServerTrust};
 use crate::tls::explain_tls_error;
 use crate::waits::Waits;
 use crate::{
-    BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, WriteProgress,
+    BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, TransferDeadline,
+    WriteProgress,
 };
 
 /// The timeouts of a client connection.
@@ -33,7 +35,7 @@ use crate::{
 pub struct Timeouts {
     /// Timeout for connecting and for the handshake.
     pub connect: Duration,
-    /// Timeout for each reply, and for a send that makes no progress.
+    /// Timeout for a control reply, and for any other reply or send whose bytes don't move.
     pub request: Duration,
 }
 
@@ -218,7 +220,7 @@ impl Connection {
     }
 
     /// Calls `report` several times a second while a send or a receive is blocked. Its argument is
-    /// the approximate time since that wait began. If it fails, the connection counts as lost.
+    /// roughly how long no byte has moved. If it fails, the connection counts as lost.
     pub fn on_long_wait(
         &mut self,
         report: impl Fn(Duration) -> io::Result<()> + Send + Sync + 'static,
@@ -247,20 +249,31 @@ impl Connection {
         }
     }
 
-    /// Serializes and sends a control request, then waits for the reply and deserializes it.
+    /// Serializes and sends a control request, then waits for the reply and deserializes it. Such
+    /// messages are small, so the timeout is fixed, which handshakes and leases rely on.
     pub fn call<Q: Serialize, A: DeserializeOwned>(
         &mut self,
         kind: Kind,
         request: &Q,
     ) -> Result<A, CallError> {
-        let (_, reply) = self.call_raw(kind, &control::encode(request))?;
+        let id = self.start(kind, &control::encode(request))?;
+        let deadline = Instant::now() + self.timeouts.request;
+        let (_, reply) = self.reply_to(kind, id, deadline.into())?;
         Ok(control::decode(reply)?)
     }
 
     /// Sends a request with an already encoded body, and returns the reply's header and raw body.
     pub fn call_raw(&mut self, kind: Kind, body: &[u8]) -> Result<(Header, &[u8]), CallError> {
         let id = self.start(kind, body)?;
-        let deadline = Instant::now() + self.timeouts.request;
+        self.reply_to(kind, id, TransferDeadline::after(self.timeouts.request))
+    }
+
+    fn reply_to(
+        &mut self,
+        kind: Kind,
+        id: u64,
+        deadline: TransferDeadline,
+    ) -> Result<(Header, &[u8]), CallError> {
         let received = self.receive(deadline)?;
         if received.header.request_id != id || received.header.kind != kind as u8 {
             return Err(CallError::BadReply(format!(
@@ -285,7 +298,7 @@ impl Connection {
     /// Waits for the next reply frame. A reply can span several frames; `Header::has_more` tells
     /// whether another one follows.
     pub fn next_reply(&mut self) -> Result<(Header, &[u8]), CallError> {
-        let received = self.receive(Instant::now() + self.timeouts.request)?;
+        let received = self.receive(TransferDeadline::after(self.timeouts.request))?;
         Ok((received.header, self.input.body(&received)))
     }
 
@@ -374,7 +387,10 @@ impl Connection {
 
     /// Waits until `deadline` for the next frame. A frame with an error status is returned as
     /// [`CallError::Rejected`].
-    pub fn receive(&mut self, deadline: Instant) -> Result<ReceivedFrame, CallError> {
+    pub fn receive(
+        &mut self,
+        deadline: impl Into<TransferDeadline>,
+    ) -> Result<ReceivedFrame, CallError> {
         let received = self.receive_any(deadline)?;
         match Status::from_wire(received.header.status) {
             Status::Ok => Ok(received),
@@ -390,7 +406,11 @@ impl Connection {
     }
 
     /// Waits until `deadline` for the next frame, and returns it regardless of its status.
-    pub fn receive_any(&mut self, deadline: Instant) -> Result<ReceivedFrame, CallError> {
+    pub fn receive_any(
+        &mut self,
+        deadline: impl Into<TransferDeadline>,
+    ) -> Result<ReceivedFrame, CallError> {
+        let deadline = &mut deadline.into();
         self.waits.cancellation.check_if_already_cancelled()?;
         loop {
             if let Some(received) = self.take()? {
@@ -406,6 +426,7 @@ impl Connection {
         &mut self,
         deadline: Instant,
     ) -> Result<(ReceivedFrame, Option<OwnedFd>), CallError> {
+        let deadline = &mut deadline.into();
         let mut file = None;
         loop {
             if let Some(received) = self.take()? {
@@ -435,11 +456,12 @@ impl Connection {
     /// while they were being sent. We apply these corrections to `target` too.
     pub fn receive_into(
         &mut self,
-        deadline: Instant,
+        deadline: impl Into<TransferDeadline>,
         id: u64,
         kind: Kind,
         target: &mut [u8],
     ) -> Result<Option<ReceivedFrame>, CallError> {
+        let deadline = &mut deadline.into();
         self.waits.cancellation.check_if_already_cancelled()?;
         let corrects = self.handshake.welcome.features & features::CORRECTIONS != 0;
         let is_match = |header: &Header| {
@@ -489,7 +511,7 @@ impl Connection {
     /// different frame arrives instead, it is returned.
     fn correct(
         &mut self,
-        deadline: Instant,
+        deadline: &mut TransferDeadline,
         id: u64,
         kind: Kind,
         target: &mut [u8],
@@ -544,7 +566,7 @@ impl Connection {
 
     /// Reads from the socket into the receive buffer once. This can return without new data if it
     /// has only waited for one cancellation polling interval, so callers must loop.
-    fn fill(&mut self, deadline: Instant) -> Result<(), CallError> {
+    fn fill(&mut self, deadline: &mut TransferDeadline) -> Result<(), CallError> {
         if self.input.is_mid_frame() {
             self.check_deadline(deadline)?;
         }
@@ -559,7 +581,11 @@ impl Connection {
     }
 
     /// Receives the rest of a frame's body directly into `target`.
-    fn receive_rest(&mut self, deadline: Instant, target: &mut [u8]) -> Result<(), CallError> {
+    fn receive_rest(
+        &mut self,
+        deadline: &mut TransferDeadline,
+        target: &mut [u8],
+    ) -> Result<(), CallError> {
         let mut at = 0;
         while at < target.len() {
             self.check_deadline(deadline)?;
@@ -573,12 +599,11 @@ impl Connection {
         Ok(())
     }
 
-    fn check_deadline(&self, deadline: Instant) -> Result<(), CallError> {
-        if Instant::now() < deadline {
-            Ok(())
-        } else {
-            Err(CallError::TimedOut(self.timeouts.request))
+    fn check_deadline(&self, deadline: &mut TransferDeadline) -> Result<(), CallError> {
+        if deadline.has_passed(&self.stream) {
+            return Err(CallError::TimedOut(self.timeouts.request));
         }
+        Ok(())
     }
 
     /// Whether we have already buffered bytes of another frame. Check this before calling poll(2)
@@ -625,9 +650,13 @@ impl Connection {
     /// The socket's timeout can be just one step of a longer wait, so a socket timeout doesn't
     /// always mean that the request has timed out.
     #[cold]
-    fn resume_after(&mut self, error: io::Error, deadline: Instant) -> Result<(), CallError> {
+    fn resume_after(
+        &mut self,
+        error: io::Error,
+        deadline: &mut TransferDeadline,
+    ) -> Result<(), CallError> {
         self.waits
-            .resume_after(error, self.timeouts.request, deadline)
+            .resume_after(error, self.timeouts.request, deadline, &self.stream)
     }
 }
 
@@ -665,8 +694,8 @@ fn write_all(
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                let deadline = *deadline.get_or_insert_with(|| Instant::now() + timeout);
-                waits.resume_after(error, timeout, deadline)?;
+                let deadline = deadline.get_or_insert_with(|| TransferDeadline::after(timeout));
+                waits.resume_after(error, timeout, deadline, stream)?;
             }
         }
     }

@@ -108,6 +108,26 @@ impl ReceiveBuffer {
     /// completely.
     #[inline]
     pub fn take(&mut self) -> Result<Option<ReceivedFrame>, FrameError> {
+        let Some(header) = self.complete_header()? else {
+            return Ok(None);
+        };
+        let body = self.start + HEADER_LEN..self.start + HEADER_LEN + header.length as usize;
+        let end = body.end;
+        header.check_body(&self.buffer[body.clone()])?;
+        self.pending = None;
+        self.last = end - self.start;
+        self.start = end;
+        Ok(Some(ReceivedFrame { header, body }))
+    }
+
+    /// Whether [`ReceiveBuffer::take`] needs more bytes before it can return a frame or an error.
+    pub(crate) fn needs_more(&mut self) -> bool {
+        matches!(self.complete_header(), Ok(None))
+    }
+
+    /// Returns the next frame's header, or `None` if that frame hasn't been received completely.
+    #[inline(always)]
+    fn complete_header(&mut self) -> Result<Option<Header>, FrameError> {
         let header = match self.pending {
             Some(header) => header,
             None => match self.buffer[self.start..self.end].first_chunk::<HEADER_LEN>() {
@@ -119,17 +139,11 @@ impl ReceiveBuffer {
                 }
             },
         };
-        let body = self.start + HEADER_LEN..self.start + HEADER_LEN + header.length as usize;
-        let end = body.end;
-        if end > self.end {
+        if self.start + HEADER_LEN + header.length as usize > self.end {
             self.pending = Some(header);
             return Ok(None);
         }
-        header.check_body(&self.buffer[body.clone()])?;
-        self.pending = None;
-        self.last = end - self.start;
-        self.start = end;
-        Ok(Some(ReceivedFrame { header, body }))
+        Ok(Some(header))
     }
 
     /// Returns the body of `frame`, which must be the latest frame from [`ReceiveBuffer::take`].

@@ -29,6 +29,7 @@
 //!   [`Cancellation`], the program can also abort the wait.
 //! - On the server side, the [`Watchdog`] disconnects a peer that stalls in the middle of a frame
 //!   or doesn't read its replies. It adds no system call to a request.
+//! - On both sides, a transfer doesn't time out while its bytes move ([`TransferDeadline`]).
 //! - A process that accepts connections survives connection floods, and running out of file
 //!   descriptors or threads. The [`HandshakeLimiter`] bounds the CPU time of failing handshakes.
 //! - A process without a secret can't authenticate remote peers, so it listens only on loopback
@@ -55,6 +56,7 @@ mod clock;
 mod connection;
 mod copy_speed;
 mod credentials;
+mod deadline;
 mod dialer;
 mod frame;
 pub mod http;
@@ -88,6 +90,7 @@ pub use clock::boot_time;
 pub use connection::probe::{Acceptance, probe};
 pub use connection::{ConnectError, Connection, HandshakeInfo, Timeouts};
 pub use credentials::Credentials;
+pub use deadline::{TransferDeadline, slowest_transfer};
 pub use dialer::lost_servers::LostServers;
 pub use dialer::{Dialer, PeerAddress, Sockets};
 pub use frame::{

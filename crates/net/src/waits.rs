@@ -1,12 +1,16 @@
 //! Splits a connection's waits into short steps, between which we can check for cancellation and
 //! report that the peer is silent.
 
+use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
 use std::{fmt, io};
 
-use crate::Cancellation;
+use mcomp_process::TcpTraffic;
+use rustix::io::Errno;
+
 use crate::call_error::CallError;
 use crate::cancel::is_timeout;
+use crate::{Cancellation, Stream, TransferDeadline};
 
 /// The length of a step if we report long waits, but the call can't be cancelled.
 const REPORT_INTERVAL: Duration = Duration::from_millis(100);
@@ -17,7 +21,8 @@ type Report = Box<dyn Fn(Duration) -> io::Result<()> + Send + Sync>;
 pub(crate) struct Waits {
     pub(crate) cancellation: Cancellation,
     report: Option<Report>,
-    /// When the latest wait began, and its deadline, by which we recognize its later steps.
+    /// When the first step of the latest wait ended, and the start of its deadline, by which we
+    /// recognize its later steps.
     latest: Option<(Instant, Instant)>,
 }
 
@@ -45,29 +50,33 @@ impl Waits {
     }
 
     /// Handles a socket error, and returns `Ok` if the caller should keep waiting. That is the case
-    /// only if the socket timed out after one step, the call hasn't been cancelled, and `deadline`
-    /// hasn't passed.
+    /// only if the socket timed out, the call hasn't been cancelled, and either this was just one
+    /// step before `deadline`, or the traffic on `stream` postpones that.
     pub(crate) fn resume_after(
         &mut self,
         error: io::Error,
         timeout: Duration,
-        deadline: Instant,
+        deadline: &mut TransferDeadline,
+        stream: &Stream,
     ) -> Result<(), CallError> {
-        if !is_timeout(&error) {
+        // `ETIMEDOUT` is no socket timeout: it means that the kernel has given the connection up.
+        if !is_timeout(&error) || Errno::from_io_error(&error) == Some(Errno::TIMEDOUT) {
             return Err(CallError::Lost(error));
         }
         self.cancellation.check()?;
         let now = Instant::now();
-        if self.max_wait(timeout) >= timeout || now >= deadline {
+        let is_due = self.max_wait(timeout) >= timeout || deadline.left().is_zero();
+        if is_due && !deadline.extend(stream) {
             return Err(CallError::TimedOut(timeout));
         }
         let began = match self.latest {
-            Some((began, latest_deadline)) if latest_deadline == deadline => began,
+            Some((began, latest)) if latest == deadline.began() => began,
             _ => now,
         };
-        self.latest = Some((began, deadline));
+        self.latest = Some((began, deadline.began()));
         if let Some(report) = &self.report {
-            report(now - began).map_err(CallError::Lost)?;
+            let idle = TcpTraffic::of(stream.as_fd()).map_or(Duration::MAX, |traffic| traffic.idle);
+            report(idle.min(now - began)).map_err(CallError::Lost)?;
         }
         Ok(())
     }

@@ -20,8 +20,8 @@
 //! locks in a forked child by itself.
 #![expect(unsafe_code)]
 // UNSAFETY: the standard library has no safe API for wipe-on-fork pages, raw pthreads, signal
-// masks, malloc's settings, spawning a process that isn't our child, or descriptors that other code
-// might have closed.
+// masks, malloc's settings, spawning a process that isn't our child, descriptors that other code
+// might have closed, or `TCP_INFO`.
 
 mod address_space;
 mod descriptor;
@@ -29,6 +29,7 @@ mod descriptor_table;
 mod detached;
 mod per_process;
 mod signals;
+mod tcp_info;
 pub mod thread;
 
 pub use address_space::{
@@ -39,3 +40,4 @@ pub use descriptor::Descriptor;
 pub use descriptor_table::{DescriptorTable, copy_stderr};
 pub use detached::spawn_detached;
 pub use per_process::{PerProcess, StaticPerProcess, process_identity};
+pub use tcp_info::{TcpSilence, TcpTraffic};

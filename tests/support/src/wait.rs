@@ -34,3 +34,34 @@ pub fn wait_at_most(timeout: Duration, what: &str, mut event: impl FnMut() -> bo
 pub fn pause_between_polls() {
     std::thread::sleep(Duration::from_micros(500));
 }
+
+/// Paces a transfer for [`on_slow_link`].
+#[derive(Debug)]
+pub struct SlowLink {
+    paused_at: Instant,
+    has_stalled: bool,
+}
+
+impl SlowLink {
+    /// Sleeps for 10 ms before the next part of the transfer.
+    pub fn pause(&mut self) {
+        std::thread::sleep(Duration::from_millis(10));
+        self.has_stalled |= self.paused_at.elapsed() > Duration::from_millis(250);
+        self.paused_at = Instant::now();
+    }
+}
+
+/// Runs a slow `transfer` whose peer has a timeout of a second, and returns its result. We repeat
+/// it if a busy machine has stopped our thread for so long that the peer might be right to give up.
+pub fn on_slow_link<T>(mut transfer: impl FnMut(&mut SlowLink) -> T) -> T {
+    loop {
+        let mut link = SlowLink {
+            paused_at: Instant::now(),
+            has_stalled: false,
+        };
+        let result = transfer(&mut link);
+        if !link.has_stalled {
+            return result;
+        }
+    }
+}

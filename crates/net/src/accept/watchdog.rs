@@ -3,7 +3,8 @@
 //! Before a connection's thread waits for its peer, it stores one atomic word: what it is waiting
 //! for (the [`Phase`]), and a sequence number that changes with every wait. The watchdog thread
 //! samples all these words several times per timeout. If a word stays unchanged for longer than its
-//! phase's timeout, the watchdog shuts the socket down, which wakes the connection's thread.
+//! phase's timeout, the watchdog shuts the socket down, which wakes the connection's thread. The
+//! phases that transfer frames last longer while their bytes move (see [`TransferDeadline`]).
 //!
 //! A request therefore never has to read the clock or set a socket option. The price is that a
 //! timeout can fire late, by up to a quarter of its length but no more than a second.
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use parking_lot::{Condvar, Mutex};
 
-use crate::{PeerOrigin, Stream};
+use crate::{PeerOrigin, Stream, TransferDeadline};
 
 mcomp_wire::numbered! {
     /// What a connection's thread is waiting for. This determines which timeout the watchdog
@@ -53,9 +54,9 @@ const PHASE_MASK: u64 = (1 << PHASE_BITS) - 1;
 pub struct WatchdogLimits {
     /// Maximum time from accepting a connection to completing its handshake.
     pub handshake: Duration,
-    /// Maximum time from a frame's first byte to its last.
+    /// How long a partially received frame can stall.
     pub frame: Duration,
-    /// Maximum time that one write of replies can block.
+    /// How long a write of replies can stall.
     pub write: Duration,
     /// Maximum time from a reply to the next request. It applies only to connections that enter
     /// [`Phase::Request`].
@@ -74,7 +75,7 @@ pub struct Watchdog {
 struct WatchdogState {
     limits: WatchdogLimits,
     /// The monitored connections, by ID. No other lock is acquired while this one is held, and the
-    /// only socket call made under it is `shutdown`, which doesn't block.
+    /// socket calls made under it don't block.
     watched: Mutex<HashMap<u64, Watched>>,
     next: AtomicU64,
     /// Tells the watchdog thread to exit. It is set while holding the `watched` lock, so that the
@@ -92,8 +93,8 @@ struct Watched {
     is_evicted: bool,
     /// The connection's state word when we last sampled it.
     seen: u64,
-    /// When we first saw the state word's current value.
-    since: Instant,
+    /// The deadline of that wait, counted from when we first saw it. `None` if it has no timeout.
+    deadline: Option<TransferDeadline>,
 }
 
 /// The state that a connection's thread shares with the watchdog thread.
@@ -158,7 +159,7 @@ impl Watchdog {
             origin,
             is_evicted: false,
             seen: phase as u64,
-            since: Instant::now(),
+            deadline: self.shared.limits.deadline(phase, Instant::now()),
         };
         self.shared.watched.lock().insert(id, watched);
         watch
@@ -286,13 +287,13 @@ impl WatchdogLimits {
         (shortest / 8).clamp(Duration::from_millis(5), Duration::from_millis(500))
     }
 
-    fn of(&self, word: u64) -> Option<Duration> {
-        match Phase::of(word) {
+    fn deadline(&self, phase: Phase, began: Instant) -> Option<TransferDeadline> {
+        match phase {
             Phase::Idle => None,
-            Phase::Handshake => Some(self.handshake),
-            Phase::Frame => Some(self.frame),
-            Phase::Write => Some(self.write),
-            Phase::Request => Some(self.request),
+            Phase::Handshake => began.checked_add(self.handshake).map(Into::into),
+            Phase::Frame => Some(TransferDeadline::since(began, self.frame)),
+            Phase::Write => Some(TransferDeadline::since(began, self.write)),
+            Phase::Request => began.checked_add(self.request).map(Into::into),
         }
     }
 }
@@ -302,16 +303,20 @@ impl Watched {
         let word = self.word.value.load(Ordering::Relaxed);
         if word != self.seen {
             self.seen = word;
-            self.since = now;
+            self.deadline = limits.deadline(Phase::of(word), now);
             return;
         }
-        if limits
-            .of(word)
-            .is_some_and(|limit| now - self.since >= limit)
+        if let Some(deadline) = &mut self.deadline
+            && deadline.has_passed(&self.stream)
         {
             self.word
                 .overdue
                 .store((word & PHASE_MASK) + 1, Ordering::Relaxed);
+            if Phase::of(word) == Phase::Write {
+                // An orderly close would wait behind the stalled bytes. If TCP's backoff has
+                // starved them, only a reset tells the peer to retry on a new connection.
+                self.stream.discard_on_close();
+            }
             self.stream.shutdown();
         }
     }

@@ -6,7 +6,7 @@ use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use mcomp_test_support::stranger::{Grip, try_hold_name};
-use mcomp_test_support::wait::TIMEOUT;
+use mcomp_test_support::wait::{SlowLink, TIMEOUT, on_slow_link};
 
 use super::*;
 use crate::auth::Keyring;
@@ -234,4 +234,83 @@ fn a_long_rejection_is_cut_to_one_sentence() {
     let message = message_of_rejection(Status::Busy, &body);
     assert_eq!(message.chars().count(), limits::MAX_MESSAGE);
     assert!(message.starts_with("\u{fffd}[2Jx"), "{message:?}");
+}
+
+/// Returns a connection over TCP with a request timeout of a second, and the server's end of it.
+fn connected_over_tcp() -> (Connection, Stream) {
+    let listener = Listener::bind(&Endpoint::Tcp("127.0.0.1:0".to_owned())).unwrap();
+    let endpoint = Endpoint::Tcp(listener.tcp_address().unwrap().to_string());
+    let timeouts = Timeouts {
+        request: Duration::from_secs(1),
+        ..TIMEOUTS
+    };
+    std::thread::scope(|scope| {
+        let server = scope.spawn(|| {
+            let mut stream = listener.accept().unwrap();
+            send_welcome(&mut ReceiveBuffer::new(limits::MAX_BODY), &mut stream);
+            stream
+        });
+        let connection = Connection::open(&endpoint, &hello(0), timeouts, Credentials::default());
+        (connection.unwrap(), server.join().unwrap())
+    })
+}
+
+/// Returns a reply with a body of 64 KiB.
+fn large_reply() -> Vec<u8> {
+    let body = [7; 64 << 10];
+    let header = Header {
+        kind: Kind::Read as u8,
+        flags: flags::REPLY,
+        ..Header::default()
+    };
+    [&header.for_body(&body, false).emit()[..], &body].concat()
+}
+
+/// Receives a large reply that arrives in parts of this size, and returns the length of its body.
+fn receive_in_parts(link: &mut SlowLink, part_bytes: usize) -> Result<usize, CallError> {
+    let (mut connection, mut server) = connected_over_tcp();
+    std::thread::scope(|scope| {
+        let client = scope.spawn(move || connection.next_reply().map(|(_, body)| body.len()));
+        for part in large_reply().chunks(part_bytes) {
+            link.pause();
+            if server.write_all(part).is_err() {
+                break;
+            }
+        }
+        client.join().unwrap()
+    })
+}
+
+#[test]
+fn a_reply_can_take_longer_than_the_timeout() {
+    let received = on_slow_link(|link| receive_in_parts(link, 384));
+    assert_eq!(received.unwrap(), 64 << 10);
+}
+
+#[test]
+fn a_reply_that_trickles_times_out() {
+    let received = on_slow_link(|link| receive_in_parts(link, 1));
+    assert!(
+        matches!(received, Err(CallError::TimedOut(_))),
+        "{received:?}"
+    );
+}
+
+#[test]
+fn an_incomplete_frame_does_not_hold_up_other_connections() {
+    let (mut slow, mut slow_server) = connected_over_tcp();
+    let (mut fast, mut fast_server) = connected_over_tcp();
+    let reply = large_reply();
+    slow_server.write_all(&reply[..1000]).unwrap();
+    let mut await_any = |timeout| Connection::await_any_frame(&mut [&mut slow, &mut fast], timeout);
+    assert!(!await_any(Duration::from_millis(10)));
+    std::thread::scope(|scope| {
+        scope.spawn(|| fast_server.write_all(&reply).unwrap());
+        assert!(await_any(TIMEOUT));
+    });
+    assert!(!slow.has_frame());
+    assert_eq!(
+        fast.next_reply().unwrap().1,
+        &reply[reply.len() - (64 << 10)..]
+    );
 }

@@ -36,6 +36,8 @@ fn send_slowly(peers: &mut [Peer], bytes: &[u8]) {
             open += 1;
         }
         sent += 1;
+        // Stay well below the rate that the server accepts from a slow link.
+        std::thread::sleep(Duration::from_millis(10));
         open == 0
     });
 }

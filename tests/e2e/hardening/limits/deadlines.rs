@@ -1,9 +1,12 @@
-//! Slow peers: each is disconnected after its timeout, and counted.
+//! Slow peers: one that stalls or trickles is disconnected after its timeout, and counted. One
+//! whose link is merely slow is served.
 
 use mcomp_net::Endpoint;
 use mcomp_net::auth::Keyring;
+use mcomp_test_support::wait::on_slow_link;
 
 use super::*;
+use crate::harness::{Network, Rule};
 
 /// Time between two bytes of a slow peer, in which the connection may end.
 const BYTE_INTERVAL: Duration = Duration::from_millis(20);
@@ -135,8 +138,68 @@ fn a_client_that_reads_no_replies_is_disconnected() {
                 "write_timeout",
             ) == 1
         });
-        // Replies that were already sent still arrive, but fewer than requested.
+        // Some replies may have arrived before the reset, but fewer than requested.
         let replies = std::iter::from_fn(|| peer.next()).count();
         assert!(replies < 64, "{replies} answers of 64");
     });
+}
+
+#[test]
+fn a_request_can_take_longer_than_the_frame_timeout() {
+    let cluster = with_short_timeouts();
+    let write = body(&Request::Write {
+        addr: 0,
+        data: &[1; 64 << 10],
+    });
+    let reply = on_slow_link(|link| {
+        let mut peer = open_peer(&cluster);
+        let bytes = crate::raw::frame(Kind::Write as u8, 2, peer.epoch(), &write);
+        for part in bytes.chunks(256) {
+            link.pause();
+            peer.send(part);
+        }
+        peer.next()
+    });
+    assert_eq!(reply.expect("a reply").status(), Status::Ok);
+}
+
+#[test]
+fn a_reply_can_take_longer_than_the_write_timeout() {
+    const REPLIES: usize = 32;
+    let cluster = with_short_timeouts();
+    let read = body(&Request::Read {
+        addr: 0,
+        len: limits::MAX_PAYLOAD as u64,
+    });
+    let replies = on_slow_link(|link| {
+        let mut peer = open_peer(&cluster);
+        for id in 0..REPLIES {
+            peer.request(Kind::Read as u8, 2 + id as u64, &read);
+        }
+        // The other replies fill the socket, so the server's write lasts as long as the first.
+        while peer.step().is_none() {
+            link.pause();
+        }
+        1 + std::iter::from_fn(|| peer.next()).take(REPLIES - 1).count()
+    });
+    assert_eq!(replies, REPLIES);
+}
+
+/// After a slow reply, the client receives from all servers at once, and no longer in turns.
+#[test]
+fn a_client_reads_the_right_bytes_from_several_servers_after_a_slow_reply() {
+    let cluster = Setup::new(3, "4MiB").start_servers();
+    let bytes: Vec<u8> = (0..3_u32 << 20).flat_map(u32::to_le_bytes).collect();
+    cluster.client().write_at(0, &bytes).unwrap();
+    let network = Network::before(&cluster);
+    let client = Client::with_options(network.client_options(&cluster)).unwrap();
+    client.read_vec(0, bytes.len() as u64).unwrap();
+    network.set_rule_for_replies(Rule::Hold);
+    let read = std::thread::scope(|scope| {
+        let read = scope.spawn(|| client.read_vec(0, bytes.len() as u64));
+        std::thread::sleep(Duration::from_millis(1500));
+        network.heal();
+        read.join().unwrap()
+    });
+    assert!(read.unwrap() == bytes);
 }

@@ -57,7 +57,12 @@ pub struct Cache {
     /// Whether the home might list us as the writer of blocks that aren't in `held`. That happens
     /// if a grant was lost with its connection, or after we suspended access.
     may_have_other_rights: bool,
+    /// How often [`Cache::shrink_exchanges`] has halved the size of an exchange.
+    halvings: u32,
 }
+
+/// An exchange has room for at least 16 blocks.
+const MAX_HALVINGS: u32 = (MAX_PAGER_BLOCKS / 16).ilog2();
 
 /// The state of one cached block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -161,9 +166,9 @@ impl Cache {
             .iter()
             .map(|fetch| fetch.blocks.end - fetch.blocks.start)
             .sum();
-        let max = (2 * MAX_PAGER_BLOCKS)
+        let max = (2 * self.exchange_blocks())
             .saturating_sub(asked)
-            .min(MAX_PAGER_BLOCKS);
+            .min(self.exchange_blocks());
         match mode {
             Mode::Write => self.window(block, max, 1, |held| held.mode == Mode::Write),
             _ => self.window(block, max, 2, |held| held.is_loaded),
@@ -459,7 +464,22 @@ impl Cache {
         for message in &self.messages {
             used += message.carried_blocks().max(1);
         }
-        MAX_PAGER_BLOCKS.saturating_sub(used)
+        self.exchange_blocks().saturating_sub(used)
+    }
+
+    /// The most blocks that we return in one exchange, or read ahead for one fault.
+    pub fn exchange_blocks(&self) -> u64 {
+        MAX_PAGER_BLOCKS >> self.halvings
+    }
+
+    /// Halves [`Cache::exchange_blocks`], down to a minimum.
+    pub fn shrink_exchanges(&mut self) {
+        self.halvings = MAX_HALVINGS.min(self.halvings + 1);
+    }
+
+    /// Doubles [`Cache::exchange_blocks`], up to [`MAX_PAGER_BLOCKS`].
+    pub fn grow_exchanges(&mut self) {
+        self.halvings = self.halvings.saturating_sub(1);
     }
 
     /// Returns the outgoing batch: its messages, and the block contents that they carry.

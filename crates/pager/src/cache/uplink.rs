@@ -138,6 +138,8 @@ pub(crate) struct Uplink {
     replied_at: Instant,
     /// The shortest round trip to the server that we have measured.
     round_trip: Duration,
+    /// The bytes of blocks that the current exchange has carried, in both directions.
+    carried_bytes: u64,
     /// Whether we must send a request even if we have nothing to say. After pushing a message to
     /// us, the server can't push again until it has received a request.
     owes_exchange: bool,
@@ -216,6 +218,7 @@ impl Uplink {
             expel_after: Duration::ZERO,
             replied_at: Instant::now(),
             round_trip: Duration::MAX,
+            carried_bytes: 0,
             owes_exchange: false,
             announcements: VecDeque::new(),
             cache: Cache::default(),

@@ -2,7 +2,8 @@
 //!
 //! The pager sends its messages in batches called *exchanges*, and each reply renews its lease.
 //! Every wait for the server is bounded by the remaining lease time, so that we can always suspend
-//! access before the lease expires.
+//! access before the lease expires. Unlike other transfers, an exchange therefore can't take longer
+//! on a slow link, so we make it smaller instead.
 
 use std::io;
 use std::os::fd::AsFd;
@@ -12,7 +13,7 @@ use std::time::{Duration, Instant};
 use mcomp_coherence::{LeaseOverrun, Violation};
 use mcomp_net::{CallError, Connection};
 use mcomp_wire::mapping::{self, Attached, Mode, ToHome, ToPager, Transfer};
-use mcomp_wire::{Kind, Status, control, limits};
+use mcomp_wire::{BLOCK_SIZE, Kind, Status, control, limits};
 
 use super::{RETRY_MIN, Uplink};
 use crate::cache::lease::Lease;
@@ -122,6 +123,7 @@ impl Uplink {
         } else {
             Err(ExchangeError::LeaseOverrun)
         };
+        self.resize_exchanges(began.elapsed());
         if has_write_back && result.is_ok() {
             // Throttle background write-back in proportion to how long this one took. We cap that
             // time, because a very slow reply indicates a stalled server rather than a slow
@@ -131,6 +133,18 @@ impl Uplink {
         }
         self.continue_with(result)?;
         Ok(self.connection.is_some())
+    }
+
+    /// Adapts the size of exchanges to the link, after one that `took` this long. The lease from
+    /// one exchange must last until the reply to the next, and a recall waits behind both.
+    fn resize_exchanges(&mut self, took: Duration) {
+        let carried_blocks = std::mem::take(&mut self.carried_bytes) / BLOCK_SIZE;
+        let was_large = carried_blocks >= self.cache.exchange_blocks() / 2;
+        if took > self.lease_time / 5 {
+            self.cache.shrink_exchanges();
+        } else if was_large && took < self.lease_time / 10 {
+            self.cache.grow_exchanges();
+        }
     }
 
     fn add_heartbeat(&mut self) {
@@ -280,6 +294,7 @@ impl Uplink {
             }
         }
         let has_bytes = !bytes.is_empty();
+        self.carried_bytes += bytes.len() as u64;
         let detaches = messages.last() == Some(&ToHome::Detach);
         self.owes_exchange = false;
         // The server may have pushed a message just as we sent our request, so keep reading until
@@ -420,6 +435,7 @@ impl Uplink {
     /// `bytes` is empty, the blocks are all zeros.
     fn take_grant(&mut self, grant: &Transfer, bytes: &[u8]) -> Result<(), ExchangeError> {
         let fetch = self.cache.granted(grant)?;
+        self.carried_bytes += bytes.len() as u64;
         let now = Instant::now();
         self.pages.unreserve(&fetch, Some(&grant.blocks))?;
         if grant.has_bytes {

@@ -465,7 +465,10 @@ impl CutParticipant {
                 return Ok(());
             }
             (_, _, true) => "a restore has begun: the memory is incomplete",
-            _ => "operations in progress have not ended in time",
+            _ => {
+                "operations in progress have not ended in time: if that persists, raise \
+                  snapshot.hold_max"
+            }
         };
         // Resume the replicas explicitly. If the timer ended the hold just before we quiesced them,
         // nothing else would.
@@ -741,7 +744,8 @@ impl CutParticipant {
 
     fn hold_message(&self) -> String {
         format!(
-            "replies were withheld for {:?}, the maximum: a server or the master was too slow",
+            "replies were withheld for {:?}, the maximum: a server, the master or the network was \
+             too slow; if that persists, raise snapshot.hold_max",
             self.hold_max
         )
     }

@@ -86,6 +86,9 @@ struct PeerQueue {
     /// The disk ID of the connected peer. `None` while we are disconnected, in which case
     /// `messages` is empty.
     disk: Option<u64>,
+    /// Whether a Raft snapshot is queued or being written. The node resends one after a fixed time,
+    /// but on a slow link, the copies would only delay the messages behind them.
+    is_sending_snapshot: bool,
     /// Whether to send a health report right away instead of at the next interval.
     has_news: bool,
     is_stopped: bool,
@@ -275,14 +278,21 @@ impl PeerSender {
     }
 
     /// Queues a message for the peer with this disk ID. Returns false and drops the message if we
-    /// aren't connected to that peer or the queue is full.
+    /// aren't connected to that peer or the queue is full. A snapshot that we drop because another
+    /// one is still on its way counts as queued.
     fn push(&self, disk: u64, message: PeerMessage) -> bool {
         let mut queue = self.queue.lock();
-        let has_room = queue.disk == Some(disk) && queue.messages.len() < QUEUE;
-        if has_room {
-            queue.messages.push_back(message);
+        if queue.disk != Some(disk) || queue.messages.len() >= QUEUE {
+            return false;
         }
-        has_room
+        if message.has_snapshot() {
+            if queue.is_sending_snapshot {
+                return true;
+            }
+            queue.is_sending_snapshot = true;
+        }
+        queue.messages.push_back(message);
+        true
     }
 
     fn run(&self) {
@@ -356,6 +366,7 @@ impl PeerSender {
         let mut queue = self.queue.lock();
         queue.disk = None;
         queue.messages.clear();
+        queue.is_sending_snapshot = false;
         drop(queue);
         let _ = self
             .context
@@ -411,6 +422,9 @@ impl PeerSender {
                     connection.send_frames(frames)?;
                     frames.clear();
                 }
+            }
+            if message.has_snapshot() {
+                self.queue.lock().is_sending_snapshot = false;
             }
         }
         connection.send_frames(frames)?;

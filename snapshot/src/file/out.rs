@@ -8,6 +8,7 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::thread::{Builder, JoinHandle};
+use std::time::{Duration, Instant};
 
 use uuid::Uuid;
 
@@ -20,9 +21,15 @@ use super::{Dir, FileError, calls, fault};
 /// We collect smaller writes than this in a buffer.
 const BUFFER_BYTES: u64 = 256 << 10;
 
-/// We start a background sync each time that this many bytes have been written, after waiting for
-/// the previous sync. So roughly twice this amount can be unsynced at any time.
-const WINDOW_BYTES: u64 = 32 << 20;
+/// We start a background sync each time that a *window* of bytes has been written, after waiting
+/// for the previous sync. So roughly two windows can be unsynced at any time.
+const FIRST_WINDOW_BYTES: u64 = 4 << 20;
+const MIN_WINDOW_BYTES: u64 = 1 << 20;
+const MAX_WINDOW_BYTES: u64 = 32 << 20;
+
+/// We halve the window if it takes longer than this, and double it otherwise. A snapshot shows no
+/// progress while it waits for a sync, so with large windows, a slow disk would count as hung.
+const WINDOW_TIME: Duration = Duration::from_secs(1);
 
 /// One process's buffered writer for a snapshot's temporary file.
 #[derive(Debug)]
@@ -35,6 +42,8 @@ pub(crate) struct SnapshotOutput {
     offset: u64,
     /// How much we have written since we last started a sync.
     unsynced_bytes: u64,
+    window_bytes: u64,
+    window_began: Instant,
 }
 
 /// The thread that is syncing the file in the background, if any. Dropping this value joins the
@@ -73,6 +82,8 @@ impl SnapshotOutput {
             buffer: Vec::new(),
             offset: 0,
             unsynced_bytes: 0,
+            window_bytes: FIRST_WINDOW_BYTES,
+            window_began: Instant::now(),
         }
     }
 
@@ -125,7 +136,7 @@ impl SnapshotOutput {
             .map_err(io_error("write", &self.path))?;
         self.offset += bytes.len() as u64;
         self.unsynced_bytes += bytes.len() as u64;
-        if self.unsynced_bytes >= fault::shrunk(WINDOW_BYTES) {
+        if self.unsynced_bytes >= fault::shrunk(self.window_bytes) {
             self.start_sync()?;
         }
         Ok(())
@@ -141,6 +152,12 @@ impl SnapshotOutput {
         // Without a thread, a later sync covers these bytes too.
         self.background_sync.0 = thread.spawn(move || calls::sync_data(&file)).ok();
         self.unsynced_bytes = 0;
+        self.window_bytes = if self.window_began.elapsed() > WINDOW_TIME {
+            MIN_WINDOW_BYTES.max(self.window_bytes / 2)
+        } else {
+            MAX_WINDOW_BYTES.min(self.window_bytes * 2)
+        };
+        self.window_began = Instant::now();
         Ok(())
     }
 

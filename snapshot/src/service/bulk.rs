@@ -313,24 +313,34 @@ impl Delivery<'_> {
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Writes the collected chunks, and tells the master about them in steps. A slow disk might
+    /// take longer for a whole stripe than the master waits for progress.
     fn write_stripe(&mut self) -> Result<(), RequestFailure> {
         let offset = self.ask_for_stripe()?;
-        let stripe = std::mem::take(&mut self.stripe);
+        let mut unwritten = std::mem::take(&mut self.stripe).into_iter();
         self.stripe_bytes = 0;
         let mut file = self.file.take().expect("only a writer fills stripes");
-        self.on_disk(|| {
-            file.seek(offset)?;
-            for batch in &stripe {
-                file.put(&batch.bytes)?;
+        self.on_disk(|| file.seek(offset))?;
+        while unwritten.len() > 0 {
+            let mut written = Vec::new();
+            self.on_disk(|| {
+                let began = Instant::now();
+                for batch in unwritten.by_ref() {
+                    file.put(&batch.bytes)?;
+                    written.push(batch);
+                    if began.elapsed() >= REPORT_EVERY {
+                        break;
+                    }
+                }
+                Ok(())
+            })?;
+            for mut batch in written {
+                batch.bytes.clear();
+                self.send(batch)?;
             }
-            Ok(())
-        })?;
+        }
         self.file = Some(file);
         self.has_written = true;
-        for mut batch in stripe {
-            batch.bytes.clear();
-            self.send(batch)?;
-        }
         Ok(())
     }
 

@@ -16,13 +16,13 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use mcomp_config::StoreEndpoint;
-use mcomp_net::Backoff;
+use mcomp_net::{Backoff, slowest_transfer};
 use md5::{Digest, Md5};
 use parking_lot::{Condvar, Mutex};
 use rustls_native_certs::{load_certs_from_paths, load_native_certs};
 use ureq::http::{Method, Request, Response};
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
-use ureq::{Agent, Proxy};
+use ureq::{Agent, AsSendBody, Body, Proxy};
 
 use super::reply::{Cause, Reply, StoreError, reject_error};
 use super::signature::{Credentials, RequestHead};
@@ -37,6 +37,7 @@ pub(crate) const BACKOFF: Backoff =
 pub(crate) const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(8);
 /// How long a single socket read or write may block.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a whole request may take, in addition to the time for its bytes on the slowest link.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(300);
 /// How long we still wait for a reply after [`Store::stop`]. This lets a running restore finish as
 /// long as the store is responsive.
@@ -63,7 +64,6 @@ static AGENT: LazyLock<Agent> = LazyLock::new(|| {
         .timeout_connect(Some(CONNECT_TIMEOUT))
         .timeout_per_read(Some(IDLE_TIMEOUT))
         .timeout_per_write(Some(IDLE_TIMEOUT))
-        .timeout_global(Some(REQUEST_TIMEOUT))
         .tls_config(tls_config());
     config.build().new_agent()
 });
@@ -319,14 +319,24 @@ fn run(origin: &str, head: &RequestHead, body: &[u8]) -> Result<Reply, ureq::Err
         request.header(*name, value)
     });
     let reply = match method.as_str() {
-        "PUT" | "POST" => AGENT.run(request.body(body)?),
-        _ => AGENT.run(request.body(())?),
+        "PUT" | "POST" => run_request(request.body(body)?, body.len() as u64),
+        _ => run_request(request.body(())?, MAX_REPLY_BYTES),
     };
     let (head, mut body) = reply?.into_parts();
     Ok(Response::from_parts(
         head,
         body.with_config().limit(MAX_REPLY_BYTES).read_to_vec()?,
     ))
+}
+
+/// Sends a request that transfers at most about this many `bytes`.
+fn run_request(
+    request: Request<impl AsSendBody>,
+    bytes: u64,
+) -> Result<Response<Body>, ureq::Error> {
+    let timeout = REQUEST_TIMEOUT + slowest_transfer(bytes);
+    let config = AGENT.configure_request(request);
+    AGENT.run(config.timeout_global(Some(timeout)).build())
 }
 
 fn cause_of(error: &ureq::Error) -> Cause {

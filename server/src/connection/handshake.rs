@@ -95,6 +95,9 @@ impl ServedConnection {
             self.session_id = Some(hello.session);
             if hello.features & features::PROGRESS != 0 {
                 let is_new = hello.features & features::NEW_PROGRESS != 0;
+                if !is_new && !resumed {
+                    self.replies.note_loss();
+                }
                 let taken =
                     self.context
                         .progress_records

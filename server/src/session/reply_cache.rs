@@ -45,6 +45,9 @@ pub(crate) struct ReplyCache {
     /// executed.
     kept: VecDeque<(u64, Option<CachedReply>)>,
     large_bytes: usize,
+    /// Whether the session's earlier replies are lost, and its client might not have heard that
+    /// yet, because our handshake reply can be lost too. A modifying request shows that it has.
+    has_unreported_loss: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -107,6 +110,11 @@ impl CachedBody {
 }
 
 impl ReplyCache {
+    /// Records that a client has asked to resume a session that we didn't know.
+    pub(crate) fn note_loss(&mut self) {
+        self.has_unreported_loss = true;
+    }
+
     /// Looks up whether request `id` has already been executed.
     pub(crate) fn find(&self, id: u64) -> Lookup<'_> {
         if id > self.highest {
@@ -160,6 +168,7 @@ impl ReplyCache {
             self.large_bytes -= oldest.body.large_len();
         }
         self.highest = id;
+        self.has_unreported_loss = false;
         self.kept.push_back((id, None));
     }
 
@@ -211,7 +220,7 @@ impl ReplyCaches {
     }
 
     /// Acquires session `id` for the connection `stream`, shutting down any older connection that
-    /// still uses it. Returns the cached replies, and whether the session already existed. Returns
+    /// still uses it. Returns the cached replies, and whether they cover the whole session. Returns
     /// `None` if the older connection doesn't release the session in time.
     pub(crate) fn take(
         &self,
@@ -229,7 +238,10 @@ impl ReplyCaches {
             }
         }
         match table.insert((origin, id), SessionSlot::Served(stream)) {
-            Some(SessionSlot::Waiting { replies, .. }) => Some((replies, true)),
+            Some(SessionSlot::Waiting { replies, .. }) => {
+                let is_resumed = !replies.has_unreported_loss;
+                Some((replies, is_resumed))
+            }
             _ => Some((ReplyCache::default(), false)),
         }
     }
@@ -406,6 +418,20 @@ mod tests {
         assert!(resumed && replies.find(1) != Lookup::NotExecuted);
         reply_caches.release(id, replies, ORIGIN, true);
         assert!(!reply_caches.take(id, ORIGIN, stream()).unwrap().1);
+    }
+
+    #[test]
+    fn a_handshake_alone_does_not_make_a_forgotten_session_known() {
+        let reply_caches = ReplyCaches::new(Duration::MAX);
+        let id = Uuid::from_u128(1);
+        let (mut replies, _) = reply_caches.take(id, ORIGIN, stream()).unwrap();
+        replies.note_loss();
+        reply_caches.release(id, replies, ORIGIN, false);
+        let (mut replies, resumed) = reply_caches.take(id, ORIGIN, stream()).unwrap();
+        assert!(!resumed);
+        replies.remember(5, Status::Ok, &[]);
+        reply_caches.release(id, replies, ORIGIN, false);
+        assert!(reply_caches.take(id, ORIGIN, stream()).unwrap().1);
     }
 
     #[test]

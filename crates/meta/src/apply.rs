@@ -55,7 +55,10 @@ impl MetadataState {
         {
             let (_, expiry) = self.expiries.pop_first().expect("the set is not empty");
             match expiry {
-                Expiry::Session(id) => self.end_session(id, Owner::Orphaned, context),
+                Expiry::Session(id) => {
+                    self.expired_sessions.add(id, &self.sessions[&id]);
+                    self.end_session(id, Owner::Orphaned, context);
+                }
                 Expiry::Lease(id) => self.expire_lease(id, context),
                 Expiry::LockWaiter(name, id) => self.expire_lock_waiter(&name, id, context),
                 Expiry::BarrierWaiter(name, id) => self.expire_barrier_waiter(&name, id, context),

@@ -47,6 +47,7 @@ pub mod allocator;
 mod apply;
 mod bootstrap;
 mod entry;
+mod expired;
 mod growth;
 mod history;
 mod image;

@@ -99,6 +99,14 @@ impl MetadataState {
             Query::Changes { from, all_until } => {
                 QueryResult::Changes(self.changes(*from, *all_until))
             }
+            &Query::Outcome {
+                session,
+                number,
+                nonce,
+            } => {
+                let key = CommandId { session, number }.key(nonce);
+                QueryResult::Outcome(self.expired_sessions.outcome_of(key))
+            }
             Query::Members | Query::LocalMembers => QueryResult::Members(self.members.clone()),
             Query::Snapshots => QueryResult::Snapshots(self.snapshots.clone()),
             Query::Consensus => {

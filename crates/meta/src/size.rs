@@ -14,12 +14,12 @@ use crate::{CommandError, MetadataState};
 const ALLOCATION: usize = 300;
 const EXTENT: usize = 60;
 const LEASE: usize = 100;
-const SESSION: usize = 500;
+pub(crate) const SESSION: usize = 500;
 const LOCK: usize = 300;
 /// Estimated bytes per pending deadline, and per command that holds or waits for a lock or barrier.
 /// This includes a name of up to 512 bytes.
 const DEADLINE: usize = 600;
-const REPLY: usize = 160;
+pub(crate) const REPLY: usize = 160;
 /// Estimated bytes per label, excluding its key and value.
 const LABEL: usize = 64;
 /// Estimated bytes per command number that a session has skipped.

@@ -9,6 +9,7 @@ use uuid::Uuid;
 
 use crate::allocator::{Allocator, FitPolicy};
 use crate::entry::CommandId;
+use crate::expired::ExpiredSessions;
 use crate::history::AllocationMap;
 use crate::records::{
     BarrierEntry, LeaseState, LockEntry, OriginUsage, Retained, SessionEntry, SoftReference,
@@ -46,6 +47,7 @@ pub struct MetadataState {
     /// this counter.
     pub(crate) serial: u64,
     pub(crate) sessions: BTreeMap<Uuid, SessionEntry>,
+    pub(crate) expired_sessions: ExpiredSessions,
     pub(crate) allocations: AllocationMap,
     pub(crate) names: BTreeMap<String, u64>,
     pub(crate) leases: BTreeMap<Uuid, LeaseState>,
@@ -142,6 +144,7 @@ impl MetadataState {
             now_ms: 0,
             serial: 0,
             sessions: BTreeMap::new(),
+            expired_sessions: ExpiredSessions::default(),
             allocations: AllocationMap::default(),
             names: BTreeMap::new(),
             leases: BTreeMap::new(),

@@ -951,6 +951,15 @@ pub enum Query {
         /// The allocations. One that no longer exists has no children.
         parents: Vec<ParentId>,
     },
+    /// Asks what became of a command whose session expired before its client had the reply.
+    Outcome {
+        /// The expired session.
+        session: Uuid,
+        /// The command's sequence number.
+        number: u64,
+        /// The command's [nonce](CommandRequest::nonce).
+        nonce: u64,
+    },
 }
 
 /// The reply to a [`Query`].
@@ -1000,6 +1009,19 @@ pub enum QueryResult {
     Children(Option<ChildrenPage>),
     /// One flag for each allocation of [`Query::HaveChildren`], in the same order.
     HaveChildren(Vec<bool>),
+    /// The reply to [`Query::Outcome`].
+    Outcome(PastCommand),
+}
+
+/// What a server remembers about a command of an expired session.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum PastCommand {
+    /// The server can't tell.
+    Forgotten,
+    /// The command never arrived, was rejected, or was still waiting for a lock or at a barrier.
+    NoEffect,
+    /// The command succeeded, with this reply.
+    Done(Box<CommandReply>),
 }
 
 /// One page of an allocation's children, in reply to [`Query::Children`].

@@ -1,7 +1,7 @@
 //! Cases that need loops or damaged bytes. Sequences of commands are scripts
 //! (`crates/meta/tests/scripts`).
 
-use mcomp_wire::meta::{LOST, ParentId, SessionOrigin};
+use mcomp_wire::meta::{LOST, ParentId, PastCommand, SessionOrigin};
 use mcomp_wire::recover::LogReport;
 use mcomp_wire::{BLOCK_SIZE, limits};
 
@@ -38,6 +38,55 @@ fn many_waits_of_a_session_have_stored_replies() {
         );
     }
     assert!(send(&mut harness, count).unwrap().is_ok());
+}
+
+#[test]
+fn an_expired_session_still_tells_what_became_of_its_commands() {
+    let outcome = |state: &MetadataState, key: CommandKey| {
+        let CommandKey {
+            session,
+            number,
+            nonce,
+        } = key;
+        match state.query(&Query::Outcome {
+            session,
+            number,
+            nonce,
+        }) {
+            QueryResult::Outcome(outcome) => outcome,
+            other => panic!("{other:?}"),
+        }
+    };
+    let arrive = |parties| Command::Arrive {
+        name: "step".into(),
+        parties,
+        wait_ms: 60_000,
+    };
+    let mut harness = Harness::new();
+    let mut client = harness.open(1000);
+    let mut commands = Vec::new();
+    for command in [Command::FreeOrphans, arrive(1), arrive(2)] {
+        let expected = match client.send(&mut harness, command) {
+            Some(reply) => PastCommand::Done(Box::new(reply.unwrap())),
+            None => PastCommand::NoEffect,
+        };
+        commands.push((client.key(), expected));
+    }
+    let (first, _) = commands[0];
+    for number in [2, FIRST_WAIT + 9] {
+        commands.push((CommandKey { number, ..first }, PastCommand::NoEffect));
+    }
+    commands.push((CommandKey { nonce: 7, ..first }, PastCommand::Forgotten));
+    for (key, _) in &commands {
+        let while_alive = outcome(&harness.state, *key);
+        assert_eq!(while_alive, PastCommand::Forgotten, "it can still arrive");
+    }
+    harness.wait(2000);
+    let restarted = MetadataState::decode(&harness.state.encode(), harness.state.space).unwrap();
+    for (key, expected) in commands {
+        assert_eq!(outcome(&harness.state, key), expected, "{key:?}");
+        assert_eq!(outcome(&restarted, key), PastCommand::Forgotten);
+    }
 }
 
 #[test]

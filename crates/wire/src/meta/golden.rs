@@ -11,8 +11,8 @@ use uuid::Uuid;
 use super::{
     Allocation, AllocationChange, AllocationSpec, ChangesReport, ChildrenPage, Command,
     CommandReply, CommandRequest, CommandResult, ConsensusReport, Extent, Lease, LockReport,
-    Member, MembersReport, OnLoss, Owner, ParentId, Publication, Query, QueryResult, Replaces,
-    SessionOrigin, SessionReport, SpaceReport,
+    Member, MembersReport, OnLoss, Owner, ParentId, PastCommand, Publication, Query, QueryResult,
+    Replaces, SessionOrigin, SessionReport, SpaceReport,
 };
 use crate::ClusterSize;
 use crate::control::{decode, encode};
@@ -480,6 +480,18 @@ fn golden_children() {
         &QueryResult::HaveChildren(vec![true, false]),
         &[&[11], &[2], &[1, 0]],
     );
+}
+
+#[test]
+fn outcomes_have_their_documented_bytes() {
+    let query = Query::Outcome {
+        session: ID,
+        number: 3,
+        nonce: 4,
+    };
+    same(&query, &[&[16], ID_BYTES, &[3, 4]]);
+    same(&QueryResult::Outcome(PastCommand::Forgotten), &[&[12, 0]]);
+    same(&QueryResult::Outcome(PastCommand::NoEffect), &[&[12, 1]]);
 }
 
 #[test]

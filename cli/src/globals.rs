@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::Context;
 use mcomp_client::meta::Fence;
-use mcomp_client::{Cancellation, Cluster, Error, RenewedSession, Session, ask_seeds};
-use mcomp_config::{Config, ConfigError, HostPort, Search, format_duration};
+use mcomp_client::{Cancellation, Cluster, Error, Options, RenewedSession, Session, ask_seeds};
+use mcomp_config::{Config, ConfigError, HostPort, Search, format_duration, is_scratch_name};
 use mcomp_wire::printable;
 
 use crate::flags::{Command, GlobalFlags, LogFormat};
@@ -62,6 +62,12 @@ impl From<GlobalFlags> for Globals {
             repl: None,
         }
     }
+}
+
+/// Whether a command that uses the memory is a step of a job's script. It then waits out an outage
+/// like the job's other programs, instead of reporting it.
+pub(crate) fn is_job_step(config: &Config) -> bool {
+    is_scratch_name(config.name()) && config.client().has_default_timeout
 }
 
 impl Globals {
@@ -196,17 +202,24 @@ impl Globals {
         if let Some(repl) = &self.repl {
             return Ok(repl.cluster().clone());
         }
-        self.cluster_of(&self.config()?)
+        let config = self.config()?;
+        if is_job_step(&config) {
+            return Ok(self.with_fence(Cluster::with_options(Options::from_config(&config))?));
+        }
+        self.cluster_of(&config)
     }
 
     /// Returns a client for the cluster in `config` that attaches the `--fence` token, if any, to
     /// its requests.
     pub(crate) fn cluster_of(&self, config: &Config) -> anyhow::Result<Cluster> {
-        let cluster = Cluster::for_command(config)?;
-        Ok(match self.fence {
+        Ok(self.with_fence(Cluster::for_command(config)?))
+    }
+
+    fn with_fence(&self, cluster: Cluster) -> Cluster {
+        match self.fence {
             Some(fence) => cluster.fenced(fence),
             None => cluster,
-        })
+        }
     }
 
     /// Returns the session for a command's allocations, leases and locks. The caller should pass it

@@ -67,7 +67,7 @@ pub use {
 
 use crate::{Cluster, Error, RenewedSession, Session, Status};
 
-/// How often an append with a key tries again after its fencing token was rejected. There is a
+/// How often an append tries again after its fencing token was rejected. There is a
 /// limit because another program's lease on the array causes the same error.
 const MAX_LOST_TURNS: u32 = 10;
 
@@ -119,16 +119,24 @@ impl UntypedArray {
         if layout.allocation_size() == 0 {
             labels.push((EMPTY.0.to_owned(), EMPTY.1.to_owned()));
         }
-        // Until it is published, nobody can see the allocation, and it is freed with its session.
-        // So an earlier failure certainly has no effect.
-        let (session, draft) =
-            allocate_draft(cluster, name, spec, &layout).map_err(Error::of_unsent_request)?;
         let replaces = if spec.replace {
             Replaces::Anything
         } else {
             Replaces::Nothing
         };
-        let published = session.publish(&draft, name, labels, replaces)?;
+        let attempt = || {
+            // Until it is published, nobody can see the allocation, and it is freed with its
+            // session. So an earlier failure certainly has no effect.
+            let (session, draft) =
+                allocate_draft(cluster, name, spec, &layout).map_err(Error::of_unsent_request)?;
+            let published = session.publish(&draft, name, labels.clone(), replaces)?;
+            Ok::<_, Error>((session, published))
+        };
+        let (_session, published) = match attempt() {
+            // A network outage has outlasted the session.
+            Err(error) if error.is_metadata(Status::NoSession) => attempt()?,
+            result => result?,
+        };
         UntypedArray::open(cluster.open_allocation(&published)?)
     }
 
@@ -281,19 +289,10 @@ impl UntypedArray {
         key: Key,
     ) -> Result<Range<u64>, Error> {
         let key = self.keys.append_key(key, count, rows);
-        let attempt = || {
-            self.run_append(
-                |session| Append::begin_once(&self.handle, &self.layout, session, &key),
-                |selection| selection.write_packed(rows),
-            )
-        };
-        for _ in 0..MAX_LOST_TURNS {
-            match attempt() {
-                Err(error) if growth::is_lock_lost(&error) => {}
-                result => return result,
-            }
-        }
-        attempt()
+        self.run_append(
+            |session| Append::begin_once(&self.handle, &self.layout, session, &key),
+            |selection| selection.write_packed(rows),
+        )
     }
 
     /// See [`Array::check_values`].
@@ -328,11 +327,12 @@ impl UntypedArray {
     }
 
     /// Like [`Array::append`], but calls `write` for the new rows while it holds the lock. `write`
-    /// must write every element, because the rows can contain the remains of a failed append.
+    /// must write every element, because the rows can contain the remains of a failed append. It
+    /// is called again if this process loses its turn.
     pub fn grow(
         &self,
         growth: Growth,
-        write: impl FnOnce(&UntypedSelection<'_>) -> Result<(), Error>,
+        write: impl FnMut(&UntypedSelection<'_>) -> Result<(), Error>,
     ) -> Result<Range<u64>, Error> {
         self.run_append(
             |session| Append::begin(&self.handle, &self.layout, session, growth),
@@ -341,6 +341,20 @@ impl UntypedArray {
     }
 
     fn run_append(
+        &self,
+        begin: impl Fn(&Arc<Session>) -> Result<Append, Error>,
+        mut write: impl FnMut(&UntypedSelection<'_>) -> Result<(), Error>,
+    ) -> Result<Range<u64>, Error> {
+        for _ in 0..MAX_LOST_TURNS {
+            match self.take_turn(&begin, &mut write) {
+                Err(error) if growth::is_lock_lost(&error) => {}
+                result => return result,
+            }
+        }
+        self.take_turn(begin, write)
+    }
+
+    fn take_turn(
         &self,
         begin: impl Fn(&Arc<Session>) -> Result<Append, Error>,
         write: impl FnOnce(&UntypedSelection<'_>) -> Result<(), Error>,
@@ -361,9 +375,7 @@ impl UntypedArray {
         if let Err(error) = written {
             // If some of the rows were written, the error doesn't tell why the others weren't.
             if matches!(error, Error::Unknown(_)) && append.abort() {
-                let message = format!("lost the turn to append to {:?}: try again", self.name());
-                let status = Status::Fenced;
-                return Err(Error::Metadata { status, message });
+                return Err(growth::lost_turn(self.name()));
             }
             return Err(error.of_unsent_request());
         }

@@ -94,9 +94,9 @@
 //! the same memory. That covers all clones and handles of a [`Cluster`], but not mapped accesses.
 //!
 //! A wait of more than two seconds is logged as a `tracing` warning, or printed to stderr if no
-//! subscriber wants it. Calls fail at once if the client has never reached any server or has
-//! [`Options::fail_fast`], and so do requests for a server's status. Some items of a [`Batch`] can
-//! lose their results.
+//! subscriber wants it. Calls fail at once if the client has never reached any server of a
+//! permanent cluster or has [`Options::fail_fast`], and so do requests for a server's status. Some
+//! items of a [`Batch`] can lose their results.
 //!
 //! # Servers come and go
 //!

@@ -39,6 +39,8 @@ const LEADER_TIMEOUT: Duration = Duration::from_millis(100);
 /// How long we keep trying when no server is reachable at all, and the call doesn't wait for
 /// outages.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The most servers that we ask before we tell the user that they have no majority.
+const QUIET_ATTEMPTS: u32 = 5;
 /// Range of the random backoff before we try the next server.
 const RETRY_DELAY_MS: std::ops::Range<u64> = 10..50;
 
@@ -282,6 +284,8 @@ impl Cluster {
             // can't use all of it.
             let left = deadline.saturating_duration_since(Instant::now());
             let may_be_done = matches!(failed, Some(MetadataCallError::NoReply(_)));
+            let mut has_replied = false;
+            let mut is_silent = false;
             let error = match self.ask_server(
                 server,
                 kind,
@@ -308,6 +312,8 @@ impl Cluster {
                     return Err(after_failure(&failed, cancelled));
                 }
                 Err(MetadataCallError::NoReply(error)) => {
+                    has_replied = matches!(error, Error::Unavailable(_));
+                    is_silent = matches!(error, Error::Timeout(_));
                     last_contact = Instant::now();
                     failed = Some(MetadataCallError::NoReply(error.clone()));
                     explain_timeout(error)
@@ -352,6 +358,14 @@ impl Cluster {
                 break;
             }
             match purpose {
+                // A server that lacks a majority isn't the one that we are waiting for, so we first
+                // look for one that doesn't reply.
+                Purpose::Call if has_replied && attempt + 1 < n.min(QUIET_ATTEMPTS) => {}
+                Purpose::Call if is_silent => {
+                    let address = self.pool(server).label().address();
+                    let reason = format_args!("server {server} at {address} does not reply");
+                    outages.report(began.elapsed(), &reason);
+                }
                 Purpose::Call => outages.report(began.elapsed(), &error),
                 Purpose::Wait => outages.report(last_contact.elapsed(), &error),
                 Purpose::Upkeep => {}
@@ -478,11 +492,15 @@ impl Cluster {
                     _ => Err(MetadataCallError::Rejected(status, message)),
                 }
             }
-            Err(error) => Err(MetadataCallError::NoReply(pool.label().no_reply(
-                error,
-                false,
-                pool.timeout(),
-            ))),
+            Err(error) => {
+                // If a NAT has forgotten this connection, it has forgotten the others too, and each
+                // would cost another timeout.
+                if was_idle {
+                    self.metadata_pool().close_idle(server);
+                }
+                let error = pool.label().no_reply(error, false, pool.timeout());
+                Err(MetadataCallError::NoReply(error))
+            }
         }
     }
 }

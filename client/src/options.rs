@@ -53,7 +53,8 @@ pub struct Options {
     #[doc(hidden)]
     pub has_fixed_servers: bool,
     /// How long a call waits for a server that is away, busy or makes no progress. A large transfer
-    /// can take longer in total. Default: 30 s, which covers a restart of the server.
+    /// can take longer in total. Default: 30 s, which covers a restart of the server. A scratch
+    /// cluster's mcomp.cfg makes it 6 minutes, which covers a network outage.
     pub timeout: Duration,
     /// The initial value of `timeout`, unless mcomp.cfg has set it. As long as the two are equal, a
     /// write that a job's snapshot has paused waits for as long as that snapshot advances. Set this

@@ -299,7 +299,8 @@ impl Cluster {
                 continue;
             }
             let label = self.pool(home).label();
-            if !self.pause_after_round(home, rounds, began, is_alive)? {
+            let error = last.as_ref().or(unknown.as_ref());
+            if !self.pause_after_round(home, rounds, began, is_alive, error)? {
                 // The end of the cluster explains more than the connection that it has broken.
                 if self.outages().has_cluster_ended() && last.is_some() {
                     unknown = None;
@@ -345,12 +346,16 @@ impl Cluster {
         rounds: u32,
         began: Instant,
         is_alive: bool,
+        error: Option<&Error>,
     ) -> Result<bool, Error> {
         let outages = self.outages();
-        if !is_alive && !outages.has_reached_server() {
+        if !is_alive && !outages.trusts_config() {
             return Ok(false);
         }
-        let reason = format_args!("most replicas of server {home}'s memory are away or busy");
+        let mut reason = format!("most replicas of server {home}'s memory are away or busy");
+        if let Some(error) = error {
+            reason += &format!(": {error}");
+        }
         Ok(outages.pause_for(BACKOFF.delay_after(rounds), began, &reason)?)
     }
 }
@@ -620,7 +625,7 @@ impl Cluster {
                 }
             }
             let failed = failed.expect("a block has at least one replica");
-            if !self.pause_after_round(home, rounds, began, is_alive)? {
+            if !self.pause_after_round(home, rounds, began, is_alive, Some(&failed))? {
                 return Err(failed);
             }
             rounds += 1;

@@ -16,11 +16,12 @@ use std::path::PathBuf;
 use mcomp_net::Cancellation;
 pub use mcomp_net::auth::SecretError;
 use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
+use uuid::Uuid;
 
 pub use crate::request_error::RequestError;
 use crate::transport::outage::warn;
 use crate::{Cluster, Error};
-use requests::{flaw_of, request_snapshot, wait_for_queue};
+use requests::{flaw_of, request_with_key, wait_for_queue};
 
 thread_local! {
     /// The warning of this thread's last snapshot, which we don't repeat at every checkpoint.
@@ -112,6 +113,8 @@ impl Cluster {
             ));
         };
         let request = SnapshotCreate::checkpoint(options.incremental, options.keep);
+        // Unlike `fastrand`, a UUID differs between a parent and its forked children.
+        let key = SnapshotCreate::FIRST_KEY | Uuid::new_v4().as_u64_pair().1;
         // The master itself might be on the machine that a scratch cluster loses.
         let cancellation = Cancellation::when({
             let cluster = self.clone();
@@ -123,11 +126,19 @@ impl Cluster {
             self.check_not_lost()?;
             let config = self.admin().current_config(config);
             let created = wait_for_queue(&config, || {
-                request_snapshot(&config, &request, &cancellation, progress, &mut drop)
+                request_with_key(
+                    &config,
+                    &request,
+                    Some(key),
+                    &cancellation,
+                    progress,
+                    &mut drop,
+                )
             });
             if created.is_err() {
                 self.check_not_lost()?;
                 self.cancellation().check()?;
+                self.list().connector().detect_end();
             }
             Ok(created?)
         })

@@ -810,6 +810,11 @@ impl Cluster {
         self.client.admin().stop_waiting();
     }
 
+    /// Returns the ID of this process's session, or `None` if it has none or has lost it.
+    fn session_id(&self, py: Python<'_>) -> Option<u128> {
+        py.detach(|| self.session.live_id()).map(|id| id.as_u128())
+    }
+
     /// Returns one pair per server: `(True, status as JSON)`, or `(False, error message)` if we
     /// couldn't get its status.
     fn status(&self, py: Python<'_>) -> PyResult<Vec<(bool, String)>> {

@@ -49,6 +49,8 @@ def stop_first(*arguments):
     return original(*arguments)
 
 setattr(module, function, stop_first)
+# The tests want to see the rejection, after which an append would try again.
+mcomp._write._growth._MAX_LOST_TURNS = 0
 try:
     append(0)
 except mcomp.Error as error:
@@ -342,6 +344,19 @@ def test_a_rename_or_replacement_during_an_append(cluster, name, step, monkeypat
     with pytest.raises(FileNotFoundError, match="no rows were added"):
         array.append([3])
     assert mcomp.get(name).tolist() == []
+
+
+@pytest.mark.parametrize("step", [BEFORE_WRITE, BEFORE_COMMIT])
+def test_an_append_that_loses_its_turn_takes_another(name, step, monkeypatch):
+    array = mcomp.create(name, 0, "i8", maxshape=5)
+
+    def overtake():
+        expire(lock_holder())
+        mcomp.connect().attach(name).append([1])
+
+    before(monkeypatch, step, overtake)
+    assert array.append([2]) == slice(1, 2)
+    assert array[...].tolist() == [1, 2]
 
 
 def test_an_append_under_a_lock_needs_that_lock(name):

@@ -58,6 +58,7 @@ pub(crate) struct Service {
     /// Every snapshot process can act as the master. It does so when a client asks it for a
     /// snapshot, or when it is responsible for the schedule.
     pub(crate) master: Master,
+    pub(crate) recent_requests: repeats::RecentRequests,
     pub(crate) backups: Arc<Backups>,
     pub(crate) recovery: RecoveryReport,
 }
@@ -317,7 +318,12 @@ impl PeerConnection {
             }
         };
         let create = || service.master.create(wanted, &service.stats, &mut observe);
-        let created = with_reports(create, report);
+        let create_once = || {
+            service
+                .recent_requests
+                .create_once(header.request_id, create)
+        };
+        let created = with_reports(create_once, report);
         let created = created.map_err(|error| error_for_peer(&error))?;
         let progress = progress.into_inner();
         let _ = self.send_progress(header, progress);
@@ -464,6 +470,7 @@ fn error_for_peer(error: &SnapshotError) -> Rejection {
 mod bulk;
 mod collect;
 mod handshake;
+pub(crate) mod repeats;
 
 #[cfg(test)]
 mod tests;

@@ -26,6 +26,7 @@ use crate::master::{Master, SnapshotRequest};
 use crate::members::{cluster_id, has_departed, higher_priority_status, is_member};
 use crate::recovery::{Recovery, RecoveryReport};
 use crate::schedule::Schedule;
+use crate::service::repeats::RecentRequests;
 use crate::service::{PeerConnection, Service, max_copies};
 use crate::stats::{CopyLimiter, SnapshotStats};
 
@@ -153,6 +154,7 @@ impl Snapshotter {
                 copies: CopyLimiter::new(max_copies(config.replicas())),
                 openers: CopyLimiter::new(max_copies(config.replicas())),
                 master: Master::new(config.clone()),
+                recent_requests: RecentRequests::default(),
                 backups: Backups::start(config.clone(), id).map_err(SnapshotError::Thread)?,
                 recovery: RecoveryReport::default(),
             }),

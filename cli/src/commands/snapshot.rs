@@ -13,7 +13,8 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use indicatif::BinaryBytes;
-use mcomp_client::Cluster;
+use mcomp_client::snapshot::SnapshotOptions;
+use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, ConfigError};
 use mcomp_launch::interrupt;
 use mcomp_snapshot::file::{
@@ -32,7 +33,7 @@ use crate::flags::{
     CreateArgs, ExportArgs, FileArgs, FolderFlag, PruneArgs, SnapshotArgs, SnapshotCommand,
     VerifyArgs,
 };
-use crate::globals::Globals;
+use crate::globals::{Globals, is_job_step};
 use crate::operations::{SnapshotReply, cluster_id_at};
 use crate::output::{self, progress};
 
@@ -159,14 +160,35 @@ fn folder(config: &Config, which: FolderFlag) -> anyhow::Result<Option<Folder>> 
     }
 }
 
+/// Asks the master for a snapshot. In a job's script, we ask again after an outage.
+fn request(
+    config: &Config,
+    args: &CreateArgs,
+    progress: &mut dyn FnMut(SnapshotProgress),
+) -> anyhow::Result<SnapshotCreated> {
+    let CreateArgs {
+        incremental, keep, ..
+    } = *args;
+    if is_job_step(config) {
+        let cluster = Cluster::with_options(Options::from_config(config))?;
+        let (_, created) =
+            cluster.request_snapshot(SnapshotOptions { incremental, keep }, progress)?;
+        return Ok(created);
+    }
+    Ok(create_as(
+        config,
+        SnapshotCreate::checkpoint(incremental, keep),
+        progress,
+    )?)
+}
+
 fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Result<Exit> {
     let config = globals.config()?;
     let folder = folder_path(&config, which)?;
     let mut bar = progress::bar("Saving", globals);
     let began = Instant::now();
     let mut has_noted = false;
-    let request = SnapshotCreate::checkpoint(args.incremental, args.keep);
-    let created = create_as(&config, request, &mut |SnapshotProgress { done, total }| {
+    let created = request(&config, args, &mut |SnapshotProgress { done, total }| {
         bar(done, total);
         if done == total && !has_noted && began.elapsed() > NOTE_AFTER {
             has_noted = note_backup_error(globals, &config);

@@ -129,7 +129,16 @@ impl Append {
         // Unlike the array's name, its generation survives a rename and is never reused.
         let lock = wait_for_lock(session, &format!("mcomp.append/{}", allocation.generation))?;
         let fenced = handle.fenced(lock.fence());
-        let start = layout.length_from(fenced.fetch_add(length_offset, 0)?.to_le_bytes(), name)?;
+        let length = match fenced.fetch_add(length_offset, 0) {
+            Ok(length) => length,
+            // If the request was resent, its error doesn't tell whether we have lost the lock.
+            Err(error @ Error::Unknown(_)) => {
+                let is_lost = lock.revoke(&[]).is_err_and(|error| is_lock_lost(&error));
+                return Err(if is_lost { lost_turn(name) } else { error });
+            }
+            Err(error) => return Err(error),
+        };
+        let start = layout.length_from(length.to_le_bytes(), name)?;
         if handle.fence().is_some() {
             // Two locks are involved: the caller's own lock, under which the array was opened, and
             // the one that we just acquired. A request can carry only one fencing token, so we
@@ -266,6 +275,13 @@ impl Append {
 /// Whether a request was rejected because our session, and with it the lock, has expired.
 pub(super) fn is_lock_lost(error: &Error) -> bool {
     matches!(error.kind(), "fenced" | "no_session")
+}
+
+pub(super) fn lost_turn(name: &str) -> Error {
+    Error::Metadata {
+        status: Status::Fenced,
+        message: format!("lost the turn to append to {name:?}: try again"),
+    }
 }
 
 fn wait_for_lock(session: &Session, name: &str) -> Result<Lock, Error> {

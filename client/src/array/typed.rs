@@ -219,13 +219,13 @@ impl<T: Element> Array<T> {
     ///
     /// The call is atomic: readers and snapshots see either all of the new rows or none. Appenders
     /// in all languages take turns through a lock, which costs five round trips per call. If one of
-    /// them is stopped or killed, the others continue after at most 10 seconds.
+    /// them is stopped or killed, the others continue after at most 10 seconds. A process that has
+    /// lost its turn that way, or in a network outage, tries again.
     ///
     /// # Errors
     ///
     /// - [`Error::Usage`]: `values` is not a whole number of rows, the array has no room for them,
     ///   or it carries a [fencing token](Array::fenced).
-    /// - [`Status::Fenced`]: this process was stopped for so long that it lost its turn.
     ///
     /// Unless the error's [outcome](Error::outcome) is unknown, no rows were added.
     pub fn append(&self, values: &[T]) -> Result<Range<u64>, Error> {
@@ -237,7 +237,7 @@ impl<T: Element> Array<T> {
 
     /// Like [`Array::append`], but adds the rows only once, however many threads and processes make
     /// this call with this key. All of them get the same positions. If no rows are added, the key
-    /// stays unused. If this process is paused until it loses its turn, the call tries again.
+    /// stays unused.
     ///
     /// # Errors
     ///

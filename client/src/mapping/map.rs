@@ -139,7 +139,9 @@ impl Mapping {
         {
             let deadline = Instant::now() + self.cluster.pool(0).timeout();
             while reference.is_unconfirmed() {
-                if Instant::now() >= deadline {
+                let is_futile = self.cluster.outages().has_cluster_ended()
+                    || self.cluster.check_not_lost().is_err();
+                if is_futile || Instant::now() >= deadline {
                     return Err(MapError::Unconfirmed);
                 }
                 self.cluster.cancellation().sleep(RETRY_DELAY)?;

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{
-    Allocation, AllocationSpec, Command, Fence, Publication, Query, Replaces, lock_id,
+    Allocation, AllocationSpec, Command, Fence, Publication, Query, Replaces, is_ephemeral, lock_id,
 };
 use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
 use mcomp_wire::{Kind, Status, control, limits};
@@ -176,6 +176,12 @@ impl Session {
             },
         });
         match (freed, self.cluster().listed_pool(server)) {
+            // The allocation has ended with its session.
+            (Err(lost), _)
+                if lost.is_metadata(Status::NoSession) && is_ephemeral(&allocation.labels) =>
+            {
+                Err(lost)
+            }
             (Err(_), Ok(pool)) => Err(pool.label().partly_done(error)),
             _ => Ok(error),
         }
@@ -809,6 +815,7 @@ impl Cluster {
                     self.cancellation().sleep(Duration::from_millis(10))?;
                     deadline = deadline.max(Instant::now() + SERVER_TIMEOUT);
                 }
+                Err(error) if self.outages().has_cluster_ended() => return Err(error),
                 Err(error) if error.is_transient() && Instant::now() < deadline => {
                     self.outages().report(began.elapsed(), &error);
                     self.cancellation().sleep(Duration::from_millis(20))?;

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 
 use mcomp_process::PerProcess;
+use uuid::Uuid;
 
 use super::Session;
 use crate::lock::{Mutex, MutexGuard};
@@ -50,6 +51,13 @@ impl RenewedSession {
         drop(current);
         drop(before);
         Ok(session)
+    }
+
+    /// Returns the ID of this process's session, or `None` if it has none or has lost it.
+    #[doc(hidden)]
+    pub fn live_id(&self) -> Option<Uuid> {
+        let session = live_session(&self.lock());
+        session.map(|session| session.id())
     }
 
     /// Runs a command in this process's session. If the session turns out to be gone, for example

@@ -25,7 +25,7 @@ use mcomp_process::process_identity;
 use mcomp_process::thread::{self, Thread};
 use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease,
-    Query,
+    PastCommand, Query, QueryResult, is_ephemeral,
 };
 use mcomp_wire::{Kind, Status, control, limits};
 use uuid::Uuid;
@@ -266,7 +266,7 @@ pub(super) fn send_command(
 ) -> Result<CommandReply, Error> {
     send_encoded(
         cluster,
-        &request.command,
+        request,
         || control::encode(request),
         deadline,
         Purpose::Call,
@@ -276,45 +276,71 @@ pub(super) fn send_command(
 /// Like [`send_command`], but calls `encode` to build the request anew for each attempt.
 fn send_encoded(
     cluster: &Cluster,
-    command: &Command,
+    request: &CommandRequest,
     encode: impl Fn() -> Vec<u8>,
     deadline: Instant,
     purpose: Purpose,
 ) -> Result<CommandReply, Error> {
     let unknown = |message: String| cluster.pool(0).label().unknown(message);
-    cluster
-        .call_metadata(Kind::Command, encode, deadline, purpose)
-        .map_err(|error| match error {
-            // The servers might discard the reply to a blocking command before we have received it.
-            // We then can't tell whether the command succeeded.
-            MetadataCallError::Rejected(Status::ResultLost, message)
-            | MetadataCallError::RejectedLate(Status::ResultLost, message)
-                if command.may_wait() =>
-            {
-                unknown(message)
+    let error = match cluster.call_metadata(Kind::Command, encode, deadline, purpose) {
+        Ok(reply) => return Ok(reply),
+        Err(error) => error,
+    };
+    match error {
+        // The servers might discard the reply to a blocking command before we have received it.
+        // We then can't tell whether the command succeeded.
+        MetadataCallError::Rejected(Status::ResultLost, message)
+        | MetadataCallError::RejectedLate(Status::ResultLost, message)
+            if request.command.may_wait() =>
+        {
+            Err(unknown(message))
+        }
+        // The session is gone, but an earlier attempt might have been executed while it still
+        // existed, typically just before a network outage.
+        MetadataCallError::RejectedLate(status @ Status::NoSession, message)
+            if outlasts_session(&request.command) =>
+        {
+            let query = Query::Outcome {
+                session: request.session,
+                number: request.number,
+                nonce: request.nonce,
+            };
+            let left = deadline.saturating_duration_since(Instant::now());
+            match cluster.query_within(&query, left) {
+                Ok(QueryResult::Outcome(PastCommand::Done(reply))) => Ok(*reply),
+                Ok(QueryResult::Outcome(PastCommand::NoEffect)) => {
+                    Err(Error::Metadata { status, message })
+                }
+                Err(Error::Cancelled(_)) => Err(Error::Cancelled(Outcome::Unknown)),
+                _ => Err(unknown(message)),
             }
-            // The session is gone, but an earlier attempt might have been executed while it still
-            // existed. That doesn't matter for heartbeats or for closing the session, nor for a
-            // lock, which has ended with the session.
-            MetadataCallError::RejectedLate(Status::NoSession, message)
-                if !matches!(
-                    command,
-                    Command::CloseSession | Command::KeepAlive | Command::Acquire { .. }
-                ) =>
-            {
-                unknown(message)
-            }
-            MetadataCallError::Rejected(status, message)
-            | MetadataCallError::RejectedLate(status, message) => {
-                Error::Metadata { status, message }
-            }
-            MetadataCallError::Unreachable(error) => error,
-            MetadataCallError::NoReply(error) => match explain_timeout(error) {
-                Error::Unavailable(error) => Error::Unknown(error),
-                error => unknown(error.to_string()),
-            },
-            MetadataCallError::Cancelled(outcome) => Error::Cancelled(outcome),
-        })
+        }
+        MetadataCallError::Rejected(status, message)
+        | MetadataCallError::RejectedLate(status, message) => {
+            Err(Error::Metadata { status, message })
+        }
+        MetadataCallError::Unreachable(error) => Err(error),
+        MetadataCallError::NoReply(error) => match explain_timeout(error) {
+            Error::Unavailable(error) => Err(Error::Unknown(error)),
+            error => Err(unknown(error.to_string())),
+        },
+        MetadataCallError::Cancelled(outcome) => Err(Error::Cancelled(outcome)),
+    }
+}
+
+/// Whether a command's effect still matters after its session has ended.
+fn outlasts_session(command: &Command) -> bool {
+    match command {
+        Command::Allocate(spec) => spec.lease_ms.is_some() || !is_ephemeral(&spec.labels),
+        Command::CloseSession
+        | Command::KeepAlive
+        | Command::Acquire { .. }
+        | Command::Discard { .. }
+        | Command::Retain { .. }
+        | Command::RetainSoftly { .. }
+        | Command::Unretain { .. } => false,
+        _ => true,
+    }
 }
 
 impl Session {
@@ -760,7 +786,7 @@ impl SessionInner {
                 ..request.clone()
             })
         };
-        let result = send_encoded(&self.cluster, &request.command, encode, deadline, purpose);
+        let result = send_encoded(&self.cluster, request, encode, deadline, purpose);
         match &result {
             Ok(_) => {
                 let expiry_ms = (sent + self.ttl).as_millis() as u64;

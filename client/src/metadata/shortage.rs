@@ -72,7 +72,8 @@ impl Session {
             Command::KeepAlive
         };
         cluster.await_freed(&Vec::from_iter(0..space.n()), self.command(command)?.index);
-        let reports = cluster.memory_reports(METADATA_REPLY_TIMEOUT)?;
+        let ask_all = || cluster.memory_reports(METADATA_REPLY_TIMEOUT);
+        let reports = cluster.outages().retry(ask_all)?;
         let mut usage = cluster.address_report(cluster.pool(0).timeout())?;
         let free = Vec::from_iter(usage.servers.iter().map(|(free, _)| *free));
         // If only addresses are short, the allocator can reclaim some, or else has the right error.
@@ -80,6 +81,15 @@ impl Session {
             if let Some(parts) = place(spec, space, &reports, &addresses) {
                 return Ok(parts);
             }
+        }
+        // A server that is away might have room when it returns.
+        if let Some(away) = reports
+            .iter()
+            .position(|report| *report == MemoryReport::default())
+            && cluster.outages().waits()
+            && cluster.await_memory_report(away as u32)?.is_some()
+        {
+            return self.choose_parts(spec, reclaims);
         }
         limit_to_memory(&mut usage, &reports);
         if !reclaims && usage.retained > 0 && spec.size <= usage.size - usage.allocated {
@@ -130,7 +140,7 @@ impl Cluster {
         if !self.is_on_demand() || size <= allocation.capacity {
             return Ok(true);
         }
-        let report = self.memory_report((allocation.addr / self.k()) as u32)?;
+        let report = self.await_memory_report((allocation.addr / self.k()) as u32)?;
         Ok(report.is_none_or(|report| size - allocation.capacity <= report.room_bytes))
     }
 
@@ -142,7 +152,7 @@ impl Cluster {
         }
         let mut by_machine = BTreeMap::<_, u64>::new();
         for &(server, bytes) in spec.parts.iter().filter(|(_, bytes)| *bytes > AREA_BYTES) {
-            let Some(mut report) = self.memory_report(server)? else {
+            let Some(mut report) = self.await_memory_report(server)? else {
                 continue;
             };
             report.room_bytes = Margin::Narrow.room_in(&report);
@@ -164,6 +174,11 @@ impl Cluster {
     #[doc(hidden)]
     pub fn memory_report(&self, server: u32) -> Result<Option<MemoryReport>, Error> {
         self.memory_report_within(server, METADATA_REPLY_TIMEOUT)
+    }
+
+    /// Like [`Cluster::memory_report`], but waits for a server that is away.
+    fn await_memory_report(&self, server: u32) -> Result<Option<MemoryReport>, Error> {
+        self.outages().retry(|| self.memory_report(server))
     }
 
     fn memory_report_within(

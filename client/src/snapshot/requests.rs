@@ -1,11 +1,12 @@
 //! The requests to snapshot processes that programs share with mcomp's own commands.
 
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
 use mcomp_config::{Config, is_in_object_store, is_scratch_name};
 use mcomp_net::auth::Keyring;
-use mcomp_net::{Backoff, CallError, Cancellation};
+use mcomp_net::{Backoff, CallError, Cancellation, Connection};
 use mcomp_wire::control::{
     self, SnapshotCreate, SnapshotCreated, SnapshotProgress, SnapshotterStatus,
 };
@@ -29,6 +30,19 @@ pub fn request_snapshot(
     progress: &mut dyn FnMut(SnapshotProgress),
     published: &mut dyn FnMut(Option<SnapshotCreated>),
 ) -> Result<(String, SnapshotCreated), RequestError> {
+    request_with_key(config, request, None, cancellation, progress, published)
+}
+
+/// Like [`request_snapshot`]. All attempts with the same [`key`](SnapshotCreate::FIRST_KEY) make
+/// one snapshot, so with a key we can afford to leave a connection whose packets vanish.
+pub(super) fn request_with_key(
+    config: &Config,
+    request: &SnapshotCreate,
+    key: Option<u64>,
+    cancellation: &Cancellation,
+    progress: &mut dyn FnMut(SnapshotProgress),
+    published: &mut dyn FnMut(Option<SnapshotCreated>),
+) -> Result<(String, SnapshotCreated), RequestError> {
     let current = current_config(config, cancellation);
     let (id, name, mut connection) = connect_master(&current, cancellation)?;
     let failed = |error| RequestError::call(&name, error);
@@ -45,9 +59,15 @@ pub fn request_snapshot(
     connection
         .set_request_timeout(timeout)
         .map_err(|error| failed(error.into()))?;
-    connection
-        .start(Kind::SnapshotCreate, &control::encode(request))
-        .map_err(failed)?;
+    // A job's controller repeats its saves too.
+    if key.is_some() || is_scratch_name(config.name()) {
+        watch_path(&mut connection).map_err(|error| failed(error.into()))?;
+    }
+    let body = control::encode(request);
+    let header = connection
+        .header(Kind::SnapshotCreate, key.unwrap_or(0))
+        .for_body(&body, connection.handshake().checksum);
+    connection.send(header, &[&body]).map_err(failed)?;
     loop {
         // The connection checks for cancellation only during a long wait, which never happens while
         // progress frames keep arriving. So we check here.
@@ -90,6 +110,13 @@ pub fn request_snapshot(
             }
         }
     }
+}
+
+/// Makes a wait on `connection` fail within seconds if its packets vanish.
+fn watch_path(connection: &mut Connection) -> io::Result<()> {
+    let stream = connection.stream().handle();
+    stream.probe_when_idle()?;
+    connection.on_long_wait(move |waited| stream.check_path(waited))
 }
 
 /// Repeats `request` for as long as the master is busy with other snapshots that make progress.

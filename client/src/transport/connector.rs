@@ -4,9 +4,10 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use mcomp_config::{Config, Overrides, Search};
+use mcomp_config::{Config, Overrides, RunningScratch, Search, is_missing_scratch_file};
 use mcomp_net::{ConnectError, Connection, Credentials, Dialer, PeerAddress, Sockets, Timeouts};
 use mcomp_shm::segment_owner;
+use mcomp_wire::Status;
 use mcomp_wire::control::{Hello, features};
 
 use crate::transport::credentials::ClientCredentials;
@@ -69,6 +70,35 @@ impl Connector {
             }
             _ => Vec::new(),
         }
+    }
+
+    /// Finds out whether this is a scratch cluster that has ended. If so, calls stop waiting.
+    ///
+    /// That takes two pieces of evidence. This machine might merely have left the cluster if its
+    /// node daemon is gone, and a server also refuses connections while it is being restarted.
+    pub(crate) fn detect_end(&self) -> bool {
+        let options = &self.options;
+        let has_no_folder = options
+            .config_file
+            .as_deref()
+            .is_some_and(is_missing_scratch_file);
+        let has_no_daemon =
+            self.outages.is_for_job() && RunningScratch::named(&options.cluster).is_none();
+        if !has_no_folder && !has_no_daemon {
+            return false;
+        }
+        if self.outages.has_cluster_ended() {
+            return true;
+        }
+        let timeout = options.connect_timeout.min(options.timeout);
+        for (server, address) in (0..).zip(&options.servers) {
+            match self.open(&PeerAddress::new(address), &self.hello(server, 0), timeout) {
+                Err(error) if is_refusal(&error) => {}
+                _ => return false,
+            }
+        }
+        self.outages.record_end();
+        true
     }
 
     /// Builds the HELLO handshake message for a server of this cluster. `wanted` holds the feature
@@ -152,6 +182,17 @@ impl Connector {
             connection.keep_checking_server_key(credentials.clone());
         }
         Ok(connection)
+    }
+}
+
+/// Whether `error` proves that our server is not at its address: nothing listens there, or another
+/// cluster does.
+pub(crate) fn is_refusal(error: &ConnectError) -> bool {
+    match error {
+        ConnectError::Rejected { status, .. } => {
+            matches!(status, Status::Denied | Status::WrongCluster)
+        }
+        error => error.has_no_listener(),
     }
 }
 

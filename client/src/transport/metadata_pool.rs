@@ -131,6 +131,14 @@ impl MetadataPool {
         (!connection.is_stale()).then_some(connection)
     }
 
+    /// Closes the idle connections to `server`.
+    pub(crate) fn close_idle(&self, server: u32) {
+        let mut idle = self.idle.lock();
+        let closed: Vec<_> = idle.extract_if(.., |(of, _)| *of == server).collect();
+        drop(idle);
+        drop(closed);
+    }
+
     /// Puts a connection back into the pool for later requests, or drops it if the pool is full.
     pub(crate) fn put(&self, server: u32, mut connection: SessionConnection) {
         connection.mark_idle();

@@ -3,7 +3,11 @@
 //!
 //! A call that hasn't sent anything yet fails at once instead if the client has never reached any
 //! server, because the configuration is then probably wrong, or as [`Options::fail_fast`]
-//! describes. No call waits for a server that a scratch cluster has [lost](LostServers).
+//! describes.
+//!
+//! A job's configuration comes from its scratch cluster, so even its first call waits. Its default
+//! timeout is minutes long, and only evidence ends the wait sooner: the cluster has ended, or has
+//! [lost](LostServers) the server.
 //!
 //! A server that has paused writes for a snapshot is not away. It ends the pause itself if the
 //! snapshot stops advancing, so only a timeout that the program has set applies.
@@ -14,7 +18,7 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::{Duration, Instant};
 
-use mcomp_config::is_scratch_name;
+use mcomp_config::{is_scratch_file, is_scratch_name};
 use mcomp_net::{Cancellation, Cancelled, LostServers};
 
 use crate::health::now_ms;
@@ -74,6 +78,8 @@ pub(crate) struct OutagePolicy {
     has_cluster_ended: AtomicBool,
     /// Whether we have concluded that ourselves, and no handshake has disproved it since.
     looks_ended: AtomicBool,
+    /// Whether this is a job's client, which waits for its servers from the start.
+    is_for_job: bool,
     /// Whether any server has completed a handshake with this client.
     has_reached_server: AtomicBool,
     /// When a thread last reported a wait, in milliseconds since boot.
@@ -88,8 +94,10 @@ impl OutagePolicy {
             Some(path) if is_scratch_name(&options.cluster) => LostServers::beside(path),
             _ => LostServers::default(),
         };
+        let has_scratch_config = options.config_file.as_deref().is_some_and(is_scratch_file);
         OutagePolicy {
             lost_servers,
+            is_for_job: has_scratch_config && !options.fail_fast,
             timeout: options.timeout,
             has_default_timeout: options.default_timeout == Some(options.timeout),
             paused_at_ms: AtomicU64::new(0),
@@ -116,8 +124,13 @@ impl OutagePolicy {
         self.looks_ended.store(false, Relaxed);
     }
 
-    pub(crate) fn has_reached_server(&self) -> bool {
-        self.has_reached_server.load(Relaxed)
+    pub(crate) fn is_for_job(&self) -> bool {
+        self.is_for_job
+    }
+
+    /// Whether we know that the configuration is right, so that a server's silence is an outage.
+    pub(crate) fn trusts_config(&self) -> bool {
+        self.is_for_job || self.has_reached_server.load(Relaxed)
     }
 
     pub(crate) fn has_cluster_ended(&self) -> bool {
@@ -134,7 +147,7 @@ impl OutagePolicy {
 
     /// Whether calls wait for a server that is away.
     pub(crate) fn waits(&self) -> bool {
-        !self.fails_fast && !self.has_cluster_ended() && self.has_reached_server()
+        !self.fails_fast && !self.has_cluster_ended() && self.trusts_config()
     }
 
     /// Whether a call should wait and try again after `error`. A busy server is evidently running,

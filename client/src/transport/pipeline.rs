@@ -1,7 +1,7 @@
 //! Pipelines the requests of one call to one server, and resends them after a failure.
 //!
-//! If the connection breaks, we reconnect and resend the unanswered requests under their original
-//! IDs. That is only safe for a request if one of these conditions holds:
+//! If the connection breaks or its packets vanish, we reconnect and resend the unanswered requests
+//! under their original IDs. That is only safe for a request if one of these conditions holds:
 //! - It doesn't modify memory.
 //! - The server still has the session's cached replies, so it can detect a duplicate.
 //! - The server still has the session's *progress record*, which counts the finished parts of the
@@ -30,9 +30,10 @@
 //! caller, which fails over to other replicas.
 
 use std::collections::VecDeque;
+use std::io::ErrorKind;
 use std::time::{Duration, Instant};
 
-use mcomp_net::{Backoff, CallError, Connection, TransferDeadline};
+use mcomp_net::{Backoff, CallError, Connection, DEAD_PATH_SILENCE, TransferDeadline};
 use mcomp_wire::control::Abandoned;
 use mcomp_wire::timeouts::{REPLICA_TIMEOUT, SLOW_REPLICA_TIMEOUT};
 use mcomp_wire::{Kind, Status, limits};
@@ -92,6 +93,9 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     failure: Option<Error>,
     /// Whether we have repeated requests after later ones might have modified memory.
     has_repeated: bool,
+    /// Whether the server might have applied part of a request without caching a reply, because it
+    /// has restarted or was interrupted. Otherwise its reply to a resent request tells everything.
+    may_be_partly_done: bool,
     /// Whether any request that modifies memory has succeeded.
     has_changed_memory: bool,
     /// The number of reconnect attempts since the last reply, not counting MOVED replies.
@@ -144,6 +148,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             send_error: None,
             failure: None,
             has_repeated: false,
+            may_be_partly_done: false,
             has_changed_memory: false,
             attempts: 0,
             last_progress: Instant::now(),
@@ -491,6 +496,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         let is_interrupted = status == Status::Unknown && has_record;
         entry.may_be_done |= is_interrupted;
         self.has_repeated |= is_interrupted;
+        self.may_be_partly_done |= is_interrupted;
         // Without a progress record, the server doesn't hold back the changes behind this one.
         let would_reorder = entry.request.modifies && !has_record && self.last_change().is_some();
         let error = self.pool().label().rejected(status, message);
@@ -502,8 +508,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         // This answer is final, so the requests behind it get a new timeout.
         self.attempts = 0;
         self.broken_since = None;
-        // The server might have applied part of the request before it restarted.
-        let error = if entry.may_have_modified() && has_record {
+        let error = if entry.may_have_modified() && self.may_be_partly_done {
             error.into_unknown(self.pool().label())
         } else {
             error
@@ -769,10 +774,15 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
                 error
             }
         };
+        // The time that it took to notice a dead connection counts toward the timeout.
+        let silence = match &error {
+            CallError::Lost(error) if error.kind() == ErrorKind::TimedOut => DEAD_PATH_SILENCE,
+            _ => Duration::ZERO,
+        };
         let mut last = pool.label().no_reply(error, false, timeout);
         // Measure the timeout from the first failure since the last reply. Otherwise, a server that
         // keeps accepting connections and then dropping them would make us retry forever.
-        let began = *self.broken_since.get_or_insert_with(Instant::now);
+        let began = *self.broken_since.get_or_insert(Instant::now() - silence);
         let has_cached_replies = loop {
             if !self
                 .prepare_attempt(is_moved, began, &last)
@@ -809,6 +819,7 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
         let has_reads = self.to_resend.iter().any(|entry| !entry.request.modifies);
         self.has_repeated |= has_reads || !has_cached_replies;
+        self.may_be_partly_done |= !has_cached_replies;
         Ok(())
     }
 

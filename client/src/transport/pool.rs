@@ -271,7 +271,7 @@ impl Pool {
     /// report its old epoch and reject requests, while other servers already serve the restored
     /// memory. So we also send an empty read.
     pub(crate) fn check_restore_epoch(&self, restore_epoch: u64) -> Result<(), Error> {
-        let mut connection = self.dedicated()?;
+        let mut connection = self.dedicated_and_watched()?;
         let result = if connection.welcome().restore_epoch == restore_epoch {
             let addr = u64::from(self.label.server) * self.options().space.k();
             let request = OutgoingRequest::new(0, Request::Read { addr, len: 0 });
@@ -301,7 +301,7 @@ impl Pool {
         kind: Kind,
         body: Vec<u8>,
     ) -> Result<(A, Option<u64>), Error> {
-        let mut connection = self.dedicated()?;
+        let mut connection = self.dedicated_and_watched()?;
         let cluster_id = connection.welcome().cluster_id();
         let reply = connection.control(kind, body, Instant::now() + self.timeout());
         connection.close();

@@ -5,7 +5,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use mcomp_wire::timeouts::{COMMAND_TIMEOUT, scan_allowance};
+use mcomp_wire::timeouts::{COMMAND_TIMEOUT, JOB_CALL_TIMEOUT, scan_allowance};
 
 use crate::config::{
     AllocationPolicy, Checksum, ClientConfig, Config, LimitsConfig, MappingConfig, MetadataConfig,
@@ -89,6 +89,15 @@ impl Checker {
             if self.is_default("metadata.placement") {
                 self.raw
                     .set_untyped("metadata.placement", "spread", Origin::Default);
+            }
+        }
+        if name.as_deref().is_some_and(is_scratch_name) {
+            // A job's calls wait out an outage, and need their cached replies afterwards.
+            for key in ["client.timeout", "limits.retry_window"] {
+                if self.is_default(key) {
+                    let timeout = format_duration(JOB_CALL_TIMEOUT);
+                    self.raw.set_untyped(key, &timeout, Origin::Default);
+                }
             }
         }
         let scan = scan_allowance(scanned_bytes, replicas.unwrap_or(1));

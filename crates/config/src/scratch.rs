@@ -101,6 +101,11 @@ impl ScratchPath {
     }
 }
 
+/// Whether `path` leads into a scratch cluster's folder, whose files only mcomp writes.
+pub fn is_scratch_file(path: &Path) -> bool {
+    ScratchPath::of(path).is_some()
+}
+
 /// Whether `path` is a scratch cluster's file that doesn't exist on this machine (any more).
 /// Another user's file in its place counts as missing.
 pub fn is_missing_scratch_file(path: &Path) -> bool {
@@ -128,7 +133,9 @@ impl RunningScratch {
         running
     }
 
-    fn named(name: &str) -> Option<RunningScratch> {
+    /// Returns the cluster with this name, if it is one of them. A node daemon must not call this,
+    /// because closing the lock file would release its own lock.
+    pub fn named(name: &str) -> Option<RunningScratch> {
         let folder = scratch_folder(name);
         let lock_path = ScratchPath::of(&folder.join(SCRATCH_LOCK_FILE))?;
         let lock_file = lock_path.open().ok()?.ok()?;

@@ -108,4 +108,5 @@ pub use socket::resolver::resolve;
 pub use socket::socket_table::{SocketEntry, tcp_sockets};
 pub use socket::state::{SocketState, WriteProgress};
 pub use spinning::BusyPollSocket;
+pub use stream::dead_path::DEAD_PATH_SILENCE;
 pub use stream::{Endpoint, Stream};

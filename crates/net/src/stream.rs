@@ -27,6 +27,7 @@ use crate::socket::no_signal::{NoSignal, NoWait, receive_error};
 use crate::socket::state::{SocketState, WriteProgress};
 use crate::tls::TlsSession;
 
+pub(crate) mod dead_path;
 mod tls_handshake;
 
 /// An address to connect to or listen on.

@@ -658,6 +658,10 @@ pub enum SnapshotCreate {
 }
 
 impl SnapshotCreate {
+    /// Request IDs from this one on are idempotency keys, which the client draws at random. The
+    /// master answers a repeated request with the file of the first.
+    pub const FIRST_KEY: u64 = 1 << 63;
+
     /// Returns the request for a checkpoint, which `keep` later ones replace if that is given.
     pub fn checkpoint(is_incremental: bool, keep: Option<NonZeroU32>) -> SnapshotCreate {
         match keep {

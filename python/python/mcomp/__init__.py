@@ -77,7 +77,7 @@ def connect(
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
         Seconds that a call waits for a server that is away or silent. Defaults to the
-        ``client.timeout`` setting, which is 30 unless you change it.
+        ``client.timeout`` setting, which is 30, or 360 in a scratch cluster.
 
     Returns
     -------

@@ -301,7 +301,8 @@ class Cluster:
             Row-major or column-major layout.
         lifetime : {"forever", "process"}, default "forever"
             With "forever", the array exists until it is removed. With "process", it is also freed
-            when this client is closed, or 10 seconds after this process is killed or stopped.
+            when this client is closed, or 10 seconds after this process is killed, stopped or cut
+            off from the servers.
         align_rows : bool, default False
             Pad each row to a power of two in bytes, so that no row crosses a block boundary and
             `Array.read` never returns a half-written row. Requires order "C" and rows of at most

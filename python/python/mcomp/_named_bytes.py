@@ -215,6 +215,7 @@ class Drafts:
         self._publications: list[tuple[_core.Allocation, str, list[tuple[str, str]]]] = []
         self._needs_discard = False
         self._lock: _core.Lock | None = None
+        self._session: int | None = None
 
     def __enter__(self) -> Drafts:
         return self
@@ -283,8 +284,16 @@ class Drafts:
         draft_labels += [label for label in labels if label not in (IMMUTABLE, EPHEMERAL)]
         self._needs_discard = True
         draft = self.core.allocate(max(size, 1), None, draft_labels, True, parts, flexible)
+        if not self._publications:
+            self._session = self.core.session_id()
         self._publications.append((draft, name, list(labels)))
         return draft
+
+    def have_expired(self) -> bool:
+        """Return whether the drafts were freed with their session. Ask after the `with` block."""
+        if not self._publications:
+            return False
+        return self._session is None or self._session != self.core.session_id()
 
     @reports_change
     def publish(self) -> _core.Allocation:
@@ -332,8 +341,9 @@ def create(
     while True:
         if exist_ok and (existing := core.find(name)) is not None:
             return existing, False
+        drafts = Drafts(core, replace)
         try:
-            with Drafts(core, replace) as drafts:
+            with drafts:
                 if exist_ok:
                     drafts.take_turn(name)
                 return publish(drafts), True
@@ -341,10 +351,10 @@ def create(
             # The error might also come from the source that `publish` reads.
             if not exist_ok or (is_retry and core.find(name) is None):
                 raise
-        except (NotFoundError, LockLostError):
-            # If this process was stopped until its session expired, our draft has been freed, and
-            # another creator might have taken over.
-            if not exist_ok or is_retry:
+        except Error as error:
+            # If this process was stopped or cut off until its session expired, our drafts have been
+            # freed, and another creator might have taken over.
+            if is_retry or error.outcome != "fail" or not drafts.have_expired():
                 raise
         is_retry = True
 

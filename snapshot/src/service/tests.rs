@@ -27,6 +27,7 @@ fn service() -> Arc<Service> {
         recovery: RecoveryReport::default(),
         schedule: Schedule::new(config.clone()),
         master: Master::new(config.clone()),
+        recent_requests: Default::default(),
         backups: Backups::start(config.clone(), 0).unwrap(),
         config,
         id: 0,

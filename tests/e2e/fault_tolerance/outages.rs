@@ -5,6 +5,7 @@
 
 use std::fs::File;
 use std::os::unix::fs::FileExt;
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,7 +15,8 @@ use mcomp_client::{
     AccumulateOp, AtomicOp, BatchOutcome, Cluster as Client, ElementType, Error, Options, Outcome,
     Pattern, Signal,
 };
-use mcomp_wire::control::{Abandoned, encode};
+use mcomp_net::Endpoint;
+use mcomp_wire::control::{Abandoned, SnapshotCreate, SnapshotCreated, decode, encode};
 use mcomp_wire::replica::RetryId;
 use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
@@ -208,6 +210,30 @@ fn only_a_client_that_has_reached_a_server_waits() {
             query.join().expect("no panic").expect("it waits");
         });
     }
+}
+
+#[test]
+fn a_repeated_request_for_a_checkpoint_gets_the_first_file() {
+    let cluster = Setup::new(1, "64KiB").start();
+    let request = encode(&SnapshotCreate::checkpoint(false, 2.try_into().ok()));
+    let send = |key| {
+        let master = Endpoint::Tcp(cluster.snapshot_address(0));
+        let mut peer = Peer::open(&master, &raw::hello(&cluster, 0, Role::Admin));
+        let id = SnapshotCreate::FIRST_KEY + key;
+        peer.request(Kind::SnapshotCreate as u8, id, &request);
+        peer
+    };
+    let file_of = |mut peer: Peer| loop {
+        let frame = peer.next().expect("a reply");
+        if !frame.header.has_more() {
+            let created: SnapshotCreated = decode(&frame.body).expect("a snapshot");
+            break created.path;
+        }
+    };
+    let older = file_of(send(0));
+    let [first, concurrent] = [send(1), send(1)].map(file_of);
+    assert_eq!([&concurrent, &file_of(send(1))], [&first; 2]);
+    assert!(first != older && Path::new(&older).exists());
 }
 
 #[test]

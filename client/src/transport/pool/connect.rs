@@ -5,7 +5,6 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use mcomp_config::is_missing_scratch_file;
 use mcomp_net::{ConnectError, Connection};
 use mcomp_wire::control::Hello;
 use mcomp_wire::timeouts::REPLICA_TIMEOUT;
@@ -15,6 +14,8 @@ use uuid::Uuid;
 use super::Pool;
 use crate::Error;
 use crate::records::ServerAddress;
+use crate::transport::connection::SessionConnection;
+use crate::transport::connector::is_refusal;
 use crate::transport::server_list::SeedOrder;
 
 /// The maximum number of addresses that one connection attempt tries, if the server's address keeps
@@ -144,18 +145,25 @@ impl Pool {
         // Only the connections of the pool ask for a progress record. The others wait on purpose,
         // for example for a lock.
         if progress != 0 && !self.is_replicated() {
-            self.report_long_waits(&mut connection)?;
+            self.watch_long_waits(&mut connection)
+                .map_err(|source| ConnectError::Unreachable {
+                    endpoint: connection.endpoint().clone(),
+                    source,
+                })?;
         }
         address.record_attempt(true);
         Ok(connection)
     }
 
-    /// Makes a call say what it is waiting for if the server is frozen or the network is down. If
-    /// the server won't return, we break the connection, and the attempt to reconnect says why.
-    fn report_long_waits(&self, connection: &mut Connection) -> Result<(), ConnectError> {
+    /// Makes a call say what it is waiting for if the server is frozen or the network is down. We
+    /// break the connection if its packets vanish, so that the call replaces it. We also do if the
+    /// server won't return, and the attempt to reconnect then says why.
+    fn watch_long_waits(&self, connection: &mut Connection) -> io::Result<()> {
         let outages = Arc::clone(&self.outages);
         let label = self.label.clone();
-        let report = move |waited| {
+        let stream = connection.stream().handle();
+        stream.probe_when_idle()?;
+        connection.on_long_wait(move |waited| {
             let server = label.server;
             if outages.has_given_up_on(server) {
                 return Err(io::ErrorKind::HostUnreachable.into());
@@ -165,14 +173,22 @@ impl Pool {
                 waited,
                 &format_args!("server {server} at {address} does not reply"),
             );
-            Ok(())
-        };
-        connection
-            .on_long_wait(report)
-            .map_err(|source| ConnectError::Unreachable {
-                endpoint: connection.endpoint().clone(),
-                source,
-            })
+            stream.check_path(waited)
+        })
+    }
+
+    /// Like [`Pool::dedicated`], for a request that its caller repeats after an outage.
+    pub(super) fn dedicated_and_watched(&self) -> Result<SessionConnection, Error> {
+        let session = Uuid::new_v4();
+        let (mut socket, address) = self.connect(session, 0, self.connect_timeout())?;
+        self.watch_long_waits(&mut socket)
+            .map_err(|error| self.label.unavailable(error.to_string()))?;
+        Ok(SessionConnection::new(
+            socket,
+            address,
+            session,
+            self.timeout,
+        ))
     }
 
     /// Refreshes the server list after a failure to connect, if the error suggests that the server
@@ -196,8 +212,7 @@ impl Pool {
     }
 
     fn not_opened(&self, error: ConnectError, timeout: Duration) -> OpenError {
-        if error.has_no_listener() && self.has_scratch_cluster_ended() {
-            self.outages.record_end();
+        if is_refusal(&error) && self.list.connector().detect_end() {
             return OpenError::NoListener(self.label.unavailable("its scratch cluster has ended"));
         }
         let classify = match &error {
@@ -210,18 +225,6 @@ impl Pool {
             _ => OpenError::Permanent,
         };
         classify(self.label.not_connected(error, timeout))
-    }
-
-    /// Whether this is a scratch cluster that its owner has removed. A missing folder alone proves
-    /// nothing, because this machine might merely have left the cluster.
-    fn has_scratch_cluster_ended(&self) -> bool {
-        let options = self.options();
-        let is_down = |address: &String| mcomp_net::refuses_connections(address);
-        options
-            .config_file
-            .as_deref()
-            .is_some_and(is_missing_scratch_file)
-            && (self.outages.has_cluster_ended() || options.servers.iter().all(is_down))
     }
 
     /// Refreshes the server list after the server at `address` has replied that it is moving. The

@@ -135,6 +135,17 @@ fn defaults_are_the_documented_ones() {
 }
 
 #[test]
+fn the_calls_of_a_job_wait_out_an_outage_by_default() {
+    let cluster = "name = \"scratch-0123456789ab\"\nk = \"1M\"\nn = 2";
+    let config = parse_two(cluster, "").unwrap();
+    assert!(config.client().timeout > mcomp_wire::timeouts::OUTAGE_TIMEOUT);
+    assert_eq!(config.limits().retry_window, config.client().timeout);
+    assert_eq!(config.client().command_timeout, Duration::from_secs(5));
+    let hasty = parse_two(cluster, "[client]\ntimeout = \"2s\"").unwrap();
+    assert_eq!(hasty.client().timeout, Duration::from_secs(2));
+}
+
+#[test]
 fn required_keys_have_no_default() {
     for key in ["cluster.name", "cluster.k", "cluster.n"] {
         assert_rejected(

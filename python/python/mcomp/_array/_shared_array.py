@@ -571,8 +571,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         mcomp.errors.KeyReusedError
             If the key belongs to a call with other rows.
         mcomp.errors.LockLostError
-            If this process was stopped for so long that it lost its turn. No rows were added. A
-            call with a key tries again instead.
+            If the array was opened under a lock that has been lost since. No rows were added.
         mcomp.errors.UnknownOutcomeError
             If a server failed at the last step, so that the rows may or may not have been added.
             After any other `mcomp.Error`, they were not.

@@ -20,7 +20,7 @@ from mcomp._write._sources import source_of
 from mcomp._write._write import Copy, Write
 
 _MAX_LOST_TURNS = 10
-"""How often an append with a key tries again, as in client/src/array.rs."""
+"""How often an append that has lost its turn tries again, as in client/src/array.rs."""
 
 
 class Owner(Protocol):
@@ -98,7 +98,7 @@ def grow(
         keys, native_key = _keys.resolve(owner.handle, owner.layout, once, check_values)
         key = keys.append_key(native_key, count, contents)
     # Under a lock of the user, a lost turn means that this lock is lost too.
-    retries = _MAX_LOST_TURNS if key is not None and owner.handle.fence is None else 0
+    retries = _MAX_LOST_TURNS if owner.handle.fence is None else 0
     while True:
         try:
             with _keys.naming(once):

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from mcomp._errors import make
+from mcomp._jobs import _addresses
 from mcomp._libraries import torch_internals
 
 _SIZE_VARIABLES = (
@@ -37,6 +38,10 @@ class Group:
 
     def scatter(self, values: list[Any]) -> Any:
         """Return this rank's element of the list that rank 0 has passed."""
+        raise NotImplementedError
+
+    def own_address(self) -> str | None:
+        """Return this machine's address on the ranks' network, if the job's settings show it."""
         raise NotImplementedError
 
     def _keeping_others_waiting(self) -> contextlib.AbstractContextManager[None]:
@@ -100,6 +105,9 @@ class _MpiGroup(Group):
     def scatter(self, values: list[Any]) -> Any:
         return self._comm.scatter(values)
 
+    def own_address(self) -> str | None:
+        return _addresses.of_interface_in("OMPI_MCA_btl_tcp_if_include")
+
 
 class _TorchGroup(Group):
     """Talks through the default process group's key-value store.
@@ -124,6 +132,8 @@ class _TorchGroup(Group):
         if isinstance(innermost, distributed.FileStore):
             # This store only appends, so the secret stays in its file until the job ends.
             os.chmod(innermost.path, 0o600)
+        # This is $MASTER_ADDR, unless the program has chosen another rendezvous.
+        self._store_hosts = [innermost.host] if isinstance(innermost, distributed.TCPStore) else []
         self.rank = distributed.get_rank()
         self.size = distributed.get_world_size()
 
@@ -139,6 +149,10 @@ class _TorchGroup(Group):
         for rank in range(1, self.size):
             self._store.set(f"mcomp/to/{rank}", json.dumps(values[rank]))
         return values[0]
+
+    def own_address(self) -> str | None:
+        chosen = _addresses.of_interface_in("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME")
+        return chosen or _addresses.towards(self._store_hosts)
 
     @contextlib.contextmanager
     def _keeping_others_waiting(self) -> Iterator[None]:

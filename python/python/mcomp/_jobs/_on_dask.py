@@ -68,6 +68,13 @@ class DaskLauncher(Launcher):
         return _dask_scaling.protected(self._client, name, starters, give_notice)
 
 
+def hosts(client: Any) -> Iterator[str]:
+    """Yield the host at which the client reaches its scheduler, and then those of the workers."""
+    yield get_address_host(client.scheduler.address)
+    for worker in client.nthreads():
+        yield get_address_host(worker)
+
+
 @contextlib.contextmanager
 def shared(client: Any, config: str, join_spec: LaunchSpec, has_servers: bool) -> Iterator[None]:
     """Make a cluster the default in the client's present and future workers, in a `with` block."""

@@ -23,7 +23,7 @@ from typing import Any
 
 from mcomp._client import open_core
 from mcomp._errors import Error, make
-from mcomp._jobs import _proxy
+from mcomp._jobs import _addresses, _proxy
 from mcomp._jobs._collectives import Group
 from mcomp._jobs._controller import Controller, log, parse, spawn_controller
 from mcomp._jobs._ending import Script
@@ -84,6 +84,7 @@ class _Launch:
         return {
             "arguments": arguments,
             "host": host,
+            "address": self._group.own_address(),
             "machine": f"{host} {boot} {os.stat('/dev/shm').st_dev}",
             "cpus": list(os.sched_getaffinity(0)),
         }
@@ -102,7 +103,7 @@ class _Launch:
                     f"rank 0 calls {ranks[0]['arguments']}, but rank {number} calls "
                     f"{rank['arguments']}: pass the same arguments on all ranks",
                 )
-            first = {"rank": number, "host": rank["host"], "cpus": []}
+            first = {"rank": number, "host": rank["host"], "address": rank["address"], "cpus": []}
             machine = by_machine.setdefault(rank["machine"], first)
             machine["cpus"] = sorted({*machine["cpus"], *rank["cpus"]})
         machines = list(by_machine.values())
@@ -112,8 +113,12 @@ class _Launch:
         if len(machines) > 1:
             # A host's own name often resolves to a loopback address.
             flags.append("--remote-workers")
+            # So does $MASTER_ADDR on its own machine, which then follows the route to another one.
+            peers = [machine["address"] for machine in machines if machine["address"]]
+            for machine in machines:
+                machine["peers"] = peers[:1]
         else:
-            machines[0]["host"] = "127.0.0.1"
+            machines[0]["address"] = "127.0.0.1"
         with _running_on(machines[0]["cpus"]):
             proxy = [sys.executable, "-P", "-S", _proxy.__file__]
             self._connect(*spawn_controller(flags, proxy))
@@ -125,9 +130,10 @@ class _Launch:
         """Return the node daemon's output, if this rank is the first on its machine."""
         if plan is None:
             return None
+        host = plan["address"] or _addresses.towards(plan["peers"]) or plan["host"]
         try:
             with _running_on(plan["cpus"]):
-                return LaunchSpec(plan["launch_spec"]).start_node_daemon(plan["host"])
+                return LaunchSpec(plan["launch_spec"]).start_node_daemon(host)
         except OSError as error:
             # The controller must still connect to the other node daemons, to stop them.
             return f"{type(error).__name__}: {error}"

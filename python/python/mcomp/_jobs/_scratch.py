@@ -17,7 +17,7 @@ from typing import Any
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import ClusterLostError, Error, make
-from mcomp._jobs import _ending
+from mcomp._jobs import _addresses, _ending
 from mcomp._jobs._collectives import Group, count_ranks, group_of
 from mcomp._jobs._controller import Controller, log, spawn_controller
 from mcomp._jobs._discovery import import_ray
@@ -126,6 +126,8 @@ class Settings:
                 flags.append(f"--{name}={os.path.expanduser(os.fsdecode(value))}")
         if self.workers is not None:
             flags.append("--remote-workers")
+            if self.on is None and (address := _address_for(self.workers)):
+                flags.append(f"--own-address={address}")
         if not self.compress:
             flags.append("--no-compress")
         if not self.encrypt:
@@ -388,6 +390,15 @@ def _is_ray(system: Any) -> bool:
 
 def _is_dask(system: Any) -> bool:
     return isinstance(system, getattr(sys.modules.get("distributed"), "Client", ()))
+
+
+def _address_for(workers: Any) -> str | None:
+    """Return this machine's address on the network of a Dask or Ray cluster, if we can tell."""
+    if _is_ray(workers):
+        return _addresses.towards([import_ray().util.get_node_ip_address()])
+    from mcomp._jobs import _on_dask
+
+    return _addresses.towards(_on_dask.hosts(workers))
 
 
 def _choose_launcher(on: Any) -> Launcher:

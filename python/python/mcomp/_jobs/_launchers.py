@@ -26,6 +26,9 @@ TIMEOUT = 120
 _JOINED = b"mcomp node daemon has joined\n"
 _ENDED = b"the cluster has ended, or a firewall rejects all connections to it"
 
+# Part of the controller's error for a node daemon that it can't reach.
+_UNREACHABLE = "cannot connect to "
+
 
 class EndedError(UnavailableError):
     """A worker cannot join a scratch cluster, because the cluster has ended."""
@@ -131,6 +134,9 @@ class Launcher:
     machine, and start the daemons themselves.
     """
 
+    remedy_from_outside = ""
+    """What the user can do if this launcher reaches the machines, but our own connections don't."""
+
     def __init__(self, *flags: str) -> None:
         self.flags = flags
         self.starts_node_daemons = any(flag.startswith("--machine=") for flag in flags)
@@ -159,13 +165,18 @@ class Launcher:
         return False
 
     @contextlib.contextmanager
-    def noticing_departures(self) -> Iterator[None]:
-        """Report a failed start as a loss if a machine has left, so that the job tries again."""
+    def explaining_failures(self) -> Iterator[None]:
+        """Add what only the launcher knows to the error of a failed start.
+
+        If a machine has left, we report a loss, so that the job tries again.
+        """
         try:
             yield
         except UnavailableError as error:
             if self.has_lost_machine():
                 raise make("cluster_lost", str(error)) from error
+            if self.remedy_from_outside and _UNREACHABLE in str(error):
+                raise make("unavailable", f"{error}. {self.remedy_from_outside}") from None
             raise
 
     def protected(

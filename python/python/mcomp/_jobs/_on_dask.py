@@ -36,6 +36,11 @@ _JOB_ID_VARIABLES = ("SLURM_JOB_ID", "PBS_JOBID", "LSB_JOBID", "JOB_ID")
 class DaskLauncher(Launcher):
     """Starts each machine's node daemon from one of the Dask workers there."""
 
+    remedy_from_outside = (
+        "If this machine reaches only the scheduler, as with Dask Gateway, submit the whole job as "
+        "a task, which passes its distributed.worker_client() as on="
+    )
+
     def __init__(self, client: Any) -> None:
         self._client = client
         self._has_own_job: dict[str, bool] = {}

@@ -21,6 +21,11 @@ _SUBREAPER = "RAY_kill_child_processes_on_worker_exit_with_raylet_subreaper"
 class RayLauncher(Launcher):
     """Starts each machine's node daemon from a Ray task pinned to that node."""
 
+    remedy_from_outside = (
+        "If this machine reaches only the head node, as with ray://, run the whole job as a task, "
+        'which calls mcomp.scratch(on="ray") inside the Ray cluster'
+    )
+
     def __init__(self) -> None:
         self._nodes = []
         for node in import_ray().nodes():

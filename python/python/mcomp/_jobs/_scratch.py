@@ -270,7 +270,7 @@ class Scratch(Cluster):
                 launcher = _choose_launcher(settings.on)
                 controller = Controller(*spawn_controller([*settings.flags(), *launcher.flags]))
                 stack.callback(controller.close)
-                with launcher.noticing_departures():
+                with launcher.explaining_failures():
                     started = controller.start(launcher)
             else:
                 from mcomp._jobs import _on_ranks

@@ -40,7 +40,10 @@ _connected: list[RankController] = []
 
 
 def start(
-    group: Group, describe: Callable[[], tuple[str, list[str]]], stack: contextlib.ExitStack
+    group: Group,
+    describe: Callable[[], tuple[str, list[str]]],
+    ports: str | None,
+    stack: contextlib.ExitStack,
 ) -> tuple[Controller, dict[str, Any]]:
     """Start a cluster together with the other ranks, and make `stack` close it.
 
@@ -50,7 +53,7 @@ def start(
     for earlier in list(_connected):
         earlier.forget_if_ended()
     parent = os.getppid()
-    launch = _Launch(group, describe, stack)
+    launch = _Launch(group, describe, ports, stack)
     plan = group.step(launch.introduce, launch.start_controller)
     started = group.step(lambda: launch.start_node_daemon(plan), launch.await_cluster)
     group.step(lambda: launch.join(started), lambda results: results)
@@ -69,10 +72,12 @@ class _Launch:
         self,
         group: Group,
         describe: Callable[[], tuple[str, list[str]]],
+        ports: str | None,
         stack: contextlib.ExitStack,
     ) -> None:
         self._group = group
         self._describe = describe
+        self._ports = ports
         self._stack = stack
 
     def introduce(self) -> dict[str, Any]:
@@ -146,7 +151,9 @@ class _Launch:
         # Server 0 runs on this machine, at an address that all ranks can reach.
         host = open_core(started["config"]).host(0)
         token = _proxy_token(started["config"])
-        self.controller.send({"listen": host, "token": token, "ranks": self._group.size})
+        self.controller.send(
+            {"listen": host, "ports": self._ports, "token": token, "ranks": self._group.size}
+        )
         running = {
             "config": started["config"],
             "resumed": started["resumed"],
@@ -166,7 +173,8 @@ class _Launch:
                 raise make(
                     "unavailable",
                     f"cannot connect to rank 0's machine at {started['host']} ({error}): allow TCP "
-                    "between the machines, or choose another network with interface=",
+                    "between the machines, name the open ports with ports=, or choose another "
+                    "network with interface=",
                 ) from error
             _proxy.detect_dead_peer(connection)
             self._connect(connection, None)

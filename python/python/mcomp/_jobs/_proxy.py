@@ -5,8 +5,8 @@ job must outlive any single rank. So rank 0 starts this script with the controll
 and the script becomes that parent. Each rank keeps a connection to it, and exchanges the same JSON
 lines as with a controller (launch/src/scratch/owner.rs), plus these:
 
-- Rank 0 is connected through our stdin. Once the cluster runs, it sends `{"listen": HOST, "token":
-  …, "ranks": N}`, and we reply `{"port": …}`.
+- Rank 0 is connected through our stdin. Once the cluster runs, it sends `{"listen": HOST, "ports":
+  "FIRST:LAST" or null, "token": …, "ranks": N}`, and we reply `{"port": …}`.
 - Each other rank connects to that TCP port and sends the token as a line. We reply
   `{"joined": true}`, and close the port when all have joined.
 - A rank that closes the cluster sends `{"closed": true}`, and we reply `{"remaining": N}` with the
@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import hmac
 import json
 import os
@@ -68,7 +69,30 @@ def detect_dead_peer(connection: Any, seconds: int = _DEAD_PEER_TIMEOUT) -> None
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, 5)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 5)
-    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 45_000)
+    connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, seconds * 1000)
+
+
+def _bind(host: str, ports: str | None) -> socket.socket:
+    """Return a socket that listens on a free port of the range, or on any if there is no range."""
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    if ports is None:
+        return socket.create_server((host, 0), family=family)
+    ends = [int(end) for end in ports.split(":")]
+    for port in range(ends[-1], ends[0] - 1, -1):
+        address = f"[{host}]:{port}" if family == socket.AF_INET6 else f"{host}:{port}"
+        try:
+            with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as claim:
+                # A node daemon holds this name while it reserves the port for a server; see
+                # launch/src/scratch/ports.rs.
+                claim.bind(f"\0mcomp-port-{address}")
+                return socket.create_server((host, port), family=family)
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+    raise OSError(
+        f"all of the ports {ports} are in use: pass a larger range as ports=, because rank 0's "
+        "machine needs 1 more port than its node daemon and servers"
+    )
 
 
 def _send(peer: asyncio.StreamWriter, message: dict[str, Any]) -> None:
@@ -98,7 +122,7 @@ class _Proxy:
             while (line := await lines.readline()).endswith(b"\n"):
                 message = json.loads(line)
                 if "listen" in message:
-                    await self._listen(rank, message["listen"], message["token"], message["ranks"])
+                    await self._listen(rank, message)
                 elif "closed" in message:
                     _send(rank, {"remaining": len(self._holders - {rank})})
                     self._release(rank)
@@ -112,8 +136,11 @@ class _Proxy:
         rank.close()
         self._release(rank)
 
-    async def _listen(self, first: asyncio.StreamWriter, host: str, token: str, count: int) -> None:
+    async def _listen(self, first: asyncio.StreamWriter, request: dict[str, Any]) -> None:
         """Accept the other ranks in the background, and tell the `first` one the port."""
+        host = request["listen"]
+        token = request["token"]
+        count = request["ranks"]
         strangers: list[asyncio.StreamWriter] = []
 
         async def accept(lines: asyncio.StreamReader, peer: asyncio.StreamWriter) -> None:
@@ -139,7 +166,8 @@ class _Proxy:
             await self.serve_rank(lines, peer)
 
         try:
-            server = await asyncio.start_server(accept, host, 0, backlog=_ACCEPTS_MAX)
+            bound = _bind(host, request["ports"])
+            server = await asyncio.start_server(accept, sock=bound, backlog=_ACCEPTS_MAX)
             with server.sockets[0].dup() as listener:
                 # asyncio also uses `backlog` for the kernel's queue, which must hold all ranks.
                 listener.listen(socket.SOMAXCONN)

@@ -51,6 +51,7 @@ class Settings:
     workers: Any
     launcher: str | None
     interface: str | None
+    ports: str | None
     snapshots: str | os.PathLike[str] | None
     resume: str | os.PathLike[str] | None
     every: str | float | None
@@ -82,6 +83,10 @@ class Settings:
             value = getattr(self, name)
             if not (value is None or isinstance(value, (str, bytes, os.PathLike))):
                 raise TypeError(f"{name} has type {type(value).__name__}: pass a string")
+        if not isinstance(self.ports, str | None):
+            raise TypeError(
+                f'ports has type {type(self.ports).__name__}: pass a string such as "9000:9100"'
+            )
         if isinstance(self.every, bool) or not isinstance(self.every, str | numbers.Real | None):
             raise TypeError(
                 f'every has type {type(self.every).__name__}: pass a string such as "10min", or a '
@@ -120,7 +125,7 @@ class Settings:
         if self.every is not None:
             every = self.every if isinstance(self.every, str) else f"{float(self.every):.3f}"
             flags.append(f"--every={every}")
-        for name in ("launcher", "interface", "snapshots", "resume"):
+        for name in ("launcher", "interface", "ports", "snapshots", "resume"):
             value = getattr(self, name)
             if value is not None:
                 flags.append(f"--{name}={os.path.expanduser(os.fsdecode(value))}")
@@ -275,7 +280,8 @@ class Scratch(Cluster):
             else:
                 from mcomp._jobs import _on_ranks
 
-                controller, started = _on_ranks.start(group, settings.describe_for_ranks, stack)
+                describe = settings.describe_for_ranks
+                controller, started = _on_ranks.start(group, describe, settings.ports, stack)
             self._controller = controller
             super().__init__(started["config"])
             self.resumed = started["resumed"]

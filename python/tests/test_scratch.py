@@ -113,6 +113,8 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
             "on a: .*no a.*; nor on b: .*no b",
         ),
         ({"interface": "ib7"}, ConnectionError, f"{NO_START}.*ib7.*one of .*lo"),
+        ({"ports": range(9000, 9101)}, TypeError, 'a string such as "9000:9100"'),
+        ({"ports": "9100:9000"}, ValueError, "9100:9000"),
         ({"resume": "s3://bucket/run"}, ValueError, "a path in the file system"),
         ({"workers": "slurm"}, ValueError, "pass a Dask Client"),
         (
@@ -598,7 +600,7 @@ def test_only_a_rank_with_the_token_can_hold_a_cluster():
     with contextlib.ExitStack() as stack:
         stack.callback(first.close)
         first.await_cluster()
-        first.send({"listen": "127.0.0.1", "token": "right", "ranks": 2})
+        first.send({"listen": "127.0.0.1", "ports": None, "token": "right", "ranks": 2})
         address = ("127.0.0.1", first.receive("port")["port"])
 
         def greet(text):
@@ -616,8 +618,32 @@ def test_only_a_rank_with_the_token_can_hold_a_cluster():
                 greet(b"r")
         finally:
             os.kill(pid, signal.SIGCONT)
-        assert rank.recv(100) == b'{"joined": true}\n'
-        assert slow.recv(100) == b""
+        assert rank.recv(100) == b'{"joined": 0}\n'
+        with pytest.raises(ConnectionResetError):
+            slow.recv(100)
+
+
+def test_the_proxy_resumes_a_reset_connection_and_gives_up_a_rank_that_stays_away(monkeypatch):
+    monkeypatch.setenv("MCOMP_TEST_OUTAGE", "1s")
+    proxy = [sys.executable, _proxy.__file__]
+    first = Controller(*spawn_controller(["--servers=1", "--size=1MiB"], proxy))
+    with contextlib.closing(first):
+        first.await_cluster()
+        first.send({"listen": "127.0.0.1", "ports": None, "token": "right", "ranks": 3})
+        address = ("127.0.0.1", first.receive("port")["port"])
+
+        def send_and_reset(number, messages, replies):
+            with socket.create_connection(address, TIMEOUT) as peer, peer.makefile() as lines:
+                peer.sendall(f'right\n{{"rank": {number}, "received": 0}}\n{messages}'.encode())
+                _proxy.reset_on_close(peer)
+                assert lines.readline() == '{"joined": 0}\n'
+                return [lines.readline() for _ in range(replies)]
+
+        closed = '{"closed": true, "sequence": 1}\n'
+        assert send_and_reset(1, closed, 1) == ['{"remaining": 1}\n']
+        assert send_and_reset(1, closed, 1) == ['{"remaining": 1}\n']
+        # Closing returns only when the proxy has given up this rank.
+        send_and_reset(2, "", 0)
 
 
 def test_snapshots_can_be_left_uncompressed():

@@ -148,6 +148,16 @@ def started(machine, *words):
             raise
 
 
+def add_cable():
+    """Joins m0 and m1 by a second network, ib0, to which no host name or default route leads."""
+    first, second = ((lab.FOLDER / f"m{machine}.pid").read_text() for machine in (0, 1))
+    cable = f"ip link add ib0 netns {first} type veth peer ib0 netns {second}"
+    subprocess.check_call(cable.split())
+    for machine in 0, 1:
+        script = f"ip address add 198.51.100.{machine + 1}/24 dev ib0 && ip link set ib0 up"
+        subprocess.check_call(lab.command_on(machine, "sh", "-c", script))
+
+
 def start_ssh():
     """The login prints a word without a newline, as careless profiles do."""
     output(0, "sh", "-c", "mkdir -m 700 .ssh && ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519")

@@ -214,13 +214,7 @@ def test_a_failed_start_names_the_machine_and_addresses_lead_to_other_machines()
 def use_launchers_and_interfaces():
     prepare("ssh")
     schedulers.start_slurm()
-    # A cable joins m0 and m1. No route, host name or launcher leads to that network.
-    first, second = ((lab.FOLDER / f"m{machine}.pid").read_text() for machine in (0, 1))
-    cable = f"ip link add ib0 netns {first} type veth peer ib0 netns {second}"
-    subprocess.check_call(cable.split())
-    for machine in 0, 1:
-        script = f"ip address add 198.51.100.{machine + 1}/24 dev ib0 && ip link set ib0 up"
-        subprocess.check_call(lab.command_on(machine, "sh", "-c", script))
+    schedulers.add_cable()
 
     def server_hosts(*flags):
         # The write crosses from the first server to the second one.

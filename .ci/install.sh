@@ -79,7 +79,7 @@ install_for_tests() {
 
 # The scripts of scripts/hosts download their kernels and emulators themselves.
 install_for_hosts() {
-    if ! has_python || ! hash bwrap cpio depmod ip jq pgrep xz 2>/dev/null; then
-        install_debian python3-venv bubblewrap cpio kmod iproute2 jq procps xz-utils
+    if ! has_python || ! hash bwrap cpio depmod ip jq nft pgrep xz 2>/dev/null; then
+        install_debian python3-venv bubblewrap cpio kmod iproute2 jq nftables procps xz-utils
     fi
 }

@@ -613,7 +613,7 @@ def test_only_a_rank_with_the_token_can_hold_a_cluster():
         # The proxy finds the rank at the head of a flood.
         os.kill(pid, signal.SIGSTOP)
         try:
-            rank = greet(b"right\n")
+            rank = greet(b'right\n{"rank": 1, "received": 0}\n')
             for _ in range(_proxy._STRANGERS_MAX + 50):
                 greet(b"r")
         finally:

@@ -6,6 +6,7 @@ Ranks signal events to each other and to the test by creating files in the share
 import multiprocessing
 import os
 import re
+import signal
 import socket
 import sys
 import time
@@ -149,6 +150,25 @@ def block_in_mpi():
         wait_for("fail")
         raise RuntimeError("rank 0 fails")
     comm.barrier()
+
+
+def compute_until_told():
+    """Rank 0 closes the cluster at once, so only rank 1 holds it."""
+    # A shell's background jobs ignore SIGINT.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    comm = world()
+    with mcomp.scratch(1, "1MiB", on=comm, snapshots="saved") as cluster:
+        table = create_table(cluster, comm.rank, comm.barrier)
+        table.add_at(..., 1)
+        comm.barrier()
+        if comm.rank == 1:
+            record("rank1", os.getpid())
+            wait_for("add")
+            table.add_at(..., 5)
+            record("added")
+            wait_for("close")
+    if comm.rank == 0:
+        record("rank0", os.getpid())
 
 
 def fail_under_srun():

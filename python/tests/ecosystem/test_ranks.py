@@ -2,6 +2,7 @@
 
 import ast
 import contextlib
+import functools
 import subprocess
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ import numpy as np
 import pytest
 
 sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
+import lab  # noqa: E402
 import schedulers  # noqa: E402
 from schedulers import HOME, as_user, remains, run_in_lab  # noqa: E402
 from support import wait_until  # noqa: E402
@@ -154,6 +156,88 @@ def end_mpi_job(mishap):
 @pytest.mark.parametrize("mishap", ["SIGKILL", "SIGTERM", "rank fails", "rank is terminated"])
 def test_an_mpi_job_that_dies_is_saved_and_leaves_nothing(mishap):
     run_in_lab(end_mpi_job, mishap)
+
+
+@functools.cache
+def proxy_port():
+    pid = schedulers.output(0, "pgrep", "-f", "_proxy.py").strip()
+    listeners = schedulers.output(0, "ss", "-Htlnp").splitlines()
+    [address] = [row.split()[3] for row in listeners if f"pid={pid}," in row]
+    return address.rpartition(":")[2]
+
+
+def connections_to_proxy(machine, *options):
+    """Returns the addresses of the ranks' connections, as one machine has them."""
+    ends = f"( sport = :{proxy_port()} or dport = :{proxy_port()} )"
+    line = ["ss", "-Htn", *options, "state", "established", ends]
+    rows = subprocess.check_output(lab.command_on(machine, *line), text=True).splitlines()
+    return {tuple(row.split()[2:]) for row in rows}
+
+
+def reset_and_await_reconnection(machine):
+    old = connections_to_proxy(machine, "--kill")
+    assert old
+    wait_until(lambda: connections_to_proxy(machine) - old, interval=0.1)
+
+
+def finish_despite_resets_and_an_outage():
+    prepare_mpi()
+    with launched(mpiexec("compute_until_told", "m0,m1")) as (process, _):
+        results(2)
+        reset_and_await_reconnection(0)
+        reset_and_await_reconnection(1)
+        (HOME / "add").touch()
+        wait_until((HOME / "added").exists)
+        # The rank's report that it has succeeded is lost with its connection.
+        lab.link(1, "cut")
+        (HOME / "close").touch()
+        wait_until(lambda: not connections_to_proxy(0) | connections_to_proxy(1), interval=0.2)
+        lab.link(1, "mend")
+        assert process.wait(JOB_TIMEOUT_S) == 0
+    assert last_snapshot() == ([7], True)
+
+
+def test_a_rank_keeps_its_hold_and_finishes_through_resets_and_an_outage():
+    run_in_lab(finish_despite_resets_and_an_outage)
+
+
+def is_alive(machine, pid):
+    return schedulers.succeeds(machine, "grep", "-q", "^State:.[^Z]", f"/proc/{pid}/status")
+
+
+def stop_a_rank_that_is_cut_off(signal):
+    prepare_mpi()
+    with launched(mpiexec("compute_until_told", "m0,m1")) as (_, launcher):
+        _, rank = results(2)
+        lab.link(1, "cut")
+        schedulers.output(1, "kill", f"-{signal}", str(rank))
+        wait_until(lambda: not is_alive(1, rank), interval=0.2)
+        lab.link(1, "mend")
+        kill("SIGTERM", launcher)
+    assert last_snapshot() == ([2], False)
+
+
+@pytest.mark.parametrize("signal", ["SIGTERM", "SIGINT"])
+def test_a_signal_ends_a_rank_without_waiting_for_an_outage(signal):
+    run_in_lab(stop_a_rank_that_is_cut_off, signal)
+
+
+def terminate_a_rank_during_a_slow_save():
+    prepare_mpi()
+    with launched(mpiexec("compute_until_told", "m0,m1")):
+        _, rank = results(2)
+        controller = int(schedulers.output(0, "pgrep", "-f", "scratch .*--owner="))
+        kill("SIGSTOP", controller)
+        schedulers.output(1, "kill", "-SIGTERM", str(rank))
+        reset_and_await_reconnection(0)
+        assert is_alive(1, rank)
+        kill("SIGCONT", controller)
+        wait_until(lambda: not is_alive(1, rank), interval=0.1)
+        assert last_snapshot() == ([2], False)
+
+
+def test_a_terminated_rank_waits_for_the_save_while_it_reaches_the_proxy():
+    run_in_lab(terminate_a_rank_during_a_slow_save)
 
 
 def fail_a_rank_under_srun():

@@ -163,7 +163,7 @@ class Controller:
     def give_notice(self) -> None:
         """Say that a machine might be about to leave, and wait until the cluster has saved."""
         if self._listener is not None:
-            # The ranks of a job all receive each other's acknowledgements.
+            # The proxy of a job's ranks finds the one to acknowledge by this number.
             notice = secrets.randbits(63)
             self.send({"notice": notice})
             self._listener.await_acknowledgement(notice)
@@ -188,9 +188,12 @@ class Controller:
     def _request_end(self) -> None:
         self.send({"closed": True})
 
-    def fileno(self) -> int:
-        """Return the descriptor of our connection to the controller."""
-        return self._socket.fileno()
+    def lend_descriptor(self) -> int:
+        """Return a descriptor for writing to the controller, which stays open until `take_back`."""
+        return os.dup(self._socket.fileno())
+
+    def take_back(self, descriptor: int) -> None:
+        os.close(descriptor)
 
     def has_exited(self) -> bool:
         """Return whether the controller has exited, without waiting."""
@@ -254,7 +257,7 @@ class _Listener:
         self._acknowledged: set[int] = set()
         self._has_ended = False
         self._waiters: list[queue.SimpleQueue[None]] = []
-        _start_thread(self._run, connection, received)
+        start_thread(self._run, connection, received)
 
     def read(self) -> bytes:
         """Wait for the next line, or return no bytes if the controller has exited."""
@@ -295,7 +298,7 @@ class _Listener:
         if "warning" in message:
             # Printing takes locks. If Python can't start a thread, `close` logs the warning.
             with contextlib.suppress(RuntimeError):
-                _start_thread(_warn, message["warning"])
+                start_thread(_warn, message["warning"])
                 return
         self._other_lines.put(line + b"\n")
 
@@ -304,7 +307,7 @@ class _Listener:
             wakeups.put(None)
 
 
-def _start_thread(function: Callable[..., None], *arguments: object) -> None:
+def start_thread(function: Callable[..., None], *arguments: object) -> None:
     """Start a thread that receives no signals, because the program might `sigwait` for them."""
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
     try:

@@ -72,13 +72,12 @@ class _Signals:
     """
 
     def __init__(self) -> None:
-        # We duplicate each controller's socket, so that it stays open while the pipe uses it.
         self._sockets: dict[Controller, int] = {}
         self._pipe: SignalPipe | None = None
         self._was_registered = False
 
     def watch(self, controller: Controller) -> None:
-        self._sockets[controller] = os.dup(controller.fileno())
+        self._sockets[controller] = controller.lend_descriptor()
         if not self._was_registered:
             self.rearm()
         self._update_sockets()
@@ -92,7 +91,7 @@ class _Signals:
     def unwatch(self, controller: Controller) -> None:
         socket = self._sockets.pop(controller)
         self._update_sockets()
-        os.close(socket)
+        controller.take_back(socket)
         # Only the main thread can unregister the pipe, and a registered pipe must stay open.
         if not self._sockets and (_is_main_thread() or not self._was_registered):
             self._close_pipe()
@@ -100,8 +99,8 @@ class _Signals:
     def forget_after_fork(self) -> None:
         """Keep a child's signals out of its parent's pipe. `Pool.terminate` sends SIGTERM."""
         self._close_pipe()
-        for socket in self._sockets.values():
-            os.close(socket)
+        for controller, socket in self._sockets.items():
+            controller.take_back(socket)
         self._sockets.clear()
 
     def _update_sockets(self) -> None:

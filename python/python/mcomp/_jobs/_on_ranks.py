@@ -28,6 +28,7 @@ from mcomp._jobs._collectives import Group
 from mcomp._jobs._controller import Controller, log, parse, spawn_controller
 from mcomp._jobs._ending import Script
 from mcomp._jobs._launchers import TIMEOUT, LaunchSpec
+from mcomp._jobs._proxy_link import ProxyLink
 
 _FAILED_EXIT_TIMEOUT = 2
 """Seconds for which a rank that exits with an error waits for the others to close the cluster."""
@@ -126,7 +127,7 @@ class _Launch:
             machines[0]["address"] = "127.0.0.1"
         with _running_on(machines[0]["cpus"]):
             proxy = [sys.executable, "-P", "-S", _proxy.__file__]
-            self._connect(*spawn_controller(flags, proxy))
+            self._adopt(RankController(*spawn_controller(flags, proxy)))
         launch_spec = self.controller.receive("launch_spec")["launch_spec"]
         plans = {machine["rank"]: {**machine, "launch_spec": launch_spec} for machine in machines}
         return [plans.get(rank) for rank in range(len(ranks))]
@@ -167,8 +168,9 @@ class _Launch:
         open_core(started["config"])
         if self._group.rank != 0:
             token = _proxy_token(started["config"])
+            address = (started["host"], started["port"])
             try:
-                connection = socket.create_connection((started["host"], started["port"]), TIMEOUT)
+                connection = socket.create_connection(address, TIMEOUT)
             except OSError as error:
                 raise make(
                     "unavailable",
@@ -176,15 +178,13 @@ class _Launch:
                     "between the machines, name the open ports with ports=, or choose another "
                     "network with interface=",
                 ) from error
-            _proxy.detect_dead_peer(connection)
-            self._connect(connection, None)
-            with contextlib.suppress(OSError):
-                connection.sendall(f"{token}\n".encode(), socket.MSG_NOSIGNAL)
+            link = ProxyLink(connection, address, token, self._group.rank)
+            self._adopt(_LinkedController(link))
             self.controller.receive("joined")
         self.controller.is_running = True
 
-    def _connect(self, connection: socket.socket, pid: int | None) -> None:
-        self.controller = RankController(connection, pid)
+    def _adopt(self, controller: RankController) -> None:
+        self.controller = controller
         self._stack.callback(self.controller.close)
 
 
@@ -306,6 +306,49 @@ class RankController(Controller):
         except Error as error:
             log(str(error))
 
+    def forget_after_fork(self) -> None:
+        self._socket.close()
+
+
+class _LinkedController(RankController):
+    """The connection of a rank other than rank 0, which has to cross the network.
+
+    Closing waits for an outage, unless the rank is failing, as it is after SIGTERM or Ctrl-C.
+    """
+
+    def __init__(self, link: ProxyLink) -> None:
+        self._link = link
+        self._has_failed = False
+        super().__init__(link.output, None)
+
+    def send(self, message: dict[str, Any]) -> None:
+        with self._sending:
+            self._link.send(message)
+
+    def lend_descriptor(self) -> int:
+        return self._link.fileno()
+
+    def take_back(self, descriptor: int) -> None:
+        """Do nothing, because the link owns the descriptor."""
+
+    def report_end(self, end: str) -> None:
+        self._has_failed = end == "failed"
+        super().report_end(end)
+
+    def close(self) -> None:
+        if self._is_dying or self._has_failed:
+            self._link.hurry()
+        super().close()
+
+    def wait_at_exit(self) -> None:
+        if self._script.has_failed():
+            self._link.hurry()
+        super().wait_at_exit()
+
+    def forget_after_fork(self) -> None:
+        super().forget_after_fork()
+        self._link.forget_after_fork()
+
 
 @atexit.register
 def _wait_at_exit() -> None:
@@ -317,7 +360,7 @@ def _wait_at_exit() -> None:
 def _forget_after_fork() -> None:
     """Keep a forked child from holding the cluster for a rank that has died."""
     while _connected:
-        _connected.pop()._socket.close()
+        _connected.pop().forget_after_fork()
 
 
 os.register_at_fork(after_in_child=_forget_after_fork)

@@ -123,12 +123,13 @@ pub enum SnapshotError {
         /// What is wrong, and what to do about it.
         reason: String,
     },
-    /// A job's folder holds only mid-step snapshots, of which this is the newest.
+    /// A job's folder holds only mid-step and overtaken snapshots, of which this is the newest.
     #[error(
         "cannot resume, because the job's checkpoints are gone, and {0} might show the middle of a \
-         step: put a checkpoint back, name that file to resume from it anyway, or empty the folder"
+         step, or an earlier run: put a checkpoint back, name that file to resume from it anyway, \
+         or empty the folder"
     )]
-    OnlyMidStep(PathBuf),
+    OnlyPassedOver(PathBuf),
     /// A prefix restore got no reply to its final, atomic command, so it replaced either all of its
     /// named allocations or none.
     #[error("the restore has replaced either all of its names or none, so run it again: {0}")]
@@ -242,7 +243,7 @@ impl SnapshotError {
             SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => "not_found",
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
-            | SnapshotError::OnlyMidStep(_) => "bad_data",
+            | SnapshotError::OnlyPassedOver(_) => "bad_data",
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => "unknown",
         }
     }
@@ -291,7 +292,7 @@ impl SnapshotError {
             SnapshotError::NothingToRestore { .. } | SnapshotError::NotSaved { .. } => 1,
             SnapshotError::NoTable { .. }
             | SnapshotError::CannotResume { .. }
-            | SnapshotError::OnlyMidStep(_) => 65,
+            | SnapshotError::OnlyPassedOver(_) => 65,
             SnapshotError::LeftClosed { .. } | SnapshotError::Undecided(_) => 2,
         }
     }

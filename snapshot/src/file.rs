@@ -89,13 +89,15 @@ pub use format::chunk::{Codec, Decoded, MAX_CHUNK_BYTES};
 pub use format::footer::ChunkEntry;
 pub use format::mac::{FileKeys, Mac, Unsigned};
 pub use format::meta::{
-    Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind,
+    Lineage, MAX_NUMBER, MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind, Timing,
 };
 pub(crate) use format::name::SUFFIX;
 pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;
-pub(crate) use job_folder::{ancestors_after_resume, choose_for_resume, last_saver};
+pub(crate) use job_folder::{
+    ancestors_after_resume, choose_for_resume, last_saver, newest_overtaken, timing_of,
+};
 pub use key::SNAPSHOT_KEY_NAME;
 pub(crate) use key::SnapshotKey;
 pub use merge::{MemoryCursor, MemoryRange, RangeContents};

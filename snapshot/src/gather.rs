@@ -465,7 +465,7 @@ mod tests {
 
     use super::*;
     use crate::deadline::SnapshotControl;
-    use crate::file::{ChunkEncoder, Folder, ServerRecord, SnapshotKind};
+    use crate::file::{ChunkEncoder, Folder, ServerRecord, SnapshotKind, Timing};
     use crate::fixture::TestPeer;
 
     /// Receives a copy from a process that sends one chunk, but reports `sent`.
@@ -533,6 +533,7 @@ mod tests {
             created_us: 0,
             number: 1,
             kind: SnapshotKind::Checkpoint,
+            timing: Timing::InTime,
             keep: None,
             work: Default::default(),
             lineage: Default::default(),

@@ -140,7 +140,7 @@ pub use requests::{
     create, create_as, create_for_job, find_lost_majority, list, make_way, snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
-pub use resume::{Resume, Resumed};
+pub use resume::{PassedOver, Resume, Resumed};
 pub use s3::{
     SnapshotPath, has_store_credentials, is_in_object_store, unreadable_credentials,
     use_variables_of_units, wait_for_object_store,

@@ -42,8 +42,8 @@ use crate::deadline::{Deadline, SnapshotControl};
 use crate::file::{
     BLOCK_BYTES, Chain, FileError, FileKeys, FinishedSnapshot, Folder, Lineage, MAX_NUMBER, Meta,
     Parent, STRIPE_BYTES, SavedAllocation, SealedSnapshot, ServerRecord, SnapshotEntry,
-    SnapshotFile, SnapshotKey, SnapshotKind, SnapshotState, SnapshotWriter, Unsigned, authenticate,
-    io_error, newest_lost,
+    SnapshotFile, SnapshotKey, SnapshotKind, SnapshotState, SnapshotWriter, Timing, Unsigned,
+    authenticate, io_error, newest_lost, timing_of,
 };
 use crate::gather::{CopyStream, Sharing, StripeWriters, count_blocks, write_snapshot};
 use crate::members::Members;
@@ -354,7 +354,9 @@ impl SnapshotAttempt<'_> {
         limit.check()?;
         let begin = || {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
-            folder.sweep()?;
+            if !self.policy.is_late {
+                folder.sweep()?;
+            }
             let copiers = CopyStream::connect_all(&self.config)?;
             let options = Options {
                 role: Role::Node,
@@ -681,7 +683,10 @@ impl SnapshotAttempt<'_> {
             .and_then(SnapshotEntry::complete_meta);
         let lineage = lineage(cut, records, previous);
         let work = self.work(cut, records, previous)?;
-        let meta = self.meta(cut, number, parent.as_ref(), lineage, work);
+        let mut meta = self.meta(cut, number, parent.as_ref(), lineage, work);
+        if let SnapshotRequest::Job(occasion, _) = self.request {
+            meta.timing = timing_of(occasion, meta.cluster_id, &entries);
+        }
         if let Some(previous) = previous {
             self.warn_if_memory_lost(&entries, previous, &meta);
         }
@@ -893,6 +898,7 @@ impl SnapshotAttempt<'_> {
             created_us: Timestamp::now().as_microsecond(),
             number,
             kind,
+            timing: Timing::InTime,
             keep,
             work,
             lineage,
@@ -902,7 +908,7 @@ impl SnapshotAttempt<'_> {
     fn prune(&self, plan: &PlannedSnapshot<'_>, sharing: &Sharing) -> Result<(), SnapshotError> {
         let folder = plan.folder;
         let new = &plan.meta;
-        if self.faults.lock().damaged.contains(&new.cut) {
+        if self.policy.is_late || self.faults.lock().damaged.contains(&new.cut) {
             return Ok(());
         }
         let keep = self.config.snapshot().keep as usize;

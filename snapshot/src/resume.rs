@@ -35,7 +35,7 @@ use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, Folder, Meta, ProgressFn, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation,
     SnapshotFile, SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume, io_error,
-    last_saver,
+    last_saver, newest_overtaken,
 };
 use crate::restore::reserve::addresses_of;
 use crate::restore::{Installation, Restore, RestoreOptions};
@@ -49,19 +49,30 @@ pub struct Resume {
     meta: Meta,
     /// Identifies the files that we authenticated, so that [`Resume::run`] notices a replacement.
     fingerprint: String,
-    newer_mid_step: Option<PathBuf>,
+    passed_over: PassedOver,
     /// Whether the user has named the file, rather than its folder.
     is_named: bool,
     /// The ancestors of the new cluster's snapshots.
     ancestors: Vec<Position>,
-    /// The ID of the cluster on whose behalf we prune the folder.
-    last_saver: u64,
+    /// The ID of the cluster on whose behalf we prune the folder, if we do.
+    last_saver: Option<u64>,
     /// The allocations that outlive their program, and their children, in address order.
     kept: Vec<Allocation>,
     /// Whether only a restore by address can reproduce the memory.
     needs_addresses: bool,
     /// The size of the address space that a restore by address needs.
     address_end: u64,
+}
+
+/// The snapshots that a resume hasn't chosen, but that the user might want instead. They have not
+/// been authenticated.
+#[derive(Debug, Default)]
+pub struct PassedOver {
+    /// The newest snapshot, if it might show the middle of a step.
+    pub mid_step: Option<PathBuf>,
+    /// A snapshot that a run's machines saved without their controller, while another run saved
+    /// too.
+    pub overtaken: Option<PathBuf>,
 }
 
 /// The outcome of [`Resume::run`].
@@ -74,8 +85,8 @@ pub struct Resumed {
 }
 
 impl Resume {
-    /// Opens the snapshot file at `path`, or chooses the newest one that isn't mid-step from the
-    /// folder at `path`. Returns `None` if the folder has no snapshot or doesn't exist. A missing
+    /// Opens the snapshot file at `path`, or chooses the newest one from the folder at `path`,
+    /// except for those in [`PassedOver`]. Returns `None` if the folder has no snapshot or doesn't exist. A missing
     /// path that is named like a snapshot is an error.
     ///
     /// The file must be signed with the key [`SNAPSHOT_KEY_NAME`] in its folder.
@@ -84,7 +95,7 @@ impl Resume {
     ///
     /// Fails if the chosen file is damaged, isn't signed with that key, or lacks an allocation, and
     /// if we can't tell which file is the newest. We never fall back to an older snapshot. A
-    /// folder with nothing but mid-step snapshots fails with [`SnapshotError::OnlyMidStep`].
+    /// folder with nothing but such exceptions fails with [`SnapshotError::OnlyPassedOver`].
     pub fn find(path: &Path) -> Result<Option<Resume>, SnapshotError> {
         let unreadable = |source| io_error("open", path)(source);
         let path = std::path::absolute(path).map_err(unreadable)?;
@@ -97,14 +108,14 @@ impl Resume {
         }
         let is_named = !path.metadata().map_err(unreadable)?.is_dir();
         let choice = if is_named {
-            Some((path, None))
+            Some((path, PassedOver::default()))
         } else {
             choose(&path)?
         };
-        let Some((chosen, newer_mid_step)) = choice else {
+        let Some((chosen, passed_over)) = choice else {
             return Ok(None);
         };
-        match Resume::open(chosen.clone(), is_named, newer_mid_step) {
+        match Resume::open(chosen.clone(), is_named, passed_over) {
             Ok(resume) => Ok(Some(resume)),
             Err(error) => Err(with_remedy(&chosen, error)),
         }
@@ -113,7 +124,7 @@ impl Resume {
     fn open(
         path: PathBuf,
         is_named: bool,
-        newer_mid_step: Option<PathBuf>,
+        passed_over: PassedOver,
     ) -> Result<Resume, SnapshotError> {
         let chain = Chain::open(&path)?;
         let key_path = path.with_file_name(SNAPSHOT_KEY_NAME);
@@ -163,7 +174,7 @@ impl Resume {
             fingerprint: chain.fingerprint(),
             address_end: data_end.max(newest.allocations_end()),
             path,
-            newer_mid_step,
+            passed_over,
             kept,
             needs_addresses,
         })
@@ -179,10 +190,9 @@ impl Resume {
         &self.meta
     }
 
-    /// Returns the newest snapshot, if we passed it over because it might show the middle of a
-    /// step. It has not been authenticated.
-    pub fn newer_mid_step(&self) -> Option<&Path> {
-        self.newer_mid_step.as_deref()
+    /// Returns the folder's other snapshots that the user should hear about.
+    pub fn passed_over(&self) -> &PassedOver {
+        &self.passed_over
     }
 
     /// Returns the total memory of the cluster that the snapshot was taken from. If that took its
@@ -377,6 +387,9 @@ impl Resume {
     /// Prunes on behalf of the earlier runs. A save only prunes after reading its file back, so a
     /// job whose grace period always ends before that would otherwise fill the disk.
     fn prune(&self, config: &Config, progress: ProgressFn<'_>) -> Result<(), SnapshotError> {
+        let Some(last_saver) = self.last_saver else {
+            return Ok(());
+        };
         // Loading has verified all that a job needs of our own file. That doesn't hold for the
         // files that it builds on, whose overwritten chunks we have skipped.
         let verify = &mut |file: &SnapshotFile| {
@@ -395,7 +408,7 @@ impl Resume {
         let keep = earlier_keep
             .map_or(u32::MAX, u32::from)
             .max(config.snapshot().keep);
-        folder.prune_job(self.last_saver, keep as usize, keys.as_ref(), verify)?;
+        folder.prune_job(last_saver, keep as usize, keys.as_ref(), verify)?;
         Ok(())
     }
 
@@ -475,30 +488,29 @@ impl Resume {
     }
 }
 
-/// Chooses a snapshot from a folder by the headers of its files. Also returns the newest mid-step
-/// snapshot if that is newer.
-fn choose(folder: &Path) -> Result<Option<(PathBuf, Option<PathBuf>)>, SnapshotError> {
+/// Chooses a snapshot from a folder by the headers of its files.
+fn choose(folder: &Path) -> Result<Option<(PathBuf, PassedOver)>, SnapshotError> {
     let oldest_first = Folder::open(folder)?.list()?;
     let choice = choose_for_resume(&oldest_first).map_err(|error| SnapshotError::CannotResume {
         path: folder.to_owned(),
         reason: error.to_string(),
     })?;
-    let newest = oldest_first.last();
-    let Some((path, chosen)) = choice else {
-        return match newest {
-            Some(entry) => Err(SnapshotError::OnlyMidStep(entry.path.clone())),
-            None => Ok(None),
-        };
+    let mut passed_over = PassedOver {
+        mid_step: None,
+        overtaken: newest_overtaken(&oldest_first).map(Path::to_owned),
     };
-    let passed_over = newest
-        .filter(|entry| {
-            entry
-                .meta
-                .as_ref()
-                .is_some_and(|meta| meta.number > chosen.number)
-        })
-        .map(|entry| entry.path.clone());
-    Ok(Some((path.to_owned(), passed_over)))
+    if let Some(newest) = oldest_first.last()
+        && let Some(meta) = &newest.meta
+        && meta.is_mid_step()
+        && choice.is_none_or(|(_, chosen)| meta.number > chosen.number)
+    {
+        passed_over.mid_step = Some(newest.path.clone());
+    }
+    match (choice, oldest_first.last()) {
+        (Some((path, _)), _) => Ok(Some((path.to_owned(), passed_over))),
+        (None, Some(newest)) => Err(SnapshotError::OnlyPassedOver(newest.path.clone())),
+        (None, None) => Ok(None),
+    }
 }
 
 fn ends_with_program(saved: &SavedAllocation) -> bool {

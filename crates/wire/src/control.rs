@@ -691,6 +691,14 @@ pub enum Occasion {
     /// The job has finished, but SIGKILL might come before a complete file is written. If there is
     /// an earlier file to build on, only the changes are saved. Otherwise this means `Finished`.
     FinalChanges,
+    /// The node daemons have lost their controller. They might not hold the folder's lock, so the
+    /// file is marked as late, and nothing is deleted.
+    Orphaned {
+        /// As for `Interrupted`.
+        is_always_valid: bool,
+        /// The cut ID of the newest snapshot that the folder had when the cluster started.
+        newest_at_start: Option<Uuid>,
+    },
 }
 
 /// Describes a scratch cluster right after its resume, so that we can later prove that it still

@@ -33,6 +33,7 @@ pub(crate) fn full(number: u8, k_blocks: u64) -> Meta {
         created_us: 1_767_323_045_678_901 + i64::from(number) * 1_000_000,
         number: number.into(),
         kind: SnapshotKind::Scheduled,
+        timing: Timing::InTime,
         keep: None,
         work: Default::default(),
         cluster_id: 0,

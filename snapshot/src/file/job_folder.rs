@@ -1,6 +1,12 @@
 //! The folder in which successive scratch clusters save a job: which snapshot the next run resumes
 //! from, and what it inherits. The `retention` module decides what to delete, as it does for a
 //! permanent cluster.
+//!
+//! File numbers order the runs, because each run holds a lock on the folder. The exception is a
+//! *late* file, which node daemons save after they have lost their controller. The job might have
+//! been restarted by then, so such a file counts only if no other run has *overtaken* it. We check
+//! that in two steps, neither of which reads a clock. The late save looks for files that it doesn't
+//! know ([`timing_of`]), and a resume looks for those that came after that look ([`is_overtaken`]).
 
 #[cfg(test)]
 mod histories;
@@ -9,13 +15,15 @@ use std::collections::HashSet;
 use std::mem::discriminant;
 use std::path::Path;
 
+use mcomp_wire::control::Occasion;
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
+use uuid::Uuid;
 
 use super::folder::{VerifyFn, remove_children_first};
 use super::retention::{History, unreplaced};
 use super::{
     Chain, FileError, FileKeys, FileSummary, Folder, Meta, PruneScope, Pruned, Retention,
-    SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey,
+    SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey, Timing,
 };
 
 /// Why we cannot tell which snapshot a job should resume from.
@@ -33,7 +41,8 @@ pub(crate) enum UncertainChoice {
     Tied(String, String),
 }
 
-/// Chooses the snapshot to resume from, which is the newest one that isn't mid-step.
+/// Chooses the snapshot to resume from, which is the newest one that is neither mid-step nor
+/// overtaken.
 pub(crate) fn choose_for_resume(
     oldest_first: &[SnapshotEntry],
 ) -> Result<Option<(&Path, &Meta)>, UncertainChoice> {
@@ -52,7 +61,7 @@ pub(crate) fn choose_for_resume(
         };
         candidates.push((entry.path.as_path(), meta));
     }
-    candidates.retain(|(_, meta)| !meta.is_mid_step());
+    candidates.retain(|(_, meta)| !meta.is_mid_step() && !is_overtaken(meta, oldest_first));
     let Some(&(path, chosen)) = candidates.last() else {
         return Ok(None);
     };
@@ -65,6 +74,64 @@ pub(crate) fn choose_for_resume(
         ));
     }
     Ok(Some((path, chosen)))
+}
+
+/// Returns the timing of the snapshot that the cluster with this ID is about to add to a folder.
+///
+/// We compare identities instead of numbers, which start over if the user empties the folder.
+pub(crate) fn timing_of(occasion: Occasion, cluster_id: u64, folder: &[SnapshotEntry]) -> Timing {
+    let Occasion::Orphaned {
+        newest_at_start, ..
+    } = occasion
+    else {
+        return Timing::InTime;
+    };
+    let is_ours = |meta: &Meta| meta.cluster_id == cluster_id;
+    // An earlier attempt of this save must not hide another run's files.
+    let mut metas: Vec<&Meta> = metas_of(folder).collect();
+    metas.retain(|meta| !is_ours(meta) || meta.timing == Timing::InTime);
+    let highest = metas.iter().map(|meta| meta.number).max();
+    metas.retain(|meta| Some(meta.number) == highest);
+    let is_as_at_start = metas.last().map(|meta| meta.cut) == newest_at_start;
+    if metas.iter().all(|meta| is_ours(meta)) || is_as_at_start {
+        Timing::Late
+    } else {
+        Timing::Superseded
+    }
+}
+
+/// Whether `meta` is a late snapshot, and another run has saved without having resumed from it.
+fn is_overtaken(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
+    if meta.timing != Timing::Late {
+        return meta.timing == Timing::Superseded;
+    }
+    let mut of_other_runs = metas_of(folder).filter(|other| other.cluster_id != meta.cluster_id);
+    let has_successor = has_descendant(meta, folder);
+    of_other_runs
+        .any(|other| other.number == meta.number || (other.number > meta.number && !has_successor))
+}
+
+fn has_descendant(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
+    metas_of(folder).any(|other| other.cut != meta.cut && other.descends_from(meta))
+}
+
+/// Returns the newest overtaken snapshot from which no run has continued. It can have results that
+/// exist nowhere else, so the user should know of it.
+pub(crate) fn newest_overtaken(oldest_first: &[SnapshotEntry]) -> Option<&Path> {
+    for entry in oldest_first.iter().rev() {
+        if let Some(meta) = entry.complete_meta()
+            && !meta.is_mid_step()
+            && is_overtaken(meta, oldest_first)
+            && !has_descendant(meta, oldest_first)
+        {
+            return Some(&entry.path);
+        }
+    }
+    None
+}
+
+fn metas_of(folder: &[SnapshotEntry]) -> impl DoubleEndedIterator<Item = &Meta> {
+    folder.iter().filter_map(|entry| entry.meta.as_ref())
 }
 
 /// Whether `entry` is a symbolic link to one of the other snapshots, such as a `latest.mcs`.
@@ -106,13 +173,26 @@ pub(crate) fn ancestors_after_resume(resumed: &Meta, folder: &[SnapshotEntry]) -
 /// Returns the ID of the last cluster that saved a snapshot on the branch of `resumed`. A resume
 /// prunes on that cluster's behalf, in case it was killed before it could. It differs from the
 /// cluster that wrote `resumed` if later runs have saved only mid-step snapshots.
-pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> u64 {
+///
+/// Returns `None` if that cluster's last file was overtaken, because it then replaces nothing.
+pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> Option<u64> {
     let mut metas = oldest_first.iter().filter_map(SnapshotEntry::complete_meta);
     let newest = metas.rfind(|meta| meta.work.branch == resumed.work.branch);
-    newest.unwrap_or(resumed).cluster_id
+    let newest = newest.unwrap_or(resumed);
+    let was_passed_over = newest.cut != resumed.cut && !newest.is_mid_step();
+    (!was_passed_over && newest.timing != Timing::Superseded).then_some(newest.cluster_id)
 }
 
 impl Folder {
+    /// Returns the cut ID of the folder's newest snapshot, for [`Occasion::Orphaned`].
+    ///
+    /// # Errors
+    ///
+    /// Fails if the folder can't be listed.
+    pub fn newest_cut(&self) -> Result<Option<Uuid>, FileError> {
+        Ok(metas_of(&self.list()?).next_back().map(|meta| meta.cut))
+    }
+
     /// Like [`Folder::prune`], for the scratch cluster with this ID. It also replaces the snapshots
     /// of the jobs that it has resumed, if they are signed with `keys`.
     pub(crate) fn prune_job(

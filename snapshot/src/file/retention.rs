@@ -17,7 +17,7 @@ use std::collections::{HashMap, HashSet};
 use uuid::Uuid;
 
 use super::entry::{by_cut, mark_broken_chains};
-use super::{FileError, Meta, SnapshotEntry, SnapshotKind, SnapshotState};
+use super::{FileError, Meta, SnapshotEntry, SnapshotKind, SnapshotState, Timing};
 
 /// How long we protect the last snapshot from before a loss of memory: one week, in microseconds.
 /// The protection ends once the newest snapshots were taken at least this long after it, or when
@@ -270,7 +270,10 @@ impl<'a> History<'a> {
                 history.origin.get_or_insert(meta.cut);
             }
             let was_named = begins_our_branch || is_branch_point(meta, oldest_first);
-            if meta.is_mid_step() && meta.work.branch == head.work.branch && !was_named {
+            // A superseded file's high number doesn't mean that it has the later work.
+            let is_on_branch =
+                meta.work.branch == head.work.branch && meta.timing != Timing::Superseded;
+            if meta.is_mid_step() && is_on_branch && !was_named {
                 history.mid_step.push(entry);
             } else if meta.is_mid_step() || was_named {
                 history.others.push(entry);

@@ -55,6 +55,9 @@ impl Parents<'_> {
             SnapshotRequest::Job(
                 Occasion::Interrupted {
                     is_always_valid, ..
+                }
+                | Occasion::Orphaned {
+                    is_always_valid, ..
                 },
                 _,
             ) => {

@@ -60,6 +60,8 @@ pub(super) struct SavePolicy {
     pub(super) is_urgent: bool,
     /// Whether the job might be killed at any moment.
     pub(super) expects_kill: bool,
+    /// Whether another run might be using the folder by now, so that we must delete nothing.
+    pub(super) is_late: bool,
 }
 
 impl SavePolicy {
@@ -85,8 +87,9 @@ impl SavePolicy {
             is_urgent: occasion != Occasion::Periodic,
             expects_kill: matches!(
                 occasion,
-                Occasion::Interrupted { .. } | Occasion::FinalChanges
+                Occasion::Interrupted { .. } | Occasion::FinalChanges | Occasion::Orphaned { .. }
             ),
+            is_late: matches!(occasion, Occasion::Orphaned { .. }),
         }
     }
 

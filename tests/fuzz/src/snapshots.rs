@@ -7,7 +7,7 @@ use mcomp_net::auth::Keyring;
 use mcomp_snapshot::file::{
     BLOCK_BYTES, Chain, ChunkBatch, Decoded, Dir, FileError, FileKeys, MAX_CHAIN_FILES, Mac, Meta,
     Parent, RangeContents, STRIPE_BYTES, SavedAllocation, ServerRecord, SnapshotFile, SnapshotKind,
-    SnapshotWriter,
+    SnapshotWriter, Timing,
 };
 use mcomp_wire::meta::Extent;
 use tempfile::TempDir;
@@ -338,6 +338,7 @@ fn facts() -> (Meta, Meta) {
         created_us: 1_767_323_045_678_901,
         number: 1,
         kind: SnapshotKind::Checkpoint,
+        timing: Timing::InTime,
         keep: None,
         work: Default::default(),
         lineage: Default::default(),

@@ -355,6 +355,7 @@ impl Facts {
         let has_finished = self.is_job_over() && (has_succeeded || self.end == Some(JobEnd::Idle));
         let is_right = match occasion {
             Occasion::Finished => has_finished,
+            Occasion::Orphaned { .. } => false,
             Occasion::FinalChanges => has_finished && self.needs_changes_first(),
             Occasion::Periodic => policy.is_periodic && self.end.is_none(),
             Occasion::Interrupted {

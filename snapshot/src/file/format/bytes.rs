@@ -43,6 +43,10 @@ pub(crate) const FLAG_HAS_CHECKPOINT: u32 = 64;
 pub(crate) const FLAG_ON_DEMAND: u32 = 128;
 /// Header flag: nothing was written by plain address.
 pub(crate) const FLAG_HANDLE_ONLY: u32 = 256;
+/// Header flag: the snapshot was saved without the job's controller.
+pub(crate) const FLAG_LATE: u32 = 512;
+/// Header flag: like `FLAG_LATE`, and another run had already saved to the folder.
+pub(crate) const FLAG_SUPERSEDED: u32 = 1024;
 /// Size of the header field that identifies the signing key.
 pub(crate) const KEY_ID_BYTES: usize = 16;
 

@@ -17,11 +17,12 @@ use zerocopy::{FromBytes, FromZeros, IntoBytes};
 
 use super::bytes::{
     FLAG_ALLOCATIONS, FLAG_FINISHED, FLAG_HANDLE_ONLY, FLAG_HAS_CHECKPOINT, FLAG_INTERRUPTED,
-    FLAG_MID_STEP, FLAG_ON_DEMAND, FLAG_SCHEDULED, FLAG_SIGNED, HEADER_BYTES, HeaderBytes,
-    KEY_ID_BYTES, KIND_FLAGS, MAGIC, PositionBytes, SERVER_BYTES, ServerBytes, VERSION,
+    FLAG_LATE, FLAG_MID_STEP, FLAG_ON_DEMAND, FLAG_SCHEDULED, FLAG_SIGNED, FLAG_SUPERSEDED,
+    HEADER_BYTES, HeaderBytes, KEY_ID_BYTES, KIND_FLAGS, MAGIC, PositionBytes, SERVER_BYTES,
+    ServerBytes, VERSION,
 };
 use super::mac::KeyId;
-use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind};
+use super::meta::{MAX_SERVERS, Meta, Parent, ServerRecord, SnapshotKind, Timing};
 use super::name::MAX_CLUSTER_BYTES;
 use crate::file::error::{FilePart, FormatError, ensure};
 use crate::file::{BLOCK_BYTES, Lineage};
@@ -106,6 +107,7 @@ pub(crate) fn parse_header(bytes: &[u8; HEADER_BYTES]) -> Result<FileHeader, For
         created_us: header.created_us.get(),
         number: header.number.get(),
         kind: parse_kind(flags, header.keep.get())?,
+        timing: parse_timing(flags)?,
         keep: NonZeroU32::new(header.keep.get()).filter(|_| flags & KIND_FLAGS != 0),
         work: Work {
             branch: header.branch.get(),
@@ -143,6 +145,18 @@ fn parse_kind(flags: u32, keep: u32) -> Result<SnapshotKind, FormatError> {
         _ => Err(FormatError::new(
             FilePart::Header,
             format!("its flags {flags:#x} describe more than one kind"),
+        )),
+    }
+}
+
+fn parse_timing(flags: u32) -> Result<Timing, FormatError> {
+    match flags & (FLAG_LATE | FLAG_SUPERSEDED) {
+        0 => Ok(Timing::InTime),
+        FLAG_LATE => Ok(Timing::Late),
+        FLAG_SUPERSEDED => Ok(Timing::Superseded),
+        _ => Err(FormatError::new(
+            FilePart::Header,
+            format!("its flags {flags:#x} mark it as both late and superseded"),
         )),
     }
 }
@@ -198,6 +212,11 @@ fn encode_header(meta: &Meta, key: Option<KeyId>, allocations_bytes: Option<u64>
         SnapshotKind::Finished => flags |= FLAG_FINISHED,
         SnapshotKind::Interrupted => flags |= FLAG_INTERRUPTED,
         SnapshotKind::MidStep => flags |= FLAG_MID_STEP,
+    }
+    match meta.timing {
+        Timing::InTime => {}
+        Timing::Late => flags |= FLAG_LATE,
+        Timing::Superseded => flags |= FLAG_SUPERSEDED,
     }
     if meta.work.has_checkpoint {
         flags |= FLAG_HAS_CHECKPOINT;
@@ -280,7 +299,9 @@ fn check_fixed_fields(header: &HeaderBytes) -> Result<u32, FormatError> {
         | KIND_FLAGS
         | FLAG_HAS_CHECKPOINT
         | FLAG_ON_DEMAND
-        | FLAG_HANDLE_ONLY;
+        | FLAG_HANDLE_ONLY
+        | FLAG_LATE
+        | FLAG_SUPERSEDED;
     ensure(flags & !known == 0, FilePart::Header, || {
         format!("its flags are {flags:#x}, but only those in {known:#x} are known")
     })?;

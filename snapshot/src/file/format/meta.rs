@@ -74,6 +74,8 @@ pub struct Meta {
     pub number: u64,
     /// Why the snapshot was taken.
     pub kind: SnapshotKind,
+    /// Whether another run of the job might have overtaken this snapshot.
+    pub timing: Timing,
     /// For a job's automatic snapshot, how many of those that job wanted to keep.
     pub keep: Option<NonZeroU32>,
     /// The work that a job's snapshot belongs to.
@@ -101,6 +103,20 @@ pub enum SnapshotKind {
     MidStep,
 }
 
+/// Whether a job's snapshot was saved under its controller's lock on the folder. Node daemons that
+/// have lost their controller save without that lock, possibly after the job was restarted. The
+/// file's number then doesn't show that it has the newest work.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Timing {
+    /// The controller was still there, or the snapshot comes from a permanent cluster.
+    InTime,
+    /// The controller was lost, but no other run had saved when this snapshot began.
+    Late,
+    /// The controller was lost, and another run had saved since this cluster's start or its
+    /// previous snapshot.
+    Superseded,
+}
+
 impl SnapshotKind {
     /// Returns the kind of the snapshot that a scratch cluster takes of `work` on this occasion.
     pub(crate) fn of_job(occasion: Occasion, work: Work) -> SnapshotKind {
@@ -110,8 +126,14 @@ impl SnapshotKind {
             Occasion::Interrupted {
                 is_always_valid: false,
                 ..
+            }
+            | Occasion::Orphaned {
+                is_always_valid: false,
+                ..
             } if work.has_checkpoint => SnapshotKind::MidStep,
-            Occasion::Interrupted { .. } | Occasion::FinalChanges => SnapshotKind::Interrupted,
+            Occasion::Interrupted { .. } | Occasion::Orphaned { .. } | Occasion::FinalChanges => {
+                SnapshotKind::Interrupted
+            }
         }
     }
 

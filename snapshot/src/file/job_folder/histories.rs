@@ -1,10 +1,12 @@
 //! Random histories of jobs in one folder. They resume from its choice or from a named file, or
 //! start empty. They take snapshots of all kinds, and the user deletes, renames and damages files.
-//! Some jobs are killed between their last save and its pruning.
+//! Some jobs are killed between their last save and its pruning. Others lose their controller, and
+//! their nodes save at any later time, even during another run's save.
 //!
 //! The kinds, the choice, the ancestors and the retention are the product code, and files are
 //! entries in a list. The oracle knows each snapshot's true predecessor.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 
@@ -31,6 +33,11 @@ enum Mutant {
     OnlyRecentAncestors,
     PruneWithoutVerifying,
     OnlySavesPrune,
+    LateIsUnmarked,
+    LateSaveIgnoresFolder,
+    LateSaveForgetsStart,
+    LateSavePrunes,
+    ResumePrunesForOvertaken,
 }
 
 /// What the oracle knows about a snapshot.
@@ -43,6 +50,11 @@ struct Truth {
     is_poisoned: bool,
     is_damaged: bool,
     is_renamed: bool,
+    run: u64,
+    /// For a late save, whether it had seen that another run has saved since its own run last did.
+    is_superseded: Option<bool>,
+    /// For a late save, the number of snapshots that had been published when it began.
+    began_at: usize,
 }
 
 /// A running job.
@@ -53,6 +65,25 @@ struct Job {
     /// The snapshot that it has loaded or taken last.
     last: Option<usize>,
     named: Option<usize>,
+    newest_at_start: Option<Uuid>,
+    /// The folder's newest snapshot at the job's start, or the job's own last one.
+    newest_known: Option<usize>,
+}
+
+/// A job that has lost its controller.
+struct Orphan {
+    job: Job,
+    is_periodic: bool,
+    true_kind: SnapshotKind,
+}
+
+/// A late save that has looked at the folder, but hasn't published its file.
+struct LateSave {
+    orphan: Orphan,
+    kind: SnapshotKind,
+    timing: Timing,
+    began_at: usize,
+    is_superseded: bool,
 }
 
 struct World {
@@ -61,9 +92,11 @@ struct World {
     keep: usize,
     /// Whether jobs always resume from the folder's choice, and the user touches nothing.
     is_tidy: bool,
-    /// All snapshots that were ever taken. The index is a snapshot's number.
+    /// All snapshots that were ever taken. The index is a snapshot's number, except that a late
+    /// file shares its number with one that was saved at the same time.
     truths: Vec<Truth>,
     folder: BTreeMap<usize, SnapshotEntry>,
+    orphans: Vec<Orphan>,
 }
 
 // The error only names the guarantee that is broken.
@@ -78,9 +111,29 @@ fn is_automatic(kind: SnapshotKind) -> bool {
     !kind.is_checkpoint() && kind != SnapshotKind::MidStep
 }
 
+fn number_of(meta: &Meta) -> usize {
+    meta.cut_epoch as usize
+}
+
 impl World {
     fn entries(&self) -> Vec<SnapshotEntry> {
         self.folder.values().cloned().collect()
+    }
+
+    /// Whether the manual says that a resume passes over this late file.
+    fn is_overtaken(&self, number: usize) -> bool {
+        let late = &self.truths[number];
+        let Some(is_superseded) = late.is_superseded else {
+            return false;
+        };
+        let mut since = self.folder.range(late.began_at..).map(|(other, _)| *other);
+        let has_successor = since
+            .clone()
+            .any(|other| self.lineage(Some(other)).skip(1).any(|old| old == number));
+        is_superseded
+            || since.any(|other| {
+                self.truths[other].run != late.run && (other < number || !has_successor)
+            })
     }
 
     fn meta(&self, number: usize) -> &Meta {
@@ -98,17 +151,22 @@ impl World {
 
     fn choice(&self) -> Verdict<Option<usize>> {
         let entries = self.entries();
-        let chosen = choose_for_resume(&entries).unwrap();
-        let chosen = chosen.map(|(_, meta)| meta.number as usize);
+        let chosen = choose_for_resume(&entries).map_err(|_| "resumes from the wrong file")?;
+        let chosen = chosen.map(|(_, meta)| number_of(meta));
         let mut numbers = self.folder.keys().copied();
-        let newest = numbers.rfind(|number| self.truths[*number].kind != SnapshotKind::MidStep);
+        let newest = numbers.rfind(|number| {
+            self.truths[*number].kind != SnapshotKind::MidStep && !self.is_overtaken(*number)
+        });
         ensure(chosen == newest, "resumes from the wrong file")?;
         Ok(chosen)
     }
 
     fn start(&mut self, id: u64) -> Verdict<Job> {
         let choice = self.choice()?;
+        let newest_known = self.folder.keys().next_back().copied();
         let mut job = Job {
+            newest_at_start: newest_known.map(|number| self.meta(number).cut),
+            newest_known,
             meta: full(1, 8),
             branch: id,
             last: choice,
@@ -152,8 +210,13 @@ impl World {
         };
         // A damaged file fails to load, so its resume never gets to prune.
         if job.named.is_none() && !self.truths[number].is_damaged {
-            if self.mutant != Some(Mutant::OnlySavesPrune) {
-                self.prune(last_saver(resumed, &self.entries()))?;
+            let saver = match (self.mutant, last_saver(resumed, &self.entries())) {
+                (Some(Mutant::OnlySavesPrune), _) => None,
+                (Some(Mutant::ResumePrunesForOvertaken), None) => Some(resumed.cluster_id),
+                (_, saver) => saver,
+            };
+            if let Some(saver) = saver {
+                self.prune(saver)?;
             }
             ensure(self.choice()? == choice, "deletes saved work")?;
             self.check_size()?;
@@ -173,7 +236,7 @@ impl World {
                 _ if is_periodic => SnapshotKind::Scheduled,
                 _ => continue,
             };
-            self.save(&mut job, kind, kind)?;
+            self.save_beside_orphans(&mut job, kind, kind)?;
             self.prune(id)?;
             self.check_size()?;
         }
@@ -191,6 +254,14 @@ impl World {
             _ if has_checkpoint && !is_periodic => SnapshotKind::MidStep,
             _ => SnapshotKind::Interrupted,
         };
+        if expected != SnapshotKind::Finished && self.is_untidy(4) {
+            self.orphans.push(Orphan {
+                job,
+                is_periodic,
+                true_kind: expected,
+            });
+            return Ok(());
+        }
         if expected == SnapshotKind::Finished {
             occasion = match self.mutant {
                 Some(Mutant::FinishedIsOrdinary) => Occasion::Periodic,
@@ -198,7 +269,7 @@ impl World {
             };
         }
         let kind = SnapshotKind::of_job(occasion, job.meta.work);
-        self.save(&mut job, kind, expected)?;
+        self.save_beside_orphans(&mut job, kind, expected)?;
         let is_killed = self.rng.bool();
         if is_killed {
             return Ok(());
@@ -207,8 +278,87 @@ impl World {
         self.check_size()
     }
 
-    fn save(&mut self, job: &mut Job, kind: SnapshotKind, true_kind: SnapshotKind) -> Verdict {
+    /// Lets an orphan save before the job does, or at the same time, or not yet.
+    fn save_beside_orphans(
+        &mut self,
+        job: &mut Job,
+        kind: SnapshotKind,
+        true_kind: SnapshotKind,
+    ) -> Verdict {
+        self.maybe_save_late()?;
+        let concurrent = self.maybe_begin_late_save();
+        self.save(job, kind, true_kind);
+        match concurrent {
+            Some(late) => self.publish(late),
+            None => self.choice().map(drop),
+        }
+    }
+
+    fn maybe_save_late(&mut self) -> Verdict {
+        match self.maybe_begin_late_save() {
+            Some(late) => self.publish(late),
+            None => Ok(()),
+        }
+    }
+
+    fn maybe_begin_late_save(&mut self) -> Option<LateSave> {
+        if self.orphans.is_empty() || self.rng.u32(..3) > 0 {
+            return None;
+        }
+        let index = self.rng.usize(..self.orphans.len());
+        let orphan = self.orphans.swap_remove(index);
+        let job = &orphan.job;
+        let mut newest_at_start = job.newest_at_start;
+        if self.mutant == Some(Mutant::LateSaveForgetsStart) {
+            newest_at_start = None;
+        }
+        let occasion = Occasion::Orphaned {
+            is_always_valid: orphan.is_periodic,
+            newest_at_start,
+        };
+        let timing = match self.mutant {
+            Some(Mutant::LateIsUnmarked) => Timing::InTime,
+            Some(Mutant::LateSaveIgnoresFolder) => Timing::Late,
+            _ => timing_of(occasion, job.meta.cluster_id, &self.entries()),
+        };
+        let newest = self.folder.keys().next_back().copied();
+        // If the file that the run knew is gone, it can't tell an older file from a new one.
+        let is_superseded = match newest.cmp(&job.newest_known) {
+            Ordering::Less => timing == Timing::Superseded,
+            order => order == Ordering::Greater,
+        };
+        Some(LateSave {
+            kind: SnapshotKind::of_job(occasion, job.meta.work),
+            orphan,
+            timing,
+            began_at: self.truths.len(),
+            is_superseded,
+        })
+    }
+
+    fn publish(&mut self, late: LateSave) -> Verdict {
+        let mut job = late.orphan.job;
         let number = self.truths.len();
+        self.save(&mut job, late.kind, late.orphan.true_kind);
+        self.truths[number].is_superseded = Some(late.is_superseded);
+        self.truths[number].began_at = late.began_at;
+        let entry = self.folder.get_mut(&number).unwrap();
+        let meta = entry.meta.as_mut().unwrap();
+        meta.timing = late.timing;
+        meta.number = late.began_at as u64;
+        if self.mutant == Some(Mutant::LateSavePrunes) {
+            self.prune(job.meta.cluster_id)?;
+        }
+        self.choice()?;
+        let is_lost = self.is_overtaken(number) && late.kind != SnapshotKind::MidStep;
+        let entries = self.entries();
+        let is_named = newest_overtaken(&entries) == Some(&self.folder[&number].path);
+        ensure(is_lost == is_named, "hides saved work")
+    }
+
+    fn save(&mut self, job: &mut Job, kind: SnapshotKind, true_kind: SnapshotKind) {
+        let number = self.truths.len();
+        job.newest_known = Some(number);
         job.meta.work.has_checkpoint |= kind.is_checkpoint();
         let meta = Meta {
             cut: Uuid::from_u128((number as u128 + 1) << 96),
@@ -229,6 +379,9 @@ impl World {
             is_poisoned: self.is_untidy(8),
             is_damaged: self.is_untidy(12),
             is_renamed: false,
+            run: job.meta.cluster_id,
+            is_superseded: None,
+            began_at: number,
         };
         let entry = SnapshotEntry {
             name: meta.name().to_string(),
@@ -242,8 +395,6 @@ impl World {
         };
         self.truths.push(truth);
         self.folder.insert(number, entry);
-        self.choice()?;
-        Ok(())
     }
 
     fn prune(&mut self, cluster_id: u64) -> Verdict {
@@ -266,7 +417,7 @@ impl World {
         let obsolete = rules.choose_obsolete(&mut self.entries(), verify).unwrap();
         // A successor counts even if it is deleted in the same round, so we start with the oldest.
         for entry in obsolete.into_iter().rev() {
-            let number = entry.meta.unwrap().number as usize;
+            let number = number_of(&entry.meta.unwrap());
             ensure(self.is_replaced(number), "deletes saved work")?;
             self.folder.remove(&number);
         }
@@ -286,6 +437,8 @@ impl World {
         for (other, _) in self.folder.range(number + 1..) {
             let new = &self.truths[*other];
             let is_successor = match (old.kind, new.kind) {
+                _ if new.kind != SnapshotKind::MidStep && self.is_overtaken(*other) => false,
+                _ if new.is_superseded == Some(true) => false,
                 (SnapshotKind::MidStep, SnapshotKind::MidStep) => new.branch == old.branch,
                 (SnapshotKind::MidStep, _) | (_, SnapshotKind::MidStep) => false,
                 _ => self
@@ -340,9 +493,11 @@ fn run(seed: u64, mutant: Option<Mutant>) -> Verdict {
         mutant,
         truths: Vec::new(),
         folder: BTreeMap::new(),
+        orphans: Vec::new(),
     };
     for id in 1..=JOBS {
         world.run_job(id, takes_checkpoints)?;
+        world.maybe_save_late()?;
         world.meddle();
     }
     Ok(())
@@ -368,6 +523,11 @@ fn each_mutant_is_detected() {
         (Mutant::OnlyRecentAncestors, "fills the disk"),
         (Mutant::PruneWithoutVerifying, "deletes saved work"),
         (Mutant::OnlySavesPrune, "fills the disk"),
+        (Mutant::LateIsUnmarked, "resumes from the wrong file"),
+        (Mutant::LateSaveIgnoresFolder, "resumes from the wrong file"),
+        (Mutant::LateSaveForgetsStart, "resumes from the wrong file"),
+        (Mutant::LateSavePrunes, "deletes saved work"),
+        (Mutant::ResumePrunesForOvertaken, "deletes saved work"),
     ] {
         let found = (0..HISTORIES).find_map(|seed| run(seed, Some(mutant)).err());
         assert_eq!(found, Some(expected), "{mutant:?}");

@@ -17,7 +17,7 @@ use mcomp_wire::lineage::{SnapshotEvent, SnapshotRecords};
 use super::*;
 use crate::file::{
     FilePart, Lineage, Parent, PruneScope, Retention, ServerRecord, SnapshotKind, SnapshotState,
-    sort_and_inherit,
+    Timing, sort_and_inherit,
 };
 
 const HISTORIES: u64 = 1000;
@@ -252,6 +252,7 @@ impl World<'_> {
             created_us,
             number: serial as u64,
             kind: SnapshotKind::Scheduled,
+            timing: Timing::InTime,
             keep: None,
             work: Default::default(),
             lineage,

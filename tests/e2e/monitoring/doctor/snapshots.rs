@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 
 use mcomp_snapshot::create;
-use mcomp_snapshot::file::{Folder, Meta, ServerRecord, SnapshotKind, SnapshotWriter};
+use mcomp_snapshot::file::{Folder, Meta, ServerRecord, SnapshotKind, SnapshotWriter, Timing};
 use mcomp_wire::control::{self, RestoreBegin};
 use mcomp_wire::{Kind, Request, Role, Status};
 use uuid::Uuid;
@@ -136,6 +136,7 @@ fn a_clock_before_the_newest_snapshot_is_a_warning() {
         created_us: 32_500_000_000_000_000,
         number: 1,
         kind: SnapshotKind::Checkpoint,
+        timing: Timing::InTime,
         keep: None,
         work: Default::default(),
         lineage: Default::default(),

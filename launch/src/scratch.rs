@@ -17,10 +17,13 @@
 //! The controller's own machine always gets a node daemon, even if it runs no server, because
 //! programs there need the configuration and secret in the folder.
 //!
-//! The cluster cannot outlive the controller. A node daemon removes the cluster from its machine as
-//! soon as its connection closes, and exits if the controller never connects. A failed start leaves
-//! nothing behind, and its error names the machine. The secret appears only in the launch spec and
-//! in the private folders.
+//! A node daemon removes the cluster from its machine when the controller dismisses it, and exits
+//! if the controller never connects. A failed start leaves nothing behind, and its error names the
+//! machine. The secret appears only in the launch spec and in the private folders.
+//!
+//! Silence deletes nothing. If a connection times out or is reset, both sides wait out the outage,
+//! and the controller reconnects (`link.rs`). Node daemons that have lost their controller for good
+//! save the memory by themselves, and then clean up (`daemon_lifecycle.rs`).
 //!
 //! A batch system sends SIGTERM to some or all processes of a job before it kills them. The
 //! cluster's processes ignore that signal, so that the job can still save its work (`batch.rs`).
@@ -37,18 +40,22 @@ mod batch;
 mod channel;
 mod client_node;
 mod controller;
+mod daemon_driver;
+mod daemon_lifecycle;
 mod driver;
 pub mod fuzzing;
 mod job;
 mod launch_spec;
 mod launcher;
 mod lifecycle;
+mod link;
 mod node_daemon;
 mod options;
 mod owner;
 mod plan;
-mod probe;
+mod ports;
 mod snapshots;
+mod status;
 mod stragglers;
 
 use std::ffi::OsString;
@@ -62,6 +69,7 @@ use controller::Controller;
 pub use client_node::NodeDaemonEnd;
 pub use node_daemon::run_node_daemon;
 pub use options::{Machines, Progress, ScratchOptions};
+pub use ports::{InvalidPortRange, PortRange};
 pub use snapshots::prune_folder;
 
 /// Starts a cluster, runs the *job* (a program and its arguments) to completion, and removes the

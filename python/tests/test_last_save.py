@@ -277,9 +277,7 @@ NEEDS = {
     "a node daemon": Need(
         lambda _: server(1).parent().kill(), "m1: its node daemon has ended", is_essential=True
     ),
-    "the controller": Need(
-        lambda job: job.controller.kill(), "`mcomp scratch` was killed", is_essential=True
-    ),
+    "the controller": Need(lambda job: job.controller.kill(), "`mcomp scratch` was killed"),
 }
 
 

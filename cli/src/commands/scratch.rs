@@ -24,6 +24,7 @@ pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> 
         owner_machines: args.machine,
         owner_config: args.owner_config,
         interface: args.interface,
+        ports: args.ports,
         remote_workers: args.remote_workers,
         own_address: args.own_address,
         servers: args.servers,

@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
-use mcomp_launch::scratch::Machines;
+use mcomp_launch::scratch::{Machines, PortRange};
 
 use super::install::EncryptionFlag;
 use super::value;
@@ -51,6 +51,10 @@ pub(crate) struct ScratchArgs {
     /// Network interface for the servers, such as ib0 [default: the one that reaches the machine]
     #[arg(long, value_name = "NAME")]
     pub(crate) interface: Option<String>,
+    /// Listen only on these TCP ports, such as 9000:9100; a machine needs 1, and 2 for each server
+    /// [default: any]
+    #[arg(long, value_name = "FIRST:LAST")]
+    pub(crate) ports: Option<PortRange>,
     /// Number of servers [default: one per machine; without --on, one per replica]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..=1024))]
     pub(crate) servers: Option<u32>,

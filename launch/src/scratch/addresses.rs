@@ -1,4 +1,4 @@
-//! Chooses the IP addresses on which a node daemon listens, and reserves ports for its servers.
+//! Chooses the IP addresses on which a node daemon listens.
 //!
 //! A machine can have many interfaces, and its host name may resolve to loopback, so we cannot be
 //! sure which address the controller can reach. The node daemon therefore listens on a few
@@ -10,14 +10,11 @@ use std::collections::BTreeSet;
 use std::env;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket};
-use std::os::fd::OwnedFd;
 
 use nix::ifaddrs::getifaddrs;
-use rustix::net::{
-    AddressFamily, SocketFlags, SocketType, bind, getsockname, socket_with, sockopt,
-};
 
 use super::launch_spec::{Launcher, Network};
+use super::ports::{Ports, ReservedPort};
 
 /// An address that is only reachable via the default route, which lets us find that route's local
 /// address. It is reserved for documentation (RFC 5737), and we never send anything to it.
@@ -29,6 +26,7 @@ pub(super) fn listen(
     launcher: Launcher,
     network: &Network,
     host: Option<&str>,
+    ports: Ports,
 ) -> io::Result<Vec<TcpListener>> {
     let candidates = match network {
         Network::OfLauncher => guess(launcher, host),
@@ -44,14 +42,19 @@ pub(super) fn listen(
         Network::Interface(name) => addresses_of(name)?,
         Network::Address(ip) => vec![*ip],
     };
-    let listeners: Vec<TcpListener> = candidates
-        .iter()
-        .filter_map(|ip| TcpListener::bind((*ip, 0)).ok())
-        .collect();
+    let mut listeners = Vec::new();
+    let mut failure = io::Error::other(format!(
+        "this machine has none of the addresses {candidates:?}"
+    ));
+    for ip in &candidates {
+        match ports.reserve(*ip).and_then(ReservedPort::listen) {
+            Ok(listener) => listeners.push(listener),
+            Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => {}
+            Err(error) => failure = error,
+        }
+    }
     if listeners.is_empty() {
-        return Err(io::Error::other(format!(
-            "this machine has none of the addresses {candidates:?}"
-        )));
+        return Err(failure);
     }
     Ok(listeners)
 }
@@ -162,43 +165,4 @@ fn route_to(peer: IpAddr) -> Option<IpAddr> {
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((peer, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip())
-}
-
-/// A TCP port reserved for a server that has yet to start. While this value exists, the kernel will
-/// not pick the port for any other program, but the server can still bind it explicitly.
-#[derive(Debug)]
-pub(super) struct ReservedPort {
-    pub(super) port: u16,
-    _socket: OwnedFd,
-}
-
-impl ReservedPort {
-    pub(super) fn new(ip: IpAddr) -> io::Result<ReservedPort> {
-        let family = if ip.is_ipv4() {
-            AddressFamily::INET
-        } else {
-            AddressFamily::INET6
-        };
-        let new_socket = || socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC, None);
-        let mut socket = new_socket()?;
-        bind(&socket, &SocketAddr::new(ip, 0))?;
-        // SO_REUSEADDR lets the server bind this port later. We set it only after our own bind,
-        // because otherwise the kernel could give us a port that another node daemon has reserved.
-        sockopt::set_socket_reuseaddr(&socket, true)?;
-        let port = SocketAddr::try_from(getsockname(&socket)?)?.port();
-        // gVisor ignores the option on a socket that is already bound. So we try what the server
-        // will do, and if that fails, move the reservation to a socket that had the option first.
-        let address = SocketAddr::new(ip, port);
-        let second = new_socket()?;
-        sockopt::set_socket_reuseaddr(&second, true)?;
-        if bind(&second, &address).is_err() {
-            drop(socket);
-            bind(&second, &address)?;
-            socket = second;
-        }
-        Ok(ReservedPort {
-            port,
-            _socket: socket,
-        })
-    }
 }

@@ -1,14 +1,13 @@
 //! The controller of a scratch cluster, which starts a node daemon on every machine and shuts them
 //! all down again. `driver.rs` uses it while the job runs.
 //!
-//! Each machine gets a thread that connects to its node daemon and receives its replies. These
+//! Each machine gets a thread that receives its node daemon's replies (`link.rs`). These
 //! threads, and the signal handler, send a [`ControllerEvent`] to the main thread through one
 //! channel, so a signal can interrupt any wait. Dropping the [`Controller`] blocks until every
 //! responsive machine has cleaned up.
 
 use std::collections::{BTreeSet, VecDeque};
-use std::io;
-use std::net::{IpAddr, SocketAddr, TcpStream};
+use std::net::{IpAddr, SocketAddr};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 use std::process::Child;
@@ -21,14 +20,15 @@ use mcomp_net::auth::Keyring;
 use mcomp_net::{in_effect, is_local};
 use mcomp_process::spawn_thread;
 use mcomp_snapshot::SnapshotError;
-use mcomp_wire::control::{Baseline, SnapshotCreated};
+use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated};
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::SIGINT;
 
-use super::channel::{self, ControllerMessage, DaemonMessage, Incoming, Outgoing, SigtermScope};
+use super::channel::{Channel, ControllerMessage, DaemonMessage, OrphanPlan, Outbox, SigtermScope};
 use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
-use super::launcher::{self, Machine, NoAnnouncement, Output};
+use super::launcher::{self, Machine, Output};
 use super::lifecycle::{JobEnd, Kill};
+use super::link::Link;
 use super::options::{PROGRESS_INTERVAL, Progress, ScratchOptions, ShowProgress};
 use super::plan::{Endpoints, ScratchPlan};
 use super::snapshots::Snapshots;
@@ -43,12 +43,6 @@ const LAUNCH_TIMEOUT: Duration = Duration::from_secs(120);
 /// only a backstop for a frozen node daemon, because each one watches the progress of its servers.
 const START_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT_PER_GIB: Duration = Duration::from_secs(60);
-/// Timeout for connecting to one of a node daemon's addresses.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// How long we keep retrying a node daemon that drops or ignores our connections, which can happen
-/// while other users flood its port. The node daemon itself waits only 20 s for us to connect.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(15);
-const RETRY_DELAY: Duration = Duration::from_millis(20);
 /// How long we wait for the node daemons to clean up at shutdown. The processes that launched them,
 /// such as ssh, then get another `EXIT_TIMEOUT` to exit.
 const STOP_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,11 +59,14 @@ pub(super) enum ControllerEvent {
     /// The program that owns the cluster (`--owner`) has tried to start a node daemon for us, and
     /// this is the node daemon's output.
     Launched(usize, Output),
-    /// We have connected to a node daemon, and it has authenticated.
-    Connected(usize, Outgoing),
+    /// We have connected to a new node daemon, with this local and remote address, and it has
+    /// authenticated.
+    Connected(usize, [SocketAddr; 2]),
+    /// An outage has begun. The text says why we can't reconnect.
+    Silent(usize, String),
+    Reconnected(usize),
     Reported(usize, DaemonMessage),
-    /// A node daemon has exited or is unreachable, for the given reason. This is the last event
-    /// from its connection.
+    /// A node daemon has exited or stays unreachable, for the given reason. This is its last event.
     Gone(usize, String),
     /// A node daemon, or the launcher (such as ssh) that runs it, printed a line.
     Printed(usize, String),
@@ -93,42 +90,28 @@ pub(super) enum ControllerEvent {
     JobEnded(JobEnd),
 }
 
-/// Why the controller has no connection to a node daemon.
-#[derive(Debug, thiserror::Error)]
-enum ConnectError {
-    #[error(transparent)]
-    NoAnnouncement(#[from] NoAnnouncement),
-    #[error(transparent)]
-    Thread(io::Error),
-    #[error(
-        "cannot connect to {}: allow TCP between the machines, or choose another network with \
-         interface= (--interface)",
-        describe_attempts(.0)
-    )]
-    Unreachable(Vec<(SocketAddr, io::Error)>),
-}
-
-fn describe_attempts(attempts: &[(SocketAddr, io::Error)]) -> String {
-    let attempts: Vec<String> = attempts
-        .iter()
-        .map(|(address, error)| format!("{address} ({error})"))
-        .collect();
-    attempts.join(" or ")
-}
-
 /// What the controller knows about the node daemon on one machine.
 struct NodeDaemon {
     machine: Machine,
     /// The child process (for example, ssh) through which we started the node daemon. `None` if we
     /// didn't start the daemon.
     process: Option<Child>,
-    connection: Option<Outgoing>,
+    outbox: Outbox,
+    /// The local and remote address of our first connection, once we have had one.
+    ends: Option<[SocketAddr; 2]>,
+    is_silent: bool,
     /// The node daemon's reply to our latest request, once it has arrived.
     report: Option<DaemonMessage>,
     /// How much memory its servers have allocated during their start.
     allocated_bytes: u64,
     /// Why the node daemon is gone, or `None` as long as it is still there.
     gone_reason: Option<String>,
+}
+
+impl NodeDaemon {
+    fn is_reachable(&self) -> bool {
+        self.ends.is_some() && !self.is_silent && self.gone_reason.is_none()
+    }
 }
 
 /// A scratch cluster that is ready for the job.
@@ -143,13 +126,15 @@ pub(super) struct Started {
     /// The line that a Dask or Ray worker writes to the stdin of a new node daemon, to make that
     /// daemon join this cluster. It contains the cluster's secret.
     pub(super) join_spec: String,
+    /// The addresses of the node daemons that run servers.
+    server_daemons: Vec<SocketAddr>,
 }
 
 /// Starts and stops the node daemons of a scratch cluster. The last entry in `node_daemons` is
 /// always the one on this machine.
 pub(super) struct Controller {
     plan: ScratchPlan,
-    keyring: Keyring,
+    channel: Channel,
     node_daemons: Vec<NodeDaemon>,
     sender: Sender<ControllerEvent>,
     events: Receiver<ControllerEvent>,
@@ -173,7 +158,9 @@ impl Controller {
         let node_daemon = |machine| NodeDaemon {
             machine,
             process: None,
-            connection: None,
+            outbox: Outbox::default(),
+            ends: None,
+            is_silent: false,
             report: None,
             allocated_bytes: 0,
             gone_reason: None,
@@ -189,8 +176,11 @@ impl Controller {
             signals: None,
             show_progress: options.show_progress.unwrap_or(|_| {}),
             total_bytes: 0,
+            channel: Channel {
+                keyring: Keyring::random()?,
+                outage_timeout: plan.outage_timeout,
+            },
             plan,
-            keyring: Keyring::random()?,
             node_daemons,
             sender,
             events,
@@ -233,7 +223,8 @@ impl Controller {
     }
 
     fn spec_for(&self, launcher: Launcher, machine: usize) -> LaunchSpec {
-        LaunchSpec::new(launcher, self.plan.network_of(machine), &self.keyring)
+        let network = self.plan.network_of(machine);
+        LaunchSpec::new(launcher, network, self.plan.ports, &self.channel)
     }
 
     /// Returns the name of the machine at index `machine` in `node_daemons`.
@@ -244,9 +235,9 @@ impl Controller {
     /// Starts the cluster, waits until it is ready, and loads the snapshot to resume from.
     pub(super) fn start(&mut self) -> Result<Started, Error> {
         self.launch()?;
-        let (endpoints, mut probe_addresses) = self.prepare()?;
-        let controller_probe = probe_addresses[self.node_daemons.len() - 1];
-        probe_addresses.truncate(self.plan.machines_with_servers());
+        let (endpoints, mut server_daemons) = self.prepare()?;
+        let controller_daemon = server_daemons[self.node_daemons.len() - 1];
+        server_daemons.truncate(self.plan.machines_with_servers());
         self.fit_size()?;
         self.total_bytes = self.plan.segment_bytes()? * u64::from(self.plan.servers);
         // One server, the snapshot master, stores the snapshot files on its machine, and programs
@@ -270,8 +261,8 @@ impl Controller {
         join_spec.running = Some(RunningCluster {
             name: config.name().to_owned(),
             config: text,
-            probe_addresses,
-            controller_probe,
+            server_daemons: server_daemons.clone(),
+            controller_daemon,
         });
         let mut started = Started {
             config,
@@ -279,6 +270,7 @@ impl Controller {
             baseline: None,
             notes: self.plan.snapshots.notes.clone(),
             join_spec: join_spec.encode(),
+            server_daemons,
         };
         if let Some(resume) = self.plan.snapshots.resume.take() {
             started.resumed = Some(resume.path().to_owned());
@@ -298,31 +290,31 @@ impl Controller {
     /// Makes this process connect with the secret that it holds in memory, so that it can save
     /// whatever happens to the secret's file.
     pub(super) fn pin_secret(&self) {
-        in_effect::set(Some((self.plan.folder.secret(), self.keyring.clone())));
+        let keyring = self.channel.keyring.clone();
+        in_effect::set(Some((self.plan.folder.secret(), keyring)));
     }
 
     pub(super) fn plan(&self) -> &ScratchPlan {
         &self.plan
     }
 
-    /// Returns the machine of the snapshot master, or of its stand-in if that machine is gone.
+    /// Returns the machine of the snapshot master, or of its stand-in if that machine is
+    /// unreachable.
     pub(super) fn machine_of_master(&self, config: &Config) -> usize {
         let master = config.snapshot().master;
         let in_failover_order = (master..config.n()).chain(0..master);
         let mut machines = in_failover_order.map(|id| self.plan.machine_of(id));
-        let first = machines.find(|at| self.node_daemons[*at].gone_reason.is_none());
+        let first = machines.find(|at| self.node_daemons[*at].is_reachable());
         first.unwrap_or_default()
     }
 
-    /// Sends a message to all node daemons that aren't known to be gone, and returns their indexes.
-    pub(super) fn broadcast(&mut self, message: &ControllerMessage) -> BTreeSet<usize> {
+    /// Sends a message to all node daemons, and returns the indexes of those that can receive it
+    /// now. The others get it if they return from their outage.
+    pub(super) fn broadcast(&self, message: &ControllerMessage) -> BTreeSet<usize> {
         let mut machines = BTreeSet::new();
-        for (at, node_daemon) in self.node_daemons.iter_mut().enumerate() {
-            if node_daemon.gone_reason.is_none()
-                && let Some(connection) = &mut node_daemon.connection
-            {
-                // If sending fails, the node daemon is gone, which a separate event will report.
-                let _ = connection.send(message);
+        for (at, node_daemon) in self.node_daemons.iter().enumerate() {
+            node_daemon.outbox.send(message);
+            if node_daemon.is_reachable() {
                 machines.insert(at);
             }
         }
@@ -330,7 +322,7 @@ impl Controller {
     }
 
     /// Makes the calls that need these servers fail at once, on all machines.
-    pub(super) fn announce_loss(&mut self, servers: Vec<u32>) {
+    pub(super) fn announce_loss(&self, servers: Vec<u32>) {
         // This machine's own node daemon might be the one that is gone.
         let _ = self.plan.folder.lost_servers().add(&servers);
         self.broadcast(&ControllerMessage::Lost { servers });
@@ -338,23 +330,55 @@ impl Controller {
 
     /// Tells a node daemon to remove the cluster from its machine and exit.
     pub(super) fn dismiss(&self, machine: usize) {
-        if let Some(connection) = &self.node_daemons[machine].connection {
-            connection.stream().finish_writing();
-        }
+        let outbox = &self.node_daemons[machine].outbox;
+        outbox.send(&ControllerMessage::Dismiss);
     }
 
     /// Asks the local node daemon to kill the process `job` if the controller dies. Passing `None`
     /// cancels that request.
-    pub(super) fn watch(&mut self, job: Option<Pid>) {
-        if let Some(connection) = self
-            .node_daemons
-            .last_mut()
-            .and_then(|node_daemon| node_daemon.connection.as_mut())
+    pub(super) fn watch(&self, job: Option<Pid>) {
+        let pid = job.map(Pid::as_raw_pid);
+        if let Some(local) = self.node_daemons.last() {
+            local.outbox.send(&ControllerMessage::Watch { pid });
+        }
+    }
+
+    /// Tells the node daemons to save the memory if they lose us, provided that the job has a
+    /// snapshot folder. Before this, the memory might hold only a part of the resumed snapshot.
+    pub(super) fn save_if_orphaned(&self, started: &Started) {
+        let snapshots = &self.plan.snapshots;
+        let Some(folder) = &snapshots.folder else {
+            return;
+        };
+        if let Some(local) = self.node_daemons.last()
+            && let Some(process) = &local.process
+            && let Some(stdin) = &process.stdin
         {
-            // If sending fails, the node daemon is gone, which a separate event will report.
-            let _ = connection.send(&ControllerMessage::Watch {
-                pid: job.map(Pid::as_raw_pid),
-            });
+            snapshots.share_lock(stdin);
+        }
+        let master = self.plan.machine_of(started.config.snapshot().master);
+        let newest_at_start = match self.node_daemons[master].report {
+            Some(DaemonMessage::Started { newest_cut }) => newest_cut,
+            _ => None,
+        };
+        let order: Vec<usize> = (master..started.server_daemons.len())
+            .chain(0..master)
+            .collect();
+        let describe = |at: &usize| (started.server_daemons[*at], self.plan.ids_of(*at));
+        let machines: Vec<_> = order.iter().map(describe).collect();
+        for (at, node_daemon) in self.node_daemons.iter().enumerate() {
+            let plan = OrphanPlan {
+                folder: folder.clone(),
+                occasion: Occasion::Orphaned {
+                    is_always_valid: snapshots.every.is_some(),
+                    newest_at_start,
+                },
+                baseline: started.baseline,
+                machines: machines.clone(),
+                own_index: order.iter().position(|other| *other == at),
+            };
+            let message = ControllerMessage::SaveIfOrphaned(plan);
+            node_daemon.outbox.send(&message);
         }
     }
 
@@ -397,8 +421,8 @@ impl Controller {
 
     /// Launches all node daemons and waits until they are connected.
     ///
-    /// If one machine fails, we still wait for the others before returning the error. We tell a
-    /// node daemon to exit by closing its connection, so we need to be connected first. If the
+    /// If one machine fails, we still wait for the others before returning the error. We can
+    /// only dismiss a node daemon once we are connected to it. If the
     /// owning program (`--owner`) started the node daemon, we have no other way to make it exit
     /// promptly.
     fn launch(&mut self) -> Result<(), Error> {
@@ -415,22 +439,22 @@ impl Controller {
                 Err(error) => self.node_daemons[at].gone_reason = Some(error.to_string()),
             }
         }
-        self.await_all(LAUNCH_TIMEOUT, |node_daemon| {
-            node_daemon.connection.is_some()
-        })
+        self.await_all(LAUNCH_TIMEOUT, |node_daemon| node_daemon.ends.is_some())
     }
 
     /// Spawns the thread that connects to the node daemon on machine `at`, and turns its replies
     /// into events.
     fn follow(&mut self, at: usize, output: Output) {
-        let keyring = self.keyring.clone();
-        let events = self.sender();
+        let link = Link {
+            machine: at,
+            channel: self.channel.clone(),
+            outbox: self.node_daemons[at].outbox.clone(),
+            events: self.sender(),
+        };
         let follow = move || {
-            let reason = match connect(at, output, &keyring, &events) {
-                Ok(incoming) => receive_reports(at, incoming, &events),
-                Err(error) => error.to_string(),
-            };
-            let _ = events.send(ControllerEvent::Gone(at, reason));
+            let Err(error) = link.run(output);
+            let gone = ControllerEvent::Gone(at, error.to_string());
+            let _ = link.events.send(gone);
         };
         if let Err(error) = spawn_thread("node-daemon", follow) {
             self.node_daemons[at].gone_reason = Some(error.to_string());
@@ -438,11 +462,11 @@ impl Controller {
     }
 
     /// Asks every node daemon to create the cluster's folder in /dev/shm and to reserve ports.
-    /// Returns the addresses of each server and its snapshot process, and the addresses at which
-    /// late workers probe the node daemons. The folder's name is random, and this request is the
+    /// Returns the addresses of each server and its snapshot process, and those of the node
+    /// daemons. The folder's name is random, and this request is the
     /// first to reveal it to the other machines.
     fn prepare(&mut self) -> Result<(Vec<Endpoints>, Vec<SocketAddr>), Error> {
-        let ips = self.server_ips()?;
+        let ips = self.server_ips();
         let cluster = self.plan.folder.cluster();
         let request = |at| ControllerMessage::Prepare {
             cluster: cluster.into(),
@@ -461,17 +485,17 @@ impl Controller {
                 return Err(failure(self.name(at), "its node daemon sent too few ports"));
             }
         }
-        let mut probe_addresses = Vec::new();
+        let mut daemon_addresses = Vec::new();
         for (node_daemon, ip) in self.node_daemons.iter().zip(ips) {
-            let Some(DaemonMessage::Prepared { probe_port, .. }) = node_daemon.report else {
+            let Some(DaemonMessage::Prepared { daemon_port, .. }) = node_daemon.report else {
                 return Err(failure(
                     &node_daemon.machine.name,
                     "its node daemon sent no ports",
                 ));
             };
-            probe_addresses.push(SocketAddr::new(ip, probe_port));
+            daemon_addresses.push(SocketAddr::new(ip, daemon_port));
         }
-        Ok((endpoints, probe_addresses))
+        Ok((endpoints, daemon_addresses))
     }
 
     /// Chooses the servers' size unless the user did, and checks that they fit into the free memory
@@ -501,27 +525,26 @@ impl Controller {
     /// reached its node daemon. If the cluster includes remote machines, though, they cannot reach
     /// a loopback address. We then replace it with the local address of our connection to one of
     /// those machines.
-    fn server_ips(&self) -> io::Result<Vec<IpAddr>> {
-        let streams = self
+    fn server_ips(&self) -> Vec<IpAddr> {
+        let ends: Vec<[SocketAddr; 2]> = self
             .node_daemons
             .iter()
-            .flat_map(|node_daemon| &node_daemon.connection)
-            .map(Outgoing::stream);
-        let ends = streams
-            .filter_map(|stream| stream.addresses().transpose())
-            .collect::<io::Result<Vec<_>>>()?;
+            .filter_map(|node_daemon| node_daemon.ends)
+            .collect();
         let outward = ends
             .iter()
-            .find(|(_, far)| !is_local(*far))
-            .map(|(near, _)| near.ip());
+            .find(|[_, far]| !is_local(*far))
+            .map(|[near, _]| near.ip());
         let mut ips = Vec::new();
-        for (_, far) in ends {
+        for (at, [_, far]) in ends.iter().enumerate() {
+            // Without servers, a second node daemon at one address would only take up a port.
+            let needs = |ip| at < self.plan.machines_with_servers() || !ips.contains(&ip);
             match outward {
-                Some(outward) if far.ip().is_loopback() => ips.push(outward),
+                Some(outward) if far.ip().is_loopback() && needs(outward) => ips.push(outward),
                 _ => ips.push(far.ip()),
             }
         }
-        Ok(ips)
+        ips
     }
 
     /// Sends each node daemon its request from `requests`, and waits for all replies.
@@ -532,13 +555,7 @@ impl Controller {
     ) -> Result<(), Error> {
         for (node_daemon, request) in self.node_daemons.iter_mut().zip(requests) {
             node_daemon.report = None;
-            let connection = node_daemon
-                .connection
-                .as_mut()
-                .expect("all node daemons are connected");
-            connection
-                .send(&request)
-                .map_err(|error| failure(&node_daemon.machine.name, error))?;
+            node_daemon.outbox.send(&request);
         }
         self.await_all(timeout, |node_daemon| node_daemon.report.is_some())
     }
@@ -644,7 +661,7 @@ impl Controller {
         // A machine that has left after a successful start says nothing against another attempt.
         let has_left = |node_daemon: &NodeDaemon| {
             node_daemon.gone_reason.is_some()
-                && matches!(node_daemon.report, Some(DaemonMessage::Started))
+                && matches!(node_daemon.report, Some(DaemonMessage::Started { .. }))
         };
         if self.node_daemons.iter().any(has_left) {
             return Err(Error::Lost(error.to_string()));
@@ -682,12 +699,14 @@ impl Controller {
                 self.follow(at, output)
             }
             ControllerEvent::Launched(..) => {}
-            ControllerEvent::Connected(at, connection) => {
-                self.node_daemons[at].connection = Some(connection)
+            ControllerEvent::Connected(at, ends) => self.node_daemons[at].ends = Some(ends),
+            ControllerEvent::Silent(at, _) | ControllerEvent::Reconnected(at) => {
+                self.node_daemons[at].is_silent = matches!(event, ControllerEvent::Silent(..));
+                return Some(event);
             }
             ControllerEvent::Reported(
                 at,
-                report @ (DaemonMessage::Prepared { .. } | DaemonMessage::Started),
+                report @ (DaemonMessage::Prepared { .. } | DaemonMessage::Started { .. }),
             ) => self.node_daemons[at].report = Some(report),
             ControllerEvent::Reported(at, DaemonMessage::Allocated { bytes }) => {
                 self.node_daemons[at].allocated_bytes = bytes;
@@ -701,27 +720,14 @@ impl Controller {
         None
     }
 
-    /// Tells the node daemons to exit by shutting down our side of each connection. Then waits for
-    /// them to close their side, which they do once they have cleaned up.
+    /// Dismisses the node daemons, and waits for them to close their connections, which they do
+    /// once they have cleaned up. We don't wait for a machine in an outage. Its node daemon
+    /// cleans up when it has waited for us in vain.
     pub(super) fn stop_node_daemons(&mut self) {
         let deadline =
             Instant::now() + STOP_TIMEOUT + STOP_TIMEOUT_PER_GIB * self.plan.gib_per_machine();
-        loop {
-            // Repeat the shutdown on every pass, because a node daemon may have connected in the
-            // meantime.
-            let living = self
-                .node_daemons
-                .iter()
-                .filter(|node_daemon| node_daemon.gone_reason.is_none());
-            let open: Vec<&Outgoing> = living
-                .flat_map(|node_daemon| &node_daemon.connection)
-                .collect();
-            if open.is_empty() {
-                break;
-            }
-            for connection in open {
-                connection.stream().finish_writing();
-            }
+        self.broadcast(&ControllerMessage::Dismiss);
+        while self.node_daemons.iter().any(NodeDaemon::is_reachable) {
             let progress = Progress {
                 step: "closing",
                 done: 0,
@@ -740,14 +746,18 @@ impl Controller {
 
     /// Reaps the launcher processes, such as ssh, and kills any that don't exit in time. A launcher
     /// whose node daemon never connected may still be waiting for its machine. It has created
-    /// nothing there, so we terminate it right away.
+    /// nothing there, so we terminate it right away. So we do with an ssh in an outage, which
+    /// wouldn't hear of its node daemon's exit. We spare such an srun, whose death would make Slurm
+    /// kill the node daemon before it has saved or cleaned up.
     fn stop_launchers(&mut self) {
         for node_daemon in &mut self.node_daemons {
             let Some(process) = &mut node_daemon.process else {
                 continue;
             };
             drop(process.stdin.take());
-            if node_daemon.connection.is_none() {
+            if node_daemon.is_silent && node_daemon.machine.launcher == Launcher::Slurm {
+                node_daemon.process = None;
+            } else if node_daemon.ends.is_none() || node_daemon.is_silent {
                 let _ = kill_process(Pid::from_child(process), Signal::TERM);
             }
         }
@@ -775,58 +785,6 @@ impl Drop for Controller {
         self.stop_launchers();
         // Normally the local node daemon removes the cluster's folder, but it may have been killed.
         self.plan.folder.remove_if_dead();
-    }
-}
-
-/// Reads the addresses that a node daemon announces in `output`, and connects to the first one at
-/// which it authenticates. Any further output is forwarded as events.
-fn connect(
-    at: usize,
-    mut output: Output,
-    keyring: &Keyring,
-    events: &Sender<ControllerEvent>,
-) -> Result<Incoming, ConnectError> {
-    let addresses = output.addresses()?;
-    let printed = events.clone();
-    let forward = move || {
-        for line in output {
-            let _ = printed.send(ControllerEvent::Printed(at, line));
-        }
-    };
-    spawn_thread("output", forward).map_err(ConnectError::Thread)?;
-    let deadline = Instant::now() + RETRY_TIMEOUT;
-    loop {
-        let mut errors = Vec::new();
-        for address in &addresses {
-            let stream = TcpStream::connect_timeout(address, CONNECT_TIMEOUT);
-            match stream.and_then(|stream| channel::connect(stream, keyring)) {
-                Ok((outgoing, incoming)) => {
-                    let _ = events.send(ControllerEvent::Connected(at, outgoing));
-                    return Ok(incoming);
-                }
-                Err(error) => errors.push((*address, error)),
-            }
-        }
-        let is_final = |(_, error): &(SocketAddr, io::Error)| {
-            use io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable};
-            [ConnectionRefused, HostUnreachable, NetworkUnreachable].contains(&error.kind())
-        };
-        if errors.iter().all(is_final) || Instant::now() >= deadline {
-            return Err(ConnectError::Unreachable(errors));
-        }
-        thread::sleep(RETRY_DELAY);
-    }
-}
-
-/// Forwards a node daemon's replies as events until it fails or disconnects, and returns the
-/// reason.
-fn receive_reports(at: usize, mut incoming: Incoming, events: &Sender<ControllerEvent>) -> String {
-    loop {
-        match incoming.receive() {
-            Ok(DaemonMessage::Failed { reason }) => return reason,
-            Ok(report) => drop(events.send(ControllerEvent::Reported(at, report))),
-            Err(error) => return format!("its node daemon has ended: {error}"),
-        }
     }
 }
 

@@ -34,7 +34,7 @@ use crate::{Error, forward};
 const GATHER_TIME: Duration = Duration::from_millis(250);
 const LINGER_TIME: Duration = Duration::from_secs(2);
 const SETTLE_TIME: Duration = Duration::from_secs(1);
-/// A late worker's node daemon asks for losses twice a second, and a call that is connecting to a
+/// A late worker's node daemon passes losses on twice a second, and a call that is connecting to a
 /// vanished machine looks for them after two seconds.
 const SPREAD_TIME: Duration = Duration::from_millis(2500);
 const CANCEL_INTERVAL: Duration = Duration::from_millis(200);
@@ -49,8 +49,7 @@ const REMINDERS: Backoff = Backoff::new(Duration::from_secs(60), Duration::from_
 /// How long after a process's restart we blame a failed snapshot on that restart. The servers might
 /// have to elect a leader first.
 const RECOVERY_TIME: Duration = Duration::from_secs(10);
-/// How long we wait for the node daemons to restart their processes. The connection to a machine
-/// that has vanished breaks within this time.
+/// How long we wait for the node daemons to restart their processes.
 const REVIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a command has between our SIGTERM and SIGKILL.
 const KILL_DELAY: Duration = Duration::from_secs(10);
@@ -150,7 +149,7 @@ struct Driver<'a> {
     /// When our last successful snapshot began, or else the job.
     saved_at: Instant,
     backoff: Backoff,
-    /// When a process last was restarted, or a machine was lost.
+    /// When a process last was restarted, or a machine was lost or has returned.
     disrupted_at: Option<Instant>,
     /// The first crash loop that a node daemon reported while the job was running.
     first_crash_loop: Option<String>,
@@ -267,6 +266,8 @@ impl Driver<'_> {
             ControllerEvent::Reported(at, DaemonMessage::Respawn(report)) => {
                 self.on_respawn(at, report);
             }
+            ControllerEvent::Silent(at, reason) => self.on_silence(at, &reason),
+            ControllerEvent::Reconnected(at) => self.on_reconnected(at),
             ControllerEvent::Gone(at, reason) => self.on_machine_gone(at, &reason),
             ControllerEvent::Printed(at, text) => self.tell_about(at, &text),
             _ => {}
@@ -342,9 +343,34 @@ impl Driver<'_> {
         }
     }
 
+    fn on_silence(&mut self, machine: usize, reason: &str) {
+        let name = self.controller.name(machine);
+        let seconds = self.controller.plan().outage_timeout.as_secs();
+        self.job.warn(&format!(
+            "waiting for up to {seconds} s for {name}, which is unreachable: {reason}"
+        ));
+        self.stop_relying_on(machine);
+    }
+
+    fn on_reconnected(&mut self, machine: usize) {
+        self.tell_about(machine, "it is reachable again");
+        self.disrupted_at = Some(Instant::now());
+        // A save that the outage has broken needn't wait for the rest of its backoff.
+        self.backoff = BACKOFF;
+        if let Some(retry_at) = self.alarms.get_mut(&Alarm::Lifecycle(Timer::Retry)) {
+            *retry_at = Instant::now();
+        }
+    }
+
     fn on_machine_gone(&mut self, machine: usize, reason: &str) {
         self.lose_on(machine, &self.controller.plan().ids_of(machine), reason);
         self.disrupted_at = Some(Instant::now());
+        self.stop_relying_on(machine);
+    }
+
+    /// Stops waiting for a machine's replies. The lifecycle repeats a save that fails as a result,
+    /// which can then use the replicas and a stand-in for the master.
+    fn stop_relying_on(&mut self, machine: usize) {
         if let Some(save) = &self.last_save
             && save.master_machine == machine
         {
@@ -417,7 +443,7 @@ impl Driver<'_> {
             Action::WarnNotSaved | Action::WarnKeepingMemory => self.warn_not_saved(action),
             Action::WarnOnlyChanges => self.warn_only_changes(),
             Action::RemoveCluster => {
-                // The local node daemon would normally kill the job when we disconnect. We cancel
+                // The local node daemon would normally kill the job when we dismiss it. We cancel
                 // that, because the job might need the seconds until SIGKILL to write its files.
                 self.controller.watch(None);
                 self.controller.stop_node_daemons();
@@ -630,11 +656,8 @@ impl Driver<'_> {
 
     fn diagnose(&self) -> Diagnosis {
         let began = self.last_save.as_ref().map(|save| save.began);
-        match self.save_error {
-            Some(SnapshotError::Request(RequestError::Rejected {
-                status: Status::MemoryLost | Status::Restoring,
-                ..
-            })) => Diagnosis::Hopeless,
+        match &self.save_error {
+            Some(error) if snapshots::is_memory_unusable(error) => Diagnosis::Hopeless,
             _ if began < self.disrupted_at.map(|at| at + RECOVERY_TIME) => Diagnosis::Restart,
             // The memory is saved, and the error says where.
             Some(SnapshotError::Request(RequestError::NotShared { .. })) => Diagnosis::Hopeless,

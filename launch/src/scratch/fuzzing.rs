@@ -3,18 +3,20 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::channel::{ControllerMessage, DaemonMessage, read_message};
+use super::channel::{ControllerMessage, DaemonMessage, Numbered, encode, read_line};
 use super::launch_spec::{LaunchSpec, announce, announced};
+use super::status::Status;
 
 /// Decodes one kind of line, and encodes it again. Returns `None` if the line is invalid.
 pub type Reencode = fn(&[u8]) -> Option<String>;
 
 /// A function for each kind of line that a node daemon reads or writes.
-pub const LINES: [Reencode; 4] = [
+pub const LINES: [Reencode; 5] = [
     launch_spec,
     announcement,
-    message::<ControllerMessage>,
-    message::<DaemonMessage>,
+    message::<Numbered<ControllerMessage>>,
+    message::<Numbered<DaemonMessage>>,
+    message::<Status>,
 ];
 
 fn launch_spec(line: &[u8]) -> Option<String> {
@@ -27,6 +29,6 @@ fn announcement(line: &[u8]) -> Option<String> {
 }
 
 fn message<T: Serialize + DeserializeOwned>(line: &[u8]) -> Option<String> {
-    let message: T = read_message(line).ok()?;
-    Some(serde_json::to_string(&message).expect("a message is valid JSON") + "\n")
+    let message: T = serde_json::from_str(&read_line(line).ok()??).ok()?;
+    Some(encode(&message))
 }

@@ -58,6 +58,7 @@ pub(super) fn run(
     words: &[OsString],
 ) -> Result<ExitStatus, Error> {
     let started = controller.start()?;
+    controller.save_if_orphaned(&started);
     for note in started
         .notes
         .iter()

@@ -5,12 +5,14 @@
 //! *announcement* comes back on its stdout, and lists the addresses on which it listens.
 
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 use mcomp_net::auth::Keyring;
 use serde::{Deserialize, Serialize};
 
 use super::batch;
-use super::channel::SigtermScope;
+use super::channel::{Channel, SigtermScope};
+use super::ports::Ports;
 use crate::Error;
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -57,6 +59,8 @@ pub(super) struct LaunchSpec {
     secret: String,
     pub(super) launcher: Launcher,
     pub(super) network: Network,
+    pub(super) ports: Ports,
+    outage_timeout: Duration,
     /// The ID of the batch job that the controller runs in, if any.
     batch_job: Option<String>,
     /// If set, the node daemon joins this running cluster instead of waiting for the controller.
@@ -69,10 +73,10 @@ pub(super) struct RunningCluster {
     pub(super) name: String,
     /// The text of mcomp.cfg.
     pub(super) config: String,
-    /// The addresses at which the node daemons with servers accept connections while they run.
-    pub(super) probe_addresses: Vec<SocketAddr>,
-    /// The same for the node daemon on the controller's machine.
-    pub(super) controller_probe: SocketAddr,
+    /// The addresses of the node daemons that run servers.
+    pub(super) server_daemons: Vec<SocketAddr>,
+    /// The address of the node daemon on the controller's machine.
+    pub(super) controller_daemon: SocketAddr,
 }
 
 /// The one field of a launch spec that every version of mcomp can parse.
@@ -82,12 +86,19 @@ struct Version {
 }
 
 impl LaunchSpec {
-    pub(super) fn new(launcher: Launcher, network: Network, keyring: &Keyring) -> LaunchSpec {
+    pub(super) fn new(
+        launcher: Launcher,
+        network: Network,
+        ports: Ports,
+        channel: &Channel,
+    ) -> LaunchSpec {
         LaunchSpec {
             version: VERSION.to_owned(),
-            secret: keyring.to_text(),
+            secret: channel.keyring.to_text(),
             launcher,
             network,
+            ports,
+            outage_timeout: channel.outage_timeout,
             batch_job: batch::job_id(),
             running: None,
         }
@@ -100,7 +111,7 @@ impl LaunchSpec {
 
     /// Decodes the parameters and their secret, and checks that the controller runs the same
     /// version of mcomp. Errors never quote the line, because it contains the secret.
-    pub(super) fn decode(line: &str) -> Result<(LaunchSpec, Keyring), Error> {
+    pub(super) fn decode(line: &str) -> Result<(LaunchSpec, Channel), Error> {
         let invalid = || {
             Error::Usage(
                 "stdin has no launch spec: run `mcomp scratch` without --node-daemon".into(),
@@ -115,8 +126,11 @@ impl LaunchSpec {
             return Err(Error::Version(text));
         }
         let spec: LaunchSpec = serde_json::from_str(line).map_err(|_| invalid())?;
-        let keyring = Keyring::parse(&spec.secret).map_err(|_| invalid())?;
-        Ok((spec, keyring))
+        let channel = Channel {
+            keyring: Keyring::parse(&spec.secret).map_err(|_| invalid())?,
+            outage_timeout: spec.outage_timeout,
+        };
+        Ok((spec, channel))
     }
 
     /// Returns what it means if the calling node daemon receives SIGTERM.

@@ -8,7 +8,9 @@
 use std::env;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt;
+use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -139,12 +141,22 @@ impl Machine {
             .stdin(Stdio::piped())
             .stdout(writer.try_clone()?)
             .stderr(writer);
+        // The controller later passes a descriptor to its own node daemon, which takes a socket.
+        let mut socket = None;
+        if self.launcher == Launcher::Controller {
+            let (near, far) = UnixStream::pair()?;
+            command.stdin(OwnedFd::from(far));
+            socket = Some(OwnedFd::from(near));
+        }
         let name = command.get_program().display().to_string();
         let mut child = command
             .spawn()
             .map_err(mcomp_process::name_limit)
             .map_err(|error| io::Error::other(format!("cannot run {name}: {error}")))?;
-        let stdin = child.stdin.as_mut().expect("stdin is a pipe");
+        if let Some(socket) = socket {
+            child.stdin = Some(socket.into());
+        }
+        let stdin = child.stdin.as_mut().expect("stdin is a pipe or a socket");
         let mut input = launch_spec.encode();
         if self.launcher == Launcher::Custom {
             input = self.script_for_custom_launcher(program, &input);

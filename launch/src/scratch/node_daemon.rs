@@ -1,43 +1,41 @@
-//! The node daemon, which runs one machine's share of a scratch cluster for as long as the
-//! controller stays connected.
+//! The node daemon, which runs one machine's share of a scratch cluster until the controller
+//! dismisses it, or is lost for good (`daemon_lifecycle.rs`).
 //!
 //! It creates no files until the controller has authenticated. On shutdown, it removes the cluster
 //! before it closes the connection, so the controller knows that a closed connection means a clean
 //! machine.
 
 use std::ffi::OsString;
-use std::fs::File;
 use std::io::{self, BufRead, Read};
-use std::net::TcpListener;
-use std::sync::Arc;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::net::{SocketAddr, TcpListener};
+use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::{Config, Overrides};
-use mcomp_net::auth::Keyring;
 use mcomp_process::{name_limit, spawn_thread};
 use mcomp_server::segment_spec;
 use mcomp_shm::AnonymousFile;
-use parking_lot::Mutex;
+use mcomp_snapshot::file::Folder;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::fs::{AtFlags, statat};
-use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use uuid::Uuid;
 
-use super::addresses::{self, ReservedPort};
 use super::batch::{self, Sigterm};
 use super::channel::{
-    Acceptor, ControllerMessage, DaemonMessage, FreeMemory, Incoming, OnDemandLimits, Outgoing,
-    SigtermScope,
+    Acceptor, Caller, Channel, ControllerMessage, DaemonMessage, FreeMemory, Incoming,
+    OnDemandLimits, Outbox, Outgoing, SigtermScope,
 };
 use super::client_node::{self, NodeDaemonEnd};
+use super::daemon_driver::{Connections, DaemonDriver, DaemonEvent, Recipients, Upkeep};
 use super::launch_spec::{self, LaunchSpec, Launcher};
 use super::options::PROGRESS_INTERVAL;
-use super::{probe, snapshots};
+use super::ports::{Ports, ReservedPort};
+use super::status::Publisher;
+use super::{addresses, snapshots};
 use crate::interrupt::{self, Response};
 use crate::scratch_folder::{Presence, REPAIR_INTERVAL, ScratchFolder};
-use crate::up::{Events, ProcessEvent, run_servers, stop_signals};
+use crate::up::{Events, ProcessEvent, RespawnReport, run_servers, stop_signals};
 use crate::{Console, Error};
 
 /// How long we wait for the controller to connect.
@@ -47,15 +45,16 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 const LAUNCH_SPEC_BYTES_MAX: u64 = 1 << 20;
 
-/// A task for the thread that maintains the cluster's files while the servers run.
-enum Upkeep {
-    /// The servers are ready, so the controller needs no more reports of their progress.
-    Started,
-    /// Tell this machine's programs that these servers are lost.
-    Lost(Vec<u32>),
-    /// Our batch job is ending, so SIGKILL can come at any time.
-    Leave,
-    Stop,
+/// The main thread's state, once the controller has connected.
+struct Daemon {
+    connections: Connections,
+    controller: Outbox,
+    /// Where the controller has reached us.
+    address: SocketAddr,
+    ports: Ports,
+    events: Events,
+    requests: Receiver<ControllerMessage>,
+    upkeep: Sender<Upkeep>,
 }
 
 /// Runs the node daemon that the launch spec on stdin describes. Must be called from the main
@@ -71,7 +70,7 @@ pub fn run_node_daemon(
         .lock()
         .take(LAUNCH_SPEC_BYTES_MAX)
         .read_line(&mut line)?;
-    let (spec, keyring) = LaunchSpec::decode(&line)?;
+    let (spec, channel) = LaunchSpec::decode(&line)?;
     let launcher = spec.launcher;
     if launcher == Launcher::Controller {
         // We are a direct child of the controller, so start a new session to avoid signals aimed at
@@ -87,41 +86,64 @@ pub fn run_node_daemon(
             SigtermScope::Machine => Events::listen(&stop_signals())?,
             _ => listen_for_signals(|| {})?,
         };
-        return client_node::run(console, cluster, &keyring, &events);
+        return client_node::run(console, cluster, &channel, &events);
     }
-    let listeners = addresses::listen(launcher, &spec.network, host)
+    let listeners = addresses::listen(launcher, &spec.network, host, spec.ports)
         .map_err(|error| Error::system("listen for the controller", error))?;
     announce(console, &listeners, launcher)?;
-    let (controller, incoming) = await_controller(listeners, &keyring, launcher)?;
-    let controller = Arc::new(Mutex::new(controller));
-    let (upkeep, tasks) = channel();
+    let (listener, outgoing, incoming) = await_controller(listeners, &channel, launcher)?;
+
+    let controller = Outbox::default();
+    let (to_driver, driver_events) = mpsc::channel();
+    let (to_main, requests) = mpsc::channel();
+    let (upkeep, tasks) = mpsc::channel();
     let events = listen_for_signals({
-        let controller = Arc::clone(&controller);
+        let controller = controller.clone();
+        let to_driver = to_driver.clone();
         let upkeep = upkeep.clone();
         move || {
             if scope == SigtermScope::Machine {
-                let _ = upkeep.send(Upkeep::Leave);
+                let _ = upkeep.send(Upkeep::Leave(Some(Instant::now())));
             }
-            let _ = controller.lock().send(&DaemonMessage::Terminated(scope));
+            let _ = to_driver.send(DaemonEvent::Sigterm);
+            controller.send(&DaemonMessage::Terminated(scope));
         }
     })?;
-    if let Err(error) = serve(
-        console,
-        child_flags,
-        &keyring,
-        &events,
-        &controller,
-        incoming,
-        (upkeep, tasks),
-    ) {
-        // If sending fails, the controller is gone, and nobody else needs the error.
-        let _ = controller.lock().send(&DaemonMessage::Failed {
-            reason: error.to_string(),
-        });
+    let connections = Connections {
+        channel,
+        publisher: Publisher::default(),
+        events: to_driver,
+    };
+    let recipients = Recipients {
+        controller: controller.clone(),
+        main: to_main,
+        supervisor: events.sender(),
+        upkeep: upkeep.clone(),
+    };
+    // The driver's thread keeps the connection open until this process exits. The controller waits
+    // for it to close, and thereby also waits for our exit.
+    let is_beside_controller = launcher == Launcher::Controller;
+    let driver = DaemonDriver::new(connections.clone(), recipients, is_beside_controller);
+    spawn_thread("driver", move || driver.run(&driver_events))?;
+    let first = connections.clone();
+    spawn_thread("connection", move || {
+        first.serve_controller(outgoing, incoming)
+    })?;
+    let address = listener.local_addr()?;
+    connections.listen(listener)?;
+    let daemon = Daemon {
+        connections,
+        controller,
+        address,
+        ports: spec.ports,
+        events,
+        requests,
+        upkeep,
+    };
+    if let Err(error) = serve(console, child_flags, &daemon, tasks) {
+        let reason = error.to_string();
+        daemon.controller.send(&DaemonMessage::Failed { reason });
     }
-    // Leave the connection open until this process exits. The controller waits for it to close, and
-    // thereby also waits for our exit.
-    std::mem::forget(controller);
     Ok(NodeDaemonEnd::Done)
 }
 
@@ -156,13 +178,15 @@ fn announce(
     Ok(())
 }
 
-/// Waits for the controller, and returns the first connection that authenticates.
+/// Waits for the controller. Returns its first connection that authenticates, and the listener that
+/// it has used. We close the other listeners.
 fn await_controller(
-    listeners: Vec<TcpListener>,
-    keyring: &Keyring,
+    mut listeners: Vec<TcpListener>,
+    channel: &Channel,
     launcher: Launcher,
-) -> Result<(Outgoing, Incoming), Error> {
-    let mut acceptor = Acceptor::new(listeners, keyring)?;
+) -> Result<(TcpListener, Outgoing, Incoming), Error> {
+    let copies = listeners.iter().map(TcpListener::try_clone);
+    let mut acceptor = Acceptor::new(copies.collect::<io::Result<_>>()?, channel)?;
     let deadline = Instant::now() + CONNECT_TIMEOUT;
     // Only these launchers keep our stdin open for as long as the controller lives.
     let watches_stdin = matches!(
@@ -170,8 +194,15 @@ fn await_controller(
         Launcher::Controller | Launcher::Ssh | Launcher::Slurm
     );
     while Instant::now() < deadline && !(watches_stdin && is_stdin_closed()) {
-        if let Some(connection) = acceptor.poll(POLL_INTERVAL) {
-            return Ok(connection);
+        for (caller, socket) in acceptor.poll(Some(POLL_INTERVAL)) {
+            let address = socket.local_addr().ok();
+            let is_used = |listener: &TcpListener| listener.local_addr().ok() == address;
+            if caller == Caller::Controller
+                && let Some(index) = listeners.iter().position(is_used)
+                && let Ok((outgoing, incoming)) = channel.accept(socket)
+            {
+                return Ok((listeners.swap_remove(index), outgoing, incoming));
+            }
         }
     }
     Err(Error::Unavailable(
@@ -194,20 +225,19 @@ fn is_stdin_closed() -> bool {
 fn serve(
     console: &dyn Console,
     child_flags: &[OsString],
-    keyring: &Keyring,
-    events: &Events,
-    controller: &Mutex<Outgoing>,
-    incoming: Incoming,
-    (upkeep, tasks): (Sender<Upkeep>, Receiver<Upkeep>),
+    daemon: &Daemon,
+    tasks: Receiver<Upkeep>,
 ) -> Result<(), Error> {
-    let (sender, requests) = channel();
-    let supervisor = events.sender();
-    let losses = upkeep.clone();
-    spawn_thread("controller", move || {
-        receive_requests(incoming, &sender, &supervisor, &losses)
-    })?;
-
-    let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(&requests, events)
+    let Daemon {
+        connections,
+        controller,
+        events,
+        requests,
+        upkeep,
+        ..
+    } = daemon;
+    let keyring = &connections.channel.keyring;
+    let Some(ControllerMessage::Prepare { cluster, ip, ports }) = next_request(requests, events)
     else {
         return Ok(());
     };
@@ -216,24 +246,30 @@ fn serve(
     // We keep the ports reserved until the cluster ends, so that the kernel cannot assign one to
     // another program while its process is being restarted.
     let reserved = (0..ports)
-        .map(|_| ReservedPort::new(ip))
+        .map(|_| daemon.ports.reserve(ip))
         .collect::<io::Result<Vec<_>>>();
     let reserved =
         reserved.map_err(|error| Error::system(format_args!("find free ports at {ip}"), error))?;
-    let probe_port = probe::answer(ip, keyring.clone(), folder.lost_servers())
-        .map_err(|error| Error::system(format_args!("listen at {ip}"), error))?;
-    controller.lock().send(&DaemonMessage::Prepared {
-        probe_port,
-        ports: reserved.iter().map(|reserved| reserved.port).collect(),
+    let mut daemon_port = daemon.address.port();
+    if ip != daemon.address.ip() {
+        let listener = daemon.ports.reserve(ip).and_then(ReservedPort::listen);
+        let listener =
+            listener.map_err(|error| Error::system(format_args!("listen at {ip}"), error))?;
+        daemon_port = listener.local_addr()?.port();
+        connections.listen(listener)?;
+    }
+    controller.send(&DaemonMessage::Prepared {
+        daemon_port,
+        ports: reserved.iter().map(|port| port.address.port()).collect(),
         free_memory: free_memory(),
         on_demand: on_demand_limits(ports as u64 / 2),
-    })?;
+    });
 
     let Some(ControllerMessage::Start {
         config: text,
         ids,
         shared_key,
-    }) = next_request(&requests, events)
+    }) = next_request(requests, events)
     else {
         return Ok(());
     };
@@ -244,9 +280,12 @@ fn serve(
     presence.set_servers(&ids, &segment_spec(&config, 0))?;
     presence.hold_metadata(&config)?;
     presence.configure(keyring, &text)?;
+    let mut newest_cut = None;
     if ids.contains(&config.snapshot().master) {
-        prepare_snapshots(&mut presence, &config, shared_key)?;
+        newest_cut = prepare_snapshots(&mut presence, &config, shared_key)?;
     }
+    let to_driver = &connections.events;
+    let _ = to_driver.send(DaemonEvent::Configured(Box::new(config.clone())));
     thread::scope(|scope| {
         let presence = &mut presence;
         let text = &text;
@@ -263,15 +302,17 @@ fn serve(
                     presence.repair(console, keyring, text);
                     if is_starting {
                         let bytes = presence.allocated_bytes();
-                        let _ = controller.lock().send(&DaemonMessage::Allocated { bytes });
+                        controller.send(&DaemonMessage::Allocated { bytes });
                     }
                 }
                 Ok(Upkeep::Started) => is_starting = false,
                 // If this fails, the programs here wait for their timeout.
                 Ok(Upkeep::Lost(servers)) => drop(folder.lost_servers().add(&servers)),
-                Ok(Upkeep::Leave) => {
+                Ok(Upkeep::Leave(sigterm_at)) => {
                     presence.prepare_for_sigkill();
-                    stop_before_sigkill(supervisor.clone());
+                    if let Some(arrived) = sigterm_at {
+                        stop_before_sigkill(arrived, supervisor.clone());
+                    }
                 }
                 Ok(Upkeep::Stop) | Err(RecvTimeoutError::Disconnected) => return,
             }
@@ -280,13 +321,16 @@ fn serve(
             .name("upkeep".into())
             .spawn_scoped(scope, maintain)
             .map_err(name_limit)?;
-        // We can ignore a failure to send the reply, because a broken connection also makes
-        // `receive_requests` stop the servers.
         let on_start = || {
             let _ = upkeep.send(Upkeep::Started);
-            let _ = controller.lock().send(&DaemonMessage::Started);
+            controller.send(&DaemonMessage::Started { newest_cut });
         };
-        let report = |report| drop(controller.lock().send(&DaemonMessage::Respawn(report)));
+        let report = |report| {
+            if let RespawnReport::Lost { server, .. } = report {
+                let _ = to_driver.send(DaemonEvent::ServerLost(server));
+            }
+            controller.send(&DaemonMessage::Respawn(report));
+        };
         let result = run_servers(
             console,
             &config,
@@ -303,8 +347,7 @@ fn serve(
 
 /// If the batch system says when it will kill us, arranges to stop shortly before that, even if the
 /// controller is still saving. SIGKILL would leave the cluster's folder and its caches behind.
-fn stop_before_sigkill(supervisor: Sender<ProcessEvent>) {
-    let arrived = Instant::now();
+fn stop_before_sigkill(arrived: Instant, supervisor: Sender<ProcessEvent>) {
     let _ = spawn_thread("batch", move || {
         if let Some(Sigterm::CleanUpAfter(delay)) = batch::explain_sigterm() {
             thread::sleep(delay.saturating_sub(arrived.elapsed()));
@@ -334,40 +377,8 @@ fn on_demand_limits(servers: u64) -> Option<OnDemandLimits> {
     })
 }
 
-/// Forwards the controller's requests to the main thread. When the connection closes, kills the
-/// user's job if we were asked to watch it, and shuts the node daemon down by simulating a SIGHUP.
-fn receive_requests(
-    mut incoming: Incoming,
-    requests: &Sender<ControllerMessage>,
-    supervisor: &Sender<ProcessEvent>,
-    upkeep: &Sender<Upkeep>,
-) {
-    let mut job = None;
-    while let Ok(request) = incoming.receive() {
-        match request {
-            ControllerMessage::Watch { pid } => {
-                let pid = pid.and_then(Pid::from_raw);
-                job = pid.and_then(|pid| Some((pid, File::open(format!("/proc/{pid}")).ok()?)));
-            }
-            ControllerMessage::Revive => drop(supervisor.send(ProcessEvent::Revive)),
-            ControllerMessage::Lost { servers } => drop(upkeep.send(Upkeep::Lost(servers))),
-            request => drop(requests.send(request)),
-        }
-    }
-    // Kill the user's command only if it is still running. In a normal shutdown it has already
-    // exited, and its PID may have been reused. We detect that through the /proc/PID directory that
-    // we opened earlier, which becomes empty once the process is gone. A pidfd would need Linux
-    // 5.3.
-    if let Some((pid, folder)) = job
-        && statat(folder, "stat", AtFlags::empty()).is_ok()
-    {
-        let _ = kill_process(pid, Signal::KILL);
-    }
-    let _ = supervisor.send(ProcessEvent::Signal { signal: SIGHUP });
-}
-
-/// Waits for the controller's next request. Returns `None` if a signal arrives or the connection
-/// closes first.
+/// Waits for the controller's next request. Returns `None` if a signal arrives or we must clean
+/// up first.
 fn next_request(
     requests: &Receiver<ControllerMessage>,
     events: &Events,
@@ -381,15 +392,16 @@ fn next_request(
 }
 
 /// Creates the snapshot folder on the snapshot master's machine. If there is a `shared_key`, checks
-/// that the folder contains the signing key with this fingerprint.
+/// that the folder contains the signing key with this fingerprint. Returns the cut ID of the newest
+/// snapshot in the user's folder, if we can see one.
 fn prepare_snapshots(
     presence: &mut Presence,
     config: &Config,
     shared_key: Option<String>,
-) -> Result<(), Error> {
+) -> Result<Option<Uuid>, Error> {
     let dir = &config.snapshot().dir;
     if *dir == presence.folder().snapshots() {
-        return presence.create_snapshots().map(drop);
+        return presence.create_snapshots().map(|_| None);
     }
     let key = snapshots::prepare_folder(dir)?;
     if shared_key.is_some_and(|shared| shared != key) {
@@ -400,5 +412,6 @@ fn prepare_snapshots(
         );
         return Err(Error::Usage(text));
     }
-    Ok(())
+    let newest_cut = Folder::open(dir).and_then(|folder| folder.newest_cut());
+    Ok(newest_cut.ok().flatten())
 }

@@ -6,6 +6,8 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::ports::PortRange;
+
 /// The settings of a scratch cluster. `mcomp scratch --help` explains them in more detail.
 #[derive(Clone, Debug, Default)]
 pub struct ScratchOptions {
@@ -20,6 +22,8 @@ pub struct ScratchOptions {
     pub owner_config: Option<PathBuf>,
     /// The network interface for the servers.
     pub interface: Option<String>,
+    /// The ports on which the cluster can listen. By default, the kernel chooses them.
+    pub ports: Option<PortRange>,
     /// Whether to avoid loopback addresses, because workers on other machines will join.
     pub remote_workers: bool,
     /// This machine's address on the network of those workers, if all servers run here.

@@ -131,6 +131,7 @@ pub(super) fn serve(
         console.json(&json!({"launch_spec": launch_spec}))?;
     }
     let started = controller.start()?;
+    controller.save_if_orphaned(&started);
     console.json(&json!({
         "config": started.config.path(),
         "resumed": started.resumed.as_deref().map(Path::to_string_lossy),

@@ -5,15 +5,19 @@ use std::fmt::Write;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::Path;
+use std::time::Duration;
 
-use mcomp_config::{Config, ConfigError, ON_DEMAND_K, Overrides, format_size, parse_size};
+use mcomp_config::{
+    Config, ConfigError, ON_DEMAND_K, Overrides, format_size, parse_duration, parse_size,
+};
 use mcomp_server::segment_spec;
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME};
-use mcomp_wire::timeouts::scan_allowance;
+use mcomp_wire::timeouts::{OUTAGE_TIMEOUT, scan_allowance};
 
 use super::channel::{FreeMemory, OnDemandLimits};
 use super::launch_spec::Network;
 use super::options::ScratchOptions;
+use super::ports::Ports;
 use super::snapshots::Snapshots;
 use crate::Error;
 use crate::scratch_folder::ScratchFolder;
@@ -23,6 +27,8 @@ const MAX_REPLICAS: u32 = 5;
 
 /// Lets tests choose the `k` of a cluster that takes its memory on demand.
 const TEST_K_VARIABLE: &str = "MCOMP_TEST_K";
+/// Lets tests shorten [`OUTAGE_TIMEOUT`].
+const TEST_OUTAGE_VARIABLE: &str = "MCOMP_TEST_OUTAGE";
 
 const MIB: u64 = 1 << 20;
 /// Default memory per server, in a cluster that can't take its memory on demand.
@@ -62,6 +68,8 @@ pub(super) struct ScratchPlan {
     replicas: u32,
     encrypt: bool,
     network: Network,
+    pub(super) ports: Ports,
+    pub(super) outage_timeout: Duration,
     pub(super) snapshots: Snapshots,
     /// The lines of mcomp.cfg that say where and how snapshots are saved.
     snapshot_settings: String,
@@ -113,6 +121,19 @@ impl ScratchPlan {
             resume.check_fixed_size()?;
         }
         let sizes = acceptable_sizes(options.size, servers, &snapshots)?;
+        let ports = Ports {
+            range: options.ports,
+            servers: (servers as usize).div_ceil(launched.max(1)),
+        };
+        if let Some(range) = ports.range {
+            let checked = range.check_size(ports.servers);
+            checked.map_err(|error| Error::Usage(error.to_string()))?;
+        }
+        let outage_timeout = match std::env::var(TEST_OUTAGE_VARIABLE) {
+            Ok(text) => parse_duration(&text)
+                .map_err(|error| Error::Usage(format!("${TEST_OUTAGE_VARIABLE}: {error}")))?,
+            Err(_) => OUTAGE_TIMEOUT,
+        };
         let plan = ScratchPlan {
             folder,
             servers,
@@ -123,6 +144,8 @@ impl ScratchPlan {
             replicas,
             encrypt: !options.no_encrypt,
             network,
+            ports,
+            outage_timeout,
             snapshots,
             snapshot_settings,
             sections: options.sections.clone(),

@@ -2,20 +2,28 @@
 
 use std::env;
 use std::fs::{DirBuilder, File, Metadata, TryLockError};
-use std::io::{self, ErrorKind};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::mpsc::{self, RecvTimeoutError, Sender};
 use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
+use mcomp_client::snapshot::RequestError;
 use mcomp_config::{Config, Search, format_size, is_scratch_name};
 use mcomp_monitor::phrases::shell_quoted;
 use mcomp_net::own_user;
 use mcomp_process::spawn_thread;
 use mcomp_snapshot::file::{Chain, Folder, SnapshotKind};
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, SnapshotError, ensure_snapshot_key};
+use mcomp_wire::Status;
 use rustix::fs::{Access, Mode, OFlags};
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
 
 use super::options::ScratchOptions;
 use crate::Error;
@@ -46,7 +54,7 @@ pub(super) struct Snapshots {
     pub(super) notes: Vec<String>,
     /// The interval of periodic snapshots.
     pub(super) every: Option<Duration>,
-    _lock: Option<File>,
+    lock: Option<File>,
 }
 
 impl Snapshots {
@@ -88,6 +96,19 @@ impl Snapshots {
             ));
         }
         Ok(snapshots)
+    }
+
+    /// Passes our lock on the folder to the process at the other end of a Unix socket. The lock
+    /// then lasts until both of us have exited, so a restarted job can't slip in before that
+    /// process has had the memory saved. If this fails, such a job merely might not wait.
+    pub(super) fn share_lock(&self, socket: impl AsFd) {
+        let Some(lock) = &self.lock else { return };
+        let files = [lock.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut ancillary = SendAncillaryBuffer::new(&mut space);
+        ancillary.push(SendAncillaryMessage::ScmRights(&files));
+        let data = [IoSlice::new(&[0])];
+        let _ = sendmsg(socket, &data, &mut ancillary, SendFlags::NOSIGNAL);
     }
 
     /// Tells the user about the files in the folder that will stay forever, if we see any.
@@ -142,7 +163,7 @@ impl Snapshots {
             ));
         }
         Ok(Snapshots {
-            _lock: lock(&folder, File::try_lock_shared, LOCK_TIMEOUT)?,
+            lock: lock(&folder, File::try_lock_shared, LOCK_TIMEOUT)?,
             folder: Some(folder),
             notes,
             ..Snapshots::default()
@@ -192,10 +213,51 @@ impl Snapshots {
             folder: Some(folder),
             resume,
             notes,
-            _lock: lock,
+            lock,
             ..Snapshots::default()
         })
     }
+}
+
+/// Returns the lock that [`Snapshots::share_lock`] has already sent to `socket`, if any.
+pub(super) fn receive_lock(socket: impl AsFd) -> Option<OwnedFd> {
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+    let mut ancillary = RecvAncillaryBuffer::new(&mut space);
+    let mut byte = [0];
+    let mut data = [IoSliceMut::new(&mut byte)];
+    let flags = RecvFlags::DONTWAIT | RecvFlags::CMSG_CLOEXEC;
+    recvmsg(socket, &mut data, &mut ancillary, flags).ok()?;
+    match ancillary.drain().next()? {
+        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+        _ => None,
+    }
+}
+
+/// Takes a folder's lock as soon as its holder lets go, and keeps it until the result is dropped.
+/// A blocked request gets the lock before the next job, which only polls.
+pub(super) fn queue_for_lock(folder: PathBuf) -> Sender<()> {
+    let (is_wanted, ended) = mpsc::channel();
+    let hold = move || {
+        if let Some(file) = open_lock_file(&folder)
+            && file.lock_shared().is_ok()
+        {
+            let _ = ended.recv();
+        }
+    };
+    // If this fails, the next job merely might not wait for us.
+    let _ = spawn_thread("lock", hold);
+    is_wanted
+}
+
+/// Whether a save has failed because the memory is lost or half restored, which no retry can mend.
+pub(super) fn is_memory_unusable(error: &SnapshotError) -> bool {
+    matches!(
+        error,
+        SnapshotError::Request(RequestError::Rejected {
+            status: Status::MemoryLost | Status::Restoring,
+            ..
+        })
+    )
 }
 
 /// Deletes the files in a job's folder that its next run neither needs nor replaces, and returns
@@ -323,7 +385,7 @@ fn is_same_folder(first: &Path, second: &Path) -> bool {
 /// interrupted before its own first checkpoint, it has to begin there again.
 fn find_in_own_folder(folder: &Path, notes: &mut Vec<String>) -> Result<Option<Resume>, Error> {
     match Resume::find(folder) {
-        Err(SnapshotError::OnlyMidStep(newer)) => {
+        Err(SnapshotError::OnlyPassedOver(newer)) => {
             notes.push(mention_mid_step(&newer));
             Ok(None)
         }
@@ -433,8 +495,16 @@ fn describe(resume: &Resume) -> String {
         SnapshotKind::Interrupted => ", which was saved when a job was interrupted",
         SnapshotKind::MidStep => ", which might show the middle of a step",
     };
-    if let Some(newer) = resume.newer_mid_step() {
+    let passed_over = resume.passed_over();
+    if let Some(newer) = &passed_over.mid_step {
         text += &format!("; {}", mention_mid_step(newer));
+    }
+    if let Some(late) = &passed_over.overtaken {
+        text += &format!(
+            "; an earlier run was cut off from its controller, and saved after the job had been \
+             restarted: to use that state instead, and only for the next start, resume from {}",
+            late.display()
+        );
     }
     text
 }

@@ -45,8 +45,9 @@ def spawn(words: list[str], streams: socket.socket) -> int:
         if 2 < descriptor < os.sysconf("SC_OPEN_MAX"):
             actions.append((os.POSIX_SPAWN_CLOSE, descriptor))
     variables = {name: value for name, value in os.environ.items() if not name.startswith("MCOMP_")}
-    if "MCOMP_TEST_K" in os.environ:
-        variables["MCOMP_TEST_K"] = os.environ["MCOMP_TEST_K"]
+    for name in "MCOMP_TEST_K", "MCOMP_TEST_OUTAGE":
+        if name in os.environ:
+            variables[name] = os.environ[name]
     signals = signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}
     line = ["/bin/sh", "-c", 'trap "" USR1 USR2; exec "$0" "$@"', *words]
     start = functools.partial(

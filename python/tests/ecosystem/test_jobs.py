@@ -6,7 +6,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 import tomllib
 from pathlib import Path
 
@@ -287,6 +286,7 @@ def test_another_user_cannot_prevent_a_start_by_connecting():
 
 def stop_one_controller_and_lose_another():
     prepare("ssh")
+    os.environ["MCOMP_TEST_OUTAGE"] = "3s"
     job = ["--", "sh", "-c", f"echo $PPID && cat && {sys.executable} -m mcomp write 0 x"]
     with (
         started(0, *SCRATCH, "--on=m0", *job) as (stopped, (pid,)),
@@ -294,11 +294,8 @@ def stop_one_controller_and_lose_another():
     ):
         kill(0, "STOP", f"-{pid}")
         lab.link(2, "cut")
-        start = time.monotonic()
-        time.sleep(30)
-        assert output(1, "ls", "/dev/shm")
+        # The first controller has then been stopped for longer than the second one was silent.
         wait_until(lambda: not output(1, "ls", "/dev/shm"))
-        time.sleep(max(start + 55 - time.monotonic(), 0))
         kill(0, "CONT", f"-{pid}")
         # nsenter has stopped with its child.
         stopped.send_signal(signal.SIGCONT)

@@ -1,5 +1,6 @@
 """A job on the real Dask or Ray outlives one of its three machines. leaving.py has its code."""
 
+import os
 import sys
 from pathlib import Path
 
@@ -42,6 +43,8 @@ def lose_machine(system, mishap):
         schedulers.start_dask(workers=(1, 2, 3))
     else:
         schedulers.start_ray(workers=(1, 2))
+    if mishap == "vanishes":
+        os.environ["MCOMP_TEST_OUTAGE"] = "5s"
     with started(0, sys.executable, JOB, system, loop_of_the_manual()) as (job, _):
         wait_until(lambda: len(list(HOME.glob("paused-*"))) == 3)
         early = [path.name.split()[0] for path in HOME.glob("runs/*")]

@@ -24,26 +24,40 @@ pub fn node_daemon_line_seeds() -> Vec<Seed> {
         "secret": format!("client {key}\nnode {}\nadmin {}\n", "2".repeat(64), "3".repeat(64)),
         "launcher": "slurm",
         "network": {"interface": "ib0"},
+        "ports": {"range": {"first": 9000, "last": 9100}, "servers": 1},
+        "outage_timeout": {"secs": 300, "nanos": 0},
         "batch_job": "17",
         "running": {
             "name": "scratch-1",
             "config": "[cluster]\n",
-            "probe_addresses": ["10.0.0.2:7", "[fe80::1%3]:8"],
-            "controller_probe": "10.0.0.1:9",
+            "server_daemons": ["10.0.0.2:7", "[fe80::1%3]:8"],
+            "controller_daemon": "10.0.0.1:9",
         },
     });
     let prepared = json!({"Prepared": {
         "ports": [7401, 7402],
-        "probe_port": 9,
+        "daemon_port": 9,
         "free_memory": {"bytes": 4096, "limit": "a cgroup"},
         "on_demand": {"machine_bytes": 8192, "max_k": 4096},
     }});
-    let lines: &[(&str, &str)] = &[
-        ("launch_spec", &spec.to_string()),
-        (
-            "announcement",
-            "Welcome!mcomp node daemon listens at 10.0.0.1:7 [fe80::1%3]:8",
-        ),
+    let plan = json!({"SaveIfOrphaned": {
+        "folder": "/saved",
+        "occasion": {"Orphaned": {"is_always_valid": true, "newest_at_start": null}},
+        "baseline": null,
+        "machines": [["10.0.0.2:7", [0, 1]]],
+        "own_index": 0,
+    }});
+    let status =
+        json!({"lost_servers": [1], "contact": "Silent", "progress": 2, "has_saved": false});
+    let announcement = "Welcome!mcomp node daemon listens at 10.0.0.1:7 [fe80::1%3]:8";
+    let mut lines = vec![
+        ("launch_spec", spec.to_string()),
+        ("announcement", announcement.to_owned()),
+        ("status", status.to_string()),
+    ];
+    let messages: &[(&str, &str)] = &[
+        ("plan", &plan.to_string()),
+        ("dismiss", r#""Dismiss""#),
         (
             "prepare",
             r#"{"Prepare":{"cluster":"scratch-1","ip":"::1","ports":2}}"#,
@@ -64,8 +78,11 @@ pub fn node_daemon_line_seeds() -> Vec<Seed> {
         ),
         ("failed", r#"{"Failed":{"reason":"no room"}}"#),
     ];
+    for &(name, message) in messages {
+        lines.push((name, format!("[1,{message}]")));
+    }
     let mut seeds = Vec::new();
-    for &(name, line) in lines {
+    for (name, line) in lines {
         let line = format!("{line}\n").into_bytes();
         let is_valid = LINES.iter().any(|reencode| reencode(&line).is_some());
         assert!(is_valid, "the seed {name} is outdated");

@@ -238,7 +238,10 @@ class Controller:
         if self._pid is not None:
             _command.wait(self._pid)
         if is_saving and not self._has_reported_end:
-            text = "no snapshot was saved at the end of the job: `mcomp scratch` was killed"
+            text = (
+                "`mcomp scratch` was killed, so the job's last changes might not be saved: its "
+                "machines try to save what they have, and the next resume waits for that"
+            )
             return make("unavailable", text)
         failure = self._failure
         self._failure = None

@@ -1,0 +1,133 @@
+"""Silence deletes nothing, and nodes that have lost their controller save before they clean up.
+
+Each job runs on the login node of a lab, and has its servers on the other machines.
+"""
+
+import contextlib
+import os
+import subprocess
+
+import mcomp
+import numpy as np
+import psutil
+import pytest
+from support import ROOT, TIMEOUT, program, wait_until
+from test_lab import _find_the_lab, lab, pytestmark  # noqa: F401
+
+import jobs  # isort: skip
+
+SAVED = lab.FOLDER / "saved"
+LOG = lab.FOLDER / "job.log"
+
+JOB = """
+import jobs
+with jobs.scratch({machines}, 4, **{options!r}):
+    mcomp.create("table", 100_000, "i8", split=True)[:] = 1
+    print()
+    sys.stdin.read()
+"""
+
+
+@contextlib.contextmanager
+def started(machines, **options):
+    """Starts a job, and yields its process. The job ends when its stdin is closed."""
+    script = JOB.format(machines=machines, options=options)
+    with LOG.open("a") as log, program(script, stderr=log, cwd=ROOT / "bench/lab") as job:
+        try:
+            assert job.stdout.readline() == "\n"
+            yield job
+        finally:
+            print(LOG.read_text())
+
+
+def controller_of(job):
+    (controller,) = psutil.Process(job.pid).children()
+    return controller
+
+
+def is_clean(machine):
+    files = subprocess.check_output(lab.command_on(machine, "ls", "/dev/shm"))
+    lines = []
+    for process in jobs.processes(machine):
+        with contextlib.suppress(psutil.NoSuchProcess):
+            lines += process.cmdline()
+    return b"mcomp" not in files and "--node-daemon" not in lines
+
+
+def resumed_values():
+    with mcomp.scratch(1, resume=SAVED):
+        return np.unique(mcomp.get("table")).tolist()
+
+
+def outlive_an_outage():
+    with started(2, resume=str(SAVED)) as job:
+        lab.link(1, "cut")
+        # The end of the job must wait for the machine, and so must its exit snapshot.
+        job.stdin.close()
+        wait_until(lambda: "waiting for up to 300 s for m1" in LOG.read_text())
+        lab.link(1, "mend")
+        assert job.wait(TIMEOUT) == 0
+    assert is_clean(0)
+    assert is_clean(1)
+    return resumed_values()
+
+
+def test_a_job_waits_for_a_machine_whose_connection_has_broken():
+    assert jobs.run(outlive_an_outage, machines=2) == [1]
+
+
+def lose_the_login_node(machines, options):
+    os.environ["MCOMP_TEST_OUTAGE"] = "5s"
+    with started(machines, **options) as job:
+        lab.link(machines, "cut")
+        wait_until(lambda: all(is_clean(machine) for machine in range(machines)))
+        job.stdin.close()
+        job.wait(TIMEOUT)
+    return resumed_values() if options else None
+
+
+@pytest.mark.parametrize(
+    ("machines", "options", "expected"),
+    [
+        (2, {}, None),
+        (2, {"resume": str(SAVED)}, [1]),
+        (3, {"resume": str(SAVED), "replicas": 3}, [1]),
+    ],
+)
+def test_nodes_that_stay_cut_off_save_and_clean_up(machines, options, expected):
+    assert jobs.run(lose_the_login_node, machines, options, machines=machines) == expected
+
+
+def restart_at_once():
+    with started(2, resume=str(SAVED)) as job:
+        controller_of(job).kill()
+        return resumed_values()
+
+
+def test_a_restarted_job_waits_for_the_nodes_of_a_killed_controller():
+    assert jobs.run(restart_at_once, machines=2) == [1]
+
+
+def overtake_a_late_save():
+    os.environ["MCOMP_TEST_OUTAGE"] = "5s"
+    with started(1, resume=str(SAVED)) as job:
+        # The node's attempts to save fail until the second run is over.
+        jobs.shell(0, f"mount --bind -o ro {SAVED} {SAVED}")
+        lab.link(1, "cut")
+        controller_of(job).kill()
+    with mcomp.scratch(1, resume=SAVED, keep=1):
+        mcomp.put("table", np.full(9, 2))
+    (own,) = SAVED.glob("*.mcs")
+    jobs.shell(0, f"umount --lazy {SAVED}")
+    wait_until(lambda: is_clean(0))
+    (late,) = set(SAVED.glob("*.mcs")) - {own}
+    line = [*lab.MCOMP, "scratch", f"--resume={SAVED}", "--", "true"]
+    said = subprocess.run(line, check=True, capture_output=True, text=True).stderr
+    assert f"resumed from {own}" in said
+    assert f"resume from {late}" in said
+    assert (mcomp.open_snapshot(late)["table"][:] == 1).all()
+    return resumed_values()
+
+
+def test_a_late_save_does_not_replace_the_results_of_a_restarted_job():
+    assert jobs.run(overtake_a_late_save, machines=1) == [2]

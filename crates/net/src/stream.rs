@@ -28,6 +28,7 @@ use crate::socket::state::{SocketState, WriteProgress};
 use crate::tls::TlsSession;
 
 pub(crate) mod dead_path;
+pub(crate) mod deadline;
 mod tls_handshake;
 
 /// An address to connect to or listen on.

@@ -224,7 +224,7 @@ const MODULES: &[(&str, &str)] = &[
     ("crates/mutant", ""),
     (
         "crates/process",
-        "address_space per_process signals | descriptor thread | descriptor_table detached",
+        "address_space per_process signals tcp_info | descriptor thread | descriptor_table detached",
     ),
     (
         "crates/shm",
@@ -240,7 +240,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "crates/net",
         "backoff bundle cancel clock copy_speed private | auth call_error socket | frame \
-         server_trust | tls | credentials in_effect stream waits | peer spinning | plaintext | \
+         server_trust | tls | credentials in_effect stream | peer spinning waits | plaintext | \
          connection origin socket_name | accept dialer | http",
     ),
     (

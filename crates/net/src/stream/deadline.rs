@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 
 use mcomp_process::TcpTraffic;
 
-use crate::Stream;
+use super::Stream;
 
 /// The lowest rate at which a transfer can go on indefinitely.
 const MIN_BYTES_PER_SECOND: u64 = 1 << 10;

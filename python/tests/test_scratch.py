@@ -451,12 +451,15 @@ def test_giving_up_on_the_exit_snapshot_fails_a_successful_job(tmp_path, starter
     assert not processes_with(str(tmp_path))
 
 
-def test_closing_fails_if_the_controller_was_killed_before_it_could_save(tmp_path):
+def test_closing_fails_if_the_controller_was_killed_but_the_memory_is_saved(tmp_path):
     cluster = mcomp.scratch(1, "1MiB", snapshots=tmp_path)
+    mcomp.put("state", 7)
     os.kill(cluster._controller._pid, signal.SIGKILL)
-    with pytest.raises(ConnectionError, match="no snapshot was saved"):
+    with pytest.raises(ConnectionError, match="`mcomp scratch` was killed"):
         cluster.close()
-    wait_until(lambda: not remains(cluster.config))
+    with mcomp.scratch(1, resume=tmp_path):
+        assert mcomp.get("state") == 7
+    assert not remains(cluster.config)
 
 
 def test_a_job_is_told_when_its_snapshots_will_not_be_what_it_expects(tmp_path, caplog):

@@ -118,6 +118,7 @@ def scratch(
     workers: Any = None,
     launcher: str | None = None,
     interface: str | None = None,
+    ports: str | None = None,
     snapshots: str | os.PathLike[str] | None = None,
     resume: str | os.PathLike[str] | None = None,
     every: str | float | None = None,
@@ -164,8 +165,12 @@ def scratch(
         A command that replaces ssh, such as "blaunch". It is run as ``launcher HOST /bin/sh``,
         unless it contains "{host}", and must forward its stdin.
     interface : str, optional
-        The network interface for the servers, such as "ib0". Defaults to the one through which each
-        machine is reached.
+        The network interface for the servers, such as "ib0". Defaults to the one that the job's
+        framework uses, or through which each machine is reached.
+    ports : str, optional
+        The range of TCP ports on which the cluster listens, such as "9000:9100", including both
+        ends. A machine needs one port, and two more for each of its servers. Rank 0's machine needs
+        another one. Defaults to any free ports. See :doc:`/docs/how-to/networks`.
     snapshots : str or path-like, optional
         A folder for snapshots, which is kept afterwards. The cluster saves an exit snapshot there
         when it is closed, also on SIGTERM unless the program handles that signal. Closing raises
@@ -237,6 +242,7 @@ def scratch(
         workers=workers,
         launcher=launcher,
         interface=interface,
+        ports=ports,
         snapshots=snapshots,
         resume=resume,
         every=every,

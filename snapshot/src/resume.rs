@@ -86,8 +86,8 @@ pub struct Resumed {
 
 impl Resume {
     /// Opens the snapshot file at `path`, or chooses the newest one from the folder at `path`,
-    /// except for those in [`PassedOver`]. Returns `None` if the folder has no snapshot or doesn't exist. A missing
-    /// path that is named like a snapshot is an error.
+    /// except for those in [`PassedOver`]. Returns `None` if the folder has no snapshot or
+    /// doesn't exist. A missing path that is named like a snapshot is an error.
     ///
     /// The file must be signed with the key [`SNAPSHOT_KEY_NAME`] in its folder.
     ///
@@ -95,7 +95,8 @@ impl Resume {
     ///
     /// Fails if the chosen file is damaged, isn't signed with that key, or lacks an allocation, and
     /// if we can't tell which file is the newest. We never fall back to an older snapshot. A
-    /// folder with nothing but such exceptions fails with [`SnapshotError::OnlyPassedOver`].
+    /// folder with nothing but such exceptions fails with
+    /// [`SnapshotError::OnlyPassedOver`].
     pub fn find(path: &Path) -> Result<Option<Resume>, SnapshotError> {
         let unreadable = |source| io_error("open", path)(source);
         let path = std::path::absolute(path).map_err(unreadable)?;

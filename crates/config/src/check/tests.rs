@@ -88,7 +88,7 @@ fn only_scratch_clusters_without_replicas_take_memory_on_demand() {
     let cluster = "name = 'scratch-0123456789ab'\nk = '1024GiB'\nn = 2\non_demand = true";
     let config = parse_two(cluster, "").unwrap();
     assert!(config.is_on_demand());
-    assert_eq!(config.client().timeout, Duration::from_secs(30));
+    assert_eq!(config.client().timeout, Duration::from_secs(360));
     assert_eq!(config.metadata().placement, AllocationPolicy::Spread);
     let packed = parse_two(cluster, "[metadata]\nplacement = 'pack'").unwrap();
     assert_eq!(packed.metadata().placement, AllocationPolicy::Pack);

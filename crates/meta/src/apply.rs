@@ -11,7 +11,7 @@ use uuid::Uuid;
 use crate::entry::CommandId;
 use crate::sessions::CommandStatus;
 use crate::state::{ApplyContext, CommandOutcome, Expiry, invalid};
-use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState};
+use crate::{ApplyResult, CommandError, CommandKey, Entry, MemoryEffect, MetadataState, size};
 
 /// A new log starts its serial numbers (generations and fencing tokens) at the Unix time in
 /// milliseconds times this factor. We assume that no cluster averages more than 16,000 serial
@@ -56,7 +56,8 @@ impl MetadataState {
             let (_, expiry) = self.expiries.pop_first().expect("the set is not empty");
             match expiry {
                 Expiry::Session(id) => {
-                    self.expired_sessions.add(id, &self.sessions[&id]);
+                    self.expired_sessions
+                        .add(id, &self.sessions[&id], size::of_command);
                     self.end_session(id, Owner::Orphaned, context);
                 }
                 Expiry::Lease(id) => self.expire_lease(id, context),

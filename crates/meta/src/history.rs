@@ -7,6 +7,8 @@
 //! The undo log is local to each server: it is not part of Raft snapshots, and does not count
 //! towards the metadata's size limit. We drop its oldest records when it exceeds [`MAX_BYTES`].
 
+pub(crate) mod expired;
+
 use std::collections::BTreeMap;
 use std::ops::Deref;
 

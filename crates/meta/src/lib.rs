@@ -47,7 +47,6 @@ pub mod allocator;
 mod apply;
 mod bootstrap;
 mod entry;
-mod expired;
 mod growth;
 mod history;
 mod image;

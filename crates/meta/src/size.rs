@@ -7,19 +7,19 @@
 use mcomp_wire::meta::{CommandReply, CommandResult, SessionOrigin};
 use mcomp_wire::{Status, limits};
 
-use crate::records::SoftReference;
+use crate::records::{SoftReference, StoredCommand};
 use crate::{CommandError, MetadataState};
 
 /// Estimated bytes per item, including its index entries but excluding strings.
 const ALLOCATION: usize = 300;
 const EXTENT: usize = 60;
 const LEASE: usize = 100;
-pub(crate) const SESSION: usize = 500;
+const SESSION: usize = 500;
 const LOCK: usize = 300;
 /// Estimated bytes per pending deadline, and per command that holds or waits for a lock or barrier.
 /// This includes a name of up to 512 bytes.
 const DEADLINE: usize = 600;
-pub(crate) const REPLY: usize = 160;
+const REPLY: usize = 160;
 /// Estimated bytes per label, excluding its key and value.
 const LABEL: usize = 64;
 /// Estimated bytes per command number that a session has skipped.
@@ -126,4 +126,9 @@ pub(crate) fn of_reply(reply: &Result<CommandReply, CommandError>) -> usize {
         _ => 0,
     };
     REPLY + result_bytes + size_of_val(reply.ended_on.as_slice())
+}
+
+/// Estimates the bytes of a command that a session remembers.
+pub(crate) fn of_command(command: &StoredCommand) -> usize {
+    command.reply.as_ref().map_or(REPLY, of_reply)
 }

@@ -9,8 +9,8 @@ use uuid::Uuid;
 
 use crate::allocator::{Allocator, FitPolicy};
 use crate::entry::CommandId;
-use crate::expired::ExpiredSessions;
 use crate::history::AllocationMap;
+use crate::history::expired::ExpiredSessions;
 use crate::records::{
     BarrierEntry, LeaseState, LockEntry, OriginUsage, Retained, SessionEntry, SoftReference,
 };

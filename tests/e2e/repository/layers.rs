@@ -344,7 +344,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/net",
         "socket",
-        "dial local no_signal socket_table state unix_table",
+        "resolver | dial local no_signal socket_table state unix_table",
     ),
     (
         "crates/net",

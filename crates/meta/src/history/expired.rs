@@ -11,11 +11,13 @@ use std::collections::{BTreeMap, VecDeque};
 use mcomp_wire::meta::{FIRST_WAIT, PastCommand};
 use uuid::Uuid;
 
+use crate::CommandKey;
 use crate::records::{SessionEntry, StoredCommand};
-use crate::{CommandKey, size};
 
 /// The estimated memory use above which we forget the oldest sessions.
 const MAX_BYTES: usize = 4 << 20;
+/// The estimated memory use of a session without its commands.
+const SESSION_BYTES: usize = 500;
 /// How many of a session's latest replies to lock and barrier commands we keep. Clients never
 /// acknowledge those, so a session can have a thousand.
 const MAX_WAIT_REPLIES: usize = 16;
@@ -39,17 +41,22 @@ struct ExpiredSession {
 }
 
 impl ExpiredSessions {
-    /// Remembers a session that is about to expire.
-    pub(crate) fn add(&mut self, id: Uuid, session: &SessionEntry) {
+    /// Remembers a session that is about to expire. `size_of` estimates the bytes of a command.
+    pub(crate) fn add(
+        &mut self,
+        id: Uuid,
+        session: &SessionEntry,
+        size_of: fn(&StoredCommand) -> usize,
+    ) {
         if session.is_copied {
             return;
         }
         let latest_waits = session.waits.replies.iter().rev().take(MAX_WAIT_REPLIES);
         let mut commands = BTreeMap::new();
-        let mut bytes = size::SESSION;
+        let mut bytes = SESSION_BYTES;
         for (number, command) in session.replies.iter().chain(latest_waits) {
             commands.insert(*number, command.clone());
-            bytes += command.reply.as_ref().map_or(size::REPLY, size::of_reply);
+            bytes += size_of(command);
         }
         self.sessions.push_back(ExpiredSession {
             id,

@@ -9,7 +9,7 @@ pub mod connect;
 #[doc(hidden)]
 pub mod requests;
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 
@@ -122,7 +122,12 @@ impl Cluster {
         });
         let is_outage =
             |error: &Error| matches!(error, Error::Snapshot(error) if error.is_outage());
-        self.admin().retry_during_outage(is_outage, || {
+        let furthest = Cell::new(0);
+        let progress = &mut |report: SnapshotProgress| {
+            furthest.set(furthest.get().max(report.done));
+            progress(report);
+        };
+        let mut attempt = || {
             self.check_not_lost()?;
             let config = self.admin().current_config(config);
             let created = wait_for_queue(&config, || {
@@ -141,6 +146,19 @@ impl Cluster {
                 self.list().connector().detect_end();
             }
             Ok(created?)
-        })
+        };
+        // A long save can meet several outages. If it has advanced since the first failure, the
+        // timeout starts over.
+        loop {
+            let mut first_failed_at = None;
+            let result = self.admin().retry_during_outage(is_outage, || {
+                let result = attempt();
+                first_failed_at.get_or_insert(furthest.get());
+                result
+            });
+            if !result.as_ref().is_err_and(is_outage) || first_failed_at == Some(furthest.get()) {
+                return result;
+            }
+        }
     }
 }

@@ -9,7 +9,7 @@ use mcomp_launch::{forward, interrupt};
 
 use crate::exit::Exit;
 use crate::flags::LockArgs;
-use crate::globals::Globals;
+use crate::globals::{Globals, is_job_step};
 
 /// How long we wait for the lock if `--timeout` isn't given. One day is the most that the servers
 /// accept.
@@ -53,12 +53,21 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
         .args(rest)
         .env("MCOMP_FENCE", format!("{}:{}", fence.id, fence.number));
     let status = forward::run_until_exit(&mut command);
-    // If unlocking fails, closing the session releases the lock anyway. `is_lost` tells us whether
-    // we had already lost it while the command ran.
-    let _ = lock.unlock();
+    // If unlocking fails, closing the session releases the lock anyway. In a job, both would wait
+    // out an outage, even after a signal, so there we try briefly and then let the session expire.
+    let config = for_requests.config();
+    let must_close = if config.is_ok_and(|config| is_job_step(&config)) {
+        lock.revoke(&[]).is_ok()
+    } else {
+        let _ = lock.unlock();
+        true
+    };
+    // This tells us whether we had already lost the lock while the command ran.
     let is_lost = session.is_lost();
     drop(guard);
-    globals.close(session)?;
+    if must_close {
+        globals.close(session)?;
+    }
     let status = status?;
     if is_lost {
         globals.note(format_args!(

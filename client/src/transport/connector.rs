@@ -91,14 +91,19 @@ impl Connector {
             return true;
         }
         let timeout = options.connect_timeout.min(options.timeout);
+        let mut has_refusal = false;
         for (server, address) in (0..).zip(&options.servers) {
             match self.open(&PeerAddress::new(address), &self.hello(server, 0), timeout) {
-                Err(error) if is_refusal(&error) => {}
+                Err(error) if is_refusal(&error) => has_refusal = true,
+                // A machine that has died stays silent after the cluster's end too.
+                Err(ConnectError::Unreachable { .. }) if has_no_folder => {}
                 _ => return false,
             }
         }
-        self.outages.record_end();
-        true
+        if has_refusal {
+            self.outages.record_end();
+        }
+        has_refusal
     }
 
     /// Builds the HELLO handshake message for a server of this cluster. `wanted` holds the feature

@@ -93,9 +93,6 @@ pub(crate) struct Pipeline<'p, 'a, W> {
     failure: Option<Error>,
     /// Whether we have repeated requests after later ones might have modified memory.
     has_repeated: bool,
-    /// Whether the server might have applied part of a request without caching a reply, because it
-    /// has restarted or was interrupted. Otherwise its reply to a resent request tells everything.
-    may_be_partly_done: bool,
     /// Whether any request that modifies memory has succeeded.
     has_changed_memory: bool,
     /// The number of reconnect attempts since the last reply, not counting MOVED replies.
@@ -148,7 +145,6 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
             send_error: None,
             failure: None,
             has_repeated: false,
-            may_be_partly_done: false,
             has_changed_memory: false,
             attempts: 0,
             last_progress: Instant::now(),
@@ -496,7 +492,6 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         let is_interrupted = status == Status::Unknown && has_record;
         entry.may_be_done |= is_interrupted;
         self.has_repeated |= is_interrupted;
-        self.may_be_partly_done |= is_interrupted;
         // Without a progress record, the server doesn't hold back the changes behind this one.
         let would_reorder = entry.request.modifies && !has_record && self.last_change().is_some();
         let error = self.pool().label().rejected(status, message);
@@ -508,7 +503,9 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         // This answer is final, so the requests behind it get a new timeout.
         self.attempts = 0;
         self.broken_since = None;
-        let error = if entry.may_have_modified() && self.may_be_partly_done {
+        // An earlier attempt might have applied a part of the request. The server caches no reply
+        // for that, whether it has restarted or was interrupted.
+        let error = if entry.may_have_modified() && has_record {
             error.into_unknown(self.pool().label())
         } else {
             error
@@ -819,7 +816,6 @@ impl<'p, 'a, W: Iterator<Item = OutgoingRequest<'a>>> Pipeline<'p, 'a, W> {
         }
         let has_reads = self.to_resend.iter().any(|entry| !entry.request.modifies);
         self.has_repeated |= has_reads || !has_cached_replies;
-        self.may_be_partly_done |= !has_cached_replies;
         Ok(())
     }
 

@@ -320,7 +320,8 @@ fn run(origin: &str, head: &RequestHead, body: &[u8]) -> Result<Reply, ureq::Err
     });
     let reply = match method.as_str() {
         "PUT" | "POST" => run_request(request.body(body)?, body.len() as u64),
-        _ => run_request(request.body(())?, MAX_REPLY_BYTES),
+        "GET" => run_request(request.body(())?, MAX_REPLY_BYTES),
+        _ => run_request(request.body(())?, 0),
     };
     let (head, mut body) = reply?.into_parts();
     Ok(Response::from_parts(

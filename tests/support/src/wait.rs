@@ -4,6 +4,7 @@
 //! the event, injects the clock, or accepts each order that is legal. It may assert that something
 //! took *at least* some time, but never that it took little time.
 
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::time::{Duration, Instant};
 
 /// Time limit for everything that a test expects to happen. It only guards against a hang, so it is
@@ -38,30 +39,40 @@ pub fn pause_between_polls() {
 /// Paces a transfer for [`on_slow_link`].
 #[derive(Debug)]
 pub struct SlowLink {
-    paused_at: Instant,
-    has_stalled: bool,
+    paused_at: Vec<Instant>,
 }
 
 impl SlowLink {
     /// Sleeps for 10 ms before the next part of the transfer.
     pub fn pause(&mut self) {
         std::thread::sleep(Duration::from_millis(10));
-        self.has_stalled |= self.paused_at.elapsed() > Duration::from_millis(250);
-        self.paused_at = Instant::now();
+        self.paused_at.push(Instant::now());
+    }
+
+    /// Whether one pause was long, or so many in a row that the peer might have seen no progress.
+    /// A receiver's kernel only reports its progress after tens of kilobytes.
+    fn has_stalled(&self) -> bool {
+        let exceeds = |pauses: usize, millis| {
+            let mut windows = self.paused_at.windows(self.paused_at.len().min(pauses + 1));
+            windows.any(|times| times[times.len() - 1] - times[0] > Duration::from_millis(millis))
+        };
+        exceeds(1, 250) || exceeds(32, 700)
     }
 }
 
-/// Runs a slow `transfer` whose peer has a timeout of a second, and returns its result. We repeat
-/// it if a busy machine has stopped our thread for so long that the peer might be right to give up.
-pub fn on_slow_link<T>(mut transfer: impl FnMut(&mut SlowLink) -> T) -> T {
+/// Runs a `test` with a slow transfer, whose peer has a timeout of a second. We repeat it after a
+/// failure if a busy machine has slowed our thread so much that the peer was right to give up.
+pub fn on_slow_link(test: impl Fn(&mut SlowLink)) {
     loop {
         let mut link = SlowLink {
-            paused_at: Instant::now(),
-            has_stalled: false,
+            paused_at: vec![Instant::now()],
         };
-        let result = transfer(&mut link);
-        if !link.has_stalled {
-            return result;
+        let Err(panic) = catch_unwind(AssertUnwindSafe(|| test(&mut link))) else {
+            return;
+        };
+        link.pause();
+        if !link.has_stalled() {
+            resume_unwind(panic);
         }
     }
 }

@@ -283,17 +283,18 @@ fn receive_in_parts(link: &mut SlowLink, part_bytes: usize) -> Result<usize, Cal
 
 #[test]
 fn a_reply_can_take_longer_than_the_timeout() {
-    let received = on_slow_link(|link| receive_in_parts(link, 384));
-    assert_eq!(received.unwrap(), 64 << 10);
+    on_slow_link(|link| assert_eq!(receive_in_parts(link, 384).unwrap(), 64 << 10));
 }
 
 #[test]
 fn a_reply_that_trickles_times_out() {
-    let received = on_slow_link(|link| receive_in_parts(link, 1));
-    assert!(
-        matches!(received, Err(CallError::TimedOut(_))),
-        "{received:?}"
-    );
+    on_slow_link(|link| {
+        let received = receive_in_parts(link, 1);
+        assert!(
+            matches!(received, Err(CallError::TimedOut(_))),
+            "{received:?}"
+        );
+    });
 }
 
 #[test]

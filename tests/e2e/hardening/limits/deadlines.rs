@@ -151,16 +151,15 @@ fn a_request_can_take_longer_than_the_frame_timeout() {
         addr: 0,
         data: &[1; 64 << 10],
     });
-    let reply = on_slow_link(|link| {
+    on_slow_link(|link| {
         let mut peer = open_peer(&cluster);
         let bytes = crate::raw::frame(Kind::Write as u8, 2, peer.epoch(), &write);
         for part in bytes.chunks(256) {
             link.pause();
             peer.send(part);
         }
-        peer.next()
+        assert_eq!(peer.next().expect("a reply").status(), Status::Ok);
     });
-    assert_eq!(reply.expect("a reply").status(), Status::Ok);
 }
 
 #[test]
@@ -171,7 +170,7 @@ fn a_reply_can_take_longer_than_the_write_timeout() {
         addr: 0,
         len: limits::MAX_PAYLOAD as u64,
     });
-    let replies = on_slow_link(|link| {
+    on_slow_link(|link| {
         let mut peer = open_peer(&cluster);
         for id in 0..REPLIES {
             peer.request(Kind::Read as u8, 2 + id as u64, &read);
@@ -180,9 +179,9 @@ fn a_reply_can_take_longer_than_the_write_timeout() {
         while peer.step().is_none() {
             link.pause();
         }
-        1 + std::iter::from_fn(|| peer.next()).take(REPLIES - 1).count()
+        let others = std::iter::from_fn(|| peer.next()).take(REPLIES - 1);
+        assert_eq!(others.count(), REPLIES - 1);
     });
-    assert_eq!(replies, REPLIES);
 }
 
 /// After a slow reply, the client receives from all servers at once, and no longer in turns.

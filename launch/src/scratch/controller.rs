@@ -298,6 +298,18 @@ impl Controller {
         &self.plan
     }
 
+    /// Returns the name of a machine whose outage we are waiting out, if there is one.
+    pub(super) fn awaited_machine(&self) -> Option<&str> {
+        let is_awaited = |daemon: &&NodeDaemon| daemon.is_silent && daemon.gone_reason.is_none();
+        Some(&self.node_daemons.iter().find(is_awaited)?.machine.name)
+    }
+
+    /// Whether all machines with servers have gone silent, so that they might save without us.
+    pub(super) fn is_cut_off(&self) -> bool {
+        let with_servers = &self.node_daemons[..self.plan.machines_with_servers()];
+        with_servers.iter().all(|daemon| daemon.is_silent)
+    }
+
     /// Returns the machine of the snapshot master, or of its stand-in if that machine is
     /// unreachable.
     pub(super) fn machine_of_master(&self, config: &Config) -> usize {

@@ -149,6 +149,7 @@ struct Driver<'a> {
     /// When our last successful snapshot began, or else the job.
     saved_at: Instant,
     backoff: Backoff,
+    has_explained_wait: bool,
     /// When a process last was restarted, or a machine was lost or has returned.
     disrupted_at: Option<Instant>,
     /// The first crash loop that a node daemon reported while the job was running.
@@ -198,6 +199,7 @@ pub(super) fn run(
         reminders: REMINDERS,
         saved_at: Instant::now(),
         backoff: BACKOFF,
+        has_explained_wait: false,
         disrupted_at: None,
         first_crash_loop: None,
         last_crash_loop: None,
@@ -237,6 +239,7 @@ impl Driver<'_> {
         match event {
             ControllerEvent::JobEnded(end) => {
                 self.job.on_end();
+                self.explain_wait_for_exit_snapshot();
                 self.inputs.push_back(Input::JobEnded(end));
             }
             ControllerEvent::JobTerminated => {
@@ -349,7 +352,23 @@ impl Driver<'_> {
         self.job.warn(&format!(
             "waiting for up to {seconds} s for {name}, which is unreachable: {reason}"
         ));
+        if !self.lifecycle.is_job_running() {
+            self.explain_wait_for_exit_snapshot();
+        }
         self.stop_relying_on(machine);
+    }
+
+    /// Tells a user who has just ended the job why we stay, before they press Ctrl-C again.
+    fn explain_wait_for_exit_snapshot(&mut self) {
+        if self.controller.plan().snapshots.folder.is_some()
+            && let Some(machine) = self.controller.awaited_machine()
+            && !std::mem::replace(&mut self.has_explained_wait, true)
+        {
+            self.job.warn(&format!(
+                "the job has ended, and its exit snapshot might have to wait until {machine} is \
+                 reachable again: stopping this process before that can discard the results"
+            ));
+        }
     }
 
     fn on_reconnected(&mut self, machine: usize) {
@@ -701,7 +720,7 @@ impl Driver<'_> {
         };
         self.job.warn(&format!(
             "cannot save the exit snapshot, so the cluster keeps its memory and goes on trying: \
-             {reason}. Fix that, or discard the memory with `{discard}`"
+             {reason}. Wait or fix that, or discard the memory with `{discard}`"
         ));
     }
 
@@ -766,6 +785,9 @@ impl Driver<'_> {
         }
         if let Some(path) = &self.last_path {
             text += &format!("; the last automatic snapshot is {path}");
+        }
+        if self.controller.is_cut_off() {
+            text += "; if the unreachable machines still reach each other, they save by themselves";
         }
         error.with_text(text)
     }

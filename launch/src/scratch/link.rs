@@ -15,8 +15,8 @@ use super::channel::{
 use super::controller::ControllerEvent;
 use super::launcher::{NoAnnouncement, Output};
 
-/// How long we keep retrying a new node daemon that drops or ignores our connections, which can
-/// happen while other users flood its port. The node daemon itself waits only 20 s for us.
+/// How long we keep retrying a new node daemon that drops or ignores our connections, as in a brief
+/// outage or while other users flood its port. The node daemon itself waits only 20 s for us.
 const FIRST_RETRY_TIMEOUT: Duration = Duration::from_secs(15);
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(20);
 const RECONNECT_DELAY: Duration = Duration::from_millis(250);
@@ -31,8 +31,9 @@ pub(super) enum LinkError {
     #[error(transparent)]
     Thread(io::Error),
     #[error(
-        "cannot connect to {}: allow TCP between the machines, pass the ports that a firewall \
-         admits as ports= (--ports), or choose another network with interface= (--interface)",
+        "cannot connect to {}: allow TCP between the machines, use only ports that their \
+         firewall admits with ports= (--ports), or choose another network with interface= \
+         (--interface)",
         describe_attempts(.0)
     )]
     Unreachable(Vec<(SocketAddr, Disconnect)>),
@@ -125,10 +126,7 @@ impl Link {
             }
             let is_final = |(_, error): &(SocketAddr, Disconnect)| match error {
                 Disconnect::Exited(_) => true,
-                Disconnect::Outage(error) => matches!(
-                    error.kind(),
-                    io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable
-                ),
+                Disconnect::Outage(error) => error.kind() == io::ErrorKind::NetworkUnreachable,
             };
             if errors.iter().all(is_final) || Instant::now() >= deadline {
                 return Err(LinkError::Unreachable(errors));

@@ -56,7 +56,8 @@ impl PortRange {
     fn shortage(self, servers: usize) -> io::Error {
         io::Error::other(format!(
             "the range {self} has too few free ports: each cluster needs {} on this machine (1, \
-             and 2 for each server), so pass a larger range as ports= (--ports)",
+             and 2 for each server). Pass a larger range as ports= (--ports), or end the programs \
+             that use it, which `ss -ltp` lists",
             ports_for(servers)
         ))
     }

@@ -53,6 +53,7 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
         .args(rest)
         .env("MCOMP_FENCE", format!("{}:{}", fence.id, fence.number));
     let status = forward::run_until_exit(&mut command);
+    let was_confirmed = session.is_confirmed();
     // If unlocking fails, closing the session releases the lock anyway. In a job, both would wait
     // out an outage, even after a signal, so there we try briefly and then let the session expire.
     let config = for_requests.config();
@@ -62,8 +63,8 @@ pub(crate) fn run(globals: &Globals, args: &LockArgs) -> anyhow::Result<Exit> {
         let _ = lock.unlock();
         true
     };
-    // This tells us whether we had already lost the lock while the command ran.
-    let is_lost = session.is_lost();
+    // Without a reply, we assume that a session that could have expired has done so.
+    let is_lost = session.is_lost() || (!must_close && !was_confirmed);
     drop(guard);
     if must_close {
         globals.close(session)?;

@@ -363,7 +363,8 @@ impl Session {
     }
 
     /// Whether the servers have heard from this session so recently that it can't have expired.
-    pub(super) fn is_confirmed(&self) -> bool {
+    #[doc(hidden)]
+    pub fn is_confirmed(&self) -> bool {
         !self.is_lost() && self.inner.time_since_contact() < self.inner.ttl
     }
 

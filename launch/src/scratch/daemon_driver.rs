@@ -392,7 +392,7 @@ impl DaemonDriver {
             }
             Action::Subscribe => self.subscribe(),
             Action::Revive => drop(self.recipients.supervisor.send(ProcessEvent::Revive)),
-            Action::Save => self.save(),
+            Action::Save { delays_restart } => self.save(delays_restart),
             Action::ReleaseLock => {
                 self.folder_lock = None;
                 self.queued_lock = None;
@@ -444,21 +444,21 @@ impl DaemonDriver {
         }
     }
 
-    fn save(&mut self) {
+    fn save(&mut self, delays_restart: bool) {
         let (Some(config), Some(plan)) = (self.config.clone(), self.plan.clone()) else {
             return;
         };
         // We must be able to save whatever happens to the secret's file.
         let keyring = self.connections.channel.keyring.clone();
         in_effect::set(config.secret_file().map(|path| (path.to_owned(), keyring)));
-        let has_exited = self.lifecycle.contact() == Contact::Exited;
         // The controller's machine normally holds the lock, but it might be killed too.
-        if has_exited && self.queued_lock.is_none() {
+        if delays_restart && self.queued_lock.is_none() {
             self.queued_lock = Some(snapshots::queue_for_lock(plan.folder.clone()));
         }
         let events = self.connections.events.clone();
         let save = move || {
-            let _sign = has_exited.then(|| snapshots::ask_successor_to_wait(plan.folder.clone()));
+            let _sign =
+                delays_restart.then(|| snapshots::ask_successor_to_wait(plan.folder.clone()));
             let mut reports = 0;
             let progress = &mut |_| {
                 reports += 1;

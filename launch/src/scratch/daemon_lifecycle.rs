@@ -100,8 +100,9 @@ pub(super) enum Action {
     Subscribe,
     /// Start this machine's dead processes, which a save needs.
     Revive,
-    /// Take a late snapshot. Leads to [`Input::Saved`] or [`Input::SaveFailed`].
-    Save,
+    /// Take a late snapshot, and possibly make a restarted job wait for it. Leads to
+    /// [`Input::Saved`] or [`Input::SaveFailed`].
+    Save { delays_restart: bool },
     /// Let a restarted job have the snapshot folder.
     ReleaseLock,
     /// Remove the cluster from this machine and exit, after telling the subscribers whether we have
@@ -274,7 +275,8 @@ impl DaemonLifecycle {
         }
         if self.activity == Activity::Idle && self.is_our_turn() {
             self.activity = Activity::Saving;
-            out.push(Action::Save);
+            let delays_restart = self.contact == Contact::Exited && !self.has_released_lock;
+            out.push(Action::Save { delays_restart });
         }
     }
 

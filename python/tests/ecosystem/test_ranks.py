@@ -208,12 +208,15 @@ def is_alive(machine, pid):
 def stop_a_rank_that_is_cut_off(signal):
     prepare_mpi()
     with launched(mpiexec("compute_until_told", "m0,m1")) as (_, launcher):
-        _, rank = results(2)
+        first, rank = results(2)
         lab.link(1, "cut")
         schedulers.output(1, "kill", f"-{signal}", str(rank))
         wait_until(lambda: not is_alive(1, rank), interval=0.2)
+        # Once mpiexec learns of that death, it gives rank 0 only a second before SIGKILL.
+        kill("SIGTERM", first)
+        wait_until(lambda: not is_alive(0, first), interval=0.2)
         lab.link(1, "mend")
-        kill("SIGTERM", launcher)
+        schedulers.succeeds(0, "kill", "-SIGTERM", str(launcher))
     assert last_snapshot() == ([2], False)
 
 

@@ -375,7 +375,11 @@ impl World {
         match action {
             Action::Start(timer) => self.daemon(machine).timers[timer as usize] = true,
             Action::Subscribe => self.daemon(machine).views = vec![Peer::Unknown; servers],
-            Action::Save => {
+            Action::Save { delays_restart } => {
+                let views = self.daemon(machine).views.clone();
+                let might_succeed = self.assess(&views) == Memory::Reachable;
+                let may_delay = self.is_controller_dead && might_succeed;
+                ensure(may_delay || !delays_restart, "locks a restart out")?;
                 ensure(is_orphaned, "mistakes silence for an exit")?;
                 let is_busy = |(other, daemon): (usize, &Daemon)| {
                     daemon.save.is_some() || (daemon.is_connected && other < servers)

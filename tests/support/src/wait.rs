@@ -63,7 +63,7 @@ impl SlowLink {
 /// Runs a `test` with a slow transfer, whose peer has a timeout of a second. We repeat it after a
 /// failure if a busy machine has slowed our thread so much that the peer was right to give up.
 pub fn on_slow_link(test: impl Fn(&mut SlowLink)) {
-    loop {
+    for attempts_left in (0..10).rev() {
         let mut link = SlowLink {
             paused_at: vec![Instant::now()],
         };
@@ -71,7 +71,7 @@ pub fn on_slow_link(test: impl Fn(&mut SlowLink)) {
             return;
         };
         link.pause();
-        if !link.has_stalled() {
+        if !link.has_stalled() || attempts_left == 0 {
             resume_unwind(panic);
         }
     }

@@ -123,7 +123,7 @@ pub enum SnapshotError {
         /// What is wrong, and what to do about it.
         reason: String,
     },
-    /// A job's folder holds only mid-step and overtaken snapshots, of which this is the newest.
+    /// A job's folder holds only mid-step and stale snapshots, of which this is the newest.
     #[error(
         "cannot resume, because the job's checkpoints are gone, and {0} might show the middle of a \
          step, or an earlier run: put a checkpoint back, name that file to resume from it anyway, \

@@ -96,7 +96,7 @@ pub use format::name::{MAX_CLUSTER_BYTES, SnapshotName};
 
 pub use format::poison::PoisonedBlocks;
 pub(crate) use job_folder::{
-    ancestors_after_resume, choose_for_resume, last_saver, newest_overtaken, timing_of,
+    ancestors_after_resume, choose_for_resume, last_saver, newest_stale, timing_of,
 };
 pub use key::SNAPSHOT_KEY_NAME;
 pub(crate) use key::SnapshotKey;

@@ -35,7 +35,7 @@ use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, Folder, Meta, ProgressFn, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation,
     SnapshotFile, SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume, io_error,
-    last_saver, newest_overtaken,
+    last_saver, newest_stale,
 };
 use crate::restore::reserve::addresses_of;
 use crate::restore::{Installation, Restore, RestoreOptions};
@@ -72,7 +72,7 @@ pub struct PassedOver {
     pub mid_step: Option<PathBuf>,
     /// A snapshot that a run's machines saved without their controller, while another run saved
     /// too.
-    pub overtaken: Option<PathBuf>,
+    pub stale: Option<PathBuf>,
 }
 
 /// The outcome of [`Resume::run`].
@@ -498,7 +498,7 @@ fn choose(folder: &Path) -> Result<Option<(PathBuf, PassedOver)>, SnapshotError>
     })?;
     let mut passed_over = PassedOver {
         mid_step: None,
-        overtaken: newest_overtaken(&oldest_first).map(Path::to_owned),
+        stale: newest_stale(&oldest_first).map(Path::to_owned),
     };
     if let Some(newest) = oldest_first.last()
         && let Some(meta) = &newest.meta

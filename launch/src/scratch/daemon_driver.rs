@@ -153,6 +153,7 @@ pub(super) struct DaemonDriver {
     /// Whether the controller is our parent, and holds the other end of our stdin.
     is_beside_controller: bool,
     lifecycle: DaemonLifecycle,
+    status: Status,
     timers: HashMap<Timer, Instant>,
     inbox: Inbox,
     current_connection: Option<ThreadId>,
@@ -188,6 +189,7 @@ impl DaemonDriver {
             recipients,
             is_beside_controller,
             lifecycle: DaemonLifecycle::new(),
+            status: Status::default(),
             timers: HashMap::new(),
             inbox: Inbox::default(),
             current_connection: None,
@@ -297,7 +299,8 @@ impl DaemonDriver {
             ControllerMessage::Lost { servers } => {
                 self.lost_servers.extend(&servers);
                 let _ = self.recipients.upkeep.send(Upkeep::Lost(servers.clone()));
-                self.publish(|status| status.lost_servers = servers);
+                self.status.lost_servers = servers;
+                self.publish();
                 self.assess_memory();
             }
             ControllerMessage::Dismiss => self.handle(Input::Dismissed),
@@ -330,14 +333,14 @@ impl DaemonDriver {
         self.handle(Input::Progress);
         if Instant::now() >= self.next_progress_at {
             self.next_progress_at = Instant::now() + PROGRESS_INTERVAL;
-            self.publish(|status| status.progress = reports);
+            self.status.progress = reports;
+            self.publish();
         }
     }
 
     fn assess_memory(&mut self) {
-        let (Some(config), Some(plan)) = (&self.config, &self.plan) else {
-            return;
-        };
+        let Some(config) = &self.config else { return };
+        let Some(plan) = &self.plan else { return };
         let needs_any_of = |missing: &[Peer]| {
             let mut servers = self.lost_servers.clone();
             for ((_, ids), (peer, _)) in plan.machines.iter().zip(&self.peers) {
@@ -360,7 +363,8 @@ impl DaemonDriver {
     fn handle(&mut self, input: Input) {
         let actions = self.lifecycle.handle(input);
         let contact = self.lifecycle.contact();
-        self.publish(|status| status.contact = contact);
+        self.status.contact = contact;
+        self.publish();
         if contact == Contact::Exited {
             self.kill_job();
         }
@@ -380,8 +384,8 @@ impl DaemonDriver {
         }
     }
 
-    fn publish(&self, change: impl FnOnce(&mut Status)) {
-        self.connections.publisher.update(change);
+    fn publish(&self) {
+        self.connections.publisher.publish(&self.status);
     }
 
     fn perform(&mut self, action: Action) {
@@ -398,7 +402,8 @@ impl DaemonDriver {
                 self.queued_lock = None;
             }
             Action::CleanUp { has_saved } => {
-                self.publish(|status| status.has_saved = has_saved);
+                self.status.has_saved = has_saved;
+                self.publish();
                 self.kill_job();
                 let stop = ProcessEvent::Signal { signal: SIGHUP };
                 let _ = self.recipients.supervisor.send(stop);
@@ -445,7 +450,10 @@ impl DaemonDriver {
     }
 
     fn save(&mut self, delays_restart: bool) {
-        let (Some(config), Some(plan)) = (self.config.clone(), self.plan.clone()) else {
+        let Some(config) = self.config.clone() else {
+            return;
+        };
+        let Some(plan) = self.plan.clone() else {
             return;
         };
         // We must be able to save whatever happens to the secret's file.

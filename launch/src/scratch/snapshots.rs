@@ -499,7 +499,7 @@ fn describe(resume: &Resume) -> String {
     if let Some(newer) = &passed_over.mid_step {
         text += &format!("; {}", mention_mid_step(newer));
     }
-    if let Some(late) = &passed_over.overtaken {
+    if let Some(late) = &passed_over.stale {
         text += &format!(
             "; an earlier run was cut off from its controller, and saved after the job had been \
              restarted: to use that state instead, and only for the next start, resume from {}",

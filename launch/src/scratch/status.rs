@@ -55,13 +55,12 @@ impl Publisher {
         }
     }
 
-    /// Applies `change` to the status, and tells the subscribers if that has made a difference.
-    pub(super) fn update(&self, change: impl FnOnce(&mut Status)) {
+    /// Sends `status` to the subscribers, unless they already have it.
+    pub(super) fn publish(&self, status: &Status) {
         let mut state = self.0.lock();
-        let before = state.status.clone();
-        change(&mut state.status);
-        if state.status != before {
-            let line = encode(&state.status);
+        if state.status != *status {
+            state.status = status.clone();
+            let line = encode(status);
             state
                 .subscribers
                 .retain_mut(|subscriber| subscriber.send(&line));

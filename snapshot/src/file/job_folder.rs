@@ -4,9 +4,9 @@
 //!
 //! File numbers order the runs, because each run holds a lock on the folder. The exception is a
 //! *late* file, which node daemons save after they have lost their controller. The job might have
-//! been restarted by then, so such a file counts only if no other run has *overtaken* it. We check
+//! been restarted by then, and such a file is *stale* if another run has saved since. We check
 //! that in two steps, neither of which reads a clock. The late save looks for files that it doesn't
-//! know ([`timing_of`]), and a resume looks for those that came after that look ([`is_overtaken`]).
+//! know ([`timing_of`]), and a resume looks for those that came after that look ([`is_stale`]).
 
 #[cfg(test)]
 mod histories;
@@ -42,7 +42,7 @@ pub(crate) enum UncertainChoice {
 }
 
 /// Chooses the snapshot to resume from, which is the newest one that is neither mid-step nor
-/// overtaken.
+/// stale.
 pub(crate) fn choose_for_resume(
     oldest_first: &[SnapshotEntry],
 ) -> Result<Option<(&Path, &Meta)>, UncertainChoice> {
@@ -61,7 +61,7 @@ pub(crate) fn choose_for_resume(
         };
         candidates.push((entry.path.as_path(), meta));
     }
-    candidates.retain(|(_, meta)| !meta.is_mid_step() && !is_overtaken(meta, oldest_first));
+    candidates.retain(|(_, meta)| !meta.is_mid_step() && !is_stale(meta, oldest_first));
     let Some(&(path, chosen)) = candidates.last() else {
         return Ok(None);
     };
@@ -101,7 +101,7 @@ pub(crate) fn timing_of(occasion: Occasion, cluster_id: u64, folder: &[SnapshotE
 }
 
 /// Whether `meta` is a late snapshot, and another run has saved without having resumed from it.
-fn is_overtaken(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
+fn is_stale(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
     if meta.timing != Timing::Late {
         return meta.timing == Timing::Superseded;
     }
@@ -115,13 +115,13 @@ fn has_descendant(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
     metas_of(folder).any(|other| other.cut != meta.cut && other.descends_from(meta))
 }
 
-/// Returns the newest overtaken snapshot from which no run has continued. It can have results that
+/// Returns the newest stale snapshot from which no run has continued. It can have results that
 /// exist nowhere else, so the user should know of it.
-pub(crate) fn newest_overtaken(oldest_first: &[SnapshotEntry]) -> Option<&Path> {
+pub(crate) fn newest_stale(oldest_first: &[SnapshotEntry]) -> Option<&Path> {
     for entry in oldest_first.iter().rev() {
         if let Some(meta) = entry.complete_meta()
             && !meta.is_mid_step()
-            && is_overtaken(meta, oldest_first)
+            && is_stale(meta, oldest_first)
             && !has_descendant(meta, oldest_first)
         {
             return Some(&entry.path);
@@ -174,7 +174,7 @@ pub(crate) fn ancestors_after_resume(resumed: &Meta, folder: &[SnapshotEntry]) -
 /// prunes on that cluster's behalf, in case it was killed before it could. It differs from the
 /// cluster that wrote `resumed` if later runs have saved only mid-step snapshots.
 ///
-/// Returns `None` if that cluster's last file was overtaken, because it then replaces nothing.
+/// Returns `None` if that cluster's last file is stale, because it then replaces nothing.
 pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> Option<u64> {
     let mut metas = oldest_first.iter().filter_map(SnapshotEntry::complete_meta);
     let newest = metas.rfind(|meta| meta.work.branch == resumed.work.branch);

@@ -124,8 +124,8 @@ class ProxyLink:
                 return False
             except OSError as error:
                 seconds = time.monotonic() - broken_at
-                patience = _proxy.SILENCE_TIMEOUT if self._is_hurried else _proxy.outage_timeout()
-                if seconds >= patience:
+                timeout = _proxy.SILENCE_TIMEOUT if self._is_hurried else _proxy.outage_timeout()
+                if seconds >= timeout:
                     self._give_up(f"cannot reconnect to {machine} after {seconds:.0f} s ({error})")
                     return False
                 time.sleep(_RETRY_INTERVAL)

@@ -74,7 +74,7 @@ pub struct Meta {
     pub number: u64,
     /// Why the snapshot was taken.
     pub kind: SnapshotKind,
-    /// Whether another run of the job might have overtaken this snapshot.
+    /// Whether another run of the job might have newer work than this snapshot.
     pub timing: Timing,
     /// For a job's automatic snapshot, how many of those that job wanted to keep.
     pub keep: Option<NonZeroU32>,

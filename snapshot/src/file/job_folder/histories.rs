@@ -37,7 +37,7 @@ enum Mutant {
     LateSaveIgnoresFolder,
     LateSaveForgetsStart,
     LateSavePrunes,
-    ResumePrunesForOvertaken,
+    ResumePrunesForStale,
 }
 
 /// What the oracle knows about a snapshot.
@@ -121,7 +121,7 @@ impl World {
     }
 
     /// Whether the manual says that a resume passes over this late file.
-    fn is_overtaken(&self, number: usize) -> bool {
+    fn is_stale(&self, number: usize) -> bool {
         let late = &self.truths[number];
         let Some(is_superseded) = late.is_superseded else {
             return false;
@@ -155,7 +155,7 @@ impl World {
         let chosen = chosen.map(|(_, meta)| number_of(meta));
         let mut numbers = self.folder.keys().copied();
         let newest = numbers.rfind(|number| {
-            self.truths[*number].kind != SnapshotKind::MidStep && !self.is_overtaken(*number)
+            self.truths[*number].kind != SnapshotKind::MidStep && !self.is_stale(*number)
         });
         ensure(chosen == newest, "resumes from the wrong file")?;
         Ok(chosen)
@@ -212,7 +212,7 @@ impl World {
         if job.named.is_none() && !self.truths[number].is_damaged {
             let saver = match (self.mutant, last_saver(resumed, &self.entries())) {
                 (Some(Mutant::OnlySavesPrune), _) => None,
-                (Some(Mutant::ResumePrunesForOvertaken), None) => Some(resumed.cluster_id),
+                (Some(Mutant::ResumePrunesForStale), None) => Some(resumed.cluster_id),
                 (_, saver) => saver,
             };
             if let Some(saver) = saver {
@@ -350,9 +350,9 @@ impl World {
             self.prune(job.meta.cluster_id)?;
         }
         self.choice()?;
-        let is_lost = self.is_overtaken(number) && late.kind != SnapshotKind::MidStep;
+        let is_lost = self.is_stale(number) && late.kind != SnapshotKind::MidStep;
         let entries = self.entries();
-        let is_named = newest_overtaken(&entries) == Some(&self.folder[&number].path);
+        let is_named = newest_stale(&entries) == Some(&self.folder[&number].path);
         ensure(is_lost == is_named, "hides saved work")
     }
 
@@ -437,7 +437,7 @@ impl World {
         for (other, _) in self.folder.range(number + 1..) {
             let new = &self.truths[*other];
             let is_successor = match (old.kind, new.kind) {
-                _ if new.kind != SnapshotKind::MidStep && self.is_overtaken(*other) => false,
+                _ if new.kind != SnapshotKind::MidStep && self.is_stale(*other) => false,
                 _ if new.is_superseded == Some(true) => false,
                 (SnapshotKind::MidStep, SnapshotKind::MidStep) => new.branch == old.branch,
                 (SnapshotKind::MidStep, _) | (_, SnapshotKind::MidStep) => false,
@@ -527,7 +527,7 @@ fn each_mutant_is_detected() {
         (Mutant::LateSaveIgnoresFolder, "resumes from the wrong file"),
         (Mutant::LateSaveForgetsStart, "resumes from the wrong file"),
         (Mutant::LateSavePrunes, "deletes saved work"),
-        (Mutant::ResumePrunesForOvertaken, "deletes saved work"),
+        (Mutant::ResumePrunesForStale, "deletes saved work"),
     ] {
         let found = (0..HISTORIES).find_map(|seed| run(seed, Some(mutant)).err());
         assert_eq!(found, Some(expected), "{mutant:?}");

@@ -10,6 +10,7 @@ import mcomp
 import numpy as np
 import pytest
 from jupyter_client.manager import start_new_kernel
+from mcomp._jobs import _scratch
 from mcomp.shared_memory import SharedMemory
 from support import TIMEOUT, command, program, wait_until
 
@@ -63,7 +64,8 @@ def test_close_with_a_live_view(name):
     memory.close()
 
 
-def test_a_full_memory_a_dead_server_and_a_restore():
+def test_a_full_memory_a_dead_server_and_a_restore(monkeypatch):
+    monkeypatch.setattr(_scratch, "_SECTIONS", '[client]\ntimeout = "30s"')
     with mcomp.scratch(1, "1MiB"):
         array = mcomp.put("first", np.ones(100_000))
         with pytest.raises(MemoryError, match=r"remove\(\)"):

@@ -207,7 +207,7 @@ def is_alive(machine, pid):
 
 def stop_a_rank_that_is_cut_off(signal):
     prepare_mpi()
-    with launched(mpiexec("compute_until_told", "m0,m1")) as (_, launcher):
+    with launched(mpiexec("compute_until_told", "m0,m1")):
         first, rank = results(2)
         lab.link(1, "cut")
         schedulers.output(1, "kill", f"-{signal}", str(rank))
@@ -215,8 +215,10 @@ def stop_a_rank_that_is_cut_off(signal):
         # Once mpiexec learns of that death, it gives rank 0 only a second before SIGKILL.
         kill("SIGTERM", first)
         wait_until(lambda: not is_alive(0, first), interval=0.2)
+        # The node daemon has missed its dismissal, and would otherwise wait out the outage.
+        daemon = schedulers.output(1, "pgrep", "-f", "scratch --node-daemon").strip()
+        schedulers.output(1, "kill", "-SIGTERM", daemon)
         lab.link(1, "mend")
-        schedulers.succeeds(0, "kill", "-SIGTERM", str(launcher))
     assert last_snapshot() == ([2], False)
 
 

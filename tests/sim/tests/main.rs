@@ -39,7 +39,7 @@ mod keys;
 /// A scratch cluster saves its job's memory under all orders of events.
 mod controller;
 
-/// Its node daemons keep and save that memory through outages, and without their controller.
+/// Node daemons keep a job's memory through outages, and save it if they lose their controller.
 mod orphans;
 
 /// No message of a peer makes the rules of replicated or mapped blocks panic.

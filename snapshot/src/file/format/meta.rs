@@ -108,7 +108,7 @@ pub enum SnapshotKind {
 /// file's number then doesn't show that it has the newest work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Timing {
-    /// The controller was still there, or the snapshot comes from a permanent cluster.
+    /// The job still had its controller. A permanent cluster's snapshots always have this value.
     InTime,
     /// The controller was lost, but no other run had saved when this snapshot began.
     Late,

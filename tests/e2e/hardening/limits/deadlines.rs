@@ -196,6 +196,7 @@ fn a_client_reads_the_right_bytes_from_several_servers_after_a_slow_reply() {
     network.set_rule_for_replies(Rule::Hold);
     let read = std::thread::scope(|scope| {
         let read = scope.spawn(|| client.read_vec(0, bytes.len() as u64));
+        // This delay is the slow link. If the client starts late, it merely reads as usual.
         std::thread::sleep(Duration::from_millis(1500));
         network.heal();
         read.join().unwrap()

@@ -21,6 +21,8 @@ mod local_memory;
 mod resident;
 #[expect(unsafe_code, reason = "the interpreter's sockets and signal handler")]
 mod signals;
+#[expect(unsafe_code, reason = "the interpreter's sockets")]
+mod sigterm;
 mod strided;
 #[expect(unsafe_code, reason = "a class with a slot in C")]
 mod subclass;
@@ -45,6 +47,8 @@ mod _core {
     use super::local_memory::check_copy;
     #[pymodule_export]
     use super::signals::SignalPipe;
+    #[pymodule_export]
+    use super::sigterm::{ControllerConnection, SigtermFallback};
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]

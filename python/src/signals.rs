@@ -8,6 +8,9 @@
 //! set it. So our thread also keeps Python's handler for SIGTERM wrapped in one that sets a flag.
 //! That can't replace the descriptor, because each `signal.signal` removes the wrapper for a
 //! moment, and a missed signal would make an interrupted job count as finished.
+//!
+//! If the Python handler is mcomp's own, we use a different wrapper, by which `sigterm.rs` can tell
+//! without the GIL that the program is meant to die.
 
 use std::ffi::{c_int, c_void};
 use std::io::{self, PipeReader, PipeWriter};
@@ -35,6 +38,9 @@ type Handler = extern "C" fn(c_int);
 
 /// Whether a SIGTERM has yet to be reported. Relaxed, because it guards no other data.
 static HAS_SIGTERM: AtomicBool = AtomicBool::new(false);
+
+/// Whether SIGTERM has arrived since [`mark_handler_as_ours`]. Relaxed for the same reason.
+static HAS_FATAL_SIGTERM: AtomicBool = AtomicBool::new(false);
 
 /// The C function that `signal.signal` installs, which is the same for all Python handlers.
 static PYTHON_HANDLER: OnceLock<Handler> = OnceLock::new();
@@ -175,6 +181,57 @@ fn wrap_sigterm_handler() {
     }
 }
 
+/// Wraps the current Python handler in [`flag_and_call_ours`]. The next `signal.signal` removes
+/// that wrapper, so as long as it is installed, the program has no handler of its own.
+pub(crate) fn mark_handler_as_ours() {
+    let mut action = swap_sigterm_action(None);
+    let is_wrapped = action.sa_sigaction == flag_and_call_python as Handler as usize;
+    if is_wrapped || is_python_handler(&action) {
+        HAS_FATAL_SIGTERM.store(false, Ordering::Relaxed);
+        action.sa_sigaction = flag_and_call_ours as Handler as usize;
+        swap_sigterm_action(Some(&action));
+    }
+}
+
+/// Returns whether SIGTERM has arrived for our Python handler, which has yet to start. The first
+/// thing that it does is to replace itself.
+pub(crate) fn is_our_handler_pending() -> bool {
+    HAS_FATAL_SIGTERM.load(Ordering::Relaxed)
+        && swap_sigterm_action(None).sa_sigaction == flag_and_call_ours as Handler as usize
+}
+
+/// Makes a thread that gets SIGBUS wait for as long as [`is_our_handler_pending`].
+pub(crate) fn defer_sigbus() {
+    extern "C" fn wait_and_die(signal: c_int) {
+        // SAFETY: all of these functions are async-signal-safe, and poll(2) gets no descriptors.
+        unsafe {
+            while is_our_handler_pending() {
+                libc::poll(ptr::null_mut(), 0, 100);
+            }
+            libc::signal(signal, libc::SIG_DFL);
+            libc::raise(signal);
+        }
+    }
+    // SAFETY: the handler is async-signal-safe.
+    unsafe { libc::signal(libc::SIGBUS, wait_and_die as Handler as usize) };
+}
+
+/// Ends this process as SIGTERM does by default.
+pub(crate) fn die_of_sigterm() -> ! {
+    // SAFETY: an all-zero signal set is valid, and none of these calls has other requirements.
+    unsafe {
+        libc::signal(libc::SIGTERM, libc::SIG_DFL);
+        // The signal is blocked on our own threads, and on any thread during a fork.
+        let mut signals = mem::zeroed();
+        libc::sigaddset(&raw mut signals, libc::SIGTERM);
+        libc::pthread_sigmask(libc::SIG_UNBLOCK, &raw const signals, ptr::null_mut());
+        libc::raise(libc::SIGTERM);
+        // We only get here as PID 1 of a container, for which the kernel ignores a SIGTERM that has
+        // no handler. Exit with the status that a shell would report for that signal.
+        libc::_exit(128 + libc::SIGTERM)
+    }
+}
+
 /// Returns whether `action` calls [`PYTHON_HANDLER`], which we set when we first see it. We wrap no
 /// other handler, because it might call our wrapper as its predecessor, in an endless recursion.
 fn is_python_handler(action: &libc::sigaction) -> bool {
@@ -193,7 +250,7 @@ fn is_python_handler(action: &libc::sigaction) -> bool {
     // SAFETY: an address in the interpreter is neither SIG_DFL nor SIG_IGN, and a handler without
     // SA_SIGINFO has this type.
     let handler = unsafe { mem::transmute::<usize, Handler>(address) };
-    PYTHON_HANDLER.set(handler).is_ok()
+    *PYTHON_HANDLER.get_or_init(|| handler) as usize == address
 }
 
 /// Returns the base address of the executable or shared library that contains `address`.
@@ -223,6 +280,11 @@ extern "C" fn flag_and_call_python(signal: c_int) {
     if let Some(handler) = PYTHON_HANDLER.get() {
         handler(signal);
     }
+}
+
+extern "C" fn flag_and_call_ours(signal: c_int) {
+    HAS_FATAL_SIGTERM.store(true, Ordering::Relaxed);
+    flag_and_call_python(signal);
 }
 
 /// By default, PID 1 of a container ignores SIGTERM, whereas its forked children die of it.

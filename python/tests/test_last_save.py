@@ -237,7 +237,7 @@ class Need:
 
 
 NEEDS = {
-    "the GIL": Need(hold_the_gil, needs_sigkill=True),
+    "the GIL": Need(hold_the_gil),
     "a handler that exits": Need(handle_and_go_on, needs_sigkill=True),
     "another machine's mount": Need(hang_other_mount),
     "another machine's writes": Need(

@@ -16,6 +16,7 @@ __all__ = [
     "Append",
     "AppendKey",
     "Cluster",
+    "ControllerConnection",
     "Created",
     "Dataset",
     "Group",
@@ -27,6 +28,7 @@ __all__ = [
     "Mapping",
     "Pinned",
     "SignalPipe",
+    "SigtermFallback",
     "SoftReference",
     "Unbuffered",
     "address_of",
@@ -252,6 +254,23 @@ class SignalPipe:
     def fileno(self) -> int: ...
     def count(self, signal: int) -> int: ...
     def report_to(self, controllers: list[int]) -> None: ...
+
+@final
+class SigtermFallback:
+    def __new__(cls) -> SigtermFallback: ...
+    def watch(self, connection: ControllerConnection) -> None: ...
+    @staticmethod
+    def adopt_handler() -> None: ...
+    @staticmethod
+    def die() -> None: ...
+
+@final
+class ControllerConnection:
+    def __new__(
+        cls, output: int, input: int, farewell: bytes, received: bytes
+    ) -> ControllerConnection: ...
+    def receive(self) -> bytes | None: ...
+    def close(self) -> None: ...
 
 @final
 class Created:

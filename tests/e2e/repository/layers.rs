@@ -172,6 +172,7 @@ fn only_shared_memory_needs_unsafe_code() {
             let exempt = [
                 "python/src/buffer.rs",
                 "python/src/signals.rs",
+                "python/src/sigterm.rs",
                 "python/src/subclass.rs",
                 "bench/src/lab/tun.rs",
             ];
@@ -293,7 +294,7 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "python",
-        "error resident signals subclass | buffer local_memory | strided | cluster | array dataset",
+        "error resident signals subclass | buffer local_memory sigterm | strided | cluster | array dataset",
     ),
     (
         "capi",

@@ -12,6 +12,7 @@ import logging
 import os
 import queue
 import secrets
+import select
 import signal
 import socket
 import threading
@@ -20,6 +21,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 
 from mcomp import _command, _display
+from mcomp._core import ControllerConnection, SigtermFallback
 from mcomp._errors import Error, make
 from mcomp._jobs._launchers import Launcher, has_hung_up
 
@@ -31,6 +33,9 @@ We report every other kind as "unavailable".
 
 _saving: list[Controller] = []
 """The controllers that must save their cluster before SIGTERM ends this process."""
+
+_fallback: SigtermFallback | None = None
+"""The native thread that ends those clusters and this process if `_save_and_die` can't run."""
 
 
 def spawn_controller(flags: list[str], proxy: Sequence[str] = ()) -> tuple[socket.socket, int]:
@@ -147,18 +152,12 @@ class Controller:
 
     def send(self, message: dict[str, Any]) -> None:
         """Send a line to the controller, unless it has exited."""
-        line = json.dumps(message) + "\n"
         with self._sending, contextlib.suppress(OSError):
-            self._socket.sendall(line.encode(), socket.MSG_NOSIGNAL)
+            self._socket.sendall(_encode(message), socket.MSG_NOSIGNAL)
 
     def report_end(self, end: str) -> None:
         """Tell the controller which `_ending.End` it is if this program goes away now."""
         self.send({"end": end})
-
-    def listen(self) -> None:
-        """Receive warnings and acknowledgements in the background, for a cluster that saves."""
-        self._listener = _Listener(self._socket, self._received)
-        self._received = b""
 
     def give_notice(self) -> None:
         """Say that a machine might be about to leave, and wait until the cluster has saved."""
@@ -174,16 +173,34 @@ class Controller:
         A batch system kills the whole job, including the controller, as soon as the job's main
         process has exited. We install no handler if the program already handles or ignores SIGTERM,
         or if we aren't on the main thread, where Python doesn't allow it.
+
+        From now on, we also receive warnings and acknowledgements in the background.
         """
+        global _fallback
+        output = self._socket.fileno()
+        farewell = b"".join(map(_encode, self._farewell()))
+        shared = ControllerConnection(output, self._input_descriptor(), farewell, self._received)
+        self._listener = _Listener(shared, output)
+        self._received = b""
         _saving.append(self)
+        _fallback = _fallback or SigtermFallback()
+        _fallback.watch(shared)
         is_main = threading.current_thread() is threading.main_thread()
         if is_main and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, _save_and_die)
+        if is_main and signal.getsignal(signal.SIGTERM) is _save_and_die:
+            SigtermFallback.adopt_handler()
 
     def begin_to_end(self) -> None:
         """Tell the controller that we have received SIGTERM, and that it must end the cluster."""
-        self.send({"signal": signal.SIGTERM})
-        self._request_end()
+        for message in self._farewell():
+            self.send(message)
+
+    def _farewell(self) -> list[dict[str, Any]]:
+        return [{"signal": signal.SIGTERM}, {"closed": True}]
+
+    def _input_descriptor(self) -> int:
+        return self._socket.fileno()
 
     def _request_end(self) -> None:
         self.send({"closed": True})
@@ -221,7 +238,9 @@ class Controller:
 
     def _await_end(self, is_saving: bool) -> Error | None:
         """End the cluster, log the controller's notes until it exits, and return any error."""
-        with self._socket:
+        with self._socket, contextlib.ExitStack() as stack:
+            if self._listener is not None:
+                stack.callback(self._listener.close)
             self._request_end()
             for line in self._lines():
                 message = parse(line)
@@ -255,12 +274,17 @@ class _Listener:
     interrupted main thread might hold.
     """
 
-    def __init__(self, connection: socket.socket, received: bytes) -> None:
+    def __init__(self, connection: ControllerConnection, descriptor: int) -> None:
+        self._connection = connection
         self._other_lines: queue.SimpleQueue[bytes] = queue.SimpleQueue()
         self._acknowledged: set[int] = set()
         self._has_ended = False
         self._waiters: list[queue.SimpleQueue[None]] = []
-        start_thread(self._run, connection, received)
+        start_thread(self._run, descriptor)
+
+    def close(self) -> None:
+        """Stop using the socket, which is about to be closed."""
+        self._connection.close()
 
     def read(self) -> bytes:
         """Wait for the next line, or return no bytes if the controller has exited."""
@@ -276,17 +300,17 @@ class _Listener:
             wakeups.get()
         self._waiters.remove(wakeups)
 
-    def _run(self, connection: socket.socket, received: bytes) -> None:
+    def _run(self, descriptor: int) -> None:
         try:
-            with contextlib.suppress(OSError):
-                while True:
-                    *lines, received = received.split(b"\n")
-                    for line in lines:
-                        self._handle(line)
-                    part = connection.recv(65536)
-                    if not part:
-                        return
-                    received += part
+            readable = select.poll()
+            readable.register(descriptor, select.POLLIN)
+            rest = b""
+            while (part := self._connection.receive()) is not None:
+                *lines, rest = (rest + part).split(b"\n")
+                for line in lines:
+                    self._handle(line)
+                if not part:
+                    readable.poll()
         finally:
             self._has_ended = True
             self._other_lines.put(b"")
@@ -340,6 +364,10 @@ def log(note: str) -> None:
         logger.warning("mcomp: %s", note)
 
 
+def _encode(message: dict[str, Any]) -> bytes:
+    return json.dumps(message).encode() + b"\n"
+
+
 def parse(line: str) -> dict[str, Any]:
     """Return the message in a line of the controller's output, or {} if it is plain text."""
     return json.loads(line) if line.startswith('{"') else {}
@@ -347,7 +375,7 @@ def parse(line: str) -> dict[str, Any]:
 
 def _save_and_die(*_: object) -> None:
     # Ignore further SIGTERMs while we save. When Slurm preempts a job, it sends one as a warning
-    # and another when the grace period is over.
+    # and another when the grace period is over. This also tells `_fallback` that we have started.
     signal.signal(signal.SIGTERM, _keep_saving)
     try:
         # A cluster that waits for its disk must not use up the time of the others.
@@ -360,13 +388,7 @@ def _save_and_die(*_: object) -> None:
                 # The signal might have interrupted a write to `sys.stderr`, which isn't reentrant.
                 os.write(2, f"mcomp: {error}\n".encode(errors="replace"))
     finally:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
-        # We might have interrupted a fork, during which the signal is blocked.
-        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
-        signal.raise_signal(signal.SIGTERM)
-        # We only get here as PID 1 of a container, for which the kernel ignores a SIGTERM that has
-        # no handler. Exit with the status that a shell would report for that signal.
-        os._exit(128 + signal.SIGTERM)
+        SigtermFallback.die()
 
 
 def _keep_saving(*_: object) -> None:
@@ -375,9 +397,15 @@ def _keep_saving(*_: object) -> None:
 
 def _release_sigterm() -> None:
     """Restore the default SIGTERM action once no cluster is left that we must save on SIGTERM."""
+    global _fallback
+    if _saving:
+        return
     is_main = threading.current_thread() is threading.main_thread()
-    if not _saving and is_main and signal.getsignal(signal.SIGTERM) is _save_and_die:
+    if is_main and signal.getsignal(signal.SIGTERM) is _save_and_die:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    # Another thread can't remove our handler, which then still needs its fallback.
+    if signal.getsignal(signal.SIGTERM) is not _save_and_die:
+        _fallback = None
 
 
 def _forget_after_fork() -> None:

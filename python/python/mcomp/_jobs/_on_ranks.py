@@ -234,7 +234,10 @@ class RankController(Controller):
 
     def begin_to_end(self) -> None:
         self._is_dying = True
-        self.send({"signal": signal.SIGTERM})
+        super().begin_to_end()
+
+    def _farewell(self) -> list[dict[str, Any]]:
+        return [{"signal": signal.SIGTERM}]
 
     def has_exited(self) -> bool:
         return self._socket.fileno() < 0 or self._await_hangup(0)
@@ -324,6 +327,9 @@ class _LinkedController(RankController):
     def send(self, message: dict[str, Any]) -> None:
         with self._sending:
             self._link.send(message)
+
+    def _input_descriptor(self) -> int:
+        return self._link.fileno()
 
     def lend_descriptor(self) -> int:
         return self._link.fileno()

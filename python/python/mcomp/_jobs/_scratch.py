@@ -287,7 +287,6 @@ class Scratch(Cluster):
             self.resumed = started["resumed"]
             if settings.snapshots is not None or settings.resume is not None:
                 controller.save_on_sigterm()
-                controller.listen()
                 self._ending = _ending.watch(controller)
                 # The controller must also learn of a SIGTERM during its exit snapshot.
                 sharing.callback(self._ending.close)

@@ -9,7 +9,6 @@
 //! replica might have executed it, or still might. It is then
 //! [abandoned](crate::transport::abandoned), so that the client's next call settles it.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use mcomp_net::{Backoff, CallError, HelperThreads, ReceivedFrame, TransferDeadline};
@@ -18,7 +17,7 @@ use mcomp_wire::timeouts::{REPLICA_TIMEOUT, SLOW_REPLICA_TIMEOUT};
 use mcomp_wire::{Kind, ReadReplicaReply, Request, ServerRange, Status, limits};
 
 use crate::error::ServerLabel;
-use crate::transport::pipeline::{Pipeline, is_for_other_replica, replica_timeout, transfer_time};
+use crate::transport::pipeline::{Pipeline, is_for_other_replica, replica_timeout};
 use crate::transport::pool::{Pool, PooledConnection};
 use crate::transport::request::{OutgoingRequest, ReplySink};
 use crate::transport::retry_ids::RetryIds;
@@ -29,8 +28,6 @@ use crate::{Cause, Cluster, Error, Outcome};
 /// waiting clients doesn't take the CPU away from restarting servers.
 const BACKOFF: Backoff =
     Backoff::new(Duration::from_millis(25), Duration::from_millis(200)).with_jitter(0.8);
-/// The longest backoff on a congested network, as a multiple of the request's transfer time.
-const CONGESTION_BACKOFF: u32 = 5;
 /// Replicas deduplicate a resent request by looking it up in their history of results. If that
 /// history has a gap, a replica can't tell whether the request was executed, and answers "retry ID
 /// expired". Trying again can help, because each attempt makes the replica fill one more gap from
@@ -193,9 +190,7 @@ impl Cluster {
         let mut expired_rounds = 0;
         let mut rounds = 0;
         let mut slow_servers = Vec::new();
-        let mut stalled_servers = BTreeSet::new();
         'rounds: loop {
-            let deadline = began + timeout;
             let mut last = None;
             let mut has_expired = false;
             let mut expired_at = 0;
@@ -203,7 +198,6 @@ impl Cluster {
             let mut is_alive = false;
             for server in self.replicas_to_try(home)? {
                 let pool = self.pool(server);
-                let attempt_began = Instant::now();
                 let attempt = match self.checkout(server, reconnect_epoch) {
                     Ok(connection) => {
                         request.retry_id.get_or_insert_with(|| retry_ids.next());
@@ -212,13 +206,18 @@ impl Cluster {
                         let usual = now + timeout.min(replica_timeout(request));
                         let was_slow = slow_servers.contains(&server);
                         let reply_by = if was_slow {
-                            usual.max(deadline.min(now + SLOW_REPLICA_TIMEOUT))
+                            usual.max((began + timeout).min(now + SLOW_REPLICA_TIMEOUT))
                         } else {
                             usual
                         };
-                        let reply_by = TransferDeadline::since(now, reply_by - now);
+                        let deadline = TransferDeadline::since(now, reply_by - now);
                         let attempt =
-                            try_replica(connection, request, retry_ids, began, reply_by, sink);
+                            try_replica(connection, request, retry_ids, began, deadline, sink);
+                        // An attempt that outlasts `reply_by` has been making progress, and that
+                        // time doesn't count toward the call's timeout.
+                        if !matches!(attempt, Attempt::WasPaused) {
+                            began += reply_by.elapsed();
+                        }
                         let has_failed = !matches!(attempt, Attempt::Done);
                         if has_failed && !was_slow && Instant::now() >= usual {
                             slow_servers.push(server);
@@ -279,14 +278,7 @@ impl Cluster {
                     }
                 }
                 self.check_replicas_not_lost(home)?;
-                if attempt_began.elapsed() > REPLICA_TIMEOUT {
-                    stalled_servers.insert(server);
-                    // A minority might be down, but a slow majority suggests a congested network.
-                    if stalled_servers.len() > self.replicas() as usize / 2 {
-                        self.yield_network(request, deadline)?;
-                    }
-                }
-                if Instant::now() >= deadline {
+                if began.elapsed() >= timeout {
                     break;
                 }
             }
@@ -295,7 +287,7 @@ impl Cluster {
             }
             // If the only problem was an outdated retry ID, the request now gets a new one, so we
             // can try again without a backoff.
-            if has_expired && Instant::now() < deadline {
+            if has_expired && began.elapsed() < timeout {
                 continue;
             }
             let label = self.pool(home).label();
@@ -309,16 +301,6 @@ impl Cluster {
             }
             rounds += 1;
         }
-    }
-
-    /// Backs off in proportion to the request's size, because resending large requests at once
-    /// would keep the network congested.
-    fn yield_network(&self, request: &OutgoingRequest<'_>, deadline: Instant) -> Result<(), Error> {
-        let left = deadline.saturating_duration_since(Instant::now());
-        let longest = (transfer_time(request) * CONGESTION_BACKOFF).min(left / 2);
-        Ok(self
-            .cancellation()
-            .sleep(longest.mul_f64(fastrand::f64()))?)
     }
 
     /// Whether a replica to which a call has failed to connect since `began` might be running

@@ -96,6 +96,8 @@ pub(crate) struct ServedConnection {
     gave_up_waiting_at: Option<Instant>,
     /// Set if the peer is another server and we have verified its identity.
     identified: Option<self::control::Identified>,
+    /// The ID of that server, if it sends messages about replicated blocks on this connection.
+    replica_peer: Option<u32>,
     /// Reassembles a fragmented message from another server about the Raft log.
     peer_inbox: PeerInbox,
     /// Set if the peer is a pager, which caches our blocks on another machine.
@@ -151,6 +153,7 @@ impl ServedConnection {
             is_paused: false,
             gave_up_waiting_at: None,
             identified: None,
+            replica_peer: None,
             peer_inbox: PeerInbox::default(),
             pager_link: None,
             replies_to_data: false,
@@ -212,6 +215,12 @@ impl ServedConnection {
             self.flush()?;
             if self.pager_link.is_some() {
                 self.push_until_request()?;
+            }
+            if let Some(server) = self.replica_peer
+                && let Some(replicas) = &self.context.replicas
+                && self.input.is_mid_frame()
+            {
+                replicas.note_partial_frame(server);
             }
             if (self.input.is_mid_frame() || self.peer_inbox.bytes() > 0) && !is_timed {
                 self.watch.enter(Phase::Frame);

@@ -32,7 +32,7 @@ pub(crate) struct Connections {
     open: Mutex<HashMap<u64, Arc<BusyMarker>>>,
 }
 
-/// Marks a connection as busy: this counter is odd while the connection is executing a data
+/// Marks a connection as busy: `count` is odd while the connection is executing a data
 /// request.
 ///
 /// A request calls `begin` and then checks whether the memory is closed, for example for a restore.
@@ -45,32 +45,42 @@ pub(crate) struct Connections {
 /// connection executes one request at a time (pipelined writes count as one), and starts the next
 /// only after it has taken its frame encoder back from the other thread.
 #[derive(Debug, Default)]
-pub(crate) struct BusyMarker(AtomicU64);
+pub(crate) struct BusyMarker {
+    count: AtomicU64,
+    /// The counter value of the latest request that another thread has waited for. Relaxed,
+    /// because it is only a hint.
+    awaited: AtomicU64,
+}
 
 impl BusyMarker {
     #[inline]
     pub(crate) fn begin(&self) {
-        self.0
-            .swap(self.0.load(Ordering::Relaxed) + 1, Ordering::SeqCst);
+        self.count
+            .swap(self.count.load(Ordering::Relaxed) + 1, Ordering::SeqCst);
     }
 
     #[inline]
     pub(crate) fn end(&self) {
-        self.0
-            .store(self.0.load(Ordering::Relaxed) + 1, Ordering::Release);
+        self.count
+            .store(self.count.load(Ordering::Relaxed) + 1, Ordering::Release);
     }
 
     /// Returns the counter value that identifies the running request, or `None` if the connection
     /// is idle.
     pub(crate) fn current(&self) -> Option<u64> {
-        Some(self.0.load(Ordering::SeqCst)).filter(|count| count % 2 == 1)
+        Some(self.count.load(Ordering::SeqCst)).filter(|count| count % 2 == 1)
+    }
+
+    /// Returns whether another thread is waiting for the running request.
+    pub(crate) fn is_awaited(&self) -> bool {
+        self.current() == Some(self.awaited.load(Ordering::Relaxed))
     }
 
     /// Waits until the request identified by this counter value has finished, or until `may_wait`
     /// returns false.
     fn wait(&self, request: u64, may_wait: impl Fn() -> bool) {
         let mut tries = 0u64;
-        while self.0.load(Ordering::Acquire) == request && may_wait() {
+        while self.count.load(Ordering::Acquire) == request && may_wait() {
             // Yield at first, because most requests take microseconds. Then sleep, because a
             // request that waits for another machine can take seconds.
             if tries < 1000 {
@@ -185,6 +195,9 @@ impl Connections {
                 .collect()
         };
         for (busy, request) in &running {
+            busy.awaited.fetch_max(*request, Ordering::Relaxed);
+        }
+        for (busy, request) in &running {
             busy.wait(*request, &may_wait);
         }
     }
@@ -217,7 +230,7 @@ impl Drop for ConnectionGuard {
         }
         // If the thread panicked in the middle of a request, mark the request as finished.
         // Otherwise a restore would wait for it forever.
-        if self.busy.0.load(Ordering::Relaxed) % 2 == 1 {
+        if self.busy.count.load(Ordering::Relaxed) % 2 == 1 {
             self.busy.end();
         }
         self.connections.open.lock().remove(&self.id);

@@ -471,6 +471,25 @@ impl ServerContext {
         Ok(())
     }
 
+    /// Returns whether a replicated request that is waiting for a slow link can continue, although
+    /// another thread wants all running requests to finish.
+    pub(crate) fn can_readmit(
+        &self,
+        guard: &ConnectionGuard,
+        header: &Header,
+        request: &Request<'_>,
+        rights: Rights,
+    ) -> bool {
+        let is_draining = self
+            .replicas
+            .as_ref()
+            .is_some_and(|replicas| replicas.is_draining());
+        // The request might not have reserved any shadow pages.
+        !is_draining
+            && !self.segment.is_shadow_scarce()
+            && self.admit(guard, header, request, rights).is_ok()
+    }
+
     /// Returns a function that tells whether a block of the segment holds nothing but the bytes of
     /// a freed allocation, so that a snapshot can omit it.
     pub(crate) fn garbage_filter(&self) -> impl Fn(u64) -> bool {

@@ -28,8 +28,10 @@
 //! | `Replicas::progress`, the locks in `QuiesceGate`, `LocalPeers::segments` | rebuild progress; snapshot cut state; mapped segments | nothing |
 //! | `Replicas::allocated`, `Replicas::restored` | which blocks are allocated | nothing |
 //! | the locks in `Throttle` | the number of blocks that throttled requests are working on; congestion | nothing |
+//! | `ReplicaSender::probes` | the backlog of a link | nothing |
 //! | `FreeList::items`, `FullPages` | reusable buffers; the operation history of all shards | nothing |
 
+mod backlog;
 mod block_buffer;
 mod block_contents;
 mod execute;
@@ -160,6 +162,8 @@ pub(crate) struct Replicas {
     local_peers: LocalPeers,
     timer: Timer,
     throttle: Throttle,
+    /// The origin of the timestamps in link probes.
+    started_at: Instant,
     /// The next operation ID, local to this process. `Relaxed`, since IDs only have to be unique.
     next_op: AtomicU64,
     /// The attempt number that the next coordinator starts from. Attempt numbers match replies to
@@ -302,6 +306,7 @@ impl Replicas {
             local_peers: LocalPeers::new(config.n()),
             timer: Timer::default(),
             throttle: Throttle::default(),
+            started_at: Instant::now(),
             next_op: AtomicU64::new(0),
             next_attempt: AtomicU64::new(u64::from_le_bytes(random)),
             session: u64::from_le_bytes(random),
@@ -446,6 +451,12 @@ impl Replicas {
         }
     }
 
+    /// Records that part of a frame has arrived from `server`. On a slow link, a whole frame can
+    /// take longer than the failure detector would wait.
+    pub(crate) fn note_partial_frame(&self, server: u32) {
+        self.transport.heard_from(server);
+    }
+
     /// Number of replicas of each block.
     pub(crate) fn count(&self) -> u32 {
         self.replicas
@@ -530,6 +541,7 @@ impl Replicas {
             cut_epoch: membership.held.unwrap_or_else(|| self.segment.epoch()),
             is_paused: membership.held.is_some(),
             can_read_segment: false,
+            hears_receiver: false,
         }
     }
 
@@ -558,6 +570,7 @@ impl Replicas {
     fn envelope_to(&self, to: u32, envelope: Envelope) -> Envelope {
         Envelope {
             can_read_segment: self.local_peers.segment(to).is_some(),
+            hears_receiver: self.transport.has_heard_lately(to),
             ..envelope
         }
     }

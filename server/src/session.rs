@@ -6,3 +6,4 @@ pub(crate) mod deferred_reply;
 pub(crate) mod progress_records;
 pub(crate) mod reply_cache;
 pub(crate) mod waiters;
+pub(crate) mod waiting_client;

@@ -297,6 +297,9 @@ impl Peer {
             0,
             "a request where an answer was due"
         );
+        if received.kind() == Some(Kind::Keepalive) {
+            return self.take_frame();
+        }
         Some(Frame {
             header: received.header,
             body: self.input.body(&received).to_vec(),

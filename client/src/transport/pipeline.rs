@@ -895,7 +895,7 @@ pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
 }
 
 /// Returns how long `request` and its reply can take to cross a slow network.
-pub(crate) fn transfer_time(request: &OutgoingRequest<'_>) -> Duration {
+fn transfer_time(request: &OutgoingRequest<'_>) -> Duration {
     let (request_len, reply_len) = request.frame_lens();
     Duration::from_micros((request_len + reply_len) as u64 * 1_000_000 / MIN_BYTES_PER_SECOND)
 }

@@ -106,6 +106,8 @@ pub struct Connection {
     stream: Stream,
     endpoint: Endpoint,
     input: ReceiveBuffer,
+    /// When [`Connection::has_frame`] last skipped a keepalive, until a receive has counted it.
+    skipped_keepalive_at: Option<Instant>,
     out: Vec<u8>,
     handshake: HandshakeInfo,
     timeouts: Timeouts,
@@ -162,6 +164,7 @@ impl Connection {
             stream,
             endpoint: endpoint.clone(),
             input: ReceiveBuffer::new(limits::MAX_BODY),
+            skipped_keepalive_at: None,
             out: Vec::new(),
             handshake: HandshakeInfo {
                 welcome: Welcome::default(),
@@ -337,6 +340,7 @@ impl Connection {
             }
             write_all(
                 &mut self.stream,
+                &mut self.input,
                 &mut self.waits,
                 self.timeouts.request,
                 &mut [IoSlice::new(&self.out)],
@@ -347,6 +351,7 @@ impl Connection {
             slices.extend(parts.iter().map(|part| IoSlice::new(part)));
             write_all(
                 &mut self.stream,
+                &mut self.input,
                 &mut self.waits,
                 self.timeouts.request,
                 &mut slices,
@@ -360,6 +365,7 @@ impl Connection {
         self.check_server_key()?;
         write_all(
             &mut self.stream,
+            &mut self.input,
             &mut self.waits,
             self.timeouts.request,
             &mut [IoSlice::new(frames)],
@@ -379,6 +385,7 @@ impl Connection {
         IoSlice::advance_slices(&mut rest, sent);
         write_all(
             &mut self.stream,
+            &mut self.input,
             &mut self.waits,
             self.timeouts.request,
             rest,
@@ -413,7 +420,7 @@ impl Connection {
         let deadline = &mut deadline.into();
         self.waits.cancellation.check_if_already_cancelled()?;
         loop {
-            if let Some(received) = self.take()? {
+            if let Some(received) = self.take(deadline)? {
                 return Ok(received);
             }
             self.fill(deadline)?;
@@ -429,7 +436,7 @@ impl Connection {
         let deadline = &mut deadline.into();
         let mut file = None;
         loop {
-            if let Some(received) = self.take()? {
+            if let Some(received) = self.take(deadline)? {
                 return Ok((received, file));
             }
             self.check_deadline(deadline)?;
@@ -471,7 +478,7 @@ impl Connection {
                 && (corrects || !header.has_more())
         };
         loop {
-            if let Some(received) = self.take()? {
+            if let Some(received) = self.take(deadline)? {
                 if !received.header.has_more() || !is_match(&received.header) {
                     return Ok(Some(received));
                 }
@@ -522,7 +529,7 @@ impl Connection {
                 && !header.has_more()
         };
         let received = loop {
-            if let Some(received) = self.take()? {
+            if let Some(received) = self.take(deadline)? {
                 break received;
             }
             if self.input.is_mid_frame() {
@@ -552,16 +559,27 @@ impl Connection {
     }
 
     /// Takes the next complete frame from the receive buffer, if there is one. Fails if the frame
-    /// isn't a reply.
+    /// isn't a reply. A keepalive only renews the `deadline`.
     #[inline]
-    fn take(&mut self) -> Result<Option<ReceivedFrame>, CallError> {
-        match self.input.take() {
-            Ok(Some(received)) if received.header.flags & flags::REPLY == 0 => {
-                Err(not_a_reply(&received.header))
-            }
-            Ok(received) => Ok(received),
-            Err(error) => Err(error.into()),
+    fn take(
+        &mut self,
+        deadline: &mut TransferDeadline,
+    ) -> Result<Option<ReceivedFrame>, CallError> {
+        if let Some(at) = self.skipped_keepalive_at.take() {
+            deadline.renew(at);
         }
+        while let Some(received) = self.input.take()? {
+            if received.header.flags & flags::REPLY == 0 {
+                return Err(not_a_reply(&received.header));
+            }
+            if received.header.kind != Kind::Keepalive as u8 {
+                return Ok(Some(received));
+            }
+            self.waits.cancellation.check()?;
+            deadline.renew(Instant::now());
+            self.check_deadline(deadline)?;
+        }
+        Ok(None)
     }
 
     /// Reads from the socket into the receive buffer once. This can return without new data if it
@@ -673,6 +691,7 @@ impl Drop for Connection {
 /// time.
 fn write_all(
     stream: &mut Stream,
+    input: &mut ReceiveBuffer,
     waits: &mut Waits,
     timeout: Duration,
     mut parts: &mut [IoSlice<'_>],
@@ -694,8 +713,14 @@ fn write_all(
             }
             Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
             Err(error) => {
-                let deadline = deadline.get_or_insert_with(|| TransferDeadline::after(timeout));
-                waits.resume_after(error, timeout, deadline, stream)?;
+                let stalled = deadline.get_or_insert_with(|| TransferDeadline::after(timeout));
+                match waits.resume_after(error, timeout, stalled, stream) {
+                    // The server won't read this request before it has finished an earlier one.
+                    Err(CallError::TimedOut(_)) if input.read_ahead_to_keepalive(stream) => {
+                        deadline = None;
+                    }
+                    result => result?,
+                }
             }
         }
     }

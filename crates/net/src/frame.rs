@@ -11,6 +11,10 @@ use std::ops::Range;
 use mcomp_wire::{FrameError, HEADER_LEN, Header, Kind, Status, flags, limits};
 
 use crate::copy_speed::{PAGE, mid_page_offset};
+use crate::{SocketState, Stream};
+
+/// The most that we buffer while we are blocked in a send. It is enough for an hour of keepalives.
+const MAX_READ_AHEAD: usize = 1 << 20;
 
 /// The receive buffer size for a busy connection whose frames are all small.
 const SMALL: usize = 16 << 10;
@@ -212,6 +216,31 @@ impl ReceiveBuffer {
         Ok(FillResult::Buffer)
     }
 
+    /// Discards any KEEPALIVE frames that come next, and returns whether there were any.
+    pub(crate) fn skip_keepalives(&mut self) -> bool {
+        let mut has_skipped = false;
+        while self.buffer[self.start..self.end].starts_with(&keepalive_frame()) {
+            self.start += HEADER_LEN;
+            has_skipped = true;
+        }
+        has_skipped
+    }
+
+    /// Buffers whatever has arrived, without blocking or taking any frame. Returns whether the new
+    /// bytes end with a KEEPALIVE frame. Socket errors are left to the next receive.
+    pub(crate) fn read_ahead_to_keepalive(&mut self, stream: &mut Stream) -> bool {
+        let mut bytes = [0; FIRST];
+        let mut has_read = false;
+        while self.end - self.start < MAX_READ_AHEAD
+            && stream.socket_state() == SocketState::Readable
+            && let Ok(count @ 1..) = stream.read(&mut bytes)
+        {
+            self.put(&bytes[..count]);
+            has_read = true;
+        }
+        has_read && self.buffer[self.start..self.end].ends_with(&keepalive_frame())
+    }
+
     /// Appends bytes that were read into some other buffer.
     fn put(&mut self, bytes: &[u8]) {
         if self.start == self.end {
@@ -375,6 +404,16 @@ pub fn begin_frame(out: &mut Vec<u8>) -> usize {
 pub fn finish_frame(out: &mut [u8], at: usize, header: Header, checksum: bool) {
     let (head, body) = out[at..].split_at_mut(HEADER_LEN);
     head.copy_from_slice(&header.for_body(body, checksum).emit());
+}
+
+/// Returns a KEEPALIVE frame. All of them are identical.
+pub fn keepalive_frame() -> [u8; HEADER_LEN] {
+    let header = Header {
+        kind: Kind::Keepalive as u8,
+        flags: flags::REPLY,
+        ..Header::default()
+    };
+    header.emit()
 }
 
 /// Appends an error reply to the request with this `kind` and `request_id`, truncating a long

@@ -93,6 +93,7 @@ pub use dialer::lost_servers::LostServers;
 pub use dialer::{Dialer, PeerAddress, Sockets};
 pub use frame::{
     FillResult, FrameEncoder, ReceiveBuffer, ReceivedFrame, begin_frame, error_frame, finish_frame,
+    keepalive_frame,
 };
 pub use origin::PeerOrigin;
 pub use peer::{PeerProcess, UntrustedPeer, check_own_user_or_root, own_user};

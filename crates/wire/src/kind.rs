@@ -58,6 +58,9 @@ numbered! {
         /// The last frame from a client that is disconnecting for good, which lets the server
         /// discard the replies that it has cached for retries. There is no reply.
         Bye = 0x02 "bye",
+        /// Tells a client that its oldest request is still waiting for a slow link between
+        /// replicas, so that it doesn't fail over. It is never a request, and has no body.
+        Keepalive = 0x03 "keepalive",
         /// Reads a range of memory.
         Read = 0x10 "read",
         /// Writes bytes to a range of memory.

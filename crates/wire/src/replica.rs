@@ -24,6 +24,10 @@ pub const BLOCK_LEN: usize = BLOCK_SIZE as usize;
 /// How many results of recent operations a block's value keeps, in order to recognize retries.
 pub const MAX_RESULTS: usize = 12;
 
+/// The attempt number of a [`ReplicaMessage::Probe`] that measures the delay of a link, instead of
+/// belonging to a block's round.
+pub const LINK_PROBE_ATTEMPT: u64 = 0;
+
 /// A set of a block's 256 parts of 16 bytes each. Bit `i % 64` of word `i / 64` stands for part
 /// `i`.
 pub type PartBitmap = [u64; 4];
@@ -47,6 +51,8 @@ pub struct Envelope {
     /// directly. If so, the receiver can send it [`ReplicaMessage::AcceptFromSegment`] instead of
     /// block contents.
     pub can_read_segment: bool,
+    /// Whether the receiver's frames have recently been reaching the sender.
+    pub hears_receiver: bool,
 }
 
 impl Envelope {
@@ -55,7 +61,9 @@ impl Envelope {
 
     /// Appends the encoded envelope to `out`.
     pub fn emit(&self, out: &mut Vec<u8>) {
-        let flags = u64::from(self.is_paused) | (u64::from(self.can_read_segment) << 1);
+        let flags = u64::from(self.is_paused)
+            | (u64::from(self.can_read_segment) << 1)
+            | (u64::from(self.hears_receiver) << 2);
         put(out, u64::from(self.from) | (flags << 32));
         put(out, self.epoch);
         put(out, self.restore_epoch);
@@ -69,11 +77,12 @@ impl Envelope {
         let head = rest.u64()?;
         let from = head as u32;
         let flags = head >> 32;
-        if flags > 3 {
+        if flags > 7 {
             return Err(Malformed::Reserved);
         }
         let is_paused = flags & 1 != 0;
         let can_read_segment = flags & 2 != 0;
+        let hears_receiver = flags & 4 != 0;
         let epoch = rest.u64()?;
         let restore_epoch = rest.u64()?;
         let cut_epoch = rest.u64()?;
@@ -85,6 +94,7 @@ impl Envelope {
                 cut_epoch,
                 is_paused,
                 can_read_segment,
+                hears_receiver,
             },
             BlockMessages(rest),
         ))
@@ -1095,6 +1105,7 @@ mod tests {
             cut_epoch: 5,
             is_paused: true,
             can_read_segment: true,
+            hears_receiver: false,
         }
         .emit(&mut body);
         BlockMessage {
@@ -1157,6 +1168,7 @@ mod tests {
             cut_epoch: 5,
             is_paused: false,
             can_read_segment: true,
+            hears_receiver: true,
         };
         let sent: Vec<BlockMessage<'_>> = payloads(&value)
             .into_iter()

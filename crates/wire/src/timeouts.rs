@@ -53,9 +53,16 @@ pub const REPLICA_TIMEOUT: Duration = Duration::from_millis(500);
 // The client must receive the rejection.
 const _: () = assert!(is_shorter(CATCH_UP_TIMEOUT, REPLICA_TIMEOUT));
 
-/// How long a server works on an operation on replicated memory before giving up. The client can
-/// then retry at another replica.
+/// How long a server works on an operation on replicated memory before giving up, unless its
+/// messages are queued on a slow link. The client can then retry at another replica.
 pub const OP_TIMEOUT: Duration = Duration::from_millis(1500);
+/// How often a server sends KEEPALIVE to a client whose request waits for such a link.
+pub const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(150);
+// The server notices the queue after two intervals, and the client must not have left by then.
+const _: () = assert!(is_shorter(
+    KEEPALIVE_INTERVAL.saturating_mul(3),
+    REPLICA_TIMEOUT
+));
 /// How long a client waits for a replica that was too slow on the previous attempt, and for
 /// requests that are expected to be slow.
 ///

@@ -414,6 +414,7 @@ impl ServedConnection {
                 // If the envelope is malformed, `receive` below reports the error.
                 if let Ok((envelope, _)) = Envelope::parse(body) {
                     self.check_sender(envelope.from)?;
+                    self.replica_peer = Some(envelope.from);
                 }
                 replicas.receive(body)
             }

@@ -10,7 +10,7 @@
 
 use std::time::Instant;
 
-use mcomp_net::{ReceivedFrame, begin_frame};
+use mcomp_net::{ReceivedFrame, Stream, begin_frame};
 use mcomp_shm::Progress;
 use mcomp_wire::meta::Fence;
 use mcomp_wire::replica::{BlockFence, RetryId};
@@ -24,6 +24,7 @@ use crate::counters::ConnectionCounters;
 use crate::memory::{self, CheckItem, ConnectionMemory, DataError, RequestError};
 use crate::replica::{Replicas, Requester};
 use crate::session::reply_cache::{CachedReply, Lookup};
+use crate::session::waiting_client::WaitingClient;
 
 /// We split `FENCE_TIMEOUT` into this many steps, and check before each step whether the server's
 /// memory has moved to another process.
@@ -55,6 +56,8 @@ pub(super) struct DataRequest<'a> {
     pub(super) request: &'a Request<'a>,
     pub(super) rights: Rights,
     pub(super) retry_id: Option<Attempt>,
+    /// Where to send keepalives, if the request can wait for a slow link between replicas.
+    pub(super) stream: Option<&'a Stream>,
 }
 
 impl ServedConnection {
@@ -148,6 +151,7 @@ impl ServedConnection {
                 request: &request,
                 rights,
                 retry_id,
+                stream: Some(&self.stream),
             },
             ConnectionMemory {
                 staging: self.staging.as_deref(),
@@ -304,7 +308,7 @@ pub(super) fn execute(
         header,
         request,
         rights,
-        retry_id,
+        ..
     } = data;
     execute_admitted(
         context,
@@ -318,9 +322,9 @@ pub(super) fn execute(
             let check_item =
                 |generation| context.metadata.fences.check_generation(generation, guard);
             if let Some(replicas) = &context.replicas {
-                let executed = execute_replicated(
-                    replicas, request, rights, retry_id, check_item, counters, out,
-                );
+                let data = DataRequest { rights, ..data };
+                let executed =
+                    execute_replicated(context, guard, replicas, data, check_item, counters, out);
                 if executed.is_err() && matches!(rights, Rights::Client { fence: Some(_), .. }) {
                     // A block might have refused the fencing token because we lag behind the log.
                     context.metadata.hurry();
@@ -362,18 +366,35 @@ pub(super) fn execute(
 /// touched stay resident while it is idle.
 #[inline(never)]
 fn execute_replicated(
+    context: &ServerContext,
+    guard: &ConnectionGuard,
     replicas: &Replicas,
-    request: &Request<'_>,
-    rights: Rights,
-    retry_id: Option<Attempt>,
+    data: DataRequest<'_>,
     check_item: impl CheckItem,
     counters: &mut ConnectionCounters,
     out: &mut Vec<u8>,
 ) -> Result<(), DataError> {
+    let DataRequest {
+        header,
+        request,
+        rights,
+        retry_id,
+        stream,
+    } = data;
+    let is_admissible = &|| context.can_readmit(guard, header, request, rights);
+    let client = stream.map(|stream| WaitingClient {
+        stream,
+        busy: &guard.busy,
+        is_admissible,
+    });
     let body = out.len();
     loop {
         let requester =
             requester(rights, retry_id, request, replicas).map_err(DataError::NotExecuted)?;
+        let requester = Requester {
+            client,
+            ..requester
+        };
         match replicas.execute(request, requester, check_item, out) {
             Ok(()) => break,
             // The client sent no retry ID, and the block rejected the ID that we generated as too
@@ -396,7 +417,7 @@ pub(super) fn requester(
     retry_id: Option<Attempt>,
     request: &Request<'_>,
     replicas: &Replicas,
-) -> Result<Requester, RequestError> {
+) -> Result<Requester<'static>, RequestError> {
     if replicas.is_draining() {
         return Err(RequestError::new(
             Status::Unavailable,
@@ -428,6 +449,7 @@ pub(super) fn requester(
     };
     let is_owned = generation.or(request.newest_generation()).is_some();
     Ok(Requester {
+        client: None,
         retry_id,
         is_repeated,
         fence: fence.map(of_block).unwrap_or_default(),

@@ -17,6 +17,7 @@ use mcomp_wire::{Header, Kind, Request, Status, limits};
 use super::data::{parse, requester};
 use super::{ConnectionEnd, ServedConnection};
 use crate::replica;
+use crate::session::waiting_client::WaitingClient;
 
 /// Only writes larger than this are pipelined. Copying a smaller one is cheaper than sharing its
 /// receive buffer.
@@ -34,7 +35,7 @@ pub(super) struct PipelinedWrites {
 
 #[derive(Debug)]
 struct PipelinedWrite {
-    request: Header,
+    frame: ReceivedFrame,
     /// The receive buffer that contains the write, shared with the threads that replicate it.
     received: Arc<Vec<u8>>,
     /// The number of bytes being written.
@@ -93,7 +94,7 @@ impl ServedConnection {
         match begun {
             Some((ops, len)) => {
                 self.pipelined.writes.push_back(PipelinedWrite {
-                    request: frame.header,
+                    frame: frame.clone(),
                     received,
                     len,
                     ops,
@@ -145,6 +146,15 @@ impl ServedConnection {
         Some((ops, data.len()))
     }
 
+    fn can_readmit(&self, frame: &ReceivedFrame, received: &[u8]) -> bool {
+        let Ok((prefix, request)) = parse(&frame.header, frame.body_in(received)) else {
+            return false;
+        };
+        let rights = self.rights(prefix.generation, prefix.fence);
+        self.context
+            .can_readmit(&self.guard, &frame.header, &request, rights)
+    }
+
     /// Whether we must drain the pipeline before reading from the socket, because writes are in
     /// flight and the read would block.
     #[inline]
@@ -169,7 +179,7 @@ impl ServedConnection {
 
     fn finish_first_write(&mut self) {
         let Some(PipelinedWrite {
-            request,
+            frame,
             received,
             len,
             ops,
@@ -182,7 +192,17 @@ impl ServedConnection {
             .replicas
             .as_ref()
             .expect("only replicated writes are pipelined");
-        let result = replicas.end_write(ops);
+        let is_admissible = &|| {
+            let mut later = self.pipelined.writes.iter();
+            self.can_readmit(&frame, &received)
+                && later.all(|write| self.can_readmit(&write.frame, &write.received))
+        };
+        let client = WaitingClient {
+            stream: &self.stream,
+            busy: &self.guard.busy,
+            is_admissible,
+        };
+        let result = replicas.end_write(ops, client);
         if self.pipelined.is_empty() {
             self.guard.busy.end();
         }
@@ -197,7 +217,7 @@ impl ServedConnection {
             Err(error) => error.reply(out, &self.context.counters),
         };
         self.encoder
-            .frame(out, at, self.context.reply_header(&request, status));
+            .frame(out, at, self.context.reply_header(&frame.header, status));
         self.replies_to_data = true;
         // Reuse the buffer, unless it is still shared because a slow replica hasn't received all of
         // it yet.

@@ -14,6 +14,8 @@ use super::ServedConnection;
 use super::control::decode;
 use super::data::{execute_admitted, requester};
 use crate::memory::{DataError, RequestError};
+use crate::replica::Requester;
+use crate::session::waiting_client::WaitingClient;
 
 impl ServedConnection {
     /// Handles SETTLE, and queues the reply.
@@ -42,17 +44,34 @@ impl ServedConnection {
         // The request is admitted like a read. That also proves that this process still serves the
         // memory, so no other one can execute the requests of the abandoned sessions.
         let read = Request::Read { addr: 0, len: 0 };
+        let rights = self.rights(None, None);
+        let client = Some(WaitingClient {
+            stream: &self.stream,
+            busy: &self.guard.busy,
+            is_admissible: &|| {
+                self.context
+                    .can_readmit(&self.guard, &frame.header, &read, rights)
+            },
+        });
         let mut message = Vec::new();
         let (status, _) = execute_admitted(
             &self.context,
             &self.guard,
             &frame.header,
             &read,
-            self.rights(None, None),
+            rights,
             &mut message,
             |rights, _| match &self.context.replicas {
                 Some(replicas) => requester(rights, None, &read, replicas)
-                    .and_then(|requester| replicas.settle(&changes, requester))
+                    .and_then(|requester| {
+                        replicas.settle(
+                            &changes,
+                            Requester {
+                                client,
+                                ..requester
+                            },
+                        )
+                    })
                     .map_err(DataError::NotExecuted),
                 None => Ok(()),
             },

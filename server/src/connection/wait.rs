@@ -88,6 +88,7 @@ impl ServedConnection {
                 request: &request,
                 rights: self.rights(wait.generation, wait.fence),
                 retry_id: None,
+                stream: None,
             };
             let mut body = Vec::new();
             let (status, _) = data::execute(

@@ -16,6 +16,7 @@ use mcomp_wire::{
     ReadReplicaReply, Request, Space, Status, StridedRange, emit_reply_item, limits,
 };
 
+use super::backlog::RequestWait;
 use super::block_buffer::BlockBuffer;
 use super::block_contents::{BlockContents, BlockOpReply, GENERATION, Op, VectoredOp};
 use super::operations::{BlockOpResult, StartedOps};
@@ -23,6 +24,7 @@ use super::retry_id::{Requester, retry_expired};
 use super::throttle::{Admitted, FEW};
 use super::{BlockOp, Replicas};
 use crate::memory::{self, CheckItem, RequestError};
+use crate::session::waiting_client::WaitingClient;
 
 /// Maximum number of blocks whose operations we run concurrently for one request. This is as many
 /// as the largest payload can touch.
@@ -102,7 +104,7 @@ impl Replicas {
     pub(crate) fn execute(
         &self,
         request: &Request<'_>,
-        requester: Requester,
+        requester: Requester<'_>,
         check_item: impl CheckItem,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
@@ -149,7 +151,7 @@ impl Replicas {
                 let parts = self.parts(addr, len)?;
                 for (count, some) in parts.chunks(MAX_BLOCKS).enumerate() {
                     let ops = some.iter().map(|part| write_op(request, part, requester));
-                    let filled = write_result(&self.run(ops, OP_TIMEOUT));
+                    let filled = write_result(&self.run_for(requester.client, ops));
                     filled.map_err(|error| if count > 0 { partly_done(error) } else { error })?;
                 }
                 Ok(())
@@ -159,28 +161,47 @@ impl Replicas {
                 // On a congested network, each block counts as a range of its own.
                 let is_throttled = parts.len() > FEW && self.throttle.is_congested(Instant::now);
                 let ranges = if is_throttled { parts.len() } else { 1 };
-                let _admitted = self.admit(ranges, parts.len())?;
+                let _admitted = self.admit(requester, addr / BLOCK_SIZE, ranges, parts.len())?;
                 let ops = parts.iter().map(|part| write_op(request, part, requester));
-                write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
+                write_result(&self.run_for(requester.client, ops)).map(drop)
             }
             Request::WriteV(..) | Request::Accumulate(..) => {
                 let ops = self.block_ops(request, requester)?;
-                let _admitted = self.admit(scattered_ranges(request), ops.len())?;
-                write_result(&self.run(ops, OP_TIMEOUT)).map(drop)
+                let first = ops.first().map_or(0, |(block, _)| *block);
+                let _admitted =
+                    self.admit(requester, first, scattered_ranges(request), ops.len())?;
+                write_result(&self.run_for(requester.client, ops)).map(drop)
             }
             Request::Atomic { .. } | Request::Cas16 { .. } => {
                 let ops = self.block_ops(request, requester)?;
-                emit_result(request, requester, &self.run(ops, OP_TIMEOUT), out)
+                emit_result(
+                    request,
+                    requester,
+                    &self.run_for(requester.client, ops),
+                    out,
+                )
             }
         }
     }
 
     /// Throttles a request with this many ranges (or batch items) and blocks. Fails if it can't
     /// start in time.
-    fn admit(&self, ranges: usize, blocks: usize) -> Result<Admitted<'_>, RequestError> {
-        let began = Instant::now();
-        let admitted = self.throttle.admit(ranges, blocks, began + OP_TIMEOUT);
-        self.throttle.note_finished(blocks, began, Instant::now);
+    fn admit(
+        &self,
+        requester: Requester<'_>,
+        first_block: u64,
+        ranges: usize,
+        blocks: usize,
+    ) -> Result<Admitted<'_>, RequestError> {
+        let mut wait = RequestWait::new(requester.client, Instant::now() + OP_TIMEOUT);
+        let first_check = wait.next_check();
+        let next_check = || {
+            // We can't be stuck, because the requests ahead of us all end.
+            wait.note_progress();
+            let can_continue = wait.can_continue(self, first_block);
+            can_continue.then(|| wait.next_check())
+        };
+        let admitted = self.throttle.admit(ranges, blocks, first_check, next_check);
         admitted.ok_or_else(unavailable)
     }
 
@@ -191,7 +212,7 @@ impl Replicas {
         addr: u64,
         received: &Arc<Vec<u8>>,
         data: Range<usize>,
-        requester: Requester,
+        requester: Requester<'_>,
     ) -> Result<StartedOps, RequestError> {
         // The ordinary path can wait for the throttle.
         if self.throttle.is_congested(Instant::now) {
@@ -216,8 +237,12 @@ impl Replicas {
     }
 
     /// Waits for a write started by [`Replicas::begin_write`] to finish.
-    pub(crate) fn end_write(&self, started: StartedOps) -> Result<(), RequestError> {
-        write_result(&self.wait(started)).map(drop)
+    pub(crate) fn end_write(
+        &self,
+        started: StartedOps,
+        client: WaitingClient<'_>,
+    ) -> Result<(), RequestError> {
+        write_result(&self.wait(started, Some(client))).map(drop)
     }
 
     /// Validates a write and splits it into block operations. The request must satisfy
@@ -225,8 +250,13 @@ impl Replicas {
     pub(crate) fn prepare(
         &self,
         request: &Request<'_>,
-        requester: Requester,
+        requester: Requester<'_>,
     ) -> Result<PreparedWrite, RequestError> {
+        // Only the ordinary path can wait for a slow link, which might also be the reason for a
+        // retry.
+        if requester.is_repeated || self.throttle.is_congested(Instant::now) {
+            return Err(unavailable());
+        }
         self.check_not_expired(request, requester)?;
         Ok(PreparedWrite {
             kind: request.kind(),
@@ -263,7 +293,7 @@ impl Replicas {
                 ..requester
             };
             let touches = some.iter().map(|block| (*block, toucher.write(Op::Touch)));
-            write_result(&self.run(touches, OP_TIMEOUT))?;
+            write_result(&self.run_for(requester.client, touches))?;
         }
         Ok(())
     }
@@ -277,7 +307,7 @@ impl Replicas {
     pub(crate) fn settle(
         &self,
         changes: &[(RetryId, u64)],
-        requester: Requester,
+        requester: Requester<'_>,
     ) -> Result<(), RequestError> {
         let mut no_ops = Vec::new();
         for &(retry_id, block) in changes {
@@ -291,7 +321,11 @@ impl Replicas {
             no_ops.push((block, requester.write(Op::Touch)));
         }
         let mut too_old = BTreeSet::new();
-        for (result, (_, block)) in self.run(no_ops, OP_TIMEOUT).into_iter().zip(changes) {
+        for (result, (_, block)) in self
+            .run_for(requester.client, no_ops)
+            .into_iter()
+            .zip(changes)
+        {
             match result {
                 BlockOpResult::Written(_) => {}
                 BlockOpResult::RetryExpired(_) => {
@@ -308,7 +342,7 @@ impl Replicas {
             ..requester
         };
         let expire = |block| (block, requester.write(Op::ExpireOlder));
-        let results = self.run(too_old.into_iter().map(expire), OP_TIMEOUT);
+        let results = self.run_for(requester.client, too_old.into_iter().map(expire));
         write_result(&results).map_err(|_| unavailable())?;
         Ok(())
     }
@@ -317,7 +351,7 @@ impl Replicas {
     fn block_ops(
         &self,
         request: &Request<'_>,
-        requester: Requester,
+        requester: Requester<'_>,
     ) -> Result<Vec<(u64, BlockOp)>, RequestError> {
         match *request {
             Request::Read { addr, len } => Ok(self
@@ -361,7 +395,7 @@ impl Replicas {
         accumulation: Option<Accumulation>,
         ranges: Ranges<'_>,
         data: &[u8],
-        requester: Requester,
+        requester: Requester<'_>,
     ) -> Result<Vec<(u64, BlockOp)>, RequestError> {
         // The operations hold their data in expanded form, which no buffer budget accounts for.
         if ranges.total() > limits::MAX_PAYLOAD {
@@ -404,13 +438,14 @@ impl Replicas {
         &self,
         ranges: Ranges<'_>,
         scattered_ranges: usize,
-        requester: Requester,
+        requester: Requester<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         let ranges = ranges.decode();
         let pieces = self.pieces(ranges.iter())?;
         let blocks = pieces.chunk_by(is_same_block).count();
-        let _admitted = self.admit(scattered_ranges, blocks.min(MAX_BLOCKS))?;
+        let first = pieces.first().map_or(0, block_of);
+        let _admitted = self.admit(requester, first, scattered_ranges, blocks.min(MAX_BLOCKS))?;
         self.for_each_piece(&pieces, block_of, requester, |piece, block| {
             append_piece(piece, block, out);
             true
@@ -438,7 +473,7 @@ impl Replicas {
     fn append(
         &self,
         parts: &[BlockPart],
-        requester: Requester,
+        requester: Requester<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         self.for_each_part(parts, requester, |bytes| {
@@ -452,7 +487,7 @@ impl Replicas {
     fn for_each_part(
         &self,
         parts: &[BlockPart],
-        requester: Requester,
+        requester: Requester<'_>,
         mut visit: impl FnMut(&[u8]) -> bool,
     ) -> Result<(), RequestError> {
         self.for_each_piece(
@@ -469,7 +504,7 @@ impl Replicas {
         &self,
         pieces: &[P],
         block_of: impl Fn(&P) -> u64,
-        requester: Requester,
+        requester: Requester<'_>,
         mut visit: impl FnMut(&P, &[u8]) -> bool,
     ) -> Result<(), RequestError> {
         let blocks: Vec<&[P]> = pieces.chunk_by(|a, b| block_of(a) == block_of(b)).collect();
@@ -477,7 +512,7 @@ impl Replicas {
             let ops = some
                 .iter()
                 .map(|pieces| (block_of(&pieces[0]), BlockOp::Read));
-            for (result, pieces) in self.run(ops, OP_TIMEOUT).iter().zip(some) {
+            for (result, pieces) in self.run_for(requester.client, ops).iter().zip(some) {
                 let contents = contents_of(result, requester)?;
                 for piece in *pieces {
                     if !visit(piece, &contents.bytes[..]) {
@@ -493,7 +528,7 @@ impl Replicas {
         &self,
         addr: u64,
         data: &[u8],
-        requester: Requester,
+        requester: Requester<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         let mut at = 0;
@@ -535,7 +570,7 @@ impl Replicas {
                 addr: to + at,
                 data: &bytes,
             };
-            write_result(&self.run(self.block_ops(&write, requester)?, OP_TIMEOUT))
+            write_result(&self.run_for(requester.client, self.block_ops(&write, requester)?))
                 .map_err(failed)?;
         }
         Ok(())
@@ -589,7 +624,7 @@ impl Replicas {
     fn batch(
         &self,
         batch: BatchItems<'_>,
-        requester: Requester,
+        requester: Requester<'_>,
         check_item: impl CheckItem,
         out: &mut Vec<u8>,
     ) {
@@ -636,7 +671,7 @@ impl Replicas {
     fn run_group(
         &self,
         group: &mut ItemGroup<'_>,
-        requester: Requester,
+        requester: Requester<'_>,
         message_bytes: &mut usize,
         out: &mut Vec<u8>,
     ) {
@@ -655,10 +690,11 @@ impl Replicas {
             None
         } else {
             let ranges = items.iter().map(|(item, _)| scattered_ranges(item)).sum();
-            self.admit(ranges, blocks.len()).ok()
+            let first = ops.first().map_or(0, |(block, _)| *block);
+            self.admit(requester, first, ranges, blocks.len()).ok()
         };
         let results = match admitted {
-            Some(_admitted) => self.run(ops, OP_TIMEOUT),
+            Some(_admitted) => self.run_for(requester.client, ops),
             None => vec![BlockOpResult::NotApplied; ops.len()],
         };
         let is_done = |result: &BlockOpResult| {
@@ -680,7 +716,7 @@ impl Replicas {
         addr: u64,
         len: u64,
         with_bytes: bool,
-        requester: Requester,
+        requester: Requester<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), RequestError> {
         let parts = self.parts(addr, len)?;
@@ -845,7 +881,7 @@ fn emit_item(
 /// Appends the reply body for a request, given the results of its [`Replicas::block_ops`].
 fn emit_result(
     request: &Request<'_>,
-    requester: Requester,
+    requester: Requester<'_>,
     results: &[BlockOpResult],
     out: &mut Vec<u8>,
 ) -> Result<(), RequestError> {
@@ -909,10 +945,10 @@ fn emit_write_result(
     Ok(())
 }
 
-fn contents_of(
-    result: &BlockOpResult,
-    requester: Requester,
-) -> Result<&BlockContents, RequestError> {
+fn contents_of<'a>(
+    result: &'a BlockOpResult,
+    requester: Requester<'_>,
+) -> Result<&'a BlockContents, RequestError> {
     match result {
         BlockOpResult::Read(contents) if requester.may_read(contents.generation) => Ok(contents),
         BlockOpResult::Read(_) => Err(behind()),

@@ -204,6 +204,7 @@ mod tests {
             cut_epoch: 4,
             is_paused: false,
             can_read_segment: false,
+            hears_receiver: false,
         };
         let mut copied = OutgoingFrame::new(&envelope, 0);
         let mut sharing = OutgoingFrame::new(&envelope, 0);

@@ -35,6 +35,8 @@ pub(super) struct Liveness {
     /// `began`.
     overdue_at_us: AtomicU64,
     is_in_rounds: AtomicBool,
+    /// Whether the server's latest frame said that our frames reach it.
+    hears_us: AtomicBool,
     /// Number of heartbeats that we have sent since our last real message.
     quiet_heartbeats: AtomicU64,
 }
@@ -47,6 +49,7 @@ impl Liveness {
             began: now,
             overdue_at_us,
             is_in_rounds: false.into(),
+            hears_us: false.into(),
             quiet_heartbeats: 0.into(),
         }
     }
@@ -54,6 +57,21 @@ impl Liveness {
     /// Returns whether the server seems to be down.
     pub(super) fn is_suspected(&self, now: Instant) -> bool {
         self.micros(now) > self.overdue_at_us.load(Relaxed)
+    }
+
+    /// Returns whether we have heard from the server lately. This tolerates longer gaps than
+    /// [`Liveness::is_suspected`], because the answer goes into frames that can be queued for long.
+    pub(super) fn has_heard_lately(&self, now: Instant) -> bool {
+        !self.is_suspected(now - IDLE.suspect_after)
+    }
+
+    /// Returns whether frames move in both directions.
+    pub(super) fn is_in_contact(&self, now: Instant) -> bool {
+        !self.is_suspected(now) && self.hears_us.load(Relaxed)
+    }
+
+    pub(super) fn set_hears_us(&self, hears_us: bool) {
+        self.hears_us.store(hears_us, Relaxed);
     }
 
     /// Returns the current interval between heartbeats.

@@ -111,6 +111,7 @@ impl Replicas {
             from = first_end.max((end - 1) / STEP_BYTES * STEP_BYTES);
         }
         let requester = Requester {
+            client: None,
             retry_id: self.new_retry_id(),
             is_repeated: false,
             fence: BlockFence::default(),

@@ -13,8 +13,10 @@ use mcomp_quorum::{
     CancelOutcome, Coordinator, CoordinatorAction, OpOutcome, ReplicaGroup, ReplicaRequest,
 };
 use mcomp_wire::replica::{BlockMessage, ReplicaMessage};
+use mcomp_wire::timeouts::OP_TIMEOUT;
 use parking_lot::{Condvar, Mutex, RwLockReadGuard};
 
+use super::backlog::RequestWait;
 use super::block_contents::{BlockContents, BlockOpReply, is_known};
 use super::local_replica::LocalReplica;
 use super::receive::with_request;
@@ -25,6 +27,7 @@ use super::{
     BACK_OFF_US, BlockOp, HOME_BACK_OFF_US, IDLE_COORDINATORS, Membership, OutgoingBatch, Replicas,
     rebuild,
 };
+use crate::session::waiting_client::WaitingClient;
 
 /// The outcome of an operation on one block.
 #[derive(Clone, Debug)]
@@ -90,7 +93,6 @@ pub(crate) struct StartedOps {
     request: Arc<PendingRequest>,
     /// The block and ID of each operation.
     ops: Vec<(u64, u64)>,
-    began: Instant,
     deadline: Instant,
 }
 
@@ -214,10 +216,27 @@ impl Replicas {
         ops: impl IntoIterator<Item = (u64, BlockOp), IntoIter: ExactSizeIterator>,
         timeout: Duration,
     ) -> Vec<BlockOpResult> {
-        let deadline = Instant::now() + timeout;
+        self.run_until(ops.into_iter(), Instant::now() + timeout, None)
+    }
+
+    /// Like [`Replicas::run`], for the request of a client, which can wait longer for a slow link.
+    pub(super) fn run_for(
+        &self,
+        client: Option<WaitingClient<'_>>,
+        ops: impl IntoIterator<Item = (u64, BlockOp), IntoIter: ExactSizeIterator>,
+    ) -> Vec<BlockOpResult> {
+        self.run_until(ops.into_iter(), Instant::now() + OP_TIMEOUT, client)
+    }
+
+    fn run_until(
+        &self,
+        ops: impl ExactSizeIterator<Item = (u64, BlockOp)>,
+        deadline: Instant,
+        client: Option<WaitingClient<'_>>,
+    ) -> Vec<BlockOpResult> {
         match self.enter(deadline) {
-            Some(membership) => self.run_in(membership, ops.into_iter(), deadline),
-            None => vec![BlockOpResult::NotApplied; ops.into_iter().len()],
+            Some(membership) => self.wait(self.start_ops(membership, ops, deadline), client),
+            None => vec![BlockOpResult::NotApplied; ops.len()],
         }
     }
 
@@ -258,21 +277,9 @@ impl Replicas {
         ops: Vec<(u64, BlockOp)>,
         timeout: Duration,
     ) -> Vec<BlockOpResult> {
-        self.run_in(
-            self.membership.read(),
-            ops.into_iter(),
-            Instant::now() + timeout,
-        )
-    }
-
-    fn run_in(
-        &self,
-        membership: RwLockReadGuard<'_, Membership>,
-        ops: impl ExactSizeIterator<Item = (u64, BlockOp)>,
-        deadline: Instant,
-    ) -> Vec<BlockOpResult> {
-        let started = self.start_ops(membership, ops, deadline);
-        self.wait(started)
+        let deadline = Instant::now() + timeout;
+        let started = self.start_ops(self.membership.read(), ops.into_iter(), deadline);
+        self.wait(started, None)
     }
 
     /// Starts block operations. The caller must follow up with [`Replicas::wait`].
@@ -282,7 +289,6 @@ impl Replicas {
         ops: impl ExactSizeIterator<Item = (u64, BlockOp)>,
         deadline: Instant,
     ) -> StartedOps {
-        let began = Instant::now();
         let request = PendingRequest::new(ops.len());
         let mut started = Vec::with_capacity(ops.len());
         self.begin_ops(&membership, ops, &request, |block, id| {
@@ -291,21 +297,34 @@ impl Replicas {
         StartedOps {
             request,
             ops: started,
-            began,
             deadline,
         }
     }
 
     /// Waits for the operations to finish, cancels any that miss the deadline, and returns all
     /// results.
-    pub(super) fn wait(&self, started: StartedOps) -> Vec<BlockOpResult> {
+    pub(super) fn wait(
+        &self,
+        started: StartedOps,
+        client: Option<WaitingClient<'_>>,
+    ) -> Vec<BlockOpResult> {
         let StartedOps {
             request,
             ops,
-            began,
             deadline,
         } = started;
-        for index in request.wait(deadline) {
+        let mut wait = RequestWait::new(client, deadline);
+        let mut unfinished = request.wait(wait.next_check());
+        while let Some(&first) = unfinished.first()
+            && wait.can_continue(self, ops[first].0)
+        {
+            let before = unfinished.len();
+            unfinished = request.wait(wait.next_check());
+            if unfinished.len() < before {
+                wait.note_progress();
+            }
+        }
+        for index in unfinished {
             let (block, id) = ops[index];
             let cancelled = self.shard(block).lock().cancel(id);
             // `None` means that the operation has finished in the meantime.
@@ -314,7 +333,6 @@ impl Replicas {
                 op.end(result);
             }
         }
-        self.throttle.note_finished(ops.len(), began, Instant::now);
         request.take()
     }
 

@@ -7,7 +7,8 @@ use mcomp_quorum::{
 };
 use mcomp_shm::{Accepted, SegmentReader};
 use mcomp_wire::replica::{
-    BlockChange, BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, ReplicaMessage,
+    BlockChange, BlockMessage, BlockShortcut, BlockStep, BlockValue, Envelope, LINK_PROBE_ATTEMPT,
+    ReplicaMessage,
 };
 use mcomp_wire::{Malformed, Status};
 
@@ -46,6 +47,8 @@ impl Replicas {
             return Ok(());
         }
         self.transport.heard_from(envelope.from);
+        self.transport
+            .set_hears_us(envelope.from, envelope.hears_receiver);
         self.local_peers
             .set_reader(envelope.from, envelope.can_read_segment);
         // During a snapshot cut, we postpone requests that would change our replicas if the sender
@@ -59,7 +62,9 @@ impl Replicas {
                 Ok(message) if is_deferred && message.payload.changes_replica() => {}
                 // A reply would make the sender take the postponed requests for lost.
                 Ok(message)
-                    if is_deferred && matches!(message.payload, ReplicaMessage::Probe(_)) => {}
+                    if is_deferred
+                        && matches!(message.payload, ReplicaMessage::Probe(_))
+                        && message.attempt != LINK_PROBE_ATTEMPT => {}
                 Ok(message) => self.handle(&membership, &envelope, message, &mut out),
                 Err(error) => return Err(malformed(error)),
             }
@@ -74,6 +79,18 @@ impl Replicas {
         message: &BlockMessage<'_>,
         out: &mut OutgoingBatch<'_>,
     ) {
+        // We answer a probe for any block, because silence would make the sender wait for a backlog.
+        if let ReplicaMessage::Probe(number) = message.payload {
+            let payload = ReplicaMessage::ProbeReply(number);
+            out.push(
+                envelope.from,
+                &BlockMessage {
+                    payload,
+                    ..*message
+                },
+            );
+            return;
+        }
         let block = message.block;
         let replicas = (
             self.replica_of(self.id, block),
@@ -96,15 +113,9 @@ impl Replicas {
             return;
         }
         match incoming(&message.payload) {
-            IncomingMessage::Probe(number) => {
-                let payload = ReplicaMessage::ProbeReply(number);
-                out.push(
-                    envelope.from,
-                    &BlockMessage {
-                        payload,
-                        ..*message
-                    },
-                );
+            IncomingMessage::Probe => unreachable!("it was answered above"),
+            IncomingMessage::ProbeReply(nanos) if message.attempt == LINK_PROBE_ATTEMPT => {
+                self.on_link_probe_reply(envelope.from, nanos);
             }
             IncomingMessage::ProbeReply(number) => {
                 self.on_probe_reply(membership, from, message, number, out);
@@ -309,7 +320,7 @@ enum IncomingMessage<'a> {
     Reply(ReplicaReply<Register<BlockContents>>),
     GetDigest,
     Digest(u64),
-    Probe(u64),
+    Probe,
     ProbeReply(u64),
     GetShortcut(Gap),
     Shortcut(Gap, &'a BlockShortcut<'a>),
@@ -357,7 +368,7 @@ fn incoming<'a>(payload: &'a ReplicaMessage<'a>) -> IncomingMessage<'a> {
         ReplicaMessage::Nack(at) => Reply(ReplicaReply::Nack(ballot(*at))),
         ReplicaMessage::GetDigest => GetDigest,
         ReplicaMessage::DigestValue(digest) => Digest(*digest),
-        ReplicaMessage::Probe(number) => Probe(*number),
+        ReplicaMessage::Probe(_) => Probe,
         ReplicaMessage::ProbeReply(number) => ProbeReply(*number),
         ReplicaMessage::GetShortcut(at, id) => GetShortcut(shortcut::gap_at(*at, *id)),
         ReplicaMessage::Shortcut(at, id, found) => Shortcut(shortcut::gap_at(*at, *id), found),

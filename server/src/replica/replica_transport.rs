@@ -16,6 +16,7 @@ use mcomp_wire::meta::MembersReport;
 use mcomp_wire::{Kind, Problem};
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
+use super::backlog::LinkProbes;
 use super::frame::{OutgoingFrame, with_slices};
 use super::liveness::Liveness;
 use super::{FRAME_BYTES, FRAME_OVERHEAD};
@@ -64,6 +65,8 @@ struct ReplicaSender {
     configured_address: String,
     connector: PeerConnector,
     liveness: Liveness,
+    /// Leaf lock.
+    probes: Mutex<LinkProbes>,
     /// Leaf lock. It also holds the connection while no thread is sending.
     queue: Mutex<FrameQueue>,
     /// Wakes the sender's thread.
@@ -128,6 +131,7 @@ impl ReplicaTransport {
                 configured_address,
                 connector: connector.clone(),
                 liveness,
+                probes: Mutex::default(),
                 queue: Mutex::default(),
                 changed: Condvar::new(),
             })
@@ -283,6 +287,29 @@ impl ReplicaTransport {
         if let Some(sender) = self.sender(server) {
             sender.liveness.heard(Instant::now());
         }
+    }
+
+    /// Records whether `server` says that our frames reach it.
+    pub(super) fn set_hears_us(&self, server: u32, hears_us: bool) {
+        if let Some(sender) = self.sender(server) {
+            sender.liveness.set_hears_us(hears_us);
+        }
+    }
+
+    pub(super) fn has_heard_lately(&self, server: u32) -> bool {
+        self.sender(server)
+            .is_some_and(|sender| sender.liveness.has_heard_lately(Instant::now()))
+    }
+
+    /// Returns whether frames move both to and from `server`.
+    pub(super) fn is_in_contact(&self, server: u32, now: Instant) -> bool {
+        self.sender(server)
+            .is_some_and(|sender| sender.liveness.is_in_contact(now))
+    }
+
+    /// Returns the probes of the link to `server`, or `None` for this server.
+    pub(super) fn link_probes(&self, server: u32) -> Option<&Mutex<LinkProbes>> {
+        Some(&self.sender(server)?.probes)
     }
 
     /// Returns whether `server` seems to be down.
@@ -630,6 +657,7 @@ mod tests {
             configured_address: String::new(),
             connector,
             liveness,
+            probes: Mutex::default(),
             queue,
             changed,
         };
@@ -640,6 +668,7 @@ mod tests {
             cut_epoch: 0,
             is_paused: false,
             can_read_segment: false,
+            hears_receiver: false,
         };
         let frame = || OutgoingFrame::new(&envelope, 0);
         let sent = || sender.queue.lock().idle.as_ref().map(|state| state.number);

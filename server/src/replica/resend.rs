@@ -19,6 +19,8 @@ use super::{Membership, OutgoingBatch, Replicas};
 const RESEND_AFTER: Duration = Duration::from_millis(40);
 /// The interval between a round's probes doubles, until it is this many checks.
 const MAX_PROBE_INTERVAL: u32 = 8;
+/// The same on a congested network, where the probes of a thousand rounds could fill the link.
+const MAX_CONGESTED_INTERVAL: u32 = 128;
 
 /// A request of a block's coordinator, which might still be waiting for replies.
 #[derive(Clone, Copy, Debug)]
@@ -83,11 +85,15 @@ impl Replicas {
         let Some(home) = self.home(block) else {
             return;
         };
+        let is_due = |longest| checks.is_power_of_two() || checks.is_multiple_of(longest);
+        if self.throttle.is_congested(|| out.began) && !is_due(MAX_CONGESTED_INTERVAL) {
+            return;
+        }
         let mut silent = ReplicaSet::default();
         self.coordinate(membership, shard, block, out, |coordinator, local| {
             silent = coordinator.resend_lost(local, ReplicaSet::default());
         });
-        if !checks.is_power_of_two() && !checks.is_multiple_of(MAX_PROBE_INTERVAL) {
+        if !is_due(MAX_PROBE_INTERVAL) {
             return;
         }
         let resent = shard.resent.get(&block).copied().unwrap_or_default();

@@ -20,6 +20,7 @@ use super::history::RECENT_PAGES;
 use super::local_replica::LocalReplica;
 use super::{BlockOp, Replicas};
 use crate::memory::RequestError;
+use crate::session::waiting_client::WaitingClient;
 
 /// Retry ID numbers per microsecond of wall-clock time. There are enough for each item of a batch
 /// to get its own.
@@ -49,7 +50,9 @@ fn max_number(now: u64, clock: u64) -> u64 {
 
 /// What the block operations need to know about the request that they belong to.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Requester {
+pub(crate) struct Requester<'a> {
+    /// The connection on which we can send keepalives, if its thread waits for the operations.
+    pub(crate) client: Option<WaitingClient<'a>>,
     pub(crate) retry_id: RetryId,
     /// Whether this is a retry, so that some replica might have executed the request already.
     pub(crate) is_repeated: bool,
@@ -65,9 +68,9 @@ pub(crate) struct Requester {
     pub(crate) writes_by_handle: bool,
 }
 
-impl Requester {
+impl Requester<'_> {
     /// Returns the requester for the batch item at `index`, which has its own retry ID.
-    pub(super) fn of_item(self, index: usize) -> Requester {
+    pub(super) fn of_item(self, index: usize) -> Self {
         let number = self.retry_id.number.saturating_add(index as u64);
         Requester {
             retry_id: RetryId {
@@ -190,7 +193,7 @@ impl Replicas {
     pub(super) fn check_not_expired(
         &self,
         request: &Request<'_>,
-        requester: Requester,
+        requester: Requester<'_>,
     ) -> Result<(), RequestError> {
         if requester.is_repeated {
             return Ok(());

@@ -7,11 +7,13 @@
 //! these requests queue here, where waiting is free. Small requests never wait.
 //!
 //! Contiguous writes are fastest when many overlap, so they queue only while the network is
-//! *congested*. Otherwise they would all share a slow link, and all miss their deadlines.
+//! *congested*. Otherwise they would overflow the queues of a slow link.
 
+use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 /// A request can start while fewer than this many blocks are in progress. We ignore the request's
 /// own size, so that small requests can't starve a large one.
@@ -19,18 +21,25 @@ const MAX_BLOCKS: usize = 256;
 /// A request is throttled only if it has more than this many ranges (or batch items) and also
 /// touches more than this many blocks. Clients rely on this value.
 pub(super) const FEW: usize = 8;
-/// If the rounds of a large request take this long, we consider the network congested.
+/// If messages are queued on a link for this long, we consider the network congested.
 const SLOW: Duration = Duration::from_millis(500);
 /// How long we do so after the last sign of congestion.
 const CONGESTION: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Default)]
 pub(super) struct Throttle {
-    /// Number of blocks that throttled requests are working on. Leaf lock.
-    blocks: Mutex<usize>,
-    has_room: Condvar,
+    /// Leaf lock.
+    state: Mutex<ThrottleState>,
     /// Leaf lock.
     congested_until: Mutex<Option<Instant>>,
+}
+
+#[derive(Debug, Default)]
+struct ThrottleState {
+    /// Number of blocks that throttled requests are working on.
+    blocks: usize,
+    /// The waiting requests in order of arrival, each with the condition variable that wakes it.
+    queue: VecDeque<Arc<Condvar>>,
 }
 
 /// A permit from the throttle. Its blocks count as in progress until it is dropped.
@@ -46,20 +55,21 @@ impl Throttle {
             .is_some_and(|until| now() < until)
     }
 
-    /// Records the end of a request's rounds, or of its wait for a permit.
-    pub(super) fn note_finished(&self, blocks: usize, began: Instant, now: impl Fn() -> Instant) {
-        if blocks > FEW && now() - began > SLOW {
-            *self.congested_until.lock() = Some(now() + CONGESTION);
+    /// Records for how long a request has found its messages to be queued.
+    pub(super) fn note_backlog(&self, backlog: Duration, now: Instant) {
+        if backlog > SLOW {
+            *self.congested_until.lock() = Some(now + CONGESTION);
         }
     }
 
-    /// Waits until a request with this many ranges and blocks is allowed to start. Returns `None`
-    /// if the deadline passes first.
+    /// Waits until a request with this many ranges and blocks is allowed to start. If the
+    /// deadline passes first, `extend` can supply a later one. Otherwise we return `None`.
     pub(super) fn admit(
         &self,
         ranges: usize,
         blocks: usize,
-        deadline: Instant,
+        mut deadline: Instant,
+        mut extend: impl FnMut() -> Option<Instant>,
     ) -> Option<Admitted<'_>> {
         if ranges.min(blocks) <= FEW {
             return Some(Admitted {
@@ -67,20 +77,39 @@ impl Throttle {
                 blocks: 0,
             });
         }
-        let mut in_progress = self.blocks.lock();
-        self.has_room
-            .wait_while_until(&mut in_progress, |blocks| *blocks >= MAX_BLOCKS, deadline);
-        if *in_progress >= MAX_BLOCKS {
-            return None;
+        let mut state = self.state.lock();
+        if !state.queue.is_empty() || state.blocks >= MAX_BLOCKS {
+            let turn = Arc::new(Condvar::new());
+            state.queue.push_back(Arc::clone(&turn));
+            while !Arc::ptr_eq(&state.queue[0], &turn) || state.blocks >= MAX_BLOCKS {
+                if !turn.wait_until(&mut state, deadline).timed_out() {
+                    continue;
+                }
+                let Some(later) = MutexGuard::unlocked(&mut state, &mut extend) else {
+                    state.queue.retain(|other| !Arc::ptr_eq(other, &turn));
+                    state.wake_first();
+                    return None;
+                };
+                deadline = later;
+            }
+            state.queue.pop_front();
         }
-        *in_progress += blocks;
-        if *in_progress < MAX_BLOCKS {
-            self.has_room.notify_one();
-        }
+        state.blocks += blocks;
+        state.wake_first();
         Some(Admitted {
             throttle: self,
             blocks,
         })
+    }
+}
+
+impl ThrottleState {
+    fn wake_first(&self) {
+        if self.blocks < MAX_BLOCKS
+            && let Some(first) = self.queue.front()
+        {
+            first.notify_one();
+        }
     }
 }
 
@@ -89,11 +118,9 @@ impl Drop for Admitted<'_> {
         if self.blocks == 0 {
             return;
         }
-        let mut in_progress = self.throttle.blocks.lock();
-        *in_progress -= self.blocks;
-        if *in_progress < MAX_BLOCKS {
-            self.throttle.has_room.notify_one();
-        }
+        let mut state = self.throttle.state.lock();
+        state.blocks -= self.blocks;
+        state.wake_first();
     }
 }
 
@@ -102,15 +129,38 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_large_slow_request_is_a_sign_of_congestion() {
+    fn a_request_keeps_its_place_while_it_extends_its_deadline() {
         let throttle = Throttle::default();
-        let began = Instant::now();
-        let late = began + 2 * SLOW;
-        throttle.note_finished(FEW, began, || late);
-        throttle.note_finished(MAX_BLOCKS, began, || began + SLOW);
-        assert!(!throttle.is_congested(|| late));
-        throttle.note_finished(MAX_BLOCKS, began, || late);
-        assert!(throttle.is_congested(|| late));
-        assert!(!throttle.is_congested(|| late + CONGESTION));
+        let soon = || Some(Instant::now() + Duration::from_millis(1));
+        let admit = || throttle.admit(MAX_BLOCKS, MAX_BLOCKS, Instant::now(), soon);
+        let order = Mutex::new(Vec::new());
+        let first = admit();
+        let impatient = throttle.admit(MAX_BLOCKS, MAX_BLOCKS, Instant::now(), || None);
+        assert!(impatient.is_none());
+        std::thread::scope(|scope| {
+            for id in 0..8 {
+                let order = &order;
+                scope.spawn(move || {
+                    let _admitted = admit();
+                    order.lock().push(id);
+                });
+                while throttle.state.lock().queue.len() <= id {
+                    std::thread::yield_now();
+                }
+            }
+            drop(first);
+        });
+        assert_eq!(*order.lock(), Vec::from_iter(0..8));
+    }
+
+    #[test]
+    fn a_long_backlog_means_congestion_for_a_while() {
+        let throttle = Throttle::default();
+        let now = Instant::now();
+        throttle.note_backlog(SLOW, now);
+        assert!(!throttle.is_congested(|| now));
+        throttle.note_backlog(2 * SLOW, now);
+        assert!(throttle.is_congested(|| now));
+        assert!(!throttle.is_congested(|| now + CONGESTION));
     }
 }

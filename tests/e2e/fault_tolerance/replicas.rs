@@ -53,6 +53,9 @@ mod scattered;
 /// Restarts and kills beside a busy block leave no outcome unknown.
 mod restarts;
 
+/// Requests wait for slow links between the servers.
+mod slow_links;
+
 /// Faults of servers and their network.
 mod faults;
 

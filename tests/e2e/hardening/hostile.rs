@@ -175,6 +175,7 @@ fn only_servers_send_messages_of_servers() {
         cut_epoch: 0,
         is_paused: false,
         can_read_segment: false,
+        hears_receiver: false,
     }
     .emit(&mut messages);
     let claim = |server| {

@@ -47,6 +47,8 @@ pub(crate) enum Rule {
     Refuse,
     /// They arrive after this delay, or up to twice as late.
     Delay(Duration),
+    /// They trickle in, at this many bytes per second on each connection.
+    Slow(usize),
 }
 
 /// The network. Dropping it closes all connections and ends its threads.
@@ -337,7 +339,7 @@ impl NetworkShared {
             let repetition = before
                 .take()
                 .filter(|_| self.lock().rules[from][to] == Rule::Repeat);
-            if far.write_all(&frame).is_err()
+            if self.deliver(from, to, &frame, far).is_err()
                 || repetition.is_some_and(|repetition| far.write_all(&repetition).is_err())
             {
                 break;
@@ -348,6 +350,27 @@ impl NetworkShared {
         for socket in [frames.socket, far] {
             let _ = socket.shutdown(Shutdown::Both);
         }
+    }
+
+    /// Writes a frame to `far`, at the rate that the rule allows.
+    fn deliver(
+        &self,
+        from: usize,
+        to: usize,
+        mut frame: &[u8],
+        mut far: &TcpStream,
+    ) -> std::io::Result<()> {
+        const PACKET: usize = 4096;
+        while !frame.is_empty() {
+            let Rule::Slow(rate) = self.lock().rules[from][to] else {
+                return far.write_all(frame);
+            };
+            let (packet, rest) = frame.split_at(frame.len().min(PACKET));
+            std::thread::sleep(Duration::from_secs_f64(packet.len() as f64 / rate as f64));
+            far.write_all(packet)?;
+            frame = rest;
+        }
+        Ok(())
     }
 
     /// Waits while the rule holds this frame, because of its kind or because of when its connection
@@ -390,6 +413,7 @@ impl NetworkShared {
                 Rule::Pass
                 | Rule::Refuse
                 | Rule::Repeat
+                | Rule::Slow(_)
                 | Rule::LoseMetadata
                 | Rule::LoseBlocks => Duration::ZERO,
                 Rule::HoldKind(_) | Rule::HoldData | Rule::HoldOpenedBefore(_) => Duration::ZERO,

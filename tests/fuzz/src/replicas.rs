@@ -135,6 +135,7 @@ pub fn replica_message_seeds() -> Vec<Seed> {
             cut_epoch: 4,
             is_paused: true,
             can_read_segment: false,
+            hears_receiver: false,
         }
         .emit(&mut body);
         BlockMessage {

@@ -19,7 +19,13 @@ impl Connection {
 
     /// Like [`Connection::has_frame`], and adds the number of new bytes to `received`.
     fn buffer_frame(&mut self, received: &mut u64) -> bool {
-        while self.input.needs_more() {
+        loop {
+            if self.input.skip_keepalives() {
+                self.skipped_keepalive_at = Some(Instant::now());
+            }
+            if !self.input.needs_more() {
+                break;
+            }
             if self.stream.socket_state() == SocketState::Empty {
                 return false;
             }
@@ -46,6 +52,9 @@ impl Connection {
             for index in ready {
                 if connections[index].buffer_frame(&mut received) {
                     return true;
+                }
+                if let Some(at) = connections[index].skipped_keepalive_at {
+                    deadline.renew(at);
                 }
             }
             if received > 0 {

@@ -12,8 +12,8 @@
 //! We ask the kernel how far the bytes have moved, because our own reads and writes say little: a
 //! write returns while megabytes still wait in the socket, and a read returns nothing until a whole
 //! TLS record has arrived. We ask only once the deadline has passed, so a transfer that finishes
-//! within its timeout costs no system call. A Unix socket has no link that could be slow, so its
-//! deadlines never move.
+//! within its timeout costs no system call. A Unix socket has no link that could be slow, so only a
+//! server's keepalives move its deadlines.
 
 use std::os::fd::AsFd;
 use std::time::{Duration, Instant};
@@ -28,6 +28,9 @@ const MIN_BYTES_PER_SECOND: u64 = 1 << 10;
 /// The longest stall that a slow transfer can earn. TCP's backoff takes about this long for eight
 /// losses in a row.
 const MAX_STALL: Duration = Duration::from_secs(60);
+
+/// The longest stall that keepalives can earn, which is short because it delays a failover.
+const MAX_RENEWED_STALL: Duration = Duration::from_secs(5);
 
 /// The resolution of the kernel's timestamps and socket timeouts, with some margin.
 const TICK: Duration = Duration::from_millis(20);
@@ -48,6 +51,7 @@ pub struct TransferDeadline {
     /// The connection's byte count when we last asked the kernel. We have no count from the start
     /// of the transfer, so the first extension also credits the bytes of earlier transfers.
     counted_bytes: u64,
+    is_renewed: bool,
 }
 
 impl From<Instant> for TransferDeadline {
@@ -58,6 +62,7 @@ impl From<Instant> for TransferDeadline {
             began: at,
             timeout: None,
             counted_bytes: 0,
+            is_renewed: false,
         }
     }
 }
@@ -77,6 +82,7 @@ impl TransferDeadline {
             began,
             timeout: Some(timeout),
             counted_bytes: 0,
+            is_renewed: false,
         }
     }
 
@@ -85,6 +91,15 @@ impl TransferDeadline {
     pub fn not_before(mut self, earliest: Instant) -> TransferDeadline {
         self.at = self.at.max(earliest);
         self
+    }
+
+    /// Records that the transfer has made progress that we can't measure in bytes, as when a
+    /// server sends a keepalive.
+    pub fn renew(&mut self, now: Instant) {
+        if let Some(stalled_at) = self.stalled_at(now, MAX_RENEWED_STALL) {
+            self.at = self.at.max(stalled_at);
+            self.is_renewed = true;
+        }
     }
 
     /// Returns the time until the deadline, if no more bytes move.
@@ -110,6 +125,10 @@ impl TransferDeadline {
         if self.timeout.is_none() {
             return false;
         }
+        // The socket's own timeout can be shorter than the time that a keepalive has granted.
+        if self.is_renewed && self.left() > TICK {
+            return true;
+        }
         let Some(traffic) = TcpTraffic::of(stream.as_fd()) else {
             return false;
         };
@@ -122,10 +141,16 @@ impl TransferDeadline {
 
     /// Applies the rule to `bytes` more bytes, the last of which moved at `moved_at`.
     pub(crate) fn record(&mut self, bytes: u64, moved_at: Instant) {
-        let Some(timeout) = self.timeout else { return };
+        if let Some(stalled_at) = self.stalled_at(moved_at, MAX_STALL) {
+            self.at = stalled_at.min(self.at + slowest_transfer(bytes));
+        }
+    }
+
+    /// Returns when the transfer has stalled, if it last moved at `moved_at`. Returns `None` for a
+    /// fixed deadline.
+    fn stalled_at(&self, moved_at: Instant, max_stall: Duration) -> Option<Instant> {
         let moving_for = moved_at.saturating_duration_since(self.began);
-        let stalled_at = moved_at + timeout.max(moving_for.min(MAX_STALL));
-        self.at = stalled_at.min(self.at + slowest_transfer(bytes));
+        Some(moved_at + self.timeout?.max(moving_for.min(max_stall)))
     }
 }
 

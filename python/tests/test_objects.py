@@ -600,7 +600,7 @@ def test_random_damage_gives_a_value_or_an_error():
 def test_values_need_only_their_own_packages(name):
     code = """
 import sys
-sys.modules.update(dict.fromkeys(["numpy", "torch", "pyarrow", "pandas"]))
+sys.modules.update(dict.fromkeys(["torch", "pyarrow", "pandas"]))
 import mcomp
 mcomp.put(sys.argv[1], {"a": [b"b", 1]})
 print(mcomp.get(sys.argv[1]))

@@ -466,7 +466,7 @@ def test_put_keeps_the_dimension_names_of_a_file(name, hdf5, netcdf):
 
 def test_a_path_is_not_mistaken_for_its_file(name, tmp_path):
     with pytest.raises(ValueError, match="does not open files"):
-        mcomp.put(name, "file.nc", split=True)
+        mcomp.put(name, "file.nc", dims=DIMS)
     with pytest.raises(ValueError, match="does not open files"):
         mcomp.put(name, tmp_path, dims=DIMS)
 

@@ -1,6 +1,7 @@
 """Every call that writes, with every kind of value, under Dask's distributed scheduler."""
 
 import os
+import pickle
 import signal
 from concurrent.futures import ThreadPoolExecutor
 
@@ -336,7 +337,7 @@ def test_the_nulls_of_any_arrow_exporter_are_missing_values(name, arrow, expecte
         mcomp.put(name, value, dtype="i8", replace=True)
 
 
-@pytest.mark.parametrize("option", [{"dims": ("y", "x")}, {"split": True}, {"maxshape": (3, 2)}])
+@pytest.mark.parametrize("option", [{"dtype": "f8"}, {"dims": ("y", "x")}, {"maxshape": (3, 2)}])
 def test_an_option_makes_put_return_a_writable_array(name, option):
     frame = pd.DataFrame({"a": [1, 2], "b": [0.5, None]})
     rows = frame.to_numpy().tolist()
@@ -351,13 +352,49 @@ def test_put_keeps_other_values_as_they_are(name):
     for value in frame, pa.table(frame), (1, 2), [1, "a"]:
         mcomp.put(name, value, replace=True)
         assert type(mcomp.get(name)) is type(value)
-    for value in frame.assign(b="text"), b"bytes", {"a": 1}, [np.ones(2), np.ones(3)]:
-        assert mcomp.put(name, value, replace=True, split=True) is None
-    assert mcomp.put(name, [1, "a"], replace=True, split=True) is None
-    with pytest.raises(ValueError, match="pass dtype="):
-        mcomp.put(name, frame.assign(a=2**60 + 1, b=0.5), replace=True, split=True)
     exporter = Exports(VALUES, "__dlpack__", "__dlpack_device__")
     assert_array_equal(mcomp.put(name, exporter, replace=True)[...], VALUES)
+
+
+@pytest.mark.parametrize("allow_pickle", [False, True])
+def test_split_only_says_where_a_value_lies(name, tmp_path, allow_pickle):
+    def outcome(value, **placement):
+        try:
+            stored = mcomp.put(name, value, replace=True, allow_pickle=allow_pickle, **placement)
+        except TypeError as error:
+            return "refused", str(error)
+        loaded = mcomp.get(name, allow_pickle=allow_pickle)
+        # A pickle covers the type, labels, dtype and elements of any kind of value.
+        return type(stored), pickle.dumps(loaded)
+
+    frame = pd.DataFrame({"a": [1, 2], "b": [0.5, None]}, index=["x", "y"])
+    with h5py.File(tmp_path / "file.h5", "w") as file:
+        arrays = [
+            VALUES, [1, 2], [[1, 0.5], [2, 3]], da.from_array(VALUES, 2), zarr.array(VALUES),
+            xr.DataArray(VALUES, dims="x"), file.create_dataset("values", data=VALUES),
+            mcomp.put(f"{name}/source", VALUES),
+        ]  # fmt: skip
+        objects = [
+            None, 7, 0.5, np.float32(1), "file.nc", b"bytes", [], (1, 2), ["a", "long text"],
+            [b"a", b"b\0"], [1, "a"], [2**64], [VALUES, VALUES], [[1], [1, 2]], {"a": VALUES},
+            frame, frame.assign(b="text"), frame["a"], pa.table(frame),
+        ]  # fmt: skip
+        pickles = [
+            range(3), {1}, tmp_path, np.ma.masked_less(VALUES, 2), np.array([1, None]),
+            pa.array([1, None]), frame.index, Image.new("L", (2, 2)),
+        ]  # fmt: skip
+        for values, kind in [
+            (arrays, mcomp.Array),
+            (objects, type(None)),
+            (pickles, type(None) if allow_pickle else "refused"),
+        ]:
+            for value in values:
+                expected = outcome(value)
+                assert expected[0] == kind, value
+                assert outcome(value, split=True) == expected, value
+                assert outcome(value, split=[2, 0]) == expected, value
+    with pytest.raises(ValueError, match="no rows to split: put it on one server"):
+        mcomp.put(name, np.array(7), replace=True, split=True)
 
 
 def test_arrow_tensors_keep_their_shape_and_columns_fill_fields(name):

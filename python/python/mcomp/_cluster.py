@@ -1,7 +1,7 @@
 """`Cluster`, the entry point to a cluster's raw bytes, arrays, snapshots and locks.
 
-Methods import the array and snapshot modules when called, so that `import mcomp` stays fast, and
-programs that only use raw bytes do not need NumPy.
+Methods import the array and snapshot modules when called, because those import NumPy, which would
+slow down `import mcomp`.
 """
 
 from __future__ import annotations
@@ -427,8 +427,9 @@ class Cluster:
         integer. Any other value, including an empty list and a container of arrays, becomes an
         immutable object for `get`. For rows of different lengths, see `mcomp.ragged.put`.
 
-        With `dtype`, `dims`, `maxshape` or `split`, you get a mutable `Array` of any value that
-        `Array.write` takes, such as a list, a masked array, a tensor or a table of numbers.
+        `dtype` asks for a mutable `Array` of any value that `Array.write` takes, such as a tuple, a
+        masked array, a tensor or a table of numbers. So do `dims` and `maxshape`, which only an
+        array can have. `server` and `split` never change what is stored.
 
         An `Array`, a `numpy.memmap`, and the arrays of h5py, zarr, netCDF4, Dask and xarray are
         copied piece by piece, so they need not fit in this process's memory. For a whole
@@ -476,8 +477,8 @@ class Cluster:
         server : int, optional
             As in `create`.
         split : bool or iterable of int, default False
-            As in `create`. Bytes, a dict, a pickle, and any other value that can't become an array
-            are stored as an object, which is split by bytes instead of rows.
+            As in `create`. An object is split by bytes instead of rows, and an array without
+            dimensions is refused.
 
         Returns
         -------
@@ -496,7 +497,7 @@ class Cluster:
             :doc:`/docs/reference/python`.
         ValueError
             If an array of integers has missing elements, if `dims` or `attrs` are invalid, or if a
-            string or path is given with `split` or `dims`.
+            string or path is given with `dims`.
 
         Warns
         -----

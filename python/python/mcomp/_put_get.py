@@ -2,17 +2,17 @@
 
 - An ndarray, a list of numbers, an existing `Array`, or an array of another package
   (`_write._sources`) is copied into a new mutable `Array`. So is any value that an assignment
-  takes, if an option asks for an array.
+  takes, if `dtype`, `dims` or `maxshape` asks for an array.
 - Anything else becomes an immutable object (`_objects._codec`), which is loaded through a copy
   shared by the processes on each machine (`_objects._copies`).
+
+`server` and `split` play no part in that choice. They only say where the result lies.
 """
 
 from __future__ import annotations
 
 import functools
-import importlib.util
 import os
-import sys
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +24,6 @@ from mcomp._places import no_such_name
 if TYPE_CHECKING:
     from mcomp._array._shared_array import Array
     from mcomp._shards import Options
-    from mcomp._write._sources import Source
 
 _MAX_DIMENSIONS = 32
 
@@ -35,57 +34,29 @@ def put(
     """Implement `Cluster.put`."""
     _named_bytes.check_name(name)
     value = _pickles.unwrap(value)
-    placement = options.placement
     asks_for_array = any(
         each is not None for each in (options.dtype, options.dims, options.maxshape)
     )
     if type(value) is list and not asks_for_array:
         value = _as_array_if_numbers(value)
-    is_array = _is_array(value, allow_pickle)
-    if isinstance(value, (str, os.PathLike)) and (placement.is_split or options.dims is not None):
+    if isinstance(value, (str, os.PathLike)) and options.dims is not None:
         raise make(
             "usage",
             f"put() does not open files, and would store {value!r:.80} itself: pass an array of "
             "np.load(), h5py, zarr or netCDF4, or pass the result of xarray.open_dataset() to "
             "mcomp.xarray.put()",
         )
-    source = None
-    if is_array or (asks_for_array and not isinstance(value, Mapping)):
-        source = _source_of(value, options)
-    elif placement.is_split and not allow_pickle:
-        # With `allow_pickle`, the caller wants the value back with its own type.
-        source = _source_to_split(value, options)
-    if source is None:
-        _put_object(core, name, value, allow_pickle, options)
-        return None
+    if _is_array(value, allow_pickle) or (asks_for_array and not isinstance(value, Mapping)):
+        return _put_array(core, name, value, options)
+    _put_object(core, name, value, allow_pickle, options)
+    return None
+
+
+def _put_array(core: _core.Cluster, name: str, value: Any, options: Options) -> Array:
     from mcomp._array._shared_array import Array
     from mcomp._write import _create
 
-    return Array(_create.put(core, name, value, source, options))
-
-
-def _source_of(value: Any, options: Options) -> Source:
-    from mcomp._write import _create
-
-    return _create.source_for_put(value, options.dtype)
-
-
-def _source_to_split(value: Any, options: Options) -> Source | None:
-    """Convert a value to an array if it can be one. An object can be split too, by its bytes."""
-    if isinstance(value, (Mapping, bytes, bytearray)):
-        return None
-    try:
-        source = _source_of(value, options)
-    except TypeError:
-        # No single dtype holds these kinds of values.
-        return None
-    except (ValueError, OverflowError) as error:
-        # A list can be ragged, like the layers of a model.
-        if isinstance(value, (list, tuple)):
-            return None
-        error.add_note("pass dtype= to convert the values, or omit split= to store them unchanged")
-        raise
-    return None if source.dtype.hasobject else source
+    return Array(_create.put(core, name, value, options))
 
 
 def _put_object(
@@ -159,8 +130,6 @@ def _is_array(value: Any, allow_pickle: bool) -> bool:
 
     ndarrays of Python objects don't qualify, since they can only be pickled.
     """
-    if sys.modules.get("numpy") is None:
-        return False
     import numpy as np
 
     from mcomp._casts import _protocols
@@ -178,8 +147,6 @@ def _is_array(value: Any, allow_pickle: bool) -> bool:
 
 def _as_array_if_numbers(value: list[Any]) -> Any:
     """Convert a rectangular (nested) list of numbers to an ndarray, and return any other as is."""
-    if importlib.util.find_spec("numpy") is None:
-        return value
     import numpy as np
 
     from mcomp._casts import _lossless

@@ -34,7 +34,8 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
     if not is_scalar and not _transfer.is_plain(value):
         raise UnsupportedError(
             f"a {type(value).__name__} might carry a mask or units, which would be lost: "
-            "store its parts as plain arrays, or masked floats as filled(np.nan)"
+            "store its parts as plain arrays, or put() it by itself with dtype=float, which turns "
+            "masked elements into NaN"
         )
     order = _transfer.order_of(array)
     try:

@@ -65,7 +65,7 @@ def layout_of(allocation: Allocation) -> Layout:
         raise make(
             "usage",
             f"{allocation.name!r} is an immutable object, not an array: load it with get(). To "
-            "store a mutable array, put() an ndarray, such as tensor.detach().numpy()",
+            "store a mutable array, put() an ndarray, or pass dtype= with a tensor or a table",
         )
     return Layout.of(allocation)
 

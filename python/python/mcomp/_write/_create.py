@@ -47,14 +47,10 @@ def create(
     return _publish(core, name, layout, labels, shape + inner, source, options)
 
 
-def source_for_put(value: Any, dtype: DTypeLike | None) -> Source:
-    """Convert a value as an assignment to an array of `dtype` would."""
-    element = None if dtype is None else np.dtype(dtype).base
-    return source_of(value, partial(_convert.to_new_array, dtype=element))
-
-
-def put(core: _core.Cluster, name: str, value: Any, source: Source, options: Options) -> Storage:
-    """Implement `Cluster.put` for a value and its source."""
+def put(core: _core.Cluster, name: str, value: Any, options: Options) -> Storage:
+    """Implement `Cluster.put` for an array. The value is converted as in an assignment."""
+    element = None if options.dtype is None else np.dtype(options.dtype).base
+    source = source_of(value, partial(_convert.to_new_array, dtype=element))
     source.check_shape_is_known()
     dims = tuple(options.dims) if isinstance(options.dims, Iterator) else options.dims
     if isinstance(dims, (list, tuple)) and _dimensions.needs_transpose(value, source.dims, dims):

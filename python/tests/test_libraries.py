@@ -50,8 +50,8 @@ def test_the_manual_names_the_oldest_versions():
         assert f"{library} {version}" in limits
 
 
-def test_the_extras_accept_the_oldest_versions():
-    for requirement in EXTRAS["numpy"] + EXTRAS["xarray"]:
+def test_the_requirements_accept_the_oldest_versions():
+    for requirement in PROJECT["dependencies"] + EXTRAS["xarray"]:
         library, version = requirement.split(">=")
         assert version == OLDEST[library.partition("[")[0]]
 

@@ -54,3 +54,8 @@ def test_the_command_starts_without_importing_the_package():
     imported = re.findall(r"\| +(\S+)$", result.stderr, re.MULTILINE)
     assert "_mcomp_command" in imported
     assert "mcomp" not in imported
+
+
+def test_importing_the_package_does_not_load_numpy():
+    # NumPy takes longer to import than the package, and starts threads.
+    assert run(sys.executable, "-c", "import mcomp, sys; print('numpy' in sys.modules)") == "False"

@@ -92,7 +92,7 @@ enter_environment() {
     output=$work/$1/output
     rm -rf "$output"
     pack_wheel "${3:-$target/debug}" "$output"
-    add "$1" --no-cache --reinstall "$output"/*.whl
+    add "$1" --no-cache --reinstall-package mcomp "$output"/*.whl
 }
 
 # With MCOMP_TEST_ALL=1, as in CI, root runs tests behind this command, unless they are marked `root`.

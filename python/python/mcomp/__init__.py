@@ -275,7 +275,7 @@ __all__ = [
     "reconnect", "remove", "scratch", "snapshot", "status", "sync",
 ]  # fmt: skip
 
-# We import these on first use, so that `import mcomp` is fast and does not require NumPy.
+# We import these on first use, so that `import mcomp` stays fast.
 _LAZY_CLASSES = {"Array": "_array._shared_array", "Shard": "_shards", "Snapshot": "_snapshots"}
 _LAZY_MODULES = ["ragged", "shared_memory", "xarray", "zarr"]
 

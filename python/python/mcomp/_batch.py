@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 @functools.cache
 def _array_code() -> tuple[type[Array], Any]:
-    """Import what needs NumPy. Cached, because an import statement per call costs 20 %."""
+    """Import the array code. Cached, because an import statement per call costs 20 %."""
     from mcomp._array._shared_array import Array
     from mcomp._write import _updates
 

@@ -321,6 +321,19 @@ def test_an_array_says_that_its_scratch_cluster_has_ended():
     assert "another user" not in str(raised.value.__cause__)
 
 
+def test_a_loaded_model_says_how_to_find_its_resumed_table(tmp_path):
+    path = tmp_path / "model.pkl"
+    with mcomp.scratch(resume=tmp_path / "saved"):
+        model = {"table": mcomp.put("table", DATA)}
+        with pytest.warns(RuntimeWarning, match=r"attach\(\) the array again after a resume"):
+            joblib.dump(model, path)
+    with mcomp.scratch(resume=tmp_path / "saved"):
+        table = joblib.load(path)["table"]
+        with pytest.raises(ValueError, match=r"resumed .* mcomp\.attach\(a\.name\)"):
+            table[0]
+        assert np.array_equal(mcomp.attach(table.name)[...], DATA)
+
+
 def test_a_dumped_array_is_a_reference_and_warns(array, name, tmp_path):
     path = tmp_path / "model.pkl"
     rows = mcomp.ragged.put(f"{name}-rows", list(DATA))

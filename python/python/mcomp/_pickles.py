@@ -118,7 +118,8 @@ def warn_of_reference(name: str) -> None:
     """Warn that a file gets none of an array's values, which might not fit on this machine."""
     message = (
         f"only a reference to {name!r} is being saved, which is useless once that array is gone: "
-        "to keep its values, save a copy such as a[:], or take a snapshot"
+        "to keep its values, save a copy such as a[:], or take a snapshot and attach() the array "
+        "again after a resume"
     )
     warn(RuntimeWarning(message))
 
@@ -200,9 +201,10 @@ def _find_client(name: str, config: str, addresses: tuple[str, ...]) -> Client:
             return default_client
         if name.startswith("scratch-"):
             text = (
-                f"cluster {name!r} has ended, or this machine has not joined it: use its arrays, "
-                "and compute Dask results from them, before the scratch() block ends. To keep an "
-                "array's values in a file, pickle a[...]"
+                f"cluster {name!r} has ended, or this machine has not joined it: if you have "
+                "resumed it from a snapshot, replace each unpickled array with "
+                "mcomp.attach(a.name). Otherwise use its arrays, and compute Dask results from "
+                "them, before it ends. To keep an array's values in a file, pickle a[...]"
             )
         else:
             text = (
@@ -291,7 +293,7 @@ def reopen_snapshot(path: str, fingerprint: str) -> _core.Dataset:
 
 
 class Placeholder:
-    """The base class of `_mapped_array.UnmappedView`, for modules that must not import NumPy."""
+    """The base class of `_mapped_array.UnmappedView`, for modules that `import mcomp` loads."""
 
     __slots__ = ()
 

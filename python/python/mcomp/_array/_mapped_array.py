@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import functools
 import math
+import os
 import sys
 import time
 from collections import deque
@@ -56,6 +57,12 @@ _OTHER_SPECIAL_METHODS = (
     "iter", "le", "len", "lt", "ne", "neg", "pos", "rdivmod", "setitem", "str",
 )  # fmt: skip
 """The special methods that an `UnmappedView` forwards. Python bypasses `__getattr__` for them."""
+
+_SLAB_BYTES = 1 << 20
+"""The size of the private buffer through which `MappedArray.tofile` writes.
+
+It is small enough to stay in the processor's cache between the copy and the system call.
+"""
 
 _SLOW_SECONDS = 1
 """If mapping an array takes longer than this and then fails, the cluster counts as unreachable."""
@@ -187,6 +194,23 @@ class MappedArray(_PlainCopies, metaclass=_KnownToDask):
 
     def ravel(self, *arguments: Any, **keywords: Any) -> Any:
         return _plain_if_copy(super().ravel(*arguments, **keywords))
+
+    def tofile(self, file: Any, sep: str = "", format: str = "%s") -> None:  # noqa: A002
+        """Write the elements to a file, like `numpy.ndarray.tofile`. `numpy.save` calls this too.
+
+        NumPy would pass the mapped memory to write(2), which fails for an ordinary user if a page
+        is not resident. So we copy one slab at a time to private memory, and write that.
+        """
+        plain = np.asarray(self)
+        if sep or plain.nbytes == 0 or plain.dtype.hasobject:
+            # NumPy formats text in private memory, and it refuses to write objects as bytes.
+            plain.tofile(file, sep, format)
+        elif isinstance(file, (str, bytes, os.PathLike)):
+            with open(file, "wb") as opened:
+                self.tofile(opened)
+        else:
+            for slab in _private_slabs(plain):
+                slab.tofile(file)
 
 
 class UnmappedView(_pickles.Placeholder):
@@ -326,6 +350,18 @@ def _place(array: MappedArray) -> _Place | None:
     return _Place(
         source, "r" if is_read_only else "r+", array.dtype, array.shape, array.strides, offset
     )
+
+
+def _private_slabs(array: NDArray[Any]) -> Iterator[NDArray[np.void]]:
+    """Copy an array's bytes in C order into one private buffer, and yield each filling of it."""
+    # Copy opaque elements, because NumPy would skip the padding of a structured dtype.
+    elements = array.view(f"V{array.itemsize}")
+    length = max(1, _SLAB_BYTES // array.itemsize)
+    buffer = np.empty(length, elements.dtype)
+    for part in np.nditer(elements, ["external_loop", "buffered"], order="C", buffersize=length):
+        slab = buffer[: len(part)]
+        slab[:] = part
+        yield slab
 
 
 def _plain_if_copy(result: Any) -> Any:

@@ -858,11 +858,12 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         ``memory[i] += 1`` is not atomic, and a load can see half of another process's write.
 
-        System calls on the memory, as in ``file.readinto`` or `numpy.save`, can fail with EFAULT.
-        Use `mcomp.pin`, or a copy. mcomp's own calls need neither.
+        System calls on the memory, as in ``file.readinto`` or h5py, can fail with EFAULT. Use
+        `mcomp.pin`, or a copy. `numpy.save`, ``tofile`` and mcomp's own calls need neither.
 
         With ``align_rows=True``, the result is not contiguous, because the rows are padded.
-        ``np.asarray(memory)`` is the same memory as a plain ndarray, which is pickled by value.
+        ``np.asarray(memory)`` is the same memory as a plain ndarray, which is pickled by value, and
+        which `numpy.save` passes straight to a system call.
 
         Examples
         --------

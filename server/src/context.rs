@@ -484,6 +484,13 @@ impl ServerContext {
             .replicas
             .as_ref()
             .is_some_and(|replicas| replicas.is_draining());
+        if let Request::Batch(batch) = request {
+            let fences = &self.metadata.fences;
+            let mut generations = batch.items().filter_map(|item| item.generation);
+            if generations.any(|generation| fences.check_generation(generation, guard).is_err()) {
+                return false;
+            }
+        }
         // The request might not have reserved any shadow pages.
         !is_draining
             && !self.segment.is_shadow_scarce()

@@ -21,7 +21,7 @@ use super::{BlockOp, Replicas, Requester};
 
 /// Maximum number of bytes that we prepare in one step.
 const STEP_BYTES: u64 = 1024 * BLOCK_SIZE;
-/// Timeout for one step.
+/// Timeout for one step on a healthy network.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// An address range that the log entry at `index` assigned to a new owner, and that must be
@@ -133,7 +133,7 @@ impl Replicas {
             )
         };
         let parts = self.parts(from, end - from).ok()?;
-        let results = self.run(parts.iter().rev().map(prepare), STEP_TIMEOUT);
+        let results = self.run(parts.iter().rev().map(prepare), self.step_timeout());
         // On a slow network, the blocks that were in time still count, so that we make progress.
         let mut left = None;
         for (part, result) in parts.iter().rev().zip(results) {
@@ -143,6 +143,12 @@ impl Replicas {
             left = Some(part.block * BLOCK_SIZE + part.within as u64 - addr);
         }
         left
+    }
+
+    /// Allows for a few round trips behind the clients' writes, which could otherwise keep a slow
+    /// link so full that no step ever succeeds.
+    fn step_timeout(&self) -> Duration {
+        STEP_TIMEOUT + 4 * self.throttle.backlog(Instant::now).unwrap_or_default()
     }
 
     /// Prepares those of `ranges` that `is_wanted` selects, and the earlier ones that have to
@@ -230,7 +236,7 @@ impl Replicas {
                 let first = *self.parts(range.addr, 1).ok()?.first()?;
                 reads.push((first.block, BlockOp::Read));
             }
-            for (range, result) in some.iter().zip(self.run(reads, STEP_TIMEOUT)) {
+            for (range, result) in some.iter().zip(self.run(reads, self.step_timeout())) {
                 let BlockOpResult::Read(contents) = result else {
                     return None;
                 };

@@ -79,7 +79,7 @@ impl Replicas {
         message: &BlockMessage<'_>,
         out: &mut OutgoingBatch<'_>,
     ) {
-        // We answer a probe for any block, because silence would make the sender wait for a backlog.
+        // We answer a probe for any block, because the sender would take silence for a backlog.
         if let ReplicaMessage::Probe(number) = message.payload {
             let payload = ReplicaMessage::ProbeReply(number);
             out.push(

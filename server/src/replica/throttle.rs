@@ -30,8 +30,8 @@ const CONGESTION: Duration = Duration::from_secs(2);
 pub(super) struct Throttle {
     /// Leaf lock.
     state: Mutex<ThrottleState>,
-    /// Leaf lock.
-    congested_until: Mutex<Option<Instant>>,
+    /// When the network stops counting as congested, and its latest backlog. Leaf lock.
+    congestion: Mutex<Option<(Instant, Duration)>>,
 }
 
 #[derive(Debug, Default)]
@@ -50,15 +50,19 @@ pub(super) struct Admitted<'a> {
 
 impl Throttle {
     pub(super) fn is_congested(&self, now: impl Fn() -> Instant) -> bool {
-        self.congested_until
-            .lock()
-            .is_some_and(|until| now() < until)
+        self.backlog(now).is_some()
+    }
+
+    /// Returns for how long messages are currently queued, if the network is congested.
+    pub(super) fn backlog(&self, now: impl Fn() -> Instant) -> Option<Duration> {
+        let (until, backlog) = (*self.congestion.lock())?;
+        (now() < until).then_some(backlog)
     }
 
     /// Records for how long a request has found its messages to be queued.
     pub(super) fn note_backlog(&self, backlog: Duration, now: Instant) {
         if backlog > SLOW {
-            *self.congested_until.lock() = Some(now + CONGESTION);
+            *self.congestion.lock() = Some((now + CONGESTION, backlog));
         }
     }
 

@@ -51,7 +51,7 @@ pub struct TransferDeadline {
     /// The connection's byte count when we last asked the kernel. We have no count from the start
     /// of the transfer, so the first extension also credits the bytes of earlier transfers.
     counted_bytes: u64,
-    is_renewed: bool,
+    renewed_at: Option<Instant>,
 }
 
 impl From<Instant> for TransferDeadline {
@@ -62,7 +62,7 @@ impl From<Instant> for TransferDeadline {
             began: at,
             timeout: None,
             counted_bytes: 0,
-            is_renewed: false,
+            renewed_at: None,
         }
     }
 }
@@ -82,7 +82,7 @@ impl TransferDeadline {
             began,
             timeout: Some(timeout),
             counted_bytes: 0,
-            is_renewed: false,
+            renewed_at: None,
         }
     }
 
@@ -98,7 +98,7 @@ impl TransferDeadline {
     pub fn renew(&mut self, now: Instant) {
         if let Some(stalled_at) = self.stalled_at(now, MAX_RENEWED_STALL) {
             self.at = self.at.max(stalled_at);
-            self.is_renewed = true;
+            self.renewed_at = Some(now);
         }
     }
 
@@ -126,7 +126,7 @@ impl TransferDeadline {
             return false;
         }
         // The socket's own timeout can be shorter than the time that a keepalive has granted.
-        if self.is_renewed && self.left() > TICK {
+        if self.renewed_at.is_some() && self.left() > TICK {
             return true;
         }
         let Some(traffic) = TcpTraffic::of(stream.as_fd()) else {
@@ -141,6 +141,10 @@ impl TransferDeadline {
 
     /// Applies the rule to `bytes` more bytes, the last of which moved at `moved_at`.
     pub(crate) fn record(&mut self, bytes: u64, moved_at: Instant) {
+        // If the last bytes were a keepalive, they have been credited already.
+        if self.renewed_at.is_some_and(|at| moved_at < at + TICK) {
+            return;
+        }
         if let Some(stalled_at) = self.stalled_at(moved_at, MAX_STALL) {
             self.at = stalled_at.min(self.at + slowest_transfer(bytes));
         }

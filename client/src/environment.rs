@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use mcomp_config::{Config, Search};
+use mcomp_config::{Config, RunningScratch, Search};
 use mcomp_net::Cancellation;
 
 use crate::members::ask_seeds;
@@ -46,7 +46,7 @@ impl Options {
     }
 
     fn find(search: &Search) -> Result<Options, Error> {
-        let line = |path: &Path| format!("export MCOMP_CONFIG={path:?}");
+        let line = |running: &RunningScratch| format!("export MCOMP_CONFIG={:?}", running.config);
         let config = Config::of_client(Vec::new(), search)
             .map_err(|error| Error::Options(error.to_string_with(REMEDY, line)))?;
         for file in config.distrusted() {

@@ -32,6 +32,8 @@
 //! one keeps dying, the controller ends the job. If memory is lost for good, it tells all machines,
 //! so that their programs stop waiting for it.
 //!
+//! A cluster with a name has no job, and stays until it is stopped (`named.rs`).
+//!
 //! A scratch cluster gets no new servers, and node daemons are not restarted. Workers that arrive
 //! later join as clients (`client_node.rs`). See also docs/reference/scratch-clusters.md.
 
@@ -49,6 +51,7 @@ mod launch_spec;
 mod launcher;
 mod lifecycle;
 mod link;
+pub mod named;
 mod node_daemon;
 mod options;
 mod owner;
@@ -68,7 +71,8 @@ use controller::Controller;
 
 pub use client_node::NodeDaemonEnd;
 pub use node_daemon::run_node_daemon;
-pub use options::{Machines, Progress, ScratchOptions};
+pub use options::{Machines, Progress, ScratchOptions, ShowProgress};
+pub use owner::send_progress;
 pub use ports::{InvalidPortRange, PortRange};
 pub use snapshots::prune_folder;
 
@@ -92,7 +96,6 @@ pub fn serve_owner(
     owner: i32,
 ) -> Result<(), Error> {
     let mut controller = Controller::new(options)?;
-    controller.show_progress = owner::send_progress;
     controller.catch_signals()?;
     owner::serve(console, &mut controller, owner)
 }

@@ -2,7 +2,7 @@
 //! and locks.
 
 use std::ffi::{CString, OsString};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use mcomp_client::meta::{self, AllocationSpec, Fence, Publication, Replaces};
@@ -10,7 +10,9 @@ use mcomp_client::{
     AccumulateOp, Cluster as Client, ElementType, Error, Options, Outcome, RenewedSession, Session,
     Signal, Status, UserfaultLevel, ask_seeds,
 };
-use mcomp_config::{Config, ConfigError, HostPort, Search, is_scratch_name, parse_seeds};
+use mcomp_config::{
+    Config, ConfigError, HostPort, RunningScratch, Search, is_scratch_name, parse_seeds,
+};
 use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -213,11 +215,20 @@ fn config_exception(py: Python<'_>, error: &ConfigError, has_path: bool) -> PyEr
              one in $MCOMP_CONFIG or connect()"
         }
     };
-    let line: fn(&Path) -> String = if has_path {
-        |path| format!("cluster = mcomp.connect({path:?})")
+    let line: fn(&RunningScratch) -> String = if has_path {
+        |running| match &running.name {
+            Some(name) => format!("cluster = mcomp.connect(name={name:?})"),
+            None => format!("cluster = mcomp.connect({:?})", running.config),
+        }
     } else {
-        // Unlike `connect`, the variable also applies to a module-level call that has just failed.
-        |path| format!("import os; os.environ[\"MCOMP_CONFIG\"] = {path:?}")
+        // Unlike `connect`, these also apply to a module-level call that has just failed.
+        |running| match &running.name {
+            Some(name) => format!("mcomp.scratch(name={name:?})"),
+            None => format!(
+                "import os; os.environ[\"MCOMP_CONFIG\"] = {:?}",
+                running.config
+            ),
+        }
     };
     let message = error.to_string_with(remedy, line);
     exception(py, "config", Outcome::Fail, &message)

@@ -52,7 +52,7 @@ mod _core {
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]
-    use super::{main, printable};
+    use super::{find_named, main, printable};
 
     /// The size from which `check_copy` checks. Hot paths compare with it to save the call.
     #[pymodule_export]
@@ -64,6 +64,15 @@ mod _core {
 #[pyfunction]
 fn main(py: Python<'_>, arguments: Vec<OsString>) -> u8 {
     py.detach(|| mcomp_cli::exit_code_of(arguments))
+}
+
+/// Returns the JSON that `mcomp scratch --name` would print for a running cluster, without starting
+/// that command. Returns `None` if the command would have to wait, start the cluster, or fail.
+#[pyfunction]
+fn find_named(py: Python<'_>, name: &str) -> Option<String> {
+    let name = name.parse().ok()?;
+    let entry = py.detach(|| mcomp_launch::scratch::named::find_running(&name))?;
+    serde_json::to_string(&entry).ok()
 }
 
 /// Returns `text` as a single line that is safe to print. Characters that could control the

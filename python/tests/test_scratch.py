@@ -102,7 +102,7 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
     ("arguments", "error", "text"),
     [
         ({"servers": 2, "replicas": 3}, ValueError, "replicas"),
-        ({"encrypt": None}, TypeError, "True or False"),
+        ({"encrypt": ""}, TypeError, "True or False"),
         ({"on": "host"}, ValueError, "list of ssh hosts"),
         ({"on": ["-oProxyCommand=true"]}, ValueError, "not a host"),
         ({"launcher": "blaunch"}, ValueError, "list them with on="),

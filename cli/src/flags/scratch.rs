@@ -7,10 +7,29 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use mcomp_launch::scratch::named::Name;
 use mcomp_launch::scratch::{Machines, PortRange};
 
 use super::install::EncryptionFlag;
 use super::value;
+
+const OPTIONS_OF_START: [&str; 15] = [
+    "name",
+    "on",
+    "launcher",
+    "interface",
+    "ports",
+    "servers",
+    "size",
+    "replicas",
+    "snapshots",
+    "resume",
+    "every",
+    "keep",
+    "no_compress",
+    "no_encrypt",
+    "command",
+];
 
 /// Arguments of `mcomp scratch`.
 #[derive(Args, Debug)]
@@ -31,15 +50,31 @@ was cancelled or preempted. If that fails, as on a full disk, the cluster keeps 
 goes on trying until you press Ctrl-C or cancel the job. If no snapshot is saved although COMMAND \
 succeeded, the exit code is not 0.
 
+With --name, the cluster runs on this machine and stays until it is stopped. The command starts \
+your cluster of that name, or joins it, and then runs COMMAND or prints the path of its \
+configuration. --stop and SIGTERM end the cluster, which first saves if it has a folder. It also \
+ends with the Slurm job or container that has started it, or if your login session is killed.
+
 Servers and snapshot processes that die are restarted. If one keeps dying, COMMAND is \
 terminated, and the exit code is 69.
 
 Examples:
   mcomp scratch -- sh -c 'mcomp write 0 hello && mcomp read 0 5'
+  mcomp scratch --name corpus -- ./load
+  mcomp scratch --stop corpus
   mcomp scratch --on slurm -- srun ./simulate
   mcomp scratch --on slurm --interface ib0 --resume saved -- srun ./simulate
   mcomp scratch --on a,b,c --launcher blaunch --replicas 3 -- ./job.sh")]
 pub(crate) struct ScratchArgs {
+    /// Start or join your cluster of this name, which outlives COMMAND
+    #[arg(long, value_name = "NAME")]
+    pub(crate) name: Option<Name>,
+    /// List your named clusters on this machine
+    #[arg(long, conflicts_with_all = OPTIONS_OF_START, conflicts_with = "stop")]
+    pub(crate) list: bool,
+    /// Stop your cluster of this name, and wait until it has saved and cleaned up
+    #[arg(long, value_name = "NAME", conflicts_with_all = OPTIONS_OF_START)]
+    pub(crate) stop: Option<Name>,
     /// `slurm` for the nodes of the current job, or a comma-separated list of ssh hosts [default:
     /// this machine]
     #[arg(long, value_name = "MACHINES", value_parser = machines)]
@@ -62,9 +97,9 @@ pub(crate) struct ScratchArgs {
     /// --replicas, about 64MiB]
     #[arg(long, value_name = "SIZE", value_parser = server_size)]
     pub(crate) size: Option<u64>,
-    /// Copies of each block: 1, 3 or 5
-    #[arg(long, value_name = "NUMBER", default_value_t = 1)]
-    pub(crate) replicas: u32,
+    /// Copies of each block: 1, 3 or 5 [default: 1]
+    #[arg(long, value_name = "NUMBER")]
+    pub(crate) replicas: Option<u32>,
     /// Keep snapshots in this folder, which outlives the cluster [default: a temporary folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) snapshots: Option<PathBuf>,
@@ -76,10 +111,9 @@ pub(crate) struct ScratchArgs {
     /// interruption; needs --snapshots or --resume
     #[arg(long, value_name = "TIME", value_parser = value::snapshot_interval)]
     pub(crate) every: Option<Duration>,
-    /// Number of periodic and exit snapshots of this work that the folder keeps
-    #[arg(long, value_name = "NUMBER", default_value_t = 3)]
-    #[arg(value_parser = clap::value_parser!(u32).range(1..))]
-    pub(crate) keep: u32,
+    /// Number of periodic and exit snapshots of this work that the folder keeps [default: 3]
+    #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) keep: Option<u32>,
     /// Don't compress snapshots, which makes reading random rows from them several times faster
     #[arg(long)]
     pub(crate) no_compress: bool,
@@ -87,9 +121,25 @@ pub(crate) struct ScratchArgs {
     pub(crate) encryption: EncryptionFlag,
     /// Command to run, with its arguments
     #[arg(value_name = "COMMAND", last = true)]
-    #[arg(required_unless_present_any = ["owner", "node_daemon"])]
+    #[arg(required_unless_present_any = ["name", "list", "stop", "owner", "node_daemon"])]
     pub(crate) command: Vec<OsString>,
-    /// Keep the cluster running until this parent process exits or closes our stdin
+    /// Like --no-compress, but can also insist on the default
+    #[arg(long, value_name = "BOOL", hide = true, conflicts_with = "no_compress")]
+    pub(crate) compress: Option<bool>,
+    /// Like --no-encrypt, but can also insist on the default
+    #[arg(long, value_name = "BOOL", hide = true, conflicts_with = "no_encrypt")]
+    pub(crate) encrypt: Option<bool>,
+    /// Fail instead of starting the named cluster
+    #[arg(long, hide = true, requires = "name")]
+    pub(crate) join: bool,
+    /// Stop the named cluster only if its configuration has this name
+    #[arg(long, value_name = "CLUSTER", hide = true, requires = "stop")]
+    pub(crate) only: Option<String>,
+    /// Run as the controller of the named cluster
+    #[arg(long, hide = true, requires = "name", conflicts_with = "command")]
+    pub(crate) controller: bool,
+    /// Report to this parent process in lines of JSON, and keep a cluster without a name running
+    /// until that process exits or closes our stdin
     #[arg(long, value_name = "PID", hide = true, conflicts_with = "command")]
     pub(crate) owner: Option<i32>,
     /// Add a machine whose node daemon is started by the --owner process; may be repeated

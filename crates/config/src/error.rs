@@ -2,7 +2,7 @@
 
 use std::fmt;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use crate::origin::Origin;
 use crate::ownership::SkippedFile;
@@ -106,9 +106,8 @@ pub enum ConfigError {
 
 impl ConfigError {
     /// Like `to_string`, but a language binding supplies the `remedy` for a missing file, and the
-    /// line that we suggest for each running scratch cluster. `connect` receives the path of that
-    /// cluster's mcomp.cfg.
-    pub fn to_string_with(&self, remedy: &str, connect: fn(&Path) -> String) -> String {
+    /// line that we suggest for each running scratch cluster.
+    pub fn to_string_with(&self, remedy: &str, connect: fn(&RunningScratch) -> String) -> String {
         match self {
             Self::NotFound {
                 looked,
@@ -190,7 +189,7 @@ fn not_found(
     skipped: &[SkippedFile],
     running: &[RunningScratch],
     remedy: &str,
-    connect: fn(&Path) -> String,
+    connect: fn(&RunningScratch) -> String,
 ) -> String {
     let mut text = match looked {
         [path] if is_missing_scratch_file(path) => format!(
@@ -208,9 +207,9 @@ fn not_found(
     if !running.is_empty() {
         text += ". To use a scratch cluster that you are running on this machine:";
     }
-    for RunningScratch { age, config } in running {
-        let minutes = age.as_secs() / 60;
-        text += &format!("\n  {}  # started {minutes} min ago", connect(config));
+    for cluster in running {
+        let minutes = cluster.age.as_secs() / 60;
+        text += &format!("\n  {}  # started {minutes} min ago", connect(cluster));
     }
     text
 }
@@ -218,8 +217,11 @@ fn not_found(
 const SHELL_REMEDY: &str = "`mcomp config init` writes one, `mcomp join` installs one, --config \
                             names another, and `mcomp scratch -- COMMAND` needs none";
 
-fn shell_line(config: &Path) -> String {
-    format!("export MCOMP_CONFIG={}", config.display())
+fn shell_line(cluster: &RunningScratch) -> String {
+    match &cluster.name {
+        Some(name) => format!("export MCOMP_CONFIG=$(mcomp scratch --name {name})"),
+        None => format!("export MCOMP_CONFIG={}", cluster.config.display()),
+    }
 }
 
 fn list(paths: &[PathBuf]) -> String {

@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -25,6 +26,8 @@ pub const ON_DEMAND_K: u64 = 1 << 40;
 
 const SHM: &str = "/dev/shm";
 const FOLDER_PREFIX: &str = "mcomp-";
+/// How the file name of a named cluster's socket begins. The cluster's name follows.
+const SOCKET_PREFIX: &str = "name.";
 /// The most symlinks that Linux follows in one path.
 const MAX_SYMLINKS: usize = 40;
 
@@ -115,6 +118,74 @@ pub fn is_missing_scratch_file(path: &Path) -> bool {
     })
 }
 
+/// The name that this user has given to a scratch cluster on this machine, which might be dead. It
+/// is stored as the file name of the controller's socket in the cluster's folder.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ScratchName {
+    /// The name that the user has chosen.
+    pub name: String,
+    /// The random name in the cluster's mcomp.cfg.
+    pub cluster: String,
+}
+
+impl ScratchName {
+    /// Returns all such names.
+    ///
+    /// # Errors
+    ///
+    /// Fails if we can't tell whether there are others, as when we have too many open files.
+    pub fn all() -> io::Result<Vec<ScratchName>> {
+        let mut names = Vec::new();
+        for entry in fs::read_dir(SHM)? {
+            if let Some(cluster) = name_of(&entry?.path()) {
+                names.extend(ScratchName::of(cluster)?);
+            }
+        }
+        Ok(names)
+    }
+
+    fn of(cluster: String) -> io::Result<Option<ScratchName>> {
+        let folder = scratch_folder(&cluster);
+        if !is_own_folder(&folder) {
+            return Ok(None);
+        }
+        let entries = match fs::read_dir(folder) {
+            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
+            entries => entries?,
+        };
+        // An entry only fails if the folder is being deleted.
+        for entry in entries.flatten() {
+            let file_name = entry.file_name();
+            let name = file_name
+                .to_str()
+                .and_then(|text| text.strip_prefix(SOCKET_PREFIX));
+            let is_own = |file: fs::Metadata| file.uid() == geteuid().as_raw();
+            if let Some(name) = name
+                && entry.metadata().is_ok_and(is_own)
+            {
+                let name = name.to_owned();
+                return Ok(Some(ScratchName { name, cluster }));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Returns the path of the controller's socket.
+    pub fn socket(&self) -> PathBuf {
+        scratch_folder(&self.cluster).join(format!("{SOCKET_PREFIX}{}", self.name))
+    }
+
+    /// Whether the cluster's folder exists and is ours, but lacks the socket.
+    pub fn is_missing(&self) -> bool {
+        !self.socket().exists() && is_own_folder(&scratch_folder(&self.cluster))
+    }
+}
+
+fn is_own_folder(path: &Path) -> bool {
+    let found = path.symlink_metadata();
+    found.is_ok_and(|found| found.is_dir() && found.uid() == geteuid().as_raw())
+}
+
 /// One of this user's scratch clusters that has a node daemon on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunningScratch {
@@ -122,6 +193,8 @@ pub struct RunningScratch {
     pub age: Duration,
     /// The path of its mcomp.cfg.
     pub config: PathBuf,
+    /// The name that the user has given to it, if any.
+    pub name: Option<String>,
 }
 
 impl RunningScratch {
@@ -143,6 +216,11 @@ impl RunningScratch {
         let config = folder.join("mcomp.cfg");
         let written = config.metadata().ok()?.modified().ok()?;
         let age = written.elapsed().unwrap_or_default();
-        Some(RunningScratch { age, config })
+        let given = ScratchName::of(name.to_owned()).ok().flatten();
+        Some(RunningScratch {
+            age,
+            config,
+            name: given.map(|given| given.name),
+        })
     }
 }

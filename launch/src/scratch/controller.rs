@@ -35,6 +35,7 @@ use super::snapshots::Snapshots;
 use crate::Error;
 use crate::forward;
 use crate::interrupt::{self, Caught, Guard, Response};
+use crate::scratch_folder::ScratchFolder;
 use crate::up::{LaunchError, RespawnReport, wait_for_servers};
 
 /// Timeout for launching all node daemons, and again for them to create their folders.
@@ -88,6 +89,8 @@ pub(super) enum ControllerEvent {
     OwnerCaughtSigterm,
     /// The job's main process has exited, or has closed the cluster.
     JobEnded(JobEnd),
+    /// The program that has started a named cluster is no longer waiting for it.
+    StarterGone,
 }
 
 /// What the controller knows about the node daemon on one machine.
@@ -152,8 +155,16 @@ pub(super) struct Controller {
 impl Controller {
     /// Validates `options`, and plans the cluster without starting any process.
     pub(super) fn new(options: &ScratchOptions) -> Result<Controller, Error> {
+        Controller::in_folder(options, ScratchFolder::random()?)
+    }
+
+    /// Like [`Controller::new`], for a cluster whose folder the caller has chosen.
+    pub(super) fn in_folder(
+        options: &ScratchOptions,
+        folder: ScratchFolder,
+    ) -> Result<Controller, Error> {
         let machines = launcher::machines(options)?;
-        let plan = ScratchPlan::new(options, machines.len(), Snapshots::find(options)?)?;
+        let plan = ScratchPlan::new(options, machines.len(), folder, Snapshots::find(options)?)?;
         let (sender, events) = mpsc::channel();
         let node_daemon = |machine| NodeDaemon {
             machine,
@@ -382,7 +393,7 @@ impl Controller {
             let plan = OrphanPlan {
                 folder: folder.clone(),
                 occasion: Occasion::Orphaned {
-                    is_always_valid: snapshots.every.is_some(),
+                    is_always_valid: snapshots.is_always_valid,
                     newest_at_start,
                 },
                 baseline: started.baseline,
@@ -634,7 +645,7 @@ impl Controller {
     fn apply_during_startup(&mut self, event: ControllerEvent) -> Result<(), Error> {
         match self.apply(event) {
             Some(ControllerEvent::Signal(caught)) => Err(signal_error(caught.signal)),
-            Some(ControllerEvent::JobEnded(_)) => {
+            Some(ControllerEvent::JobEnded(_) | ControllerEvent::StarterGone) => {
                 Err(Error::Interrupted("the program cancelled the start".into()))
             }
             Some(ControllerEvent::Reported(at, report)) => match report {

@@ -23,7 +23,9 @@ use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 use super::batch::{self, Sigterm};
 use super::channel::{ControllerMessage, DaemonMessage, SigtermScope};
 use super::controller::{Controller, ControllerEvent, Started, signal_error};
-use super::lifecycle::{Action, Diagnosis, Input, Kill, Lifecycle, Outcome, Policy, Signal, Timer};
+use super::lifecycle::{
+    Action, Diagnosis, Input, JobEnd, Kill, Lifecycle, Outcome, Policy, Signal, Timer,
+};
 use super::options::Progress;
 use super::snapshots;
 use super::stragglers::{self, Stragglers, StragglersStatus};
@@ -63,6 +65,8 @@ pub(super) trait Job {
     fn tell(&mut self, text: &str);
     /// Shows a message at once, even to a user who has passed `--quiet`.
     fn warn(&mut self, text: &str);
+    /// Called after a successful snapshot, which makes earlier warnings obsolete.
+    fn on_saved(&mut self) {}
     /// Called when the main process is done. We send it no signal after this.
     fn on_end(&mut self);
     /// Answers a [`ControllerEvent::Notice`].
@@ -73,6 +77,8 @@ pub(super) trait Job {
 pub(super) enum JobProcess {
     Command(Pid),
     Owner(i32),
+    /// A named cluster has no job.
+    None,
 }
 
 /// What went wrong in a job's cluster, if anything.
@@ -81,6 +87,17 @@ pub(super) struct Failures {
     pub(super) crash_loop: Option<Error>,
     /// The memory was lost, or could not be saved.
     pub(super) memory: Option<Error>,
+}
+
+impl Failures {
+    /// Combines the failures into one error.
+    pub(super) fn into_result(self) -> Result<(), Error> {
+        match (self.crash_loop, self.memory) {
+            (Some(first), Some(second)) => Err(second.with_text(format!("{first}; {second}"))),
+            (Some(error), None) | (None, Some(error)) => Err(error),
+            (None, None) => Ok(()),
+        }
+    }
 }
 
 /// A deadline of the driver. Those that aren't the lifecycle's are steps within one action.
@@ -173,6 +190,7 @@ pub(super) fn run(
         is_command: matches!(job.process(), JobProcess::Command(_)),
         saves: snapshots.folder.is_some(),
         is_periodic: snapshots.every.is_some(),
+        is_always_valid: snapshots.is_always_valid,
         retries_max: RETRIES_MAX,
     });
     let mut driver = Driver {
@@ -237,11 +255,7 @@ impl Driver<'_> {
 
     fn on_event(&mut self, event: ControllerEvent) {
         match event {
-            ControllerEvent::JobEnded(end) => {
-                self.job.on_end();
-                self.explain_wait_for_exit_snapshot();
-                self.inputs.push_back(Input::JobEnded(end));
-            }
+            ControllerEvent::JobEnded(end) => self.on_job_ended(end),
             ControllerEvent::JobTerminated => {
                 self.inputs.push_back(Input::Signal(Signal::Terminate))
             }
@@ -277,6 +291,19 @@ impl Driver<'_> {
         }
     }
 
+    fn on_job_ended(&mut self, end: JobEnd) {
+        self.job.on_end();
+        self.explain_wait_for_exit_snapshot();
+        self.inputs.push_back(Input::JobEnded(end));
+    }
+
+    /// Ends a named cluster, after an event at which any other cluster would wait for its job.
+    fn end_if_without_job(&mut self) {
+        if matches!(self.job.process(), JobProcess::None) {
+            self.on_job_ended(JobEnd::Idle);
+        }
+    }
+
     fn on_alarm(&mut self, alarm: Alarm) {
         // The master has no time left to prune, but that doesn't make its snapshot a failure.
         if alarm == Alarm::Lifecycle(Timer::Cleanup)
@@ -303,6 +330,9 @@ impl Driver<'_> {
             SIGTERM => Signal::Terminate,
             _ => Signal::Other,
         }));
+        if matches!(caught.signal, SIGTERM | SIGQUIT) {
+            self.end_if_without_job();
+        }
     }
 
     fn on_daemon_sigterm(&mut self, machine: usize, scope: SigtermScope) {
@@ -313,6 +343,7 @@ impl Driver<'_> {
             SigtermScope::Job => Input::Signal(Signal::TerminateDaemon),
             SigtermScope::Machine | SigtermScope::Unknown => Input::Notice,
         });
+        self.end_if_without_job();
     }
 
     fn on_respawn(&mut self, machine: usize, report: RespawnReport) {
@@ -385,6 +416,7 @@ impl Driver<'_> {
         self.lose_on(machine, &self.controller.plan().ids_of(machine), reason);
         self.disrupted_at = Some(Instant::now());
         self.stop_relying_on(machine);
+        self.end_if_without_job();
     }
 
     /// Stops waiting for a machine's replies. The lifecycle repeats a save that fails as a result,
@@ -443,7 +475,7 @@ impl Driver<'_> {
             Action::AwaitStragglers { is_terminating } => {
                 let owner = match self.job.process() {
                     JobProcess::Owner(pid) => Some(pid),
-                    JobProcess::Command(_) => None,
+                    JobProcess::Command(_) | JobProcess::None => None,
                 };
                 self.stragglers = Some(Stragglers::new(self.config.path(), owner, is_terminating));
                 self.set(Alarm::PollStragglers, Duration::ZERO);
@@ -607,6 +639,7 @@ impl Driver<'_> {
                 return self.inputs.push_back(Input::SaveFailed);
             }
         };
+        self.job.on_saved();
         self.save_error = None;
         self.warned = None;
         self.reminders = REMINDERS;

@@ -2,6 +2,7 @@
 //! and process group, and we forward our signals to it.
 
 use std::ffi::OsString;
+use std::path::Path;
 use std::process::{Child, Command, ExitStatus};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::thread;
@@ -67,27 +68,11 @@ pub(super) fn run(
     {
         console.note(&format!("mcomp scratch: {note}"));
     }
-    let (program, arguments) = words.split_first().expect("a command is required");
-    let mut command = Command::new(program);
-    // An inherited fencing token or seed list refers to some other cluster, so the job must not see
-    // it.
-    command
-        .args(arguments)
-        .env("MCOMP_CONFIG", started.config.path())
-        .env_remove(RESUMED_VARIABLE)
-        .env_remove("MCOMP_FENCE")
-        .env_remove(SEEDS_VARIABLE);
-    if let Some(path) = &started.resumed {
-        command.env(RESUMED_VARIABLE, path);
-    }
-    if std::env::var_os("MCOMP_PROGRAM").is_none() {
-        command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
-    }
-    let mut child = command
+    let mut child = command_of(words, started.config.path(), started.resumed.as_deref())?
         .spawn()
         .map_err(name_limit)
         .map_err(|source| Error::CannotRun {
-            program: program.clone(),
+            program: words[0].clone(),
             source,
         })?;
     let pid = Pid::from_child(&child);
@@ -117,6 +102,31 @@ pub(super) fn run(
         console.warn(&format!("mcomp scratch: {error}"));
     }
     failures.crash_loop.map_or(Ok(status), Err)
+}
+
+/// Builds the command that runs `words` with the cluster of `config` as its default.
+pub(super) fn command_of(
+    words: &[OsString],
+    config: &Path,
+    resumed: Option<&Path>,
+) -> Result<Command, Error> {
+    let (program, arguments) = words.split_first().expect("a command is required");
+    let mut command = Command::new(program);
+    // An inherited fencing token or seed list refers to some other cluster, so the job must not see
+    // it.
+    command
+        .args(arguments)
+        .env("MCOMP_CONFIG", config)
+        .env_remove(RESUMED_VARIABLE)
+        .env_remove("MCOMP_FENCE")
+        .env_remove(SEEDS_VARIABLE);
+    if let Some(path) = resumed {
+        command.env(RESUMED_VARIABLE, path);
+    }
+    if std::env::var_os("MCOMP_PROGRAM").is_none() {
+        command.env("MCOMP_PROGRAM", crate::arguments::executable()?);
+    }
+    Ok(command)
 }
 
 fn print_all(console: &dyn Console, messages: Receiver<Message>) {

@@ -31,6 +31,8 @@ pub(super) struct Policy {
     /// Whether the user gave a snapshot folder.
     pub(super) saves: bool,
     pub(super) is_periodic: bool,
+    /// Whether the memory is a valid state at any instant.
+    pub(super) is_always_valid: bool,
     /// How often we repeat a failed snapshot at once, after a restart or before a machine leaves.
     /// The snapshot itself might be killing a process, by using too much memory.
     pub(super) retries_max: u32,
@@ -67,7 +69,8 @@ pub(super) enum Input {
 #[serde(rename_all = "snake_case")]
 pub(super) enum JobEnd {
     Succeeded,
-    /// A notebook was between two cells, so no signal can have cut its work short.
+    /// No signal can have cut any work short, because a notebook was between two cells, or the
+    /// cluster has a name instead of a job.
     Idle,
     Failed,
     /// One of its calls to the cluster has failed, and it wants to know whether memory is lost.
@@ -522,7 +525,7 @@ impl Lifecycle {
                 }
             }
             _ => Occasion::Interrupted {
-                is_always_valid: self.policy.is_periodic,
+                is_always_valid: self.policy.is_always_valid,
                 is_preemptible: reason == Reason::Notice && self.has_sigterm,
             },
         }

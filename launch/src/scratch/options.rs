@@ -6,11 +6,14 @@ use std::time::Duration;
 
 use serde::Serialize;
 
+use super::named::Name;
 use super::ports::PortRange;
 
 /// The settings of a scratch cluster. `mcomp scratch --help` explains them in more detail.
 #[derive(Clone, Debug, Default)]
 pub struct ScratchOptions {
+    /// The name of a cluster that has no job. Only [`super::named`] can start one.
+    pub name: Option<Name>,
     /// The machines on which we start servers. If there are none, here or in `owner_machines`, all
     /// servers run on this machine.
     pub on: Option<Machines>,
@@ -41,12 +44,12 @@ pub struct ScratchOptions {
     pub resume: Option<PathBuf>,
     /// The interval of periodic snapshots, which also declares that any instant is a valid state.
     pub every: Option<Duration>,
-    /// How many automatic snapshots of this work the folder keeps. 0 counts as 1.
-    pub keep: u32,
-    /// Whether to leave snapshots uncompressed.
-    pub no_compress: bool,
-    /// Whether to send data in plaintext.
-    pub no_encrypt: bool,
+    /// How many automatic snapshots of this work the folder keeps. The default is 3.
+    pub keep: Option<u32>,
+    /// Whether to compress snapshots, which is the default.
+    pub compress: Option<bool>,
+    /// Whether to encrypt data between machines, which is the default.
+    pub encrypt: Option<bool>,
     /// TOML sections to append to the configuration.
     pub sections: String,
     /// Shows how far the cluster has got with starting or ending, or hides that again if it
@@ -54,7 +57,10 @@ pub struct ScratchOptions {
     pub show_progress: Option<ShowProgress>,
 }
 
-pub(super) type ShowProgress = fn(Option<Progress>);
+/// See [`ScratchOptions::show_progress`].
+pub type ShowProgress = fn(Option<Progress>);
+
+pub(super) const DEFAULT_KEEP: u32 = 3;
 
 /// How often we report the progress of starting and stopping the servers.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
@@ -68,6 +74,15 @@ pub struct Progress {
     pub done: u64,
     /// All bytes, or 0 if the step can't be measured.
     pub total: u64,
+}
+
+impl Progress {
+    /// Converts another process's report. Returns `None` for a step that we don't know.
+    pub(super) fn of_step(step: &str, done: u64, total: u64) -> Option<Progress> {
+        let steps = ["starting", "resuming", "saving", "closing"];
+        let step = steps.into_iter().find(|known| *known == step)?;
+        Some(Progress { step, done, total })
+    }
 }
 
 /// The machines on which a scratch cluster runs.

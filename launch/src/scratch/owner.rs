@@ -145,18 +145,14 @@ pub(super) fn serve(
         notes: 0,
         has_ended: false,
     };
-    let failures = driver::run(controller, &started, &mut job)?;
-    match (failures.crash_loop, failures.memory) {
-        (Some(first), Some(second)) => Err(second.with_text(format!("{first}; {second}"))),
-        (Some(error), None) | (None, Some(error)) => Err(error),
-        (None, None) => Ok(console.json(&json!({"ended": true}))?),
-    }
+    driver::run(controller, &started, &mut job)?.into_result()?;
+    Ok(console.json(&json!({"ended": true}))?)
 }
 
-/// Reports progress, unless the owner isn't reading our output. A paused or killed owner must not
+/// Reports progress to the `--owner`, unless it isn't reading our output. A paused or killed owner must not
 /// hold up its exit snapshot. A Unix socket only counts as writable while it is three quarters
 /// empty, so there is also room left for our last lines.
-pub(super) fn send_progress(progress: Option<Progress>) {
+pub fn send_progress(progress: Option<Progress>) {
     let stdout = io::stdout();
     let ready = poll(
         &mut [PollFd::new(&stdout, PollFlags::OUT)],

@@ -16,7 +16,7 @@ use mcomp_wire::timeouts::{OUTAGE_TIMEOUT, scan_allowance};
 
 use super::channel::{FreeMemory, OnDemandLimits};
 use super::launch_spec::Network;
-use super::options::ScratchOptions;
+use super::options::{DEFAULT_KEEP, ScratchOptions};
 use super::ports::Ports;
 use super::snapshots::Snapshots;
 use crate::Error;
@@ -82,9 +82,9 @@ impl ScratchPlan {
     pub(super) fn new(
         options: &ScratchOptions,
         launched: usize,
+        folder: ScratchFolder,
         snapshots: Snapshots,
     ) -> Result<ScratchPlan, Error> {
-        let folder = ScratchFolder::random()?;
         let replicas = options.replicas.unwrap_or(1);
         let servers = options.servers.unwrap_or(if launched == 0 {
             replicas.clamp(1, MAX_REPLICAS)
@@ -99,9 +99,9 @@ impl ScratchPlan {
             ),
             None => format!("dir = {}", quoted(&folder.snapshots())?),
         };
-        let keep = options.keep.max(1);
+        let keep = options.keep.unwrap_or(DEFAULT_KEEP);
         let _ = write!(snapshot_settings, "\nkeep = {keep}");
-        if options.no_compress {
+        if options.compress == Some(false) {
             snapshot_settings += "\nlevel = 0";
         }
         let network = match (&options.interface, options.own_address) {
@@ -142,7 +142,7 @@ impl ScratchPlan {
             size_bytes: *sizes.end(),
             min_size_bytes: *sizes.start(),
             replicas,
-            encrypt: !options.no_encrypt,
+            encrypt: options.encrypt.unwrap_or(true),
             network,
             ports,
             outage_timeout,
@@ -199,6 +199,11 @@ impl ScratchPlan {
         // A smaller range of addresses would save no memory.
         self.min_size_bytes = self.size_bytes;
         Ok(())
+    }
+
+    /// Returns each server's size in bytes, unless the servers take their memory on demand.
+    pub(super) fn fixed_size(&self) -> Option<u64> {
+        (!self.is_on_demand()).then_some(self.size_bytes)
     }
 
     fn is_on_demand(&self) -> bool {

@@ -54,6 +54,9 @@ pub(super) struct Snapshots {
     pub(super) notes: Vec<String>,
     /// The interval of periodic snapshots.
     pub(super) every: Option<Duration>,
+    /// Whether the memory is a valid state at any instant, so that a resume takes the newest
+    /// snapshot even after an interruption.
+    pub(super) is_always_valid: bool,
     lock: Option<File>,
 }
 
@@ -86,6 +89,7 @@ impl Snapshots {
             (None, None) => Snapshots::default(),
         };
         snapshots.every = options.every;
+        snapshots.is_always_valid = options.every.is_some() || options.name.is_some();
         snapshots.notes.extend(snapshots.describe_unreplaced());
         snapshots.notes.extend(snapshots.describe_leftovers());
         if let Some(outer_folder) = outer_folder(options) {
@@ -374,7 +378,7 @@ fn folder_of(source: &Path) -> &Path {
 
 /// Compares two absolute paths. A folder might exist only on the machine that writes the snapshots,
 /// in which case we can't resolve its symbolic links.
-fn is_same_folder(first: &Path, second: &Path) -> bool {
+pub(super) fn is_same_folder(first: &Path, second: &Path) -> bool {
     match (first.canonicalize(), second.canonicalize()) {
         (Ok(first), Ok(second)) => first == second,
         _ => first == second,
@@ -407,7 +411,7 @@ fn find_in_other_folder(folder: &Path) -> Result<Option<Resume>, Error> {
 
 /// Makes a snapshot path absolute. Rejects URLs and paths with an unexpanded `~/`, which we would
 /// otherwise treat as relative paths and create as local folders.
-fn local_path(path: &Path) -> Result<PathBuf, Error> {
+pub(super) fn local_path(path: &Path) -> Result<PathBuf, Error> {
     let text = path.to_string_lossy();
     match std::path::absolute(path) {
         Ok(absolute) if !text.contains("://") && !text.starts_with("~/") => Ok(absolute),

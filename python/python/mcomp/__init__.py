@@ -24,7 +24,7 @@ from __future__ import annotations
 import atexit
 import importlib
 import os
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, overload
 
 from mcomp import (
     _cluster,
@@ -36,6 +36,7 @@ from mcomp import raw as raw
 from mcomp._batch import Batch
 from mcomp._cluster import Cluster
 from mcomp._errors import Error
+from mcomp._errors import make as _make_error
 from mcomp._mapping_registry import pin, sync
 from mcomp._objects import _copies
 
@@ -45,6 +46,7 @@ if TYPE_CHECKING:
     from mcomp import xarray as xarray
     from mcomp import zarr as zarr
     from mcomp._array._shared_array import Array
+    from mcomp._jobs._named import Named
     from mcomp._jobs._scratch import Scratch
     from mcomp._shards import Shard
     from mcomp._snapshots import Snapshot
@@ -57,9 +59,19 @@ atexit.register(_copies.release)
 os.register_at_fork(after_in_child=_mapping_registry.renew_after_fork)
 
 
+@overload
+def connect(*, name: str, timeout: float | None = ...) -> Named: ...
+@overload
+def connect(
+    config: str | os.PathLike[str] | None = ...,
+    *,
+    seeds: str | list[str] | tuple[str, ...] | None = ...,
+    timeout: float | None = ...,
+) -> Cluster: ...
 def connect(
     config: str | os.PathLike[str] | None = None,
     *,
+    name: str | None = None,
     seeds: str | list[str] | tuple[str, ...] | None = None,
     timeout: float | None = None,
 ) -> Cluster:
@@ -73,6 +85,9 @@ def connect(
     config : str or path-like, optional
         Path to mcomp.cfg, or to a bundle (a configuration packed with credentials). By default,
         search as described in the notes.
+    name : str, optional
+        The name of one of your scratch clusters on this machine, as an alternative to a file.
+        Unlike `scratch`, this call never starts it, and doesn't make it the default.
     seeds : str or sequence of str, optional
         The "host:port" of one or more servers, as an alternative to a file.
     timeout : float, optional
@@ -89,11 +104,11 @@ def connect(
     ValueError
         If the configuration is missing or invalid.
     ConnectionError
-        If none of the seeds can be reached.
+        If none of the seeds can be reached, or if no cluster has that name.
 
     Notes
     -----
-    Without `config` and `seeds`, this call and the module-level functions use the servers in
+    If no argument selects a cluster, this call and the module-level functions use the servers in
     ``$MCOMP_SEEDS``, or else the file in ``$MCOMP_CONFIG``. If neither is set, they look for
     mcomp.cfg in the current folder, in ``~/.config/mcomp`` and in ``/etc/mcomp``. A file in the
     current folder that another user controls is skipped with a warning.
@@ -106,14 +121,58 @@ def connect(
     ...
     (2, 3)
     """
-    return Cluster(config, seeds=seeds, timeout=timeout)
+    if name is None:
+        return Cluster(config, seeds=seeds, timeout=timeout)
+    if config is not None or seeds is not None:
+        raise _make_error(
+            "usage", f"name={name!r} already selects a cluster: omit config and seeds"
+        )
+    from mcomp._jobs import _named
+
+    return _named.connect(name, timeout)
 
 
+@overload
+def scratch(
+    servers: int | None = ...,
+    size: str | int | None = ...,
+    *,
+    name: str,
+    replicas: int | None = ...,
+    interface: str | None = ...,
+    ports: str | None = ...,
+    snapshots: str | os.PathLike[str] | None = ...,
+    resume: str | os.PathLike[str] | None = ...,
+    every: str | float | None = ...,
+    keep: int | None = ...,
+    compress: bool | None = ...,
+    encrypt: bool | None = ...,
+) -> Named: ...
+@overload
+def scratch(
+    servers: int | None = ...,
+    size: str | int | None = ...,
+    *,
+    name: None = ...,
+    replicas: int | None = ...,
+    on: Any = ...,
+    workers: Any = ...,
+    launcher: str | None = ...,
+    interface: str | None = ...,
+    ports: str | None = ...,
+    snapshots: str | os.PathLike[str] | None = ...,
+    resume: str | os.PathLike[str] | None = ...,
+    every: str | float | None = ...,
+    keep: int | None = ...,
+    compress: bool | None = ...,
+    encrypt: bool | None = ...,
+) -> Scratch: ...
 def scratch(
     servers: int | None = None,
     size: str | int | None = None,
     *,
-    replicas: int = 1,
+    name: str | None = None,
+    replicas: int | None = None,
     on: Any = None,
     workers: Any = None,
     launcher: str | None = None,
@@ -122,16 +181,20 @@ def scratch(
     snapshots: str | os.PathLike[str] | None = None,
     resume: str | os.PathLike[str] | None = None,
     every: str | float | None = None,
-    keep: int = 3,
-    compress: bool = True,
-    encrypt: bool = True,
-) -> Scratch:
+    keep: int | None = None,
+    compress: bool | None = None,
+    encrypt: bool | None = None,
+) -> Scratch | Named:
     """Start a temporary cluster, and make it the default.
 
     The module-level functions then use this cluster, in this process, in the processes that it
     starts, and in the Dask or Ray workers given by `on` or `workers`, also those that arrive later.
     The cluster and its memory disappear when the ``with`` block exits, when you close it, or when
     this process exits or is killed. It gets its own secret, so other users cannot connect.
+
+    With a `name`, the cluster instead stays until its ``stop()`` is called, and your other programs
+    on this machine join it with the same call. Closing it only disconnects. See
+    :doc:`/docs/how-to/notebooks`.
 
     A server that dies is restarted with its memory. If one keeps dying, the cluster ends: calls
     then fail, and closing it raises the reason. If a machine leaves with its memory, the calls that
@@ -153,6 +216,10 @@ def scratch(
         bytes, which is rounded up to a multiple of 4 KiB. By default, the cluster takes memory when
         you create an array, and gives it back when you remove one. With replicas, the default is
         about 64 MiB instead, or what `resume` needs. The size of /dev/shm is no limit.
+    name : str, optional
+        Start your cluster of this name, or join it if it is running. Any other arguments that you
+        pass must then agree with those of its start. Up to 64 ASCII letters, digits, dots,
+        underscores and hyphens. It excludes `on`, `workers` and `launcher`.
     replicas : {1, 3, 5}, default 1
         Number of copies of each block.
     on : distributed.Client, "ray", "slurm", "torch", mpi4py.MPI.Comm or list of str, optional
@@ -200,14 +267,15 @@ def scratch(
     Returns
     -------
     Cluster
-        A client that owns the cluster: closing it stops the servers. Its attribute `resumed` is the
-        path of the snapshot that was loaded, or None.
+        A client that owns the cluster: closing it stops the servers. With a `name`, its method
+        ``stop()`` does that instead. Its attribute `resumed` is the path of the snapshot that was
+        loaded, or None.
 
     Raises
     ------
     ValueError
-        If the arguments are invalid, for example with more replicas than servers, or if the
-        snapshot to resume from is damaged.
+        If the arguments are invalid, for example with more replicas than servers, if they
+        contradict the running cluster of that name, or if the snapshot to resume from is damaged.
     MemoryError
         If that snapshot doesn't fit the machines.
     ConnectionError
@@ -232,25 +300,30 @@ def scratch(
     ...
     2
     """
+    arguments = {
+        "servers": servers,
+        "size": size,
+        "replicas": replicas,
+        "on": on,
+        "workers": workers,
+        "launcher": launcher,
+        "interface": interface,
+        "ports": ports,
+        "snapshots": snapshots,
+        "resume": resume,
+        "every": every,
+        "keep": keep,
+        "compress": compress,
+        "encrypt": encrypt,
+    }
+    given: dict[str, Any] = {key: value for key, value in arguments.items() if value is not None}
+    if name is not None:
+        from mcomp._jobs import _named
+
+        return _named.scratch(name, given)
     from mcomp._jobs import _scratch
 
-    settings = _scratch.Settings(
-        servers=servers,
-        size=size,
-        replicas=replicas,
-        on=on,
-        workers=workers,
-        launcher=launcher,
-        interface=interface,
-        ports=ports,
-        snapshots=snapshots,
-        resume=resume,
-        every=every,
-        keep=keep,
-        compress=compress,
-        encrypt=encrypt,
-    )
-    return _scratch.scratch(settings)
+    return _scratch.scratch(_scratch.Settings(**given))
 
 
 create = _default.create

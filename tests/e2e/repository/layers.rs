@@ -83,7 +83,7 @@ const MAY_IMPORT: &[(&str, &[&str])] = &[
     ),
     (
         "python",
-        &["config", "process", "client", "snapshot", "cli"],
+        &["config", "process", "client", "snapshot", "launch", "cli"],
     ),
     ("capi", &["config", "client", "features"]),
     ("tests/support", &["wire", "config", "net"]),

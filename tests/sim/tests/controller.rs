@@ -367,7 +367,7 @@ impl Facts {
                     is_preemptible == might_take_checkpoint || self.has_crash_loop,
                     "misjudges a checkpoint's priority",
                 )?;
-                !has_finished && is_always_valid == policy.is_periodic
+                !has_finished && is_always_valid == policy.is_always_valid
             }
         };
         ensure(is_right, "mislabels a snapshot")?;
@@ -434,7 +434,7 @@ impl World {
     fn step(&mut self, input: Input, mutant: Option<Mutant>) -> Verdict {
         let policy = self.policy;
         let was_serving_notice = self.facts.is_writing(Occasion::Interrupted {
-            is_always_valid: policy.is_periodic,
+            is_always_valid: policy.is_always_valid,
             is_preemptible: true,
         });
         self.facts.observe(policy, input);
@@ -516,6 +516,7 @@ fn explore(mutant: Option<Mutant>) -> Result<usize, (&'static str, String)> {
                 is_command,
                 saves,
                 is_periodic,
+                is_always_valid: is_periodic,
                 retries_max: 1,
             }));
         }

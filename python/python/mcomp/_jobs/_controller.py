@@ -56,6 +56,21 @@ def spawn_controller(flags: list[str], proxy: Sequence[str] = ()) -> tuple[socke
         return near, _command.spawn([*command, *flags], far)
 
 
+def run_command(flags: list[str], key: str) -> dict[str, Any]:
+    """Run `mcomp scratch` for a named cluster, and return its result, which has this key."""
+    connection, pid = spawn_controller(flags)
+    try:
+        with connection:
+            return Controller(connection, pid).receive(key)
+    except BaseException:
+        # This also cancels a start that is under way.
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(pid, signal.SIGKILL)
+        raise
+    finally:
+        _command.wait(pid)
+
+
 class Controller:
     """The `mcomp scratch` process. It removes the cluster when we close it or exit."""
 
@@ -102,6 +117,8 @@ class Controller:
             if "error" in message:
                 kind = message["kind"] if message["kind"] in _ERROR_KINDS else "unavailable"
                 raise make(kind, message["error"])
+            if "note" in message:
+                log(message["note"])
             if message:
                 said = ""
             else:

@@ -44,20 +44,20 @@ _running: list[Scratch] = []
 class Settings:
     """The arguments of `mcomp.scratch`, which documents them."""
 
-    servers: int | None
-    size: str | int | None
-    replicas: int
-    on: Any
-    workers: Any
-    launcher: str | None
-    interface: str | None
-    ports: str | None
-    snapshots: str | os.PathLike[str] | None
-    resume: str | os.PathLike[str] | None
-    every: str | float | None
-    keep: int
-    compress: bool
-    encrypt: bool
+    servers: int | None = None
+    size: str | int | None = None
+    replicas: int = 1
+    on: Any = None
+    workers: Any = None
+    launcher: str | None = None
+    interface: str | None = None
+    ports: str | None = None
+    snapshots: str | os.PathLike[str] | None = None
+    resume: str | os.PathLike[str] | None = None
+    every: str | float | None = None
+    keep: int = 3
+    compress: bool = True
+    encrypt: bool = True
 
     def check(self) -> None:
         """Raise if an argument is invalid, and round the size up."""
@@ -94,7 +94,7 @@ class Settings:
             )
         if not 1 <= operator.index(self.keep) <= _KEEP_MAX:
             raise make("usage", f"invalid keep={self.keep}: pass a number from 1 to {_KEEP_MAX}")
-        # A stray None must not turn encryption off.
+        # A stray 0 or "" must not turn encryption off.
         if not isinstance(self.encrypt, bool):
             raise TypeError(f"encrypt has type {type(self.encrypt).__name__}: pass True or False")
         if self.workers is not None and not (_is_ray(self.workers) or _is_dask(self.workers)):
@@ -133,10 +133,8 @@ class Settings:
             flags.append("--remote-workers")
             if self.on is None and (address := _address_for(self.workers)):
                 flags.append(f"--own-address={address}")
-        if not self.compress:
-            flags.append("--no-compress")
-        if not self.encrypt:
-            flags.append("--no-encrypt")
+        for name in ("compress", "encrypt"):
+            flags.append(f"--{name}={'true' if getattr(self, name) else 'false'}")
         return flags
 
     def is_like(self, other: Settings) -> bool:

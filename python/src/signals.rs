@@ -15,7 +15,7 @@
 use std::ffi::{c_int, c_void};
 use std::io::{self, PipeReader, PipeWriter};
 use std::os::fd::{AsRawFd, BorrowedFd, RawFd};
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::{mem, process, ptr};
 
@@ -41,6 +41,10 @@ static HAS_SIGTERM: AtomicBool = AtomicBool::new(false);
 
 /// Whether SIGTERM has arrived since [`mark_handler_as_ours`]. Relaxed for the same reason.
 static HAS_FATAL_SIGTERM: AtomicBool = AtomicBool::new(false);
+
+/// The process in which our Python handler has started, so that a forked child doesn't count itself
+/// as dying. Relaxed for the same reason.
+static HANDLING_PID: AtomicU32 = AtomicU32::new(0);
 
 /// The C function that `signal.signal` installs, which is the same for all Python handlers.
 static PYTHON_HANDLER: OnceLock<Handler> = OnceLock::new();
@@ -193,19 +197,27 @@ pub(crate) fn mark_handler_as_ours() {
     }
 }
 
-/// Returns whether SIGTERM has arrived for our Python handler, which has yet to start. The first
-/// thing that it does is to replace itself.
-pub(crate) fn is_our_handler_pending() -> bool {
-    HAS_FATAL_SIGTERM.load(Ordering::Relaxed)
-        && swap_sigterm_action(None).sa_sigaction == flag_and_call_ours as Handler as usize
+pub(crate) fn mark_our_handler_as_started() {
+    HANDLING_PID.store(process::id(), Ordering::Relaxed);
 }
 
-/// Makes a thread that gets SIGBUS wait for as long as [`is_our_handler_pending`].
+pub(crate) fn has_our_handler_started() -> bool {
+    HANDLING_PID.load(Ordering::Relaxed) == process::id()
+}
+
+/// Returns whether SIGTERM has arrived for our Python handler, whether or not that has started.
+pub(crate) fn is_dying() -> bool {
+    let is_pending = HAS_FATAL_SIGTERM.load(Ordering::Relaxed)
+        && swap_sigterm_action(None).sa_sigaction == flag_and_call_ours as Handler as usize;
+    is_pending || has_our_handler_started()
+}
+
+/// Makes a thread that gets SIGBUS wait for as long as the program [`is_dying`].
 pub(crate) fn defer_sigbus() {
     extern "C" fn wait_and_die(signal: c_int) {
         // SAFETY: all of these functions are async-signal-safe, and poll(2) gets no descriptors.
         unsafe {
-            while is_our_handler_pending() {
+            while is_dying() {
                 libc::poll(ptr::null_mut(), 0, 100);
             }
             libc::signal(signal, libc::SIG_DFL);

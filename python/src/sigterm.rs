@@ -1,14 +1,16 @@
-//! Ends a program's scratch clusters, and then the program, if our SIGTERM handler can't run.
+//! Ends a program's scratch clusters, and then the program, if our SIGTERM handler can't.
 //!
 //! That handler (`_save_and_die` in `_jobs/_controller.py`) stands in for the signal's default
-//! action, so the program must die even if its main thread is stuck in a page fault or in compiled
-//! code. If the handler hasn't started after [`HANDLER_TIMEOUT`], a thread that never needs the GIL
-//! takes the same steps: it tells each controller to end its cluster, waits for them, prints their
-//! notes and errors, and raises the signal again.
+//! action, so the program must die even if its main thread, or any thread with the GIL, is stuck in
+//! a page fault or in compiled code. If the program is still alive after [`HANDLER_TIMEOUT`], a
+//! thread that never needs the GIL takes the same steps: it tells each controller to end its
+//! cluster, waits for them, prints their notes and errors, and raises the signal again. It does no
+//! harm if a controller is told twice.
 //!
-//! The handler goes first, and takes over if it starts late, because it does things that we can't.
-//! It stops the main thread at a safe point, so that the program doesn't run into the end of its
-//! cluster, and it shows the notes through `logging`.
+//! The handler goes first, because it does things that we can't. It stops the main thread at a safe
+//! point, so that the exit snapshot doesn't catch it in the middle of a call, and it shows the
+//! notes through `logging`. Once it has started, we print nothing unless it fails to finish. We may
+//! then repeat a note, because we can't tell which ones it has logged.
 
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -18,7 +20,7 @@ use std::{io, thread};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
-use rustix::io::Errno;
+use rustix::io::{Errno, ioctl_fionread};
 use rustix::net::{RecvFlags, SendFlags, recv, send};
 use serde_json::Value;
 
@@ -26,9 +28,12 @@ use crate::signals;
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long Python has to start our handler. This is less than the 2 seconds after which the
-/// controller begins a snapshot of its own, which the exit snapshot would only cancel.
-const HANDLER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long we leave SIGTERM to Python, so that a call that is storing to mapped memory can return.
+/// In case SIGKILL comes sooner, the controller takes a snapshot of its own after 2 seconds.
+const HANDLER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a handler that has started gets to finish after we have seen all clusters end.
+const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a rank's connection to the proxy can stay broken before we stop waiting for the
 /// cluster's end. Only a Python thread can replace it; see `hurry` in `_jobs/_proxy_link.py`.
@@ -65,6 +70,12 @@ impl SigtermFallback {
     #[staticmethod]
     fn adopt_handler() {
         signals::mark_handler_as_ours();
+    }
+
+    /// Declares that our handler has started, which it must do before it replaces itself.
+    #[staticmethod]
+    fn begin_to_die() {
+        signals::mark_our_handler_as_started();
     }
 
     /// Ends this process as SIGTERM does by default.
@@ -160,7 +171,9 @@ impl Connection {
             return true;
         }
         self.read_output();
-        self.print_messages();
+        if !signals::has_our_handler_started() {
+            self.print_messages();
+        }
         if self.has_output_ended {
             return true;
         }
@@ -177,7 +190,16 @@ impl Connection {
             self.broken_since = None;
             return false;
         }
-        self.broken_since.get_or_insert_with(Instant::now).elapsed() >= RECONNECT_TIMEOUT
+        // A rank's relay needs the GIL, so the last lines might never reach `output`. We only peek,
+        // because after a mere outage, the relay has to count the lines that it has received.
+        let unrelayed = peek(input);
+        let mut lines = unrelayed.split_inclusive(|byte| *byte == b'\n');
+        if lines.any(|line| line.ends_with(b"\n") && is_last(&parse(line))) {
+            self.received.extend(unrelayed);
+            self.has_output_ended = true;
+            return true;
+        }
+        has_lasted(&mut self.broken_since, RECONNECT_TIMEOUT)
     }
 
     /// Prints what `Controller.close` would log or raise for the lines that are new to us.
@@ -185,49 +207,86 @@ impl Connection {
         let lines = self.received[self.printed..].split_inclusive(|byte| *byte == b'\n');
         for line in lines.take_while(|line| line.ends_with(b"\n")) {
             self.printed += line.len();
-            let message: Value = serde_json::from_slice(line).unwrap_or_default();
+            let message = parse(line);
             // Python shows warnings as soon as it takes them.
             let warning = message.get("warning").filter(|_| self.printed > self.taken);
             let error = message.get("error");
             if let Some(Value::String(text)) = message.get("note").or(warning).or(error) {
                 print(text);
             }
-            self.has_reported_end |= error.is_some() || message.get("ended").is_some();
+            self.has_reported_end |= is_last(&message);
         }
     }
 }
 
+fn parse(line: &[u8]) -> Value {
+    serde_json::from_slice(line).unwrap_or_default()
+}
+
+fn is_last(message: &Value) -> bool {
+    message.get("ended").is_some() || message.get("error").is_some()
+}
+
+/// Returns the bytes that are waiting in `socket`, and leaves them there.
+fn peek(socket: BorrowedFd<'_>) -> Vec<u8> {
+    let mut bytes = vec![0; ioctl_fionread(socket).unwrap_or(0) as usize];
+    let result = recv(
+        socket,
+        &mut bytes[..],
+        RecvFlags::PEEK | RecvFlags::DONTWAIT,
+    );
+    bytes.truncate(result.map_or(0, |(length, _)| length));
+    bytes
+}
+
 fn run(connections: &Weak<Connections>) {
-    let mut noticed_at = None;
+    let mut dying_since = None;
+    let mut ended_since = None;
     while let Some(connections) = connections.upgrade() {
-        if !signals::is_our_handler_pending() {
-            noticed_at = None;
-        } else if noticed_at.get_or_insert_with(Instant::now).elapsed() >= HANDLER_TIMEOUT {
-            // The main thread is still running, and mapped memory vanishes before the controller
-            // exits. An access to it must not kill the program before we have seen the outcome.
+        if signals::is_dying() {
+            // The program is still running, and mapped memory vanishes before the controller exits.
+            // An access to it must not kill the program before we have seen the outcome.
             signals::defer_sigbus();
-            die_if_all_have_ended(&lock(&connections));
+            let connections = lock(&connections);
+            if has_lasted(&mut dying_since, HANDLER_TIMEOUT) && poll_ends(&connections) {
+                let is_up_to_us = !signals::has_our_handler_started();
+                if is_up_to_us || has_lasted(&mut ended_since, FINISH_TIMEOUT) {
+                    report_and_die(&connections);
+                }
+            }
+        } else {
+            dying_since = None;
         }
         thread::sleep(CHECK_INTERVAL);
     }
 }
 
-fn die_if_all_have_ended(connections: &[Arc<Mutex<Connection>>]) {
+/// Starts a timer unless it is running, and returns whether it has run for `duration`.
+fn has_lasted(since: &mut Option<Instant>, duration: Duration) -> bool {
+    since.get_or_insert_with(Instant::now).elapsed() >= duration
+}
+
+fn poll_ends(connections: &[Arc<Mutex<Connection>>]) -> bool {
     // We ask all of them, because a cluster that waits for its disk must not hold up the others.
     let mut have_all_ended = true;
     for connection in connections {
         have_all_ended &= lock(connection).poll_end();
     }
-    if !have_all_ended {
-        return;
-    }
+    have_all_ended
+}
+
+fn report_and_die(connections: &[Arc<Mutex<Connection>>]) -> ! {
     for connection in connections {
-        let connection = lock(connection);
-        if !connection.is_closed && !connection.has_reported_end {
+        let mut connection = lock(connection);
+        if connection.is_closed {
+            continue;
+        }
+        connection.print_messages();
+        if !connection.has_reported_end {
             print("this process cannot tell whether `mcomp scratch` has saved the last changes");
         }
     }
-    signals::die_of_sigterm();
+    signals::die_of_sigterm()
 }
 
 /// Writes a line to stderr without Rust's lock for it, which a stuck thread might hold.

@@ -1,5 +1,6 @@
 """SIGTERM ends a program without a handler, and its clusters, even if Python can't run."""
 
+import contextlib
 import os
 import signal
 import socket
@@ -40,60 +41,30 @@ def saved_state(folder):
     return mcomp.open_snapshot(max(folder.glob("*.mcs"))).get("state")
 
 
-@pytest.mark.parametrize("library", ["PyDLL", "CDLL"])
-def test_compiled_code_dies_after_all_clusters_have_ended(tmp_path, library):
-    code = f"""
+TWO_CLUSTERS = """
 for name in "ab":
-    mcomp.scratch(1, "1MiB", snapshots=f"{{sys.argv[1]}}/{{name}}").put("state", name)
+    mcomp.scratch(1, "1MiB", snapshots=f"{sys.argv[1]}/{name}").put("state", name)
 # The exit snapshot waits for this process, and the controller says so.
 import subprocess
 straggler = subprocess.Popen("cat")
-hang(ctypes.{library})
+hang(getattr(ctypes, sys.argv[2]))
 """
-    with program(HANG + code, tmp_path, stderr=subprocess.PIPE) as job:
-        terminate_in_hang(job, job.pid)
-        assert any("waiting for process" in line for line in job.stderr)
-        job.stdin.close()
-        assert job.wait(TIMEOUT) == -signal.SIGTERM
-        assert "cannot tell" not in job.stderr.read()
-    assert [saved_state(tmp_path / name) for name in "ab"] == ["a", "b"]
 
+STUCK_IN_HANDLER = """
+import signal
+from mcomp._jobs._controller import Controller
+mcomp.scratch(1, "1MiB", snapshots=sys.argv[1]).put("state", 7)
+# Another thread could take the GIL for good as soon as our handler has started.
+Controller.begin_to_end = lambda _: hang()
+signal.raise_signal(signal.SIGTERM)
+"""
 
-@pytest.mark.root("a PID namespace")
-def test_compiled_code_dies_as_pid_1(tmp_path):
-    code = "import mcomp, sys; mcomp.scratch(1, '1MiB', snapshots=sys.argv[1]).put('state', 7)"
-    container = ["unshare", "--pid", "--kill-child", "--mount-proc"]
-    line = [*container, sys.executable, "-c", f"{HANG}{code}; hang()", tmp_path]
-    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
-        try:
-            (job,) = wait_for_children(process)
-            terminate_in_hang(process, job.pid)
-            assert process.wait(TIMEOUT) == 128 + signal.SIGTERM
-        finally:
-            process.kill()
-    assert saved_state(tmp_path) == 7
-
-
-def wait_for_children(process):
-    children = psutil.Process(process.pid).children
-    wait_until(children)
-    return children()
-
-
-def test_a_handler_that_has_replaced_ours_gets_to_run_after_compiled_code(tmp_path):
-    code = """
-import ctypes, signal
+OWN_HANDLER = """
+import signal
 with mcomp.scratch(1, "1MiB", snapshots=sys.argv[1]):
     signal.signal(signal.SIGTERM, lambda *_: mcomp.put("state", "handled"))
-    ctypes.PyDLL(None).system(b"kill $PPID; cat")
+    ctypes.PyDLL(None).system(b"kill $PPID; echo; cat")
 """
-    with program(code, tmp_path) as job:
-        # The controller saves later than we would have ended the cluster.
-        wait_until(lambda: any(tmp_path.glob("*.mcs")))
-        job.stdin.close()
-        assert job.wait(TIMEOUT) == 0
-    assert saved_state(tmp_path) == "handled"
-
 
 RANK = """
 import multiprocessing.connection
@@ -120,30 +91,92 @@ hang()
 """
 
 
-def test_ranks_in_compiled_code_die_after_their_cluster_has_ended(tmp_path):
-    ends = socket.socketpair()
+@pytest.fixture(scope="module")
+def terminated(tmp_path_factory):
+    """Each program and its folder after SIGTERM. They run at once, because each waits 10 s."""
+    root = tmp_path_factory.mktemp("terminated")
+    started = {}
+    with contextlib.ExitStack() as stack:
 
-    def start(rank):
-        descriptor = ends[rank].fileno()
-        return program(HANG + RANK, tmp_path, rank, descriptor, pass_fds=[descriptor])
+        def start(name, folder, code, *arguments, **options):
+            job = program(HANG + code, root / folder, *arguments, stderr=subprocess.PIPE, **options)
+            started[name] = stack.enter_context(job), root / folder
+            return started[name][0]
 
-    with ends[0], ends[1], start(0) as first, start(1) as second:
-        for rank in second, first:
-            terminate_in_hang(rank, rank.pid)
-        for rank in second, first:
-            assert rank.wait(TIMEOUT) == -signal.SIGTERM
-            assert saved_state(tmp_path) == 7
+        own = start("own handler", "own", OWN_HANDLER)
+        in_handler = start("in handler", "handler", STUCK_IN_HANDLER)
+        stuck = [start(library, library, TWO_CLUSTERS, library) for library in ("PyDLL", "CDLL")]
+        for rank, end in enumerate(socket.socketpair()):
+            with end:
+                passed = end.fileno()
+                stuck.append(start(f"rank {rank}", "ranks", RANK, rank, passed, pass_fds=[passed]))
+        # These two send the signal themselves, and so get it before the others.
+        assert own.stdout.readline() == in_handler.stdout.readline() == "\n"
+        for job in stuck:
+            terminate_in_hang(job, job.pid)
+        yield started
 
 
-def terminate_in_an_outage(access):
-    code = f"""
+def assert_dies_without_doubt(job):
+    assert job.wait(TIMEOUT) == -signal.SIGTERM
+    assert "cannot tell" not in job.stderr.read()
+
+
+@pytest.mark.parametrize("library", ["PyDLL", "CDLL"])
+def test_compiled_code_dies_after_all_clusters_have_ended(terminated, library):
+    job, folder = terminated[library]
+    assert any("waiting for process" in line for line in job.stderr)
+    job.stdin.close()
+    assert_dies_without_doubt(job)
+    assert [saved_state(folder / name) for name in "ab"] == ["a", "b"]
+
+
+@pytest.mark.parametrize("name", ["rank 1", "rank 0", "in handler"])
+def test_a_program_that_holds_the_gil_dies_after_its_cluster_has_ended(terminated, name):
+    job, folder = terminated[name]
+    assert_dies_without_doubt(job)
+    assert saved_state(folder) == 7
+
+
+def test_a_handler_that_has_replaced_ours_gets_to_run_after_compiled_code(terminated):
+    # Once a program that got SIGTERM later has died, we would have ended this one too.
+    later, _ = terminated["rank 0"]
+    later.wait(TIMEOUT)
+    job, folder = terminated["own handler"]
+    job.stdin.close()
+    assert job.wait(TIMEOUT) == 0
+    assert saved_state(folder) == "handled"
+
+
+@pytest.mark.root("a PID namespace")
+def test_compiled_code_dies_as_pid_1(tmp_path):
+    code = "import mcomp, sys; mcomp.scratch(1, '1MiB', snapshots=sys.argv[1]).put('state', 7)"
+    container = ["unshare", "--pid", "--kill-child", "--mount-proc"]
+    line = [*container, sys.executable, "-c", f"{HANG}{code}; hang()", tmp_path]
+    with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as process:
+        try:
+            (job,) = wait_for_children(process)
+            terminate_in_hang(process, job.pid)
+            assert process.wait(TIMEOUT) == 128 + signal.SIGTERM
+        finally:
+            process.kill()
+    assert saved_state(tmp_path) == 7
+
+
+def wait_for_children(process):
+    children = psutil.Process(process.pid).children
+    wait_until(children)
+    return children()
+
+
+def terminate_in_an_outage():
+    code = """
 import jobs
 with jobs.scratch(2, 4, snapshots=sys.argv[1]):
-    table = mcomp.create("table", 100_000, "i8", split=True)
-    memory = table.mapped()
+    memory = mcomp.create("table", 100_000, "i8", split=True).mapped()
     print()
     input()
-    {access}
+    memory[-1]
 """
     options = {"stderr": subprocess.PIPE, "cwd": ROOT / "bench/lab"}
     with program(code, lab.FOLDER / "saved", **options) as job:
@@ -151,10 +184,7 @@ with jobs.scratch(2, 4, snapshots=sys.argv[1]):
         # This cuts off the login node for good. The other machines end with the lab.
         lab.link(2, "cut")
         print(file=job.stdin, flush=True)
-        if "memory" in access:
-            await_kernel_function(job.pid, "handle_userfault")
-        else:
-            assert any("waiting for up to" in line for line in job.stderr)
+        await_kernel_function(job.pid, "handle_userfault")
         job.terminate()
         job.wait(TIMEOUT)
         os.set_blocking(job.stderr.fileno(), False)
@@ -162,8 +192,7 @@ with jobs.scratch(2, 4, snapshots=sys.argv[1]):
 
 
 @pytest.mark.root("a lab needs root")
-@pytest.mark.parametrize("access", ["table[-1]", "memory[-1]"], ids=["call", "page fault"])
-def test_sigterm_does_not_wait_for_an_outage(access):
-    status, said = jobs.run(terminate_in_an_outage, access, machines=2)
+def test_a_page_fault_dies_without_waiting_for_an_outage():
+    status, said = jobs.run(terminate_in_an_outage, machines=2)
     assert status == -signal.SIGTERM, said
     assert "no snapshot was saved" in said

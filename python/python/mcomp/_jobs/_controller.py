@@ -35,7 +35,7 @@ _saving: list[Controller] = []
 """The controllers that must save their cluster before SIGTERM ends this process."""
 
 _fallback: SigtermFallback | None = None
-"""The native thread that ends those clusters and this process if `_save_and_die` can't run."""
+"""The native thread that ends those clusters and this process if `_save_and_die` can't."""
 
 
 def spawn_controller(flags: list[str], proxy: Sequence[str] = ()) -> tuple[socket.socket, int]:
@@ -327,7 +327,8 @@ class _Listener:
                 for line in lines:
                     self._handle(line)
                 if not part:
-                    readable.poll()
+                    # After SIGTERM, `_fallback` reads the socket too, which might not wake us.
+                    readable.poll(1000)
         finally:
             self._has_ended = True
             self._other_lines.put(b"")
@@ -391,8 +392,9 @@ def parse(line: str) -> dict[str, Any]:
 
 
 def _save_and_die(*_: object) -> None:
+    SigtermFallback.begin_to_die()
     # Ignore further SIGTERMs while we save. When Slurm preempts a job, it sends one as a warning
-    # and another when the grace period is over. This also tells `_fallback` that we have started.
+    # and another when the grace period is over.
     signal.signal(signal.SIGTERM, _keep_saving)
     try:
         # A cluster that waits for its disk must not use up the time of the others.
@@ -420,8 +422,8 @@ def _release_sigterm() -> None:
     is_main = threading.current_thread() is threading.main_thread()
     if is_main and signal.getsignal(signal.SIGTERM) is _save_and_die:
         signal.signal(signal.SIGTERM, signal.SIG_DFL)
-    # Another thread can't remove our handler, which then still needs its fallback.
-    if signal.getsignal(signal.SIGTERM) is not _save_and_die:
+    # Our handler still needs its fallback if it is running, or if this thread can't remove it.
+    if signal.getsignal(signal.SIGTERM) not in (_save_and_die, _keep_saving):
         _fallback = None
 
 

@@ -108,6 +108,9 @@ class ProxyLink:
 
     def _receive(self) -> bytes:
         try:
+            # We wait without taking the data. If we never get the GIL back, python/src/sigterm.rs
+            # must still find the proxy's last lines in the socket.
+            self._socket.recv(1, socket.MSG_PEEK)
             return self._socket.recv(65536)
         except OSError:
             return b""

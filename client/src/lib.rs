@@ -275,4 +275,5 @@ pub use {
     mcomp_wire::{ClusterSize, Kind, limits::MAX_AXES, meta, printable},
     members::ask_seeds,
     metadata::{RenewedSession, SoftReference},
+    ops::batch::lists::{RangeList, gather_lists},
 };

@@ -25,6 +25,7 @@ use crate::strided::{Data, Selection};
 
 mod batch;
 mod keys;
+pub(crate) mod lists;
 mod lock;
 mod soft_reference;
 

@@ -40,6 +40,8 @@ mod _core {
     #[pymodule_export]
     use super::buffer::{MappedCopy, Mapping, Pinned, Unbuffered, address_of};
     #[pymodule_export]
+    use super::cluster::lists::read_lists;
+    #[pymodule_export]
     use super::cluster::{Allocation, AppendKey, Cluster, Group, Key, Keys, Lock, SoftReference};
     #[pymodule_export]
     use super::dataset::{Created, Dataset, create_snapshot, snapshot_age};

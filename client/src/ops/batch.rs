@@ -30,6 +30,7 @@ use progress::BatchProgress;
 
 mod frame;
 mod handles;
+pub(crate) mod lists;
 mod progress;
 mod strided;
 

@@ -199,7 +199,11 @@ impl Cluster {
     }
 
     /// Creates an empty plan whose requests are sized for this cluster.
-    fn new_plan<'a>(&self, action: Action<'a>, pattern: &'a Pattern) -> TransferPlan<'a> {
+    pub(super) fn new_plan<'a>(
+        &self,
+        action: Action<'a>,
+        pattern: &'a Pattern,
+    ) -> TransferPlan<'a> {
         let max_blocks = (self.replicas() > 1).then(|| self.scattered_calls().pipelined_blocks());
         TransferPlan::new(action, pattern, max_blocks)
     }
@@ -339,7 +343,7 @@ impl Cluster {
 
     /// Reads parts directly from the shared memory of servers on this machine where that pays,
     /// and removes them from the plan. Returns whether any parts remain.
-    fn read_from_segments(
+    pub(super) fn read_from_segments(
         &self,
         plan: &mut TransferPlan<'_>,
         into: &mut [u8],
@@ -391,7 +395,7 @@ impl Cluster {
 
     /// Executes a plan. A read stores its bytes in `into`. We might call `meanwhile` when there is
     /// nothing left to do but to wait for the servers.
-    fn send_plan(
+    pub(super) fn send_plan(
         &self,
         plan: &mut TransferPlan<'_>,
         into: &mut [u8],

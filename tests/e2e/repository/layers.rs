@@ -369,7 +369,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "client",
         "ops",
         "atomics barrier copy list range_io read resumable stream wait | plan | \
-         batch signal vectored | accumulate",
+         signal vectored | batch | accumulate",
     ),
     (
         "client",

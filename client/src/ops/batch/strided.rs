@@ -101,7 +101,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Adds one request to the batch for each frame of a plan.
-    fn add_plan(&mut self, item: usize, mut plan: TransferPlan<'_>) {
+    pub(super) fn add_plan(&mut self, item: usize, mut plan: TransferPlan<'_>) {
         let action = plan.action;
         let is_replicated = self.handles.batch_cluster().replicas() > 1;
         if is_replicated && plan.is_long_list() {

@@ -446,6 +446,7 @@ impl Driver<'_> {
             self.controller
                 .announce_loss(self.lost_servers.iter().copied().collect());
             self.inputs.push_back(Input::MemoryLost);
+            self.end_if_without_job();
         }
     }
 
@@ -748,12 +749,12 @@ impl Driver<'_> {
             ));
         }
         let discard = match batch::slurm_job_id() {
-            Some(job) => format!("scancel {job}"),
-            None => format!("kill {}", std::process::id()),
+            Some(job) => format!("end the whole job with `scancel {job}`"),
+            None => format!("run `kill {}`", std::process::id()),
         };
         self.job.warn(&format!(
             "cannot save the exit snapshot, so the cluster keeps its memory and goes on trying: \
-             {reason}. Wait or fix that, or discard the memory with `{discard}`"
+             {reason}. Wait or fix that. To discard the memory, {discard}"
         ));
     }
 

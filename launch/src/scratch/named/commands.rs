@@ -17,9 +17,10 @@ use crate::{Error, arguments};
 
 /// Runs the controller outside of the caller's working folder. The ignored signals are inherited by
 /// all of the cluster's processes. That includes SIGHUP, because systemd sends it right after the
-/// SIGTERM that ends a login session, and it would make the node daemon discard the memory.
+/// SIGTERM that ends a login session, and it would make the node daemon discard the memory. With our
+/// `$MCOMP_CONFIG`, the cluster of our own job would wait for the controller to exit.
 const CONTROLLER_SCRIPT: &str = concat!(
-    r#"trap "" HUP INT USR1 USR2; "#,
+    r#"trap "" HUP INT USR1 USR2; unset MCOMP_CONFIG MCOMP_SEEDS MCOMP_FENCE; "#,
     r#"case $TMPDIR in ""|/*) ;; *) TMPDIR=$PWD/$TMPDIR;; esac; "#,
     r#"cd / && exec "$0" "$@""#
 );
@@ -109,7 +110,9 @@ pub fn stop(name: &Name, only: Option<&str>, observer: Observer<'_>) -> Result<(
     if only.is_none() {
         return Err(not_running(name));
     }
-    (observer.tell)(&format!("the cluster \"{name}\" had already ended"));
+    (observer.tell)(&format!(
+        "the cluster \"{name}\" had already ended, so this call has saved nothing"
+    ));
     Ok(())
 }
 
@@ -235,7 +238,8 @@ fn not_running(name: &Name) -> Error {
     };
     Error::Unavailable(format!(
         "you have no running cluster \"{name}\" on this machine{only}: mcomp.scratch(name=\"{name}\") \
-         or `mcomp scratch --name {name}` starts it"
+         or `mcomp scratch --name {name}` starts it, but empty unless you give it a folder to \
+         resume from"
     ))
 }
 

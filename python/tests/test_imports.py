@@ -26,6 +26,7 @@ PICKLED = [
     "mcomp._snapshots._unpickle",
     "mcomp.errors.NotFoundError",
     "mcomp.ragged.Ragged",
+    "mcomp.ragged._table.Column",
     "mcomp.ragged._table.Table",
     "mcomp.shared_memory._attach",
     "mcomp.zarr.Store",

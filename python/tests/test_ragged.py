@@ -7,7 +7,6 @@ import pickle
 import signal
 import sys
 import threading
-from collections import deque
 from concurrent.futures import ThreadPoolExecutor
 
 import mcomp
@@ -19,7 +18,6 @@ import xarray as xr
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from mcomp import ragged
-from PIL import Image
 from support import memory_below, program, run, wait_until
 
 MIB = 1 << 20
@@ -36,7 +34,10 @@ MAKERS = {
 
 def assert_same(found, expected):
     assert type(found) is type(expected)
-    if isinstance(expected, list):
+    if isinstance(expected, dict):
+        assert list(found) == list(expected)
+        assert_same(list(found.values()), list(expected.values()))
+    elif isinstance(expected, list):
         for pair in zip(found, expected, strict=True):
             assert_same(*pair)
     elif isinstance(expected, np.ndarray):
@@ -301,7 +302,7 @@ def test_other_bad_input(name):
     for index in (0, 1), [[0]], 1.0, [True], True, None, "a":
         with pytest.raises(IndexError, match="invalid index"):
             table[index]
-    for rows in "text", iter(NUMBERS), {"a": [1]}, pd.DataFrame({"a": ["b"]}):
+    for rows in "text", iter(NUMBERS), {(1, 2)}:
         with pytest.raises(TypeError, match="no sequence"):
             ragged.put(name, rows, replace=True)
     for lengths in [1, -1], [2**62, 2**62], np.array([1, 2**64 - 1], "u8"):
@@ -393,7 +394,7 @@ def test_a_pickle_is_a_reference(name):
     [
         lambda: [np.ones(MIB // 8)] * 80,
         lambda: ["ü" * MIB] * 40,
-        lambda: ["a", "aü€" * (12 * MIB)],
+        lambda: [{"text": "ü" * MIB, "ones": np.ones(MIB // 8)}] * 30,
         lambda: [np.ones(1), np.broadcast_to(np.arange(2.0), (5 * MIB, 2)).T.ravel()[::-1]],
     ],
 )
@@ -402,62 +403,6 @@ def test_put_never_copies_all_of_its_input(name, make):
     with memory_below(64 * MIB):
         table = ragged.put(name, rows)
     assert_same(table[[-1, 0]], [rows[-1], rows[0]])
-
-
-@pytest.mark.parametrize(
-    ("shape", "wrap"),
-    [
-        ((-1,), lambda row: [row]),
-        ((1, -1), lambda row: [row]),
-        ((-1, 1024), lambda row: [list(row)]),
-        ((-1,), lambda row: pa.ListArray.from_arrays([0, len(row)], row)),
-        ((-1,), lambda row: [pa.chunked_array([row])]),
-        ((-1, 1024), lambda row: [pa.FixedShapeTensorArray.from_numpy_ndarray(row)]),
-    ],
-    ids=["long", "wide", "list", "arrow", "chunked", "tensors"],
-)
-def test_put_casts_a_huge_row_in_parts(name, shape, wrap):
-    row = np.random.default_rng(0).integers(100, size=9 * MIB, dtype="i1").reshape(shape)
-    rows = wrap(row)
-    with memory_below(64 * MIB):
-        table = ragged.put(name, rows, dtype="u8")
-    assert_same(table[:], [row.astype("u8")])
-    row.flat[-1] = -1
-    with pytest.raises(OverflowError, match="row 0 "):
-        ragged.put(name, wrap(row), dtype="u8", replace=True)
-
-
-@pytest.mark.parametrize("wrap", [list, xr.DataArray, pa.FixedShapeTensorArray.from_numpy_ndarray])
-@pytest.mark.parametrize(("source", "target"), [("i1", "f4"), ("f4", "i1"), ("i1", "u1")])
-def test_an_item_that_cannot_be_divided_may_take_8_mib(name, wrap, source, target):
-    width = 8 * MIB // max(np.dtype(source).itemsize, np.dtype(target).itemsize)
-    rows = [wrap(np.ones((3, width), source))]
-    with memory_below(64 * MIB):
-        table = ragged.put(name, rows, dtype=target)
-    with pytest.raises(ValueError, match=r"row 0 .* as a plain ndarray"):
-        ragged.put(name, [wrap(np.ones((1, width + 1), source))], dtype=target, replace=True)
-    assert_same(table[:], [np.ones((3, width), target)])
-
-
-@pytest.mark.parametrize("width", [MIB - 1, MIB + 1])
-def test_wide_rows_can_be_cast_to_less_than_a_slab(name, width):
-    rows = [np.full((1, width), value, "f8") for value in (1, 2)]
-    assert_same(ragged.put(name, rows, dtype="u1")[:], [row.astype("u1") for row in rows])
-
-
-@pytest.mark.parametrize(
-    "make",
-    [
-        lambda: [Image.new("RGB", (640, 480), (1, 2, 3))] * 40,
-        lambda: deque([np.ones(MIB, "u1")] * 40),
-        lambda: [[""], ["a" * 1000]] * 5000,
-    ],
-)
-def test_a_list_is_divided_by_the_size_of_its_items(name, make):
-    row = make()
-    with memory_below(64 * MIB):
-        table = ragged.put(name, [row])
-    assert_same(table[:], [np.array(row)])
 
 
 @pytest.mark.parametrize("permutation", [None, [0, 2, 1], [2, 0, 1]])
@@ -475,26 +420,6 @@ def test_arrow_tensors_keep_the_order_of_their_axes(name, permutation):
     for column in with_null, pa.ListArray.from_arrays([0, 1, 3], with_null):
         with pytest.raises(ValueError, match=r"row 1 .* null"):
             ragged.put(name, column, replace=True)
-
-
-def test_all_parts_of_a_long_list_get_one_dtype(name):
-    rows = [[0.25], [1] * MIB + [0.5], [0.75]]
-    assert_same(ragged.put(name, rows)[:], [np.array(row) for row in rows])
-
-
-@pytest.mark.parametrize("wrap", [pd.Series, pd.DataFrame])
-def test_a_long_pandas_row_is_divided_by_position(name, wrap):
-    row = wrap(np.arange(MIB), index=np.arange(MIB) * 2.0)
-    assert_same(ragged.put(name, [row])[:], [row.to_numpy()])
-
-
-def test_a_long_row_with_other_rules_for_slices_is_refused(name):
-    class Inclusive(np.ndarray):
-        def __getitem__(self, index):
-            return np.asarray(self)[index.start : index.stop + 1]
-
-    with pytest.raises(TypeError, match=r"row 0 .* items: pass an ndarray"):
-        ragged.put(name, [np.arange(MIB).view(Inclusive)])
 
 
 def test_a_stopped_or_killed_put_leaves_the_old_table(name):

@@ -697,9 +697,10 @@ class Cluster:
         if found is not None and _named_bytes.RAGGED in found.labels:
             # One lookup finds one version. The table's own name goes last, so that a killed call
             # can be repeated.
-            names = (*_named_bytes.ragged_parts(name), name)
-            listed = {each.name: each for each in self._core.with_prefix(name)}
-            _named_bytes.free_all(self._core, [listed[each] for each in names if each in listed])
+            listed = self._core.with_prefix(name)
+            arrays = [each for each in listed if _named_bytes.is_ragged_array(name, each)]
+            markers = [each for each in listed if each.name == name]
+            _named_bytes.free_all(self._core, arrays + markers)
             return
         children = self.ls(name.removesuffix("/") + "/") if recursive else []
         try:

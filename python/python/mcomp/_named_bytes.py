@@ -48,7 +48,10 @@ VARIABLE = "variable"
 """The key of the label that marks an array as a dataset's variable. Its value is ``ID/KEY``."""
 
 RAGGED = ("table", "ragged")
-"""The label of the empty value that stands for a table of `mcomp.ragged`. See `ragged_parts`."""
+"""The label of the empty value that stands for a table of `mcomp.ragged`."""
+
+FIELD = "field"
+"""The key of the label that marks the arrays of a table's field. Its value is ``INDEX/FIELD``."""
 
 IMMUTABLE = ("access", "immutable")
 """The label that makes the Rust client refuse writes. Objects carry it."""
@@ -129,9 +132,13 @@ def check_not_dataset(allocation: _core.Allocation) -> None:
         raise make("usage", text)
 
 
-def ragged_parts(name: str) -> tuple[str, str]:
-    """Return the names of a ragged table's two arrays."""
-    return f"{name}/offsets", f"{name}/values"
+def is_ragged_array(name: str, allocation: _core.Allocation) -> bool:
+    """Return whether an allocation belongs to some version of the ragged table with this name."""
+    _, _, field = dict(allocation.labels).get(FIELD, "").partition("/")
+    if field and allocation.name == f"{name}/{field}":
+        return True
+    prefix = f"{name}/{field}" if field else name
+    return allocation.name in (f"{prefix}/offsets", f"{prefix}/values")
 
 
 def free_all(core: _core.Cluster, allocations: Iterable[_core.Allocation]) -> None:

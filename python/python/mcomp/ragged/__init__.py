@@ -1,12 +1,14 @@
 """Tables whose rows have different lengths, such as documents, encoded images or molecules.
 
-`put` stores rows, `create` allocates them for workers to fill, and `attach` opens a table. Any
-selection of rows then takes two round trips. Delete a table with `mcomp.remove`, also before you
-give its name to another kind of value, which would leave the table's arrays behind.
+A row is an array, a string, bytes, or a dict whose fields are those or numbers. `put` stores rows,
+`create` allocates them for workers to fill, `attach` opens a table, and `concat` reads several as
+one. Any selection of rows then takes two round trips. Delete a table with `mcomp.remove`, also
+before you give its name to another kind of value, which would leave the table's arrays behind.
 
-A table has the layout of `Arrow's large list
+A column has the layout of `Arrow's large list
 <https://arrow.apache.org/docs/format/Columnar.html#variable-size-list-layout>`_, in two ordinary
 arrays, ``NAME/offsets`` and ``NAME/values``. Row ``i`` is ``values[offsets[i]:offsets[i + 1]]``.
+A field is such a column under the name ``NAME/FIELD``, or a plain array if it is a number.
 
 Examples
 --------
@@ -20,8 +22,7 @@ Examples
 from __future__ import annotations
 
 import itertools
-import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from typing import Any, Literal
 
 import numpy as np
@@ -33,7 +34,6 @@ from mcomp._casts import _masks_and_units
 from mcomp._client import reports_change
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import make
-from mcomp._places import find
 from mcomp._shards import Placement
 from mcomp._snapshots import Snapshot
 from mcomp._storage import _transfer
@@ -42,26 +42,36 @@ from mcomp._write import _create, _executor, _updates
 from mcomp._write._sources import source_of, with_loaded_items
 from mcomp._write._write import Copy
 from mcomp.ragged import _table
-from mcomp.ragged._rows import Rows, RowType
+from mcomp.ragged._column import Converter, RowType, as_column, is_untyped
+from mcomp.ragged._rows import SINGLE, Rows, Shape, offsets_of, packed
+from mcomp.ragged._selection import Integers, Selection, first_true
+from mcomp.ragged._table import Table
 
-__all__ = ["Ragged", "attach", "create", "put"]
-
-_Integers = NDArray[np.int64]
+__all__ = ["Ragged", "attach", "concat", "create", "put"]
 
 _BATCH_ROWS = 1024
 """The most rows that a loop reads ahead, and the most separate ranges in one batch of writes."""
+
+_OBJECT_BYTES = 180
+"""What Python's objects for one value of a row and for its offset take at most."""
 
 
 class Ragged:  # numpydoc ignore=PR01
     """A shared table whose rows have different, fixed lengths.
 
-    Get one from `put`, `create` or `attach`. ``rows[i]`` returns a copy of one row, as the ndarray,
-    bytes or str that was stored. A slice, a list of integers or a boolean mask returns a list of
-    rows. The ndarrays of such a list share one buffer, so copy a row to keep it without the others.
+    Get one from `put`, `create`, `attach` or `concat`. ``rows[i]`` returns a copy of one row, as
+    the ndarray, bytes, str or dict that was stored. A slice, a list of integers or a boolean mask
+    returns a list of rows. The ndarrays of such a list share a buffer, so copy a row to keep it
+    without the others.
 
-    The same indices assign rows. Each must have the stored length, and values that the dtype can
-    hold, apart from the rounding of floats. Otherwise the error names the row, and nothing changes.
-    An assignment is not atomic, so a concurrent reader can see a part of it.
+    If the rows are dicts, ``rows["energy"]`` is a table of that field's values, and a list of names
+    gives a table of smaller dicts. Neither reads anything. A number is a NumPy scalar, and several
+    rows of a selected field of numbers are an ndarray.
+
+    The same indices assign rows, through a single field if any: ``rows["energy"][ids] = values``.
+    Each must have the stored length, and values that the dtype can hold, apart from the rounding of
+    floats. Otherwise the error names the row, and nothing changes. An assignment is not atomic, so
+    a concurrent reader can see a part of it.
 
     A table is a map-style dataset for PyTorch, and is pickled as a reference. Once it has been
     replaced or removed, reads and writes raise `FileNotFoundError`. As with an `Array`,
@@ -73,62 +83,92 @@ class Ragged:  # numpydoc ignore=PR01
     >>> rows[0] = [7, 8, 9]
     >>> rows[::2]
     [array([7, 8, 9]), array([4])]
+    >>> reviews = mcomp.ragged.put("reviews", {"text": ["dull", "great"], "stars": [1, 5]})
+    >>> reviews["stars"][0] = 2
+    >>> reviews["stars"][:]
+    array([2, 5])
+    >>> reviews[["text"]][1]
+    {'text': 'great'}
     """
 
-    def __init__(self, table: _table.Table) -> None:
-        self._table = table
+    def __init__(self, parts: Sequence[Table]) -> None:
+        self._parts = parts
+        self._types = _common_types(parts)
+        self._first_rows = offsets_of(np.array([part.row_count for part in parts]))
 
     @property
     def name(self) -> str:
-        """The name of the table."""
-        return self.values.name.removesuffix("/values")
+        """The name of the table. That of a concatenation only describes it."""
+        first, *others = (part.name for part in self._parts)
+        return f"{first} ... {others[-1]}" if others else first
+
+    @property
+    def fields(self) -> list[str]:
+        """The keys of each row, or an empty list if the rows are no dicts."""
+        return [field for field in self._types if field != SINGLE]
 
     @property
     def offsets(self) -> Array:
-        """The read-only int64 array with the start of each row, and the end of the last one."""
-        return self._table.offsets
+        """The read-only int64 array with the start of each row, and the end of the last one.
+
+        Like `values`, it exists only for a single column in one part.
+        """
+        offsets = self._only_column().offsets
+        if offsets is None:
+            raise AttributeError(f"{self.name!r} holds numbers, which have no offsets: use values")
+        return offsets
 
     @property
     def values(self) -> Array:
         """The array of all rows, concatenated along their first axis. Strings are UTF-8."""
-        return self._table.values
+        return self._only_column().values
 
     @property
     def lengths(self) -> NDArray[np.int64]:
-        """The length of each row, for strings in bytes. Each use reads all offsets."""
-        return self._locate(np.arange(len(self)))[1]
+        """The length of each row of a single column, for strings in bytes. Each use reads them."""
+        self._check_is_column(AttributeError)
+        return self._select(np.arange(len(self))).locate(self._types)[SINGLE].lengths
 
     def __len__(self) -> int:
-        return len(self.offsets) - 1
+        return int(self._first_rows[-1])
 
     def __repr__(self) -> str:
-        size = _display.size(self.values.nbytes)
-        return f"<mcomp.ragged.Ragged {self.name!r}: {len(self)} x {self._table.row_type}, {size}>"
+        row = ", ".join(f"{field!r}: {row_type}" for field, row_type in self._types.items())
+        row = f"{{{row}}}" if self.fields else str(self._types[SINGLE])
+        nbytes = 0
+        for part in self._parts:
+            nbytes += sum(column.values.nbytes for column in part.columns.values())
+        return f"<mcomp.ragged.Ragged {self.name!r}: {len(self)} x {row}, {_display.size(nbytes)}>"
 
     def __reduce__(self) -> tuple[Any, ...]:
-        return Ragged, (self._table,)
+        return Ragged, (self._parts,)
 
-    def __deepcopy__(self, memo: object) -> list[Any]:
+    def __deepcopy__(self, memo: object) -> Any:
         return self[:]
 
     def __getitem__(self, index: Any) -> Any:
+        if self._names_fields(index):
+            return self._with_fields(index)
         ids = self._ids(index)
-        values, offsets = self._read(*self._locate(ids.ravel()))
-        # Strings are copied into one `bytes`, cut up, and perhaps decoded. The objects for a row
-        # and its offset take up to 180 bytes more.
-        copies = {"ndarray": 0, "bytes": 2, "str": 3}[self._table.kind]
-        needed = copies * values.nbytes + 180 * ids.size
+        flat = self._select(ids.ravel()).read(self._types)
+        kinds = [row_type.kind for row_type in self._types.values()]
+        # Strings are copied into one `bytes`, cut up, and perhaps decoded.
+        needed = 0
+        for kind, (values, _) in zip(kinds, flat, strict=True):
+            needed += {"bytes": 2, "str": 3}.get(kind, 0) * values.nbytes
+            if kind != "number" or self.fields:
+                needed += _OBJECT_BYTES * ids.size
         if needed >= _core.LARGE_COPY_BYTES:
             _core.check_copy(needed, "read fewer rows, or use flat()")
-        data = values if self._table.kind == "ndarray" else values.tobytes()
-        rows: list[Any] = [data[start:end] for start, end in itertools.pairwise(offsets.tolist())]
-        if self._table.kind == "str":
-            rows = [row.decode() for row in rows]
+        columns = [_cut(kind, *each) for kind, each in zip(kinds, flat, strict=True)]
+        rows = columns[0]
+        if fields := self.fields:
+            rows = [dict(zip(fields, row)) for row in zip(*columns)]  # noqa: B905
         return rows if ids.ndim else rows[0]
 
     def __getitems__(self, ids: ArrayLike) -> list[Any]:
         """Return a batch for PyTorch's `DataLoader`."""
-        return self[np.asarray(ids)]
+        return list(self[np.asarray(ids)])
 
     def __iter__(self) -> Iterator[Any]:
         position = 0
@@ -136,8 +176,11 @@ class Ragged:  # numpydoc ignore=PR01
         while position < len(self):
             # We read ahead, but start again with one row whenever this process writes or waits.
             change = _client.latest_change
-            _, lengths = self._locate(self._ids(slice(position, position + count)))
-            fitting = np.count_nonzero(lengths.cumsum() * self._item_bytes <= _transfer.SLAB_BYTES)
+            ahead = self._ids(slice(position, position + count))
+            sizes = np.zeros(len(ahead), np.int64)
+            for field, (_, lengths) in self._select(ahead).locate(self._types).items():
+                sizes += lengths * self._types[field].item_bytes
+            fitting = np.count_nonzero(sizes.cumsum() <= _transfer.SLAB_BYTES)
             count = min(2 * count, _BATCH_ROWS)
             for row in self[position : position + max(int(fitting), 1)]:
                 yield row
@@ -146,7 +189,7 @@ class Ragged:  # numpydoc ignore=PR01
                     count = 1
                     break
 
-    def flat(self, index: Any = ...) -> tuple[NDArray[Any], NDArray[np.int64]]:
+    def flat(self, index: Any = ...) -> Any:
         """Read rows as one array and its offsets, which is faster than a list.
 
         Parameters
@@ -156,10 +199,11 @@ class Ragged:  # numpydoc ignore=PR01
 
         Returns
         -------
-        values : ndarray
-            The rows, concatenated along their first axis. Bytes and strings are uint8.
-        offsets : ndarray of int64
-            The start of each selected row in `values`, followed by ``len(values)``.
+        tuple, ndarray or dict
+            The pair ``(values, offsets)``. The values are the rows, concatenated along their first
+            axis, and are uint8 for bytes and strings. The offsets are int64: the start of each
+            selected row, followed by ``len(values)``. Numbers are just an ndarray. If the rows have
+            fields, the result is a dict with one of these for each.
 
         Raises
         ------
@@ -177,52 +221,106 @@ class Ragged:  # numpydoc ignore=PR01
         (array([4, 1, 2, 3]), array([0, 1, 4]))
         >>> pa.LargeListArray.from_arrays(offsets, values).to_pylist()
         [[4], [1, 2, 3]]
+        >>> mcomp.ragged.put("samples", {"tokens": [[1, 2], [3]], "label": [0, 1]}).flat()
+        {'tokens': (array([1, 2, 3]), array([0, 2, 3])), 'label': array([0, 1])}
         """
-        return self._read(*self._locate(self._ids(index).ravel()))
+        flat = self._select(self._ids(index).ravel()).read(self._types)
+        columns = {}
+        for (field, row_type), (values, offsets) in zip(self._types.items(), flat, strict=True):
+            columns[field] = values if row_type.kind == "number" else (values, offsets)
+        return columns if self.fields else columns[SINGLE]
 
     @reports_change
     def __setitem__(self, index: Any, rows: Any) -> None:
-        self.values._storage.check_writable()
+        if isinstance(index, str) and self.fields:
+            self._with_fields(index)[:] = rows
+            return
+        self._check_is_column(TypeError)
         ids = self._ids(index)
         # We check and convert all rows before we write the first one.
         ranges = list(self._ranges_to_write(ids.ravel(), rows if ids.ndim else [rows]))
-        total = sum(values.nbytes for _, values in ranges)
+        total = sum(values.nbytes for _, _, values in ranges)
         with _display.progress(self.name, total, writes=True) as advance:
             for first in range(0, len(ranges), _BATCH_ROWS):
                 copies = []
-                for start, values in ranges[first : first + _BATCH_ROWS]:
+                for array, start, values in ranges[first : first + _BATCH_ROWS]:
                     place = slice(start, start + len(values))
-                    write = _updates.write_to(self.values._storage, place, "assign")
+                    write = _updates.write_to(array._storage, place, "assign")
                     copies.append(Copy(write, source_of(values)))
                 _executor.run(copies)
                 advance(sum(source.nbytes for _, source in copies))
 
-    def _ranges_to_write(self, ids: _Integers, rows: Any) -> Iterator[tuple[int, NDArray[Any]]]:
-        """Yield the start and the new values of disjoint ranges. Adjacent rows share a range."""
-        given = Rows(rows, self.values.dtype, ids)
-        starts, lengths = self._locate(ids)
+    def _ranges_to_write(
+        self, ids: Integers, rows: Any
+    ) -> Iterator[tuple[Array, int, NDArray[Any]]]:
+        """Yield the array, start and new values of disjoint ranges. Adjacent rows share a range."""
+        selection = self._select(ids)
+        arrays = [part.columns[SINGLE].values for part in selection.parts]
+        for array in arrays:
+            array._storage.check_writable()
+        column = as_column(rows)
+        if len(column) != len(ids):
+            raise ValueError(f"{len(ids)} rows are selected, but {len(column)} are assigned")
+        converter = Converter(SINGLE, self._types[SINGLE].dtype, ids)
+        converter.require(self._types[SINGLE])
+        starts, lengths = selection.locate(self._types)[SINGLE]
         # As in NumPy, the last of several values for a row wins.
         wins = np.zeros(len(ids), bool)
         wins[::-1][np.unique(ids[::-1], return_index=True)[1]] = True
-        part = slice(0, 0)
-        for own_lengths, values in given.slabs(self._table.row_type):
-            part = slice(part.stop, part.stop + len(own_lengths))
-            if (at := _first(own_lengths != lengths[part])) is not None:
+        span = slice(0, 0)
+        for _, own_lengths, values in packed(
+            (converter, each) for each in converter.pieces(column)
+        ):
+            span = slice(span.stop, span.stop + len(own_lengths))
+            if (at := first_true(own_lengths != lengths[span])) is not None:
                 raise ValueError(
-                    f"row {ids[part][at]} of {self.name!r} has the length {lengths[part][at]}, "
+                    f"row {ids[span][at]} of {self.name!r} has the length {lengths[span][at]}, "
                     f"not {own_lengths[at]}: to change a length, replace the table"
                 )
             if values.size > 0 and _transfer.is_mapped(values):
                 # We might overwrite this memory before we have sent it.
                 values = _transfer.copy_of(values)
-            offsets = _offsets_of(own_lengths)
-            is_joined = (np.diff(ids[part]) == 1) & wins[part][1:] & wins[part][:-1]
+            offsets = offsets_of(own_lengths)
+            is_joined = ~selection.is_first[span][1:] & wins[span][1:] & wins[span][:-1]
             cuts = [0, *(np.flatnonzero(~is_joined) + 1).tolist(), len(own_lengths)]
             for first, end in itertools.pairwise(cuts):
-                if wins[part][first] and offsets[first] < offsets[end]:
-                    yield int(starts[part][first]), values[offsets[first] : offsets[end]]
+                row = span.start + first
+                if offsets[first] < offsets[end] and wins[row]:
+                    array = arrays[selection.sources[row]]
+                    yield array, int(starts[row]), values[offsets[first] : offsets[end]]
 
-    def _ids(self, index: Any) -> _Integers:
+    def _select(self, ids: Integers) -> Selection:
+        return Selection(self._parts, self._first_rows, ids)
+
+    def _names_fields(self, index: Any) -> bool:
+        first = index[0] if isinstance(index, list) and index else index
+        return isinstance(first, str) and SINGLE not in self._types
+
+    def _with_fields(self, index: str | list[str]) -> Ragged:
+        for field in [index] if isinstance(index, str) else index:
+            if field not in self._types:
+                raise KeyError(f"{self.name!r} has no field {field!r}, only {self.fields}")
+        parts = []
+        for name, columns in self._parts:
+            if isinstance(index, str):
+                parts.append(Table(f"{name}/{index}", {SINGLE: columns[index]}))
+            else:
+                parts.append(Table(name, {field: columns[field] for field in index}))
+        return Ragged(parts)
+
+    def _check_is_column(self, error_type: type[Exception]) -> None:
+        if self.fields:
+            raise error_type(
+                f"{self.name!r} has fields: select one first, as with table[{self.fields[0]!r}]"
+            )
+
+    def _only_column(self) -> _table.Column:
+        self._check_is_column(AttributeError)
+        if len(self._parts) > 1:
+            raise AttributeError(f"{self.name!r} has several parts: use flat(), or a single part")
+        return self._parts[0].columns[SINGLE]
+
+    def _ids(self, index: Any) -> Integers:
         """Return the selected rows' numbers. The result has no axis if `index` is an integer."""
         count = len(self)
         if index is ...:
@@ -248,61 +346,47 @@ class Ragged:  # numpydoc ignore=PR01
             ids %= count
         return ids
 
-    def _locate(self, ids: _Integers) -> tuple[_Integers, _Integers]:
-        """Read and check the start and the length of these rows."""
-        if _is_consecutive(ids):
-            offsets = self.offsets[ids[0] : ids[-1] + 2]
-            starts = offsets[:-1]
-            ends = offsets[1:]
-        else:
-            pairs = np.empty((len(ids), 2), np.int64)
-            self.offsets._storage.handle.read_ranges(ids * 8, np.full(len(ids), 16), pairs)
-            starts, ends = pairs.T
-        if (at := _first((starts < 0) | (starts > ends) | (ends > len(self.values)))) is not None:
-            raise make(
-                "usage",
-                f"row {ids[at]} of {self.name!r} has the invalid offsets {starts[at]} and "
-                f"{ends[at]}, for {len(self.values)} values: put() the table again",
+
+def _cut(kind: str, values: NDArray[Any], offsets: Integers) -> Any:
+    """Cut the values of a column into its rows."""
+    if kind == "number":
+        return values
+    data = values if kind == "ndarray" else values.tobytes()
+    rows: list[Any] = [data[start:end] for start, end in itertools.pairwise(offsets.tolist())]
+    return [row.decode() for row in rows] if kind == "str" else rows
+
+
+def _common_types(parts: Sequence[Table]) -> dict[str, RowType]:
+    """Return the type of each field. Raises if the parts disagree."""
+    first = parts[0]
+    for part in parts:
+        if part.columns.keys() != first.columns.keys():
+            raise ValueError(
+                f"{part.name!r} has {_table.describe_fields(part.columns)}, but {first.name!r} "
+                f"has {_table.describe_fields(first.columns)}: select the same ones in each part"
             )
-        return starts, ends - starts
-
-    def _read(self, starts: _Integers, lengths: _Integers) -> tuple[NDArray[Any], _Integers]:
-        offsets = _offsets_of(lengths)
-        total = int(offsets[-1])
-        if len(starts) > 0 and (starts - offsets[:-1] == starts[0]).all():
-            return self.values[starts[0] : starts[0] + total], offsets
-        size = self._item_bytes
-        if total * size >= _core.LARGE_COPY_BYTES:
-            _core.check_copy(total * size, "read fewer rows at a time")
-        values = np.empty((total, *self.values.shape[1:]), self.values.dtype)
-        self.values._storage.handle.read_ranges(starts * size, lengths * size, values)
-        return values, offsets
-
-    @property
-    def _item_bytes(self) -> int:
-        """The size of one position along a row."""
-        return self.values.dtype.itemsize * math.prod(self.values.shape[1:])
-
-
-def _first(mask: NDArray[np.bool_]) -> int | None:
-    return int(mask.argmax()) if mask.any() else None
-
-
-def _is_consecutive(ids: _Integers) -> bool:
-    return len(ids) > 0 and ids[-1] - ids[0] == len(ids) - 1 and bool((np.diff(ids) == 1).all())
-
-
-def _offsets_of(lengths: NDArray[Any]) -> _Integers:
-    offsets = np.zeros(len(lengths) + 1, np.int64)
-    np.cumsum(lengths, dtype=np.int64, out=offsets[1:])
-    return offsets
+    types = {}
+    for field in first.columns:
+        columns = [part.columns[field] for part in parts]
+        are_untyped = [is_untyped(column.kind, column.values.shape) for column in columns]
+        model = are_untyped.index(False) if False in are_untyped else 0
+        expected = columns[model].row_type
+        for part, column, fits_any in zip(parts, columns, are_untyped, strict=True):
+            if column.row_type != expected and not (fits_any and column.kind == expected.kind):
+                subject = "a row" if field == SINGLE else f"field {field!r}"
+                raise TypeError(
+                    f"{subject} is {column.row_type} in {part.name!r}, but {expected} in "
+                    f"{parts[model].name!r}: put() all parts with the same dtype="
+                )
+        types[field] = expected
+    return types
 
 
 def put(
     name: str,
     rows: Any,
     *,
-    dtype: DTypeLike | None = None,
+    dtype: DTypeLike | Mapping[str, DTypeLike] | None = None,
     split: bool | Iterable[int] = False,
     replace: bool = False,
     exist_ok: bool = False,
@@ -313,15 +397,16 @@ def put(
     Parameters
     ----------
     name : str
-        The name of the table, and the prefix of its two arrays.
-    rows : sequence or Arrow column
-        Arrays that differ only in their first axis, or bytes, or strings. A column can hold lists,
-        binaries or strings. Lists of a fixed size within its lists become further axes.
-    dtype : dtype, optional
-        Cast the arrays to this type, which must hold their values. By default, all arrays that
-        aren't empty must have the same dtype.
+        The name of the table, and the prefix of its arrays.
+    rows : sequence, dict of columns, Arrow column or Arrow table
+        Arrays that differ only in their first axis, or bytes, or strings. Or dicts with the same
+        keys, whose fields can also be numbers. An Arrow column can hold lists, binaries or strings.
+        Lists of a fixed size within its lists become further axes.
+    dtype : dtype or dict, optional
+        Cast the arrays to this type, which must hold their values. With fields, pass a dict that
+        has the dtypes of some. By default, all rows that aren't empty must have the same dtype.
     split : bool or iterable of int, default False
-        Divide both arrays among servers, as in `mcomp.create`.
+        Divide each array among servers, as in `mcomp.create`.
     replace : bool, default False
         Atomically replace an existing table. The cluster briefly needs room for both.
     exist_ok : bool, default False
@@ -341,14 +426,13 @@ def put(
     MemoryError
         If there is not enough free memory.
     TypeError, ValueError or OverflowError
-        If a row is null, or doesn't have the type of the others. The message names the row.
+        If a row is null, or doesn't have the fields and types of the others. The message names the
+        row and the field. Also if there are more fields than one step can publish.
 
     Notes
     -----
     `rows` is read twice, first for the lengths. Apart from the offsets, the call needs up to 64 MiB
-    of memory, because it converts a long row in parts. What another library loads to supply a row,
-    such as a chunk of Dask, counts as input. If a single item of a row, such as a video's frame,
-    exceeds 8 MiB before or after the cast, the row must be a plain ndarray or a tensor.
+    of memory, and a few copies of the largest row.
 
     Examples
     --------
@@ -356,18 +440,16 @@ def put(
     >>> atoms = mcomp.ragged.put("atoms", [water, methane])
     >>> atoms[1].shape
     (5, 3)
+    >>> samples = [{"atoms": water, "name": "H2O"}, {"atoms": methane, "name": "CH4"}]
+    >>> mcomp.ragged.put("molecules", samples)[1]["name"]
+    'CH4'
     """
     _named_bytes.check_name(name)
     placement = Placement.of(None, split)
     given = Rows(rows, dtype)
-    row_type = given.infer_type()
-    offsets = np.zeros(given.count + 1, np.int64)
-    row = 0
-    for lengths, _ in given.slabs(row_type):
-        offsets[row + 1 : row + 1 + len(lengths)] = offsets[row] + lengths.cumsum()
-        row += len(lengths)
+    shapes = given.measure()
     core = (cluster or default_cluster)._core
-    return Ragged(_table.store(core, name, row_type, offsets, given, placement, replace, exist_ok))
+    return Ragged([_table.store(core, name, shapes, given, placement, replace, exist_ok)])
 
 
 def create(
@@ -420,16 +502,17 @@ def create(
     row_type = RowType.of(dtype, _create.lengths_of(inner_shape))
     nullable = _masks_and_units.to_numpy(with_loaded_items(lengths))
     if np.ma.is_masked(nullable):
-        raise make("usage", f"the length of row {_first(nullable.mask)} is null: use 0 instead")
+        raise make("usage", f"the length of row {first_true(nullable.mask)} is null: use 0 instead")
     counts = np.asarray(nullable)
     if counts.ndim != 1 or (counts.dtype.kind not in "iu" and counts.size > 0):
         raise TypeError(f"invalid lengths {lengths!r:.60}: pass one integer for each row")
-    offsets = _offsets_of(counts)
+    offsets = offsets_of(counts)
     # An overflow also makes the offsets decrease.
-    if (row := _first(offsets[1:] < offsets[:-1])) is not None:
+    if (row := first_true(offsets[1:] < offsets[:-1])) is not None:
         raise make("usage", f"row {row} has the negative or huge length {counts[row]}: correct it")
     core = (cluster or default_cluster)._core
-    return Ragged(_table.store(core, name, row_type, offsets, None, placement, replace, exist_ok))
+    shapes = {SINGLE: Shape(row_type, len(counts), offsets)}
+    return Ragged([_table.store(core, name, shapes, None, placement, replace, exist_ok)])
 
 
 def attach(
@@ -474,7 +557,57 @@ def attach(
     _named_bytes.check_name(name)
     check_mode(mode)
     if isinstance(cluster, Snapshot):
-        return Ragged(_table.open_saved(cluster, name))
-    core = (cluster or default_cluster)._core
-    _table.check_is_table(find(core, name, wait))
-    return Ragged(_table.open_live(core, name, mode))
+        return Ragged([_table.open_saved(cluster, name)])
+    return Ragged([_table.open_live((cluster or default_cluster)._core, name, mode, wait)])
+
+
+def concat(
+    parts: Iterable[Ragged | str],
+    *,
+    mode: Literal["r+", "r"] = "r+",
+    wait: float = 0,
+    cluster: Cluster | Snapshot | None = None,
+) -> Ragged:
+    """Read several tables as one, without copying them, like PyTorch's `ConcatDataset`.
+
+    So each worker can `put` the rows that it has loaded, under a name of its own.
+
+    Parameters
+    ----------
+    parts : iterable of Ragged or str
+        The tables or their names, in the order of their rows. Those without rows are ignored.
+    mode, wait, cluster
+        As in `attach`, for each name.
+
+    Returns
+    -------
+    Ragged
+        A table that exists only as this object and its pickles. A row whose part has been replaced
+        or removed raises `FileNotFoundError`.
+
+    Raises
+    ------
+    FileNotFoundError
+        If a name does not exist.
+    TypeError or ValueError
+        If there are no parts, or if they differ in their fields or types.
+
+    Examples
+    --------
+    >>> first = mcomp.ragged.put("words-0", ["a", "ragged"])
+    >>> _ = mcomp.ragged.put("words-1", ["table"])
+    >>> mcomp.ragged.concat([first, "words-1"])[1:]
+    ['ragged', 'table']
+    """
+    if isinstance(parts, (str, Ragged, Set)):
+        raise TypeError(f"parts is a {type(parts).__name__}: pass a list of tables or names")
+    tables: list[Table] = []
+    for part in parts:
+        if not isinstance(part, (Ragged, str)):
+            raise TypeError(f"a part is a {type(part).__name__}: pass a ragged table or its name")
+        if isinstance(part, str):
+            part = attach(part, mode=mode, wait=wait, cluster=cluster)
+        tables += part._parts
+    if not tables:
+        raise ValueError("there are no parts: pass at least one table or name")
+    return Ragged([table for table in tables if table.row_count > 0] or tables[:1])

@@ -1,0 +1,168 @@
+"""Converts Arrow columns to lengths and values, many rows at a time.
+
+See https://arrow.apache.org/docs/format/Columnar.html for the layouts. Only import this module
+once pyarrow has been imported.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator
+from typing import Any
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.compute as pc
+from numpy.typing import NDArray
+
+from mcomp._casts import _convert, _masks_and_units
+
+_STRINGS = {"binary": "bytes", "large_binary": "bytes", "string": "str", "large_string": "str"}
+_VIEWS = {"string_view": pa.large_string(), "binary_view": pa.large_binary()}
+
+
+def fields_of(column: Any) -> list[tuple[str, Any]] | None:
+    """Return the names and columns of a column of structs, or None if it has another type."""
+    arrow_type = getattr(column.type, "storage_type", column.type)
+    if not pa.types.is_struct(arrow_type):
+        return None
+    structs = pa.chunked_array(map(_storage_of, column.chunks), arrow_type)
+    return list(zip([field.name for field in arrow_type], structs.flatten(), strict=True))
+
+
+def blocks_of(column: Any, max_elements: int) -> Iterator[Any]:
+    """Divide a column into decoded arrays. Only a single row can exceed `max_elements`."""
+    if len(column) == 0:
+        # Its type is still that of the rows.
+        if not pa.types.is_null(column.type):
+            yield _decoded(column.combine_chunks())[0][:0]
+        return
+    for chunk in column.chunks:
+        array, indices = _decoded(chunk)
+        sizes = _sizes_of(array)
+        if indices is not None:
+            sizes = np.append(sizes, 0)[indices.fill_null(0).to_numpy()]
+        # An empty row counts too, so that we bound the number of rows.
+        ends = np.cumsum(sizes + 1)
+        first = 0
+        while first < len(chunk):
+            limit = ends[first] - sizes[first] + max_elements
+            end = max(int(np.searchsorted(ends, limit)), first + 1)
+            yield array[first:end] if indices is None else array.take(indices[first:end])
+            first = end
+
+
+def convert(block: Any) -> tuple[str, list[int], NDArray[Any]] | None:
+    """Return the kind, lengths and values of a block, or None if it has a null.
+
+    If its values have a fixed shape, the kind is "items", and the first axis counts the rows.
+    """
+    if block.null_count > 0:
+        return None
+    if pa.types.is_fixed_size_binary(block.type):
+        block = block.cast(pa.large_binary())
+    block = _without_views(block)
+    if kind := _STRINGS.get(str(block.type)):
+        lengths = pc.binary_length(block).to_numpy().tolist()
+        if not any(lengths):
+            return kind, lengths, np.zeros(0, "u1")
+        _, offsets, data = block.buffers()
+        width = 8 if str(block.type).startswith("large") else 4
+        [start] = np.frombuffer(offsets, f"i{width}", 1, width * block.offset)
+        return kind, lengths, np.frombuffer(data, "u1", sum(lengths), start)
+    if not _is_list(block.type):
+        values = items_of(block)
+        return None if values is None else ("items", [], values)
+    values = items_of(block.flatten())
+    lengths = pc.list_value_length(block).to_numpy().tolist()
+    return None if values is None else ("ndarray", lengths, values)
+
+
+def items_of(items: Any) -> NDArray[Any] | None:
+    """Convert an array, or return None if it has a null. Fixed-size lists become further axes."""
+    shape = [len(items)]
+    items = _storage_of(items)
+    while items.null_count == 0 and hasattr(items.type, "list_size"):
+        shape.append(items.type.list_size)
+        items = _storage_of(items.flatten())
+    if items.type.num_fields > 0 and items.null_count == 0:
+        raise TypeError(f"it is nested ({items.type}): use numbers or fixed-size lists")
+    if pa.types.is_null(items.type) and math.prod(shape) == 0:
+        return np.zeros(shape)
+    if items.null_count > 0:
+        return None
+    # A tensor or a dictionary can hide a null.
+    is_plain = pa.types.is_primitive(items.type)
+    if not is_plain and np.ma.is_masked(_masks_and_units.to_numpy(items)):
+        return None
+    values = _convert.to_new_array(items, None)
+    return values.reshape(*shape, *values.shape[1:])
+
+
+def from_scalar(scalar: Any) -> Any:
+    """Like `as_py`, but keeps the dtype and the axes. Returns None if there is a null."""
+    if not scalar.is_valid:
+        return None
+    if isinstance(scalar, pa.FixedShapeTensorScalar):
+        return _masks_and_units.to_numpy(scalar)
+    if isinstance(scalar, pa.ListScalar):
+        return items_of(scalar.values)
+    if pa.types.is_primitive(scalar.type):
+        return _convert.to_new_array(pa.repeat(scalar, 1), None)[0]
+    # The scalars of dictionaries, runs and extension types wrap another scalar.
+    inner = getattr(scalar, "value", None)
+    return from_scalar(inner) if isinstance(inner, pa.Scalar) else scalar.as_py()
+
+
+def _storage_of(array: Any) -> Any:
+    """Drop an extension type, unless it gives the values their shape."""
+    while hasattr(array.type, "storage_type") and not hasattr(array.type, "permutation"):
+        array = array.storage
+    return array
+
+
+def _decoded(array: Any) -> tuple[Any, Any]:
+    """Return the distinct values of a dictionary or of runs, and each row's index among them.
+
+    Any other array has no indices. We don't expand it, because it might grow without bound.
+    """
+    array = _storage_of(array)
+    if pa.types.is_dictionary(array.type):
+        return _without_views(_storage_of(array.dictionary)), array.indices
+    if pa.types.is_run_end_encoded(array.type):
+        rows = np.arange(array.offset, array.offset + len(array))
+        indices = np.searchsorted(array.run_ends.to_numpy(), rows, "right")
+        return _without_views(_storage_of(array.values)), pa.array(indices)
+    return array, None
+
+
+def _without_views(array: Any) -> Any:
+    """Convert string views, which few of pyarrow's functions support."""
+    plain_type = _VIEWS.get(str(array.type))
+    return array if plain_type is None else array.cast(plain_type)
+
+
+def _is_list(arrow_type: Any) -> bool:
+    return hasattr(arrow_type, "value_field") and not pa.types.is_map(arrow_type)
+
+
+def _sizes_of(array: Any) -> NDArray[np.int64]:
+    """Return the number of elements or bytes in each row."""
+    if str(array.type) in _VIEWS and len(array) > 0:
+        # Each view has four words, and the first one is the length. That of a null is arbitrary.
+        words = np.frombuffer(array.buffers()[1], "i4")
+        return words[4 * array.offset :: 4][: len(array)].clip(0).astype(np.int64)
+    if str(array.type) in _STRINGS:
+        return pc.binary_length(array).fill_null(0).to_numpy().astype(np.int64)
+    if _is_list(array.type):
+        lengths = pc.list_value_length(array).fill_null(0).to_numpy().astype(np.int64)
+        return lengths * _elements_of(array.type.value_type)
+    return np.full(len(array), _elements_of(array.type))
+
+
+def _elements_of(arrow_type: Any) -> int:
+    """Return the number of elements in each value of a type that has a fixed size."""
+    storage = getattr(arrow_type, "storage_type", arrow_type)
+    if hasattr(storage, "list_size"):
+        return int(storage.list_size) * _elements_of(storage.value_type)
+    return int(storage.byte_width) if pa.types.is_fixed_size_binary(storage) else 1

@@ -149,8 +149,9 @@ def test_a_successor_resumes_from_the_newest_state(name, tmp_path, ending):
         first.stop()
     elif ending == "logout":
         for process in processes:
-            process.send_signal(signal.SIGTERM)
-            process.send_signal(signal.SIGHUP)
+            with contextlib.suppress(psutil.NoSuchProcess):
+                process.send_signal(signal.SIGTERM)
+                process.send_signal(signal.SIGHUP)
     else:
         processes[0].send_signal(signal.Signals[ending])
     wait_until(lambda: [entry["state"] for entry in listed(name)] != ["running"])
@@ -169,6 +170,27 @@ def test_a_dead_cluster_frees_its_name(name):
     node_daemon.kill()
     wait_until(lambda: have_exited([controller]))
     assert mcomp.scratch(name=name).ls() == []
+
+
+def test_a_cluster_that_has_lost_its_memory_makes_way_for_a_resume(name, tmp_path):
+    first = mcomp.scratch(name=name, size="1MiB", resume=tmp_path)
+    first.create("table", 3, fill_value=7)
+    first.snapshot()
+    first.close()
+    controller, *others = processes_of(name)
+    [server] = [process for process in others if "server" in process.cmdline()]
+    for mapping in server.memory_maps():
+        if mapping.path.startswith("/dev/shm/"):
+            Path(mapping.path).unlink(missing_ok=True)
+    server.kill()
+    wait_until(lambda: have_exited([controller]))
+    assert mcomp.scratch(name=name, resume=tmp_path).attach("table")[0] == 7
+
+
+def test_a_job_does_not_wait_for_the_cluster_that_it_has_started(name, tmp_path):
+    line = [*SCRATCH, "--snapshots", tmp_path, "--", *SCRATCH, "--name", name]
+    job = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=True)
+    assert "still running" not in job.stderr
 
 
 def test_a_cluster_keeps_its_name_and_memory_while_it_cannot_save(name, tmp_path):
@@ -205,7 +227,7 @@ print(mcomp.scratch(name={name!r}).config)
             assert each.stdout.readline() == "ready\n"
         first, *others = programs
         print(file=first.stdin, flush=True)
-        wait_until(psutil.Process(first.pid).children)
+        wait_until(lambda: psutil.Process(first.pid).children() or listed(name))
         for each in others:
             print(file=each.stdin, flush=True)
         for process in psutil.Process(first.pid).children():

@@ -202,10 +202,10 @@ _REMEDIES = {
     ),
     "snapshot_full": "With scratch(), k is size=. If you passed none, remove() arrays instead",
     "unavailable": (
-        "Check the servers with status(). A scratch() cluster stops when its `with` block exits: "
-        "connect() to its successor, and pass arrays instead of names to older workers. "
-        "In a shell, `mcomp start ID` restarts a server that has died, and `mcomp up` starts a "
-        "stopped cluster"
+        "Check the servers with status(). A scratch() cluster ends with its `with` block or, if it "
+        "has a name, with stop(): connect() to its successor, and pass arrays instead of names to "
+        "older workers. In a permanent cluster, `mcomp start ID` restarts a server that has died, "
+        "and `mcomp up` starts them all"
     ),
     "stale_epoch": (
         "Call reconnect() if you have not done so since the restore, then attach your arrays again"

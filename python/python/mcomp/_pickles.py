@@ -203,8 +203,9 @@ def _find_client(name: str, config: str, addresses: tuple[str, ...]) -> Client:
             text = (
                 f"cluster {name!r} has ended, or this machine has not joined it: if you have "
                 "resumed it from a snapshot, replace each unpickled array with "
-                "mcomp.attach(a.name). Otherwise use its arrays, and compute Dask results from "
-                "them, before it ends. To keep an array's values in a file, pickle a[...]"
+                "mcomp.attach(a.name), and map it again if it was mapped. Otherwise use its "
+                "arrays, and compute Dask results from them, before it ends. To keep an array's "
+                "values in a file, pickle a[...], or the copy() of a mapping"
             )
         else:
             text = (

@@ -57,6 +57,9 @@ def _find(name: str, given: dict[str, Any]) -> dict[str, Any] | None:
 
 def _spelling(key: str, value: object) -> str:
     """Guess how the cluster spells an option. A wrong guess only means that the command decides."""
+    if isinstance(value, str) and key not in ("snapshots", "resume"):
+        # Such as keep="3", which a start would refuse.
+        return repr(value)
     if key in ("snapshots", "resume") and isinstance(value, str | os.PathLike):
         return os.path.join(os.getcwd(), os.path.expanduser(os.fsdecode(value)))
     return json.dumps(value) if isinstance(value, bool) else str(value)
@@ -143,14 +146,15 @@ class Named(Cluster):
 
         If the cluster has a snapshot folder, it saves there first. If it can't, as on a full disk,
         this logs the reason and waits until it can. Ctrl-C ends the wait, but not the attempts. A
-        later cluster with the same name is never affected.
+        later cluster with the same name is never affected. If the cluster had ended before this
+        call, we only log a warning, because we can't know how it ended.
 
         Raises
         ------
         mcomp.errors.ClusterLostError
             If lost memory has prevented the snapshot.
         ConnectionError
-            If the cluster has ended in any other way without saving, or we can't tell.
+            If the cluster ends during this call in any other way, and might not have saved.
         """
         if self._is_stopped:
             return

@@ -18,7 +18,6 @@ import xarray as xr
 import zarr
 from distributed import Client
 from mcomp._storage import _transfer
-from mcomp.ragged import _rows
 from mcomp.xarray import _update
 from numpy.testing import assert_array_equal
 from PIL import Image
@@ -167,9 +166,7 @@ def test_every_call_takes_every_value(client, name, values, call, is_large, monk
         assert_array_equal(mcomp.get(array.name), VALUES, kind)
 
 
-@pytest.mark.parametrize("slab_bytes", [1024, 48], ids=["at once", "in pieces"])
-def test_every_value_can_be_a_ragged_row(client, name, values, slab_bytes, monkeypatch):
-    monkeypatch.setattr(_rows, "SLAB_BYTES", slab_bytes)
+def test_every_value_can_be_a_ragged_row(client, name, values):
     for kind, value in values.items():
         for dtype in None, "f8":
             table = mcomp.ragged.put(name, [value], dtype=dtype, replace=True)

@@ -64,7 +64,7 @@ class Settings:
         if self.servers is not None and not hasattr(self.servers, "__index__"):
             raise TypeError(
                 f"servers has type {type(self.servers).__name__}: "
-                "pass a number, the memory as size=, and the machines as on="
+                "pass a number, the memory as size=, the machines as on=, and a name as name="
             )
         if isinstance(self.size, str):
             self.size = _parse_size(self.size)

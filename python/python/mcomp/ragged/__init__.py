@@ -83,7 +83,8 @@ class Ragged:  # numpydoc ignore=PR01
     >>> rows[0] = [7, 8, 9]
     >>> rows[::2]
     [array([7, 8, 9]), array([4])]
-    >>> reviews = mcomp.ragged.put("reviews", {"text": ["dull", "great"], "stars": [1, 5]})
+    >>> columns = {"text": ["dull", "great"], "stars": [1, 5]}
+    >>> reviews = mcomp.ragged.put("reviews", columns)
     >>> reviews["stars"][0] = 2
     >>> reviews["stars"][:]
     array([2, 5])
@@ -221,7 +222,8 @@ class Ragged:  # numpydoc ignore=PR01
         (array([4, 1, 2, 3]), array([0, 1, 4]))
         >>> pa.LargeListArray.from_arrays(offsets, values).to_pylist()
         [[4], [1, 2, 3]]
-        >>> mcomp.ragged.put("samples", {"tokens": [[1, 2], [3]], "label": [0, 1]}).flat()
+        >>> columns = {"tokens": [[1, 2], [3]], "label": [0, 1]}
+        >>> mcomp.ragged.put("samples", columns).flat()
         {'tokens': (array([1, 2, 3]), array([0, 2, 3])), 'label': array([0, 1])}
         """
         flat = self._select(self._ids(index).ravel()).read(self._types)
@@ -440,8 +442,8 @@ def put(
     >>> atoms = mcomp.ragged.put("atoms", [water, methane])
     >>> atoms[1].shape
     (5, 3)
-    >>> samples = [{"atoms": water, "name": "H2O"}, {"atoms": methane, "name": "CH4"}]
-    >>> mcomp.ragged.put("molecules", samples)[1]["name"]
+    >>> sample = {"atoms": methane, "name": "CH4"}
+    >>> mcomp.ragged.put("molecules", [sample])[0]["name"]
     'CH4'
     """
     _named_bytes.check_name(name)

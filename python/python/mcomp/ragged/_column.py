@@ -198,6 +198,7 @@ def _is_block(column: Any) -> bool:
 
 def _from_block(block: Any, dtype: np.dtype[Any] | None) -> tuple[str, list[int], NDArray[Any]]:
     """Return the kind, lengths and values of an ndarray's rows, or of an Arrow array."""
+    converted: tuple[str, list[int], NDArray[Any]] | None
     if isinstance(block, np.ndarray):
         converted = "items", [], np.asarray(block)
     else:

@@ -1,7 +1,11 @@
 """Rows of different lengths, beside Redis and beside an array of equal rows."""
 
+import itertools
+import pickle
+
 import mcomp
 import numpy as np
+import pyarrow as pa
 
 import lab
 import others
@@ -73,4 +77,97 @@ def count_traffic(is_quick):
     ]
 
 
-CASES = [ragged_rows, ragged_traffic]
+def new_samples(is_quick):
+    """Returns dicts with two ragged fields and two numbers, of 1 KiB on average."""
+    samples = []
+    for number, row in enumerate(new_rows(is_quick)):
+        tokens = row[: len(row) * 4 // 5]
+        mask = np.ones(len(tokens), "u1")
+        samples.append({"tokens": tokens, "mask": mask, "label": number % 10, "weight": 0.5})
+    return samples
+
+
+def put_in_parts(samples, count, **options):
+    """Returns the names of the parts."""
+    names = [f"samples-{count}-{part}" for part in range(count)]
+    bounds = np.linspace(0, len(samples), count + 1, dtype=int)
+    for name, (first, end) in zip(names, itertools.pairwise(bounds), strict=True):
+        mcomp.ragged.put(name, samples[first:end], **options)
+    return names
+
+
+def ragged_samples(is_quick):
+    """Like `ragged_rows`, for dicts. Redis holds their pickles."""
+    lab.start_cluster("64MiB" if is_quick else "384MiB", servers=2)
+    others.start_redis(0)
+    return lab.on(2, time_samples, is_quick).result()
+
+
+def time_samples(is_quick):
+    samples = new_samples(is_quick)
+    redis = others.redis(0)
+    for first in range(0, len(samples), BATCH):
+        redis.mset(dict(enumerate(map(pickle.dumps, samples[first : first + BATCH]), first)))
+    count = 3 if is_quick else 200
+    ids = np.random.default_rng(1).integers(len(samples), size=(count + 1, BATCH))
+
+    def from_redis(number):
+        return [pickle.loads(sample) for sample in redis.mget(ids[number].tolist())]
+
+    def time_parts(parts, target):
+        names = put_in_parts(samples, parts, split=parts == 1)
+        table = mcomp.ragged.concat(names)
+        np.testing.assert_equal(table[ids[0]], from_redis(0))
+        ours = typical(lambda number: table[ids[number]], count)
+        mget = typical(from_redis, count)
+        pickled = pickle.dumps(table)
+        first_use = typical(lambda number: pickle.loads(pickled)[ids[number]], 3)
+        for name in names:
+            mcomp.remove(name)
+        title = f"read 1,024 samples in {parts} part{'s' * (parts > 1)}"
+        return [
+            compared(title, ours, "Redis", mget, at_most=target),
+            Row(f"{title}, first after unpickling: ms", first_use.seconds * 1000, str(first_use)),
+        ]
+
+    return [*time_parts(1, 0.7), *time_parts(16, 1), *time_parts(256, None), time_put(samples)]
+
+
+def time_put(samples):
+    table = pa.Table.from_pylist(samples)
+
+    def put_table(_):
+        mcomp.ragged.put("table", table, split=True, replace=True)
+
+    def put_columns(_):
+        for field, column in zip(table.column_names, table.columns, strict=True):
+            if pa.types.is_list(column.type):
+                mcomp.ragged.put(field, column, split=True, replace=True)
+            else:
+                mcomp.put(field, column.to_numpy(), split=True, replace=True)
+
+    whole = typical(put_table, 7)
+    mcomp.remove("table")
+    return compared(
+        "put an Arrow table", whole, "its columns", typical(put_columns, 7), at_most=1.2
+    )
+
+
+def sample_traffic(_):
+    """Machine 1 reads a table with 16 fields and 16 parts from machine 0."""
+    lab.start_cluster("32MiB")
+    return lab.on(1, count_sample_round_trips).result()
+
+
+def count_sample_round_trips():
+    samples = [{f"field-{field}": "x" * (row % 128) for field in range(16)} for row in range(2048)]
+    names = put_in_parts(samples, 16)
+    ids = np.random.default_rng(1).choice(len(samples), BATCH, replace=False)
+    relay = Relay()
+    table = mcomp.ragged.concat(names, cluster=mcomp.connect(relay.config))
+    round_trips = relay.round_trips(lambda: table[ids])
+    title = "1,024 samples with 16 fields in 16 parts: round trips in sequence"
+    return [Row(title, round_trips, at_most=2)]
+
+
+CASES = [ragged_rows, ragged_traffic, ragged_samples, sample_traffic]

@@ -56,8 +56,9 @@ def test_a_selection_costs_its_own_bytes_and_one_round_trip(case):
     assert [str(row) for row in rows if row.value > row.at_most] == []
 
 
-def test_ragged_rows_cost_their_own_bytes_and_two_round_trips():
-    rows = lab.run(ragged.ragged_traffic, True, machines=2)
+@pytest.mark.parametrize("case", [ragged.ragged_traffic, ragged.sample_traffic])
+def test_ragged_rows_cost_their_own_bytes_and_two_round_trips(case):
+    rows = lab.run(case, True, machines=2)
     assert [str(row) for row in rows if row.value > row.at_most] == []
 
 

@@ -170,7 +170,7 @@ pub(crate) enum Command {
     /// Run a demonstration on a temporary cluster
     Demo(DemoArgs),
     /// Run a command with a temporary cluster
-    Scratch(ScratchArgs),
+    Scratch(Box<ScratchArgs>),
     /// Run one memory server
     Server(ServerArgs),
     /// Run one snapshot process

@@ -141,7 +141,7 @@ fn execute(globals: &Globals, command: Command) -> anyhow::Result<Exit> {
     match command {
         Command::Up(args) => commands::up::run(globals, &args),
         Command::Demo(args) => demo::run(globals, &args),
-        Command::Scratch(args) => commands::scratch::run(globals, args),
+        Command::Scratch(args) => commands::scratch::run(globals, *args),
         Command::Server(args) => commands::server::run(globals, &args),
         Command::Snapshotter(args) => commands::snapshotter::run(globals, &args),
         Command::Gateway(args) => commands::gateway::run(globals, &args),

@@ -17,8 +17,8 @@ use crate::{Error, arguments};
 
 /// Runs the controller outside of the caller's working folder. The ignored signals are inherited by
 /// all of the cluster's processes. That includes SIGHUP, because systemd sends it right after the
-/// SIGTERM that ends a login session, and it would make the node daemon discard the memory. With our
-/// `$MCOMP_CONFIG`, the cluster of our own job would wait for the controller to exit.
+/// SIGTERM that ends a login session, and it would make the node daemon discard the memory. With
+/// our `$MCOMP_CONFIG`, the cluster of our own job would wait for the controller to exit.
 const CONTROLLER_SCRIPT: &str = concat!(
     r#"trap "" HUP INT USR1 USR2; unset MCOMP_CONFIG MCOMP_SEEDS MCOMP_FENCE; "#,
     r#"case $TMPDIR in ""|/*) ;; *) TMPDIR=$PWD/$TMPDIR;; esac; "#,
@@ -237,9 +237,9 @@ fn not_running(name: &Name) -> Error {
         format!(", only {}", others.join(" and "))
     };
     Error::Unavailable(format!(
-        "you have no running cluster \"{name}\" on this machine{only}: mcomp.scratch(name=\"{name}\") \
-         or `mcomp scratch --name {name}` starts it, but empty unless you give it a folder to \
-         resume from"
+        "you have no running cluster \"{name}\" on this machine{only}: \
+         mcomp.scratch(name=\"{name}\") or `mcomp scratch --name {name}` starts it, but empty \
+         unless you give it a folder to resume from"
     ))
 }
 
@@ -280,8 +280,8 @@ impl<'a> Wait<'a> {
         // This takes a start in the second after the first cluster's folder was deleted.
         if running.len() > 1 {
             return Err(Error::Busy(format!(
-                "several clusters have the name \"{}\": see `mcomp scratch --list`, and end all but \
-                 one with `kill PID`",
+                "several clusters have the name \"{}\": see `mcomp scratch --list`, and end all \
+                 but one with `kill PID`",
                 self.name
             )));
         }
@@ -302,8 +302,8 @@ impl<'a> Wait<'a> {
         let (_, since) = *self.state.get_or_insert((state, Instant::now()));
         if state == State::Unresponsive && since.elapsed() > UNRESPONSIVE_TIMEOUT {
             return Err(Error::Busy(format!(
-                "the controller of the cluster \"{name}\" does not reply: if it is paused, continue \
-                 it with `pkill -CONT -f -- '--name={name} --controller'`"
+                "the controller of the cluster \"{name}\" does not reply: if it is paused, \
+                 continue it with `pkill -CONT -f -- '--name={name} --controller'`"
             )));
         }
         let mut message = format!("waiting for the cluster \"{name}\", which is {state}");

@@ -297,7 +297,8 @@ impl Peer {
             0,
             "a request where an answer was due"
         );
-        if received.kind() == Some(Kind::Keepalive) {
+        // The rejection of a request with this kind echoes it.
+        if received.kind() == Some(Kind::Keepalive) && received.header.status == Status::Ok as u16 {
             return self.take_frame();
         }
         Some(Frame {

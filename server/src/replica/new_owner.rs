@@ -23,6 +23,8 @@ use super::{BlockOp, Replicas, Requester};
 const STEP_BYTES: u64 = 1024 * BLOCK_SIZE;
 /// Timeout for one step on a healthy network.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
+/// A step holds up the metadata log, and just after an outage, all of it counts as backlog.
+const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An address range that the log entry at `index` assigned to a new owner, and that must be
 /// prepared before the owner can use it.
@@ -148,7 +150,8 @@ impl Replicas {
     /// Allows for a few round trips behind the clients' writes, which could otherwise keep a slow
     /// link so full that no step ever succeeds.
     fn step_timeout(&self) -> Duration {
-        STEP_TIMEOUT + 4 * self.throttle.backlog(Instant::now).unwrap_or_default()
+        let backlog = self.throttle.backlog(Instant::now).unwrap_or_default();
+        MAX_STEP_TIMEOUT.min(STEP_TIMEOUT + 4 * backlog)
     }
 
     /// Prepares those of `ranges` that `is_wanted` selects, and the earlier ones that have to

@@ -16,7 +16,7 @@ use mcomp_wire::replica::{BlockMessage, LINK_PROBE_ATTEMPT, ReplicaMessage};
 use mcomp_wire::timeouts::{KEEPALIVE_INTERVAL, OP_TIMEOUT};
 
 use super::Replicas;
-use crate::session::waiting_client::WaitingClient;
+use crate::session::waiting_client::{Readmission, WaitingClient};
 
 /// How often a waiting request checks its links.
 const CHECK_INTERVAL: Duration = KEEPALIVE_INTERVAL;
@@ -114,10 +114,12 @@ impl<'a> RequestWait<'a> {
     #[cold]
     pub(super) fn can_continue(&mut self, replicas: &Replicas, block: u64) -> bool {
         let now = Instant::now();
-        if let Some(client) = self.client
-            && !client.readmit_if_awaited()
-        {
-            self.client = None;
+        if let Some(client) = self.client {
+            match client.readmit_if_awaited() {
+                Readmission::Granted => {}
+                Readmission::Refused => self.client = None,
+                Readmission::Revoked => return false,
+            }
         }
         let Some(client) = self.client else {
             return now < self.usual_deadline;

@@ -17,6 +17,16 @@ pub(crate) struct WaitingClient<'a> {
     pub(crate) is_admissible: &'a dyn Fn() -> bool,
 }
 
+/// The result of [`WaitingClient::readmit_if_awaited`].
+pub(crate) enum Readmission {
+    /// The request can go on waiting.
+    Granted,
+    /// Another thread still waits for the request, which must end by its usual deadline.
+    Refused,
+    /// Another thread takes the request for finished, so it must be cancelled now.
+    Revoked,
+}
+
 impl WaitingClient<'_> {
     /// Sends a KEEPALIVE frame without blocking, and returns whether the client is still there to
     /// receive it.
@@ -37,19 +47,21 @@ impl WaitingClient<'_> {
     }
 
     /// Releases any thread that waits for the running requests, such as the one that applies the
-    /// metadata log, by admitting the request again as if it were new. Returns false if the
-    /// request is no longer allowed, so that the caller must end it.
-    pub(crate) fn readmit_if_awaited(&self) -> bool {
+    /// metadata log, by admitting the request again as if it were new.
+    pub(crate) fn readmit_if_awaited(&self) -> Readmission {
         if !self.busy.is_awaited() {
-            return true;
+            return Readmission::Granted;
         }
         if !(self.is_admissible)() {
-            return false;
+            return Readmission::Refused;
         }
         self.busy.end();
         self.busy.begin();
         // As in any admission, only a check after `begin` is sure to see a concurrent change.
-        (self.is_admissible)()
+        if !(self.is_admissible)() {
+            return Readmission::Revoked;
+        }
+        Readmission::Granted
     }
 }
 

@@ -57,7 +57,7 @@ def _find(name: str, given: dict[str, Any]) -> dict[str, Any] | None:
 
 def _spelling(key: str, value: object) -> str:
     """Guess how the cluster spells an option. A wrong guess only means that the command decides."""
-    if isinstance(value, str) and key not in ("snapshots", "resume"):
+    if isinstance(value, str) and key in ("servers", "replicas", "keep", "compress", "encrypt"):
         # Such as keep="3", which a start would refuse.
         return repr(value)
     if key in ("snapshots", "resume") and isinstance(value, str | os.PathLike):

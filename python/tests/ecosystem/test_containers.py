@@ -1,6 +1,7 @@
 """Scratch clusters under the limits of a container: 64 MiB of /dev/shm, and a memory cgroup."""
 
 import contextlib
+import os
 import subprocess
 import sys
 import tempfile
@@ -35,13 +36,17 @@ def counter(cgroup, name):
     raise KeyError(name)
 
 
+def inside(cgroup, *words):
+    """Returns the command line that runs a program in a cgroup."""
+    return ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup, *words]
+
+
 def prepare(cgroup, step):
     """Returns the command line that runs a function of `PROGRAM` under the limits."""
     schedulers.create_user()
     subprocess.check_call(lab.command_on(0, "mount", "-o", "remount,size=64m", "/dev/shm"))
-    enter = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
     # The lab's own folders are in memory, so snapshots there would count against the limit.
-    return [*enter, *as_user(0, "env", "TMPDIR=/var/tmp", sys.executable, PROGRAM, step)]
+    return inside(cgroup, *as_user(0, "env", "TMPDIR=/var/tmp", sys.executable, PROGRAM, step))
 
 
 def run_step(cgroup, step):
@@ -67,10 +72,9 @@ def test_a_cluster_works_within_the_limits(cgroup, step):
 
 
 def run_full_table(cgroup, *arguments):
-    enter = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
     program = sys.executable, PROGRAM.with_name("full_table.py"), *map(str, arguments)
     with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
-        subprocess.check_call([*enter, *lab.command_on(0, "env", "-C", folder, *program)])
+        subprocess.check_call(inside(cgroup, *lab.command_on(0, "env", "-C", folder, *program)))
 
 
 @pytest.mark.parametrize(("framework", "limit_mib"), [("dask", 1024), ("ray", 1536)])
@@ -109,9 +113,8 @@ def move_between_dask_machines(small, large):
         dask = [sys.executable, "-m", "dask"]
         schedulers.start(as_user(0, *dask, "scheduler", f"--port={port}", "--no-dashboard"))
         for machine, cgroup in enumerate(cgroups, start=1):
-            enter = ["sh", "-c", 'echo $$ >"$0/cgroup.procs" && exec "$@"', cgroup]
             worker = [*dask, "worker", f"m0:{port}", "--no-nanny", "--no-dashboard", "--nthreads=1"]
-            schedulers.start([*enter, *as_user(machine, *worker)])
+            schedulers.start(inside(cgroup, *as_user(machine, *worker)))
     job = [sys.executable, PROGRAM.with_name("larger_than_a_machine.py")]
     with schedulers.logs_on_failure():
         schedulers.output(0, "env", "TMPDIR=/var/tmp", *job)
@@ -123,3 +126,35 @@ def test_an_array_that_fits_no_dask_machine_resumes_on_fewer_and_larger_ones():
         cgroups = [stack.enter_context(memory_cgroup(mib << 20)) for mib in limits]
         run_in_lab(move_between_dask_machines, cgroups[:3], cgroups[3:], machines=4)
         assert not any(counter(cgroup, "oom_kill") for cgroup in cgroups)
+
+
+def run_epoch_with_torchrun(cgroups, folder):
+    """Runs one rank on a machine in each cgroup. Returns the words that rank 0 prints."""
+    launchers = []
+    for machine, cgroup in enumerate(cgroups):
+        torchrun = ["torchrun", f"--nnodes={len(cgroups)}", f"--node-rank={machine}"]
+        torchrun += ["--master-addr=m0", PROGRAM.with_name("shuffled_samples.py")]
+        line = inside(cgroup, *as_user(machine, "env", "-C", folder, *torchrun))
+        launchers.append(subprocess.Popen(line, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE))
+    words = launchers[0].communicate()[0].decode().split()
+    assert not any(launcher.wait(TIMEOUT) for launcher in launchers)
+    assert not remains()
+    return words
+
+
+def shuffle_and_resume(small, large):
+    schedulers.create_user()
+    with tempfile.TemporaryDirectory(dir="/var/tmp") as folder:
+        os.chown(folder, schedulers.USER_ID, schedulers.USER_ID)
+        return [run_epoch_with_torchrun(cgroups, folder) for cgroups in (small, large)]
+
+
+def test_ranks_shuffle_samples_that_fit_no_machine_and_resume_on_fewer_and_larger_ones():
+    small, large = 720 << 20, 900 << 20
+    with contextlib.ExitStack() as stack:
+        limits = small, small, small, large, large
+        cgroups = [stack.enter_context(memory_cgroup(limit)) for limit in limits]
+        first, second = run_in_lab(shuffle_and_resume, cgroups[:3], cgroups[3:])
+        assert not any(counter(cgroup, "oom_kill") for cgroup in cgroups)
+    assert (first[0], second[0]) == ("False", "True")
+    assert int(first[1]) == int(second[1]) > small

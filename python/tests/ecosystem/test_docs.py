@@ -33,6 +33,7 @@ def test_dataloader():
 def follow_ragged():
     schedulers.create_user()
     follow("ragged.md", machine=0)
+    follow("samples.md", machine=0)
 
 
 def test_ragged():

@@ -50,6 +50,9 @@ VARIABLE = "variable"
 RAGGED = ("table", "ragged")
 """The label of the empty value that stands for a table of `mcomp.ragged`."""
 
+ROWS = "rows"
+"""The key of the label on all arrays of a table. Its value is ``KIND/ID``, with the table's ID."""
+
 FIELD = "field"
 """The key of the label that marks the arrays of a table's field. Its value is ``INDEX/FIELD``."""
 
@@ -134,7 +137,10 @@ def check_not_dataset(allocation: _core.Allocation) -> None:
 
 def is_ragged_array(name: str, allocation: _core.Allocation) -> bool:
     """Return whether an allocation belongs to some version of the ragged table with this name."""
-    _, _, field = dict(allocation.labels).get(FIELD, "").partition("/")
+    labels = dict(allocation.labels)
+    if ROWS not in labels:
+        return False
+    _, _, field = labels.get(FIELD, "").partition("/")
     if field and allocation.name == f"{name}/{field}":
         return True
     prefix = f"{name}/{field}" if field else name

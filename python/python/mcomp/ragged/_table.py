@@ -12,7 +12,7 @@ from numpy.typing import NDArray
 from mcomp import _core, _display, _named_bytes
 from mcomp._array._shared_array import Array
 from mcomp._errors import Error, UsageError, make
-from mcomp._named_bytes import FIELD
+from mcomp._named_bytes import FIELD, ROWS
 from mcomp._places import find
 from mcomp._shards import Placement
 from mcomp._snapshots import Snapshot
@@ -23,9 +23,6 @@ from mcomp._write._sources import source_of
 from mcomp._write._write import Copy, write_to_draft
 from mcomp.ragged._column import RowType
 from mcomp.ragged._rows import SINGLE, Rows, Shape, Slab
-
-_ROWS = "rows"
-"""The key of the label that all arrays carry. Its value is ``KIND/ID``, with the table's ID."""
 
 _FIELDS = "fields"
 """The key of the label that marks a table with fields. Its value is ``ID/COUNT``."""
@@ -85,7 +82,7 @@ def store(
             labels.append((_FIELDS, f"{table_id}/{len(shapes)}"))
         marker = drafts.add(name, 0, labels)
         for index, (field, shape) in enumerate(shapes.items()):
-            labels = [(_ROWS, f"{shape.row_type.kind}/{table_id}")]
+            labels = [(ROWS, f"{shape.row_type.kind}/{table_id}")]
             if field != SINGLE:
                 labels.append((FIELD, f"{index}/{field}"))
             try:
@@ -137,7 +134,7 @@ def _array_names(name: str, shapes: dict[str, Shape]) -> set[str]:
 def _superseded_by(core: _core.Cluster, name: str, names: set[str]) -> list[_core.Allocation]:
     """Return the table's arrays that a version with these `names` wouldn't replace.
 
-    Raises if that version would replace a value that is no part of the table.
+    Raises if that version would replace a value that is not part of the table.
     """
     superseded = []
     for allocation in core.with_prefix(f"{name}/"):
@@ -145,7 +142,7 @@ def _superseded_by(core: _core.Cluster, name: str, names: set[str]) -> list[_cor
         if is_own and allocation.name not in names:
             superseded.append(allocation)
         if not is_own and allocation.name in names:
-            raise _named_bytes.mismatch(allocation, f"is no field of the table {name!r}")
+            raise _named_bytes.mismatch(allocation, f"does not belong to the table {name!r}")
     return superseded
 
 
@@ -280,7 +277,7 @@ def _check_is_table(marker: _core.Allocation) -> None:
 
 def _identity_of(allocation: _core.Allocation) -> tuple[str, str]:
     """Return the kind of an array's rows, and the ID of its table."""
-    kind, _, table_id = dict(allocation.labels).get(_ROWS, "").partition("/")
+    kind, _, table_id = dict(allocation.labels).get(ROWS, "").partition("/")
     return kind, table_id
 
 
@@ -348,7 +345,7 @@ def _is_packed(array: Storage) -> bool:
 
 
 def _incomplete(name: str, problem: str) -> Error:
-    return make("not_found", f"{problem}: remove({name!r}) deletes any rest of the table")
+    return make("not_found", f"{problem}: remove({name!r}) deletes what is left of the table")
 
 
 def _mismatched(name: str) -> Error:

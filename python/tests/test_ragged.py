@@ -303,7 +303,7 @@ def test_other_bad_input(name):
         with pytest.raises(IndexError, match="invalid index"):
             table[index]
     for rows in "text", iter(NUMBERS), {(1, 2)}:
-        with pytest.raises(TypeError, match="no sequence"):
+        with pytest.raises(TypeError, match="not a sequence"):
             ragged.put(name, rows, replace=True)
     for lengths in [1, -1], [2**62, 2**62], np.array([1, 2**64 - 1], "u8"):
         with pytest.raises(ValueError, match="row 1 "):

@@ -159,7 +159,7 @@ def test_no_arrow_column_is_converted_row_by_row(name):
         "dictionary": texts.dictionary_encode(),
         "string_view": texts.cast(pa.string_view()),
         "fixed": pa.array([b"ab"] * count, pa.binary(2)),
-        "flag": pa.array([True] * count),
+        "flag": pa.bool8().wrap_array(pa.array([2] * count, pa.int8())),
     }
     ragged.put(name, pa.table(columns)[:1])
     with cProfile.Profile() as profile:
@@ -170,6 +170,24 @@ def test_no_arrow_column_is_converted_row_by_row(name):
     assert_same(table[0], dict(zip(columns, expected, strict=True)))
 
 
+def test_chunks_of_single_rows_are_converted_together(name):
+    count = 5000
+    whole = pa.table({"n": range(count), "text": list(map(str, range(count)))})
+    shuffled = pa.concat_tables(whole.slice(row, 1) for row in reversed(range(count)))
+    ragged.put(name, whole)
+    with cProfile.Profile() as profile:
+        table = ragged.put(name, shuffled, replace=True)
+    # We still look at each chunk, but a conversion takes a hundred calls.
+    assert sum(entry.callcount for entry in profile.getstats()) < 50 * count
+    assert table[:] == shuffled.to_pylist()
+
+    # Together, these dictionaries would need wider indices.
+    indices = pa.array(range(100), pa.int8())
+    chunks = [pa.DictionaryArray.from_arrays(indices, np.arange(100) + at) for at in (0, 100)]
+    table = ragged.put(name, {"n": pa.chunked_array(chunks)}, replace=True)
+    assert table["n"][:].tolist() == list(range(200))
+
+
 def test_dtype_casts_the_fields_that_it_names(name):
     rows = [{"energy": 1, "bonds": [], "id": 1}, {"energy": 0.5, "bonds": [[0, 1]], "id": 2}]
     table = ragged.put(name, rows, dtype={"energy": "f4", "bonds": "u2"})
@@ -177,6 +195,8 @@ def test_dtype_casts_the_fields_that_it_names(name):
     assert len(ragged.put(name, [], dtype={"energy": "f4"}, replace=True)) == 0
     with pytest.raises(TypeError, match="ambiguous"):
         ragged.put(name, rows, dtype="f4", replace=True)
+    with pytest.raises(TypeError, match="have no fields"):
+        ragged.put(name, [[1]], dtype={"energy": "f4"}, replace=True)
     with pytest.raises(ValueError, match="'energi'"):
         ragged.put(name, rows, dtype={"energi": "f4"}, replace=True)
 
@@ -198,6 +218,8 @@ def test_dtype_casts_the_fields_that_it_names(name):
         {"a": [1, 2], "x": [1]},
         {"x": np.ma.array([0.5, 0.5], mask=[False, True])},
         pd.DataFrame({"x": pd.array([1, None], "Int64")}),
+        pd.DataFrame({"x": pd.Categorical([0.5, None])}),
+        pd.DataFrame({"x": pd.array(["a", None], "string")}),
         pa.table({"x": [0.5, None]}),
         pa.table({"x": ["a", None]}),
         pa.table({"x": pa.DictionaryArray.from_arrays([0, 1], ["a", None])}),
@@ -221,7 +243,9 @@ def test_bad_input_names_its_row_and_field_and_changes_nothing(name, rows):
         ([{"x": 1}, [1]], "row 1 is"),
         ([{1: 1}], "is named 1"),
         ([{}], "no fields"),
-        ({"x": 1}, "field 'x' .* no sequence"),
+        (pa.table({"x": pa.array([0], pa.timestamp("s", "UTC"))}), r"cast it to .*\('s'\)"),
+        ([{"x": np.ones((2, 3))}, {"x": np.ones((2, 5))}], "transpose"),
+        ({"x": 1}, "field 'x' .* not a sequence"),
         ([{"x": "a", "x/values": 1}], "rename it"),
         ([{f"{number:0100}": 1 for number in range(1000)}], r"number \d+ of 1000"),
         ([1, 2], "row 0 .* single number"),
@@ -268,7 +292,11 @@ def test_parts_must_agree_unless_they_are_empty(name):
     table = ragged.concat([empty, ragged.concat([single, empty]), bonded])
     assert_same(table["bonds"][:], [np.zeros((0, 2), int), np.array([[0, 1]])])
     assert_same(table["bonds"][0], np.zeros((0, 2), int))
-    assert ragged.concat([empty, empty])[:] == []
+    assert ragged.concat([empty["n"], empty[["n"]]])[:] == []
+    tagged = pa.table({"n": with_extension(pa.array([1]))})
+    empties = [{}, np.array([]), pd.DataFrame([]), pa.Table.from_pylist([]), tagged[:0]]
+    for number, rows in enumerate(empties):
+        assert len(ragged.concat([part(number, rows), bonded])) == 1
     with pytest.raises(ValueError, match=r"-other' has the fields \['n'\]"):
         ragged.concat([bonded, part("other", [{"n": 1}])])
     with pytest.raises(TypeError, match=r"field 'n' is float64 in .*-float'"):
@@ -304,7 +332,7 @@ def test_replace_and_remove_touch_only_the_table(name):
     inner = ragged.put(f"{name}/inner", SAMPLES)
     strangers = set(mcomp.ls(f"{name}/inner")) | {f"{name}/notes"}
     for rows in [{"notes": 1}], [{"inner/label": 1}]:
-        with pytest.raises(FileExistsError, match="is no field"):
+        with pytest.raises(FileExistsError, match="does not belong"):
             ragged.put(name, rows, replace=True)
     ragged.put(name, [{"text": 1}], replace=True)
     assert set(mcomp.ls(name)) - strangers == {name, f"{name}/text"}
@@ -314,6 +342,16 @@ def test_replace_and_remove_touch_only_the_table(name):
     mcomp.remove(name)
     assert set(mcomp.ls(name)) == strangers
     assert_same(inner[:], SAMPLES)
+
+
+def test_a_table_with_fields_spares_values_that_are_named_like_a_column(name):
+    mcomp.put(f"{name}/offsets", np.arange(3))
+    inner = ragged.put(f"{name}/values", ["a"])
+    strangers = mcomp.ls(f"{name}/")
+    ragged.put(name, SAMPLES, replace=True)
+    mcomp.remove(name)
+    assert mcomp.ls(f"{name}/") == strangers
+    assert inner[:] == ["a"]
 
 
 def test_exist_ok_keeps_only_a_table_with_the_same_fields(name):

@@ -33,6 +33,11 @@ def exports_arrow(value: Any) -> bool:
 
 def import_arrow(value: Any) -> Any:
     """Import a value as a `pyarrow.ChunkedArray`. A table becomes a column of structs."""
+    is_series = is_instance(value, "polars", "Series")
+    if is_series or is_instance(value, "polars", "DataFrame"):
+        dtypes = [value.dtype] if is_series else value.dtypes
+        if sys.modules["polars"].Object in dtypes:
+            raise TypeError("polars exports an Object as its address: convert it with to_list()")
     try:
         pyarrow = importlib.import_module("pyarrow")
     except ImportError:

@@ -99,13 +99,13 @@ class Ragged:  # numpydoc ignore=PR01
 
     @property
     def name(self) -> str:
-        """The name of the table. That of a concatenation only describes it."""
+        """The name of the table. A concatenation has no name, so we describe its parts."""
         first, *others = (part.name for part in self._parts)
         return f"{first} ... {others[-1]}" if others else first
 
     @property
     def fields(self) -> list[str]:
-        """The keys of each row, or an empty list if the rows are no dicts."""
+        """The keys of each row, or an empty list if the rows aren't dicts."""
         return [field for field in self._types if field != SINGLE]
 
     @property
@@ -296,9 +296,12 @@ class Ragged:  # numpydoc ignore=PR01
 
     def _names_fields(self, index: Any) -> bool:
         first = index[0] if isinstance(index, list) and index else index
-        return isinstance(first, str) and SINGLE not in self._types
+        return isinstance(first, str) and (SINGLE not in self._types or len(self) == 0)
 
     def _with_fields(self, index: str | list[str]) -> Ragged:
+        if SINGLE in self._types:
+            # This is an empty part, whose fields `put` couldn't know.
+            return self
         for field in [index] if isinstance(index, str) else index:
             if field not in self._types:
                 raise KeyError(f"{self.name!r} has no field {field!r}, only {self.fields}")
@@ -378,7 +381,7 @@ def _common_types(parts: Sequence[Table]) -> dict[str, RowType]:
                 subject = "a row" if field == SINGLE else f"field {field!r}"
                 raise TypeError(
                     f"{subject} is {column.row_type} in {part.name!r}, but {expected} in "
-                    f"{parts[model].name!r}: put() all parts with the same dtype="
+                    f"{parts[model].name!r}: {column.row_type.remedy(expected)}"
                 )
         types[field] = expected
     return types
@@ -403,7 +406,9 @@ def put(
     rows : sequence, dict of columns, Arrow column or Arrow table
         Arrays that differ only in their first axis, or bytes, or strings. Or dicts with the same
         keys, whose fields can also be numbers. An Arrow column can hold lists, binaries or strings.
-        Lists of a fixed size within its lists become further axes.
+        Lists of a fixed size within its lists become further axes. Arrow is the fastest input, and
+        keeps the dtypes, so pass ``dataset.with_format("arrow")[:]`` for Hugging Face, and
+        ``awkward.to_arrow(events)`` for Awkward.
     dtype : dtype or dict, optional
         Cast the arrays to this type, which must hold their values. With fields, pass a dict that
         has the dtypes of some. By default, all rows that aren't empty must have the same dtype.

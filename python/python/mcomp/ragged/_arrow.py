@@ -6,6 +6,7 @@ once pyarrow has been imported.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Iterator
 from typing import Any
@@ -33,11 +34,11 @@ def fields_of(column: Any) -> list[tuple[str, Any]] | None:
 def blocks_of(column: Any, max_elements: int) -> Iterator[Any]:
     """Divide a column into decoded arrays. Only a single row can exceed `max_elements`."""
     if len(column) == 0:
-        # Its type is still that of the rows.
+        # An empty column still tells us the type of its rows.
         if not pa.types.is_null(column.type):
-            yield _decoded(column.combine_chunks())[0][:0]
+            yield _decoded(pa.nulls(0, column.type))[0]
         return
-    for chunk in column.chunks:
+    for chunk in _with_small_chunks_joined(column, max_elements):
         array, indices = _decoded(chunk)
         sizes = _sizes_of(array)
         if indices is not None:
@@ -52,7 +53,30 @@ def blocks_of(column: Any, max_elements: int) -> Iterator[Any]:
             first = end
 
 
-def convert(block: Any) -> tuple[str, list[int], NDArray[Any]] | None:
+def _with_small_chunks_joined(column: Any, max_bytes: int) -> Iterator[Any]:
+    """Yield a column's chunks. A shuffled Hugging Face dataset has one for each row."""
+    group: list[Any] = []
+    nbytes = 0
+    for chunk in column.iterchunks():
+        chunk_bytes = chunk.nbytes
+        if nbytes + chunk_bytes > max_bytes:
+            yield from _joined(group)
+            group = []
+            nbytes = 0
+        group.append(chunk)
+        nbytes += chunk_bytes
+    yield from _joined(group)
+
+
+def _joined(chunks: list[Any]) -> list[Any]:
+    if len(chunks) > 1:
+        # Arrow can't join some dictionaries and runs, for example if their indices would overflow.
+        with contextlib.suppress(pa.ArrowException):
+            return [pa.concat_arrays(chunks)]
+    return chunks
+
+
+def convert(block: Any) -> tuple[str, NDArray[Any], NDArray[Any]] | None:
     """Return the kind, lengths and values of a block, or None if it has a null.
 
     If its values have a fixed shape, the kind is "items", and the first axis counts the rows.
@@ -63,18 +87,18 @@ def convert(block: Any) -> tuple[str, list[int], NDArray[Any]] | None:
         block = block.cast(pa.large_binary())
     block = _without_views(block)
     if kind := _STRINGS.get(str(block.type)):
-        lengths = pc.binary_length(block).to_numpy().tolist()
-        if not any(lengths):
+        lengths = pc.binary_length(block).to_numpy()
+        if not lengths.any():
             return kind, lengths, np.zeros(0, "u1")
         _, offsets, data = block.buffers()
         width = 8 if str(block.type).startswith("large") else 4
         [start] = np.frombuffer(offsets, f"i{width}", 1, width * block.offset)
-        return kind, lengths, np.frombuffer(data, "u1", sum(lengths), start)
+        return kind, lengths, np.frombuffer(data, "u1", lengths.sum(), start)
     if not _is_list(block.type):
         values = items_of(block)
-        return None if values is None else ("items", [], values)
+        return None if values is None else ("items", np.zeros(0), values)
     values = items_of(block.flatten())
-    lengths = pc.list_value_length(block).to_numpy().tolist()
+    lengths = pc.list_value_length(block).to_numpy()
     return None if values is None else ("ndarray", lengths, values)
 
 
@@ -87,6 +111,11 @@ def items_of(items: Any) -> NDArray[Any] | None:
         items = _storage_of(items.flatten())
     if items.type.num_fields > 0 and items.null_count == 0:
         raise TypeError(f"it is nested ({items.type}): use numbers or fixed-size lists")
+    if getattr(items.type, "tz", None):
+        raise TypeError(
+            f"it has a time zone, which NumPy lacks: to store it as UTC, cast it to "
+            f"pyarrow.timestamp({items.type.unit!r})"
+        )
     if pa.types.is_null(items.type) and math.prod(shape) == 0:
         return np.zeros(shape)
     if items.null_count > 0:
@@ -116,6 +145,8 @@ def from_scalar(scalar: Any) -> Any:
 
 def _storage_of(array: Any) -> Any:
     """Drop an extension type, unless it gives the values their shape."""
+    if isinstance(array.type, pa.Bool8Type):
+        return array.storage.cast(pa.bool_())
     while hasattr(array.type, "storage_type") and not hasattr(array.type, "permutation"):
         array = array.storage
     return array
@@ -149,7 +180,7 @@ def _is_list(arrow_type: Any) -> bool:
 def _sizes_of(array: Any) -> NDArray[np.int64]:
     """Return the number of elements or bytes in each row."""
     if str(array.type) in _VIEWS and len(array) > 0:
-        # Each view has four words, and the first one is the length. That of a null is arbitrary.
+        # Each view has four words, and the first one is the length. A null's length is arbitrary.
         words = np.frombuffer(array.buffers()[1], "i4")
         return words[4 * array.offset :: 4][: len(array)].clip(0).astype(np.int64)
     if str(array.type) in _STRINGS:

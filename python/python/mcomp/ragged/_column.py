@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import importlib
+import importlib.util
 import itertools
 import math
 from collections.abc import Iterator, Mapping, Set, Sized
@@ -49,6 +49,14 @@ class RowType(NamedTuple):
         """The size of one position along a row."""
         return self.dtype.itemsize * math.prod(self.inner_shape)
 
+    def remedy(self, expected: RowType) -> str:
+        """Say what to do about a row that has this type instead of the expected one."""
+        if self.kind != expected.kind:
+            return "convert it"
+        if self.inner_shape != expected.inner_shape:
+            return "only the first axis can vary, so transpose or reshape it"
+        return "pass one dtype= for all"
+
     def __str__(self) -> str:
         if self.kind == "ndarray":
             return f"{self.dtype}[{', '.join(['n', *map(str, self.inner_shape)])}]"
@@ -58,7 +66,7 @@ class RowType(NamedTuple):
 class Piece(NamedTuple):
     """Consecutive rows, concatenated along their first axis. A number has the length 1."""
 
-    lengths: list[int]
+    lengths: NDArray[np.int64]
     values: NDArray[Any]
 
 
@@ -111,7 +119,7 @@ class Converter:
         """Convert a single row."""
         try:
             kind, values = _from_row(row, self._dtype)
-            return self._checked(kind, [len(values)], values)
+            return self._checked(kind, np.array([len(values)]), values)
         except _BAD_VALUE as error:
             raise self._error_in(position, error) from error
 
@@ -129,19 +137,25 @@ class Converter:
         yield from self._block_pieces(position, block[:half])
         yield from self._block_pieces(position + half, block[half:])
 
-    def _checked(self, kind: str, lengths: list[int], values: NDArray[Any]) -> Piece:
+    def _checked(self, kind: str, lengths: NDArray[Any], values: NDArray[Any]) -> Piece:
+        if kind == "number" and self.row_type.kind != "number" and not self.field:
+            if len(values) == 0:
+                kind = "ndarray"
+            elif kind in self._open_kinds:
+                raise TypeError(
+                    "it is a single number or record: use mcomp.put(), or make it a dict's field"
+                )
         own_type = RowType(kind, values.dtype, values.shape[1:])
         fits_any = is_untyped(kind, values.shape)
         if kind in self._open_kinds:
-            if kind == "number" and not self.field:
-                raise TypeError("it is a single number: use mcomp.put(), or make it a dict's field")
             self.row_type = own_type
             self._open_kinds = {kind} if fits_any else set()
         if own_type != self.row_type and not (fits_any and self.row_type.kind == kind):
             raise TypeError(
-                f"it is {own_type}, but the table's rows are {self.row_type}: convert it"
+                f"it is {own_type}, but the table's rows are {self.row_type}: "
+                + own_type.remedy(self.row_type)
             )
-        return Piece(lengths, values)
+        return Piece(lengths.astype(np.int64, copy=False), values)
 
     def _error_in(self, position: int, error: Exception) -> Exception:
         kind = next(each for each in _BAD_VALUE if isinstance(error, each))
@@ -162,6 +176,11 @@ def as_column(rows: Any) -> Any:
     """Return a `pyarrow.ChunkedArray`, or a sequence that we can read more than once."""
     # A loop over a column of pandas would yield Python objects, which have no dtype.
     rows = _arrow_behind(rows)
+    if _has_pandas_dtype(rows, "StringDtype") or _has_pandas_dtype(rows, "CategoricalDtype"):
+        # A loop would also yield NaN for a missing value.
+        if importlib.util.find_spec("pyarrow") is None:
+            return rows.to_numpy(object, na_value=None)
+        rows = importlib.import_module("pyarrow").array(rows)
     if _protocols.exports_arrow(rows):
         rows = _protocols.import_arrow(rows)
         # This refuses offsets that decrease or exceed the values, and names their row.
@@ -173,7 +192,7 @@ def as_column(rows: Any) -> Any:
         return _masks_and_units.to_numpy(rows)
     is_sequence = isinstance(rows, Sized) and not hasattr(rows, "columns")
     if not is_sequence or isinstance(rows, (str, Mapping, Set, Iterator, *_BINARY_TYPES)):
-        raise TypeError(f"a {type(rows).__name__} is no sequence of rows: pass a list or a column")
+        raise TypeError(f"{type(rows).__name__} is not a sequence of rows: pass a list or a column")
     return rows
 
 
@@ -196,11 +215,11 @@ def _is_block(column: Any) -> bool:
     return is_plain(column) and column.dtype.kind not in "OSUT"
 
 
-def _from_block(block: Any, dtype: np.dtype[Any] | None) -> tuple[str, list[int], NDArray[Any]]:
+def _from_block(block: Any, dtype: np.dtype[Any] | None) -> tuple[str, NDArray[Any], NDArray[Any]]:
     """Return the kind, lengths and values of an ndarray's rows, or of an Arrow array."""
-    converted: tuple[str, list[int], NDArray[Any]] | None
+    converted: tuple[str, NDArray[Any], NDArray[Any]] | None
     if isinstance(block, np.ndarray):
-        converted = "items", [], np.asarray(block)
+        converted = "items", np.zeros(0), np.asarray(block)
     else:
         converted = arrow().convert(block)
     if converted is None:
@@ -212,9 +231,9 @@ def _from_block(block: Any, dtype: np.dtype[Any] | None) -> tuple[str, list[int]
     if kind == "ndarray":
         return kind, lengths, values
     if values.ndim == 1:
-        return "number", [1] * len(values), values
+        return "number", np.ones(len(values), np.int64), values
     count, length, *inner_shape = values.shape
-    return "ndarray", [length] * count, values.reshape(count * length, *inner_shape)
+    return "ndarray", np.full(count, length), values.reshape(count * length, *inner_shape)
 
 
 def _from_row(row: Any, dtype: np.dtype[Any] | None) -> tuple[str, NDArray[Any]]:
@@ -259,7 +278,8 @@ def _to_ndarray(row: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
         raise ValueError(_NULL)
     if values.dtype.hasobject:
         raise TypeError(
-            f"{row!r:.60} is nested, or no array of numbers: pass one, or dtype= to cast it"
+            f"{row!r:.60} is nested, or no array of numbers: pass one, or cast it with dtype=, "
+            "such as 'U32' for a list of strings"
         )
     return np.asarray(values)
 
@@ -289,6 +309,10 @@ def _has_null(value: Any) -> bool:
 
 def _arrow_behind(value: Any) -> Any:
     """Return the Arrow array that backs a column of pandas, and any other value as it is."""
-    if is_instance(getattr(value, "dtype", None), "pandas", "ArrowDtype"):
+    if _has_pandas_dtype(value, "ArrowDtype"):
         return importlib.import_module("pyarrow").array(value)
     return value
+
+
+def _has_pandas_dtype(value: Any, name: str) -> bool:
+    return is_instance(getattr(value, "dtype", None), "pandas", name)

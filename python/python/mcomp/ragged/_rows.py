@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import array
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple
 
@@ -47,40 +47,55 @@ class Rows:
         # Only its first row tells us whether a sequence has fields.
         self._sequence: Any = None
 
+        fields: list[tuple[Any, Any]] | None
         if isinstance(rows, Mapping) or is_instance(rows, "pandas", "DataFrame"):
-            self._add_columns(list(rows.items()))
-            return
-        rows = as_column(rows)
-        is_arrow = is_instance(rows, "pyarrow", "ChunkedArray")
-        if is_arrow and (fields := arrow().fields_of(rows)) is not None:
-            self._add_columns(fields)
-        elif is_arrow or len(rows) == 0 or (isinstance(rows, np.ndarray) and rows.dtype != object):
-            # Without rows, we can't know the fields that `dtype` names.
-            is_unused = len(rows) == 0 and isinstance(dtype, Mapping)
-            self._converters[SINGLE] = Converter(SINGLE, None if is_unused else dtype)
-            self._columns[SINGLE] = rows
+            fields = list(rows.items())
         else:
+            rows = as_column(rows)
+            fields = arrow().fields_of(rows) if _is_arrow(rows) else None
+        if fields == [] and len(rows) == 0:
+            # A table that was built from no samples has no columns either.
+            rows = []
+            fields = None
+        if fields is not None:
+            self._add_columns(fields)
+            return
+        is_typed = _is_arrow(rows) or (isinstance(rows, np.ndarray) and rows.dtype != object)
+        if len(rows) > 0 and not is_typed:
             self._sequence = rows
+            return
+        if len(rows) == 0 and isinstance(dtype, Mapping):
+            # Without rows, we can't know the fields that `dtype` names.
+            self._dtype = None
+        self._add_single()
+        self._columns[SINGLE] = rows
 
     def measure(self) -> dict[str, Shape]:
         """Check all rows, and return the shape of each column."""
-        lengths: dict[str, array.array[int]] = {}
+        row_counts: defaultdict[str, int] = defaultdict(int)
+        lengths: defaultdict[str, bytearray] = defaultdict(bytearray)
         for converter, piece in self._pieces():
-            if converter.field not in lengths:
-                lengths[converter.field] = array.array("q")
-            lengths[converter.field].fromlist(piece.lengths)
+            row_counts[converter.field] += len(piece.lengths)
+            if converter.row_type.kind != "number":
+                lengths[converter.field] += piece.lengths.tobytes()
         shapes = {}
         for field, converter in self._converters.items():
             row_type = converter.row_type
             converter.require(row_type)
-            counts = np.asarray(lengths.pop(field, ()))
-            offsets = None if row_type.kind == "number" else offsets_of(counts)
-            shapes[field] = Shape(row_type, len(counts), offsets)
+            offsets = None
+            if row_type.kind != "number":
+                offsets = offsets_of(np.frombuffer(lengths.pop(field, b""), np.int64))
+            shapes[field] = Shape(row_type, row_counts[field], offsets)
         return shapes
 
     def slabs(self) -> Iterator[Slab]:
         """Read the rows again, after `measure`."""
         return packed(self._pieces())
+
+    def _add_single(self) -> None:
+        if isinstance(self._dtype, Mapping):
+            raise TypeError(f"the rows have no fields, unlike dtype={self._dtype}: pass one dtype")
+        self._converters[SINGLE] = Converter(SINGLE, self._dtype)
 
     def _add_fields(self, fields: list[Any]) -> None:
         if not fields:
@@ -127,7 +142,7 @@ class Rows:
             if not self._converters and isinstance(row, Mapping):
                 self._add_fields(list(row))
             elif not self._converters:
-                self._converters[SINGLE] = Converter(SINGLE, self._dtype)
+                self._add_single()
             if single := self._converters.get(SINGLE):
                 yield single, single.row(position, row)
                 continue
@@ -146,6 +161,10 @@ class Rows:
         for field in row:
             if field not in self._converters:
                 raise ValueError(f"row {position} has a field {field!r}, unlike row 0: remove it")
+
+
+def _is_arrow(column: Any) -> bool:
+    return is_instance(column, "pyarrow", "ChunkedArray")
 
 
 def packed(pieces: Iterable[tuple[Converter, Piece]]) -> Iterator[Slab]:
@@ -167,20 +186,16 @@ def packed(pieces: Iterable[tuple[Converter, Piece]]) -> Iterator[Slab]:
 
 def _joined(converter: Converter, pieces: list[Piece]) -> Slab:
     row_type = converter.row_type
-    lengths = []
-    parts = []
-    for piece in pieces:
-        lengths += piece.lengths
-        if len(piece.values) > 0:
-            parts.append(piece.values)
+    lengths = np.concatenate([piece.lengths for piece in pieces])
+    parts = [piece.values for piece in pieces if len(piece.values) > 0]
     if len(parts) == 1:
         # A row that is larger than a slab is alone in it, and we don't copy it.
         values = parts[0]
     else:
-        values = np.zeros((sum(lengths), *row_type.inner_shape), row_type.dtype)
+        values = np.zeros((lengths.sum(), *row_type.inner_shape), row_type.dtype)
         if parts:
             np.concatenate(parts, out=values)
-    return Slab(converter.field, np.array(lengths, np.int64), values)
+    return Slab(converter.field, lengths, values)
 
 
 def offsets_of(lengths: NDArray[Any]) -> NDArray[np.int64]:

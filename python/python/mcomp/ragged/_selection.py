@@ -61,11 +61,11 @@ class Selection:
             self.sources = np.zeros(len(ids), np.int64)
             self._rows = ids
         else:
-            numbers = np.searchsorted(first_rows, ids, "right") - 1
-            is_used = np.bincount(numbers) > 0
-            self.parts = [parts[number] for number in np.flatnonzero(is_used).tolist()]
-            self.sources = (is_used.cumsum() - 1)[numbers]
-            self._rows = ids - first_rows[numbers]
+            part_indices = np.searchsorted(first_rows, ids, "right") - 1
+            is_used = np.bincount(part_indices) > 0
+            self.parts = [parts[index] for index in np.flatnonzero(is_used).tolist()]
+            self.sources = (is_used.cumsum() - 1)[part_indices]
+            self._rows = ids - first_rows[part_indices]
             self.is_first |= self._rows == 0
         self._firsts = self.is_first.nonzero()[0]
 

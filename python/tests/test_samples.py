@@ -2,6 +2,7 @@
 
 import cProfile
 import itertools
+import operator
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -181,11 +182,20 @@ def test_chunks_of_single_rows_are_converted_together(name):
     assert sum(entry.callcount for entry in profile.getstats()) < 50 * count
     assert table[:] == shuffled.to_pylist()
 
-    # Together, these dictionaries would need wider indices.
-    indices = pa.array(range(100), pa.int8())
-    chunks = [pa.DictionaryArray.from_arrays(indices, np.arange(100) + at) for at in (0, 100)]
-    table = ragged.put(name, {"n": pa.chunked_array(chunks)}, replace=True)
-    assert table["n"][:].tolist() == list(range(200))
+
+def test_chunks_that_arrow_cannot_join_keep_their_values(name):
+    halves = [pa.DictionaryArray.from_arrays([0], np.array([each], "f2")) for each in (0.5, 2.5)]
+    runs = [pa.RunEndEncodedArray.from_arrays(pa.array([30_000], "i2"), [each]) for each in (1, 2)]
+    for chunks, expected in (halves, [0.5, 2.5]), (runs, [1, 2]):
+        table = ragged.put(name, {"n": pa.chunked_array(chunks)}, replace=True)
+        assert table["n"][[0, -1]].tolist() == expected
+
+
+def test_a_comparison_with_a_field_is_refused(name):
+    labels = ragged.put(name, SAMPLES)["label"]
+    for compare in operator.eq, operator.ne:
+        with pytest.raises(TypeError, match="no operators"):
+            compare(labels, 1)
 
 
 def test_dtype_casts_the_fields_that_it_names(name):

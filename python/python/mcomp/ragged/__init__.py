@@ -23,7 +23,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
-from typing import Any, Literal
+from typing import Any, Literal, NoReturn
 
 import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
@@ -140,6 +140,12 @@ class Ragged:  # numpydoc ignore=PR01
         for part in self._parts:
             nbytes += sum(column.values.nbytes for column in part.columns.values())
         return f"<mcomp.ragged.Ragged {self.name!r}: {len(self)} x {row}, {_display.size(nbytes)}>"
+
+    def __eq__(self, other: object) -> NoReturn:
+        # Otherwise `table["label"] == 1` would be False, and select no row.
+        raise TypeError("a shared table has no operators: use `is`, or compare table[:]")
+
+    __hash__ = object.__hash__
 
     def __reduce__(self) -> tuple[Any, ...]:
         return Ragged, (self._parts,)
@@ -381,7 +387,7 @@ def _common_types(parts: Sequence[Table]) -> dict[str, RowType]:
                 subject = "a row" if field == SINGLE else f"field {field!r}"
                 raise TypeError(
                     f"{subject} is {column.row_type} in {part.name!r}, but {expected} in "
-                    f"{parts[model].name!r}: {column.row_type.remedy(expected)}"
+                    f"{parts[model].name!r}: {column.row_type.remedy(expected, field)}"
                 )
         types[field] = expected
     return types

@@ -21,6 +21,9 @@ from mcomp._casts import _convert, _masks_and_units
 _STRINGS = {"binary": "bytes", "large_binary": "bytes", "string": "str", "large_string": "str"}
 _VIEWS = {"string_view": pa.large_string(), "binary_view": pa.large_binary()}
 
+_CHUNK_OVERHEAD_BYTES = 1024
+"""About what the objects of one chunk take, apart from its values."""
+
 
 def fields_of(column: Any) -> list[tuple[str, Any]] | None:
     """Return the names and columns of a column of structs, or None if it has another type."""
@@ -55,10 +58,14 @@ def blocks_of(column: Any, max_elements: int) -> Iterator[Any]:
 
 def _with_small_chunks_joined(column: Any, max_bytes: int) -> Iterator[Any]:
     """Yield a column's chunks. A shuffled Hugging Face dataset has one for each row."""
+    if "dictionary" in str(column.type):
+        # Arrow would unify the dictionaries, which corrupts those of float16.
+        yield from column.iterchunks()
+        return
     group: list[Any] = []
     nbytes = 0
     for chunk in column.iterchunks():
-        chunk_bytes = chunk.nbytes
+        chunk_bytes = _bytes_of(chunk) + _CHUNK_OVERHEAD_BYTES
         if nbytes + chunk_bytes > max_bytes:
             yield from _joined(group)
             group = []
@@ -68,9 +75,17 @@ def _with_small_chunks_joined(column: Any, max_bytes: int) -> Iterator[Any]:
     yield from _joined(group)
 
 
+def _bytes_of(array: Any) -> int:
+    try:
+        return int(array.nbytes)
+    except pa.ArrowTypeError:
+        # Older releases can't measure views. This counts all of a slice's buffers.
+        return int(array.get_total_buffer_size())
+
+
 def _joined(chunks: list[Any]) -> list[Any]:
     if len(chunks) > 1:
-        # Arrow can't join some dictionaries and runs, for example if their indices would overflow.
+        # Arrow can't join runs if their ends would overflow.
         with contextlib.suppress(pa.ArrowException):
             return [pa.concat_arrays(chunks)]
     return chunks
@@ -110,7 +125,9 @@ def items_of(items: Any) -> NDArray[Any] | None:
         shape.append(items.type.list_size)
         items = _storage_of(items.flatten())
     if items.type.num_fields > 0 and items.null_count == 0:
-        raise TypeError(f"it is nested ({items.type}): use numbers or fixed-size lists")
+        raise TypeError(
+            f"it is nested ({items.type}): flatten it, or cast the inner lists to a fixed size"
+        )
     if getattr(items.type, "tz", None):
         raise TypeError(
             f"it has a time zone, which NumPy lacks: to store it as UTC, cast it to "

@@ -49,13 +49,14 @@ class RowType(NamedTuple):
         """The size of one position along a row."""
         return self.dtype.itemsize * math.prod(self.inner_shape)
 
-    def remedy(self, expected: RowType) -> str:
+    def remedy(self, expected: RowType, field: str) -> str:
         """Say what to do about a row that has this type instead of the expected one."""
         if self.kind != expected.kind:
             return "convert it"
         if self.inner_shape != expected.inner_shape:
             return "only the first axis can vary, so transpose or reshape it"
-        return "pass one dtype= for all"
+        common = f"{{{field!r}: ...}}" if field else ""
+        return f"pass a dtype={common} that holds both"
 
     def __str__(self) -> str:
         if self.kind == "ndarray":
@@ -153,7 +154,7 @@ class Converter:
         if own_type != self.row_type and not (fits_any and self.row_type.kind == kind):
             raise TypeError(
                 f"it is {own_type}, but the table's rows are {self.row_type}: "
-                + own_type.remedy(self.row_type)
+                + own_type.remedy(self.row_type, self.field)
             )
         return Piece(lengths.astype(np.int64, copy=False), values)
 
@@ -176,11 +177,12 @@ def as_column(rows: Any) -> Any:
     """Return a `pyarrow.ChunkedArray`, or a sequence that we can read more than once."""
     # A loop over a column of pandas would yield Python objects, which have no dtype.
     rows = _arrow_behind(rows)
-    if _has_pandas_dtype(rows, "StringDtype") or _has_pandas_dtype(rows, "CategoricalDtype"):
-        # A loop would also yield NaN for a missing value.
-        if importlib.util.find_spec("pyarrow") is None:
-            return rows.to_numpy(object, na_value=None)
+    is_text = _has_pandas_dtype(rows, "StringDtype")
+    if is_text and importlib.util.find_spec("pyarrow") is not None:
         rows = importlib.import_module("pyarrow").array(rows)
+    elif is_text or _has_pandas_dtype(rows, "CategoricalDtype"):
+        # A loop would also yield NaN for a missing value.
+        return rows.to_numpy(object, na_value=None)
     if _protocols.exports_arrow(rows):
         rows = _protocols.import_arrow(rows)
         # This refuses offsets that decrease or exceed the values, and names their row.
@@ -278,8 +280,8 @@ def _to_ndarray(row: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
         raise ValueError(_NULL)
     if values.dtype.hasobject:
         raise TypeError(
-            f"{row!r:.60} is nested, or no array of numbers: pass one, or cast it with dtype=, "
-            "such as 'U32' for a list of strings"
+            f"{row!r:.60} is not an array of numbers: flatten it if it is nested, or cast it with "
+            "dtype=, such as 'U32' for a list of strings"
         )
     return np.asarray(values)
 

@@ -60,9 +60,9 @@ os.register_at_fork(after_in_child=_mapping_registry.renew_after_fork)
 
 
 @overload
-def connect(*, name: str, timeout: float | None = ...) -> Named: ...
+def connect(*, name: str, timeout: float | None = ...) -> Named: ...  # numpydoc ignore=GL08
 @overload
-def connect(
+def connect(  # numpydoc ignore=GL08
     config: str | os.PathLike[str] | None = ...,
     *,
     seeds: str | list[str] | tuple[str, ...] | None = ...,
@@ -133,7 +133,7 @@ def connect(
 
 
 @overload
-def scratch(
+def scratch(  # numpydoc ignore=GL08
     servers: int | None = ...,
     size: str | int | None = ...,
     *,
@@ -149,7 +149,7 @@ def scratch(
     encrypt: bool | None = ...,
 ) -> Named: ...
 @overload
-def scratch(
+def scratch(  # numpydoc ignore=GL08
     servers: int | None = ...,
     size: str | int | None = ...,
     *,

@@ -26,8 +26,8 @@ use crate::server_trust::{ServerKeyCheck, ServerTrust};
 use crate::tls::explain_tls_error;
 use crate::waits::Waits;
 use crate::{
-    BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, Stream, TransferDeadline,
-    WriteProgress,
+    BusyPollSocket, Cancellation, Cancelled, Credentials, Endpoint, SocketState, Stream,
+    TransferDeadline, WriteProgress,
 };
 
 /// The timeouts of a client connection.
@@ -716,7 +716,7 @@ fn write_all(
                 let stalled = deadline.get_or_insert_with(|| TransferDeadline::after(timeout));
                 match waits.resume_after(error, timeout, stalled, stream) {
                     // The server won't read this request before it has finished an earlier one.
-                    Err(CallError::TimedOut(_)) if input.read_ahead_to_keepalive(stream) => {
+                    Err(CallError::TimedOut(_)) if has_received_keepalive(stream, input) => {
                         deadline = None;
                     }
                     result => result?,
@@ -724,6 +724,14 @@ fn write_all(
             }
         }
     }
+}
+
+/// Looks for a keepalive without blocking. Socket errors are left to the next receive.
+fn has_received_keepalive(stream: &mut Stream, input: &mut ReceiveBuffer) -> bool {
+    input.read_ahead_to_keepalive(|bytes| match stream.socket_state() {
+        SocketState::Readable => stream.read(bytes).unwrap_or(0),
+        _ => 0,
+    })
 }
 
 #[cold]

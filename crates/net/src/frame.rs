@@ -11,7 +11,6 @@ use std::ops::Range;
 use mcomp_wire::{FrameError, HEADER_LEN, Header, Kind, Status, flags, limits};
 
 use crate::copy_speed::{PAGE, mid_page_offset};
-use crate::{SocketState, Stream};
 
 /// The most that we buffer while we are blocked in a send. It is enough for an hour of keepalives.
 const MAX_READ_AHEAD: usize = 1 << 20;
@@ -226,14 +225,16 @@ impl ReceiveBuffer {
         has_skipped
     }
 
-    /// Buffers whatever has arrived, without blocking or taking any frame. Returns whether the new
-    /// bytes end with a KEEPALIVE frame. Socket errors are left to the next receive.
-    pub(crate) fn read_ahead_to_keepalive(&mut self, stream: &mut Stream) -> bool {
+    /// Buffers the bytes that `read_now` returns, without taking any frame. Returns whether the new
+    /// bytes end with a KEEPALIVE frame.
+    pub(crate) fn read_ahead_to_keepalive(
+        &mut self,
+        mut read_now: impl FnMut(&mut [u8]) -> usize,
+    ) -> bool {
         let mut bytes = [0; FIRST];
         let mut has_read = false;
         while self.end - self.start < MAX_READ_AHEAD
-            && stream.socket_state() == SocketState::Readable
-            && let Ok(count @ 1..) = stream.read(&mut bytes)
+            && let count @ 1.. = read_now(&mut bytes)
         {
             self.put(&bytes[..count]);
             has_read = true;

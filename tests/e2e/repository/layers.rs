@@ -247,7 +247,7 @@ const MODULES: &[(&str, &str)] = &[
     (
         "server",
         "counters error launch options outgoing_copy peers threads | memory preflight | \
-         connections move_state oplog reservations session | replica | metadata restore | \
+         connections move_state oplog reservations | session | replica | metadata restore | \
          cut_participant | context | memory_report | moves | connection monitoring | accept | server",
     ),
     (
@@ -361,7 +361,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "server",
         "session",
-        "buffers deferred_reply progress_records reply_cache waiters",
+        "buffers deferred_reply progress_records reply_cache waiters waiting_client",
     ),
     ("client", "snapshot", "connect | requests"),
     ("client", "mapping", "copy overlap pager | map"),

@@ -265,7 +265,7 @@ fn row(allocation: &Allocation, keys: &KeyCounts, k: u64) -> Vec<String> {
 ///
 /// An allocation has at least one byte, so clients mark one without contents as `length=0`. On an
 /// array or a ragged table that would read as the number of rows, so we leave it out. A table keeps
-/// its rows in two other allocations, and an array of shape (5, 0) has five rows but no bytes.
+/// its rows in other allocations, and an array of shape (5, 0) has five rows but no bytes.
 pub(super) fn shown_labels(allocation: &Allocation) -> Vec<(String, String)> {
     let mut labels = allocation.labels.clone();
     let is_table = labels

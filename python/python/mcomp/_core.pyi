@@ -34,9 +34,11 @@ __all__ = [
     "address_of",
     "check_copy",
     "create_snapshot",
+    "find_named",
     "main",
     "plain_copies",
     "printable",
+    "read_lists",
     "snapshot_age",
 ]
 

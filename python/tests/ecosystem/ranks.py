@@ -113,7 +113,7 @@ def fail_to_start():
     comm = world()
     is_last = comm.rank == comm.size - 1
     errors = [
-        error_of(on=comm, encrypt=None if is_last else True),
+        error_of(on=comm, encrypt="no" if is_last else True),
         error_of(on=comm, servers=3 if is_last else 2),
         error_of(on=comm, replicas=3),
         error_of(on=comm, size="64TiB"),

@@ -115,7 +115,7 @@ def time_samples(is_quick):
         return [pickle.loads(sample) for sample in redis.mget(ids[number].tolist())]
 
     def time_parts(parts, target):
-        names = put_in_parts(samples, parts, split=parts == 1)
+        names = put_in_parts(samples, parts, split=True)
         table = mcomp.ragged.concat(names)
         np.testing.assert_equal(table[ids[0]], from_redis(0))
         ours = typical(lambda number: table[ids[number]], count)

@@ -120,25 +120,30 @@ class Converter:
         """Convert a single row."""
         try:
             kind, values = _from_row(row, self._dtype)
-            return self._checked(kind, np.array([len(values)]), values)
+            self._check(kind, values)
+            return Piece(np.array([len(values)]), values)
         except _BAD_VALUE as error:
             raise self._error_in(position, error) from error
 
     def _block_pieces(self, position: int, block: Any) -> Iterator[Piece]:
         """Convert many rows at once. If that fails, we halve them to find the row to blame."""
         try:
-            piece = self._checked(*_from_block(block, self._dtype))
+            kind, lengths, values = _from_block(block, self._dtype)
+            self._check(kind, values)
         except _BAD_VALUE as error:
             if len(block) <= 1:
                 raise self._error_in(position, error) from error
         else:
-            yield piece
+            yield Piece(lengths.astype(np.int64, copy=False), values)
             return
         half = len(block) // 2
         yield from self._block_pieces(position, block[:half])
         yield from self._block_pieces(position + half, block[half:])
 
-    def _checked(self, kind: str, lengths: NDArray[Any], values: NDArray[Any]) -> Piece:
+    def _check(self, kind: str, values: NDArray[Any]) -> None:
+        """Raise unless the values have the column's type, or else let them decide it."""
+        if not self._open_kinds and (kind, values.dtype, values.shape[1:]) == self.row_type:
+            return
         if kind == "number" and self.row_type.kind != "number" and not self.field:
             if len(values) == 0:
                 kind = "ndarray"
@@ -156,7 +161,6 @@ class Converter:
                 f"it is {own_type}, but the table's rows are {self.row_type}: "
                 + own_type.remedy(self.row_type, self.field)
             )
-        return Piece(lengths.astype(np.int64, copy=False), values)
 
     def _error_in(self, position: int, error: Exception) -> Exception:
         kind = next(each for each in _BAD_VALUE if isinstance(error, each))

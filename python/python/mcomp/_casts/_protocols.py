@@ -33,6 +33,9 @@ def exports_arrow(value: Any) -> bool:
 
 def import_arrow(value: Any) -> Any:
     """Import a value as a `pyarrow.ChunkedArray`. A table becomes a column of structs."""
+    if is_instance(value, "pyarrow", "ChunkedArray"):
+        # pyarrow 18 can crash when it exports string views through the C interface.
+        return value
     is_series = is_instance(value, "polars", "Series")
     if is_series or is_instance(value, "polars", "DataFrame"):
         dtypes = [value.dtype] if is_series else value.dtypes

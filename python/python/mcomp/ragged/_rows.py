@@ -50,6 +50,9 @@ class Rows:
         fields: list[tuple[Any, Any]] | None
         if isinstance(rows, Mapping) or is_instance(rows, "pandas", "DataFrame"):
             fields = list(rows.items())
+        elif is_instance(rows, "pyarrow", "Table") or is_instance(rows, "pyarrow", "RecordBatch"):
+            # Importing the whole table would export it, which `import_arrow` avoids for columns.
+            fields = list(zip(rows.column_names, rows.columns, strict=True))
         else:
             rows = as_column(rows)
             fields = arrow().fields_of(rows) if _is_arrow(rows) else None

@@ -10,7 +10,7 @@
 //! after a random delay (`commands.rs`). The name stays taken for as long as the cluster's node
 //! daemon runs, even if the controller is killed, because that daemon then saves the memory.
 //!
-//! The controller sends each connection a [`Report::Description`]. If the peer answers with any
+//! The controller sends each connection a `Report::Description`. If the peer answers with any
 //! byte, the cluster stops, and further reports follow until the controller has exited.
 
 mod commands;

@@ -109,6 +109,9 @@ struct NodeDaemon {
     allocated_bytes: u64,
     /// Why the node daemon is gone, or `None` as long as it is still there.
     gone_reason: Option<String>,
+    /// The last line that it has printed during the startup. A node daemon that fails before it
+    /// serves its connection can explain itself only there.
+    last_line: Option<String>,
 }
 
 impl NodeDaemon {
@@ -175,6 +178,7 @@ impl Controller {
             report: None,
             allocated_bytes: 0,
             gone_reason: None,
+            last_line: None,
         };
         let node_daemons = machines
             .into_iter()
@@ -662,6 +666,10 @@ impl Controller {
                     Ok(())
                 }
             },
+            Some(ControllerEvent::Printed(at, line)) => {
+                self.node_daemons[at].last_line = Some(line);
+                Ok(())
+            }
             _ => Ok(()),
         }
     }
@@ -669,18 +677,24 @@ impl Controller {
     /// Fails if any node daemon is gone. The error quotes several machines, because a wrong setting
     /// can fail in different ways, and the first machine's reason might not reveal the cause.
     fn check_none_gone(&self) -> Result<(), Error> {
-        let mut gone = self.node_daemons.iter().filter_map(|node_daemon| {
-            Some((&node_daemon.machine.name, node_daemon.gone_reason.as_ref()?))
-        });
-        let Some((machine, reason)) = gone.next() else {
+        let mut gone = self
+            .node_daemons
+            .iter()
+            .filter_map(|node_daemon| Some((node_daemon, node_daemon.gone_reason.as_ref()?)));
+        let Some((first, reason)) = gone.next() else {
             return Ok(());
         };
         let mut text = reason.clone();
-        let different = gone.filter(|(_, other_reason)| *other_reason != reason);
-        for (other_machine, other_reason) in different.take(2) {
-            text += &format!("; nor on {other_machine}: {other_reason}");
+        if let Some(line) = &first.last_line
+            && !reason.contains(line)
+        {
+            text += &format!("; its last message was: {line}");
         }
-        let error = failure(machine, text);
+        let different = gone.filter(|(_, other_reason)| *other_reason != reason);
+        for (other, other_reason) in different.take(2) {
+            text += &format!("; nor on {}: {other_reason}", other.machine.name);
+        }
+        let error = failure(&first.machine.name, text);
         // A machine that has left after a successful start says nothing against another attempt.
         let has_left = |node_daemon: &NodeDaemon| {
             node_daemon.gone_reason.is_some()

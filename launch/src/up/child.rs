@@ -181,28 +181,23 @@ impl Child {
             pid,
             process: Arc::clone(&process),
         };
+        let warnings = events.clone();
+        let read = move || read_messages(stderr, role, &messages, &warnings);
+        let reader = spawn_thread(&format!("stderr of {role}"), read)
+            .inspect_err(|_| child.signal(Signal::KILL))?;
         let watch = move || {
-            let warnings = events.clone();
-            let reader = spawn_thread(&format!("stderr of {role}"), move || {
-                read_messages(stderr, role, &messages, &warnings)
-            });
             let departure = read_stdout(stdout, pid, &events);
             // Finish reading the child's stderr before we report its exit, so that its last
             // messages aren't missed.
-            if let Ok(reader) = reader {
-                let _ = reader.join();
-            }
+            let _ = reader.join();
             let _ = events.send(ProcessEvent::Exited {
                 pid,
                 status: reap(pid, &process),
                 departure,
             });
         };
-        let watcher = spawn_thread(&format!("watch {role}"), watch);
-        if let Err(error) = watcher {
-            child.signal(Signal::KILL);
-            return Err(error);
-        }
+        spawn_thread(&format!("watch {role}"), watch)
+            .inspect_err(|_| child.signal(Signal::KILL))?;
         Ok(child)
     }
 

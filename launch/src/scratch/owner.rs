@@ -149,9 +149,9 @@ pub(super) fn serve(
     Ok(console.json(&json!({"ended": true}))?)
 }
 
-/// Reports progress to the `--owner`, unless it isn't reading our output. A paused or killed owner
-/// must not hold up its exit snapshot. A Unix socket only counts as writable while it is three
-/// quarters empty, so there is also room left for our last lines.
+/// Reports progress to the program that owns the cluster, but drops the report if the write could
+/// block. A paused or killed owner must not hold up its exit snapshot. A Unix socket only counts as
+/// writable while it is three quarters empty, so there is also room left for our last lines.
 pub fn send_progress(progress: Option<Progress>) {
     let stdout = io::stdout();
     let ready = poll(

@@ -23,7 +23,8 @@ use super::{BlockOp, Replicas, Requester};
 const STEP_BYTES: u64 = 1024 * BLOCK_SIZE;
 /// Timeout for one step on a healthy network.
 const STEP_TIMEOUT: Duration = Duration::from_millis(500);
-/// A step holds up the metadata log, and just after an outage, all of it counts as backlog.
+/// Limits that timeout on a slow link, because a step blocks the thread that applies the metadata
+/// log. Just after an outage, the measured backlog can be as long as the whole outage.
 const MAX_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An address range that the log entry at `index` assigned to a new owner, and that must be

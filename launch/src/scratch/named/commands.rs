@@ -17,8 +17,10 @@ use crate::{Error, arguments};
 
 /// Runs the controller outside of the caller's working folder. The ignored signals are inherited by
 /// all of the cluster's processes. That includes SIGHUP, because systemd sends it right after the
-/// SIGTERM that ends a login session, and it would make the node daemon discard the memory. With
-/// our `$MCOMP_CONFIG`, the cluster of our own job would wait for the controller to exit.
+/// SIGTERM that ends a login session, and it would make the node daemon discard the memory.
+///
+/// We unset `$MCOMP_CONFIG`, because the caller might be a job with a scratch cluster of its own.
+/// That cluster would take the controller for one of the job's processes, and wait for it to exit.
 const CONTROLLER_SCRIPT: &str = concat!(
     r#"trap "" HUP INT USR1 USR2; unset MCOMP_CONFIG MCOMP_SEEDS MCOMP_FENCE; "#,
     r#"case $TMPDIR in ""|/*) ;; *) TMPDIR=$PWD/$TMPDIR;; esac; "#,

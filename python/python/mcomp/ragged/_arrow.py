@@ -59,7 +59,7 @@ def blocks_of(column: Any, max_elements: int) -> Iterator[Any]:
 def _with_small_chunks_joined(column: Any, max_bytes: int) -> Iterator[Any]:
     """Yield a column's chunks. A shuffled Hugging Face dataset has one for each row."""
     if "dictionary" in str(column.type):
-        # Arrow would unify the dictionaries, which corrupts those of float16.
+        # Joining would merge the dictionaries, and pyarrow 27 then corrupts float16 values.
         yield from column.iterchunks()
         return
     group: list[Any] = []

@@ -51,7 +51,7 @@ class Rows:
         if isinstance(rows, Mapping) or is_instance(rows, "pandas", "DataFrame"):
             fields = list(rows.items())
         elif is_instance(rows, "pyarrow", "Table") or is_instance(rows, "pyarrow", "RecordBatch"):
-            # Importing the whole table would export it, which `import_arrow` avoids for columns.
+            # `as_column` would use Arrow's C interface, where pyarrow 18 crashes on string views.
             fields = list(zip(rows.column_names, rows.columns, strict=True))
         else:
             rows = as_column(rows)

@@ -25,4 +25,4 @@ pub mod up;
 
 pub use console::Console;
 pub use error::Error;
-pub use scratch_folder::{ScratchFolder, TemporaryFolder};
+pub use scratch_folder::{ScratchFolder, TemporaryFolder, UnattendedDaemon};

@@ -12,7 +12,7 @@
 //!
 //! With `RemoveIPC=yes`, systemd-logind deletes a user's files in /dev/shm when the user's last
 //! login session ends, even if a batch job is still running. The servers keep their open segments,
-//! and the node daemons write the folder again.
+//! and the node daemons write the folder and their links to anonymous files again.
 
 use std::fs::{self, DirBuilder, File, TryLockError};
 use std::io::{self, Write};
@@ -22,14 +22,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use mcomp_config::{
-    Config, SCRATCH_DIGITS, SCRATCH_LOCK_FILE, SCRATCH_PREFIX, is_scratch_name, scratch_folder,
-    scratch_names,
+    Config, SCRATCH_DIGITS, SCRATCH_LOCK_FILE, SCRATCH_PREFIX, is_scratch_name, own_scratch_names,
+    scratch_folder, scratch_names,
 };
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_net::{AtomicFile, LostServers, own_user};
-use mcomp_shm::{AnonymousFile, SegmentSpec, segment_path};
+use mcomp_shm::{AnonymousFile, SegmentSpec, anonymous, segment_path};
 use rustix::fs::{FlockOperation, Mode, OFlags, fcntl_lock};
 use rustix::process::{FlockType, Signal, fcntl_getlk, kill_process};
+use serde::Serialize;
 
 use crate::{Console, Error};
 
@@ -41,6 +42,10 @@ const SECRET: &str = "mcomp.secret";
 /// fcntl(2) lock. Querying the lock reveals the holder's PID, which is how the cleanup finds pagers
 /// to kill.
 const PAGERS: &str = "pagers";
+/// The prefix of a file on which a node daemon holds an fcntl(2) lock while it has no connection to
+/// its controller. Its PID follows, but readers take that from the lock, which ends with the
+/// process and is right in their own PID namespace.
+const UNATTENDED: &str = "unattended.";
 /// A symlink to the cluster's temporary snapshot folder, which lives in `$TMPDIR` so that snapshots
 /// go to disk instead of /dev/shm.
 const SNAPSHOTS: &str = "snapshots";
@@ -77,10 +82,46 @@ pub(crate) struct Presence {
     /// The memory of those servers, if /dev/shm is too small for it.
     anonymous: Vec<AnonymousFile>,
     /// The metadata files of those servers.
-    metadata: Vec<AnonymousFile>,
+    metadata: Vec<MetadataFiles>,
+    has_controller: bool,
+    /// Our [`UNATTENDED`] file, while we have locked it.
+    unattended: Option<File>,
     spares_pagers: bool,
     /// Whether the latest repair has failed, which we report only once.
     is_broken: bool,
+}
+
+#[derive(Debug)]
+struct MetadataFiles {
+    journal: AnonymousFile,
+    database: AnonymousFile,
+}
+
+/// One of this user's node daemons on this machine whose controller is silent or gone.
+#[derive(Debug, Serialize)]
+pub struct UnattendedDaemon {
+    /// Its process ID. `None` if it is outside of our PID namespace.
+    pub pid: Option<i32>,
+    /// The name of its cluster, as in mcomp.cfg.
+    pub cluster: String,
+    /// The path of that mcomp.cfg.
+    pub config: PathBuf,
+}
+
+impl UnattendedDaemon {
+    /// Returns all of them, sorted by process ID. A node daemon must not call this, because closing
+    /// its file would release its own lock.
+    pub fn all() -> Result<Vec<UnattendedDaemon>, Error> {
+        let failure = |error| Error::system("search /dev/shm for node daemons", error);
+        let mut daemons = Vec::new();
+        for cluster in own_scratch_names().map_err(failure)? {
+            let folder = ScratchFolder::named(&cluster)?;
+            // The cluster can end while we look.
+            ignore_missing(folder.find_unattended(&mut daemons)).map_err(failure)?;
+        }
+        daemons.sort_by_key(|daemon| daemon.pid);
+        Ok(daemons)
+    }
 }
 
 impl ScratchFolder {
@@ -134,6 +175,40 @@ impl ScratchFolder {
         self.path.join(SNAPSHOTS)
     }
 
+    /// Returns how much memory the cluster's segments and its copies of objects take on this
+    /// machine. Returns `None` if we see no segment, because there is no server here, its file was
+    /// deleted, or it is held in another PID namespace.
+    pub fn memory_bytes(&self) -> Option<u64> {
+        let mut bytes = 0;
+        let mut has_segment = false;
+        for path in self.memory_files().ok()? {
+            if let Ok(file) = anonymous::metadata(&path) {
+                bytes += file.blocks() * 512;
+                let id = path.extension().and_then(|id| id.to_str()?.parse().ok());
+                has_segment |= id.is_some_and(|id| path == segment_path(&self.cluster, id));
+            }
+        }
+        has_segment.then_some(bytes)
+    }
+
+    fn find_unattended(&self, daemons: &mut Vec<UnattendedDaemon>) -> io::Result<()> {
+        for entry in fs::read_dir(&self.path)? {
+            let entry = entry?;
+            if !entry.file_name().to_string_lossy().starts_with(UNATTENDED) {
+                continue;
+            }
+            let file = File::open(entry.path())?;
+            if let Some(lock) = fcntl_getlk(&file, &FlockType::WriteLock.into())? {
+                daemons.push(UnattendedDaemon {
+                    pid: lock.pid.map(|pid| pid.as_raw_pid()),
+                    cluster: self.cluster.clone(),
+                    config: self.config(),
+                });
+            }
+        }
+        Ok(())
+    }
+
     /// Registers the calling node daemon as a user of the folder. Creates the folder, unless
     /// another of this user's node daemons already has.
     pub(crate) fn enter(&self) -> Result<Presence, Error> {
@@ -148,6 +223,8 @@ impl ScratchFolder {
             servers: Vec::new(),
             anonymous: Vec::new(),
             metadata: Vec::new(),
+            has_controller: true,
+            unattended: None,
             spares_pagers: false,
             is_broken: false,
         })
@@ -222,7 +299,16 @@ impl ScratchFolder {
     /// Deletes the cluster's files in /dev/shm. Unlike `mcomp purge`, this includes files that
     /// programs still have mapped.
     fn remove_memory(&self) -> io::Result<()> {
+        for path in self.memory_files()? {
+            ignore_missing(fs::remove_file(path))?;
+        }
+        Ok(())
+    }
+
+    /// Lists the cluster's files and links in /dev/shm, apart from the folder.
+    fn memory_files(&self) -> io::Result<Vec<PathBuf>> {
         let prefix = format!("mcomp.{}.", self.cluster);
+        let mut paths = Vec::new();
         for name in names_in_shm()?
             .iter()
             .filter(|name| name.starts_with(&prefix))
@@ -232,10 +318,10 @@ impl ScratchFolder {
                 .symlink_metadata()
                 .is_ok_and(|file| !file.is_dir() && file.uid() == own_user())
             {
-                ignore_missing(fs::remove_file(path))?;
+                paths.push(path);
             }
         }
-        Ok(())
+        Ok(paths)
     }
 
     /// Locks the folder exclusively until the returned file is closed. Returns `None` if the folder
@@ -308,9 +394,10 @@ impl Presence {
         self.create_metadata_folder()?;
         for id in &self.servers {
             let database = config.metadata_file(*id);
-            for path in [database.with_extension("journal"), database] {
-                self.metadata.push(AnonymousFile::hold(path)?);
-            }
+            self.metadata.push(MetadataFiles {
+                journal: AnonymousFile::hold(database.with_extension("journal"))?,
+                database: AnonymousFile::hold(database)?,
+            });
         }
         Ok(())
     }
@@ -351,6 +438,15 @@ impl Presence {
     /// might have dirty pages to write back, and they exit by themselves once they are idle.
     pub(crate) fn spare_pagers(&mut self) {
         self.spares_pagers = true;
+    }
+
+    /// Records whether we are connected to our controller. If not, we are an [`UnattendedDaemon`]
+    /// from the next repair on.
+    pub(crate) fn set_has_controller(&mut self, has_controller: bool) {
+        self.has_controller = has_controller;
+        if has_controller {
+            self.unattended = None;
+        }
     }
 
     /// Writes the secret and mcomp.cfg into the folder, unless they are already there.
@@ -397,15 +493,51 @@ impl Presence {
             self.node_daemons = node_daemons;
             self.pagers.push(pagers);
         }
-        // This also checks that the folder is still ours, so it must precede the other changes.
+        // This checks that the folder is still ours, so it must precede the other changes.
+        drop(self.folder.lock(TIMEOUT)?);
+        // A program that finds the configuration should find the segments too, or it would map a
+        // second copy of the memory. But the configuration matters more, if only one can return.
+        let linked = self.restore_links();
         self.configure(keyring, config)?;
-        self.create_metadata_folder()?;
         for segment in &mut self.anonymous {
             segment.renew_if_retired()?;
         }
         if let Some(snapshots) = &self.snapshots {
             ignore_existing(symlink(snapshots, self.folder.snapshots()))?;
         }
+        if !self.has_controller {
+            self.mark_unattended()?;
+        }
+        Ok(linked?)
+    }
+
+    /// Restores the deleted links to the anonymous files that our servers are using. A server must
+    /// never restart with its segment but without its database, nor with its database but without
+    /// its journal, so the links return in the opposite order.
+    fn restore_links(&self) -> io::Result<()> {
+        self.create_metadata_folder()?;
+        for (index, MetadataFiles { journal, database }) in self.metadata.iter().enumerate() {
+            journal.restore_link(database)?;
+            database.restore_link(database)?;
+            if let Some(segment) = self.anonymous.get(index)
+                && database.is_path_taken()
+            {
+                segment.restore_link(segment)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn mark_unattended(&mut self) -> io::Result<()> {
+        if let Some(file) = &self.unattended
+            && file.metadata()?.nlink() > 0
+        {
+            return Ok(());
+        }
+        let name = format!("{UNATTENDED}{}", std::process::id());
+        let file = self.folder.open(&name)?;
+        fcntl_lock(&file, FlockOperation::NonBlockingLockShared)?;
+        self.unattended = Some(file);
         Ok(())
     }
 

@@ -113,6 +113,15 @@ def memory_cgroup(limit):
         folder.rmdir()
 
 
+def delete_files_of(cluster):
+    """systemd-logind does this with `RemoveIPC=yes`."""
+    # The folder goes last, so that its return shows that the node daemon has seen all deletions.
+    for path in sorted(Path("/dev/shm").glob(f"*{cluster.name}*"), key=Path.is_dir):
+        # The folder disappears at once, so that the repair can't race with our deletion.
+        doomed = path.rename(path.with_name(f"deleted-{os.getpid()}"))
+        subprocess.run(["rm", "-r", doomed], check=True)
+
+
 def stop(process):
     """Stops all threads of a child."""
     process.send_signal(signal.SIGSTOP)

@@ -1,8 +1,10 @@
 """Scratch clusters that have a name, and stay until they are stopped."""
 
 import contextlib
+import fcntl
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -15,7 +17,7 @@ from pathlib import Path
 import mcomp._jobs._named
 import psutil
 import pytest
-from support import TIMEOUT, command, program, run, stop_server, wait_until
+from support import TIMEOUT, command, delete_files_of, program, run, stop_server, wait_until
 
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch"]
 
@@ -203,6 +205,11 @@ def test_a_cluster_keeps_its_name_and_memory_while_it_cannot_save(name, tmp_path
         stopper = stack.enter_context(subprocess.Popen([*SCRATCH, "--stop", name], **pipes))
         stack.callback(stopper.kill)
         assert "keeps its memory" in stopper.stderr.readline()
+        with pytest.raises(ConnectionError, match="not finished its stop: cannot save") as refusal:
+            mcomp.connect(name=name)
+        [config] = re.findall(r'mcomp.connect\("(.*?)"\)', str(refusal.value))
+        with mcomp.connect(config) as rescuer:
+            assert rescuer.attach("table")[0] == 7
         line = [*SCRATCH, "--name", name, "--resume", folder]
         starter = stack.enter_context(subprocess.Popen(line, **pipes))
         stack.callback(starter.kill)
@@ -260,11 +267,106 @@ def test_the_command_runs_programs_in_the_cluster(name):
     assert subprocess.call([*SCRATCH, "--stop", name]) == 69
 
 
-def test_the_name_returns_after_its_folder_was_deleted(name):
-    config = command("scratch", "--name", name)
-    shutil.rmtree(Path(config).parent, ignore_errors=True)
-    wait_until(lambda: listed(name) and Path(config).exists())
-    assert mcomp.scratch(name=name).config == config
+@pytest.mark.parametrize("servers", [1, 2])
+def test_the_memory_is_mapped_in_place_after_a_logout(name, servers):
+    cluster = mcomp.scratch(servers, name=name)
+    table = mcomp.create("table", 1 << 16, fill_value=7, split=True)
+    delete_files_of(cluster._core)
+    wait_until(lambda: listed(name) and Path(cluster.config).exists())
+    code = f"""
+with mcomp.connect(name={name!r}).attach("table").map() as memory:
+    memory += 1
+    mappings = [line.split() for line in open("/proc/self/maps") if " rw-s " in line]
+    print(len({{words[5] for words in mappings if words[5].startswith("/memfd:/dev/shm/")}}))
+"""
+    with program(code) as latecomer:
+        assert latecomer.stdout.read() == f"{servers}\n"
+
+    # The metadata has returned too, so the servers survive a kill.
+    for status in mcomp.status():
+        server = psutil.Process(status["pid"])
+        server.kill()
+        wait_until(lambda: not server.is_running())  # noqa: B023
+    assert mcomp.ls() == ["table"]
+    assert (table[:] == 8).all()
+
+
+def test_the_list_shows_how_much_a_cluster_holds(name):
+    mcomp.scratch(2, name=name).create("table", 20 << 20, "u1", split=True)
+    [entry] = listed(name)
+    assert 20 << 20 <= entry["memory_bytes"] < 40 << 20
+    assert re.search(rf"{name} +running +{entry['pid']} +[23]\d MiB", command("scratch", "--list"))
+
+
+def test_a_folder_that_others_can_write_to_is_no_cluster(name):
+    fake = Path("/dev/shm", f"mcomp-scratch-{os.urandom(6).hex()}")
+    with contextlib.ExitStack() as stack:
+        fake.mkdir()
+        stack.callback(shutil.rmtree, fake)
+        fake.chmod(0o770)
+        listener = stack.enter_context(socket.socket(socket.AF_UNIX))
+        listener.bind(str(fake / f"name.{name}"))
+        listener.listen()
+        fcntl.lockf(stack.enter_context(open(fake / "guards", "w")), fcntl.LOCK_EX)
+        (fake / "mcomp.cfg").touch()
+        assert listed(name) == []
+        with program("mcomp.ls()", stderr=subprocess.PIPE, env={}, cwd="/") as lost:
+            assert name not in lost.stderr.read()
+        assert Path(mcomp.scratch(name=name).config).parent != fake
+
+
+@pytest.mark.root("a network namespace needs root")
+def test_a_cluster_in_another_network_namespace_is_refused(name):
+    command("scratch", "--name", name)
+    code = f"""
+import mcomp, pytest
+for join in mcomp.scratch, mcomp.connect:
+    with pytest.raises(ConnectionError, match="another network namespace"):
+        join(name={name!r})
+"""
+    run("unshare", "--net", sys.executable, "-c", code, timeout=TIMEOUT)
+    run("unshare", "--net", *SCRATCH, "--stop", name, timeout=TIMEOUT)
+
+
+def unattended_daemons(config):
+    daemons = json.loads(command("--json", "scratch", "--list"))["node_daemons"]
+    return [daemon for daemon in daemons if daemon["config"] == config]
+
+
+@pytest.mark.parametrize(("ending", "saves"), [(signal.SIGTERM, True), (signal.SIGHUP, False)])
+def test_a_node_daemon_with_a_silent_controller_is_listed_and_obeys(tmp_path, ending, saves):
+    job = f"""
+import os
+launcher = "sh -c 'exec sh'"
+cluster = mcomp.scratch(on=["localhost"], launcher=launcher, snapshots={str(tmp_path)!r})
+mcomp.create("table", 20 << 20, "u1")[0] = 7
+print(cluster.config, mcomp.status()[0]["pid"])
+sys.stdin.read()
+"""
+    with program(job) as owner, contextlib.ExitStack() as stack:
+        config, server = owner.stdout.readline().split()
+        daemon = psutil.Process(int(server)).parent()
+        stack.callback(lambda: have_exited([daemon]) or daemon.send_signal(signal.SIGHUP))
+        assert unattended_daemons(config) == []
+
+        # A controller that dies with an unread report resets its connection, like an outage.
+        [controller] = psutil.Process(owner.pid).children()
+        stop_server(controller.pid)
+        stack.callback(lambda: have_exited([controller]) or controller.kill())
+        os.kill(int(server), signal.SIGKILL)
+        with mcomp.connect(config) as client:
+            wait_until(lambda: client.status()[0].get("pid") not in (None, int(server)))
+        controller.kill()
+        wait_until(lambda: daemon.pid in [each["pid"] for each in unattended_daemons(config)])
+        text = command("scratch", "--list")
+        assert re.search(rf"{daemon.pid} +[23]\d MiB +{config}", text)
+        assert re.search("(?s)may still be running.*SIGTERM.*saves first.*SIGHUP.*discards", text)
+        assert list(tmp_path.glob("*.mcs")) == []
+
+        daemon.send_signal(ending)
+        wait_until(lambda: have_exited([daemon]) and not Path(config).parent.exists())
+    saved = [mcomp.open_snapshot(path)["table"][0] for path in tmp_path.glob("*.mcs")]
+    assert saved == ([7] if saves else [])
 
 
 def test_a_paused_controller_keeps_its_name(name):

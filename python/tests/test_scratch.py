@@ -23,7 +23,7 @@ import pytest
 from distributed import Client, LocalCluster
 from mcomp._jobs import _proxy
 from mcomp._jobs._controller import Controller, spawn_controller
-from support import TIMEOUT, command, program, wait_until
+from support import TIMEOUT, command, delete_files_of, program, wait_until
 
 NO_START = f"^the cluster did not start on {os.uname().nodename}: "
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
@@ -495,14 +495,6 @@ def test_ctrl_c_ends_the_job_but_not_its_exit_snapshot(tmp_path):
         controller.send_signal(signal.SIGINT)
         assert controller.wait(TIMEOUT) == 128 + signal.SIGINT
     assert len(list(tmp_path.glob("*.mcs"))) == 1
-
-
-def delete_files_of(cluster):
-    """systemd-logind does this with `RemoveIPC=yes`."""
-    for path in Path("/dev/shm").glob(f"*{cluster.name}*"):
-        # The folder disappears at once, so that the repair can't race with our deletion.
-        doomed = path.rename(path.with_name(f"deleted-{os.getpid()}"))
-        subprocess.run(["rm", "-r", doomed], check=True)
 
 
 def test_a_job_that_ends_right_after_its_files_were_deleted_is_saved(tmp_path):

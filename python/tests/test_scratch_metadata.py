@@ -10,7 +10,7 @@ import mcomp
 import numpy as np
 import psutil
 import pytest
-from support import TIMEOUT, run, wait_until
+from support import TIMEOUT, delete_files_of, run, wait_until
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*keeps working")
 
@@ -120,6 +120,10 @@ def test_a_lone_server_never_returns_with_an_outdated_log(tmp_path):
         (process,) = server_processes()
         forbid_writes(process)
         put_names(range(5))
+        # The node daemon restores deleted links, but not this one.
+        delete_files_of(cluster)
+        wait_until(Path(cluster.config).exists)
+        assert not database_of(cluster).exists()
         kill(process)
         with pytest.raises(mcomp.errors.ClusterLostError):
             cluster.close()

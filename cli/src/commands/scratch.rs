@@ -4,6 +4,9 @@ use std::ffi::OsString;
 
 use mcomp_launch::scratch::named::{self, Entry, Observer};
 use mcomp_launch::scratch::{self, NodeDaemonEnd, ScratchOptions, ShowProgress};
+use mcomp_launch::{ScratchFolder, UnattendedDaemon};
+use mcomp_wire::control::memory::Rounded;
+use serde::Serialize;
 use serde_json::json;
 
 use super::process::raise_open_files;
@@ -12,6 +15,15 @@ use crate::flags::ScratchArgs;
 use crate::globals::Globals;
 use crate::output::progress::show_step;
 use crate::output::{self, table};
+
+/// What `--list` says about node daemons without a controller. The rules are in
+/// launch/src/scratch/daemon_lifecycle.rs.
+const UNATTENDED_ADVICE: &str = "\
+The controller of these node daemons is silent or gone, but their job may still be running.
+SIGTERM (`kill PID`) ends one, and saves first if it can. That takes a snapshot folder, and the
+same signal on the job's other machines within a minute.
+SIGHUP (`kill -HUP PID`) discards the memory at once, but is ignored under nohup and in a named
+cluster.";
 
 pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> {
     if args.node_daemon {
@@ -96,40 +108,82 @@ fn use_named(globals: &Globals, entry: &Entry, command: &[OsString]) -> anyhow::
     Ok(Exit::DONE)
 }
 
+/// A row of `--list`, with the memory that its cluster holds on this machine, if we can tell.
+#[derive(Serialize)]
+struct Listed<'a, T> {
+    #[serde(flatten)]
+    item: &'a T,
+    memory_bytes: Option<u64>,
+}
+
+impl<'a, T> Listed<'a, T> {
+    fn new(item: &'a T, cluster: &str) -> Listed<'a, T> {
+        let memory_bytes = ScratchFolder::of(cluster).and_then(|folder| folder.memory_bytes());
+        Listed { item, memory_bytes }
+    }
+}
+
 fn list(globals: &Globals) -> anyhow::Result<Exit> {
     let entries = named::list()?;
-    if globals.json {
-        output::ok(json!({"clusters": entries}))?;
-        return Ok(Exit::DONE);
-    }
-    if entries.is_empty() {
-        globals.note("you have no named clusters on this machine");
-        return Ok(Exit::DONE);
-    }
-    let rows = entries.iter().map(|entry| {
-        let description = &entry.description;
-        vec![
-            entry.name.clone(),
-            description.state.to_string(),
-            description
-                .pid
-                .map_or("-".to_owned(), |pid| pid.to_string()),
-            entry.config.display().to_string(),
-            description
-                .settings
-                .get("snapshots")
-                .unwrap_or("-")
-                .to_owned(),
-        ]
-    });
-    output::line(table(
-        &["NAME", "STATE", "PID", "CONFIG", "SNAPSHOTS"],
-        rows,
-    ))?;
+    let unattended = UnattendedDaemon::all()?;
+    let mut clusters = Vec::new();
     for entry in &entries {
-        if let Some(warning) = &entry.description.warning {
-            globals.note(format_args!("{}: {warning}", entry.name));
-        }
+        clusters.push(Listed::new(entry, &entry.cluster));
+    }
+    let mut daemons = Vec::new();
+    for daemon in &unattended {
+        daemons.push(Listed::new(daemon, &daemon.cluster));
+    }
+    if globals.json {
+        output::ok(json!({"clusters": clusters, "node_daemons": daemons}))?;
+        return Ok(Exit::DONE);
+    }
+    if clusters.is_empty() {
+        globals.note("you have no named clusters on this machine");
+    } else {
+        show_clusters(globals, &clusters)?;
+    }
+    if !daemons.is_empty() {
+        show_daemons(&daemons)?;
     }
     Ok(Exit::DONE)
+}
+
+fn show_clusters(globals: &Globals, clusters: &[Listed<'_, Entry>]) -> anyhow::Result<()> {
+    let rows = clusters.iter().map(|Listed { item, memory_bytes }| {
+        let description = &item.description;
+        vec![
+            item.name.clone(),
+            description.state.to_string(),
+            cell(description.pid),
+            cell(memory_bytes.map(Rounded)),
+            item.config.display().to_string(),
+            cell(description.settings.get("snapshots")),
+        ]
+    });
+    let headers = ["NAME", "STATE", "PID", "MEMORY", "CONFIG", "SNAPSHOTS"];
+    output::line(table(&headers, rows))?;
+    for Listed { item, .. } in clusters {
+        if let Some(warning) = &item.description.warning {
+            globals.note(format_args!("{}: {warning}", item.name));
+        }
+    }
+    Ok(())
+}
+
+fn show_daemons(daemons: &[Listed<'_, UnattendedDaemon>]) -> anyhow::Result<()> {
+    let rows = daemons.iter().map(|Listed { item, memory_bytes }| {
+        vec![
+            cell(item.pid),
+            cell(memory_bytes.map(Rounded)),
+            item.config.display().to_string(),
+        ]
+    });
+    let table = table(&["NODE DAEMON PID", "MEMORY", "CONFIG"], rows);
+    output::line(format_args!("\n{table}\n\n{UNATTENDED_ADVICE}"))?;
+    Ok(())
+}
+
+fn cell(value: Option<impl ToString>) -> String {
+    value.map_or("-".to_owned(), |value| value.to_string())
 }

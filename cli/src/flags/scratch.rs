@@ -69,7 +69,7 @@ pub(crate) struct ScratchArgs {
     /// Start or join your cluster of this name, which outlives COMMAND
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<Name>,
-    /// List your named clusters on this machine
+    /// List your named clusters on this machine, and node daemons that have lost their controller
     #[arg(long, conflicts_with_all = OPTIONS_OF_START, conflicts_with = "stop")]
     pub(crate) list: bool,
     /// Stop your cluster of this name, and wait until it has saved and cleaned up

@@ -50,6 +50,33 @@ pub fn scratch_names() -> Vec<String> {
     entries.filter_map(|entry| name_of(&entry.path())).collect()
 }
 
+/// Like [`scratch_names`], but only the folders that nobody except this user can write to. Every
+/// search for a cluster to use must start here.
+///
+/// # Errors
+///
+/// Fails if we can't tell whether there are others, as when we have too many open files.
+pub fn own_scratch_names() -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in fs::read_dir(SHM)? {
+        let path = entry?.path();
+        if let Some(name) = name_of(&path)
+            && is_own_folder(&path)
+        {
+            names.push(name);
+        }
+    }
+    Ok(names)
+}
+
+/// Ownership alone proves nothing: whoever can write to one of our folders in /dev/shm can fill it
+/// as they like, and move it to the path of a cluster.
+fn is_own_folder(path: &Path) -> bool {
+    path.symlink_metadata().is_ok_and(|found| {
+        found.is_dir() && found.uid() == geteuid().as_raw() && found.mode() & 0o022 == 0
+    })
+}
+
 fn name_of(folder: &Path) -> Option<String> {
     let name = folder.file_name()?.to_str()?;
     let name = name.strip_prefix(FOLDER_PREFIX)?;
@@ -136,20 +163,14 @@ impl ScratchName {
     /// Fails if we can't tell whether there are others, as when we have too many open files.
     pub fn all() -> io::Result<Vec<ScratchName>> {
         let mut names = Vec::new();
-        for entry in fs::read_dir(SHM)? {
-            if let Some(cluster) = name_of(&entry?.path()) {
-                names.extend(ScratchName::of(cluster)?);
-            }
+        for cluster in own_scratch_names()? {
+            names.extend(ScratchName::of(cluster)?);
         }
         Ok(names)
     }
 
     fn of(cluster: String) -> io::Result<Option<ScratchName>> {
-        let folder = scratch_folder(&cluster);
-        if !is_own_folder(&folder) {
-            return Ok(None);
-        }
-        let entries = match fs::read_dir(folder) {
+        let entries = match fs::read_dir(scratch_folder(&cluster)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             entries => entries?,
         };
@@ -181,11 +202,6 @@ impl ScratchName {
     }
 }
 
-fn is_own_folder(path: &Path) -> bool {
-    let found = path.symlink_metadata();
-    found.is_ok_and(|found| found.is_dir() && found.uid() == geteuid().as_raw())
-}
-
 /// One of this user's scratch clusters that has a node daemon on this machine.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct RunningScratch {
@@ -200,7 +216,7 @@ pub struct RunningScratch {
 impl RunningScratch {
     /// Returns all such clusters, newest first.
     pub(crate) fn all() -> Vec<RunningScratch> {
-        let names = scratch_names();
+        let names = own_scratch_names().unwrap_or_default();
         let mut running: Vec<_> = names.iter().filter_map(|name| Self::named(name)).collect();
         running.sort();
         running

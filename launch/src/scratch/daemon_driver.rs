@@ -76,6 +76,8 @@ pub(super) enum Upkeep {
     Started,
     /// Tell this machine's programs that these servers are lost.
     Lost(Vec<u32>),
+    /// Whether we are connected to the controller, which `mcomp scratch --list` needs to know.
+    HasController(bool),
     /// Our batch job is ending, so SIGKILL can come at any time. SIGTERM came at this time, if it
     /// has come.
     Leave(Option<Instant>),
@@ -363,6 +365,10 @@ impl DaemonDriver {
     fn handle(&mut self, input: Input) {
         let actions = self.lifecycle.handle(input);
         let contact = self.lifecycle.contact();
+        if contact != self.status.contact {
+            let task = Upkeep::HasController(contact == Contact::Connected);
+            let _ = self.recipients.upkeep.send(task);
+        }
         self.status.contact = contact;
         self.publish();
         if contact == Contact::Exited {

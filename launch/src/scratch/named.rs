@@ -20,9 +20,11 @@ mod settings;
 
 use std::fmt;
 use std::io::{self, BufRead};
+use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::str::FromStr;
 
+use rustix::fs::{FsWord, statfs};
 use serde::{Deserialize, Serialize};
 
 use crate::Error;
@@ -105,6 +107,29 @@ pub struct Description {
     pub resumed: Option<PathBuf>,
     /// The latest problem since the last successful snapshot, such as a full disk.
     pub warning: Option<String>,
+    /// The inode number of the network namespace in which its servers listen, if that is known.
+    pub network_namespace: Option<u64>,
+}
+
+impl Description {
+    /// Whether we know that the servers' addresses mean something else to us. A container that
+    /// shares only /dev/shm with the cluster finds its name, but can't reach its servers.
+    fn is_in_other_network(&self) -> bool {
+        match (self.network_namespace, own_network_namespace()) {
+            (Some(theirs), Some(ours)) => theirs != ours,
+            _ => false,
+        }
+    }
+}
+
+fn own_network_namespace() -> Option<u64> {
+    const PATH: &str = "/proc/thread-self/ns/net";
+    const NSFS_MAGIC: FsWord = 0x6e73_6673;
+    // Older versions of gVisor only imitate this file, with another inode for each process.
+    if statfs(PATH).ok()?.f_type != NSFS_MAGIC {
+        return None;
+    }
+    Some(std::fs::metadata(PATH).ok()?.ino())
 }
 
 /// A line of JSON from the controller.

@@ -308,6 +308,9 @@ fn serve(
                 Ok(Upkeep::Started) => is_starting = false,
                 // If this fails, the programs here wait for their timeout.
                 Ok(Upkeep::Lost(servers)) => drop(folder.lost_servers().add(&servers)),
+                Ok(Upkeep::HasController(has_controller)) => {
+                    presence.set_has_controller(has_controller);
+                }
                 Ok(Upkeep::Leave(sigterm_at)) => {
                     presence.prepare_for_sigkill();
                     if let Some(arrived) = sigterm_at {

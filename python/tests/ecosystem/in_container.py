@@ -65,7 +65,7 @@ def use_every_way():
 
 
 def lose_files():
-    """A server without its metadata must not return as an empty one, and save that."""
+    """The links to anonymous memory and to the metadata return, so a server survives a kill."""
     # systemd-logind deletes all of them at a logout.
     for files in "mcomp*", "mcomp-*":
         with tempfile.TemporaryDirectory() as saved:
@@ -73,14 +73,12 @@ def lose_files():
             table = mcomp.put("table", np.arange(3))
             subprocess.check_call(f"rm -rf /dev/shm/{files}", shell=True)
             wait_until(Path(cluster.config).exists)
-            mcomp.snapshot()
+            wait_until(Path(f"/dev/shm/mcomp.{cluster.name}.0").exists)
             kill_server()
-            with pytest.raises(mcomp.errors.ClusterLostError):
-                table[0] = 1
-            with pytest.raises(mcomp.errors.ClusterLostError):
-                cluster.close()
+            table[0] = 7
+            cluster.close()
             with mcomp.scratch(1, resume=saved):
-                assert mcomp.get("table").tolist() == [0, 1, 2]
+                assert mcomp.get("table").tolist() == [7, 1, 2]
 
 
 def start_largest_cluster():

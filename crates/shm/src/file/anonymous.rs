@@ -10,7 +10,7 @@
 //! A client that can't see the holder, as from another PID namespace, finds no segment. It then
 //! reaches the memory as if it were on another machine.
 
-use std::fs::{self, File};
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, symlink};
@@ -57,9 +57,6 @@ impl AnonymousFile {
 
     /// If the file holds a segment that was discarded on purpose, releases its memory and provides
     /// a new empty file.
-    ///
-    /// We don't restore a link that was merely deleted. Whatever did that has probably deleted the
-    /// server's metadata too, without which the memory must not be served again.
     pub fn renew_if_retired(&mut self) -> io::Result<()> {
         let mut state = [0; 4];
         let offset = std::mem::offset_of!(SegmentHeader, state) as u64;
@@ -72,6 +69,37 @@ impl AnonymousFile {
             link(&self.file, &self.path)?;
         }
         Ok(())
+    }
+
+    /// Whether anything exists at the file's path.
+    pub fn is_path_taken(&self) -> bool {
+        self.path.symlink_metadata().is_ok()
+    }
+
+    /// Creates the link again if it was deleted, provided that a server has locked `proof`, which
+    /// is this file or one that the server only uses together with it.
+    ///
+    /// Without that lock, the deletion might have been deliberate, and the contents outdated. A
+    /// server that can't write its metadata, for example, closes it, deletes the link and goes on.
+    pub fn restore_link(&self, proof: &AnonymousFile) -> io::Result<()> {
+        if self.is_path_taken() || !proof.is_locked()? {
+            return Ok(());
+        }
+        link(&self.file, &self.path)?;
+        // A server that has given up the file since our first check has found no link to delete.
+        if !proof.is_locked().unwrap_or(false) && is_link(&self.path) {
+            fs::remove_file(&self.path)?;
+        }
+        Ok(())
+    }
+
+    /// Whether another process holds an exclusive flock(2) on the file.
+    fn is_locked(&self) -> io::Result<bool> {
+        match self.file.try_lock_shared() {
+            Ok(()) => self.file.unlock().map(|()| false),
+            Err(TryLockError::WouldBlock) => Ok(true),
+            Err(TryLockError::Error(error)) => Err(error),
+        }
     }
 }
 

@@ -71,9 +71,10 @@ pub fn join(name: &Name, observer: Observer<'_>) -> Result<Entry, Error> {
     let mut wait = Wait::new(name, observer);
     loop {
         let mut entries = lookup::find(name, None)?;
-        entries.retain(|entry| entry.description.state != State::Stopping);
+        let is_stopping = |entry: &mut Entry| entry.description.state == State::Stopping;
+        let stopping = entries.extract_if(.., is_stopping).last();
         if entries.is_empty() {
-            return Err(not_running(name));
+            return Err(stopping.map_or_else(|| not_running(name), |entry| still_stopping(&entry)));
         }
         if let Some(entry) = wait.until_running(entries)? {
             return Ok(entry);
@@ -245,6 +246,22 @@ fn not_running(name: &Name) -> Error {
     ))
 }
 
+/// A stop can take any time, as on a full disk. The user might then want to copy a result, or to
+/// remove what doesn't fit.
+fn still_stopping(entry: &Entry) -> Error {
+    let reason = match (&entry.description.warning, entry.description.pid) {
+        (Some(warning), _) => warning,
+        (None, Some(_)) => "it is saving its memory or cleaning up",
+        (None, None) => "its controller was killed, and its node daemon is trying to save",
+    };
+    let name = &entry.name;
+    let config = entry.config.display();
+    Error::Unavailable(format!(
+        "the cluster \"{name}\" has not finished its stop: {reason}. Until it has, \
+         mcomp.connect(\"{config}\") or `mcomp --config {config}` reaches its data"
+    ))
+}
+
 fn controller_killed(name: &Name) -> Error {
     Error::Unknown(format!(
         "the controller of the cluster \"{name}\" was killed, so its last changes might not be \
@@ -291,6 +308,13 @@ impl<'a> Wait<'a> {
             self.pause_for(&entries[0])?;
             return Ok(None);
         };
+        if entry.description.is_in_other_network() {
+            return Err(Error::Unavailable(format!(
+                "the servers of the cluster \"{}\" are in another network namespace, such as that \
+                 of another container: share their network, or choose another name",
+                self.name
+            )));
+        }
         if let Some(warning) = &entry.description.warning {
             (self.observer.tell)(warning);
         }

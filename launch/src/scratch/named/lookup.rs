@@ -59,9 +59,10 @@ pub fn list() -> Result<Vec<Entry>, Error> {
 
 /// Returns the cluster with this name, unless a program would have to wait or fail to join it.
 pub fn find_running(name: &Name) -> Option<Entry> {
-    let mut entries = find(name, None).ok()?;
-    let is_unique = entries.len() == 1;
-    entries.pop_if(|entry| is_unique && entry.description.state == State::Running)
+    let [entry] = <[Entry; 1]>::try_from(find(name, None).ok()?).ok()?;
+    let description = &entry.description;
+    let is_usable = description.state == State::Running && !description.is_in_other_network();
+    is_usable.then_some(entry)
 }
 
 /// Returns the clusters that hold or claim this name, apart from the one in the folder `own`.

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::net::{SendFlags, send};
 
-use super::{Description, Name, Report, Settings, State, lookup};
+use super::{Description, Name, Report, Settings, State, lookup, own_network_namespace};
 use crate::Error;
 use crate::scratch::controller::{Controller, ControllerEvent};
 use crate::scratch::driver::{self, Job, JobProcess};
@@ -51,6 +51,7 @@ pub fn serve(name: &Name, options: &ScratchOptions) -> Result<(), Error> {
     FOLLOWERS.lock().push(Arc::new(starter));
     let shared = Arc::new(Shared::default());
     shared.description.lock().pid = Some(std::process::id());
+    shared.description.lock().network_namespace = own_network_namespace();
     let result =
         claim_and_run(name, options, &shared).unwrap_or_else(|error| Report::of_error(&error));
     let idle = shared.idle.lock();

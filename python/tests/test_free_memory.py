@@ -23,7 +23,8 @@ RAM = psutil.virtual_memory().total
 MCOMP = [sys.executable, "-m", "mcomp"]
 NO_MEMORY = (
     rf"no memory for [\d.]+ [MG]iB: {re.escape(socket.gethostname())} has room for .* free of .*"
-    r"more machines, or remove arrays$"
+    r"more machines, or remove arrays\. A named cluster or an earlier job's node daemon may hold "
+    r"memory: `mcomp scratch --list` on that machine shows them$"
 )
 
 

@@ -12,6 +12,7 @@ use mcomp_config::{
 };
 use mcomp_server::segment_spec;
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME};
+use mcomp_wire::control::memory::HIDDEN_MEMORY_HINT;
 use mcomp_wire::timeouts::{OUTAGE_TIMEOUT, scan_allowance};
 
 use super::channel::{FreeMemory, OnDemandLimits};
@@ -258,7 +259,7 @@ impl ScratchPlan {
                 format_size(self.size_bytes),
             )
         };
-        Err(Error::Unavailable(text))
+        Err(Error::Unavailable(format!("{text}. {HIDDEN_MEMORY_HINT}")))
     }
 
     /// Estimates all the memory that a server and its snapshot process need. At a cgroup's limit

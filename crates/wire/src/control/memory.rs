@@ -10,6 +10,11 @@ use crate::BLOCK_SIZE;
 /// An error message describes at most this many machines.
 const MAX_NAMED_MACHINES: usize = 4;
 
+/// The last sentence of an error about a machine's free memory. It names the two users of memory
+/// that outlive their programs, and so are easily overlooked.
+pub const HIDDEN_MEMORY_HINT: &str = "A named cluster or an earlier job's node daemon may hold \
+                                      memory: `mcomp scratch --list` on that machine shows them";
+
 /// How much memory an on-demand server has taken, and how much more it can get.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemoryReport {
@@ -60,11 +65,17 @@ pub fn room_of_each(reports: &[MemoryReport]) -> Vec<u64> {
 
 /// Builds the message for `bytes` that don't fit the machines of these servers.
 pub fn no_room(bytes: u64, reports: &[MemoryReport]) -> String {
-    no_room_when_empty(bytes, reports) + ", or remove arrays"
+    let shortage = describe_shortage(bytes, reports);
+    format!("{shortage}, or remove arrays. {HIDDEN_MEMORY_HINT}")
 }
 
 /// Like [`no_room`], for a cluster that has no arrays to remove.
 pub fn no_room_when_empty(bytes: u64, reports: &[MemoryReport]) -> String {
+    let shortage = describe_shortage(bytes, reports);
+    format!("{shortage}. {HIDDEN_MEMORY_HINT}")
+}
+
+fn describe_shortage(bytes: u64, reports: &[MemoryReport]) -> String {
     let machines: BTreeMap<_, _> = reports
         .iter()
         .map(|report| ((&report.machine, &report.limit), report))

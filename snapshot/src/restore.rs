@@ -379,7 +379,7 @@ impl Installation<'_> {
                 return Err(target.abort_and_reopen(target.links.len(), &restore, error.into()));
             }
         };
-        if let Err(error) = target.revoke(&cluster, &restore) {
+        if let Err(error) = target.revoke(&restore) {
             return Err(target.abort_and_reopen(target.links.len(), &restore, error.into()));
         }
         match target.announce().map_err(SnapshotError::from) {
@@ -585,9 +585,11 @@ impl RestoreTarget {
 
     /// Revokes all programs' mappings on all servers in parallel. The memory itself is not
     /// modified.
-    fn revoke(&mut self, cluster: &Cluster, restore: &RestoreBegin) -> Result<(), Error> {
-        for (server, link) in (0..).zip(&mut self.links) {
-            link.extend_timeout(cluster.admin().revocation_time(server)?);
+    fn revoke(&mut self, restore: &RestoreBegin) -> Result<(), Error> {
+        for link in &mut self.links {
+            // The server might have to wait for dead pagers.
+            let millis: u64 = link.call(Kind::RevocationTime, &())?;
+            link.extend_timeout(Duration::from_millis(millis.min(limits::MAX_WAIT_MS)));
             link.start(Kind::RestoreRevoke, restore)?;
         }
         // Receive all replies even after an error, so that we can still use the connections to

@@ -1,7 +1,5 @@
 //! Status reports and administrative requests for individual servers.
 
-use std::time::Duration;
-
 use mcomp_wire::control::{Activity, GetActivity, ServerStatus};
 use mcomp_wire::mapping::MappingsReport;
 use mcomp_wire::meta::{ConsensusReport, MembersReport, Query, QueryResult};
@@ -139,14 +137,6 @@ impl Admin<'_> {
             QueryResult::Consensus(report) => Ok(report),
             _ => Err(self.cluster.unexpected_reply()),
         }
-    }
-
-    /// Returns how long `server` might have to wait for dead pagers before it can hand memory to a
-    /// new owner or restore a snapshot. Pagers are the processes that cache the server's mapped
-    /// memory on other machines. The result is zero if the server has none.
-    pub fn revocation_time(&self, server: u32) -> Result<Duration, Error> {
-        self.cluster
-            .revocation_time_within(server, self.cluster.listed_pool(server)?.timeout())
     }
 
     fn call_server<A: DeserializeOwned>(

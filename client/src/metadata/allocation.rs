@@ -61,7 +61,7 @@ pub(super) enum ReadyTimeout {
     /// because we can still allocate on another server.
     Short,
     /// Wait for [`Options::timeout`](crate::Options::timeout), plus the time that the server needs
-    /// to [revoke the memory from dead pagers](crate::admin::Admin::revocation_time).
+    /// to revoke the memory from dead pagers.
     Full,
     /// Like `Full`, but give up as soon as the server turns out to be down.
     WhileUp,

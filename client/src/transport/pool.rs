@@ -289,9 +289,9 @@ impl Pool {
     }
 
     /// Opens a connection that doesn't belong to the pool, and doesn't count towards
-    /// `max_connections`.
+    /// `max_connections`. The caller needs this very server, so replicas don't shorten the timeout.
     pub(crate) fn dedicated(&self) -> Result<SessionConnection, Error> {
-        self.dedicated_within(self.connect_timeout())
+        self.open_dedicated(self.full_connect_timeout())
     }
 
     /// Sends an idempotent control request on a new connection, so that it isn't delayed when other
@@ -309,11 +309,14 @@ impl Pool {
         Ok((reply, cluster_id))
     }
 
-    /// Like [`Pool::dedicated`], but gives up after `timeout` if that is shorter than the usual
-    /// connect timeout.
+    /// Like [`Pool::dedicated`], for a caller that can turn to another server. Gives up after
+    /// `timeout` or the usual connect timeout, whichever is shorter.
     pub(crate) fn dedicated_within(&self, timeout: Duration) -> Result<SessionConnection, Error> {
+        self.open_dedicated(timeout.min(self.connect_timeout()))
+    }
+
+    fn open_dedicated(&self, timeout: Duration) -> Result<SessionConnection, Error> {
         let session = Uuid::new_v4();
-        let timeout = timeout.min(self.connect_timeout());
         let (socket, address) = self.connect(session, 0, timeout)?;
         Ok(SessionConnection::new(
             socket,

@@ -177,7 +177,7 @@ impl Pool {
         })
     }
 
-    /// Like [`Pool::dedicated`], for a request that its caller repeats after an outage.
+    /// Like [`Pool::dedicated_within`], for a request that its caller repeats after an outage.
     pub(super) fn dedicated_and_watched(&self) -> Result<SessionConnection, Error> {
         let session = Uuid::new_v4();
         let (mut socket, address) = self.connect(session, 0, self.connect_timeout())?;
@@ -242,11 +242,16 @@ impl Pool {
     /// Returns the timeout for connecting, including the handshake. It is shorter with replication,
     /// because we can fail over to another replica.
     pub(super) fn connect_timeout(&self) -> Duration {
-        let timeout = self.options().connect_timeout.min(self.timeout());
+        let timeout = self.full_connect_timeout();
         if self.is_replicated() {
             timeout.min(REPLICA_TIMEOUT)
         } else {
             timeout
         }
+    }
+
+    /// Returns the timeout for connecting if no other server can take this one's place.
+    pub(super) fn full_connect_timeout(&self) -> Duration {
+        self.options().connect_timeout.min(self.timeout())
     }
 }

@@ -2,6 +2,7 @@
 
 import json
 import os
+import shutil
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
@@ -133,3 +134,24 @@ def cut_off_the_login_node():
 def test_the_calls_of_a_job_outlive_an_outage_that_ends_their_session(capfd):
     jobs.run(cut_off_the_login_node, machines=1)
     assert "waiting for up to 360s, because" in capfd.readouterr().err
+
+
+def count_a_run():
+    with jobs.scratch(3, 0, replicas=3, resume=lab.FOLDER / "saved"):
+        runs = mcomp.create("runs", 3000, "i8", split=True, exist_ok=True)
+        runs[:] += 1
+        return runs[:].min()
+
+
+def resume_while_handshakes_lose_packets():
+    assert count_a_run() == 1
+    rule = 'iifname "wire" tcp flags & (syn | ack) == syn | ack numgen inc mod 5 == 4 drop'
+    chain = f"chain input {{ type filter hook input priority 0; {rule}; }}"
+    subprocess.check_call(["nft", f"table inet lab {{ {chain}; }}"])
+    assert count_a_run() == 2
+    assert count_a_run() == 3
+
+
+@pytest.mark.skipif(not shutil.which("nft"), reason="nft is not installed")
+def test_a_job_with_replicas_resumes_and_saves_although_every_fifth_handshake_loses_a_packet():
+    jobs.run(resume_while_handshakes_lose_packets, machines=3)

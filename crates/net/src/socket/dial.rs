@@ -1,5 +1,6 @@
 //! Connects TCP and Unix sockets. Every step has a deadline and can be cancelled.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -30,45 +31,66 @@ pub fn refuses_connections(address: &str) -> bool {
 
 /// Connects to one of a host's addresses. We start staggered, concurrent attempts and return the
 /// first socket that connects.
+///
+/// An address that stays silent gets a second attempt, while the first one continues. TCP itself
+/// repeats a lost SYN or SYN-ACK only after a second, which is later than many of our deadlines,
+/// such as that for failing over to another replica.
 pub(crate) fn tcp(
     addresses: Vec<SocketAddr>,
     deadline: Instant,
     cancellation: &Cancellation,
 ) -> io::Result<Descriptor<Socket>> {
-    let mut addresses = addresses.into_iter();
+    let mut planned = VecDeque::from(addresses.repeat(2));
     let mut last = io::Error::new(io::ErrorKind::NotFound, "the name has no address");
     let mut pending = Vec::new();
     let mut next_at = Instant::now();
     loop {
         if pending.is_empty() || Instant::now() >= next_at {
-            match addresses.next().map(|address| begin(&address)) {
-                Some(Ok(socket)) => pending.push(socket),
-                Some(Err(error)) => last = error,
-                None if pending.is_empty() => return Err(last),
-                None => {}
+            if let Some(address) = planned.pop_front() {
+                match begin(&address) {
+                    Ok(socket) => pending.push(Attempt { address, socket }),
+                    Err(error) => {
+                        planned.retain(|other| *other != address);
+                        last = error;
+                    }
+                }
+            } else if pending.is_empty() {
+                return Err(last);
             }
-            next_at = next_attempt(Instant::now(), deadline, addresses.len());
+            next_at = next_attempt(Instant::now(), deadline, planned.len());
             if pending.is_empty() {
                 continue;
             }
         }
-        let until = if addresses.len() > 0 {
-            next_at.min(deadline)
-        } else {
+        let until = if planned.is_empty() {
             deadline
+        } else {
+            next_at.min(deadline)
         };
         let ready = cancellation.wait(until, |time| first_ready(&pending, time))?;
-        match ready.map(|ready| finish(pending.swap_remove(ready))) {
-            Some(Ok(stream)) => return Ok(stream),
-            Some(Err(error)) => last = error,
-            None if Instant::now() >= deadline => return Err(io::ErrorKind::TimedOut.into()),
-            None => {}
+        if let Some(ready) = ready {
+            let Attempt { address, socket } = pending.swap_remove(ready);
+            match finish(socket) {
+                Ok(stream) => return Ok(stream),
+                Err(error) => last = error,
+            }
+            // We have the answer for this address, so we don't wait for its other attempt.
+            planned.retain(|other| *other != address);
+            pending.retain(|other| other.address != address);
+        } else if Instant::now() >= deadline {
+            return Err(io::ErrorKind::TimedOut.into());
         }
     }
 }
 
-/// Returns when to try the next of the `remaining` addresses. We shorten the delay if necessary, so
-/// that all of them are tried before the deadline.
+/// A non-blocking connect that is in progress.
+struct Attempt {
+    address: SocketAddr,
+    socket: Descriptor<Socket>,
+}
+
+/// Returns when to start the next of the `remaining` attempts. We shorten the delay if necessary,
+/// so that all of them start before the deadline.
 fn next_attempt(now: Instant, deadline: Instant, remaining: usize) -> Instant {
     let share = deadline.saturating_duration_since(now) / (remaining as u32 + 1);
     now + NEXT_ADDRESS.min(share)
@@ -86,10 +108,10 @@ fn begin(address: &SocketAddr) -> io::Result<Descriptor<Socket>> {
 }
 
 /// Waits up to `time` for one of the connection attempts to succeed or fail, and returns its index.
-fn first_ready(sockets: &[Descriptor<Socket>], time: Duration) -> Option<usize> {
-    let mut events: Vec<_> = sockets
+fn first_ready(attempts: &[Attempt], time: Duration) -> Option<usize> {
+    let mut events: Vec<_> = attempts
         .iter()
-        .map(|socket| PollFd::new(socket, PollFlags::OUT))
+        .map(|attempt| PollFd::new(&attempt.socket, PollFlags::OUT))
         .collect();
     let time = Timespec {
         tv_sec: time.as_secs().cast_signed(),
@@ -149,7 +171,7 @@ fn open(domain: Domain) -> io::Result<Descriptor<Socket>> {
 mod tests {
     use std::net::{TcpListener, TcpStream};
 
-    use mcomp_test_support::wait::TIMEOUT;
+    use mcomp_test_support::wait::{TIMEOUT, wait_until};
     use socket2::SockRef;
 
     use super::*;
@@ -209,6 +231,22 @@ mod tests {
         )
         .unwrap();
         assert_eq!(stream.peer_addr().unwrap(), address.into());
+    }
+
+    #[test]
+    fn a_silent_address_gets_a_second_attempt() {
+        let (silent, _queued) = silent_listener();
+        let address = silent.local_addr().unwrap();
+        let dialing = std::thread::spawn(move || connect(&address.to_string(), TIMEOUT));
+        // In this table, the peer's port is followed by the state, and 02 is SYN_SENT.
+        let unanswered = format!(":{:04X} 02 ", address.port());
+        wait_until("two attempts are in progress", || {
+            let table = std::fs::read_to_string("/proc/net/tcp").unwrap();
+            table.matches(&unanswered).count() == 2
+        });
+        drop(silent);
+        let error = dialing.join().unwrap().unwrap_err();
+        assert_eq!(error.kind(), io::ErrorKind::ConnectionRefused);
     }
 
     #[test]

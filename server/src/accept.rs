@@ -8,7 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mcomp_net::{
-    AcceptError, Accepted, ConnectionHandler, Listener, PeerOrigin, Phase, RejectionCause, Stream,
+    AcceptError, Accepted, ConnectionHandler, HandshakeSlot, Listener, PeerOrigin, Phase,
+    RejectionCause, Stream,
 };
 
 use crate::connection::ServedConnection;
@@ -18,7 +19,8 @@ use crate::threads::ThreadPool;
 
 /// Accepts connections until the listener is closed.
 pub(crate) fn run(listener: &Listener, context: Arc<ServerContext>, pool: Arc<ThreadPool>) {
-    mcomp_net::accept(listener, &ServerHandler { context, pool });
+    let slots = context.handshake_slots.clone();
+    mcomp_net::accept(listener, &ServerHandler { context, pool }, slots);
 }
 
 struct ServerHandler {
@@ -44,6 +46,7 @@ impl ConnectionHandler for ServerHandler {
             .watch(&stream, origin, Phase::Handshake);
         Ok(Accepted {
             stream,
+            origin,
             watch,
             permit,
         })
@@ -53,9 +56,11 @@ impl ConnectionHandler for ServerHandler {
         &self,
         Accepted {
             stream,
+            origin,
             watch,
             permit,
         }: Accepted<ConnectionGuard>,
+        slot: HandshakeSlot,
     ) -> Result<(), AcceptError> {
         // A stopping server shuts down every connection that the watchdog knows, but this one may
         // have been registered too late for that.
@@ -63,12 +68,12 @@ impl ConnectionHandler for ServerHandler {
             return Ok(());
         }
         if self.context.tls.is_some() {
-            self.context.handshakes.check(permit.origin)?;
+            self.context.handshakes.check(origin)?;
         }
         let context = Arc::clone(&self.context);
         // Construct the `ServedConnection` on its own thread. Dropping one shuts the socket down,
         // so if we built it here and no thread could be started, we couldn't tell the peer why.
-        let serve = move || ServedConnection::new(stream, permit, watch, context).run();
+        let serve = move || ServedConnection::new(stream, permit, watch, context).run(slot);
         self.pool
             .serve(Box::new(serve))
             .map_err(AcceptError::Thread)
@@ -113,9 +118,10 @@ mod tests {
             pool: ThreadPool::new(|_, _| panic!("it needs no thread")),
         };
         let (_peer, stream) = UnixStream::pair().unwrap();
-        handler
-            .serve(handler.admit(stream.into(), PeerOrigin::User(0)).unwrap())
-            .unwrap();
+        let accepted = handler.admit(stream.into(), PeerOrigin::User(0)).unwrap();
+        let slots = &handler.context.handshake_slots;
+        let slot = slots.take(accepted.origin, &accepted.stream).unwrap();
+        handler.serve(accepted, slot).unwrap();
         assert_eq!(handler.context.connections.count(), 0);
     }
 

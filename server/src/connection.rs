@@ -21,8 +21,8 @@ use std::time::Instant;
 
 use mcomp_net::tls::BATCH_BYTES;
 use mcomp_net::{
-    BusyPollSocket, FrameEncoder, Phase, ReceiveBuffer, ReceivedFrame, Rejection, RejectionCause,
-    SocketState, Stream, Watch, error_frame,
+    BusyPollSocket, FrameEncoder, HandshakeSlot, Phase, ReceiveBuffer, ReceivedFrame, Rejection,
+    RejectionCause, SocketState, Stream, Watch, error_frame,
 };
 use mcomp_pager::PagerLink;
 use mcomp_shm::Staging;
@@ -173,8 +173,10 @@ impl ServedConnection {
 
     /// Serves the peer until it disconnects, sends an invalid frame or misses a deadline, or until
     /// the server stops.
-    pub(crate) fn run(mut self) {
-        let Err(end) = self.shake_hands().and_then(|()| self.serve());
+    pub(crate) fn run(mut self, slot: HandshakeSlot) {
+        // A peer that fails to authenticate keeps its slot for as long as it occupies this thread.
+        let mut slot = Some(slot);
+        let Err(end) = self.shake_hands(&mut slot).and_then(|()| self.serve());
         // Wait for operations that are still in flight, because the connection must count as busy
         // until they have finished.
         self.collect_replies();

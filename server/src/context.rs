@@ -7,7 +7,9 @@ use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_config::Config;
 use mcomp_net::tls::Tls;
-use mcomp_net::{AcceptError, HandshakeLimiter, Rejection, Watchdog, WatchdogLimits};
+use mcomp_net::{
+    AcceptError, HandshakeLimiter, HandshakeSlots, Rejection, Watchdog, WatchdogLimits,
+};
 use mcomp_pager::{LeaseRules, Pager};
 use mcomp_shm::{BlockUse, MemoryState, ReplicaState, SavedMemory, Segment};
 use mcomp_wire::control::{Hello, Introduction, Launch, RunningSettings, features};
@@ -75,6 +77,7 @@ pub(crate) struct ServerContext {
     /// The keys that peers authenticate with. `None` if the cluster has no secret.
     pub(crate) tls: Option<Tls>,
     pub(crate) handshakes: HandshakeLimiter,
+    pub(crate) handshake_slots: HandshakeSlots,
     /// How long a connection's thread busy-polls for the next request before it blocks.
     pub(crate) spin: Duration,
     pub(crate) cluster: String,
@@ -266,6 +269,7 @@ impl ServerContext {
             oplog,
             tls,
             handshakes: HandshakeLimiter::default(),
+            handshake_slots: HandshakeSlots::default(),
             spin: config.spin().server,
             segment,
             cluster: config.name().to_owned(),

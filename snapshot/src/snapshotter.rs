@@ -14,8 +14,9 @@ use mcomp_config::Config;
 use mcomp_net::http::MonitorEndpoint;
 use mcomp_net::{
     AcceptError, Accepted, Backoff, ConnectionHandler, ConnectionLimiter, ConnectionPermit,
-    HandshakeLimiter, KeptListeners, ListenError, ListenScope, Listener, PeerOrigin, Phase,
-    RejectionCause, RejectionCounters, Stream, Watchdog, WatchdogLimits, unix_name,
+    HandshakeLimiter, HandshakeSlot, HandshakeSlots, KeptListeners, ListenError, ListenScope,
+    Listener, PeerOrigin, Phase, RejectionCause, RejectionCounters, Stream, Watchdog,
+    WatchdogLimits, unix_name,
 };
 use mcomp_shm::segment_owner;
 use parking_lot::{Condvar, Mutex};
@@ -270,7 +271,7 @@ impl Snapshotter {
         for listener in self.listeners.clone() {
             let shared = Arc::clone(&self.shared);
             self.threads.push(spawn("accept", move || {
-                mcomp_net::accept(&listener, &*shared)
+                mcomp_net::accept(&listener, &*shared, HandshakeSlots::default())
             })?);
         }
         if let Some(every) = config.snapshot().every {
@@ -476,6 +477,7 @@ impl ConnectionHandler for SnapshotterContext {
         let watch = self.watchdog.watch(&stream, origin, Phase::Handshake);
         Ok(Accepted {
             stream,
+            origin,
             watch,
             permit,
         })
@@ -485,9 +487,12 @@ impl ConnectionHandler for SnapshotterContext {
         &self,
         Accepted {
             stream,
+            origin,
             watch,
             permit,
         }: Accepted<ConnectionPermit>,
+        // We needn't keep the slot, because `MAX_CONNECTIONS` is the stricter limit on threads.
+        _slot: HandshakeSlot,
     ) -> Result<(), AcceptError> {
         // Shutdown closes all connections that the watchdog knows, but this one may have been
         // registered just after that.
@@ -495,11 +500,11 @@ impl ConnectionHandler for SnapshotterContext {
             return Ok(());
         }
         if self.service.tls.is_some() {
-            self.service.handshakes.check(permit.origin())?;
+            self.service.handshakes.check(origin)?;
         }
         let service = Arc::clone(&self.service);
         let serve = move || {
-            PeerConnection::new(stream, permit.origin(), watch, service).run();
+            PeerConnection::new(stream, origin, watch, service).run();
             drop(permit);
         };
         spawn("peer", serve).map(drop).map_err(AcceptError::Thread)

@@ -5,6 +5,7 @@ pub(crate) mod acceptor;
 pub(crate) mod admission;
 pub(crate) mod connection_limit;
 pub(crate) mod handshake_limit;
+pub(crate) mod handshake_slots;
 pub(crate) mod listener;
 pub(crate) mod rejections;
 pub(crate) mod waiting_room;

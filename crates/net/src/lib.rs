@@ -10,7 +10,7 @@
 //! 1. A client's [`Dialer`] resolves the server's address and connects, optionally preferring a
 //!    Unix socket if the server is on the same machine.
 //! 2. The server's [`accept()`] loop checks the connection limits, and gives the connection its own
-//!    thread once the first byte has arrived.
+//!    thread once the first byte has arrived and one of the [`HandshakeSlots`] is available.
 //! 3. If the cluster has a secret, both sides authenticate in a [`tls`] handshake.
 //! 4. The client sends a HELLO frame, which the server checks with [`admit`] and answers with a
 //!    WELCOME. In these frames, they can agree to stop encrypting (see [`may_use_plaintext`]).
@@ -76,6 +76,7 @@ pub use accept::acceptor::{ConnectionHandler, accept};
 pub use accept::admission::admit;
 pub use accept::connection_limit::{ConnectionLimiter, ConnectionPermit};
 pub use accept::handshake_limit::HandshakeLimiter;
+pub use accept::handshake_slots::{HandshakeSlot, HandshakeSlots};
 pub use accept::listener::{
     KeptListeners, ListenError, ListenScope, Listener, is_absent_address, listen_advice,
 };

@@ -4,7 +4,7 @@
 //! The server changes no state until authentication has succeeded, so only an authenticated client
 //! can create or resume a session. The watchdog's handshake deadline covers both TLS and HELLO.
 
-use mcomp_net::{ReceivedFrame, admit};
+use mcomp_net::{HandshakeSlot, ReceivedFrame, admit};
 use mcomp_wire::control::{Hello, Welcome, encode, features};
 use mcomp_wire::{BLOCK_SIZE, Header, Role, Status, limits};
 use uuid::Uuid;
@@ -14,7 +14,11 @@ use crate::memory::RequestError;
 use crate::session::progress_records::InUse;
 
 impl ServedConnection {
-    pub(super) fn shake_hands(&mut self) -> Result<(), ConnectionEnd> {
+    /// Performs the handshake, and releases `slot` once the peer has authenticated.
+    pub(super) fn shake_hands(
+        &mut self,
+        slot: &mut Option<HandshakeSlot>,
+    ) -> Result<(), ConnectionEnd> {
         if let Some(tls) = &self.context.tls {
             self.context.handshakes.accept_tls(
                 &mut self.stream,
@@ -27,6 +31,8 @@ impl ServedConnection {
         let request = frame.header;
         let hello = admit(&self.stream, &self.input, &frame)
             .map_err(|rejection| self.close_with(request, &rejection))?;
+        // The remaining steps can wait for other servers, which may need a slot to connect to us.
+        *slot = None;
         self.register_role(request, &hello)?;
         self.context
             .check_hello(&hello)

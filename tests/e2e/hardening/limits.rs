@@ -10,6 +10,7 @@ mod connections;
 mod crowd;
 mod deadlines;
 mod exhaustion;
+mod handshakes;
 mod snapshotter;
 
 use std::fs;

@@ -339,8 +339,8 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/net",
         "accept",
-        "listener watchdog | rejections waiting_room | connection_limit | acceptor admission | \
-         handshake_limit",
+        "handshake_slots listener watchdog | rejections waiting_room | connection_limit | \
+         acceptor admission | handshake_limit",
     ),
     (
         "crates/net",

@@ -4,7 +4,8 @@
 //! - A rejected peer receives a BUSY reply that names the exhausted resource, and is disconnected.
 //! - The loop survives running out of file descriptors, threads or memory, and never spins.
 //!   Established connections are unaffected.
-//! - A connection doesn't get a thread until it has sent its first byte.
+//! - A connection doesn't get a thread until it has sent its first byte, and has been given one
+//!   of the [`HandshakeSlots`].
 //! - A flood of connections that send nothing is handled in batches, because every wakeup of this
 //!   thread can delay another client's request.
 
@@ -16,8 +17,10 @@ use std::time::{Duration, Instant};
 use mcomp_wire::Status;
 use rustix::io::Errno;
 
-use crate::accept::waiting_room::{Accepted, WaitingRoom};
-use crate::{AcceptError, Listener, PeerOrigin, SocketState, Stream};
+use crate::accept::waiting_room::{Accepted, Departure, WaitingRoom};
+use crate::{
+    AcceptError, HandshakeSlot, HandshakeSlots, Listener, PeerOrigin, SocketState, Stream,
+};
 
 /// Number of rejected sockets that we keep open so that their peers can read the rejection. Closing
 /// a socket that has unread input resets the connection, which can discard our reply.
@@ -30,6 +33,10 @@ const EXHAUSTED_PAUSE: Duration = Duration::from_millis(50);
 /// If two connections are rejected or closed unused within this interval, we assume a flood. Once
 /// the loop runs out of work, it then sleeps for the same interval, to let a batch accumulate.
 const FLOOD_PAUSE: Duration = Duration::from_millis(10);
+
+/// How often we look for free slots while connections are queued. A thread that releases its slot
+/// doesn't wake us, so we start the next handshakes in batches.
+const QUEUE_INTERVAL: Duration = Duration::from_millis(2);
 
 /// The callbacks through which the [`accept`] loop hands new connections to its process.
 pub trait ConnectionHandler {
@@ -44,13 +51,17 @@ pub trait ConnectionHandler {
     ) -> Result<Accepted<Self::Permit>, AcceptError>;
 
     /// Starts serving the connection on its own thread. On error, the loop rejects the connection.
-    fn serve(&self, accepted: Accepted<Self::Permit>) -> Result<(), AcceptError>;
+    fn serve(
+        &self,
+        accepted: Accepted<Self::Permit>,
+        slot: HandshakeSlot,
+    ) -> Result<(), AcceptError>;
 
     /// Records a rejected connection in the metrics, and returns the error message to send to the
     /// peer.
     fn rejected(&self, why: &AcceptError) -> String;
 
-    /// Records that a connection sent nothing before its handshake timeout expired.
+    /// Records that a connection's handshake timeout expired before it had a thread.
     fn timed_out(&self);
 
     /// Sleeps for `duration`, but wakes early if the process shuts down.
@@ -58,8 +69,8 @@ pub trait ConnectionHandler {
 }
 
 /// Accepts connections until the listener is closed.
-pub fn accept(listener: &Listener, handler: &impl ConnectionHandler) {
-    let mut acceptor = Acceptor::new(handler);
+pub fn accept(listener: &Listener, handler: &impl ConnectionHandler, slots: HandshakeSlots) {
+    let mut acceptor = Acceptor::new(handler, slots);
     while !listener.is_closed() {
         acceptor.wait(listener);
         acceptor.step(listener);
@@ -67,12 +78,13 @@ pub fn accept(listener: &Listener, handler: &impl ConnectionHandler) {
     // The listener is closed, but these peers have already connected and their handshakes may be in
     // flight. Serve them instead of dropping them.
     for accepted in acceptor.room.take_all() {
-        acceptor.serve(accepted);
+        acceptor.serve_or_reject(accepted);
     }
 }
 
 struct Acceptor<'a, H: ConnectionHandler> {
     handler: &'a H,
+    slots: HandshakeSlots,
     /// A file descriptor held in reserve. When the process runs out of descriptors, we close this
     /// one so that we can still accept a connection and tell the peer why it is rejected.
     spare: Option<File>,
@@ -86,9 +98,10 @@ struct Acceptor<'a, H: ConnectionHandler> {
 }
 
 impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
-    fn new(handler: &'a H) -> Acceptor<'a, H> {
+    fn new(handler: &'a H, slots: HandshakeSlots) -> Acceptor<'a, H> {
         Acceptor {
             handler,
+            slots,
             spare: spare(),
             lingering: VecDeque::new(),
             room: WaitingRoom::new(),
@@ -101,21 +114,28 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
     /// wakeup handles a whole batch of connections.
     fn wait(&mut self, listener: &Listener) {
         if self.is_flooded {
-            if listener.wait(self.room.descriptor(), false) {
+            if listener.wait(self.room.descriptor(), Some(Duration::ZERO)) {
                 return;
             }
             self.is_flooded = false;
             self.handler.pause(FLOOD_PAUSE);
         }
-        listener.wait(self.room.descriptor(), true);
+        let timeout = self.room.has_queued().then_some(QUEUE_INTERVAL);
+        listener.wait(self.room.descriptor(), timeout);
     }
 
-    /// Handles the waiting connections that have become readable or closed, and then accepts one
-    /// new connection. In this order, the new connection can use a permit that a closed one has
-    /// released.
+    /// Handles the waiting connections that can move on, and then accepts one new connection. In
+    /// this order, the new connection can use a permit that a closed one has released.
     fn step(&mut self, listener: &Listener) {
-        for accepted in self.room.take_ready() {
-            self.advance(accepted);
+        for (accepted, departure) in self.room.take_ready() {
+            match departure {
+                Departure::Woken => self.advance(accepted),
+                Departure::HungUp => self.note_closed(&accepted),
+                Departure::Overfull => self.reject_without_slot(&accepted),
+            }
+        }
+        while let Some((accepted, slot)) = self.room.take_turn(&self.slots) {
+            self.serve(accepted, slot);
         }
         match try_accept(listener) {
             Ok(stream) => self.admit(stream),
@@ -136,25 +156,56 @@ impl<'a, H: ConnectionHandler> Acceptor<'a, H> {
         }
     }
 
-    /// Gives a connection a thread if it has sent data, drops it if it has closed, and otherwise
-    /// parks it in the waiting room.
+    /// Gives a connection a thread if it has sent data and can get a slot, drops it if it has
+    /// closed, and otherwise parks it in the waiting room.
     fn advance(&mut self, mut accepted: Accepted<H::Permit>) {
         match accepted.stream.socket_state() {
             SocketState::Empty => {
                 if let Some(unwatched) = self.room.enter(accepted) {
-                    self.serve(unwatched);
+                    self.serve_or_reject(unwatched);
                 }
             }
-            SocketState::Readable => self.serve(accepted),
-            SocketState::Closed if accepted.watch.overdue().is_some() => self.handler.timed_out(),
-            SocketState::Closed => self.note_unused(),
+            SocketState::Readable => {
+                if !self.room.has_queued()
+                    && let Some(slot) = self.slots.take(accepted.origin, &accepted.stream)
+                {
+                    self.serve(accepted, slot);
+                } else if let Some(unwatched) = self.room.enqueue(accepted) {
+                    self.serve_or_reject(unwatched);
+                }
+            }
+            SocketState::Closed => self.note_closed(&accepted),
         }
     }
 
-    fn serve(&mut self, accepted: Accepted<H::Permit>) {
+    fn serve(&mut self, accepted: Accepted<H::Permit>, slot: HandshakeSlot) {
         let socket = accepted.stream.handle();
-        if let Err(why) = self.handler.serve(accepted) {
+        if let Err(why) = self.handler.serve(accepted, slot) {
             self.reject(socket, &why);
+        }
+    }
+
+    /// Handles a connection that can't wait in the waiting room.
+    fn serve_or_reject(&mut self, accepted: Accepted<H::Permit>) {
+        match self.slots.take(accepted.origin, &accepted.stream) {
+            Some(slot) => self.serve(accepted, slot),
+            None => self.reject_without_slot(&accepted),
+        }
+    }
+
+    fn reject_without_slot(&mut self, accepted: &Accepted<H::Permit>) {
+        let why = AcceptError::FailedHandshakes {
+            origin: accepted.origin,
+        };
+        self.reject(accepted.stream.handle(), &why);
+    }
+
+    /// Records a connection that has closed before it had a thread.
+    fn note_closed(&mut self, accepted: &Accepted<H::Permit>) {
+        if accepted.watch.overdue().is_some() {
+            self.handler.timed_out();
+        } else {
+            self.note_unused();
         }
     }
 
@@ -280,11 +331,12 @@ mod tests {
             Ok(Accepted {
                 watch: self.watchdog.watch(&stream, origin, Phase::Handshake),
                 stream,
+                origin,
                 permit: (),
             })
         }
 
-        fn serve(&self, accepted: Accepted<()>) -> Result<(), AcceptError> {
+        fn serve(&self, accepted: Accepted<()>, _: HandshakeSlot) -> Result<(), AcceptError> {
             self.served.lock().unwrap().push(accepted.stream);
             Ok(())
         }
@@ -342,7 +394,7 @@ mod tests {
     fn only_connections_with_bytes_are_served() {
         let (listener, endpoint) = listener();
         let handler = Scripted::default();
-        let mut acceptor = Acceptor::new(&handler);
+        let mut acceptor = Acceptor::new(&handler, HandshakeSlots::default());
         let mut peers: Vec<Stream> = (0..20).map(|_| connect(&endpoint)).collect();
         for _ in 0..20 {
             acceptor.step(&listener);
@@ -369,7 +421,7 @@ mod tests {
     fn rejected_peers_get_the_reason() {
         let (listener, endpoint) = listener();
         let handler = Scripted::default();
-        let mut acceptor = Acceptor::new(&handler);
+        let mut acceptor = Acceptor::new(&handler, HandshakeSlots::default());
         let origin = PeerOrigin::User(7);
         for (why, expected) in [
             (AcceptError::Full { max: 9 }, "all 9 connections"),
@@ -398,7 +450,7 @@ mod tests {
     fn the_first_peer_after_a_shortage_is_served() {
         let (listener, endpoint) = listener();
         let handler = Scripted::default();
-        let mut acceptor = Acceptor::new(&handler);
+        let mut acceptor = Acceptor::new(&handler, HandshakeSlots::default());
         connect(&endpoint).write_all(b"M").unwrap();
         acceptor.failed(&listener, &Errno::MFILE.into());
         assert_eq!(
@@ -413,7 +465,7 @@ mod tests {
     fn lingering_sockets_are_limited() {
         let (listener, endpoint) = listener();
         let handler = Scripted::default();
-        let mut acceptor = Acceptor::new(&handler);
+        let mut acceptor = Acceptor::new(&handler, HandshakeSlots::default());
         for _ in 0..LINGERING + 5 {
             handler
                 .results

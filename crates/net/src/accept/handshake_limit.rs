@@ -20,8 +20,8 @@ use parking_lot::Mutex;
 use crate::tls::Tls;
 use crate::{AcceptError, PeerOrigin, Stream};
 
-/// The capacity of a bucket. This also limits how many handshakes one origin can start at once,
-/// so it must be enough for all processes of a large machine to connect at once.
+/// The capacity of a bucket. An unfinished handshake holds a token too, so this must be well above
+/// one origin's share of the [`HandshakeSlots`](crate::HandshakeSlots).
 const BURST: u32 = 1024;
 
 /// A bucket gains one token in this time, so an origin that keeps failing uses a few percent of a

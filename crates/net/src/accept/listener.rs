@@ -190,7 +190,7 @@ impl Listener {
     /// protocol.
     pub fn accept_socket(&self) -> io::Result<OwnedFd> {
         loop {
-            self.wait(None, true);
+            self.wait(None, None);
             match self.try_accept_socket() {
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {}
                 accepted => return accepted,
@@ -233,15 +233,11 @@ impl Listener {
     }
 
     /// Returns whether a connection is pending, the listener has been closed, or `other` is
-    /// readable. If `blocks` is set, waits until one of these is true.
-    pub(crate) fn wait(&self, other: Option<BorrowedFd<'_>>, blocks: bool) -> bool {
+    /// readable. Waits until one of these is true, for at most `timeout` if there is one.
+    pub(crate) fn wait(&self, other: Option<BorrowedFd<'_>>, timeout: Option<Duration>) -> bool {
         let mut events = self.events();
         events.extend(other.map(|other| PollFd::from_borrowed_fd(other, PollFlags::IN)));
-        let timeout = if blocks {
-            None
-        } else {
-            Some(Timespec::default())
-        };
+        let timeout = timeout.and_then(|timeout| Timespec::try_from(timeout).ok());
         // Treat an error such as `EINTR` as a spurious wakeup. The caller will check for itself.
         poll(&mut events, timeout.as_ref()) != Ok(0)
     }

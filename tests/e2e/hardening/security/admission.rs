@@ -236,7 +236,8 @@ fn failing_handshakes_are_throttled_for_their_origin_only() {
     let endpoint = tcp(&cluster, 0);
     let hello = client_hello();
     // These connections are admitted before the flood, but ask for their key exchanges after it.
-    let mut early: Vec<Stream> = (0..200)
+    // They leave some of their origin's 128 handshake threads to the flood.
+    let mut early: Vec<Stream> = (0..100)
         .map(|_| connect_and_send(&endpoint, &hello[..1]))
         .collect();
     let mut last_attempt = Instant::now();
@@ -246,8 +247,12 @@ fn failing_handshakes_are_throttled_for_their_origin_only() {
             .collect();
         last_attempt = Instant::now();
         flood.push(connect_and_send(&endpoint, &hello));
-        let answers: Vec<bool> = flood.iter_mut().map(gets_key_exchange).collect();
-        answers.last() == Some(&false)
+        // Closing each connection frees its thread for the next one.
+        let mut is_answered = true;
+        for mut stream in flood {
+            is_answered = gets_key_exchange(&mut stream);
+        }
+        !is_answered
     });
     for stream in &mut early {
         stream.write_all(&hello[1..]).unwrap();

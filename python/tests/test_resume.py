@@ -408,39 +408,51 @@ def test_a_command_has_finished_unless_a_signal_or_an_error_has_ended_it(
 CTRL_C = "signal.raise_signal(signal.SIGINT)"
 
 
+CHECKPOINT = "mcomp.snapshot()\n"
+ADVICE = "counts as interrupted, so a resume goes back to its last checkpoint"
+CAUGHT_CTRL_C = f"with contextlib.suppress(KeyboardInterrupt): {CTRL_C}\n"
+
+
+def end_job(folder, flags, code, typed=""):
+    """Returns the kind of a job's exit snapshot, and whether it was told to close its cluster."""
+    code = "import contextlib, mcomp, signal, sys\n" + code
+    (folder / "job.py").write_text(code)
+    line = [sys.executable, *flags, "job.py", folder]
+    ended = subprocess.run(
+        line, input=typed, cwd=folder, capture_output=True, text=True, timeout=TIMEOUT, check=False
+    )
+    return mcomp.open_snapshot(files_in(folder)[-1]).kind, ADVICE in ended.stderr
+
+
 @pytest.mark.parametrize(
-    ("lines", "is_finished"),
+    ("code", "kind", "is_told"),
     [
-        (["pritn()", CTRL_C, "cluster.close()"], True),
-        ([CTRL_C, "result = 1"], True),
-        (["pritn()", "exit()"], True),
-        ([f"str(sys.ps1); {CTRL_C}"], False),
-        (["signal.raise_signal(signal.SIGKILL)"], False),
-        ([f"[{CTRL_C} for _ in (1, 2)]"], False),
-        # Ctrl-C at an idle prompt is harmless, even if `sys.ps1` is not a string. We send it from
-        # a fake `exit()`, which mcomp doesn't count as a statement.
-        (["sys.ps1 = 7", "result = 1", f"exit = lambda: {CTRL_C}", "exit()"], True),
-        (["sys.ps1 = type('P', (), {'__str__': lambda _: 1 / 0})()", CTRL_C], False),
-        ([CTRL_C, "", "exit()"], False),
-        ([HANDLER.format(None), f"with cluster: {SIGTERM}"], False),
+        (START + CHECKPOINT + "sys.exit(0)", "mid-step", True),
+        (START + CHECKPOINT + "1 / 0", "mid-step", False),
+        (START + CHECKPOINT + HANDLER.format("sys.exit()") + SIGTERM, "mid-step", False),
+        (START + "sys.exit(0)", "interrupted", False),
+        (START.replace(")", ", every='1h')") + CHECKPOINT + "sys.exit(0)", "interrupted", False),
     ],
 )
-def test_at_a_prompt_only_the_last_statement_counts(tmp_path, lines, is_finished):
-    typed = "\n".join(["import mcomp, signal, sys", START, *lines, ""])
-    line = [sys.executable, "-i", "-", tmp_path]
-    subprocess.run(line, input=typed, text=True, timeout=TIMEOUT, check=False)
-    wait_until(lambda: files_in(tmp_path))
-    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert (saved.kind == "finished") == is_finished
+def test_a_script_is_told_if_only_sys_exit_undoes_its_work(tmp_path, code, kind, is_told):
+    assert end_job(tmp_path, [], code) == (kind, is_told)
 
 
-def test_a_prompt_inside_a_script_does_not_finish_it(tmp_path):
-    lines = ["import code, mcomp, signal, sys", START, "code.interact()", "signal.raise_signal(9)"]
-    line = [sys.executable, "-i", "-c", "\n".join(lines), tmp_path]
-    subprocess.run(line, input="print()\n", text=True, timeout=TIMEOUT, check=False)
-    wait_until(lambda: files_in(tmp_path))
-    (saved,) = map(mcomp.open_snapshot, files_in(tmp_path))
-    assert saved.kind != "finished"
+@pytest.mark.parametrize(
+    ("script", "lines", "kind", "is_told"),
+    [
+        ("", [START, CHECKPOINT, "pritn()", CTRL_C, "cluster.close()"], "finished", False),
+        ("", [START, CHECKPOINT, CTRL_C, "with cluster: pass\n"], "finished", False),
+        ("", [START, CHECKPOINT, f"with cluster:\n {CAUGHT_CTRL_C}"], "mid-step", False),
+        ("", [START, HANDLER.format(None), SIGTERM, "cluster.close()"], "interrupted", False),
+        ("", [START, CHECKPOINT, CTRL_C, "result = 1"], "mid-step", True),
+        (START + CHECKPOINT, ["exit()"], "mid-step", True),
+        (START + CTRL_C, ["cluster.close()"], "finished", False),
+        (START + CAUGHT_CTRL_C + "cluster.close()", [], "interrupted", False),
+    ],
+)
+def test_at_a_prompt_only_closing_finishes_a_job(tmp_path, script, lines, kind, is_told):
+    assert end_job(tmp_path, ["-i"], script, "\n".join([*lines, ""])) == (kind, is_told)
 
 
 def test_typing_exit_in_ipython_does_not_finish_an_interrupted_cell(tmp_path, monkeypatch):

@@ -23,7 +23,7 @@ import pytest
 from distributed import Client, LocalCluster
 from mcomp._jobs import _proxy
 from mcomp._jobs._controller import Controller, spawn_controller
-from support import TIMEOUT, command, delete_files_of, program, wait_until
+from support import TIMEOUT, command, delete_files_of, program, stop_server, wait_until
 
 NO_START = f"^the cluster did not start on {os.uname().nodename}: "
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
@@ -523,6 +523,31 @@ assert mcomp.get("state")["sums"].tolist() == [499500] * 2
     last = mcomp.open_snapshot(max(tmp_path.glob("*.mcs")))
     assert last.kind == "finished"
     assert last["mapped"][0] == 7
+
+
+@pytest.mark.parametrize(
+    ("prefix", "start"),
+    [([], "mcomp.scratch(1, '1MiB', resume='.')"), ([*SCRATCH, "--resume=.", "--"], "")],
+    ids=["python", "command"],
+)
+def test_ctrl_c_names_a_silent_server_that_the_exit_snapshot_waits_for(tmp_path, prefix, start):
+    code = f"import mcomp\n{start}\nprint(mcomp.status()[0]['pid'])\ninput()"
+    line = [*prefix, sys.executable, "-uc", code]
+    pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
+    with subprocess.Popen(line, cwd=tmp_path, text=True, **pipes) as job:
+        server = psutil.Process(int(job.stdout.readline()))
+        try:
+            stop_server(server.pid)
+            job.send_signal(signal.SIGINT)
+            said = ""
+            while "might have to wait for the network: server 0" not in said:
+                assert select.select([job.stderr], [], [], TIMEOUT)[0], said
+                part = os.read(job.stderr.fileno(), 4096).decode()
+                assert part, said
+                said += part
+        finally:
+            server.resume()
+        assert "saved an exit snapshot" in job.stderr.read()
 
 
 def test_a_notebook_keeps_its_arrays_when_a_cell_runs_again():

@@ -15,6 +15,7 @@ use std::sync::mpsc::{self, Receiver, Sender};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_client::{Cluster, Options};
 use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::{in_effect, is_local};
@@ -317,6 +318,30 @@ impl Controller {
     pub(super) fn awaited_machine(&self) -> Option<&str> {
         let is_awaited = |daemon: &&NodeDaemon| daemon.is_silent && daemon.gone_reason.is_none();
         Some(&self.node_daemons.iter().find(is_awaited)?.machine.name)
+    }
+
+    /// Tells a user who has pressed Ctrl-C if a server doesn't reply, because the node daemons'
+    /// connections take much longer to reveal an outage. Asks on another thread.
+    pub(super) fn report_silent_server(&self, config: &Config) {
+        let mut options = Options::for_command(config);
+        options.timeout = Duration::from_secs(2);
+        options.default_timeout = None;
+        let machines: Vec<usize> = (0..config.n()).map(|id| self.plan.machine_of(id)).collect();
+        let events = self.sender();
+        let ask = move || {
+            let Ok(cluster) = Cluster::with_options(options) else {
+                return;
+            };
+            for (machine, status) in machines.into_iter().zip(cluster.admin().statuses()) {
+                if let Err(error) = status {
+                    let text = format!("the job's end might have to wait for the network: {error}");
+                    let _ = events.send(ControllerEvent::Printed(machine, text));
+                    return;
+                }
+            }
+        };
+        // If this fails, the user merely hears of the outage later.
+        let _ = spawn_thread("probe", ask);
     }
 
     /// Whether all machines with servers have gone silent, so that they might save without us.

@@ -323,6 +323,9 @@ impl Driver<'_> {
     fn on_signal(&mut self, caught: Caught) {
         if let Some(pid) = self.running_command() {
             forward::pass(caught, pid);
+            if caught.signal == SIGINT {
+                self.controller.report_silent_server(&self.config);
+            }
         }
         self.inputs.push_back(Input::Signal(match caught.signal {
             SIGINT => Signal::Interrupt,

@@ -1,19 +1,17 @@
 """Finds out whether the program that owns a scratch cluster has finished, or was interrupted.
 
 Only what the program says and does counts: the exception with which it closes the cluster, the way
-its script ends, and the signals that it has received. At a prompt, only the last cell counts.
+its script ends, and the signals that it has received. In IPython, only the last cell counts.
 """
 
 from __future__ import annotations
 
-import functools
 import opcode
 import os
 import signal
 import sys
 import threading
-import traceback
-from types import CodeType, FrameType
+from types import FrameType
 from typing import Any, Literal
 
 from mcomp._core import SignalPipe
@@ -35,9 +33,6 @@ _STOP_SIGNALS = frozenset(
     }
 )
 """The signals with which users and batch systems stop a job, or warn it to stop."""
-
-_PROMPT_FILES = ("<stdin", "<python-input", "<console>", "__marimo__cell")
-"""Parts of the file names that prompts give to the statements that the user has typed."""
 
 
 class Script:
@@ -113,9 +108,10 @@ class _Signals:
         self._pipe = None
         self._was_registered = False
 
-    def count(self) -> int:
-        """Return the number of signals so far."""
-        return 0 if self._pipe is None else sum(map(self._pipe.count, _STOP_SIGNALS))
+    def counts(self) -> dict[int, int]:
+        """Return how often each signal has arrived so far."""
+        pipe = self._pipe
+        return {number: 0 if pipe is None else pipe.count(number) for number in _STOP_SIGNALS}
 
     def might_have_missed_one(self) -> bool:
         """Return whether the program handles signals where we can't see them, as asyncio does."""
@@ -163,8 +159,12 @@ class Ending:
     def __init__(self, controller: Controller) -> None:
         self._controller = controller
         self._script = Script()
+        self._earlier_error = _last_error()
         _signals.watch(controller)
-        self._earlier_signals = _signals.count()
+        self._earlier_signals = _signals.counts()
+
+    def forgive_ctrl_c(self) -> None:
+        """Forget each Ctrl-C so far, if we are at a prompt whose statements we can't see."""
 
     def at_close(self) -> End:
         """Return how the job has ended if it closes its cluster now, without an exception."""
@@ -182,12 +182,21 @@ class Ending:
             return "failed"
         return "succeeded"
 
+    def lacks_only_close(self) -> bool:
+        """Return whether `at_exit` has said "failed" although we have seen no failure.
+
+        In a script, the reason is `sys.exit`, whose code only a `with` block can see.
+        """
+        error = _last_error()
+        has_raised = error is not self._earlier_error and not isinstance(error, SystemExit)
+        return self._script.has_failed() and not has_raised and not self._was_signaled()
+
     def close(self) -> None:
         """Stop watching."""
         _signals.unwatch(self._controller)
 
     def _was_signaled(self) -> bool:
-        return _signals.count() != self._earlier_signals
+        return _signals.counts() != self._earlier_signals
 
 
 class _NotebookEnding(Ending):
@@ -196,7 +205,6 @@ class _NotebookEnding(Ending):
     def __init__(self, shell: Any, controller: Controller) -> None:
         super().__init__(controller)
         self._shell = shell
-        self._earlier_error = _last_error()
         self._is_in_cell = True
         # This stays None under `ipython script.py`, which has no cells.
         self._after_last_cell: End | None = None
@@ -206,7 +214,7 @@ class _NotebookEnding(Ending):
     def _before_cell(self, _: object) -> None:
         self._is_in_cell = True
         _signals.rearm()
-        self._earlier_signals = _signals.count()
+        self._earlier_signals = _signals.counts()
         self._controller.report_end("failed")
 
     def _after_cell(self, result: Any) -> None:
@@ -233,102 +241,37 @@ class _NotebookEnding(Ending):
             return super().at_exit() if _last_error() is self._earlier_error else "failed"
         return "failed" if self._is_in_cell else self._after_last_cell
 
+    def lacks_only_close(self) -> bool:
+        return self._after_last_cell is None and super().lacks_only_close()
+
     def close(self) -> None:
         self._shell.events.unregister("pre_run_cell", self._before_cell)
         self._shell.events.unregister("post_run_cell", self._after_cell)
         super().close()
 
 
-class _Prompt(str):
-    """A `sys.ps1` that notices when the REPL shows it, which is after each statement."""
+class _PromptEnding(Ending):
+    """Watches any other prompt, such as Python's own, and the script of `python -i` before it.
 
-    _original: object
+    Such a prompt doesn't tell us where its statements begin and end, so we can't know whether the
+    last one was cut short. Only closing the cluster finishes the job.
+    """
 
-    def __new__(cls, original: object) -> _Prompt:
-        # Only the REPL may call the `__str__` of a prompt object, which can fail or have effects.
-        prompt = super().__new__(cls, original if type(original) is str else "")
-        prompt._original = original
-        return prompt
+    def forgive_ctrl_c(self) -> None:
+        if _is_at_prompt():
+            self._earlier_signals[signal.SIGINT] = _signals.counts()[signal.SIGINT]
 
-    def __getattr__(self, name: str) -> Any:
-        return getattr(self._original, name)
-
-    def __str__(self) -> str:
-        # A statement that calls `code.interact` shows prompts while it is still running.
-        if not any(_is_typed(frame.f_code) for frame, _ in traceback.walk_stack(sys._getframe())):
-            for ending in _repl_endings:
-                ending.after_statement()
-        return str(self._original)
-
-
-class _ReplEnding(Ending):
-    """Watches any other prompt, such as Python's own, and the script of `python -i` before it."""
-
-    def __init__(self, controller: Controller) -> None:
-        super().__init__(controller)
-        self._is_in_script = not _is_at_prompt()
-        # A Ctrl-C that only clears the input line must not change this.
-        self._after_statement: End | None = None
-        if not self._is_in_script:
-            self.before_statement()
-        _watch_statements()
-        _repl_endings.append(self)
-
-    def before_statement(self) -> None:
-        if self._is_prompt_of_script():
-            return
-        self._is_in_script = False
-        self._after_statement = None
-        self._earlier_signals = _signals.count()
-        self._controller.report_end("failed")
-        if hasattr(sys, "ps1") and not isinstance(sys.ps1, _Prompt):
-            sys.ps1 = _Prompt(sys.ps1)
-
-    def after_statement(self) -> None:
-        if self._after_statement is None and not self._is_prompt_of_script():
-            self._after_statement = self.at_exit()
-            self._controller.report_end(self._after_statement)
-
-    def _is_prompt_of_script(self) -> bool:
-        """Return whether the script itself shows the prompt, as with `code.interact`."""
-        return self._is_in_script and self._script.is_running()
+    def at_close(self) -> End:
+        if not _is_at_prompt():
+            return super().at_exit()
+        return "failed" if self._was_signaled() else "idle"
 
     def at_exit(self) -> End:
-        if self._is_in_script:
-            return super().at_exit()
-        return self._after_statement or ("failed" if self._was_signaled() else "idle")
+        return "failed"
 
-    def close(self) -> None:
-        _repl_endings.remove(self)
-        super().close()
-
-
-_repl_endings: list[_ReplEnding] = []
-
-
-@functools.cache
-def _watch_statements() -> None:
-    """Notice each statement that is typed at a prompt. The REPL has no other hook for that."""
-
-    def on_event(event: str, arguments: tuple[Any, ...]) -> None:
-        if event != "exec" or not isinstance(code := arguments[0], CodeType):
-            return
-        # Neither an empty line nor `exit()` makes up for an interrupted statement.
-        if _is_typed(code) and not _is_empty_or_exit(code):
-            for ending in _repl_endings:
-                ending.before_statement()
-
-    sys.addaudithook(on_event)
-
-
-def _is_empty_or_exit(code: CodeType) -> bool:
-    # The names that a comprehension or lambda uses are in a nested code object.
-    has_nested_code = any(isinstance(constant, CodeType) for constant in code.co_consts)
-    return not has_nested_code and {"exit", "quit", "sys"}.issuperset(code.co_names)
-
-
-def _is_typed(code: CodeType) -> bool:
-    return any(name in code.co_filename for name in _PROMPT_FILES)
+    def lacks_only_close(self) -> bool:
+        self.forgive_ctrl_c()
+        return not self._was_signaled()
 
 
 def watch(controller: Controller) -> Ending:
@@ -337,13 +280,19 @@ def watch(controller: Controller) -> Ending:
     if shell is not None:
         return _NotebookEnding(shell, controller)
     if sys.flags.interactive or _is_at_prompt():
-        return _ReplEnding(controller)
+        return _PromptEnding(controller)
     return Ending(controller)
 
 
 def is_interactive() -> bool:
     """Return whether we run in a REPL, in IPython or in a notebook."""
     return ipython_shell() is not None or hasattr(sys, "ps1") or _is_in_marimo()
+
+
+def has_seen_ctrl_c(error: BaseException | None) -> bool:
+    """Return whether a program that closes its cluster with `error` has received Ctrl-C."""
+    has_raised = isinstance(error or _last_error(), KeyboardInterrupt)
+    return has_raised or _signals.counts()[signal.SIGINT] > 0
 
 
 def _is_at_prompt() -> bool:
@@ -358,7 +307,7 @@ def _is_in_marimo() -> bool:
 
 
 def _last_error() -> object:
-    """Return the last exception that an interactive session has printed and survived, if any."""
+    """Return the last uncaught exception that the interpreter has printed, if any."""
     return getattr(sys, "last_value", None)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import dataclasses
+import glob
 import math
 import numbers
 import operator
@@ -14,7 +15,9 @@ import sys
 import warnings
 from typing import Any
 
+from mcomp._client import open_core
 from mcomp._cluster import Cluster
+from mcomp._core import Dataset
 from mcomp._default_client import default_client
 from mcomp._errors import ClusterLostError, Error, make
 from mcomp._jobs import _addresses, _ending
@@ -35,6 +38,9 @@ _DEFAULTS = (("replicas", 1), ("keep", 3))
 
 _SECTIONS = ""
 """Extra sections for the cluster's mcomp.cfg. Only tests set this."""
+
+_PROBE_TIMEOUT = 2
+"""Seconds for which a server must be silent after Ctrl-C before we say that we wait for it."""
 
 _running: list[Scratch] = []
 """The scratch clusters that are still open, oldest first."""
@@ -139,9 +145,10 @@ class Settings:
 
     def is_like(self, other: Settings) -> bool:
         """Return whether both describe the same cluster, even if their paths are spelled apart."""
-        return self._normalized() == other._normalized()
+        return self.normalized() == other.normalized()
 
-    def _normalized(self) -> dict[str, Any]:
+    def normalized(self) -> dict[str, Any]:
+        """Return the arguments by name, with absolute paths."""
         arguments = dict(vars(self))
         for name in ("snapshots", "resume"):
             if arguments[name] is not None:
@@ -284,6 +291,8 @@ class Scratch(Cluster):
             super().__init__(started["config"])
             self.resumed = started["resumed"]
             if settings.snapshots is not None or settings.resume is not None:
+                paths = settings.normalized()
+                self._saves_at: str = os.fsdecode(paths["snapshots"] or paths["resume"])
                 controller.save_on_sigterm()
                 self._ending = _ending.watch(controller)
                 # The controller must also learn of a SIGTERM during its exit snapshot.
@@ -320,6 +329,8 @@ class Scratch(Cluster):
 
     def __enter__(self) -> Scratch:
         self._is_in_with_block = True
+        if self._ending is not None:
+            self._ending.forgive_ctrl_c()
         return self
 
     def __exit__(self, *raised: Any) -> None:
@@ -345,6 +356,8 @@ class Scratch(Cluster):
             If SIGTERM has ended that wait, or if one of the cluster's processes kept dying. The
             cluster is removed anyway.
         """
+        if self._ending is not None and not self._is_in_with_block:
+            self._ending.forgive_ctrl_c()
         # In a `finally` block, this is the exception that is ending the job.
         self._close(sys.exception())
 
@@ -357,13 +370,19 @@ class Scratch(Cluster):
             return
         if isinstance(error, SystemExit) and error.code in (None, 0):
             error = None
+        lacks_only_close = False
         try:
             with self._end:
                 atexit.unregister(self._close_at_exit)
                 _running.remove(self)
                 # Arrays that outlive the cluster must not wait for it to return.
                 self._end.callback(self._core.stop_waiting)
-                self._controller.report_end(self._end_of_job(error, is_exiting))
+                end = self._end_of_job(error, is_exiting)
+                self._controller.report_end(end)
+                if is_exiting and end == "failed" and self._ending is not None:
+                    lacks_only_close = self._ending.lacks_only_close()
+                if _ending.has_seen_ctrl_c(error):
+                    self._report_silent_server()
                 # Our session ends with the cluster anyway.
                 with contextlib.suppress(Error):
                     super().close()
@@ -372,6 +391,36 @@ class Scratch(Cluster):
                 raise
             # A loop that retries after a loss must not swallow Ctrl-C.
             log(str(lost))
+        if lacks_only_close and self._might_resume_from_checkpoint():
+            log(
+                "this job counts as interrupted, so a resume goes back to its last checkpoint, if "
+                "it has one. To finish a job at a prompt or before sys.exit(), call close() on its "
+                "cluster, or use `with mcomp.scratch(...)`"
+            )
+
+    def _might_resume_from_checkpoint(self) -> bool:
+        """Return False if we can tell that a resume won't pass over an interrupted job's state."""
+        if self._settings.every is not None:
+            return False
+        folder = self._saves_at
+        if os.path.isfile(folder):
+            folder = os.path.dirname(os.path.realpath(folder))
+        # Only the machine that writes the snapshots is sure to see the folder.
+        if not os.path.exists(os.path.join(folder, "mcomp.snapshot-key")):
+            return True
+        own_files = glob.glob(glob.escape(os.path.join(folder, self._core.name)) + "*.mcs")
+        try:
+            return any(Dataset(path).kind in ("checkpoint", "mid-step") for path in own_files)
+        except Error:
+            return True
+
+    def _report_silent_server(self) -> None:
+        """Say so if a server doesn't reply. The controller takes far longer to notice an outage."""
+        with contextlib.suppress(Error):
+            for is_ok, text in open_core(self.config, timeout=_PROBE_TIMEOUT).status():
+                if not is_ok and not self._core.has_lost_memory():
+                    log(f"the job's end might have to wait for the network: {text}")
+                    return
 
     def _end_of_job(self, error: BaseException | None, is_exiting: bool) -> _ending.End:
         if error is not None:

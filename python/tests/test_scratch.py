@@ -23,7 +23,7 @@ import pytest
 from distributed import Client, LocalCluster
 from mcomp._jobs import _proxy
 from mcomp._jobs._controller import Controller, spawn_controller
-from support import TIMEOUT, command, delete_files_of, program, stop_server, wait_until
+from support import MACHINES, TIMEOUT, command, delete_files_of, program, stop_server, wait_until
 
 NO_START = f"^the cluster did not start on {os.uname().nodename}: "
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
@@ -548,6 +548,13 @@ def test_ctrl_c_names_a_silent_server_that_the_exit_snapshot_waits_for(tmp_path,
         finally:
             server.resume()
         assert "saved an exit snapshot" in job.stderr.read()
+
+
+@MACHINES
+def test_a_mapping_that_outlives_its_cluster_says_why_it_is_gone(machine):
+    code = "with mcomp.scratch(1, '1MiB'): memory = mcomp.create('a', 1).mapped()\ninput()"
+    with program(code, stderr=subprocess.PIPE, env={**os.environ, **machine}) as process:
+        assert "maps is gone: its scratch cluster was closed" in process.stderr.readline()
 
 
 def test_a_notebook_keeps_its_arrays_when_a_cell_runs_again():

@@ -36,6 +36,11 @@ impl LostServers {
         })))
     }
 
+    /// Whether this list belongs to a scratch cluster.
+    pub fn is_for_scratch(&self) -> bool {
+        self.0.is_some()
+    }
+
     /// Adds servers to the list. This is idempotent.
     pub fn add(&self, servers: &[u32]) -> io::Result<()> {
         let folder = &self.0.as_ref().ok_or(io::ErrorKind::Unsupported)?.folder;

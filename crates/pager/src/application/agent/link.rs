@@ -390,7 +390,7 @@ impl Link {
         if self.is_cached() {
             self.revoke(
                 &self.bases(|linked| linked.stage == PartStage::Mapped),
-                "the pager of this machine has ended",
+                &self.explain_end("the pager of this machine has ended"),
             );
             // If the pager died with its lease timer expired, nobody can ask the servers whether
             // they reassigned our blocks. We have to assume that we read stale data.
@@ -658,9 +658,20 @@ impl Link {
         match self.connect() {
             Ok(()) => {}
             Err(_) if self.backing.is_replaced(self.inode) => {
-                self.end("the segment of its server was removed or replaced")
+                self.end(&self.explain_end("the segment of its server was removed or replaced"))
             }
             Err(_) => self.retry_later(),
+        }
+    }
+
+    /// Explains why our pager or segment has vanished. That is how every scratch cluster ends, but
+    /// from here, a failure looks the same.
+    fn explain_end(&self, symptom: &str) -> String {
+        let is_scratch = |linked: &LinkedPart| linked.part.lost_servers.is_for_scratch();
+        if self.parts.values().any(is_scratch) {
+            format!("its scratch cluster was closed, or has failed ({symptom})")
+        } else {
+            symptom.to_owned()
         }
     }
 

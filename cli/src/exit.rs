@@ -260,6 +260,7 @@ fn of_start(error: &StartError) -> (Exit, &'static str) {
         // limit. That is a configuration problem, not a shortage of memory.
         StartError::NoSuchServer { .. } | StartError::FileSize { .. } => (Exit::CONFIG, "config"),
         StartError::Segment(error) => of_shm(error),
+        StartError::TooLarge { cause, .. } => of_start(cause),
         StartError::AlreadyRunning { .. } => (Exit::TRY_AGAIN, "busy"),
         StartError::Listen { source, .. } => of_listen(source),
         StartError::OpLog { .. } => (Exit::LOCAL_IO, "io"),

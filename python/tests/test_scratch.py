@@ -557,6 +557,12 @@ def test_a_mapping_that_outlives_its_cluster_says_why_it_is_gone(machine):
         assert "maps is gone: its scratch cluster was closed" in process.stderr.readline()
 
 
+def test_a_job_whose_segment_is_too_large_is_told_of_size_and_not_of_k():
+    line = ["prlimit", f"--fsize={1 << 20}", *SCRATCH, "--", "true"]
+    ended = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=False)
+    assert "of a service); or pass a smaller size=" in ended.stderr
+
+
 def test_a_notebook_keeps_its_arrays_when_a_cell_runs_again():
     cells = """
 import mcomp

@@ -24,7 +24,7 @@ use parking_lot::{Condvar, Mutex};
 use crate::connections::{ConnectionGuard, Connections};
 use crate::counters::LiveCounters;
 use crate::cut_participant::CutParticipant;
-use crate::error::StartError;
+use crate::error::{StartError, size_advice};
 use crate::launch;
 use crate::memory::{DataError, Memory, RequestError};
 use crate::metadata::{Metadata, MetadataContext, OpenLog};
@@ -53,6 +53,8 @@ pub(crate) struct ServerContext {
     pub(crate) segment: Arc<Segment>,
     pub(crate) memory: Memory,
     pub(crate) cuts: Arc<CutParticipant>,
+    /// The [`size_advice`] for a cut that runs out of memory.
+    pub(crate) size_advice: &'static str,
     pub(crate) restores: Restores,
     pub(crate) moves: Arc<MoveState>,
     /// The state of the copy, while this server's memory is being moved to another process.
@@ -238,6 +240,7 @@ impl ServerContext {
             metadata,
             connector,
             memory: Memory::new(Arc::clone(&segment), space, id),
+            size_advice: size_advice(config),
             cuts: CutParticipant::new(
                 Arc::clone(&segment),
                 replicas.clone(),

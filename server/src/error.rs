@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use mcomp_config::format_size;
+use mcomp_config::{Config, format_size, is_scratch_name};
 use mcomp_meta::CorruptState;
 use mcomp_net::auth::SecretError;
 use mcomp_net::{Endpoint, ListenError};
@@ -26,6 +26,14 @@ pub enum StartError {
     /// The shared memory segment can't be opened or created.
     #[error(transparent)]
     Segment(#[from] ShmError),
+    /// The segment exceeds the free memory or the file size limit.
+    #[error("{cause}{advice}")]
+    TooLarge {
+        /// The error that names the limit.
+        cause: Box<StartError>,
+        /// How the user can make the segment smaller, if at all.
+        advice: &'static str,
+    },
     /// Another process is already serving this server's shared memory segment.
     #[error(
         "server {id} is already running as process {pid}, which serves {path}: to restart it, \
@@ -58,7 +66,7 @@ pub enum StartError {
     #[error(
         "the segment needs a file of {needed} ({needed_bytes} bytes), and this process may create \
          files up to {limit} ({limit_bytes} bytes): raise the limit on file sizes \
-         (`ulimit -f unlimited`, LimitFSIZE= of a service), or choose a smaller k",
+         (`ulimit -f unlimited`, LimitFSIZE= of a service)",
         needed = format_size(*needed_bytes), limit = format_size(*limit_bytes)
     )]
     FileSize {
@@ -249,6 +257,33 @@ pub enum MetadataError {
         /// The path of the database that belongs to the existing memory.
         found: PathBuf,
     },
+}
+
+impl StartError {
+    /// Adds [`size_advice`] if a smaller segment would have avoided this error.
+    pub(crate) fn with_size_advice(self, config: &Config) -> StartError {
+        match self {
+            StartError::FileSize { .. } | StartError::Segment(ShmError::Full { .. }) => {
+                StartError::TooLarge {
+                    cause: Box::new(self),
+                    advice: size_advice(config),
+                }
+            }
+            other => other,
+        }
+    }
+}
+
+/// Returns the end of an error message, which says how to make this cluster's segments smaller. A
+/// job has no mcomp.cfg to edit, and without a size it only takes the memory that it uses.
+pub(crate) fn size_advice(config: &Config) -> &'static str {
+    if config.is_on_demand() {
+        ""
+    } else if is_scratch_name(config.name()) {
+        "; or pass a smaller size= (--size)"
+    } else {
+        "; or choose a smaller k"
+    }
 }
 
 fn version_remedy(active: u16, versions: VersionRange) -> &'static str {

@@ -106,10 +106,11 @@ impl Server {
         // fails we try again below, because an exiting server might still be using the address.
         let early_http = http.as_deref().and_then(|address| start_http(address).ok());
         let spec = segment_spec(config, id);
-        preflight::check_file_size(&spec)?;
+        let advise = |error: StartError| error.with_size_advice(config);
+        preflight::check_file_size(&spec).map_err(advise)?;
         let log_path = options.op_log.clone().or_else(|| config.op_log(id));
         let oplog = log_path.as_deref().map(open_log).transpose()?;
-        let (segment, opened) = open_memory(config, options, &spec)?;
+        let (segment, opened) = open_memory(config, options, &spec).map_err(advise)?;
         let segment = Arc::new(segment);
         let is_new = matches!(opened, Opened::Created);
         let listeners = listen(

@@ -18,7 +18,7 @@ const THIS_PROCESS: &str = "the master's snapshot process";
 
 /// The remedy for a snapshot whose addresses the cluster doesn't have.
 const FIT_ADVICE: &str = "to copy its named values to new addresses, run `mcomp restore FILE` with \
-                          `--prefix ''`; to keep the addresses, increase k or add servers";
+                          `--prefix ''`; to keep the addresses, use larger or more servers";
 
 /// An error from creating, reading or restoring a snapshot.
 #[derive(Debug, thiserror::Error)]

@@ -200,7 +200,7 @@ _REMEDIES = {
         "With scratch(), leave size= out to take memory as needed, or pass a larger size if you "
         "use replicas. In mcomp.cfg, k is each server's memory, which is fixed at the first start"
     ),
-    "snapshot_full": "With scratch(), k is size=. If you passed none, remove() arrays instead",
+    "snapshot_full": "To free memory, remove() arrays",
     "unavailable": (
         "Check the servers with status(). A scratch() cluster ends with its `with` block or, if it "
         "has a name, with stop(): connect() to its successor, and pass arrays instead of names to "

@@ -90,7 +90,13 @@ impl ServedConnection {
             Kind::CutRelease => encode(&cuts.release(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutRenew => encode(&cuts.renew(id, &self.read_control(frame, Role::Node)?)?),
             Kind::CutEnd => {
-                let paused = cuts.end(id, &self.read_control(frame, Role::Node)?)?;
+                let ended = cuts.end(id, &self.read_control(frame, Role::Node)?);
+                let paused = ended.map_err(|mut error| {
+                    if error.status == Status::Full {
+                        error.message += self.context.size_advice;
+                    }
+                    error
+                })?;
                 encode(&(paused.as_micros() as u64))
             }
             Kind::RestoreBegin => {

@@ -96,17 +96,16 @@ pub enum Limiter {
 }
 
 impl Limiter {
-    /// What an operator can do if this resource is too small.
+    /// What an operator can do if this resource is too small. The server adds how to make the
+    /// segment smaller, which depends on the kind of cluster.
     fn remedy(&self) -> &'static str {
         match self {
             Limiter::Shm => {
                 "use `mcomp scratch -- COMMAND` without --size (/dev/shm doesn't limit that), \
-                 choose a smaller k, purge unused segments, or have root enlarge /dev/shm"
+                 purge unused segments, or have root enlarge /dev/shm"
             }
-            Limiter::Machine => "stop other programs, or choose a smaller k",
-            Limiter::Cgroup(_) => {
-                "raise the memory limit of the service or container, or choose a smaller k"
-            }
+            Limiter::Machine => "stop other programs",
+            Limiter::Cgroup(_) => "raise the memory limit of the job, service or container",
         }
     }
 }

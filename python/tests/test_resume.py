@@ -178,12 +178,15 @@ def test_a_run_that_only_reads_keeps_as_many_files_as_the_job_did(folder):
 def test_other_work_stays_until_the_advised_command_deletes_it(folder, caplog):
     (named,) = files_in(folder)
     job(8, resume=named, keep=1)
-    job(9, resume=folder, keep=1)
+    with mcomp.scratch(1, "80MiB", resume=folder, keep=1):
+        mcomp.put("state", {"step": 9}, replace=True)
+        mcomp.put("large", np.random.default_rng(1).bytes(65 << 20))
+    assert "snapshot prune" not in caplog.text
     job(1, snapshots=folder, keep=1)
     job(2, resume=folder, keep=1)
     assert [step for step, _ in contents(folder)] == [2, 7, 9]
     named.rename(folder / "best.mcs")
-    advice = re.search(r"nothing will replace \d+ KiB.*`mcomp (.*)`", caplog.text)
+    advice = re.search(r"nothing will replace \d\d MiB.*`mcomp (.*)`", caplog.text)
     with mcomp.scratch(1, "4MiB", resume=folder), pytest.raises(AssertionError, match="is using"):
         command(*shlex.split(advice[1]))
     command(*shlex.split(advice[1]))

@@ -36,6 +36,8 @@ const LOCK_NAME: &str = ".mcomp.lock";
 /// end. Even if that job has been killed, its controller might still be writing the exit snapshot.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// We advise pruning a folder only if that frees at least this much.
+const MIN_ADVISED_BYTES: u64 = 64 << 20;
 
 /// Where a scratch cluster saves its snapshots, and which snapshot it loads at startup.
 #[derive(Default)]
@@ -120,14 +122,15 @@ impl Snapshots {
         let path = self.folder.as_ref()?;
         let resumed = self.resume.as_ref().map(Resume::meta);
         let files = Folder::open(path).ok()?.unreplaced(resumed).ok()?;
-        let bytes: u64 = files.iter().map(|file| file.size_bytes).sum();
-        let unit = if bytes < 10 << 20 { 1 << 10 } else { 1 << 20 };
-        (bytes > 0).then(|| {
+        // A large file has holes, whose deletion frees nothing.
+        let on_disk = files.iter().filter_map(|file| file.path.metadata().ok());
+        let bytes: u64 = on_disk.map(|metadata| metadata.blocks() * 512).sum();
+        (bytes >= MIN_ADVISED_BYTES).then(|| {
             format!(
                 "nothing will replace {} of older checkpoints and other runs' results: if you no \
                  longer need them, delete them after this job with \
                  `mcomp snapshot prune --all --unreplaced {}`",
-                format_size(bytes.next_multiple_of(unit)),
+                format_size(bytes.next_multiple_of(1 << 20)),
                 shell_quoted(path)
             )
         })

@@ -354,7 +354,7 @@ impl SnapshotAttempt<'_> {
         limit.check()?;
         let begin = || {
             let folder = Folder::open_or_create(&self.config.snapshot().dir)?;
-            if !self.policy.is_late {
+            if self.may_delete_in(&folder) {
                 folder.sweep()?;
             }
             let copiers = CopyStream::connect_all(&self.config)?;
@@ -403,6 +403,14 @@ impl SnapshotAttempt<'_> {
         let conclude = |mut created: SnapshotCreated| {
             if let Some(records) = &records {
                 record(&metadata, records, &plan.meta);
+            }
+            if plan.meta.timing == Timing::Superseded {
+                self.warn(format!(
+                    "a later run of the job has taken over {}, so this snapshot is superseded: a \
+                     resume loads it only by name, and no older file is deleted. Stop this run, \
+                     or give each job its own folder",
+                    folder.dir().path().display()
+                ));
             }
             // The snapshot is saved, so pruning can make way, and its errors are only logged.
             limit.allow_cancelling(true);
@@ -493,6 +501,17 @@ impl SnapshotAttempt<'_> {
 
     fn warn(&self, warning: String) {
         self.faults.lock().warnings.insert(warning);
+    }
+
+    /// Whether we save for a job whose folder a later run has taken.
+    fn has_lost(&self, folder: &Folder) -> bool {
+        self.policy.is_for_job && folder.is_taken_from(self.config.name())
+    }
+
+    /// Whether we can assume that no other run needs the files that we would delete. We look anew
+    /// each time, because a run can take the folder while we save.
+    fn may_delete_in(&self, folder: &Folder) -> bool {
+        !self.policy.is_late && !self.has_lost(folder)
     }
 
     fn signing_keys(&self) -> Result<Option<FileKeys>, SnapshotError> {
@@ -637,6 +656,9 @@ impl SnapshotAttempt<'_> {
         folder: &'a Folder,
     ) -> Result<PlannedSnapshot<'a>, SnapshotError> {
         let entries = folder.list()?;
+        // A run takes the folder before it saves. By looking after the listing, we can't number our
+        // file above one of its files without noticing that run. A late save has its own rule.
+        let is_superseded = !self.policy.is_late && self.has_lost(folder);
         let is_ours = |meta: &Meta| meta.cluster == self.config.name();
         let ours = entries
             .iter()
@@ -650,6 +672,7 @@ impl SnapshotAttempt<'_> {
             oldest_first: &entries,
             keys: keys.as_ref(),
             damaged: &damaged,
+            is_superseded,
         };
         // If the cluster's newest snapshot isn't in our folder, another process has been standing
         // in for us. The backup may be about to prune our old chain, so a scheduled snapshot must
@@ -684,7 +707,12 @@ impl SnapshotAttempt<'_> {
         let lineage = lineage(cut, records, previous);
         let work = self.work(cut, records, previous)?;
         let mut meta = self.meta(cut, number, parent.as_ref(), lineage, work);
-        if let SnapshotRequest::Job(occasion, _) = self.request {
+        if is_superseded {
+            meta.timing = Timing::Superseded;
+        } else if self.policy.is_late && folder.recorded_run().as_ref() == Some(&meta.cluster) {
+            // We are the newest run, so any file that we don't know comes from an older one.
+            meta.timing = Timing::Late;
+        } else if let SnapshotRequest::Job(occasion, _) = self.request {
             meta.timing = timing_of(occasion, meta.cluster_id, &entries);
         }
         if let Some(previous) = previous {
@@ -908,7 +936,8 @@ impl SnapshotAttempt<'_> {
     fn prune(&self, plan: &PlannedSnapshot<'_>, sharing: &Sharing) -> Result<(), SnapshotError> {
         let folder = plan.folder;
         let new = &plan.meta;
-        if self.policy.is_late || self.faults.lock().damaged.contains(&new.cut) {
+        let is_damaged = self.faults.lock().damaged.contains(&new.cut);
+        if is_damaged || new.timing == Timing::Superseded || !self.may_delete_in(folder) {
             return Ok(());
         }
         let keep = self.config.snapshot().keep as usize;

@@ -70,8 +70,7 @@ pub struct Resume {
 pub struct PassedOver {
     /// The newest snapshot, if it might show the middle of a step.
     pub mid_step: Option<PathBuf>,
-    /// A snapshot that a run's machines saved without their controller, while another run saved
-    /// too.
+    /// A snapshot that an earlier run has saved after the job was restarted.
     pub stale: Option<PathBuf>,
 }
 

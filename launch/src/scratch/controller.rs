@@ -29,10 +29,10 @@ use super::channel::{Channel, ControllerMessage, DaemonMessage, OrphanPlan, Outb
 use super::launch_spec::{LaunchSpec, Launcher, RunningCluster};
 use super::launcher::{self, Machine, Output};
 use super::lifecycle::{JobEnd, Kill};
-use super::link::Link;
+use super::link::{Link, LinkError};
 use super::options::{PROGRESS_INTERVAL, Progress, ScratchOptions, ShowProgress};
 use super::plan::{Endpoints, ScratchPlan};
-use super::snapshots::Snapshots;
+use super::snapshots::{Snapshots, take_folder};
 use crate::Error;
 use crate::forward;
 use crate::interrupt::{self, Caught, Guard, Response};
@@ -298,6 +298,12 @@ impl Controller {
             let resumed = self.in_background(load)??;
             started.baseline = resumed.baseline;
             started.notes.extend(resumed.warning);
+        }
+        // This comes last, so that a start that fails supersedes no run that is still going.
+        if let Some(folder) = self.plan.snapshots.folder_to_take() {
+            let cluster = started.config.name().to_owned();
+            let note = self.in_background(move || take_folder(&folder, &cluster))??;
+            started.notes.extend(note);
         }
         (self.show_progress)(None);
         Ok(started)

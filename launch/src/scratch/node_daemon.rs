@@ -16,6 +16,7 @@ use mcomp_config::{Config, Overrides};
 use mcomp_process::{name_limit, spawn_thread};
 use mcomp_server::segment_spec;
 use mcomp_shm::AnonymousFile;
+use mcomp_snapshot::SnapshotError;
 use mcomp_snapshot::file::Folder;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
@@ -407,6 +408,12 @@ fn prepare_snapshots(
         return presence.create_snapshots().map(|_| None);
     }
     let key = snapshots::prepare_folder(dir)?;
+    // A job that doesn't resume takes no folder, so an earlier run's record would supersede its
+    // snapshots. We clear that record here, because the controller might not see the folder.
+    if shared_key.is_none() {
+        let cleared = Folder::open(dir).and_then(|folder| folder.clear_run());
+        cleared.map_err(SnapshotError::from)?;
+    }
     if shared_key.is_some_and(|shared| shared != key) {
         let text = format!(
             "{} is not the folder that the controller sees, so the next job could not resume from \

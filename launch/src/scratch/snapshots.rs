@@ -117,7 +117,13 @@ impl Snapshots {
         let _ = sendmsg(socket, &data, &mut ancillary, SendFlags::NOSIGNAL);
     }
 
-    /// Tells the user about the files in the folder that will stay forever, if we see any.
+    /// Returns the folder that the cluster must [take](take_folder) once it has started. A job that
+    /// doesn't resume takes none, because several of them can share a folder.
+    pub(super) fn folder_to_take(&self) -> Option<PathBuf> {
+        self.folder.clone().filter(|_| self.shared_key.is_some())
+    }
+
+    /// Tells the user about the files in the folder that will stay forever, if they are large.
     fn describe_unreplaced(&self) -> Option<String> {
         let path = self.folder.as_ref()?;
         let resumed = self.resume.as_ref().map(Resume::meta);
@@ -224,6 +230,22 @@ impl Snapshots {
             ..Snapshots::default()
         })
     }
+}
+
+/// Records in a snapshot folder that it now belongs to this cluster, so that an earlier run that is
+/// still going can't replace our results. Returns a note for the user if we have to do without
+/// that, as on a full disk.
+pub(super) fn take_folder(path: &Path, cluster: &str) -> Result<Option<String>, SnapshotError> {
+    let folder = Folder::open(path)?;
+    let Err(error) = folder.record_run(cluster) else {
+        return Ok(None);
+    };
+    // The previous run's record would supersede our own snapshots.
+    folder.clear_run()?;
+    Ok(Some(format!(
+        "{error}; make sure that no earlier run of this job is still saving there, because it \
+         could replace this run's results"
+    )))
 }
 
 /// Returns the lock that [`Snapshots::share_lock`] has already sent to `socket`, if any.
@@ -508,8 +530,8 @@ fn describe(resume: &Resume) -> String {
     }
     if let Some(late) = &passed_over.stale {
         text += &format!(
-            "; an earlier run was cut off from its controller, and saved after the job had been \
-             restarted: to use that state instead, and only for the next start, resume from {}",
+            "; an earlier run has saved after the job had been restarted: to use that state \
+             instead, and only for the next start, resume from {}",
             late.display()
         );
     }

@@ -2,19 +2,32 @@
 //! from, and what it inherits. The `retention` module decides what to delete, as it does for a
 //! permanent cluster.
 //!
-//! File numbers order the runs, because each run holds a lock on the folder. The exception is a
-//! *late* file, which node daemons save after they have lost their controller. The job might have
-//! been restarted by then, and such a file is *stale* if another run has saved since. We check
-//! that in two steps, neither of which reads a clock. The late save looks for files that it doesn't
-//! know ([`timing_of`]), and a resume looks for those that came after that look ([`is_stale`]).
+//! File numbers order the runs, because each run's controller holds a lock on the folder. But a
+//! cluster can outlive that lock, and save after the job was restarted. A resume passes over such a
+//! *stale* file, which we recognize in one of two ways, without reading a clock:
+//!
+//! - Node daemons that have lost their controller save a *late* file, which is stale if another run
+//!   has saved since. The late save looks for files that it doesn't know ([`timing_of`]), and a
+//!   resume looks for those that came after that look ([`is_stale`]).
+//! - Other saves, such as checkpoints, don't know whether their controller still has the lock. The
+//!   files can't tell them either, because the old and the new run each see files of the other. So
+//!   a resuming run records its name in the folder, and all other runs then mark their files as
+//!   superseded ([`Folder::is_taken_from`]).
+//!
+//! An old run that keeps saving must not make the new run's late file stale. So the recorded run
+//! skips [`timing_of`], and [`is_stale`] ignores superseded files.
 
 #[cfg(test)]
 mod histories;
 
 use std::collections::HashSet;
+use std::io::Read;
 use std::mem::discriminant;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
+use mcomp_config::is_scratch_name;
+use mcomp_net::own_user;
 use mcomp_wire::control::Occasion;
 use mcomp_wire::lineage::{MAX_ANCESTORS, Position};
 use uuid::Uuid;
@@ -25,6 +38,11 @@ use super::{
     Chain, FileError, FileKeys, FileSummary, Folder, Meta, PruneScope, Pruned, Retention,
     SNAPSHOT_KEY_NAME, SnapshotEntry, SnapshotKey, Timing,
 };
+
+/// The file that holds the cluster name of the run that has taken the folder, and a newline.
+const RUN_RECORD_NAME: &str = ".mcomp.run";
+/// The most bytes that we read from that file, which is more than a valid one has.
+const MAX_RUN_RECORD_BYTES: u64 = 128;
 
 /// Why we cannot tell which snapshot a job should resume from.
 #[derive(Debug, thiserror::Error)]
@@ -76,7 +94,8 @@ pub(crate) fn choose_for_resume(
     Ok(Some((path, chosen)))
 }
 
-/// Returns the timing of the snapshot that the cluster with this ID is about to add to a folder.
+/// Returns the timing of the snapshot that the cluster with this ID is about to add to a folder, as
+/// far as the occasion and the folder's snapshots determine it.
 ///
 /// We compare identities instead of numbers, which start over if the user empties the folder.
 pub(crate) fn timing_of(occasion: Occasion, cluster_id: u64, folder: &[SnapshotEntry]) -> Timing {
@@ -87,6 +106,11 @@ pub(crate) fn timing_of(occasion: Occasion, cluster_id: u64, folder: &[SnapshotE
         return Timing::InTime;
     };
     let is_ours = |meta: &Meta| meta.cluster_id == cluster_id;
+    // Our superseded checkpoints have used up numbers, so `is_stale` would miss a file that the new
+    // run began before them, and is still writing.
+    if metas_of(folder).any(|meta| is_ours(meta) && meta.timing == Timing::Superseded) {
+        return Timing::Superseded;
+    }
     // An earlier attempt of this save must not hide another run's files.
     let mut metas: Vec<&Meta> = metas_of(folder).collect();
     metas.retain(|meta| !is_ours(meta) || meta.timing == Timing::InTime);
@@ -105,14 +129,15 @@ fn is_stale(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
     if meta.timing != Timing::Late {
         return meta.timing == Timing::Superseded;
     }
-    let mut of_other_runs = metas_of(folder).filter(|other| other.cluster_id != meta.cluster_id);
-    let has_successor = has_descendant(meta, folder);
+    let mut of_other_runs =
+        unsuperseded(folder).filter(|other| other.cluster_id != meta.cluster_id);
+    let has_successor = has_descendant(meta, unsuperseded(folder));
     of_other_runs
         .any(|other| other.number == meta.number || (other.number > meta.number && !has_successor))
 }
 
-fn has_descendant(meta: &Meta, folder: &[SnapshotEntry]) -> bool {
-    metas_of(folder).any(|other| other.cut != meta.cut && other.descends_from(meta))
+fn has_descendant<'a>(meta: &Meta, mut others: impl Iterator<Item = &'a Meta>) -> bool {
+    others.any(|other| other.cut != meta.cut && other.descends_from(meta))
 }
 
 /// Returns the newest stale snapshot from which no run has continued. It can have results that
@@ -122,7 +147,7 @@ pub(crate) fn newest_stale(oldest_first: &[SnapshotEntry]) -> Option<&Path> {
         if let Some(meta) = entry.complete_meta()
             && !meta.is_mid_step()
             && is_stale(meta, oldest_first)
-            && !has_descendant(meta, oldest_first)
+            && !has_descendant(meta, metas_of(oldest_first))
         {
             return Some(&entry.path);
         }
@@ -132,6 +157,10 @@ pub(crate) fn newest_stale(oldest_first: &[SnapshotEntry]) -> Option<&Path> {
 
 fn metas_of(folder: &[SnapshotEntry]) -> impl DoubleEndedIterator<Item = &Meta> {
     folder.iter().filter_map(|entry| entry.meta.as_ref())
+}
+
+fn unsuperseded(folder: &[SnapshotEntry]) -> impl Iterator<Item = &Meta> {
+    metas_of(folder).filter(|meta| meta.timing != Timing::Superseded)
 }
 
 /// Whether `entry` is a symbolic link to one of the other snapshots, such as a `latest.mcs`.
@@ -184,6 +213,52 @@ pub(crate) fn last_saver(resumed: &Meta, oldest_first: &[SnapshotEntry]) -> Opti
 }
 
 impl Folder {
+    /// Records that the scratch cluster with this name has taken the folder. From now on, the
+    /// snapshots of all other clusters are superseded.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the record can't be written. The previous one might then still be in effect.
+    pub fn record_run(&self, cluster: &str) -> Result<(), FileError> {
+        let line = format!("{cluster}\n");
+        self.dir().write_bytes(RUN_RECORD_NAME, line.as_bytes())
+    }
+
+    /// Undoes [`Folder::record_run`], so that the snapshots of all clusters count.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the folder has a valid record that can't be deleted.
+    pub fn clear_run(&self) -> Result<(), FileError> {
+        match self.dir().remove(RUN_RECORD_NAME) {
+            Err(error) if self.recorded_run().is_some() => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Whether a later run has taken the folder from the scratch cluster with this name. Every run
+    /// replaces or clears the record at its start, so any other name belongs to a later one.
+    pub(crate) fn is_taken_from(&self, cluster: &str) -> bool {
+        self.recorded_run().is_some_and(|run| run != cluster)
+    }
+
+    /// Returns the cluster name of the run that has taken the folder.
+    ///
+    /// Returns `None` if the record is missing, unreadable or malformed, or if another user can
+    /// have written it. Believing such a record would discard the checkpoints of a healthy job.
+    pub(crate) fn recorded_run(&self) -> Option<String> {
+        let file = self.dir().open_file(RUN_RECORD_NAME).ok()?;
+        let metadata = file.metadata().ok()?;
+        if !metadata.is_file() || metadata.uid() != own_user() || metadata.mode() & 0o022 != 0 {
+            return None;
+        }
+        let mut line = String::new();
+        let mut reader = file.take(MAX_RUN_RECORD_BYTES);
+        reader.read_to_string(&mut line).ok()?;
+        let name = line.strip_suffix('\n')?;
+        is_scratch_name(name).then(|| name.to_owned())
+    }
+
     /// Returns the cut ID of the folder's newest snapshot, for [`Occasion::Orphaned`].
     ///
     /// # Errors
@@ -207,7 +282,7 @@ impl Folder {
     }
 
     /// Lists the snapshots in a job's folder that will stay forever if the job resumes from
-    /// `resumed`, or starts empty: older checkpoints, and the files of other work.
+    /// `resumed`, or starts empty: older checkpoints, and the older files of other work.
     ///
     /// # Errors
     ///
@@ -215,7 +290,13 @@ impl Folder {
     pub fn unreplaced(&self, resumed: Option<&Meta>) -> Result<Vec<SnapshotEntry>, FileError> {
         let key = SnapshotKey::load(&self.dir().path_of(SNAPSHOT_KEY_NAME))?;
         let entries = self.job_snapshots(Some(&key.file_keys()))?;
-        Ok(unreplaced(&entries, resumed))
+        let mut files = unreplaced(&entries, resumed);
+        // On a file system without locks, a job might have saved since `resumed` was chosen.
+        if let Some(resumed) = resumed {
+            let is_older = |meta: &Meta| meta.number < resumed.number;
+            files.retain(|entry| entry.meta.as_ref().is_some_and(is_older));
+        }
+        Ok(files)
     }
 
     /// Verifies the snapshot `resumed`, and then deletes and returns [`Folder::unreplaced`].
@@ -225,10 +306,7 @@ impl Folder {
     /// Fails, and deletes nothing, if `resumed` is damaged or a file can't be read. Also fails if a
     /// file can't be deleted.
     pub fn remove_unreplaced(&self, resumed: &Chain) -> Result<Vec<SnapshotEntry>, FileError> {
-        let mut obsolete = self.unreplaced(Some(resumed.meta()))?;
-        // On a file system without locks, a job might have saved since `resumed` was chosen.
-        let is_older = |meta: &Meta| meta.number < resumed.meta().number;
-        obsolete.retain(|entry| entry.meta.as_ref().is_some_and(is_older));
+        let obsolete = self.unreplaced(Some(resumed.meta()))?;
         resumed.verify(&mut |_, _| {})?;
         let removed = remove_children_first(obsolete, |name| self.dir().remove(name))?;
         self.dir().sync()?;

@@ -11,7 +11,9 @@ use uuid::Uuid;
 
 use super::SnapshotRequest;
 use crate::cut_coordinator::CutCoordinator;
-use crate::file::{Dir, FileKeys, FileSummary, MAX_CHAIN_FILES, Meta, SnapshotEntry, SnapshotKind};
+use crate::file::{
+    Dir, FileKeys, FileSummary, MAX_CHAIN_FILES, Meta, SnapshotEntry, SnapshotKind, Timing,
+};
 
 /// As long as a chain's incremental files total less than this, their size never forces a new full
 /// snapshot.
@@ -33,6 +35,9 @@ pub(super) struct Parents<'a> {
     pub(super) keys: Option<&'a FileKeys>,
     /// The snapshots in which we have found damaged chunks. A listing doesn't show that.
     pub(super) damaged: &'a HashSet<Uuid>,
+    /// Whether a later run has taken the folder. It can prune our earlier files at any moment, so
+    /// we then build only on superseded ones.
+    pub(super) is_superseded: bool,
 }
 
 impl Parents<'_> {
@@ -87,6 +92,7 @@ impl Parents<'_> {
         let chain = newest_first
             .filter_map(SnapshotEntry::complete_meta)
             .filter(|meta| is_wanted(meta) && self.has_same_segments(meta))
+            .filter(|meta| !self.is_superseded || meta.timing == Timing::Superseded)
             .find_map(|meta| self.intact_chain(meta.cut))?;
         // Otherwise the new file would need `--unsigned`, at the latest once the old key is
         // retired.
@@ -125,14 +131,10 @@ impl Parents<'_> {
     }
 
     /// Whether the blocks' change epochs can tell us what was modified since the snapshot `meta`.
-    /// The epochs of different segments aren't comparable.
     fn has_same_segments(&self, meta: &Meta) -> bool {
-        let sources = self.cut.sources().iter();
-        let segments = sources.map(|source| source.prepared.segment);
         meta.cluster == self.config.name()
             && meta.k_bytes == self.config.k()
-            && meta.cut_epoch < self.cut.epoch()
-            && segments.eq(meta.servers.iter().map(|server| server.segment))
+            && self.cut.has_segments_of(meta)
     }
 
     /// Whether a chain has fewer files than `full_every`, and its incremental files together are

@@ -103,17 +103,17 @@ pub enum SnapshotKind {
     MidStep,
 }
 
-/// Whether a job's snapshot was saved under its controller's lock on the folder. Node daemons that
-/// have lost their controller save without that lock, possibly after the job was restarted. The
-/// file's number then doesn't show that it has the newest work.
+/// Whether a job's snapshot was saved under its controller's lock on the folder. A cluster can
+/// outlive that lock, and save after the job was restarted. The file's number then doesn't show
+/// that it has the newest work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub enum Timing {
-    /// The job still had its controller. A permanent cluster's snapshots always have this value.
+    /// No later run had taken the folder. A permanent cluster's snapshots always have this value.
     InTime,
     /// The controller was lost, but no other run had saved when this snapshot began.
     Late,
-    /// The controller was lost, and another run had saved since this cluster's start or its
-    /// previous snapshot.
+    /// A later run had taken the folder. Or the controller was lost, and another run had saved
+    /// since this cluster's start or its previous snapshot.
     Superseded,
 }
 

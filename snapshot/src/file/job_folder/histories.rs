@@ -126,7 +126,8 @@ impl World {
         let Some(is_superseded) = late.is_superseded else {
             return false;
         };
-        let mut since = self.folder.range(late.began_at..).map(|(other, _)| *other);
+        let since = self.folder.range(late.began_at..).map(|(other, _)| *other);
+        let mut since = since.filter(|other| self.truths[*other].is_superseded != Some(true));
         let has_successor = since
             .clone()
             .any(|other| self.lineage(Some(other)).skip(1).any(|old| old == number));

@@ -1,0 +1,193 @@
+"""A run that is still going after its job was restarted never replaces the newer run's results.
+
+A run loses its lock on the folder together with its controller's machine. We delete the lock file
+instead, which leaves the controller free to save too.
+"""
+
+import contextlib
+import os
+import subprocess
+import sys
+
+import mcomp
+import psutil
+import pytest
+from support import TIMEOUT, program, wait_until
+
+RECORD = ".mcomp.run"
+STRANGER = "scratch-0123456789ab\n"
+
+JOB = """
+import warnings
+with mcomp.scratch(1, "4MiB", resume=sys.argv[1], **{options!r}) as cluster:
+    step = mcomp.create("step", 1, "i8", exist_ok=True)
+    print(cluster.config)
+    for line in sys.stdin:
+        with warnings.catch_warnings(record=True, action="always") as caught:
+            exec(line)
+        print([str(warning.message) for warning in caught])
+"""
+
+
+class Run:
+    """A job in another process, which executes the lines that we send."""
+
+    def __init__(self, process):
+        self.process = process
+        self.config = process.stdout.readline().strip()
+
+    def do(self, line):
+        """Returns the text of the line's warnings."""
+        print(line, file=self.process.stdin, flush=True)
+        reply = self.process.stdout.readline()
+        assert reply, "the job has failed"
+        return reply.strip().removeprefix("[]")
+
+    def finish(self):
+        """Returns all that the job has logged."""
+        said = self.process.communicate(timeout=TIMEOUT)[1]
+        assert self.process.returncode == 0, said
+        return said
+
+    def kill_controller(self):
+        """Returns once the node daemon has saved and cleaned up."""
+        (controller,) = psutil.Process(self.process.pid).children()
+        controller.kill()
+        wait_until(lambda: not os.path.exists(self.config))
+
+
+@contextlib.contextmanager
+def without_lock(folder, **options):
+    with program(JOB.format(options=options), folder, stderr=subprocess.PIPE) as process:
+        job = Run(process)
+        (folder / ".mcomp.lock").unlink()
+        try:
+            yield job
+        finally:
+            process.kill()
+            wait_until(lambda: not os.path.exists(job.config))
+
+
+def saved_steps(folder):
+    return sorted(mcomp.open_snapshot(path)["step"][0] for path in folder.glob("*.mcs"))
+
+
+def resumed_step(source):
+    with mcomp.scratch(1, "4MiB", resume=source):
+        return mcomp.attach("step")[0]
+
+
+def finish_at(step, **options):
+    with mcomp.scratch(1, "4MiB", **options):
+        mcomp.create("step", 1, "i8", exist_ok=True)[0] = step
+
+
+def test_an_older_runs_snapshots_are_superseded_and_delete_nothing(tmp_path, caplog):
+    with without_lock(tmp_path, keep=1) as old:
+        assert not old.do("step[0] = 1; mcomp.snapshot(keep=1)")
+        (first,) = tmp_path.glob("*.mcs")
+        finish_at(100, resume=tmp_path)
+        # Where locks don't reach other machines, the new run's unfinished file looks like this.
+        unfinished = tmp_path / ".mcs-1-0123456789abcdef.tmp"
+        unfinished.touch()
+        for step, arguments in enumerate(["keep=1, incremental=True"] * 2 + ["keep=1", ""], 2):
+            assert "superseded" in old.do(f"step[0] = {step}; mcomp.snapshot({arguments})")
+        old.do("step[0] = 6")
+        line = [sys.executable, "-m", "mcomp", "--config", old.config, "snapshot", "create"]
+        assert "superseded" in subprocess.run(line, check=True, capture_output=True).stderr.decode()
+        old.do("step[0] = 7")
+        assert "superseded" in old.finish()
+    assert unfinished.exists()
+    assert saved_steps(tmp_path) == [1, 2, 3, 4, 5, 6, 7, 100]
+
+    # The new run can prune the old one's earlier files, so no superseded one builds on them.
+    first.unlink()
+    assert len(list(tmp_path.glob("*-incr-*.mcs"))) == 1
+    assert saved_steps(tmp_path) == [2, 3, 4, 5, 6, 7, 100]
+    assert resumed_step(tmp_path) == 100
+    last = max(tmp_path.glob("*.mcs"), key=lambda path: mcomp.open_snapshot(path)["step"][0] % 100)
+    assert f"resume from {last}" in caplog.text
+    assert resumed_step(last) == 7
+
+
+def test_a_late_save_does_not_supersede_the_new_runs_checkpoints(tmp_path):
+    with without_lock(tmp_path) as old:
+        old.do("step[0] = 1")
+        with without_lock(tmp_path) as new:
+            old.kill_controller()
+            assert saved_steps(tmp_path) == [1]
+            for step in 100, 101:
+                assert not new.do(f"step[0] = {step}; mcomp.snapshot(keep=1)")
+            new.do("step[0] = 102")
+            new.kill_controller()
+    assert resumed_step(tmp_path) == 101
+
+
+def test_an_older_runs_periodic_snapshots_do_not_make_the_new_runs_late_save_stale(tmp_path):
+    def await_periodic_snapshots():
+        # The first one might have been under way already.
+        count = len(list(tmp_path.glob("*.mcs")))
+        wait_until(lambda: len(list(tmp_path.glob("*.mcs"))) >= count + 2)
+
+    with without_lock(tmp_path, every=0.1, keep=1000) as old, without_lock(tmp_path) as new:
+        await_periodic_snapshots()
+        new.do("step[0] = 100")
+        new.kill_controller()
+        await_periodic_snapshots()
+        old.kill_controller()
+    assert resumed_step(tmp_path) == 100
+
+
+def test_a_start_that_fails_or_saves_elsewhere_takes_nothing(tmp_path):
+    folder = tmp_path / "saved"
+    with without_lock(folder) as old:
+        old.do("step[0] = 1; mcomp.snapshot()")
+        with pytest.raises(mcomp.Error, match="launcher exited"):
+            mcomp.scratch(on=["127.0.0.1"], launcher="false", resume=folder)
+        finish_at(100, resume=folder, snapshots=tmp_path / "other")
+        assert not old.do("step[0] = 2; mcomp.snapshot()")
+
+
+def test_a_run_that_does_not_resume_clears_the_record(tmp_path):
+    finish_at(1, resume=tmp_path)
+    finish_at(2, snapshots=tmp_path)
+    assert resumed_step(tmp_path) == 2
+
+
+def test_a_doubtful_record_supersedes_nothing(tmp_path, caplog):
+    record = tmp_path / RECORD
+    valid = tmp_path / "valid"
+    valid.touch(0o600)
+    valid.write_text(STRANGER)
+
+    def write(text, mode=0o600):
+        record.write_text(text)
+        record.chmod(mode)
+
+    with without_lock(tmp_path) as job:
+        write(STRANGER)
+        assert "superseded" in job.do("mcomp.snapshot()")
+        for spoil in [
+            lambda: write(""),
+            lambda: write(STRANGER[:-3] + "\n"),
+            lambda: write(STRANGER * 100),
+            lambda: write(STRANGER, 0o666),
+            lambda: record.symlink_to(valid),
+            lambda: os.mkfifo(record, 0o600),
+            record.mkdir,
+        ]:
+            record.unlink()
+            spoil()
+            assert not job.do("mcomp.snapshot()")
+    # The next run can't replace a folder, so it goes on without a record.
+    finish_at(2, resume=tmp_path)
+    assert "no earlier run" in caplog.text
+    assert resumed_step(tmp_path) == 2
+
+
+@pytest.mark.root("only root can give a file to another user")
+def test_another_users_record_supersedes_nothing(tmp_path):
+    with without_lock(tmp_path) as job:
+        (tmp_path / RECORD).write_text(STRANGER)
+        os.chown(tmp_path / RECORD, 12345, 12345)
+        assert not job.do("mcomp.snapshot()")

@@ -5,6 +5,7 @@ Each job runs on the login node of a lab, and has its servers on the other machi
 
 import contextlib
 import os
+import socket
 import subprocess
 
 import mcomp
@@ -74,6 +75,55 @@ def outlive_an_outage():
 
 def test_a_job_waits_for_a_machine_whose_connection_has_broken():
     assert jobs.run(outlive_an_outage, machines=2) == [1]
+
+
+@contextlib.contextmanager
+def separated(first, second):
+    """Drops the packets between two machines, both of which still reach all others."""
+    route = f"blackhole {socket.gethostbyname(f'm{second}')}"
+    jobs.shell(first, f"ip route add {route}")
+    yield
+    jobs.shell(first, f"ip route delete {route}")
+
+
+def terminate_in_an_outage(is_endless):
+    if is_endless:
+        os.environ["MCOMP_TEST_OUTAGE"] = "1s"
+    with started(2, resume=str(SAVED)) as job:
+        with separated(0, 1):
+            controller_of(job).terminate()
+            job.stdin.close()
+            wait_until(lambda: "we wait for the network" in LOG.read_text())
+            if is_endless:
+                job.wait(TIMEOUT)
+        job.wait(TIMEOUT)
+    assert is_clean(0)
+    assert is_clean(1)
+    return resumed_values() if any(SAVED.glob("*.mcs")) else None
+
+
+@pytest.mark.parametrize(("is_endless", "expected"), [(False, [1]), (True, None)])
+def test_sigterm_waits_for_the_network_but_not_forever(is_endless, expected):
+    assert jobs.run(terminate_in_an_outage, is_endless, machines=2) == expected
+
+
+def lose_sight_of(machine):
+    os.environ["MCOMP_TEST_OUTAGE"] = "2s"
+    cluster = jobs.scratch(2, 4, resume=SAVED)
+    table = mcomp.create("table", 100_000, "i8", split=True)
+    table[:] = 1
+    with separated(machine, 2):
+        with pytest.raises(mcomp.errors.ClusterLostError):
+            table[:]
+        with pytest.raises(mcomp.errors.ClusterLostError, match="the last automatic snapshot"):
+            cluster.close()
+    wait_until(lambda: is_clean(0) and is_clean(1))
+    return resumed_values()
+
+
+@pytest.mark.parametrize("machine", [0, 1], ids=["master", "other"])
+def test_memory_that_only_the_controller_cannot_reach_is_saved_before_its_loss(machine):
+    assert jobs.run(lose_sight_of, machine, machines=2) == [1]
 
 
 def lose_the_login_node(machines, options):

@@ -15,6 +15,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import mcomp._jobs._named
+import numpy as np
 import psutil
 import pytest
 from support import TIMEOUT, command, delete_files_of, program, run, stop_server, wait_until
@@ -163,6 +164,86 @@ def test_a_successor_resumes_from_the_newest_state(name, tmp_path, ending):
     assert second.resumed is not None
     first.stop()
     assert mcomp.attach("table")[-1] == 2
+
+
+def pause_during_the_exit_snapshot(name, folder, end):
+    """Returns an array, and the paused controller of a cluster that has saved only its 1s.
+
+    `end` gets the controller, and must make it stop. We start over if it is faster than we are.
+    """
+    for _ in range(10):
+        shutil.rmtree(folder, ignore_errors=True)
+        cluster = mcomp.scratch(name=name, resume=folder)
+        mcomp.put("ballast", np.random.default_rng(0).random(4 << 20))
+        steps = mcomp.create("steps", 1, "i8", fill_value=1)
+        controller = processes_of(name)[0]
+        end(controller)
+        wait_until(lambda: any(folder.glob("*.mcs*")), interval=0)
+        with contextlib.suppress(OSError):
+            stop_server(controller.pid)
+            if not any(folder.glob("*.mcs")):
+                wait_until(lambda: any(folder.glob("*.mcs")))
+                return steps, controller
+            controller.resume()
+        cluster.stop()
+    pytest.fail("the exit snapshot was always too fast")
+
+
+@pytest.mark.parametrize("change", ["none", "write", "remove"])
+def test_sigterm_saves_what_has_changed_during_the_exit_snapshot(name, tmp_path, change):
+    steps, controller = pause_during_the_exit_snapshot(name, tmp_path, psutil.Process.terminate)
+    if change == "write":
+        steps[0] = 2
+    elif change == "remove":
+        mcomp.remove("ballast")
+    controller.resume()
+    wait_until(lambda: have_exited([controller]))
+    complete, *changes = sorted(tmp_path.glob("*.mcs"))
+    assert len(changes) == (change != "none")
+    assert all(file.stat().st_size < complete.stat().st_size / 10 for file in changes)
+    mcomp.scratch(name=name, resume=tmp_path)
+    assert mcomp.attach("steps")[0] == 1 + (change == "write")
+    assert len(mcomp.ls("ballast")) == (change != "remove")
+
+
+def test_a_stop_warns_of_late_writes_that_it_cannot_save(name, tmp_path, caplog):
+    folder = tmp_path / "saved"
+    with ThreadPoolExecutor() as pool:
+        stops = []
+
+        def begin_stop(_):
+            stops.append(pool.submit(mcomp._jobs._named._run, [f"--stop={name}"], "stopped"))
+
+        steps, controller = pause_during_the_exit_snapshot(name, folder, begin_stop)
+        steps[0] = 2
+        # A snapshot waits for the master to finish the previous one.
+        mcomp.snapshot()
+        folder.rename(tmp_path / "away")
+        folder.touch()
+        controller.resume()
+        stops[-1].result(TIMEOUT)
+    assert "during the stop are not saved" in caplog.text
+    assert listed(name) == []
+
+
+def test_a_steady_writer_does_not_prevent_a_stop(name, tmp_path):
+    mcomp.scratch(name=name, resume=tmp_path)
+    steps = mcomp.create("steps", 1, "i8")
+    code = f"""
+with mcomp.scratch(name={name!r}), mcomp.attach("steps").map() as memory:
+    memory[0] = 1
+    print()
+    while True:
+        memory[0] += 1
+"""
+    with program(code, stderr=subprocess.DEVNULL) as writer:
+        writer.stdout.readline()
+        assert steps[0] > 0
+        line = [*SCRATCH, "--stop", name]
+        said = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=True)
+        writer.kill()
+    assert "are not saved" in said.stderr
+    assert len(list(tmp_path.glob("*.mcs"))) == 2
 
 
 def test_a_dead_cluster_frees_its_name(name):

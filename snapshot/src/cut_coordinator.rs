@@ -61,6 +61,7 @@ use crate::SnapshotError;
 use crate::allocation_table::LogPosition;
 use crate::connect::{connect, connect_within};
 use crate::deadline::Deadline;
+use crate::file::Meta;
 use crate::parallel::with_reports;
 
 /// Timeout for reporting a failed snapshot to a server. It is short because that server may well be
@@ -461,6 +462,13 @@ impl CutCoordinator {
     /// Where to copy each server's share of the memory from, indexed by server ID.
     pub(crate) fn sources(&self) -> &[CopySource] {
         &self.sources
+    }
+
+    /// Whether `meta` describes an earlier cut of the same segments. Only then do the blocks' change
+    /// epochs tell us what has changed since, because those of different segments aren't comparable.
+    pub(crate) fn has_segments_of(&self, meta: &Meta) -> bool {
+        let segments = self.sources.iter().map(|source| source.prepared.segment);
+        meta.cut_epoch < self.epoch && segments.eq(meta.servers.iter().map(|server| server.segment))
     }
 
     /// Runs `work`, and keeps the cut alive on the servers for as long as it makes progress.

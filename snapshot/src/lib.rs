@@ -140,6 +140,7 @@ pub use requests::{
     create, create_as, create_for_job, find_lost_majority, list, make_way, snapshotter_status,
 };
 pub use restore::{Restore, RestoreOptions, RestorePlan, Restored};
+pub use resume::baseline::has_changed_since;
 pub use resume::{PassedOver, Resume, Resumed};
 pub use s3::{
     SnapshotPath, has_store_credentials, is_in_object_store, unreadable_credentials,

@@ -12,10 +12,15 @@ pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a scratch cluster waits for a machine that has gone silent, before it concludes that
 /// the machine won't return.
 pub const OUTAGE_TIMEOUT: Duration = Duration::from_secs(300);
+/// How long it then gives a last snapshot to start copying, before it declares the memory lost.
+pub const RESCUE_TIMEOUT: Duration = Duration::from_secs(25);
 /// How long a job's call waits for a server, unless `client.timeout` is set.
 pub const JOB_CALL_TIMEOUT: Duration = Duration::from_secs(360);
 // The call must learn from the controller that the server is lost, instead of timing out.
-const _: () = assert!(is_shorter(OUTAGE_TIMEOUT, JOB_CALL_TIMEOUT));
+const _: () = assert!(is_shorter(
+    OUTAGE_TIMEOUT.saturating_add(RESCUE_TIMEOUT),
+    JOB_CALL_TIMEOUT
+));
 
 /// How long a server lets a request wait for a result from the metadata log.
 pub const LOG_TIMEOUT: Duration = Duration::from_secs(2);

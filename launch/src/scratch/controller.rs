@@ -68,8 +68,8 @@ pub(super) enum ControllerEvent {
     Silent(usize, String),
     Reconnected(usize),
     Reported(usize, DaemonMessage),
-    /// A node daemon has exited or stays unreachable, for the given reason. This is its last event.
-    Gone(usize, String),
+    /// A node daemon has exited or stays unreachable. This is its last event.
+    Gone(usize, LinkError),
     /// A node daemon, or the launcher (such as ssh) that runs it, printed a line.
     Printed(usize, String),
     /// The work that [`Controller::in_background`] started has finished.
@@ -326,6 +326,12 @@ impl Controller {
         Some(&self.node_daemons.iter().find(is_awaited)?.machine.name)
     }
 
+    /// Whether the cluster spans a network, and can therefore have outages.
+    pub(super) fn has_remote_machine(&self) -> bool {
+        let mut ends = self.node_daemons.iter().filter_map(|daemon| daemon.ends);
+        ends.any(|[_, far]| !is_local(far))
+    }
+
     /// Tells a user who has pressed Ctrl-C if a server doesn't reply, because the node daemons'
     /// connections take much longer to reveal an outage. Asks on another thread.
     pub(super) fn report_silent_server(&self, config: &Config) {
@@ -511,8 +517,7 @@ impl Controller {
         };
         let follow = move || {
             let Err(error) = link.run(output);
-            let gone = ControllerEvent::Gone(at, error.to_string());
-            let _ = link.events.send(gone);
+            let _ = link.events.send(ControllerEvent::Gone(at, error));
         };
         if let Err(error) = spawn_thread("node-daemon", follow) {
             self.node_daemons[at].gone_reason = Some(error.to_string());
@@ -780,7 +785,7 @@ impl Controller {
                 self.node_daemons[at].allocated_bytes = bytes;
             }
             ControllerEvent::Gone(at, ref reason) => {
-                self.node_daemons[at].gone_reason = Some(reason.clone());
+                self.node_daemons[at].gone_reason = Some(reason.to_string());
                 return Some(event);
             }
             event => return Some(event),

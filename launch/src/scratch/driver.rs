@@ -14,9 +14,12 @@ use mcomp_client::snapshot::RequestError;
 use mcomp_config::Config;
 use mcomp_net::{Backoff, Cancellation};
 use mcomp_process::spawn_thread;
-use mcomp_snapshot::{SnapshotError, create_for_job, find_lost_majority, make_way};
+use mcomp_snapshot::{
+    SnapshotError, create_for_job, find_lost_majority, has_changed_since, make_way,
+};
 use mcomp_wire::Status;
 use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated, SnapshotProgress};
+use mcomp_wire::timeouts::RESCUE_TIMEOUT;
 use rustix::process::{self, Pid, kill_process};
 use signal_hook::consts::{SIGHUP, SIGINT, SIGQUIT, SIGTERM};
 
@@ -26,6 +29,7 @@ use super::controller::{Controller, ControllerEvent, Started, signal_error};
 use super::lifecycle::{
     Action, Diagnosis, Input, JobEnd, Kill, Lifecycle, Outcome, Policy, Signal, Timer,
 };
+use super::link::LinkError;
 use super::options::Progress;
 use super::snapshots;
 use super::stragglers::{self, Stragglers, StragglersStatus};
@@ -116,6 +120,8 @@ struct Save {
     /// The machine that probably writes the file. If it vanishes, no reply will ever come.
     master_machine: usize,
     is_cancelled: Arc<AtomicBool>,
+    /// Whether the master is copying the memory, which shows that it reaches all of it.
+    is_copying: Arc<AtomicBool>,
     /// The new file, from the moment at which it is in place until the master is done with it.
     published: Option<SnapshotCreated>,
     /// Disconnects when the request has ended.
@@ -147,6 +153,9 @@ struct Driver<'a> {
     leaving: BTreeSet<usize>,
     /// The servers that won't return.
     lost_servers: BTreeSet<u32>,
+    /// The servers that have been silent for longer than any outage. Other machines might still
+    /// reach them.
+    unreachable_servers: BTreeSet<u32>,
     /// The cause of the first loss of servers that no replica could cover.
     loss: Option<String>,
     /// Present for as long as the memory might still equal the snapshot that we have resumed from.
@@ -206,6 +215,7 @@ pub(super) fn run(
         notices: Vec::new(),
         leaving: BTreeSet::new(),
         lost_servers: BTreeSet::new(),
+        unreachable_servers: BTreeSet::new(),
         loss: None,
         baseline: started.baseline,
         last_save: None,
@@ -225,6 +235,9 @@ pub(super) fn run(
     loop {
         for action in actions {
             if let Some(outcome) = driver.perform(action) {
+                if outcome == Outcome::Done && matches!(driver.job.process(), JobProcess::None) {
+                    driver.save_late_writes();
+                }
                 return Ok(driver.into_failures(outcome));
             }
         }
@@ -285,7 +298,10 @@ impl Driver<'_> {
             }
             ControllerEvent::Silent(at, reason) => self.on_silence(at, &reason),
             ControllerEvent::Reconnected(at) => self.on_reconnected(at),
-            ControllerEvent::Gone(at, reason) => self.on_machine_gone(at, &reason),
+            ControllerEvent::Gone(at, reason @ LinkError::Silent(..)) => {
+                self.on_machine_unreachable(at, &reason.to_string());
+            }
+            ControllerEvent::Gone(at, reason) => self.on_machine_gone(at, &reason.to_string()),
             ControllerEvent::Printed(at, text) => self.tell_about(at, &text),
             _ => {}
         }
@@ -311,7 +327,11 @@ impl Driver<'_> {
         {
             self.on_saved(Ok(created));
         }
+        let is_copying = |save: &Save| save.is_copying.load(Ordering::Relaxed);
         match alarm {
+            Alarm::Lifecycle(Timer::Rescue) if self.last_save.as_ref().is_some_and(is_copying) => {
+                self.set(alarm, RESCUE_TIMEOUT);
+            }
             Alarm::Lifecycle(timer) => self.inputs.push_back(Input::Expired(timer)),
             Alarm::KillJob => self.signal_command(process::Signal::KILL),
             Alarm::PollStragglers => self.poll_stragglers(),
@@ -422,6 +442,16 @@ impl Driver<'_> {
         self.end_if_without_job();
     }
 
+    fn on_machine_unreachable(&mut self, machine: usize, reason: &str) {
+        self.tell_about(machine, reason);
+        let servers = self.controller.plan().ids_of(machine);
+        self.unreachable_servers.extend(servers);
+        self.assess_loss(format!("{}: {reason}", self.controller.name(machine)));
+        self.disrupted_at = Some(Instant::now());
+        self.stop_relying_on(machine);
+        self.end_if_without_job();
+    }
+
     /// Stops waiting for a machine's replies. The lifecycle repeats a save that fails as a result,
     /// which can then use the replicas and a stand-in for the master.
     fn stop_relying_on(&mut self, machine: usize) {
@@ -438,19 +468,32 @@ impl Driver<'_> {
         if servers.is_empty() || servers.iter().any(|id| !self.lost_servers.contains(id)) {
             self.tell_about(machine, reason);
             self.lost_servers.extend(servers);
-            self.announce_if_lost(format!("{}: {reason}", self.controller.name(machine)));
+            self.assess_loss(format!("{}: {reason}", self.controller.name(machine)));
         }
     }
 
-    /// Tells all machines which servers are gone, unless their replicas can do without them.
-    fn announce_if_lost(&mut self, reason: String) {
-        if self.are_indispensable(&self.lost_servers) {
-            self.loss.get_or_insert(reason);
-            self.controller
-                .announce_loss(self.lost_servers.iter().copied().collect());
-            self.inputs.push_back(Input::MemoryLost);
-            self.end_if_without_job();
+    /// Reports the missing servers to the lifecycle, unless their replicas can do without them.
+    fn assess_loss(&mut self, reason: String) {
+        if !self.are_indispensable(&self.missing_servers()) {
+            return;
         }
+        self.loss.get_or_insert(reason);
+        if self.are_indispensable(&self.lost_servers) {
+            self.announce_loss();
+            self.inputs.push_back(Input::MemoryLost);
+        } else {
+            self.inputs.push_back(Input::MemoryUnreachable);
+        }
+        self.end_if_without_job();
+    }
+
+    fn missing_servers(&self) -> BTreeSet<u32> {
+        &self.lost_servers | &self.unreachable_servers
+    }
+
+    fn announce_loss(&self) {
+        let servers = self.missing_servers().into_iter().collect();
+        self.controller.announce_loss(servers);
     }
 
     fn are_indispensable(&self, servers: &BTreeSet<u32>) -> bool {
@@ -496,6 +539,14 @@ impl Driver<'_> {
                 }
             }
             Action::WarnNotSaved | Action::WarnKeepingMemory => self.warn_not_saved(action),
+            Action::AnnounceLoss => {
+                self.announce_loss();
+                // A snapshot that is still waiting for these servers must not delay our exit.
+                if let Some(save) = &self.last_save {
+                    save.is_cancelled.store(true, Ordering::Relaxed);
+                }
+            }
+            Action::WarnAwaitingNetwork => self.warn_awaiting_network(),
             Action::WarnOnlyChanges => self.warn_only_changes(),
             Action::RemoveCluster => {
                 // The local node daemon would normally kill the job when we dismiss it. We cancel
@@ -524,6 +575,8 @@ impl Driver<'_> {
             Timer::Retry => RETRY_DELAY,
             Timer::Settle => SETTLE_TIME,
             Timer::Spread => SPREAD_TIME,
+            Timer::Outage => self.controller.plan().outage_timeout,
+            Timer::Rescue => RESCUE_TIMEOUT,
             Timer::Cleanup => unreachable!("the batch system determines this time"),
         }
     }
@@ -568,12 +621,14 @@ impl Driver<'_> {
 
     fn save(&mut self, occasion: Occasion) {
         let is_cancelled = Arc::new(AtomicBool::new(false));
+        let is_copying = Arc::new(AtomicBool::new(false));
         let (running, ended) = mpsc::channel();
         self.last_save = Some(Save {
             occasion,
             began: Instant::now(),
             master_machine: self.controller.machine_of_master(&self.config),
             is_cancelled: Arc::clone(&is_cancelled),
+            is_copying: Arc::clone(&is_copying),
             published: None,
             ended: Some(ended),
         });
@@ -594,8 +649,10 @@ impl Driver<'_> {
             let published =
                 &mut |file| drop(events.send(ControllerEvent::Published(Box::new(file))));
             let step = "saving";
-            let progress =
-                &mut |SnapshotProgress { done, total }| show(Some(Progress { step, done, total }));
+            let progress = &mut |SnapshotProgress { done, total }| {
+                is_copying.store(done > 0, Ordering::Relaxed);
+                show(Some(Progress { step, done, total }));
+            };
             let result = create_for_job(
                 &config,
                 occasion,
@@ -633,6 +690,9 @@ impl Driver<'_> {
     }
 
     fn on_saved(&mut self, result: Result<SnapshotCreated, SnapshotError>) {
+        if let Some(save) = &self.last_save {
+            save.is_copying.store(false, Ordering::Relaxed);
+        }
         if let Some(file) = self.take_published() {
             self.last_path = Some(file.path);
         }
@@ -643,6 +703,10 @@ impl Driver<'_> {
                 return self.inputs.push_back(Input::SaveFailed);
             }
         };
+        // The memory is within the master's reach, so the next snapshot gets its full time.
+        if let Some(at) = self.alarms.get_mut(&Alarm::Lifecycle(Timer::Rescue)) {
+            *at = Instant::now() + RESCUE_TIMEOUT;
+        }
         self.job.on_saved();
         self.save_error = None;
         self.warned = None;
@@ -675,6 +739,57 @@ impl Driver<'_> {
         self.last_path = Some(path);
     }
 
+    /// Saves what programs have written to a named cluster during its exit snapshot. Unlike a job,
+    /// they don't know that the cluster is ending. We do this only once, so that a steady writer
+    /// can't keep the cluster from stopping.
+    fn save_late_writes(&mut self) {
+        let Some(path) = self.last_path.clone() else {
+            return;
+        };
+        // With a baseline, the exit snapshot has only just found that nothing has changed.
+        if self.baseline.is_some() || matches!(has_changed_since(&self.config, &path), Ok(false)) {
+            return;
+        }
+        let cleanup_at = self.alarms.get(&Alarm::Lifecycle(Timer::Cleanup)).copied();
+        let is_out_of_time = move || cleanup_at.is_some_and(|at| Instant::now() >= at);
+        let show = self.controller.show_progress;
+        let step = "saving";
+        let saved = create_for_job(
+            &self.config,
+            Occasion::FinalChanges,
+            None,
+            &Cancellation::when(is_out_of_time),
+            &mut |SnapshotProgress { done, total }| show(Some(Progress { step, done, total })),
+            &mut drop,
+        );
+        show(None);
+        let created = match saved {
+            Ok(created) => created,
+            Err(error) => {
+                return self.job.warn(&format!(
+                    "the writes that arrived during the stop are not saved ({error}), so a resume \
+                     gets the state of {path}"
+                ));
+            }
+        };
+        let path = created.path;
+        self.job.tell(&format!(
+            "saved the writes that arrived meanwhile to {path}"
+        ));
+        if let Some(warning) = &created.warning {
+            self.job.warn(warning);
+        }
+        let problem = match has_changed_since(&self.config, &path) {
+            Ok(false) => return,
+            Ok(true) => "a program was still writing".to_owned(),
+            Err(error) => format!("cannot check whether a program was still writing ({error})"),
+        };
+        self.job.warn(&format!(
+            "{problem}, and any writes after {path} are not saved: end the programs that write \
+             or map the memory before you stop the cluster"
+        ));
+    }
+
     fn revive(&mut self) {
         let awaited = self.controller.broadcast(&ControllerMessage::Revive);
         let timeout = if awaited.is_empty() {
@@ -702,10 +817,9 @@ impl Driver<'_> {
         let Some(revival) = self.revival.take() else {
             return;
         };
-        let without_memory = &revival.empty_servers | &self.lost_servers;
-        if self.are_indispensable(&without_memory) {
-            self.lost_servers = without_memory;
-            self.announce_if_lost("it was deleted from /dev/shm".to_owned());
+        if self.are_indispensable(&(&revival.empty_servers | &self.missing_servers())) {
+            self.lost_servers.extend(revival.empty_servers);
+            self.assess_loss("it was deleted from /dev/shm".to_owned());
         }
         self.inputs.push_back(Input::Revived(self.diagnose()));
     }
@@ -717,8 +831,24 @@ impl Driver<'_> {
             _ if began < self.disrupted_at.map(|at| at + RECOVERY_TIME) => Diagnosis::Restart,
             // The memory is saved, and the error says where.
             Some(SnapshotError::Request(RequestError::NotShared { .. })) => Diagnosis::Hopeless,
+            _ if self.has_failed_in_outage() => Diagnosis::Outage,
             _ => Diagnosis::Fixable,
         }
+    }
+
+    /// Whether the network explains why the last snapshot has failed. We can't go by silent
+    /// machines alone: their connections outlive a short outage, or one between two other machines.
+    fn has_failed_in_outage(&self) -> bool {
+        let has_lost_master = |save: &Save| save.is_cancelled.load(Ordering::Relaxed);
+        if self.last_save.as_ref().is_some_and(has_lost_master) {
+            return true;
+        }
+        let is_unavailable = matches!(
+            &self.save_error,
+            Some(SnapshotError::Request(error)) if error.is_outage()
+        );
+        // A process that keeps dying is unavailable too, but waiting won't help.
+        is_unavailable && self.last_crash_loop.is_none() && self.controller.has_remote_machine()
     }
 
     fn warn_not_saved(&mut self, warning: Action) {
@@ -758,6 +888,17 @@ impl Driver<'_> {
         self.job.warn(&format!(
             "cannot save the exit snapshot, so the cluster keeps its memory and goes on trying: \
              {reason}. Wait or fix that. To discard the memory, {discard}"
+        ));
+    }
+
+    fn warn_awaiting_network(&mut self) {
+        let Some(error) = &self.save_error else {
+            return;
+        };
+        let seconds = self.controller.plan().outage_timeout.as_secs();
+        self.job.warn(&format!(
+            "cannot save a snapshot after SIGTERM, so we wait for the network for up to {seconds} \
+             s: {error}"
         ));
     }
 

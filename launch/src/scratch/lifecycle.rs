@@ -11,6 +11,9 @@
 //!   it. No other snapshot follows that one.
 //! - SIGTERM leads to a snapshot even if the job never reacts to it. As long as the job runs, its
 //!   own checkpoints preempt that snapshot.
+//! - After SIGTERM, an attempt that an outage has broken is repeated until [`Timer::Outage`].
+//! - Silent servers are only declared lost after one more attempt to save, because the other
+//!   machines might still reach them.
 //! - After SIGTERM, a finished job saves its changes before it attempts a complete file. Once they
 //!   are saved, nothing turns the job into a failure.
 //! - A machine that gives notice is only dismissed after a snapshot, or after repeated attempts.
@@ -54,6 +57,8 @@ pub(super) enum Input {
     /// A machine with servers might be about to leave.
     Notice,
     MemoryLost,
+    /// Servers that no replica can replace have been silent for longer than any outage.
+    MemoryUnreachable,
     /// One of the cluster's processes keeps dying.
     CrashLoop,
     Saved,
@@ -108,6 +113,8 @@ pub(super) enum Kill {
 pub(super) enum Diagnosis {
     /// A process had just been restarted.
     Restart,
+    /// One machine could not reach another.
+    Outage,
     /// The memory is intact, but the user must fix something, such as a full disk.
     Fixable,
     Hopeless,
@@ -127,6 +134,10 @@ pub(super) enum Timer {
     Settle,
     /// All waiting programs have learned of the loss.
     Spread,
+    /// We have repeated a snapshot for as long as an outage can last.
+    Outage,
+    /// Since [`Input::MemoryUnreachable`], no snapshot has been able to start copying.
+    Rescue,
     /// The batch system is about to kill us.
     Cleanup,
 }
@@ -156,10 +167,14 @@ pub(super) enum Action {
     AcknowledgeNotices,
     /// Stop the node daemons whose own batch job is ending.
     DismissMachines,
+    /// Tell all programs that the unreachable servers are lost.
+    AnnounceLoss,
     /// Warn that a snapshot has failed, and that the job goes on.
     WarnNotSaved,
     /// Warn that we keep the memory until we can save it.
     WarnKeepingMemory,
+    /// Warn that we are waiting for the network, although we have received SIGTERM.
+    WarnAwaitingNetwork,
     /// Warn that a finished job leaves only its changes, rather than a complete file.
     WarnOnlyChanges,
     /// Remove the cluster, although the job might still be running.
@@ -205,11 +220,21 @@ enum Need {
     Due,
 }
 
+/// The state of [`Timer::Outage`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum OutageWait {
+    NotStarted,
+    Running,
+    Expired,
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Reason {
     Period,
     Notice,
     CrashLoop,
+    /// We are about to declare unreachable servers lost.
+    Rescue,
     Exit,
 }
 
@@ -219,6 +244,8 @@ struct Attempt {
     occasion: Occasion,
     /// Whether it began after an unexplained SIGTERM, so that we must not wait for another one.
     is_last: bool,
+    /// Whether it began after [`Input::MemoryUnreachable`], so that its failure means a loss.
+    is_rescue: bool,
     /// Whether we have asked it to make way.
     is_cancelled: bool,
 }
@@ -240,8 +267,11 @@ pub(super) struct Lifecycle {
     policy: Policy,
     job: Job,
     memory: Memory,
+    /// Whether the memory is intact as far as we know, but we have to save it or declare it lost.
+    needs_rescue: bool,
     activity: Activity,
     kill: Kill,
+    outage_wait: OutageWait,
     period: Need,
     notice: Need,
     crash_loop: Need,
@@ -267,8 +297,10 @@ impl Lifecycle {
             policy,
             job: Job::Running,
             memory: Memory::Intact,
+            needs_rescue: false,
             activity: Activity::Idle,
             kill: Kill::Unannounced,
+            outage_wait: OutageWait::NotStarted,
             period: Need::None,
             notice: Need::None,
             crash_loop: Need::None,
@@ -309,12 +341,9 @@ impl Lifecycle {
                 self.notice = Need::Gathering;
                 out.push(Action::Start(Timer::Gather));
             }
-            Input::MemoryLost if self.memory == Memory::Intact => {
-                self.memory = Memory::JustLost;
-                self.end_pause();
-                out.push(Action::Start(Timer::Spread));
-            }
-            Input::Notice | Input::MemoryLost => {}
+            Input::Notice => {}
+            Input::MemoryLost => self.on_loss(&mut out),
+            Input::MemoryUnreachable => self.on_unreachable(&mut out),
             Input::CrashLoop => self.on_crash_loop(&mut out),
             Input::Saved => self.on_saved(&mut out),
             Input::SavedOnlyChanges => {
@@ -346,9 +375,35 @@ impl Lifecycle {
             Some(Reason::Exit) => {
                 running.reason != Reason::Exit || running.occasion != self.occasion(Reason::Exit)
             }
-            Some(Reason::Notice | Reason::CrashLoop) => running.reason == Reason::Period,
+            Some(Reason::Notice | Reason::CrashLoop | Reason::Rescue) => {
+                running.reason == Reason::Period
+            }
             Some(Reason::Period) | None => false,
         }
+    }
+
+    fn on_loss(&mut self, out: &mut Vec<Action>) {
+        if self.memory == Memory::Intact {
+            self.memory = Memory::JustLost;
+            self.needs_rescue = false;
+            self.end_pause();
+            out.push(Action::Start(Timer::Spread));
+        }
+    }
+
+    fn on_unreachable(&mut self, out: &mut Vec<Action>) {
+        if !self.policy.saves || self.memory != Memory::Intact {
+            self.announce_loss(out);
+        } else if !self.needs_rescue {
+            self.needs_rescue = true;
+            self.end_pause();
+            out.push(Action::Start(Timer::Rescue));
+        }
+    }
+
+    fn announce_loss(&mut self, out: &mut Vec<Action>) {
+        out.push(Action::AnnounceLoss);
+        self.on_loss(out);
     }
 
     fn on_job_ended(&mut self, end: JobEnd, out: &mut Vec<Action>) {
@@ -450,7 +505,11 @@ impl Lifecycle {
             Timer::Period => self.period = Need::Due,
             Timer::Gather if self.notice == Need::Gathering => self.notice = Need::Due,
             Timer::Spread if self.memory == Memory::JustLost => self.memory = Memory::Lost,
-            Timer::Gather | Timer::Spread => {}
+            Timer::Outage if self.outage_wait == OutageWait::Running => {
+                self.outage_wait = OutageWait::Expired;
+            }
+            Timer::Rescue if self.needs_rescue => self.announce_loss(out),
+            Timer::Gather | Timer::Spread | Timer::Outage | Timer::Rescue => {}
             // An earlier notice's snapshot might lack the job's latest writes, so we don't share
             // it, but come back later.
             Timer::Linger if self.notice == Need::Due && !self.is_job_over() => {
@@ -465,6 +524,7 @@ impl Lifecycle {
             Timer::Settle => self.is_settling = false,
             Timer::Cleanup => {
                 self.memory = Memory::Removed;
+                self.needs_rescue = false;
                 self.activity = Activity::Idle;
                 out.push(Action::RemoveCluster);
             }
@@ -481,6 +541,7 @@ impl Lifecycle {
     fn next_reason(&self) -> Option<Reason> {
         match self.job {
             Job::Over(_) => Some(Reason::Exit),
+            _ if self.needs_rescue => Some(Reason::Rescue),
             Job::Running if self.crash_loop == Need::Due => Some(Reason::CrashLoop),
             _ if self.notice == Need::Due => Some(Reason::Notice),
             Job::Running if self.period == Need::Due && self.notice == Need::None => {
@@ -501,6 +562,7 @@ impl Lifecycle {
                     reason,
                     occasion,
                     is_last,
+                    is_rescue: self.needs_rescue,
                     is_cancelled: false,
                 });
                 out.push(Action::Save(occasion));
@@ -562,6 +624,10 @@ impl Lifecycle {
         let has_made_way_for_exit = attempt.is_cancelled && self.is_job_over();
         if self.memory != Memory::Intact || has_made_way_for_exit {
             self.activity = Activity::Idle;
+        } else if attempt.is_rescue {
+            out.push(Action::WarnNotSaved);
+            self.activity = Activity::Idle;
+            self.announce_loss(out);
         } else if attempt.reason == Reason::Period {
             // We revive nothing for a periodic snapshot, so `mcomp kill` still has its effect.
             if !attempt.is_cancelled {
@@ -580,23 +646,43 @@ impl Lifecycle {
                 self.activity = Activity::Idle;
             }
             Activity::Checking => self.exit(Outcome::Done, out),
+            Activity::Diagnosing(_) if self.needs_rescue => self.activity = Activity::Idle,
+            Activity::Diagnosing(_) if self.should_await_network(diagnosis) => {
+                self.await_network(out);
+            }
             Activity::Diagnosing(attempt) => self.retry_or_give_up(attempt, diagnosis, out),
             _ => {}
         }
+    }
+
+    /// Without SIGTERM there is no need for this, because the exit snapshot waits indefinitely.
+    fn should_await_network(&self, diagnosis: Diagnosis) -> bool {
+        diagnosis == Diagnosis::Outage
+            && self.has_sigterm
+            && self.outage_wait != OutageWait::Expired
+    }
+
+    fn await_network(&mut self, out: &mut Vec<Action>) {
+        if self.outage_wait == OutageWait::NotStarted {
+            self.outage_wait = OutageWait::Running;
+            out.extend([Action::WarnAwaitingNetwork, Action::Start(Timer::Outage)]);
+        }
+        self.activity = Activity::Pausing;
+        out.push(Action::Start(Timer::Retry));
     }
 
     fn retry_or_give_up(&mut self, attempt: Attempt, diagnosis: Diagnosis, out: &mut Vec<Action>) {
         let deserves_retry = match diagnosis {
             Diagnosis::Restart => true,
             // After SIGTERM, there might never be an exit snapshot to make up for this one.
-            Diagnosis::Fixable => {
+            Diagnosis::Fixable | Diagnosis::Outage => {
                 attempt.reason == Reason::Notice
                     && (self.has_sigterm || self.retries < NOTICE_RETRIES)
             }
             Diagnosis::Hopeless => false,
         };
         if deserves_retry && self.retries < self.policy.retries_max {
-            if diagnosis == Diagnosis::Fixable {
+            if diagnosis != Diagnosis::Restart {
                 // The machine might be gone before we give up.
                 out.push(Action::WarnNotSaved);
             }
@@ -613,6 +699,7 @@ impl Lifecycle {
         } else {
             // Redis refuses to shut down in the same situation.
             self.retries = 0;
+            self.outage_wait = OutageWait::NotStarted;
             self.activity = Activity::Pausing;
             out.push(Action::WarnKeepingMemory);
             out.push(match self.kill {
@@ -628,6 +715,7 @@ impl Lifecycle {
     fn conclude(&mut self, reason: Reason, out: &mut Vec<Action>) {
         self.activity = Activity::Idle;
         self.retries = 0;
+        self.outage_wait = OutageWait::NotStarted;
         match reason {
             Reason::Period => {
                 self.period = Need::None;
@@ -642,7 +730,9 @@ impl Lifecycle {
                 }
             }
             Reason::CrashLoop => self.crash_loop = Need::None,
-            Reason::Exit => {}
+            // A job that has ended in the meantime gets its exit snapshot first.
+            Reason::Rescue if !self.is_job_over() => self.announce_loss(out),
+            Reason::Rescue | Reason::Exit => {}
         }
     }
 

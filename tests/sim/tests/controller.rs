@@ -22,13 +22,15 @@ const ENDS: [JobEnd; 4] = [
     JobEnd::Idle,
     JobEnd::CallFailed,
 ];
-const TIMERS: [Timer; 7] = [
+const TIMERS: [Timer; 9] = [
     Timer::Gather,
     Timer::Retry,
     Timer::Settle,
     Timer::Linger,
     Timer::Spread,
     Timer::Period,
+    Timer::Outage,
+    Timer::Rescue,
     Timer::Cleanup,
 ];
 /// The inputs that can arrive at any time, and any number of times.
@@ -41,6 +43,14 @@ const DISTURBANCES: [Input; 8] = [
     Input::Notice,
     Input::MemoryLost,
     Input::CrashLoop,
+];
+/// We explore outages separately and with fewer signals, because all inputs together would make
+/// 14 million states.
+const DISTURBANCES_WITH_OUTAGES: [Input; 4] = [
+    Input::Signal(Signal::Terminate),
+    Input::Notice,
+    Input::MemoryLost,
+    Input::MemoryUnreachable,
 ];
 
 /// A wrong version of the lifecycle. Each one falsifies its inputs or its actions.
@@ -62,9 +72,19 @@ enum Mutant {
     CheckpointWaits,
     CompleteFileComesFirst,
     ChangesServeAsCompleteFile,
+    OutageEndsLastAttempt,
+    OutageHasNoLimit,
+    SilenceMeansLoss,
 }
 
 impl Mutant {
+    fn needs_outages(self) -> bool {
+        matches!(
+            self,
+            Mutant::OutageEndsLastAttempt | Mutant::OutageHasNoLimit | Mutant::SilenceMeansLoss
+        )
+    }
+
     fn handle(self, lifecycle: &mut Lifecycle, facts: &Facts, input: Input) -> Vec<Action> {
         if self == Mutant::StragglerMeansUnfinished && input == Input::StragglersGone {
             lifecycle.handle(Input::Signal(Signal::Other));
@@ -88,6 +108,9 @@ impl Mutant {
             }
             (Mutant::EndingJobDismissesMachines, _) if actions == [Action::AcknowledgeNotices] => {
                 actions.push(Action::DismissMachines);
+            }
+            (Mutant::SilenceMeansLoss, Input::MemoryUnreachable) => {
+                actions = vec![Action::AnnounceLoss];
             }
             (Mutant::CompleteFileComesFirst, _) => {
                 actions.retain(|action| *action != Action::MakeWay)
@@ -114,6 +137,10 @@ impl Mutant {
             (Mutant::NoticeDuringSnapshotIsDropped, Input::Notice) if facts.is_saving => nothing,
             (Mutant::LossIsIgnored, Input::MemoryLost) if facts.is_set(Timer::Period) => nothing,
             (Mutant::FullDiskIsHopeless, Input::Revived(_)) => hopeless,
+            (Mutant::OutageEndsLastAttempt, Input::Revived(Diagnosis::Outage)) => {
+                Input::Revived(Diagnosis::Fixable)
+            }
+            (Mutant::OutageHasNoLimit, Input::Expired(Timer::Outage)) => nothing,
             (Mutant::SigtermAllowsNoLastAttempt, Input::Revived(_)) if facts.has_sigterm => {
                 hopeless
             }
@@ -137,12 +164,14 @@ struct RunningSave {
     occasion: Occasion,
     began_after_job: bool,
     began_after_sigterm: bool,
+    began_after_silence: bool,
     is_cancelled: bool,
 }
 
 /// What has really happened, and which results the lifecycle is waiting for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 struct Facts {
+    has_outages: bool,
     timers: [bool; TIMERS.len()],
     end: Option<JobEnd>,
     has_stragglers: bool,
@@ -155,6 +184,8 @@ struct Facts {
     question: Option<bool>,
     forecast: Option<Kill>,
     has_crash_loop: bool,
+    /// Whether some servers have been silent for too long, and are not yet known to be lost.
+    is_unreachable: bool,
     is_lost: bool,
     is_removed: bool,
     is_saving: bool,
@@ -162,6 +193,8 @@ struct Facts {
     last_save: Option<RunningSave>,
     /// If a notice is unanswered, whether an attempt to save has served it.
     notice: Option<bool>,
+    /// Whether [`Timer::Outage`] has expired while the lifecycle was retrying this snapshot.
+    has_outwaited_outage: bool,
     has_exited: bool,
 }
 
@@ -207,6 +240,9 @@ impl Facts {
         if self.is_reviving {
             let diagnoses = [Diagnosis::Restart, Diagnosis::Fixable, Diagnosis::Hopeless];
             inputs.extend(diagnoses.map(Input::Revived));
+            if self.has_outages {
+                inputs.push(Input::Revived(Diagnosis::Outage));
+            }
         }
         if self.has_stragglers {
             inputs.push(Input::StragglersGone);
@@ -221,7 +257,11 @@ impl Facts {
             inputs.extend([Kill::Announced, Kill::Scheduled].map(Input::KillForecast));
             inputs.extend((!are_echoes).then_some(Input::KillForecast(Kill::Unpredictable)));
         }
-        inputs.extend(DISTURBANCES);
+        if self.has_outages {
+            inputs.extend(DISTURBANCES_WITH_OUTAGES);
+        } else {
+            inputs.extend(DISTURBANCES);
+        }
         inputs
     }
 
@@ -241,7 +281,8 @@ impl Facts {
                 self.timers[Timer::Cleanup as usize] = kill == Kill::Scheduled;
             }
             Input::Notice => self.notice = self.notice.or(Some(self.is_reviving)),
-            Input::MemoryLost => self.is_lost = true,
+            Input::MemoryLost => self.observe_loss(),
+            Input::MemoryUnreachable => self.is_unreachable = true,
             Input::CrashLoop => self.has_crash_loop |= self.end.is_none(),
             Input::Saved | Input::SaveFailed => {
                 self.is_saving = false;
@@ -255,12 +296,24 @@ impl Facts {
             Input::Revived(_) => self.is_reviving = false,
             Input::Expired(timer) => {
                 self.timers[timer as usize] = false;
+                self.has_outwaited_outage |= timer == Timer::Outage;
                 // A job that outlasts SIGTERM is owed a snapshot, like a machine that gives notice.
                 if timer == Timer::Linger {
                     self.observe(policy, Input::Notice);
                 }
             }
         }
+    }
+
+    /// The next snapshot is entitled to a full wait of its own.
+    fn forget_outage(&mut self) {
+        self.timers[Timer::Outage as usize] = false;
+        self.has_outwaited_outage = false;
+    }
+
+    fn observe_loss(&mut self) {
+        self.is_lost = true;
+        self.is_unreachable = false;
     }
 
     fn observe_signal(&mut self, policy: Policy, signal: Signal) {
@@ -293,7 +346,10 @@ impl Facts {
                 self.save(policy, occasion)?;
             }
             Action::MakeWay => {
-                let is_needed = self.notice.is_some() || self.has_crash_loop || self.end.is_some();
+                let is_needed = self.notice.is_some()
+                    || self.has_crash_loop
+                    || self.is_unreachable
+                    || self.end.is_some();
                 ensure(self.is_saving && is_needed, "cancels without a reason")?;
                 ensure(
                     !self.is_writing(Occasion::FinalChanges),
@@ -325,6 +381,7 @@ impl Facts {
             Action::AcknowledgeNotices => {
                 ensure(self.notice != Some(false) || !can_save, "wastes a notice")?;
                 self.notice = None;
+                self.forget_outage();
             }
             Action::DismissMachines => {
                 ensure(self.notice.is_none(), "wastes a notice")?;
@@ -333,7 +390,18 @@ impl Facts {
                     "dismisses a needed machine",
                 )?;
             }
-            Action::WarnNotSaved | Action::WarnKeepingMemory | Action::WarnOnlyChanges => {}
+            Action::AnnounceLoss => {
+                let has_tried = matches!(input, Input::Saved | Input::SaveFailed)
+                    && self.last_save.is_some_and(|save| save.began_after_silence);
+                let is_too_late = input == Input::Expired(Timer::Rescue);
+                ensure(
+                    !can_save || (self.is_unreachable && (has_tried || is_too_late)),
+                    "gives up reachable memory",
+                )?;
+                self.observe_loss();
+            }
+            Action::WarnKeepingMemory => self.forget_outage(),
+            Action::WarnNotSaved | Action::WarnAwaitingNetwork | Action::WarnOnlyChanges => {}
             Action::RemoveCluster => {
                 ensure(input == Input::Expired(Timer::Cleanup), "discards memory")?;
                 self.is_removed = true;
@@ -364,7 +432,9 @@ impl Facts {
             } => {
                 let might_take_checkpoint = self.fears_kill && !self.is_job_over();
                 ensure(
-                    is_preemptible == might_take_checkpoint || self.has_crash_loop,
+                    is_preemptible == might_take_checkpoint
+                        || self.has_crash_loop
+                        || self.is_unreachable,
                     "misjudges a checkpoint's priority",
                 )?;
                 !has_finished && is_always_valid == policy.is_always_valid
@@ -376,6 +446,7 @@ impl Facts {
             occasion,
             began_after_job: self.is_job_over(),
             began_after_sigterm: self.forecast == Some(Kill::Unpredictable),
+            began_after_silence: self.is_unreachable,
             is_cancelled: false,
         });
         Ok(())
@@ -407,8 +478,10 @@ impl Facts {
                 ensure(!self.is_set(Timer::Spread), "leaves programs waiting")?;
                 self.is_lost
             }
-            Outcome::NotSaved => last_save.is_some_and(|save| {
-                save.began_after_sigterm || input == Input::Revived(Diagnosis::Hopeless)
+            Outcome::NotSaved => last_save.is_some_and(|save| match input {
+                Input::Revived(Diagnosis::Hopeless) => true,
+                Input::Revived(Diagnosis::Outage) if !self.has_outwaited_outage => false,
+                _ => save.began_after_sigterm,
             }),
             Outcome::Cancelled => {
                 input == Input::Signal(Signal::Interrupt) && !self.is_set(Timer::Settle)
@@ -420,9 +493,12 @@ impl Facts {
 }
 
 impl World {
-    fn new(policy: Policy) -> World {
+    fn new(policy: Policy, has_outages: bool) -> World {
         let (lifecycle, actions) = Lifecycle::new(policy);
-        let mut facts = Facts::default();
+        let mut facts = Facts {
+            has_outages,
+            ..Facts::default()
+        };
         facts.timers[Timer::Period as usize] = actions == [Action::Start(Timer::Period)];
         World {
             policy,
@@ -450,6 +526,13 @@ impl World {
         if !facts.is_saving && !facts.is_reviving && !facts.has_saved_changes {
             facts.last_save = None;
         }
+        // Neither timer matters any more, and forgetting them merges many states too.
+        if facts.is_lost || facts.is_removed {
+            facts.forget_outage();
+            facts.timers[Timer::Rescue as usize] = false;
+        } else if facts.is_unreachable {
+            ensure(facts.is_set(Timer::Rescue), "leaves programs waiting")?;
+        }
         let is_sigterm = matches!(
             input,
             Input::OwnerCaughtSigterm | Input::Signal(Signal::Terminate | Signal::TerminateDaemon)
@@ -476,7 +559,8 @@ impl World {
     fn check_progress(mut self, mutant: Option<Mutant>) -> Verdict {
         let policy = self.policy;
         let is_benign = |input: &Input| match input {
-            Input::Expired(timer) => ![Timer::Period, Timer::Cleanup].contains(timer),
+            Input::Expired(Timer::Period | Timer::Rescue | Timer::Cleanup) => false,
+            Input::Expired(_) => true,
             input => matches!(
                 input,
                 Input::Saved | Input::Revived(_) | Input::StragglersGone
@@ -496,6 +580,7 @@ impl World {
                     self.facts.end.is_none() && self.facts.notice.is_none(),
                     "hangs",
                 )?;
+                ensure(!self.facts.is_unreachable || self.facts.is_removed, "hangs")?;
                 return ensure(
                     self.facts.is_set(Timer::Period) == policy.is_periodic,
                     "hangs",
@@ -505,20 +590,49 @@ impl World {
         }
         Err("never rests")
     }
+
+    /// Lets an outage break every snapshot. A job that has ended must still obey SIGTERM.
+    fn check_endless_outage(&self, mutant: Option<Mutant>) -> Verdict {
+        let must_end = self.facts.is_job_over() && self.facts.forecast == Some(Kill::Unpredictable);
+        if !must_end || !self.facts.has_outages {
+            return Ok(());
+        }
+        let mut world = self.clone();
+        for _ in 0..20 {
+            let facts = &world.facts;
+            let input = if facts.has_exited || facts.is_lost {
+                return Ok(());
+            } else if facts.is_set(Timer::Outage) {
+                Input::Expired(Timer::Outage)
+            } else if facts.is_saving {
+                Input::SaveFailed
+            } else if facts.is_reviving {
+                Input::Revived(Diagnosis::Outage)
+            } else {
+                Input::Expired(Timer::Retry)
+            };
+            world.step(input, mutant)?;
+        }
+        Err("waits for the network forever")
+    }
 }
 
 /// Visits all states breadth first. Returns their number, or a violation and the state before it.
-fn explore(mutant: Option<Mutant>) -> Result<usize, (&'static str, String)> {
+fn explore(mutant: Option<Mutant>, has_outages: bool) -> Result<usize, (&'static str, String)> {
     let mut frontier = Vec::new();
     for is_command in [false, true] {
         for (saves, is_periodic) in [(false, false), (true, false), (true, true)] {
-            frontier.push(World::new(Policy {
+            let policy = Policy {
                 is_command,
                 saves,
                 is_periodic,
                 is_always_valid: is_periodic,
                 retries_max: 1,
-            }));
+            };
+            // Outages don't depend on the kind of job, and a program has more ways to end.
+            if !(has_outages && is_command) {
+                frontier.push(World::new(policy, has_outages));
+            }
         }
     }
     let mut seen = HashSet::new();
@@ -530,6 +644,7 @@ fn explore(mutant: Option<Mutant>) -> Result<usize, (&'static str, String)> {
                 next.step(input, mutant).map_err(describe)?;
                 if !next.facts.has_exited && seen.insert(next.clone()) {
                     next.clone().check_progress(mutant).map_err(describe)?;
+                    next.check_endless_outage(mutant).map_err(describe)?;
                     frontier.push(next);
                 }
             }
@@ -540,9 +655,11 @@ fn explore(mutant: Option<Mutant>) -> Result<usize, (&'static str, String)> {
 
 #[test]
 fn no_order_of_events_loses_memory_or_hangs() {
-    match explore(None) {
-        Ok(states) => println!("{states} states"),
-        Err((violation, state)) => panic!("the controller {violation} after {state}"),
+    for has_outages in [false, true] {
+        match explore(None, has_outages) {
+            Ok(states) => println!("{states} states"),
+            Err((violation, state)) => panic!("the controller {violation} after {state}"),
+        }
     }
 }
 
@@ -566,6 +683,9 @@ fn each_mutant_breaks_its_guarantee() {
         ),
         (Mutant::FullDiskIsHopeless, "discards memory"),
         (Mutant::SigtermAllowsNoLastAttempt, "discards memory"),
+        (Mutant::OutageEndsLastAttempt, "discards memory"),
+        (Mutant::OutageHasNoLimit, "waits for the network forever"),
+        (Mutant::SilenceMeansLoss, "gives up reachable memory"),
         (Mutant::FirstCtrlCCancels, "discards memory"),
         (Mutant::EchoDiscardsMemory, "misjudges an echo"),
         (Mutant::LossIsIgnored, "saves without memory or a folder"),
@@ -575,7 +695,8 @@ fn each_mutant_breaks_its_guarantee() {
             "dismisses a needed machine",
         ),
     ] {
-        let found = explore(Some(mutant)).map_err(|(violation, _)| violation);
+        let found =
+            explore(Some(mutant), mutant.needs_outages()).map_err(|(violation, _)| violation);
         assert_eq!(found, Err(expected), "{mutant:?}");
     }
 }

@@ -464,8 +464,9 @@ impl CutCoordinator {
         &self.sources
     }
 
-    /// Whether `meta` describes an earlier cut of the same segments. Only then do the blocks' change
-    /// epochs tell us what has changed since, because those of different segments aren't comparable.
+    /// Whether `meta` describes an earlier cut of the same segments. Only then do the blocks'
+    /// change epochs tell us what has changed since, because those of different segments aren't
+    /// comparable.
     pub(crate) fn has_segments_of(&self, meta: &Meta) -> bool {
         let segments = self.sources.iter().map(|source| source.prepared.segment);
         meta.cut_epoch < self.epoch && segments.eq(meta.servers.iter().map(|server| server.segment))

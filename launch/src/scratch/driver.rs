@@ -167,6 +167,8 @@ struct Driver<'a> {
     last_warning: Option<String>,
     /// Why the last snapshot has failed, if it has.
     save_error: Option<SnapshotError>,
+    /// Whether an outage was the reason.
+    has_failed_in_outage: bool,
     /// The warning and the kind of error that we have reported since the last successful snapshot.
     warned: Option<(Action, &'static str)>,
     /// When we repeat that warning if snapshots still fail, and the delays after that.
@@ -222,6 +224,7 @@ pub(super) fn run(
         last_path: None,
         last_warning: None,
         save_error: None,
+        has_failed_in_outage: false,
         warned: None,
         remind_at: Instant::now(),
         reminders: REMINDERS,
@@ -699,6 +702,7 @@ impl Driver<'_> {
         let created = match result {
             Ok(created) => created,
             Err(error) => {
+                self.has_failed_in_outage = self.is_due_to_outage(&error);
                 self.save_error = Some(error);
                 return self.inputs.push_back(Input::SaveFailed);
             }
@@ -709,6 +713,7 @@ impl Driver<'_> {
         }
         self.job.on_saved();
         self.save_error = None;
+        self.has_failed_in_outage = false;
         self.warned = None;
         self.reminders = REMINDERS;
         if let Some(save) = &self.last_save {
@@ -831,24 +836,28 @@ impl Driver<'_> {
             _ if began < self.disrupted_at.map(|at| at + RECOVERY_TIME) => Diagnosis::Restart,
             // The memory is saved, and the error says where.
             Some(SnapshotError::Request(RequestError::NotShared { .. })) => Diagnosis::Hopeless,
-            _ if self.has_failed_in_outage() => Diagnosis::Outage,
+            _ if self.has_failed_in_outage => Diagnosis::Outage,
             _ => Diagnosis::Fixable,
         }
     }
 
-    /// Whether the network explains why the last snapshot has failed. We can't go by silent
+    /// Whether the network explains why the running snapshot has failed. We can't go by silent
     /// machines alone: their connections outlive a short outage, or one between two other machines.
-    fn has_failed_in_outage(&self) -> bool {
+    fn is_due_to_outage(&self, error: &SnapshotError) -> bool {
         let has_lost_master = |save: &Save| save.is_cancelled.load(Ordering::Relaxed);
         if self.last_save.as_ref().is_some_and(has_lost_master) {
             return true;
         }
-        let is_unavailable = matches!(
-            &self.save_error,
-            Some(SnapshotError::Request(error)) if error.is_outage()
-        );
+        let SnapshotError::Request(error) = error else {
+            return false;
+        };
+        // A busy process might still be serving an attempt that an outage has broken. Otherwise it
+        // lacks a resource, such as threads.
+        if error.status() == Status::Busy {
+            return self.has_failed_in_outage;
+        }
         // A process that keeps dying is unavailable too, but waiting won't help.
-        is_unavailable && self.last_crash_loop.is_none() && self.controller.has_remote_machine()
+        error.is_outage() && self.last_crash_loop.is_none() && self.controller.has_remote_machine()
     }
 
     fn warn_not_saved(&mut self, warning: Action) {

@@ -228,20 +228,17 @@ def test_a_stop_warns_of_late_writes_that_it_cannot_save(name, tmp_path, caplog)
 
 def test_a_steady_writer_does_not_prevent_a_stop(name, tmp_path):
     mcomp.scratch(name=name, resume=tmp_path)
-    steps = mcomp.create("steps", 1, "i8")
-    code = f"""
-with mcomp.scratch(name={name!r}), mcomp.attach("steps").map() as memory:
-    memory[0] = 1
-    print()
-    while True:
-        memory[0] += 1
-"""
-    with program(code, stderr=subprocess.DEVNULL) as writer:
-        writer.stdout.readline()
-        assert steps[0] > 0
-        line = [*SCRATCH, "--stop", name]
-        said = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=True)
-        writer.kill()
+    mcomp.create("steps", 1, "i8")
+    # Without userfaultfd, a mapping counts as changed even if its program doesn't get to run.
+    code = "import mcomp\nwith mcomp.attach('steps').map(): input('mapped\\n')"
+    line = [sys.executable, Path(__file__).with_name("old_kernel.py"), sys.executable, "-c", code]
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as writer:
+        try:
+            assert writer.stdout.readline() == b"mapped\n"
+            line = [*SCRATCH, "--quiet", "--stop", name]
+            said = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=True)
+        finally:
+            writer.kill()
     assert "are not saved" in said.stderr
     assert len(list(tmp_path.glob("*.mcs"))) == 2
 
@@ -394,6 +391,18 @@ def test_a_folder_that_others_can_write_to_is_no_cluster(name):
         with program("mcomp.ls()", stderr=subprocess.PIPE, env={}, cwd="/") as lost:
             assert name not in lost.stderr.read()
         assert Path(mcomp.scratch(name=name).config).parent != fake
+
+
+def test_a_stop_says_if_the_folder_has_become_writable(name):
+    cluster = mcomp.scratch(name=name)
+    folder = Path(cluster.config).parent
+    folder.chmod(0o770)
+    try:
+        with pytest.raises(ConnectionError, match=f"chmod 700 {folder}"):
+            cluster.stop()
+    finally:
+        folder.chmod(0o700)
+    cluster.stop()
 
 
 @pytest.mark.root("a network namespace needs root")

@@ -8,11 +8,12 @@ import contextlib
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import mcomp
 import psutil
 import pytest
-from support import TIMEOUT, program, wait_until
+from support import TIMEOUT, program, stop_server, wait_until
 
 RECORD = ".mcomp.run"
 STRANGER = "scratch-0123456789ab\n"
@@ -110,6 +111,15 @@ def test_an_older_runs_snapshots_are_superseded_and_delete_nothing(tmp_path, cap
     assert resumed_step(last) == 7
 
 
+def test_a_superseded_mid_step_snapshot_is_not_offered_as_newer(tmp_path, caplog):
+    with without_lock(tmp_path) as old:
+        old.do("step[0] = 1; mcomp.snapshot(); step[0] = 2")
+        finish_at(100, resume=tmp_path)
+        old.kill_controller()
+    assert resumed_step(tmp_path) == 100
+    assert "a newer state" not in caplog.text
+
+
 def test_a_late_save_does_not_supersede_the_new_runs_checkpoints(tmp_path):
     with without_lock(tmp_path) as old:
         old.do("step[0] = 1")
@@ -123,18 +133,44 @@ def test_a_late_save_does_not_supersede_the_new_runs_checkpoints(tmp_path):
     assert resumed_step(tmp_path) == 101
 
 
-def test_an_older_runs_periodic_snapshots_do_not_make_the_new_runs_late_save_stale(tmp_path):
-    def await_periodic_snapshots():
-        # The first one might have been under way already.
-        count = len(list(tmp_path.glob("*.mcs")))
-        wait_until(lambda: len(list(tmp_path.glob("*.mcs"))) >= count + 2)
-
-    with without_lock(tmp_path, every=0.1, keep=1000) as old, without_lock(tmp_path) as new:
-        await_periodic_snapshots()
+def test_an_older_runs_checkpoints_do_not_make_the_new_runs_late_save_stale(tmp_path):
+    with without_lock(tmp_path) as old, without_lock(tmp_path) as new:
+        old.do("mcomp.snapshot()")
         new.do("step[0] = 100")
         new.kill_controller()
-        await_periodic_snapshots()
+        old.do("mcomp.snapshot()")
         old.kill_controller()
+    assert resumed_step(tmp_path) == 100
+
+
+def test_an_older_runs_periodic_snapshots_stop(tmp_path):
+    with without_lock(tmp_path, every=0.1, keep=1000) as old:
+        finish_at(100, resume=tmp_path)
+        while "has taken over" not in (line := old.process.stderr.readline()):
+            assert line
+        assert "cannot save a snapshot" in line
+
+
+def test_a_checkpoint_that_is_under_way_during_the_takeover_is_superseded(tmp_path):
+    with without_lock(tmp_path) as old, ThreadPoolExecutor() as pool:
+        old.do("import numpy as np; mcomp.put('ballast', np.random.rand(450_000)); step[0] = 1")
+        descendants = psutil.Process(old.process.pid).children(recursive=True)
+        (master,) = [each for each in descendants if "snapshotter" in each.cmdline()]
+        # We try again if the checkpoint is faster than we are.
+        while True:
+            checkpoint = pool.submit(old.do, "mcomp.snapshot(keep=2)")
+            while not checkpoint.done() and not any(tmp_path.glob(".mcs-*.tmp")):
+                pass
+            stop_server(master.pid)
+            if any(file.stat().st_size < 1 << 20 for file in tmp_path.glob(".mcs-*.tmp")):
+                break
+            master.resume()
+            checkpoint.result(TIMEOUT)
+        try:
+            finish_at(100, resume=tmp_path)
+        finally:
+            master.resume()
+        assert "superseded" in checkpoint.result(TIMEOUT)
     assert resumed_step(tmp_path) == 100
 
 

@@ -458,6 +458,12 @@ def test_at_a_prompt_only_closing_finishes_a_job(tmp_path, script, lines, kind, 
     assert end_job(tmp_path, ["-i"], script, "\n".join([*lines, ""])) == (kind, is_told)
 
 
+def test_the_code_module_is_a_prompt_too(tmp_path):
+    typed = "import mcomp; cluster = mcomp.scratch(1, '1MiB', resume='.')\n"
+    run(sys.executable, "-m", "code", input=typed, cwd=tmp_path)
+    assert mcomp.open_snapshot(files_in(tmp_path)[-1]).kind == "interrupted"
+
+
 def test_typing_exit_in_ipython_does_not_finish_an_interrupted_cell(tmp_path, monkeypatch):
     monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
     typed = f"import mcomp, signal; mcomp.scratch(1, '1MiB', resume='.')\n{CTRL_C}\nexit()\n"

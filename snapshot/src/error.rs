@@ -213,6 +213,16 @@ impl SnapshotError {
         SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)
     }
 
+    /// The error for a snapshot that we abort because its job's folder now belongs to another run.
+    pub(crate) fn taken_over(folder: &std::path::Path) -> SnapshotError {
+        let message = format!(
+            "a later run of the job has taken over {}: stop this run, or give each job its own \
+             folder",
+            folder.display()
+        );
+        SnapshotError::rejected(THIS_PROCESS, Status::CutAborted, message)
+    }
+
     /// The error for a request that arrives while too many snapshots are already queued.
     pub(crate) fn queue_full() -> SnapshotError {
         let message = format!("{MAX_WAITING} snapshots are waiting already: try again later");

@@ -504,14 +504,14 @@ impl SnapshotAttempt<'_> {
     }
 
     /// Whether we save for a job whose folder a later run has taken.
-    fn has_lost(&self, folder: &Folder) -> bool {
+    fn is_superseded_in(&self, folder: &Folder) -> bool {
         self.policy.is_for_job && folder.is_taken_from(self.config.name())
     }
 
     /// Whether we can assume that no other run needs the files that we would delete. We look anew
     /// each time, because a run can take the folder while we save.
     fn may_delete_in(&self, folder: &Folder) -> bool {
-        !self.policy.is_late && !self.has_lost(folder)
+        !self.policy.is_late && !self.is_superseded_in(folder)
     }
 
     fn signing_keys(&self) -> Result<Option<FileKeys>, SnapshotError> {
@@ -658,7 +658,11 @@ impl SnapshotAttempt<'_> {
         let entries = folder.list()?;
         // A run takes the folder before it saves. By looking after the listing, we can't number our
         // file above one of its files without noticing that run. A late save has its own rule.
-        let is_superseded = !self.policy.is_late && self.has_lost(folder);
+        let is_superseded = !self.policy.is_late && self.is_superseded_in(folder);
+        // Nothing would delete these files, so they would fill the disk that the new run needs.
+        if is_superseded && self.policy.is_periodic {
+            return Err(SnapshotError::taken_over(folder.dir().path()));
+        }
         let is_ours = |meta: &Meta| meta.cluster == self.config.name();
         let ours = entries
             .iter()
@@ -790,6 +794,11 @@ impl SnapshotAttempt<'_> {
         sealed: SealedSnapshot,
         observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
+        // Our header lacks the mark, and the new run might have used our number. The caller
+        // retries, as after any aborted cut.
+        if plan.meta.timing == Timing::InTime && self.is_superseded_in(plan.folder) {
+            return Err(SnapshotError::taken_over(plan.folder.dir().path()));
+        }
         let created = plan.describe(&sealed.publish()?);
         if self.policy.is_urgent {
             observer(SnapshotUpdate::Published(Some(created.clone())));

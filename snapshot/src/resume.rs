@@ -34,8 +34,8 @@ use crate::SnapshotError;
 use crate::connect::file_keys;
 use crate::file::{
     Chain, FileError, Folder, Meta, ProgressFn, SNAPSHOT_KEY_NAME, SUFFIX, SavedAllocation,
-    SnapshotFile, SnapshotKey, Unsigned, ancestors_after_resume, choose_for_resume, io_error,
-    last_saver, newest_stale,
+    SnapshotFile, SnapshotKey, Timing, Unsigned, ancestors_after_resume, choose_for_resume,
+    io_error, last_saver, newest_stale,
 };
 use crate::restore::reserve::addresses_of;
 use crate::restore::{Installation, Restore, RestoreOptions};
@@ -285,6 +285,14 @@ impl Resume {
     /// discarded.
     pub fn run(&self, config: &Config, progress: ProgressFn<'_>) -> Result<Resumed, SnapshotError> {
         let config = &config.with_program_timeout();
+        if matches!(self.path.try_exists(), Ok(false)) {
+            return Err(SnapshotError::CannotResume {
+                path: self.path.clone(),
+                reason: "it was deleted while the cluster started: stop any earlier run of this \
+                         job that still saves there, and try again"
+                    .to_owned(),
+            });
+        }
         let chain = Chain::open(&self.path)?;
         if chain.fingerprint() != self.fingerprint {
             return Err(SnapshotError::CannotResume {
@@ -502,6 +510,7 @@ fn choose(folder: &Path) -> Result<Option<(PathBuf, PassedOver)>, SnapshotError>
     if let Some(newest) = oldest_first.last()
         && let Some(meta) = &newest.meta
         && meta.is_mid_step()
+        && meta.timing != Timing::Superseded
         && choice.is_none_or(|(_, chosen)| meta.number > chosen.number)
     {
         passed_over.mid_step = Some(newest.path.clone());

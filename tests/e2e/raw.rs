@@ -88,6 +88,11 @@ pub(crate) struct Peer {
 }
 
 impl Peer {
+    /// Sends one byte of TCP urgent data.
+    pub(crate) fn send_urgent(&self) {
+        rustix::net::send(&self.stream, &[0], rustix::net::SendFlags::OOB).expect("it is open");
+    }
+
     /// Connects without sending anything.
     pub(crate) fn connect(endpoint: &Endpoint) -> Peer {
         Peer::over(Stream::connect(endpoint, TIMEOUT).expect("the far side listens"))

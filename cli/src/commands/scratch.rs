@@ -68,8 +68,13 @@ pub(crate) fn run(globals: &Globals, args: ScratchArgs) -> anyhow::Result<Exit> 
         Some(_) => drop(output::json(&json!({"note": text}))),
         None => globals.note(format_args!("mcomp scratch: {text}")),
     };
+    let warn = &|text: &str| match args.owner {
+        Some(_) => tell(text),
+        None => mcomp_launch::Console::warn(globals, &format!("mcomp scratch: {text}")),
+    };
     let observer = Observer {
         tell,
+        warn,
         show_progress,
     };
     if let Some(name) = &args.stop {
@@ -139,7 +144,7 @@ fn list(globals: &Globals) -> anyhow::Result<Exit> {
         return Ok(Exit::DONE);
     }
     if clusters.is_empty() {
-        globals.note("you have no named clusters on this machine");
+        globals.note("you have no named clusters on this machine; running jobs are not listed");
     } else {
         show_clusters(globals, &clusters)?;
     }

@@ -55,8 +55,8 @@ pub use quantity::{Quantity, QuantityError};
 pub use reload::Reloaded;
 pub use scratch::{
     ON_DEMAND_K, RunningScratch, SCRATCH_DIGITS, SCRATCH_LOCK_FILE, SCRATCH_PREFIX, ScratchName,
-    is_missing_scratch_file, is_scratch_file, is_scratch_name, own_scratch_names, scratch_folder,
-    scratch_names,
+    is_exposed_folder, is_missing_scratch_file, is_scratch_file, is_scratch_name,
+    own_scratch_names, scratch_folder, scratch_names,
 };
 pub use search::{Overrides, SYSTEM_FILE, Search};
 pub use seeds::{SEEDS_VARIABLE, parse_seeds};

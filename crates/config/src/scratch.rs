@@ -72,9 +72,17 @@ pub fn own_scratch_names() -> io::Result<Vec<String>> {
 /// Ownership alone proves nothing: whoever can write to one of our folders in /dev/shm can fill it
 /// as they like, and move it to the path of a cluster.
 fn is_own_folder(path: &Path) -> bool {
-    path.symlink_metadata().is_ok_and(|found| {
-        found.is_dir() && found.uid() == geteuid().as_raw() && found.mode() & 0o022 == 0
-    })
+    mode_of_own_folder(path).is_some_and(|mode| mode & 0o022 == 0)
+}
+
+/// Whether `path` is one of this user's folders, which searches ignore because of its mode.
+pub fn is_exposed_folder(path: &Path) -> bool {
+    mode_of_own_folder(path).is_some_and(|mode| mode & 0o022 != 0)
+}
+
+fn mode_of_own_folder(path: &Path) -> Option<u32> {
+    let found = path.symlink_metadata().ok()?;
+    (found.is_dir() && found.uid() == geteuid().as_raw()).then_some(found.mode())
 }
 
 fn name_of(folder: &Path) -> Option<String> {

@@ -751,7 +751,8 @@ impl Driver<'_> {
         let Some(path) = self.last_path.clone() else {
             return;
         };
-        // With a baseline, the exit snapshot has only just found that nothing has changed.
+        // We only still have a baseline if the exit snapshot has found the memory unchanged since
+        // the resume. It then wrote no file, so no time has passed in which programs could write.
         if self.baseline.is_some() || matches!(has_changed_since(&self.config, &path), Ok(false)) {
             return;
         }
@@ -786,7 +787,7 @@ impl Driver<'_> {
         }
         let problem = match has_changed_since(&self.config, &path) {
             Ok(false) => return,
-            Ok(true) => "a program was still writing".to_owned(),
+            Ok(true) => "a program was still writing, or mapping without userfaultfd".to_owned(),
             Err(error) => format!("cannot check whether a program was still writing ({error})"),
         };
         self.job.warn(&format!(

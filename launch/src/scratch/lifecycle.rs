@@ -655,10 +655,12 @@ impl Lifecycle {
         }
     }
 
-    /// Without SIGTERM there is no need for this, because the exit snapshot waits indefinitely.
+    /// Whether to repeat a snapshot that would otherwise be our last attempt. Before SIGTERM, a
+    /// failed exit snapshot is repeated anyway.
     fn should_await_network(&self, diagnosis: Diagnosis) -> bool {
         diagnosis == Diagnosis::Outage
             && self.has_sigterm
+            && !self.has_saved_changes
             && self.outage_wait != OutageWait::Expired
     }
 

@@ -140,6 +140,7 @@ enum Report {
     /// The name, the finished bytes and the total bytes of the current step, if there is one.
     Progress(Option<(String, u64, u64)>),
     Note(String),
+    Warning(String),
     /// The controller has withdrawn, because another one has claimed the name.
     Taken,
     /// The start or the stop has succeeded.

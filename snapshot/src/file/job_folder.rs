@@ -106,8 +106,9 @@ pub(crate) fn timing_of(occasion: Occasion, cluster_id: u64, folder: &[SnapshotE
         return Timing::InTime;
     };
     let is_ours = |meta: &Meta| meta.cluster_id == cluster_id;
-    // Our superseded checkpoints have used up numbers, so `is_stale` would miss a file that the new
-    // run began before them, and is still writing.
+    // `is_stale` recognizes a new run by a file whose number is at least ours. But our superseded
+    // checkpoints have raised our number, so a file that the new run is still writing can have a
+    // lower one.
     if metas_of(folder).any(|meta| is_ours(meta) && meta.timing == Timing::Superseded) {
         return Timing::Superseded;
     }

@@ -629,8 +629,8 @@ fn explore(mutant: Option<Mutant>, has_outages: bool) -> Result<usize, (&'static
                 is_always_valid: is_periodic,
                 retries_max: 1,
             };
-            // Outages don't depend on the kind of job, and a program has more ways to end.
-            if !(has_outages && is_command) {
+            // To save time, only a program has outages together with periodic snapshots.
+            if !has_outages || is_periodic != is_command {
                 frontier.push(World::new(policy, has_outages));
             }
         }

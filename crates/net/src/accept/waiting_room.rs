@@ -48,7 +48,7 @@ pub(crate) enum Departure {
     Woken,
     /// It was queued, and has been reset or shut down.
     HungUp,
-    /// It was queued, and has sent more than [`MAX_UNREAD_BYTES`].
+    /// It was queued, and has sent urgent data, or more than [`MAX_UNREAD_BYTES`].
     Overfull,
 }
 
@@ -96,7 +96,7 @@ impl<P> WaitingRoom<P> {
         self.last_ticket += 1;
         let data = EventData::new_u64(self.last_ticket);
         // The events are edge-triggered, because a queued connection stays readable.
-        let flags = EventFlags::IN | EventFlags::ET;
+        let flags = EventFlags::IN | EventFlags::PRI | EventFlags::ET;
         if epoll::add(events, &accepted.stream, data, flags).is_err() {
             return Some(accepted);
         }
@@ -183,7 +183,7 @@ impl<P> WaitingRoom<P> {
             Some(Departure::Woken)
         } else if flags.intersects(EventFlags::HUP | EventFlags::ERR) {
             Some(Departure::HungUp)
-        } else if ioctl_fionread(&accepted.stream).is_ok_and(|unread| unread > MAX_UNREAD_BYTES) {
+        } else if is_overfull(&accepted.stream, flags) {
             Some(Departure::Overfull)
         } else {
             None
@@ -208,4 +208,10 @@ impl<P> WaitingRoom<P> {
         }
         Some(accepted)
     }
+}
+
+/// FIONREAD doesn't count the bytes behind TCP's urgent mark, which none of our clients sets.
+fn is_overfull(stream: &Stream, events: EventFlags) -> bool {
+    events.contains(EventFlags::PRI)
+        || ioctl_fionread(stream).is_ok_and(|unread| unread > MAX_UNREAD_BYTES)
 }

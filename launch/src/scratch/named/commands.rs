@@ -8,11 +8,13 @@ use std::os::unix::net::UnixStream;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use mcomp_config::is_exposed_folder;
 use mcomp_process::spawn_detached;
 
 use super::lookup::{self, Entry};
 use super::{Name, Report, Settings, State};
 use crate::scratch::options::{Progress, ScratchOptions, ShowProgress};
+use crate::scratch_folder::ScratchFolder;
 use crate::{Error, arguments};
 
 /// Runs the controller outside of the caller's working folder. The ignored signals are inherited by
@@ -39,6 +41,8 @@ const UNRESPONSIVE_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Observer<'a> {
     /// Shows a message.
     pub tell: &'a dyn Fn(&str),
+    /// Shows a message even to a user who has passed `--quiet`.
+    pub warn: &'a dyn Fn(&str),
     /// As in [`ScratchOptions::show_progress`].
     pub show_progress: Option<ShowProgress>,
 }
@@ -99,7 +103,7 @@ pub fn stop(name: &Name, only: Option<&str>, observer: Observer<'_>) -> Result<(
         match entry.connection.take() {
             Some(connection) if state != State::Starting => {
                 if let Some(warning) = &entry.description.warning {
-                    (observer.tell)(warning);
+                    (observer.warn)(warning);
                 }
                 return request_stop(name, connection, observer);
             }
@@ -110,8 +114,17 @@ pub fn stop(name: &Name, only: Option<&str>, observer: Observer<'_>) -> Result<(
     if was_killed {
         return Err(controller_killed(name));
     }
-    if only.is_none() {
+    let Some(cluster) = only else {
         return Err(not_running(name));
+    };
+    if let Some(folder) = ScratchFolder::of(cluster)
+        && is_exposed_folder(folder.path())
+    {
+        let folder = folder.path().display();
+        return Err(Error::Unavailable(format!(
+            "cannot stop the cluster \"{name}\", because other users can write to {folder}: if you \
+             have changed that mode yourself, run `chmod 700 {folder}` and try again"
+        )));
     }
     (observer.tell)(&format!(
         "the cluster \"{name}\" had already ended, so this call has saved nothing"
@@ -197,6 +210,7 @@ fn follow(
         show_progress(None);
         match report {
             Some(Report::Note(text)) => (observer.tell)(&text),
+            Some(Report::Warning(text)) => (observer.warn)(&text),
             Some(Report::Progress(_) | Report::Description(_)) => {}
             Some(Report::Failed {
                 exit_code,
@@ -246,20 +260,27 @@ fn not_running(name: &Name) -> Error {
     ))
 }
 
+fn still_stopping(entry: &Entry) -> Error {
+    Error::Unavailable(format!(
+        "the cluster \"{}\" has not finished its stop: {}",
+        entry.name,
+        explain_stop(entry)
+    ))
+}
+
 /// A stop can take any time, as on a full disk. The user might then want to copy a result, or to
 /// remove what doesn't fit.
-fn still_stopping(entry: &Entry) -> Error {
+fn explain_stop(entry: &Entry) -> String {
     let reason = match (&entry.description.warning, entry.description.pid) {
         (Some(warning), _) => warning,
         (None, Some(_)) => "it is saving its memory or cleaning up",
         (None, None) => "its controller was killed, and its node daemon is trying to save",
     };
-    let name = &entry.name;
     let config = entry.config.display();
-    Error::Unavailable(format!(
-        "the cluster \"{name}\" has not finished its stop: {reason}. Until it has, \
-         mcomp.connect(\"{config}\") or `mcomp --config {config}` reaches its data"
-    ))
+    format!(
+        "{reason}. Meanwhile, mcomp.connect(\"{config}\") or `mcomp --config {config}` reaches \
+         its data"
+    )
 }
 
 fn controller_killed(name: &Name) -> Error {
@@ -316,7 +337,7 @@ impl<'a> Wait<'a> {
             )));
         }
         if let Some(warning) = &entry.description.warning {
-            (self.observer.tell)(warning);
+            (self.observer.warn)(warning);
         }
         Ok(Some(entry))
     }
@@ -333,7 +354,9 @@ impl<'a> Wait<'a> {
             )));
         }
         let mut message = format!("waiting for the cluster \"{name}\", which is {state}");
-        if let Some(warning) = &entry.description.warning {
+        if state == State::Stopping {
+            message += &format!(": {}", explain_stop(entry));
+        } else if let Some(warning) = &entry.description.warning {
             message += &format!(": {warning}");
         }
         if since.elapsed() > QUIET_TIME && self.last_message.as_ref() != Some(&message) {

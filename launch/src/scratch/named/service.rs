@@ -195,7 +195,7 @@ impl Job for NoJob<'_> {
 
     fn warn(&mut self, text: &str) {
         self.0.description.lock().warning = Some(text.to_owned());
-        self.tell(text);
+        broadcast(&Report::Warning(text.to_owned()));
     }
 
     fn on_saved(&mut self) {

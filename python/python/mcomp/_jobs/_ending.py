@@ -297,7 +297,10 @@ def has_seen_ctrl_c(error: BaseException | None) -> bool:
 
 def _is_at_prompt() -> bool:
     # `code.interact` leaves `sys.ps1` behind in a script.
-    is_repl = hasattr(sys, "ps1") and (sys.flags.interactive > 0 or sys.argv[:1] in ([""], ["-"]))
+    spec = getattr(sys.modules["__main__"], "__spec__", None)
+    is_console = getattr(spec, "name", None) in ("code", "asyncio.__main__")
+    has_no_script = is_console or sys.argv[:1] in ([""], ["-"])
+    is_repl = hasattr(sys, "ps1") and (sys.flags.interactive > 0 or has_no_script)
     return is_repl or _is_in_marimo()
 
 

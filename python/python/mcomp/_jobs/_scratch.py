@@ -384,8 +384,13 @@ class Scratch(Cluster):
                 if _ending.has_seen_ctrl_c(error):
                     self._report_silent_server()
                 # Our session ends with the cluster anyway.
-                with contextlib.suppress(Error):
-                    super().close()
+                try:
+                    with contextlib.suppress(Error):
+                        super().close()
+                except KeyboardInterrupt:
+                    # We go on to wait for the controller.
+                    self._report_silent_server()
+                    raise
         except ClusterLostError as lost:
             if error is None or isinstance(error, Exception):
                 raise
@@ -394,8 +399,8 @@ class Scratch(Cluster):
         if lacks_only_close and self._might_resume_from_checkpoint():
             log(
                 "this job counts as interrupted, so a resume goes back to its last checkpoint, if "
-                "it has one. To finish a job at a prompt or before sys.exit(), call close() on its "
-                "cluster, or use `with mcomp.scratch(...)`"
+                "it has one. To finish a job at a prompt or with sys.exit(), use `with "
+                "mcomp.scratch(...)`, or call close() on its cluster once the work has succeeded"
             )
 
     def _might_resume_from_checkpoint(self) -> bool:

@@ -131,8 +131,16 @@ def stop(process):
 def stop_server(pid):
     """Like `stop`, for a process that is not our child."""
     os.kill(pid, signal.SIGSTOP)
-    threads = list(Path(f"/proc/{pid}/task").iterdir())
-    wait_until(lambda: all("(stopped)" in (each / "status").read_text() for each in threads))
+
+    def has_stopped():
+        # A thread can exit while we look.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            threads = Path(f"/proc/{pid}/task").iterdir()
+            return all("(stopped)" in (each / "status").read_text() for each in threads)
+        assert os.path.exists(f"/proc/{pid}")
+        return False
+
+    wait_until(has_stopped)
 
 
 def check_ctrl_c_ends(call):

@@ -2,6 +2,7 @@
 
 import contextlib
 import fcntl
+import functools
 import json
 import os
 import re
@@ -166,6 +167,10 @@ def test_a_successor_resumes_from_the_newest_state(name, tmp_path, ending):
     assert mcomp.attach("table")[-1] == 2
 
 
+def is_at_rest(process):
+    return process.status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)
+
+
 def pause_during_the_exit_snapshot(name, folder, end):
     """Returns an array, and the paused controller of a cluster that has saved only its 1s.
 
@@ -178,9 +183,10 @@ def pause_during_the_exit_snapshot(name, folder, end):
         steps = mcomp.create("steps", 1, "i8", fill_value=1)
         controller = processes_of(name)[0]
         end(controller)
-        wait_until(lambda: any(folder.glob("*.mcs*")), interval=0)
-        with contextlib.suppress(OSError):
-            stop_server(controller.pid)
+        wait_until(lambda: any(folder.glob("*.tmp")) or any(folder.glob("*.mcs")), interval=0)
+        with contextlib.suppress(psutil.NoSuchProcess):
+            controller.suspend()
+            wait_until(functools.partial(is_at_rest, controller))
             if not any(folder.glob("*.mcs")):
                 wait_until(lambda: any(folder.glob("*.mcs")))
                 return steps, controller

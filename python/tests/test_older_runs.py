@@ -156,17 +156,17 @@ def test_a_checkpoint_that_is_under_way_during_the_takeover_is_superseded(tmp_pa
         old.do("import numpy as np; mcomp.put('ballast', np.random.rand(450_000)); step[0] = 1")
         descendants = psutil.Process(old.process.pid).children(recursive=True)
         (master,) = [each for each in descendants if "snapshotter" in each.cmdline()]
-        # We try again if the checkpoint is faster than we are.
-        while True:
-            checkpoint = pool.submit(old.do, "mcomp.snapshot(keep=2)")
-            while not checkpoint.done() and not any(tmp_path.glob(".mcs-*.tmp")):
-                pass
-            stop_server(master.pid)
-            if any(file.stat().st_size < 1 << 20 for file in tmp_path.glob(".mcs-*.tmp")):
-                break
-            master.resume()
-            checkpoint.result(TIMEOUT)
         try:
+            # We try again if the checkpoint is faster than we are.
+            for _ in range(100):
+                checkpoint = pool.submit(old.do, "mcomp.snapshot(keep=2)")
+                while not checkpoint.done() and not any(tmp_path.glob(".mcs-*.tmp")):
+                    pass
+                stop_server(master.pid)
+                if any(file.stat().st_size < 1 << 20 for file in tmp_path.glob(".mcs-*.tmp")):
+                    break
+                master.resume()
+                checkpoint.result(TIMEOUT)
             finish_at(100, resume=tmp_path)
         finally:
             master.resume()

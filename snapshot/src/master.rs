@@ -238,6 +238,7 @@ impl Master {
                 pauses: &self.pauses,
                 is_job_ending: &self.is_job_ending,
                 depends_on_mounts: AtomicBool::new(false),
+                was_taken_over: AtomicBool::new(false),
             };
             let error = match attempt.run(observer) {
                 Ok(mut created) => {
@@ -260,6 +261,9 @@ impl Master {
                 Err(error) if self.control.is_stopping() => return Err(error),
                 Err(error) => error,
             };
+            if attempt.was_taken_over.load(Ordering::Relaxed) {
+                continue;
+            }
             if attempt.might_succeed_alone(&error) {
                 shared_failure = Some(error);
                 continue;
@@ -335,6 +339,8 @@ struct SnapshotAttempt<'a> {
     /// Whether one of them has been given a stripe. Relaxed, because we read it after joining the
     /// thread that sets it.
     depends_on_mounts: AtomicBool,
+    /// Whether a later run has taken the folder while we were writing. Relaxed likewise.
+    was_taken_over: AtomicBool,
 }
 
 /// A snapshot whose cut has been made.
@@ -794,9 +800,9 @@ impl SnapshotAttempt<'_> {
         sealed: SealedSnapshot,
         observer: Observer<'_>,
     ) -> Result<SnapshotCreated, SnapshotError> {
-        // Our header lacks the mark, and the new run might have used our number. The caller
-        // retries, as after any aborted cut.
+        // Our header lacks the mark, and the new run might have used our number. So we start over.
         if plan.meta.timing == Timing::InTime && self.is_superseded_in(plan.folder) {
+            self.was_taken_over.store(true, Ordering::Relaxed);
             return Err(SnapshotError::taken_over(plan.folder.dir().path()));
         }
         let created = plan.describe(&sealed.publish()?);

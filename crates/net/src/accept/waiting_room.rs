@@ -48,7 +48,7 @@ pub(crate) enum Departure {
     Woken,
     /// It was queued, and has been reset or shut down.
     HungUp,
-    /// It was queued, and has sent urgent data, or more than [`MAX_UNREAD_BYTES`].
+    /// It has sent urgent data, or it was queued and has sent more than [`MAX_UNREAD_BYTES`].
     Overfull,
 }
 
@@ -179,11 +179,15 @@ impl<P> WaitingRoom<P> {
     fn departure(&self, ticket: u64, flags: EventFlags) -> Option<Departure> {
         let accepted = self.waiting.get(&ticket)?;
         let queue = self.queues.get(&accepted.origin);
-        if !queue.is_some_and(|queue| queue.contains(&ticket)) {
+        // No client of ours sends urgent data. It would wake us again and again with nothing to
+        // read, and FIONREAD doesn't count the bytes behind it.
+        if flags.contains(EventFlags::PRI) {
+            Some(Departure::Overfull)
+        } else if !queue.is_some_and(|queue| queue.contains(&ticket)) {
             Some(Departure::Woken)
         } else if flags.intersects(EventFlags::HUP | EventFlags::ERR) {
             Some(Departure::HungUp)
-        } else if is_overfull(&accepted.stream, flags) {
+        } else if ioctl_fionread(&accepted.stream).is_ok_and(|unread| unread > MAX_UNREAD_BYTES) {
             Some(Departure::Overfull)
         } else {
             None
@@ -208,10 +212,4 @@ impl<P> WaitingRoom<P> {
         }
         Some(accepted)
     }
-}
-
-/// FIONREAD doesn't count the bytes behind TCP's urgent mark, which none of our clients sets.
-fn is_overfull(stream: &Stream, events: EventFlags) -> bool {
-    events.contains(EventFlags::PRI)
-        || ioctl_fionread(stream).is_ok_and(|unread| unread > MAX_UNREAD_BYTES)
 }

@@ -89,10 +89,12 @@ fn stalled_handshakes_have_few_threads_and_keep_nobody_out() {
     greedy.send(&[0; 8192]);
     assert_eq!(greedy.next().expect("a reply").status(), Status::Busy);
     // An urgent mark would hide how much follows it.
-    let mut urgent = connect_from(&cluster, 66);
-    urgent.send(&mcomp_wire::MAGIC[..1]);
-    urgent.send_urgent();
-    assert_eq!(urgent.next().expect("a reply").status(), Status::Busy);
+    for ordinary_bytes in [0, 1] {
+        let mut urgent = connect_from(&cluster, 66);
+        urgent.send(&mcomp_wire::MAGIC[..ordinary_bytes]);
+        urgent.send_urgent();
+        assert_eq!(urgent.next().expect("a reply").status(), Status::Busy);
+    }
 
     // Each further address gets half of the remaining slots, until none is left.
     for (host, count) in (67..).zip([70, 40, 20, 10, 10, 10, 10, 10]) {

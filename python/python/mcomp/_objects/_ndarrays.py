@@ -6,6 +6,7 @@ shape and order in the same format as the label of an `Array`.
 
 from __future__ import annotations
 
+import functools
 from typing import Any
 
 import numpy as np
@@ -14,6 +15,11 @@ from numpy.typing import NDArray
 from mcomp._core import Layout
 from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
 from mcomp._storage import _label, _transfer
+from mcomp._storage._view import View
+
+_BYTE = np.dtype("u1")
+_REMEMBERED_LAYOUTS = 4096
+_MAX_REMEMBERED_LABEL = 256
 
 
 def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
@@ -55,16 +61,28 @@ def _is_same_scalar(value: Any, kept: Any) -> bool:
 
 def load(leaf: Leaf, buffers: Buffers) -> Any:
     """Decode the scalar or array that `leaf` describes. Arrays are views of a buffer."""
-    layout = Layout.parse(leaf["layout"])
-    view = _label.view_of(layout, leaf["kind"])
-    if layout.can_grow:
-        raise ValueError("an array within an object cannot have a maxshape")
+    label = leaf["layout"]
+    # The names of a dtype's fields are mutable, so arrays of records must not share their dtype.
+    can_remember = len(label) <= _MAX_REMEMBERED_LABEL and "fields" not in label
+    view, bounds = (_remembered if can_remember else _parsed)(label, leaf["kind"])
     memory = buffers.take(leaf["buffer"])
-    bounds = view.bounds() if view.size > 0 else (0, 0)
     if bounds != (0, len(memory)):
         raise ValueError(
             f"an array of shape {view.shape} and dtype {view.dtype} does not match its buffer of "
             f"{len(memory)} bytes"
         )
-    array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, "u1"), 0, view.strides)
+    array = np.ndarray(view.shape, view.dtype, np.frombuffer(memory, _BYTE), 0, view.strides)
     return array[()] if leaf["kind"] == "scalar" else array
+
+
+def _parsed(label: str, kind: str) -> tuple[View, tuple[int, int]]:
+    """Check an untrusted label. Returns its view, and the range of bytes that the view spans."""
+    layout = Layout.parse(label)
+    view = _label.view_of(layout, kind)
+    if layout.can_grow:
+        raise ValueError("an array within an object cannot have a maxshape")
+    return view, view.bounds() if view.size > 0 else (0, 0)
+
+
+# Parsing is most of the work for a small object, and the samples of a dataset have few layouts.
+_remembered = functools.lru_cache(_REMEMBERED_LAYOUTS)(_parsed)

@@ -17,6 +17,7 @@ from pathlib import Path
 import mcomp
 import numpy as np
 
+import cache
 import datasets
 import global_arrays
 import keys
@@ -550,6 +551,7 @@ CASES = [
     shuffled_raw,
     shuffled_zstd,
     *ragged.CASES,
+    *cache.CASES,
     *slices.CASES,
     *lists.CASES,
     *keys.CASES,

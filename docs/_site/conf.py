@@ -64,7 +64,7 @@ copybutton_prompt_is_regexp = True
 copybutton_line_continuation_character = "\\"
 copybutton_here_doc_delimiter = "END"
 
-PUBLIC_MODULES = ["", ".errors", ".ragged", ".raw", ".shared_memory", ".xarray", ".zarr"]
+PUBLIC_MODULES = ["", ".cache", ".errors", ".ragged", ".raw", ".shared_memory", ".xarray", ".zarr"]
 
 
 def add_navigation(_app, name, source):

@@ -29,6 +29,7 @@ mod subclass;
 
 use std::ffi::OsString;
 
+use mcomp_client::Outcome;
 use pyo3::prelude::*;
 use pyo3::types::PyString;
 
@@ -54,7 +55,7 @@ mod _core {
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]
-    use super::{find_named, main, printable};
+    use super::{find_named, main, parse_size, printable};
 
     /// The size from which `check_copy` checks. Hot paths compare with it to save the call.
     #[pymodule_export]
@@ -75,6 +76,13 @@ fn find_named(py: Python<'_>, name: &str) -> Option<String> {
     let name = name.parse().ok()?;
     let entry = py.detach(|| mcomp_launch::scratch::named::find_running(&name))?;
     serde_json::to_string(&entry).ok()
+}
+
+/// Parses a size such as "40GiB", as in mcomp.cfg.
+#[pyfunction]
+fn parse_size(py: Python<'_>, text: &str) -> PyResult<u64> {
+    mcomp_config::parse_size(text)
+        .map_err(|invalid| error::exception(py, "usage", Outcome::Fail, &invalid.to_string()))
 }
 
 /// Returns `text` as a single line that is safe to print. Characters that could control the

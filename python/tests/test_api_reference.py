@@ -19,7 +19,7 @@ for kind, python, codes in re.findall(r"^\| `(\w+)` \|(.*?)\| ([\d, ]+) \|", ERR
 
 def test_the_python_page_lists_every_public_name():
     public = set(mcomp.__all__)
-    for name in ("errors", "ragged", "raw", "shared_memory", "xarray", "zarr"):
+    for name in ("cache", "errors", "ragged", "raw", "shared_memory", "xarray", "zarr"):
         public.add(name)
         for member in importlib.import_module(f"mcomp.{name}").__all__:
             public.add(f"{name}.{member}")

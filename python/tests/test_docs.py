@@ -26,7 +26,7 @@ BUDGETS = {
     "docs/explanation/performance.md": 900,
     "docs/explanation/*": 800,
 }
-TOTAL_BUDGET = 20_000
+TOTAL_BUDGET = 21_500
 
 
 def read(page):

@@ -5,6 +5,7 @@ import doctest
 import inspect
 
 import mcomp
+import mcomp.cache
 import mcomp.ragged
 import mcomp.shared_memory
 import mcomp.xarray
@@ -20,7 +21,8 @@ def public_api():
     objects = [getattr(mcomp, name) for name in mcomp.__all__]
     objects += [mcomp.shared_memory.SharedMemory, mcomp.shared_memory.ShareableList]
     objects += [mcomp.ragged.Ragged, mcomp.zarr.Store, mcomp.raw.Allocation, Raw, RawBatch]
-    modules = mcomp, mcomp.errors, mcomp.ragged, mcomp.raw, mcomp.xarray, mcomp.zarr
+    objects.append(mcomp.cache.CachedDataset)
+    modules = mcomp, mcomp.cache, mcomp.errors, mcomp.ragged, mcomp.raw, mcomp.xarray, mcomp.zarr
     api = {module.__name__: module for module in modules}
     api.update({f"xarray.{name}": getattr(mcomp.xarray, name) for name in mcomp.xarray.__all__})
     api.update({f"ragged.{name}": getattr(mcomp.ragged, name) for name in mcomp.ragged.__all__})

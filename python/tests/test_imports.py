@@ -24,6 +24,8 @@ PICKLED = [
     "mcomp._array._saved_array._unpickle",
     "mcomp._shards.Shard",
     "mcomp._snapshots._unpickle",
+    "mcomp.cache.CachedDataset",
+    "mcomp.cache._store._unpickle",
     "mcomp.errors.NotFoundError",
     "mcomp.ragged.Ragged",
     "mcomp.ragged._table.Column",
@@ -113,7 +115,8 @@ def test_a_planted_cycle_is_found(planted, tmp_path):
 
 
 def test_a_layer_imports_only_those_below_it():
-    layers = ["_libraries", "_casts", "_storage", "_dask", "_write", "_array", "ragged", "xarray"]
+    layers = ["_libraries", "_casts", "_storage", "_dask", "_write", "_array"]
+    layers += ["cache", "ragged", "xarray"]
     for level, layer in enumerate(layers):
         above = tuple(f"mcomp.{name}." for name in layers[level + 1 :])
         for path in (PACKAGE / layer).glob("*.py"):

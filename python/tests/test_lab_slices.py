@@ -8,6 +8,7 @@ import pytest
 from support import ROOT
 
 sys.path.append(str(ROOT / "bench/lab"))
+import cache
 import datasets
 import keys
 import lab
@@ -60,6 +61,11 @@ def test_a_selection_costs_its_own_bytes_and_one_round_trip(case):
 def test_ragged_rows_cost_their_own_bytes_and_two_round_trips(case):
     rows = lab.run(case, True, machines=2)
     assert [str(row) for row in rows if row.value > row.at_most] == []
+
+
+def test_a_batch_of_cached_samples_takes_two_round_trips():
+    (row,) = lab.run(cache.cache_traffic, True, machines=2)
+    assert row.value == 2
 
 
 def test_a_key_costs_three_round_trips_and_its_repetition_no_data():

@@ -41,6 +41,7 @@ from mcomp._mapping_registry import pin, sync
 from mcomp._objects import _copies
 
 if TYPE_CHECKING:
+    from mcomp import cache as cache
     from mcomp import ragged as ragged
     from mcomp import shared_memory as shared_memory
     from mcomp import xarray as xarray
@@ -350,7 +351,7 @@ __all__ = [
 
 # We import these on first use, so that `import mcomp` stays fast.
 _LAZY_CLASSES = {"Array": "_array._shared_array", "Shard": "_shards", "Snapshot": "_snapshots"}
-_LAZY_MODULES = ["ragged", "shared_memory", "xarray", "zarr"]
+_LAZY_MODULES = ["cache", "ragged", "shared_memory", "xarray", "zarr"]
 
 
 def __dir__() -> list[str]:

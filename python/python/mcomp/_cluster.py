@@ -661,7 +661,7 @@ class Cluster:
         Parameters
         ----------
         name : str
-            The name of an array, a ragged table, an object or a raw allocation.
+            The name of an array, a ragged table, a cache, an object or a raw allocation.
         recursive : bool, default False
             Also delete all names that start with `name` and a slash, such as the variables of a
             dataset. They are deleted one by one, after `name` itself, which need not exist.
@@ -688,13 +688,14 @@ class Cluster:
         ['run2']
         """
         _mapping_registry.stop_lingering()
-        found = None if recursive else self._core.find(name)
-        if found is not None and _named_bytes.DATASET in dict(found.labels):
+        found = self._core.find(name)
+        labels = [] if found is None or recursive else found.labels
+        if _named_bytes.DATASET in dict(labels):
             raise make(
                 "usage", f"{name!r} is a dataset: pass recursive=True to remove its variables too"
             )
         _tasks.note_write(name)
-        if found is not None and _named_bytes.RAGGED in found.labels:
+        if _named_bytes.RAGGED in labels:
             # One lookup finds one version. The table's own name goes last, so that a killed call
             # can be repeated.
             listed = self._core.with_prefix(name)
@@ -702,7 +703,7 @@ class Cluster:
             markers = [each for each in listed if each.name == name]
             _named_bytes.free_all(self._core, arrays + markers)
             return
-        children = self.ls(name.removesuffix("/") + "/") if recursive else []
+        children = self._core.with_prefix(name.removesuffix("/") + "/") if recursive else []
         try:
             self._core.free_named(name)
         except NotFoundError:
@@ -710,7 +711,10 @@ class Cluster:
                 raise
         for child in children:
             with suppress(NotFoundError):
-                self._core.free_named(child)
+                self._core.free_named(child.name or "")
+        # Workers can add pieces to a cache until its index is gone.
+        for freed in children if found is None else [found, *children]:
+            _named_bytes.free_pieces(self._core, freed)
 
     def ls(self, prefix: str = "") -> list[str]:
         """List the names in the cluster.

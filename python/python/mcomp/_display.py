@@ -60,6 +60,20 @@ def table(head: Iterable[object], *rows: Iterable[object]) -> str:
     return f"<table>{line('th', head)}{''.join(line('td', row) for row in rows)}</table>"
 
 
+def log(note: str) -> None:
+    """Show a message that is neither an error nor a warning to the user."""
+    # `import mcomp` should not pay for this module.
+    import logging
+
+    logger = logging.getLogger("mcomp")
+    # Without a handler, `logging` writes to stderr, which a notebook shows in red like an error.
+    if is_notebook() and logger.isEnabledFor(logging.WARNING) and not logger.hasHandlers():
+        with suppress(OSError, ValueError):
+            print(f"mcomp: {note}", flush=True)
+    else:
+        logger.warning("mcomp: %s", note)
+
+
 def size(count: int) -> str:
     """Format a byte count with a binary unit, such as "1.5 MiB"."""
     value = float(count)

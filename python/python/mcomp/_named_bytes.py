@@ -56,6 +56,9 @@ ROWS = "rows"
 FIELD = "field"
 """The key of the label that marks the arrays of a table's field. Its value is ``INDEX/FIELD``."""
 
+CACHE = "cache"
+"""The key of the label that marks the index of a `mcomp.cache`. Its value is a random ID."""
+
 IMMUTABLE = ("access", "immutable")
 """The label that makes the Rust client refuse writes. Objects carry it."""
 
@@ -133,6 +136,21 @@ def check_not_dataset(allocation: _core.Allocation) -> None:
     if RAGGED in allocation.labels:
         text = f"{allocation.name!r} is a ragged table: open it with mcomp.ragged.attach()"
         raise make("usage", text)
+    if CACHE in dict(allocation.labels):
+        text = f"{allocation.name!r} is a cache: open it with mcomp.cache.CachedDataset()"
+        raise make("usage", text)
+
+
+def prefix_of_pieces(name: str, cache_id: str) -> str:
+    """Return how the names begin under which a cache keeps the bytes of its samples."""
+    return f"{name}/{cache_id}/"
+
+
+def free_pieces(core: _core.Cluster, freed: _core.Allocation) -> None:
+    """If an allocation that we have just freed was a cache's index, free the rest of that cache."""
+    cache_id = dict(freed.labels).get(CACHE)
+    if cache_id is not None and freed.name is not None:
+        free_all(core, core.with_prefix(prefix_of_pieces(freed.name, cache_id)))
 
 
 def is_ragged_array(name: str, allocation: _core.Allocation) -> bool:
@@ -223,6 +241,8 @@ class Drafts:
     def __init__(self, core: _core.Cluster, replace: bool) -> None:
         self.core = core
         self._replace = replace
+        # A task that only fills a cache can safely run again, so Dask needn't know of that.
+        self.is_task_write = True
         # This unique label lets us discard a draft even if `allocate` raised without returning it.
         self._label = "draft", os.urandom(16).hex()
         self._publications: list[tuple[_core.Allocation, str, list[tuple[str, str]]]] = []
@@ -330,7 +350,8 @@ class Drafts:
 
     def _before_publishing(self) -> None:
         _, name, _ = self._publications[-1]
-        _tasks.note_write(name)
+        if self.is_task_write:
+            _tasks.note_write(name)
         if self._replace:
             # Lingering mappings would keep the memory of a replaced array in use.
             _mapping_registry.stop_lingering()
@@ -419,15 +440,15 @@ def write(handle: _core.Cluster, data: Any, name: str) -> None:
     pieces = data if isinstance(data, list) else [memoryview(data).cast("B")]
     with filling(name), _display.progress(name, sum(map(len, pieces))) as advance:
         offset = 0
-        for part in _parts_of(pieces):
+        for part in parts_of(pieces):
             handle.write(offset, part)
             offset += len(part)
             advance(len(part))
 
 
-def _parts_of(pieces: list[memoryview]) -> Iterator[bytes | memoryview]:
+def parts_of(pieces: Sequence[bytes | memoryview]) -> Iterator[bytes | memoryview]:
     """Regroup pieces into one buffer per write, joining small pieces and splitting huge ones."""
-    small: list[memoryview] = []
+    small: list[bytes | memoryview] = []
     size = 0
     for piece in pieces:
         is_direct = len(piece) >= _STAGED or len(pieces) == 1

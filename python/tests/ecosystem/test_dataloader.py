@@ -19,6 +19,28 @@ def test_workers_load_each_row_once(name, start):
     assert sorted(torch.cat(list(loader)).tolist()) == local.tolist()
 
 
+def test_a_cache_of_tensors_can_be_split_but_not_made_from_a_split(name):
+    class Stream(torch.utils.data.IterableDataset):
+        def __len__(self):
+            return 40
+
+        def __iter__(self):
+            return iter(range(40))
+
+    tensors = torch.utils.data.TensorDataset(torch.rand(40, 3), torch.arange(40))
+    for dataset, text in (Subset(tensors, [1]), "wrap the whole"), (Stream(), "not a map-style"):
+        with pytest.raises(TypeError, match=text):
+            mcomp.cache.CachedDataset(dataset, name)
+    cached = mcomp.cache.CachedDataset(tensors, name, transform=lambda sample: sample[0].neg_())
+    expected = -tensors.tensors[0][::2]
+    loader = DataLoader(
+        Subset(cached, range(0, 40, 2)), 8, num_workers=2, multiprocessing_context="fork"
+    )
+    for _ in range(3):
+        assert torch.equal(torch.cat(list(loader)), expected)
+    assert "20 of 40 samples" in repr(cached)
+
+
 def test_a_batch_is_one_call(name, monkeypatch):
     table = mcomp.put(name, np.arange(20).reshape(10, 2))
     calls, read = [], type(table).__getitem__

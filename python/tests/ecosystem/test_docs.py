@@ -40,6 +40,15 @@ def test_ragged():
     run_in_lab(follow_ragged, machines=1)
 
 
+def follow_cache():
+    schedulers.create_user()
+    follow("cache.md", machine=0)
+
+
+def test_cache():
+    run_in_lab(follow_cache, machines=1)
+
+
 def follow_torchrun_and_mpi():
     schedulers.create_user()
     schedulers.configure_mpi()

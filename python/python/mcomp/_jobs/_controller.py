@@ -8,7 +8,6 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
-import logging
 import os
 import queue
 import secrets
@@ -22,6 +21,7 @@ from typing import Any
 
 from mcomp import _command, _display
 from mcomp._core import ControllerConnection, SigtermFallback
+from mcomp._display import log
 from mcomp._errors import Error, make
 from mcomp._jobs._launchers import Launcher, has_hung_up
 
@@ -369,17 +369,6 @@ def _warn(text: str) -> None:
 @functools.cache
 def _log_once(note: str) -> None:
     log(note)
-
-
-def log(note: str) -> None:
-    """Show a message of the controller to the user."""
-    logger = logging.getLogger("mcomp")
-    # Without a handler, `logging` writes to stderr, which a notebook shows in red like an error.
-    if _display.is_notebook() and logger.isEnabledFor(logging.WARNING) and not logger.hasHandlers():
-        with contextlib.suppress(OSError, ValueError):
-            print(f"mcomp: {note}", flush=True)
-    else:
-        logger.warning("mcomp: %s", note)
 
 
 def _encode(message: dict[str, Any]) -> bytes:

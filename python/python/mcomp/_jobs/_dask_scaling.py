@@ -22,7 +22,7 @@ from distributed import NannyPlugin, SchedulerPlugin
 from distributed.comm.addressing import get_address_host
 from distributed.core import Status, rpc
 
-from mcomp._jobs._controller import log
+from mcomp._display import log
 from mcomp._libraries import dask_internals
 
 _OWNER_TIMEOUT = 600

@@ -15,8 +15,8 @@ from types import FrameType
 from typing import Any, Literal
 
 from mcomp._core import SignalPipe
-from mcomp._display import ipython_shell
-from mcomp._jobs._controller import Controller, log
+from mcomp._display import ipython_shell, log
+from mcomp._jobs._controller import Controller
 
 End = Literal["succeeded", "idle", "failed", "call_failed"]
 """How a job has ended; see `JobEnd` in launch/src/scratch/lifecycle.rs."""

@@ -22,10 +22,11 @@ from pathlib import Path
 from typing import Any
 
 from mcomp._client import open_core
+from mcomp._display import log
 from mcomp._errors import Error, make
 from mcomp._jobs import _addresses, _proxy
 from mcomp._jobs._collectives import Group
-from mcomp._jobs._controller import Controller, log, parse, spawn_controller
+from mcomp._jobs._controller import Controller, parse, spawn_controller
 from mcomp._jobs._ending import Script
 from mcomp._jobs._launchers import TIMEOUT, LaunchSpec
 from mcomp._jobs._proxy_link import ProxyLink

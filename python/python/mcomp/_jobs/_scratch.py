@@ -19,10 +19,11 @@ from mcomp._client import open_core
 from mcomp._cluster import Cluster
 from mcomp._core import Dataset
 from mcomp._default_client import default_client
+from mcomp._display import log
 from mcomp._errors import ClusterLostError, Error, make
 from mcomp._jobs import _addresses, _ending
 from mcomp._jobs._collectives import Group, count_ranks, group_of
-from mcomp._jobs._controller import Controller, log, spawn_controller
+from mcomp._jobs._controller import Controller, spawn_controller
 from mcomp._jobs._discovery import import_ray
 from mcomp._jobs._launchers import Launcher, LaunchSpec
 

@@ -33,6 +33,7 @@ meet a value that needs them.
 
 from __future__ import annotations
 
+import functools
 import io
 import json
 import math
@@ -40,6 +41,7 @@ import pickle
 import struct
 import sys
 from collections import Counter, OrderedDict
+from collections.abc import Callable
 from typing import Any
 
 from mcomp import _core, _pickles
@@ -72,11 +74,12 @@ _MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError,
 """The exceptions that Python, NumPy and PyTorch raise when we decode a malformed object."""
 
 
-def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
+def encode(value: Any, allow_pickle: bool, callers: str = "put() and get()") -> list[memoryview]:
     """Encode a value as a list of pieces, whose concatenation is the object.
 
     Contiguous arrays and tensors are not copied, so their pieces alias the caller's memory. If
     `decode` would not return the same value, we pickle it if allowed, or else raise `TypeError`.
+    That error names the `callers` that take `allow_pickle`.
     """
     try:
         encoder = _Encoder()
@@ -86,9 +89,7 @@ def encode(value: Any, allow_pickle: bool) -> list[memoryview]:
         if isinstance(error, MissingDataError):
             raise ValueError(f"{place}{error}") from None
         if not allow_pickle:
-            raise TypeError(
-                f"{place}{error}; or pass allow_pickle=True to put() and get()"
-            ) from None
+            raise TypeError(f"{place}{error}; or pass allow_pickle=True to {callers}") from None
     encoder = _Encoder()
     return encoder.pieces(encoder.pickled(value))
 
@@ -225,7 +226,7 @@ class _Encoder:
         _check_holds_its_data(value)
         if is_instance(value, "xarray", "Dataset"):
             remedy = "use mcomp.xarray.put()"
-        elif hasattr(kind, "__array__"):
+        elif hasattr(kind, "__array__") or hasattr(kind, "__array_interface__"):
             remedy = "convert it with np.asarray()"
         else:
             remedy = "convert it to a dict, a string or another plain value"
@@ -333,7 +334,8 @@ def _split(memory: memoryview) -> tuple[Any, Buffers]:
     if magic != _MAGIC or end > len(memory):
         raise ValueError(f"invalid header with magic {magic!r} and a tree of {length} bytes")
     # We copy the JSON into a `str`, and its values take at least as much again.
-    _core.check_copy(2 * length, _copies.USE_ARRAYS)
+    if 2 * length >= _core.LARGE_COPY_BYTES:
+        _core.check_copy(2 * length, _copies.USE_ARRAYS)
     tree = json.loads(str(memory[_HEAD.size : end], "utf-8", "surrogatepass"))
     return tree, Buffers.of(memory, aligned(end), tree["buffers"])
 
@@ -343,9 +345,7 @@ def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
         case "bytes":
             return bytes(buffers.take(leaf["buffer"]))
         case "array" | "scalar":
-            from mcomp._objects import _ndarrays
-
-            return _ndarrays.load(leaf, buffers)
+            return _array_loader()(leaf, buffers)
         case "tensor":
             return _tensors.load(leaf, buffers)
         case "table":
@@ -353,21 +353,29 @@ def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
     raise ValueError(f"unknown leaf kind {leaf['kind']!r}")
 
 
+@functools.cache
+def _array_loader() -> Callable[[Leaf, Buffers], Any]:
+    """Import NumPy on first use. An import statement would cost a microsecond for every array."""
+    from mcomp._objects import _ndarrays
+
+    return _ndarrays.load
+
+
 def _value_of(node: Any, leaves: list[Any]) -> Any:
     if type(node) not in (list, dict):
         return node
     match node:
-        case ["leaf", int(index)] if index >= 0:
+        case ["leaf", index] if isinstance(index, int) and index >= 0:
             return leaves[index]
-        case ["int", str(digits)]:
-            return int(digits, 16)
-        case ["float", str(digits)]:
-            return _FLOAT.unpack(bytes.fromhex(digits))[0]
         case ["list" | "tuple" | "dict" as kind, *nodes]:
             items = [_value_of(each, leaves) for each in nodes]
             if kind == "dict":
                 return dict(zip(items[::2], items[1::2], strict=True))
             return items if kind == "list" else tuple(items)
+        case ["int", str(digits)]:
+            return int(digits, 16)
+        case ["float", str(digits)]:
+            return _FLOAT.unpack(bytes.fromhex(digits))[0]
         case [
             "ordered" | "counter" as kind,
             ["dict", *_] as entries,

@@ -20,7 +20,7 @@ import pandas as pd
 import pytest
 from distributed import Client
 from mcomp._named_bytes import Drafts
-from mcomp.cache import CachedDataset
+from mcomp.cache import CachedDataset, _room
 from mcomp.cache._pieces import Pieces
 from mcomp.cache._store import Store
 from support import TIMEOUT, memory_cgroup, program, wait_until
@@ -111,6 +111,26 @@ def test_a_transform_can_change_its_sample_in_place(name):
     assert {"dataset", "transform"} <= vars(cached).keys()
     assert not hasattr(cached, "nbytes")
     assert repr(cached).endswith(f": 2 of 9 samples, {reserved_bytes(name) / 1024:.4g} KiB>")
+
+
+@pytest.mark.parametrize("extra", [None, Fraction(1, 2)])
+def test_a_miss_is_a_private_and_writable_copy_too(name, extra):
+    buffer = np.zeros(3)
+    read_only = np.broadcast_to(buffer, 3)
+
+    class Reusing(Samples):
+        def __getitem__(self, index):
+            buffer[:] = index
+            return read_only, extra
+
+    def augment(sample):
+        sample[0][0] += 10
+        return sample[0][0]
+
+    cached = CachedDataset(Reusing(4), name, transform=augment, allow_pickle=True)
+    for _ in range(2):
+        assert cached.__getitems__([0, 1, 1, 3]) == [10, 11, 11, 13]
+    assert buffer[0] == 3
 
 
 def test_misses_use_the_datasets_own_batches(name):
@@ -230,7 +250,7 @@ def test_a_later_miss_stores_the_samples_of_a_killed_worker(name, owner, method)
     assert len(piece_sizes(name)) == 1
 
 
-def test_a_stopped_worker_that_was_overtaken_does_no_harm(name):
+def test_a_stopped_worker_that_stores_late_does_no_harm(name):
     cached = CachedDataset(Samples(32), name)
     with halted_worker(Pieces, "write", signal.SIGSTOP, cached) as worker:
         assert len(read(cached)) == 32
@@ -258,6 +278,28 @@ def test_a_worker_of_a_removed_cache_leaves_nothing(name, recursive, owner, meth
         assert "has been removed" in repr(old)
 
 
+def test_a_stopped_worker_does_not_write_into_a_restored_cache(name, capfd):
+    cached = CachedDataset(Samples(24, MIB), name)
+    read(cached, [0])
+    saved = mcomp.snapshot()
+    read(cached, list(range(1, 9)))
+    with halted_worker(Pieces, "write", signal.SIGSTOP, cached) as worker:
+        saved.restore(name)
+        restored = CachedDataset(Samples(24, MIB), name)
+        assert len(read(restored, list(reversed(range(24))))) == 23
+        os.kill(worker.pid, signal.SIGCONT)
+        worker.join(TIMEOUT)
+    assert "was restored" in capfd.readouterr().err
+    assert read(restored) == []
+
+
+def test_removing_again_frees_the_pieces_whose_index_is_gone(name):
+    read(CachedDataset(Samples(3), name))
+    mcomp.raw.free(name)
+    mcomp.remove(name)
+    assert mcomp.ls(name) == []
+
+
 def test_removing_spares_other_values_below_the_name(name):
     read(CachedDataset(Samples(3), name))
     mcomp.put(f"{name}/notes", "text")
@@ -268,15 +310,15 @@ def test_removing_spares_other_values_below_the_name(name):
     assert mcomp.ls(name) == []
 
 
-def read_forever(cached):
+def read_forever(cached, allowed):
     random.seed()
     while True:
-        read(cached, random.sample(range(len(cached)), 4))
+        read(cached, random.sample(range(allowed.value + 4), 4))
 
 
 def test_workers_are_killed_and_snapshots_are_taken_while_it_fills(tmp_path):
     def start_worker():
-        worker = FORK.Process(target=read_forever, args=(cached,))
+        worker = FORK.Process(target=read_forever, args=(cached, allowed))
         worker.start()
         return worker
 
@@ -290,9 +332,12 @@ def test_workers_are_killed_and_snapshots_are_taken_while_it_fills(tmp_path):
         # One piece suffices, so that no killed creator delays this test.
         cached = CachedDataset(Samples(6000, 400), "samples")
         read(cached, [0])
+        allowed = FORK.RawValue("i", 0)
         workers = collections.deque(start_worker() for _ in range(16))
         try:
             for share in 0.1, 0.4, 0.7:
+                # The workers can't finish the cache, however slow we are.
+                allowed.value = int((share + 0.2) * len(cached))
                 deadline = time.monotonic() + TIMEOUT
                 while cached._store.count()[0] < share * len(cached):
                     assert time.monotonic() < deadline
@@ -307,7 +352,7 @@ def test_workers_are_killed_and_snapshots_are_taken_while_it_fills(tmp_path):
     for servers, (share, path) in zip((1, 2, 4), snapshots, strict=True):
         with mcomp.scratch(servers, resume=path):
             cached = CachedDataset(Samples(6000, 400), "samples")
-            assert len(read(cached)) <= (1 - share) * len(cached)
+            assert 0 < len(read(cached)) <= (1 - share) * len(cached)
             assert read(cached) == []
 
 
@@ -328,7 +373,7 @@ def test_a_restarted_server_costs_no_error():
 def test_a_full_cache_warns_once_and_then_writes_nothing(name):
     cached = CachedDataset(Samples(100, 10_000), name, size="256KiB")
     other = pickle.loads(pickle.dumps(cached))
-    with pytest.warns(RuntimeWarning, match="is full at .* raise size=262144") as caught:
+    with pytest.warns(RuntimeWarning, match="is full at .* a size above 256 KiB") as caught:
         read(cached)
     assert len(caught) == 1
     assert piece_sizes(name) == [256 << 10]
@@ -365,6 +410,17 @@ def test_a_size_beyond_the_memory_makes_it_full():
         with pytest.warns(RuntimeWarning, match="more memory"):
             read(cached)
         assert 3 * MIB < reserved_bytes("samples") < 4 * MIB
+
+
+def test_each_machine_keeps_as_much_room_as_the_cache_takes_there():
+    machines = ["small", "full", "large", "large"]
+    rooms = {"small": 10 * MIB, "full": 6 * MIB, "large": 100 * MIB}
+    reports = {}
+    for server, machine in enumerate(machines):
+        reports[server] = {"machine": machine, "limit": "its RAM", "room_bytes": rooms[machine]}
+    taken = {0: 2 * MIB, 1: 7 * MIB, 2: 15 * MIB, 3: 5 * MIB}
+    usable = _room._usable_by_server(reports, taken)
+    assert [blocks * 4096 / MIB for blocks in usable.values()] == [4, 0, 20, 20]
 
 
 @pytest.mark.root("a cgroup needs root")

@@ -707,14 +707,17 @@ class Cluster:
         try:
             self._core.free_named(name)
         except NotFoundError:
-            if not missing_ok and not children:
+            # An earlier call might have been killed after it had freed a cache's index.
+            has_parts = bool(children) or _named_bytes.free_dead_pieces(self._core, name)
+            if not has_parts and not missing_ok:
                 raise
         for child in children:
             with suppress(NotFoundError):
                 self._core.free_named(child.name or "")
         # Workers can add pieces to a cache until its index is gone.
         for freed in children if found is None else [found, *children]:
-            _named_bytes.free_pieces(self._core, freed)
+            if _named_bytes.CACHE in dict(freed.labels):
+                _named_bytes.free_dead_pieces(self._core, freed.name or "")
 
     def ls(self, prefix: str = "") -> list[str]:
         """List the names in the cluster.

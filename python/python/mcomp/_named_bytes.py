@@ -59,6 +59,9 @@ FIELD = "field"
 CACHE = "cache"
 """The key of the label that marks the index of a `mcomp.cache`. Its value is a random ID."""
 
+PIECE = "piece"
+"""The key of the label on a cache's pieces. Its value is the generation of the cache's index."""
+
 IMMUTABLE = ("access", "immutable")
 """The label that makes the Rust client refuse writes. Objects carry it."""
 
@@ -146,11 +149,19 @@ def prefix_of_pieces(name: str, cache_id: str) -> str:
     return f"{name}/{cache_id}/"
 
 
-def free_pieces(core: _core.Cluster, freed: _core.Allocation) -> None:
-    """If an allocation that we have just freed was a cache's index, free the rest of that cache."""
-    cache_id = dict(freed.labels).get(CACHE)
-    if cache_id is not None and freed.name is not None:
-        free_all(core, core.with_prefix(prefix_of_pieces(freed.name, cache_id)))
+def free_dead_pieces(core: _core.Cluster, name: str) -> bool:
+    """Free the pieces of all removed caches with this name, and return whether there were any."""
+    pieces = []
+    for allocation in core.with_prefix(f"{name}/"):
+        if PIECE in dict(allocation.labels) and (allocation.name or "").rsplit("/", 2)[0] == name:
+            pieces.append(allocation)
+    # A piece is created after its index, so this second lookup can't miss a successor's index.
+    successor = core.find(name) if pieces else None
+    if successor is not None and (cache_id := dict(successor.labels).get(CACHE)):
+        prefix = prefix_of_pieces(name, cache_id)
+        pieces = [each for each in pieces if not (each.name or "").startswith(prefix)]
+    free_all(core, pieces)
+    return bool(pieces)
 
 
 def is_ragged_array(name: str, allocation: _core.Allocation) -> bool:

@@ -226,7 +226,9 @@ class _Encoder:
         _check_holds_its_data(value)
         if is_instance(value, "xarray", "Dataset"):
             remedy = "use mcomp.xarray.put()"
-        elif hasattr(kind, "__array__") or hasattr(kind, "__array_interface__"):
+        elif is_instance(value, "PIL.Image", "Image"):
+            remedy = "convert it with np.array(), or for torchvision with PILToTensor()"
+        elif hasattr(kind, "__array__"):
             remedy = "convert it with np.asarray()"
         else:
             remedy = "convert it to a dict, a string or another plain value"

@@ -15,6 +15,7 @@ Examples
 
 from __future__ import annotations
 
+import copy
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any, SupportsIndex
@@ -53,9 +54,9 @@ class CachedDataset:
         Applied to the whole sample on every access, and never cached. Put anything random here. It
         can change its argument in place.
     size : int or str, optional
-        The most bytes that the whole cache stores, such as ``"40GiB"``. By default, it leaves each
-        machine as much free memory as it takes there. In a cluster with a `size`, that applies to
-        the cluster's free bytes.
+        The most bytes that the whole cache stores, such as ``"40GiB"``. Pass the same size in every
+        program, because each one applies its own. By default, the cache leaves each machine as much
+        free memory as it takes there. In a cluster with a `size`, that applies to its free bytes.
     allow_pickle : bool, default False
         Pickle the samples that can't be stored otherwise, and load such samples. Any client of the
         cluster can then make this process run arbitrary code.
@@ -148,6 +149,8 @@ class CachedDataset:
         return f"<mcomp.cache.CachedDataset {self._store.name!r}: {state}>"
 
     def _checked(self, index: SupportsIndex) -> int:
+        if isinstance(index, slice):
+            raise TypeError("a CachedDataset has no slices: use a list of indices with Subset")
         position = operator.index(index)
         length = self._store.length
         if not -length <= position < length:
@@ -155,43 +158,67 @@ class CachedDataset:
         return position % length
 
     def _load(self, entries: list[Entry]) -> list[Any]:
-        samples = []
-        for entry, memory in zip(entries, self._store.read(entries), strict=True):
-            try:
-                samples.append(_codec.decode(memory, self._allow_pickle))
-            except UsageError as error:
-                text = f"sample {entry.sample} of {self._store.name!r} was not loaded: {error}"
-                raise make("usage", text) from error
-        return samples
+        return list(map(self._decoded, entries, self._store.read(entries)))
 
     def _compute(self, entries: list[Entry]) -> list[Any]:
-        """Get the samples of empty entries from the dataset, and store them if we can."""
+        """Get the samples of empty entries from the dataset, and store them if we can.
+
+        We return copies, as for a hit, so that `transform` can't change the dataset's own memory.
+        """
         if not entries:
             return []
-        indices = [entry.sample for entry in entries]
         get_batch = getattr(self.dataset, "__getitems__", None)
+        new_samples = []
         if get_batch is None:
-            samples = [self.dataset[index] for index in indices]
+            # A dataset can reuse a buffer, so we encode each sample before we ask for the next one.
+            for entry in entries:
+                new_samples.append(self._encoded(entry, self.dataset[entry.sample]))
         else:
-            batch = get_batch(indices)
-            # A dict of columns can have as many keys as we have indices.
-            if isinstance(batch, dict | tuple) or len(batch) != len(indices):
-                raise TypeError(
-                    f"the dataset's __getitems__ returned a {type(batch).__name__} of length "
-                    f"{len(batch)} for {len(indices)} indices: return a list with a sample for each"
-                )
-            samples = list(batch)
+            batch = get_batch([entry.sample for entry in entries])
+            _check_batch(batch, len(entries))
+            for entry, sample in zip(entries, batch, strict=True):
+                new_samples.append(self._encoded(entry, sample))
+        # Decoding comes first, so that we never store a pickle that can't be loaded.
+        samples = [self._decoded(entry, encoding) for entry, encoding in new_samples]
         header = self._store.read_header()
         if not header.is_full:
-            self._store.add(header, list(map(self._encoded, entries, samples)))
+            self._store.add(header, new_samples)
         return samples
 
     def _encoded(self, entry: Entry, sample: Any) -> NewSample:
         try:
-            return NewSample(entry, _codec.encode(sample, self._allow_pickle, "CachedDataset()"))
+            try:
+                pieces = _codec.encode(sample, False, "CachedDataset()")
+            except TypeError:
+                if not self._allow_pickle:
+                    raise
+                # A pickle would keep read-only arrays read-only.
+                pieces = _codec.encode(copy.deepcopy(sample), True)
         except (TypeError, ValueError) as error:
             error_type = TypeError if isinstance(error, TypeError) else ValueError
-            raise error_type(f"sample {entry.sample} cannot be cached: {error}") from error
+            text = f"the wrapped dataset's sample {entry.sample} cannot be cached: {error}"
+            raise error_type(text) from error
+        return NewSample(entry, bytearray().join(pieces))
+
+    def _decoded(self, entry: Entry, encoding: memoryview | bytearray) -> Any:
+        try:
+            return _codec.decode(encoding, self._allow_pickle)
+        except UsageError as error:
+            name = self._store.name
+            problem = str(error)
+            if error.__cause__ is not None:
+                problem = f"it is damaged ({error.__cause__!s:.200}): call mcomp.remove({name!r})"
+            text = f"sample {entry.sample} of {name!r} was not loaded: {problem}"
+            raise make("usage", text) from error
+
+
+def _check_batch(batch: Any, count: int) -> None:
+    # A dict or tuple of columns can have as many of them as we have indices.
+    if isinstance(batch, dict | tuple) or len(batch) != count:
+        raise TypeError(
+            f"the dataset's __getitems__ returned a {type(batch).__name__} of length "
+            f"{len(batch)} for {count} indices: return a list with a sample for each"
+        )
 
 
 def _check_dataset(dataset: Any) -> None:
@@ -205,7 +232,8 @@ def _check_dataset(dataset: Any) -> None:
     if is_instance(dataset, "torch.utils.data", "Subset"):
         raise TypeError(
             "cannot cache a Subset, because ranks with different subsets would get each other's "
-            "samples: wrap the whole dataset, and split the CachedDataset"
+            "samples: wrap the whole dataset, once for each transform and with the same name, and "
+            "make the Subsets of these"
         )
 
 

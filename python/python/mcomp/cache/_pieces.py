@@ -2,6 +2,10 @@
 
 A record can span several pieces, so none has an unused tail. Pieces never change their size, so a
 process only has to look for new ones when it meets an offset beyond those that it knows.
+
+Restoring a cache by name rewinds its cursor and replaces its index, but keeps the pieces that the
+snapshot lacks. A stopped worker of the old index might still write to those. So each piece is
+labelled with the generation of its index, and we replace an unused piece that has another label.
 """
 
 from __future__ import annotations
@@ -23,10 +27,10 @@ _MIN_WANTED_BYTES = 8 << 20
 _GROWTH_DIVISOR = 8
 """A new piece has an eighth of the bytes before it, which bounds the memory that lies unused."""
 
+# The cache is full if its next piece would be smaller than 64 KiB, or than 1/64 of the bytes before
+# it. Otherwise it would add a tiny piece whenever the free memory fluctuates.
 _MIN_BYTES = 64 << 10
 _MIN_DIVISOR = 64
-"""If only less than this fraction of the earlier bytes fits, the cache is full. Otherwise it would
-add a tiny piece whenever the free memory fluctuates."""
 
 
 @dataclasses.dataclass(frozen=True)
@@ -36,34 +40,43 @@ class Pieces:
     prefix: str
     """The names of the pieces, without their numbers."""
 
+    label: tuple[str, str]
+    """The label of the pieces that were created for our index."""
+
     allocations: list[_core.Allocation]
     handles: list[_core.Cluster]
     bounds: list[int]
     """The offset at which each piece starts, followed by the end of the last one."""
 
     @classmethod
-    def none_yet(cls, prefix: str) -> Pieces:
-        return cls(prefix, [], [], [0])
+    def none_yet(cls, prefix: str, index_generation: int) -> Pieces:
+        return cls(prefix, (_named_bytes.PIECE, str(index_generation)), [], [], [0])
+
+    @property
+    def next_name(self) -> str:
+        return f"{self.prefix}{len(self.allocations)}"
 
     @property
     def end(self) -> int:
         return self.bounds[-1]
 
-    def refreshed(self, core: _core.Cluster) -> Pieces:
-        """Add the pieces that other processes have created, up to the first missing number."""
+    def refreshed(self, core: _core.Cluster, used: int) -> Pieces:
+        """Add the pieces that others have created. The cursor has reached at least `used`."""
         by_name = {each.name: each for each in core.with_prefix(self.prefix)}
-        new: list[_core.Allocation] = []
-        while found := by_name.get(f"{self.prefix}{len(self.allocations) + len(new)}"):
-            new.append(found)
-        return self.extended(core, new)
+        pieces = self
+        while found := by_name.get(pieces.next_name):
+            if pieces.end >= used and self.label not in found.labels:
+                break
+            pieces = pieces.extended(core, found)
+        return pieces
 
-    def extended(self, core: _core.Cluster, new: list[_core.Allocation]) -> Pieces:
-        handles = list(self.handles)
-        bounds = list(self.bounds)
-        for allocation in new:
-            handles.append(handle_of(core, allocation))
-            bounds.append(bounds[-1] + allocation.size)
-        return Pieces(self.prefix, self.allocations + new, handles, bounds)
+    def extended(self, core: _core.Cluster, piece: _core.Allocation) -> Pieces:
+        return dataclasses.replace(
+            self,
+            allocations=[*self.allocations, piece],
+            handles=[*self.handles, handle_of(core, piece)],
+            bounds=[*self.bounds, self.end + piece.size],
+        )
 
     def read(self, ranges: list[tuple[int, int]]) -> memoryview:
         """Read each start and length in one round trip, back to back into a new buffer."""
@@ -117,7 +130,7 @@ class Pieces:
         Creators take turns, because each of their drafts would take memory. If one is killed, the
         others wait until its lock expires.
         """
-        name = f"{self.prefix}{len(self.allocations)}"
+        name = self.next_name
 
         def publish(drafts: _named_bytes.Drafts) -> _core.Allocation:
             drafts.is_task_write = False
@@ -128,7 +141,7 @@ class Pieces:
             if size == 0:
                 raise make("full", f"no room for {name!r}")
             layout = _label.new_layout(np.dtype("u1"), (size,), "C")
-            labels = [(_named_bytes.ARRAY, layout.label), _named_bytes.SPLIT]
+            labels = [(_named_bytes.ARRAY, layout.label), _named_bytes.SPLIT, self.label]
             drafts.add(name, size, labels, parts, is_flexible)
             return drafts.publish()
 

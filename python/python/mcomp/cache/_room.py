@@ -29,7 +29,7 @@ def plan(core: _core.Cluster, wanted: int, taken: Mapping[int, int] | None) -> P
     """Plan a piece of `wanted` bytes, rounded up to whole blocks, or of as many as fit.
 
     `taken` has the cache's bytes on each server. Each machine then keeps as much room as the cache
-    takes there. None allows us to use all of the room.
+    takes there. If `taken` is None, the piece can use all of the room.
     """
     statuses = core.status()
     reports = {}
@@ -43,8 +43,9 @@ def plan(core: _core.Cluster, wanted: int, taken: Mapping[int, int] | None) -> P
         own = None if taken is None else sum(taken.values())
         size = min(wanted_blocks, _usable_blocks(total - allocated, own)) * _BLOCK
         return Plan(size, core.split_bytes(size, []) if size > 0 else [], True)
-    if len(reports) < len(statuses):
-        raise UnknownRoomError
+    for is_ok, text in statuses:
+        if not is_ok:
+            raise UnknownRoomError(text)
 
     # Each server gets a share in proportion to its room, so that all machines fill up together.
     usable = _usable_by_server(reports, taken)

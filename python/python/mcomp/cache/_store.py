@@ -11,13 +11,15 @@ be stopped or killed between any two of them:
 3. **Write** the sample's record there. No other worker ever writes to that range.
 4. **Publish** the range in the entry, with one atomic write.
 
-If a slow worker is overtaken, both store the sample. That wastes room, but either record is right.
-A snapshot shows one instant, so it never has an entry without its record.
+If a later miss claims a sample that a slow worker is still storing, both store it.
+That wastes room, but either record is right. A snapshot shows one instant, so it never has an
+entry without its record.
 """
 
 from __future__ import annotations
 
 import bisect
+import dataclasses
 import itertools
 import os
 import struct
@@ -44,7 +46,7 @@ _PLACE = struct.Struct("<QQ")
 _PLACE_OFFSET = 8
 
 _TAG = struct.Struct("<QQ")
-"""The start of a record: its sample's index, and its own length, which is a multiple of ours."""
+"""The start of a record: its sample's index, and the record's length, a multiple of 16."""
 
 _COUNTED_ENTRIES = 1 << 18
 
@@ -76,12 +78,21 @@ class NewSample(NamedTuple):
     """The entry that a miss has read, and the encoding of the sample that it has then computed."""
 
     entry: Entry
-    encoding: list[memoryview]
+    encoding: bytearray
 
     @property
     def record_length(self) -> int:
-        length = _TAG.size + sum(map(len, self.encoding))
+        length = _TAG.size + len(self.encoding)
         return length + -length % _TAG.size
+
+
+@dataclasses.dataclass
+class _Index:
+    """An open index, and the pieces that we have found for it so far."""
+
+    generation: int
+    handle: _core.Cluster
+    pieces: Pieces
 
 
 class Store:
@@ -95,8 +106,8 @@ class Store:
         self._id = cache_id
         self.length = length
         self._limit = limit
-        self._handle: _core.Cluster | None = None
-        self._pieces = Pieces.none_yet(_named_bytes.prefix_of_pieces(name, cache_id))
+        self._opened: _Index | None = None
+        self._has_reported_unknown_room = False
 
     @classmethod
     def open(cls, core: _core.Cluster, name: str, length: int, limit: int | None) -> Store:
@@ -117,7 +128,7 @@ class Store:
             other_length = (index.size - _HEADER.size) // _ENTRY.size
             raise _named_bytes.mismatch(index, f"caches {other_length} samples, not {length}")
         store = cls(Client(core), name, cache_id, length, limit)
-        store._handle = handle_of(core, index)
+        store._opened = store._open_index(index)
         header = store.read_header()
         if header.cursor > 0:
             _display.log(
@@ -158,8 +169,9 @@ class Store:
         if not entries:
             return []
         last = max(entries, key=lambda entry: entry.start + entry.length)
-        pieces = self._pieces_up_to(last.start + last.length)
-        if last.start + last.length > pieces.end:
+        end = last.start + last.length
+        pieces = self._pieces_up_to(end, used=end)
+        if end > pieces.end:
             raise self._failure(f"sample {last.sample} lies beyond its {pieces.end} bytes")
         try:
             records = pieces.read([(entry.start, entry.length) for entry in entries])
@@ -179,12 +191,15 @@ class Store:
         """Store those samples that fit, and that no other worker is storing."""
         try:
             claimed = self._claim(samples)
-            start, count = self._reserve(header.cursor, claimed)
-            self._write(start, claimed[:count])
+            pieces, start, count = self._reserve(header.cursor, claimed)
+            self._write(pieces, start, claimed[:count])
         except NotFoundError as error:
             raise self._failure(str(error)) from error
-        except _room.UnknownRoomError:
-            # A server is restarting. That is no reason to mark the cache as full.
+        except _room.UnknownRoomError as error:
+            # The server is probably restarting, which is no reason to mark the cache as full.
+            if not self._has_reported_unknown_room:
+                self._has_reported_unknown_room = True
+                _display.log(f"the cache {self.name!r} cannot grow at the moment: {error}")
             return
         if count < len(claimed):
             self._mark_full(start + sum(each.record_length for each in claimed[: count + 1]))
@@ -192,7 +207,7 @@ class Store:
     def _claim(self, samples: list[NewSample]) -> list[NewSample]:
         # A batch can ask for one sample twice.
         distinct = list({each.entry.sample: each for each in samples}.values())
-        index = self._index()
+        index = self._index().handle
         requests: list[Any] = []
         for each in distinct:
             offset = _offset_of(each.entry.sample)
@@ -209,74 +224,87 @@ class Store:
                 claimed.append(each)
         return claimed
 
-    def _reserve(self, cursor: int, samples: list[NewSample]) -> tuple[int, int]:
-        """Reserve room for as many of the first samples as fit. Returns its start, and their count.
+    def _reserve(self, cursor: int, samples: list[NewSample]) -> tuple[Pieces, int, int]:
+        """Reserve a range for as many of the first samples as fit.
 
-        An addition would spare us the retries. But it would move the cursor beyond the pieces of a
-        full cache, and so use up the room of a program that reopens it.
+        Returns pieces that contain the range, its start, and the number of samples.
+
+        A fetch-and-add would spare us the retries. But it would move the cursor beyond the pieces
+        of a full cache, and so use up the room of a program that reopens it.
         """
         ends = list(itertools.accumulate(each.record_length for each in samples))
+        index = self._index()
+        pieces = index.pieces
         while True:
             count = len(ends)
             if self._limit is not None:
                 count = bisect.bisect_right(ends, self._limit - cursor)
             if count > 0:
-                end = self._grow(cursor, cursor + ends[count - 1])
-                count = min(count, bisect.bisect_right(ends, end - cursor))
+                pieces = self._grow(cursor, cursor + ends[count - 1])
+                count = min(count, bisect.bisect_right(ends, pieces.end - cursor))
             if count == 0:
-                return cursor, 0
+                return pieces, cursor, 0
             new_cursor = cursor + ends[count - 1]
-            has_swapped, cursor = self._index().compare_exchange(_CURSOR_OFFSET, cursor, new_cursor)
+            has_swapped, cursor = index.handle.compare_exchange(_CURSOR_OFFSET, cursor, new_cursor)
             if has_swapped:
-                return cursor, count
+                return pieces, cursor, count
 
-    def _grow(self, cursor: int, needed: int) -> int:
-        """Add pieces until they have `needed` bytes or there is no room, and return their bytes."""
-        pieces = self._pieces_up_to(needed)
+    def _grow(self, cursor: int, needed: int) -> Pieces:
+        """Add pieces until they have `needed` bytes, or there is no room."""
+        pieces = self._pieces_up_to(needed, used=cursor)
         if cursor > pieces.end:
             raise self._failure(f"its pieces have only {pieces.end} of {cursor} bytes")
         core = self._client.core
+        index = self._index()
         while pieces.end < needed:
             piece = pieces.create_next(core, needed, self._limit)
             if piece is None:
                 break
             # `remove` frees the index before it lists the pieces, so one of us sees the other.
-            if self._find_index() is None:
+            current = self._find_index()
+            if current is None:
                 _named_bytes.free_all(core, [piece])
                 raise self._removed()
-            pieces = pieces.extended(core, [piece])
-            self._pieces = pieces
-        return pieces.end
+            if current.generation != index.generation:
+                raise self._failure("its index has been replaced")
+            if pieces.label in piece.labels:
+                pieces = pieces.extended(core, piece)
+                index.pieces = pieces
+            else:
+                _named_bytes.free_all(core, [piece])
+        return pieces
 
-    def _write(self, start: int, samples: list[NewSample]) -> None:
+    def _write(self, pieces: Pieces, start: int, samples: list[NewSample]) -> None:
         if not samples:
             return
-        index = self._index()
+        index = self._index().handle
         parts: list[bytes | memoryview] = []
         publications: list[Any] = []
         at = start
         for each in samples:
             sample = each.entry.sample
             length = each.record_length
-            padding = bytes(length - _TAG.size - sum(map(len, each.encoding)))
-            parts += [_TAG.pack(sample, length), *each.encoding, padding]
+            padding = bytes(length - _TAG.size - len(each.encoding))
+            parts += [_TAG.pack(sample, length), memoryview(each.encoding), padding]
             place = _PLACE.pack(at, length)
             publications.append(("write", index, _offset_of(sample) + _PLACE_OFFSET, place))
             at += length
-        self._pieces_up_to(at).write(start, parts)
+        pieces.write(start, parts)
         _raise_any(self._client.core.batch(publications))
 
     def _mark_full(self, needed: int) -> None:
         try:
-            is_first, _ = self._index().compare_exchange(_NEEDED_OFFSET, 0, needed)
+            is_first, _ = self._index().handle.compare_exchange(_NEEDED_OFFSET, 0, needed)
         except NotFoundError as error:
             raise self._failure(str(error)) from error
         if not is_first:
             return
         if self._limit is not None and needed > self._limit:
-            remedy = f"raise size={self._limit}"
+            remedy = f"pass a size above {_display.size(self._limit)}"
         else:
-            remedy = "give the cluster more memory or more machines"
+            remedy = "remove old caches and arrays, or give the cluster more memory or machines"
+        if self._limit is None:
+            remedy += ", or pass a size, without which a cache takes only half of the free memory"
         stored = _display.size(self.read_header().cursor)
         _errors.warn(
             RuntimeWarning(
@@ -288,24 +316,25 @@ class Store:
     def _reopen_if_possible(self, header: Header) -> None:
         if self._limit is not None and header.needed > self._limit:
             return
-        pieces = self._pieces_up_to(header.needed)
+        pieces = self._pieces_up_to(header.needed, used=header.cursor)
         try:
             has_room = pieces.can_reach(self._client.core, header.needed, self._limit)
         except _room.UnknownRoomError:
             return
         if has_room:
-            self._index().compare_exchange(_NEEDED_OFFSET, header.needed, 0)
+            self._index().handle.compare_exchange(_NEEDED_OFFSET, header.needed, 0)
 
-    def _pieces_up_to(self, end: int) -> Pieces:
+    def _pieces_up_to(self, end: int, used: int) -> Pieces:
         """Return the pieces, after looking for new ones if those that we know end before `end`."""
-        pieces = self._pieces
+        index = self._index()
+        pieces = index.pieces
         if pieces.end < end:
-            pieces = pieces.refreshed(self._client.core)
-            self._pieces = pieces
+            pieces = pieces.refreshed(self._client.core, used)
+            index.pieces = pieces
         return pieces
 
     def _read_index(self, offsets: list[int], lengths: list[int]) -> bytearray:
-        index = self._index()
+        index = self._index().handle
         into = bytearray(sum(lengths))
         try:
             index.read_ranges(offsets, lengths, into)
@@ -313,14 +342,19 @@ class Store:
             raise self._failure(str(error)) from error
         return into
 
-    def _index(self) -> _core.Cluster:
-        """Return the handle of the index, which an unpickled store opens at its first use."""
-        if self._handle is None:
-            index = self._find_index()
-            if index is None:
+    def _index(self) -> _Index:
+        """Return the index, which an unpickled store opens at its first use."""
+        if self._opened is None:
+            found = self._find_index()
+            if found is None:
                 raise self._removed()
-            self._handle = handle_of(self._client.core, index)
-        return self._handle
+            self._opened = self._open_index(found)
+        return self._opened
+
+    def _open_index(self, index: _core.Allocation) -> _Index:
+        prefix = _named_bytes.prefix_of_pieces(self.name, self._id)
+        pieces = Pieces.none_yet(prefix, index.generation)
+        return _Index(index.generation, handle_of(self._client.core, index), pieces)
 
     def _find_index(self) -> _core.Allocation | None:
         index = self._client.core.find(self.name)

@@ -57,8 +57,13 @@ _MAGIC = b"mcomp.o1"
 _HEAD = struct.Struct("<8sQ")
 _FLOAT = struct.Struct(">d")
 
+_JSON_CONTAINERS = (list, dict)
+
 _MAX_DEPTH = 100
 """The maximum nesting of containers, low enough that no reader runs out of stack."""
+
+_REMEMBERED_TREES = 2048
+_MAX_REMEMBERED_BYTES = 512
 
 _LAZY_TYPES = (
     ("dask.array", "Array"),
@@ -335,11 +340,22 @@ def _split(memory: memoryview) -> tuple[Any, Buffers]:
     end = _HEAD.size + length
     if magic != _MAGIC or end > len(memory):
         raise ValueError(f"invalid header with magic {magic!r} and a tree of {length} bytes")
-    # We copy the JSON into a `str`, and its values take at least as much again.
-    if 2 * length >= _core.LARGE_COPY_BYTES:
+    if length <= _MAX_REMEMBERED_BYTES:
+        tree = _remembered_tree(memory[_HEAD.size : end].tobytes())
+    else:
+        # We copy the JSON into a `str`, and its values take at least as much again.
         _core.check_copy(2 * length, _copies.USE_ARRAYS)
-    tree = json.loads(str(memory[_HEAD.size : end], "utf-8", "surrogatepass"))
+        tree = _parsed_tree(memory[_HEAD.size : end])
     return tree, Buffers.of(memory, aligned(end), tree["buffers"])
+
+
+def _parsed_tree(text: bytes | memoryview) -> Any:
+    return json.loads(str(text, "utf-8", "surrogatepass"))
+
+
+# Samples of one shape and class have the same tree. No decoder changes a tree, or returns a list of
+# it, so they can share one.
+_remembered_tree = functools.lru_cache(_REMEMBERED_TREES)(_parsed_tree)
 
 
 def _load_leaf(leaf: Leaf, buffers: Buffers) -> Any:
@@ -364,13 +380,16 @@ def _array_loader() -> Callable[[Leaf, Buffers], Any]:
 
 
 def _value_of(node: Any, leaves: list[Any]) -> Any:
-    if type(node) not in (list, dict):
+    if type(node) not in _JSON_CONTAINERS:
         return node
     match node:
         case ["leaf", index] if isinstance(index, int) and index >= 0:
             return leaves[index]
         case ["list" | "tuple" | "dict" as kind, *nodes]:
-            items = [_value_of(each, leaves) for each in nodes]
+            items = [
+                _value_of(each, leaves) if type(each) in _JSON_CONTAINERS else each
+                for each in nodes
+            ]
             if kind == "dict":
                 return dict(zip(items[::2], items[1::2], strict=True))
             return items if kind == "list" else tuple(items)

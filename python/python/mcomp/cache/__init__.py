@@ -15,6 +15,7 @@ Examples
 
 from __future__ import annotations
 
+import contextlib
 import copy
 import operator
 from collections.abc import Callable, Iterable
@@ -192,8 +193,10 @@ class CachedDataset:
             except TypeError:
                 if not self._allow_pickle:
                     raise
-                # A pickle would keep read-only arrays read-only.
-                pieces = _codec.encode(copy.deepcopy(sample), True)
+                # A pickle would keep read-only arrays read-only. PyTorch can't copy some tensors.
+                with contextlib.suppress(RuntimeError):
+                    sample = copy.deepcopy(sample)
+                pieces = _codec.encode(sample, True)
         except (TypeError, ValueError) as error:
             error_type = TypeError if isinstance(error, TypeError) else ValueError
             text = f"the wrapped dataset's sample {entry.sample} cannot be cached: {error}"

@@ -120,7 +120,10 @@ class Pieces:
 
     def can_reach(self, core: _core.Cluster, needed: int, limit: int | None) -> bool:
         """Return whether we have `needed` bytes, or would have with another piece."""
-        return self.end >= needed or self.end + self._plan(core, needed, limit).size >= needed
+        # A piece from before a restore holds memory that its replacement can have.
+        if self.end >= needed or core.find(self.next_name) is not None:
+            return True
+        return self.end + self._plan(core, needed, limit).size >= needed
 
     def create_next(
         self, core: _core.Cluster, needed: int, limit: int | None

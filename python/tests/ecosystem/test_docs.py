@@ -40,6 +40,16 @@ def test_ragged():
     run_in_lab(follow_ragged, machines=1)
 
 
+def follow_graphs_and_sparse_rows():
+    schedulers.create_user()
+    follow("graph-features.md", machine=0)
+    follow("sparse-rows.md", machine=0)
+
+
+def test_graphs_and_sparse_rows():
+    run_in_lab(follow_graphs_and_sparse_rows, machines=1)
+
+
 def follow_cache():
     schedulers.create_user()
     follow("cache.md", machine=0)

@@ -238,8 +238,8 @@ PYTHON = {
     "Array.append": append,
     "Array.resize": resize,
     "Array.to_dask Array.to_xarray": lambda u: u.expect(u.array.to_xarray().sum().values, 0),
-    "Array.sum Array.mean Array.min Array.max Array.any Array.all": lambda u: u.expect(
-        u.array.sum(), 0
+    "Array.sum Array.mean Array.var Array.std Array.min Array.max Array.any Array.all": lambda u: (
+        u.expect(u.array.sum(), 0)
     ),
     "Array.map_copy": mapped_copy,
     "Raw.alloc Raw.free": lambda u: u.raw.free(u.raw.alloc(8, u.other)),

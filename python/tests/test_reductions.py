@@ -1,6 +1,8 @@
-"""`sum`, `mean`, `min`, `max`, `any` and `all` agree with NumPy, and need little memory."""
+"""`sum`, `mean`, `var` and the other reductions agree with NumPy, and need little memory."""
 
 import pickle
+import statistics
+from fractions import Fraction
 
 import dask.array as da
 import mcomp
@@ -14,7 +16,7 @@ from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from support import memory_below
 
-FUNCTIONS = np.sum, np.mean, np.min, np.max, np.any, np.all
+FUNCTIONS = np.sum, np.mean, np.var, np.std, np.min, np.max, np.any, np.all
 DTYPES = "? i1 u1 >i4 i8 u8 f2 f4 >f4 f8 g c8 m8[s] M8[D] U2 i1,f4"
 GRID = np.arange(35).reshape(7, 5)
 MIB = 1 << 20
@@ -66,6 +68,14 @@ def test_reductions_agree_with_numpy(name, monkeypatch, case, keepdims, order, s
             scale = np.nan_to_num(magnitudes).max(initial=1)
             tolerance = 32 * float(np.finfo(found.dtype).eps) * scale
             np.testing.assert_allclose(found, reference, rtol=0, atol=tolerance)
+        elif function in (np.var, np.std):
+            wide = values.astype(np.promote_types(values.dtype, "f8"))
+            reference = function(wide, axis, keepdims=keepdims)
+            eps = max(float(np.finfo(found.dtype).eps), 2**-52)
+            # The rounding of the mean leaves a spread even among equal values.
+            floor = 64 * 2**-52 * np.nan_to_num(abs(wide), posinf=0).max(initial=1)
+            atol = max(floor**2 if function is np.var else floor, np.finfo(found.dtype).tiny)
+            np.testing.assert_allclose(found, reference, rtol=64 * eps, atol=atol)
         else:
             np.testing.assert_array_equal(found, expected)
 
@@ -88,6 +98,30 @@ def test_the_means_of_long_columns_are_accurate(name):
     """NumPy's own result is off by several percent: https://github.com/numpy/numpy/issues/29772"""
     array = mcomp.create(name, (MIB, 2), "f4", fill_value=273.15)
     np.testing.assert_allclose(array.mean(axis=0), 273.15, rtol=1e-6)
+
+
+@pytest.mark.usefixtures("small_slabs")
+@pytest.mark.parametrize(("dtype", "mean"), [("f8", 1e12), ("f4", 1e5), ("i8", 2**50)])
+def test_a_large_mean_costs_the_variance_no_accuracy(name, dtype, mean):
+    values = (mean + 9 * np.random.default_rng(0).standard_normal((99, 2))).astype(dtype)
+    exact = [float(statistics.variance(map(Fraction, column))) for column in values.T.tolist()]
+    errors = abs(mcomp.put(name, values).var(0, ddof=1) / exact - 1)
+    numpys_errors = abs(values.var(0, ddof=1) / exact - 1)
+    assert errors.max() <= numpys_errors.max() + 4 * np.finfo(values.var().dtype).eps
+
+
+@pytest.mark.usefixtures("small_slabs")
+def test_a_first_slab_that_is_far_from_the_mean_costs_no_accuracy(name):
+    values = np.r_[np.zeros(4), np.full(4000, 1e9 + 0.1)]
+    assert mcomp.put(name, values).var() == pytest.approx(values.var(), rel=1e-13, abs=0)
+
+
+def test_the_variance_takes_numpys_other_arguments(name):
+    array = mcomp.put(name, GRID)
+    for options in {"dtype": "f4"}, {"dtype": int}, {"where": GRID > 2}, {"ddof": 0.5}:
+        np.testing.assert_array_equal(np.var(array, **options), GRID.var(**options), strict=True)
+    with np.errstate(divide="ignore"), pytest.warns(RuntimeWarning, match="Degrees of freedom"):
+        assert array.std(ddof=35) == np.inf
 
 
 def test_the_memory_of_a_reduction_does_not_grow_with_the_number_of_slabs(name, monkeypatch):

@@ -711,6 +711,48 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         return reduce(np.mean, self._storage, axis, out, keepdims, dtype=dtype, **options)
 
+    def var(
+        self,
+        axis: Axis = None,
+        dtype: DTypeLike | None = None,
+        out: Any = None,
+        ddof: float = 0,
+        keepdims: bool = False,
+        **options: Any,
+    ) -> Any:  # numpydoc ignore=PR01,RT01
+        """Return the variance, like `numpy.var`. Its divisor is the number of terms minus `ddof`.
+
+        See `sum` for the other parameters, and the memory that this needs. We compute in at least
+        double precision, and read the array a second time if accuracy requires it. With the option
+        ``mean`` or an integer `dtype`, the whole array is read at once.
+
+        Examples
+        --------
+        >>> mcomp.put("grid", [[1, 3], [2, 6]]).var(axis=1)
+        array([1., 4.])
+        """
+        options |= {"dtype": dtype, "ddof": ddof}
+        return reduce(np.var, self._storage, axis, out, keepdims, **options)
+
+    def std(
+        self,
+        axis: Axis = None,
+        dtype: DTypeLike | None = None,
+        out: Any = None,
+        ddof: float = 0,
+        keepdims: bool = False,
+        **options: Any,
+    ) -> Any:  # numpydoc ignore=PR01,RT01
+        """Return the standard deviation, like `numpy.std`. It is the square root of `var`.
+
+        Examples
+        --------
+        >>> mcomp.put("grid", [[1, 3], [2, 6]]).std(axis=1)
+        array([1., 2.])
+        """
+        options |= {"dtype": dtype, "ddof": ddof}
+        return reduce(np.std, self._storage, axis, out, keepdims, **options)
+
     def min(
         self, axis: Axis = None, out: Any = None, keepdims: bool = False, **options: Any
     ) -> Any:  # numpydoc ignore=PR01,RT01

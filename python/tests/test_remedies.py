@@ -8,7 +8,7 @@ import sys
 from typing import NamedTuple
 
 import pytest
-from support import TIMEOUT, run
+from support import TIMEOUT, memory_cgroup, run
 
 
 class Case(NamedTuple):
@@ -22,6 +22,14 @@ class Case(NamedTuple):
 SMALL = "small = mcomp.scratch(size='1MiB')"
 WITHOUT_SIZE = "small.close(); mcomp.scratch({}None); again()"
 ARRAY = "a = mcomp.create(name, 3)"
+
+
+def pickled(setup):
+    """The case of a value that only a pickle can store."""
+    fix = "mcomp.put(name, value, {0}); assert type(mcomp.get(name, {0})) is type(value)"
+    first_remedy = r": pass (allow_pickle=True) to put\(\) and get\(\), or"
+    return Case(setup, "mcomp.put(name, value)", first_remedy, fix)
+
 
 CASES = {
     "no cluster": Case(
@@ -75,6 +83,53 @@ CASES = {
         r"(a\.add_at\(.*?\))",
         "{}; assert a[0] == 2",
     ),
+    "a FITS table": pickled(
+        "import numpy; from astropy.io import fits; "
+        "value = fits.BinTableHDU(numpy.zeros(2, [('flux', 'f4'), ('name', 'S3')])).data"
+    ),
+    "a subclass of DataFrame": pickled(
+        "import pandas\nclass Shapes(pandas.DataFrame): pass\nvalue = Shapes({'area': [1]})"
+    ),
+    "a column that Arrow can't convert": pickled(
+        "import pandas; value = pandas.DataFrame({'x': pandas.arrays.SparseArray([1, 0])})"
+    ),
+    "any other class": pickled("import fractions; value = fractions.Fraction(1, 3)"),
+    "an xarray dataset": Case(
+        "import xarray; value = xarray.Dataset({'t': ('x', [1.0])})",
+        "mcomp.put(name, value)",
+        r"^[^:]*: use (\S+)\(\)",
+        "{}(name, value); mcomp.remove(name, recursive=True)",
+    ),
+    "inherited attrs": Case(
+        "import xarray; value = xarray.DataArray([1.0], attrs={'source': sys})",
+        "mcomp.put(name, value)",
+        r"^[^:]*: pass (\S+)",
+        "assert mcomp.put(name, value, {})[0] == 1",
+    ),
+    "inherited attrs that are too large": Case(
+        "import xarray; value = xarray.DataArray([1.0], attrs={'history': 'x' * 5000})",
+        "mcomp.put(name, value)",
+        r"^[^:]*: pass (\S+)",
+        "assert mcomp.put(name, value, {})[0] == 1",
+    ),
+    "an addition to records": Case(
+        "a = mcomp.create(name, 3, [('id', 'S8'), ('x', 'f8')]); values = [0, 1, 2]",
+        "a.add_at(..., values)",
+        r"(a\.add_at\(.*?\))",
+        "{}; assert a['x'].tolist() == values",
+    ),
+    "ragged rows that are objects": Case(
+        "import types; rows = [types.SimpleNamespace(x=1)]",
+        "mcomp.ragged.put(name, rows, dtype='f4')",
+        r"a row is an array of numbers.* with (mcomp.*)",
+        "mcomp.ragged.put(name, [vars(rows[0])]); mcomp.remove(name); {}",
+    ),
+    "ragged rows that are tuples": Case(
+        "rows = [([1, 2], 0)]",
+        "mcomp.ragged.put(name, rows)",
+        r"a row is an array of numbers.* with (mcomp.*)",
+        "{}",
+    ),
 }
 
 NEWCOMER = """
@@ -100,6 +155,23 @@ exec(fix.format(*found.groups()))
 def test_following_the_message_succeeds(case, cluster, name, tmp_path):
     case = case._replace(advice=case.advice.replace("CLUSTER", cluster.name))
     run(sys.executable, "-c", NEWCOMER, name, *case, cwd=tmp_path, timeout=TIMEOUT)
+
+
+@pytest.mark.root("a cgroup needs root")
+def test_the_remedies_for_an_array_that_fits_only_once_kill_nothing(tmp_path):
+    code = """
+import dask, mcomp, os, pathlib, pytest, sys
+pathlib.Path(sys.argv[1], "cgroup.procs").write_text(str(os.getpid()))
+with mcomp.scratch():
+    a = mcomp.create("a", (300, 1 << 18), "f4", fill_value=2)
+    assert a.std(axis=0).max() == a.var(axis=1).max() == 0
+    for mistake in lambda: a.argmax, lambda: a + 1, lambda: a[...], lambda: a.map()[0]:
+        with pytest.raises(Exception, match=r"mapped\\(\\).*NumPy's .*temporaries must fit"):
+            mistake()
+    assert a.to_dask(chunks="8MiB").argmax().compute(scheduler="sync") == 0
+"""
+    with memory_cgroup(560 << 20) as cgroup:
+        run(sys.executable, "-c", code, cgroup, cwd=tmp_path, timeout=TIMEOUT)
 
 
 @pytest.mark.root("only root can mount a small /dev/shm")

@@ -478,7 +478,7 @@ class Cluster:
             As in `create`.
         split : bool or iterable of int, default False
             As in `create`. An object is split by bytes instead of rows, and an array without
-            dimensions is refused.
+            dimensions is refused. So is a bare tensor: pass ``tensor.detach().numpy()``.
 
         Returns
         -------

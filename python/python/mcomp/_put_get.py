@@ -6,7 +6,8 @@
 - Anything else becomes an immutable object (`_objects._codec`), which is loaded through a copy
   shared by the processes on each machine (`_objects._copies`).
 
-`server` and `split` play no part in that choice. They only say where the result lies.
+`server` and `split` play no part in that choice. They only say where the result lies, and a bare
+tensor is refused with `split`.
 """
 
 from __future__ import annotations
@@ -74,6 +75,14 @@ def _put_object(
                 "option, or put an ndarray",
             )
     placement = options.placement
+    # Its caller expects rows that can be read, but an object is only split by bytes.
+    if placement.is_split and _named_bytes.is_instance(value, "torch", "Tensor"):
+        on_cpu = "" if value.device.type == "cpu" else ".cpu()"
+        raise make(
+            "usage",
+            "a tensor is stored as an object, whose rows cannot be read or split: put "
+            f"tensor.detach(){on_cpu}.numpy() to get an array, or omit split",
+        )
 
     def copy_object(drafts: _named_bytes.Drafts) -> _core.Allocation:
         pieces = _codec.encode(value, allow_pickle)

@@ -1,8 +1,11 @@
 """An array is a dataset for the DataLoader of PyTorch."""
 
+import re
+
 import mcomp._storage._transfer
 import numpy as np
 import pytest
+import scipy.sparse
 import torch
 from support import TIMEOUT
 from torch.utils.data import DataLoader, StackDataset, Subset, default_collate
@@ -39,6 +42,16 @@ def test_a_cache_of_tensors_can_be_split_but_not_made_from_a_split(name):
     for _ in range(3):
         assert torch.equal(torch.cat(list(loader)), expected)
     assert "20 of 40 samples" in repr(cached)
+
+
+def test_the_remedies_for_a_sparse_matrix_work(name):
+    matrix = scipy.sparse.coo_array(np.diag([0, 5, 7]))
+    with pytest.raises(TypeError, match="cannot be stored: pass allow_pickle=True"):
+        mcomp.put(name, matrix)
+    with pytest.raises(TypeError, match="not a sequence of rows") as raised:
+        mcomp.ragged.put(name, matrix)
+    rows = eval(re.search("{.*}", str(raised.value))[0], {"np": np, "m": matrix.tocsr()})
+    np.testing.assert_equal(mcomp.ragged.put(name, rows)[2], {"indices": [2], "data": [7]})
 
 
 def test_a_batch_is_one_call(name, monkeypatch):

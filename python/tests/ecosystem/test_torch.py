@@ -242,7 +242,11 @@ def test_a_forged_tensor_is_rejected():
 
 def test_a_tensor_is_a_value_and_torch_save_keeps_only_a_mapping(name, tmp_path):
     weights = torch.nn.Parameter(torch.arange(4.0))
-    assert mcomp.put(name, weights, split=True) is None
+    with pytest.raises(mcomp.errors.UsageError, match=r"put tensor\.detach\(\)\.numpy\(\)"):
+        mcomp.put(name, weights, split=True)
+    assert mcomp.put(name, weights.detach().numpy(), split=True)[3] == 3
+    assert mcomp.put(name, {"weights": weights}, split=True, replace=True) is None
+    assert mcomp.put(name, weights, replace=True) is None
     assert torch.equal(mcomp.get(name), weights)
     array = mcomp.put(name, weights, dtype="f4", split=True, replace=True)
     array.add_at(..., weights)

@@ -20,7 +20,10 @@ from mcomp._storage._storage import Stored
 XARRAY_ATTRIBUTES = ("coords", "isel", "sel", "to_netcdf", "to_zarr", "values")
 """What users of xarray are likely to try on an array that has dimension names."""
 
-_WITHOUT_A_COPY = "or use a.to_dask() or a.mapped() if the array is large and the result fits"
+_WITHOUT_A_COPY = (
+    "or use a.to_dask() if the array is large. a.mapped() needs no copy either, but NumPy's result "
+    "and temporaries must fit"
+)
 
 
 class Operators(Stored):

@@ -30,7 +30,7 @@ class _MappingBlock(AbstractContextManager[_T]):
         self._manager = manager
         self._remedy = (
             f"{method}() is for a `with` block: write `with a.{method}() as memory:`, or call "
-            "a.mapped() to get an ndarray"
+            "a.mapped() to get an ndarray. Either way, NumPy's temporaries must fit in memory"
         )
 
     def __enter__(self) -> _T:

@@ -26,6 +26,14 @@ class UnsupportedError(TypeError):
         self.path = path
 
 
+class NeedsPickleError(UnsupportedError):
+    """Only a pickle keeps all of the value, so we advise that before the `alternative`."""
+
+    def __init__(self, problem: str, alternative: str, path: str = "") -> None:
+        super().__init__(problem, path)
+        self.alternative = alternative
+
+
 class MissingDataError(UnsupportedError, ValueError):
     """The value has lost its contents, so a pickle could not store it either."""
 

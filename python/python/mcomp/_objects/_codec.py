@@ -49,7 +49,14 @@ from mcomp._errors import Error, make
 from mcomp._libraries import xarray_internals
 from mcomp._named_bytes import OBJECT, is_instance
 from mcomp._objects import _copies, _tables, _tensors
-from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError, aligned
+from mcomp._objects._buffers import (
+    Buffers,
+    Leaf,
+    MissingDataError,
+    NeedsPickleError,
+    UnsupportedError,
+    aligned,
+)
 
 __all__ = ["OBJECT", "decode", "encode"]
 
@@ -93,8 +100,11 @@ def encode(value: Any, allow_pickle: bool, callers: str = "put() and get()") -> 
         place = f"value{error.path:.200}: " if error.path else ""
         if isinstance(error, MissingDataError):
             raise ValueError(f"{place}{error}") from None
+        use_pickle = f"pass allow_pickle=True to {callers}"
+        if isinstance(error, NeedsPickleError) and not allow_pickle:
+            raise TypeError(f"{place}{error}: {use_pickle}, or {error.alternative}") from None
         if not allow_pickle:
-            raise TypeError(f"{place}{error}; or pass allow_pickle=True to {callers}") from None
+            raise TypeError(f"{place}{error}; or {use_pickle}") from None
     encoder = _Encoder()
     return encoder.pieces(encoder.pickled(value))
 
@@ -229,15 +239,16 @@ class _Encoder:
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
         _check_holds_its_data(value)
+        problem = f"Python objects of type {name} cannot be stored"
         if is_instance(value, "xarray", "Dataset"):
-            remedy = "use mcomp.xarray.put()"
-        elif is_instance(value, "PIL.Image", "Image"):
-            remedy = "convert it with np.array(), or for torchvision with PILToTensor()"
-        elif hasattr(kind, "__array__"):
-            remedy = "convert it with np.asarray()"
-        else:
-            remedy = "convert it to a dict, a string or another plain value"
-        raise UnsupportedError(f"Python objects of type {name} cannot be stored: {remedy}")
+            raise UnsupportedError(f"{problem}: use mcomp.xarray.put()")
+        if is_instance(value, "PIL.Image", "Image"):
+            raise UnsupportedError(
+                f"{problem}: convert it with np.array(), or for torchvision with PILToTensor()"
+            )
+        if hasattr(kind, "__array__"):
+            raise NeedsPickleError(problem, "convert it with np.asarray()")
+        raise NeedsPickleError(problem, "convert it to a dict, a string or another plain value")
 
     def pickled(self, value: Any) -> Any:
         """Pickle a value, and return the root node of the JSON tree that refers to the pickle.

@@ -36,7 +36,7 @@ FOLDER = "/dev/shm"
 STALL_SECONDS = 5.0
 """If a download makes no progress for this long, we assume that its process has been stopped."""
 
-USE_ARRAYS = "put() the value's large parts as arrays, which can be read in slices or mapped()"
+USE_ARRAYS = "put() the value's large parts as arrays, which can be read in slices"
 """What to do if there is no memory for the copy of an object."""
 
 _NEW = "-new"

@@ -42,7 +42,7 @@ import numpy as np
 import pandas as pd
 
 from mcomp._errors import make
-from mcomp._objects._buffers import UnsupportedError
+from mcomp._objects._buffers import NeedsPickleError, UnsupportedError
 from mcomp._objects._tables import import_arrow, unknown_extensions
 
 _DIVIDED_UNIT = re.compile(r"/\W*\d")
@@ -62,9 +62,9 @@ def split(frame: Any) -> list[tuple[str, Any]]:
     """
     if type(frame) not in (pd.DataFrame, pd.Series):
         base = "Series" if isinstance(frame, pd.Series) else "DataFrame"
-        raise UnsupportedError(
-            f"a {type(frame).__name__} might hold more than its values: "
-            f"convert it with pandas.{base}()"
+        raise NeedsPickleError(
+            f"a {type(frame).__name__} might hold more than its values",
+            f"convert it with pandas.{base}()",
         )
     parts = [
         (".attrs", frame.attrs),
@@ -127,11 +127,13 @@ def _checked(
             return suffix, part
         message = f"this {type(value).__name__} of {value.dtype} would change: convert it"
     except UnsupportedError as error:
-        message = str(error)
+        error.path = suffix
+        raise
     except ImportError as error:
         message = f"dtype {value.dtype} cannot be stored without Arrow ({error}): install pyarrow"
     except _CONVERSION_ERRORS as error:
-        message = f"dtype {value.dtype} cannot be stored ({error}): convert it with astype()"
+        problem = f"dtype {value.dtype} cannot be stored ({error})"
+        raise NeedsPickleError(problem, "convert it with astype()", suffix) from error
     raise UnsupportedError(message, suffix)
 
 

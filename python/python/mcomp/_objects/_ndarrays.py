@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp._core import Layout
-from mcomp._objects._buffers import Buffers, Leaf, UnsupportedError
+from mcomp._objects._buffers import Buffers, Leaf, NeedsPickleError, UnsupportedError
 from mcomp._storage import _label, _transfer
 from mcomp._storage._view import View
 
@@ -38,11 +38,14 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
     if is_scalar and not _is_same_scalar(value, array[()]):
         raise UnsupportedError(f"{value!r} would be loaded as {array[()]!r}: store its item()")
     if not is_scalar and not _transfer.is_plain(value):
-        raise UnsupportedError(
-            f"a {type(value).__name__} might carry a mask or units, which would be lost: "
+        raise NeedsPickleError(
+            f"a {type(value).__name__} might carry a mask or units, which would be lost",
             "store its parts as plain arrays, or put() it by itself with dtype=float, which turns "
-            "masked elements into NaN"
+            "masked elements into NaN",
         )
+    if array.dtype.hasobject:
+        problem = f"dtype {array.dtype} contains Python objects, which cannot be shared"
+        raise NeedsPickleError(problem, "use a fixed-size dtype")
     order = _transfer.order_of(array)
     try:
         layout = _label.new_layout(array.dtype, array.shape, order).label

@@ -13,7 +13,13 @@ import sys
 from collections.abc import Iterator
 from typing import Any
 
-from mcomp._objects._buffers import Buffers, Leaf, MissingDataError, UnsupportedError
+from mcomp._objects._buffers import (
+    Buffers,
+    Leaf,
+    MissingDataError,
+    NeedsPickleError,
+    UnsupportedError,
+)
 
 
 def is_plain(value: Any) -> bool:
@@ -35,9 +41,10 @@ def describe(tensor: Any) -> Leaf:
             f"{type(tensor).__name__} of {tensor.dtype} with layout {tensor.layout} on "
             f"{tensor.device}"
         )
-        raise UnsupportedError(
-            f"a {found} cannot be stored: convert it to a dense torch.Tensor on the CPU"
-        )
+        remedy = "convert it to a dense torch.Tensor on the CPU"
+        if tensor.device.type == "cpu":
+            raise NeedsPickleError(f"a {found} cannot be stored", remedy)
+        raise UnsupportedError(f"a {found} cannot be stored: {remedy}")
     # Sharded training frees the storage of tensors that it does not currently need.
     end = (tensor.storage_offset() + _extent(tensor.shape, tensor.stride())) * tensor.element_size()
     if tensor.numel() > 0 and end > tensor.untyped_storage().nbytes():

@@ -52,6 +52,15 @@ def encode(
     return labels
 
 
+def check_inherited(layout: Layout, attrs: Mapping[str, Any] | None, fill: NDArray[Any]) -> None:
+    """Raise if `put` can't copy a value's own attributes, which its caller might not know of."""
+    try:
+        encode(layout, None, attrs, fill)
+    except (TypeError, ValueError) as error:
+        text = f"the value's own attrs cannot be stored: pass attrs={{}} to omit them ({error})"
+        raise (TypeError(text) if isinstance(error, TypeError) else make("usage", text)) from error
+
+
 def attrs_of(allocation: Allocation) -> dict[str, Any]:
     """Return a new dict with an array's attributes. Any client can have written the label."""
     text = dict(allocation.labels).get("attrs", "{}")

@@ -46,7 +46,7 @@ _REQUEST_BYTES = 32 << 10
 
 USE_SLICES = (
     'work on smaller slices of the array, for example with to_dask(chunks="8MiB"). Outside a '
-    "snapshot, mapped() needs no copy either, but whatever NumPy computes from it must fit"
+    "snapshot, mapped() needs no copy either, but NumPy's result and temporaries must fit"
 )
 """What to do if there is no memory for a copy of an array's elements."""
 

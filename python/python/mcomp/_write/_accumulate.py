@@ -17,6 +17,14 @@ _TYPES = {
 def type_name(view: View, operation: str) -> str:
     """Return the native client's name for a view's dtype. Raises if `operation` can't handle it."""
     part = view.dtype
+    if part.names:
+        numeric = [field for field in part.names if part[field].base.kind in "iufc"]
+        field = (numeric or part.names)[0]
+        raise TypeError(
+            f"{operation}_at does not support records of dtype {part}: update one field of all "
+            f"records with a.{operation}_at({field!r}, values). To choose the records too, keep "
+            "each field in an array of its own"
+        )
     if part.kind == "c":
         # To the servers, a complex number is two floats.
         part = np.dtype(f"{part.byteorder}f{part.itemsize // 2}")

@@ -75,6 +75,8 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options) -> Storage
         with suppress(ValueError), np.errstate(all="ignore"):
             fill[...] = source.data.fill_element()
     attrs = source.attrs if options.attrs is None else options.attrs
+    if options.attrs is None and attrs:
+        _annotations.check_inherited(layout, attrs, fill)
     labels = _annotations.encode(layout, source.dims if dims is None else dims, attrs, fill)
     if options.replace:
         _key_checks.check_replacement(core, name)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import importlib.util
 import itertools
 import math
-from collections.abc import Iterator, Mapping, Set, Sized
+import numbers
+from collections.abc import Iterator, Mapping, Sequence, Set, Sized
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -22,6 +23,10 @@ _BLOCK_ELEMENTS = SLAB_BYTES // 16
 
 _BINARY_TYPES = bytes, bytearray, memoryview
 _BAD_VALUE = TypeError, OverflowError, ValueError
+_WHAT_A_ROW_IS = (
+    "a row is an array of numbers, a str, bytes, or a dict of these and of numbers. Convert each "
+    "row to that, or store the whole list with mcomp.put(name, rows, allow_pickle=True)"
+)
 _NULL = "it is or contains a null: replace that, for example with an empty row or NaN"
 
 
@@ -196,6 +201,12 @@ def as_column(rows: Any) -> Any:
         return rows.to_numpy()
     if is_instance(rows, "torch", "Tensor") and not rows.is_nested and rows.ndim > 0:
         return _masks_and_units.to_numpy(rows)
+    if any(is_instance(rows, "scipy.sparse", name) for name in ("spmatrix", "sparray")):
+        raise TypeError(
+            "a sparse matrix is not a sequence of rows: with m = matrix.tocsr(), pass "
+            "{field: np.split(getattr(m, field), m.indptr[1:-1]) for field in ('indices', 'data')}"
+            ', or see "Random rows of a sparse matrix" in the manual'
+        )
     is_sequence = isinstance(rows, Sized) and not hasattr(rows, "columns")
     if not is_sequence or isinstance(rows, (str, Mapping, Set, Iterator, *_BINARY_TYPES)):
         raise TypeError(f"{type(rows).__name__} is not a sequence of rows: pass a list or a column")
@@ -251,8 +262,23 @@ def _from_row(row: Any, dtype: np.dtype[Any] | None) -> tuple[str, NDArray[Any]]
     if isinstance(row, _BINARY_TYPES):
         is_contiguous = not isinstance(row, memoryview) or row.c_contiguous
         return "bytes", np.frombuffer(row if is_contiguous else bytes(row), "u1")
-    values = _to_ndarray(row, dtype)
+    try:
+        values = _to_ndarray(row, dtype)
+    except (*_BAD_VALUE, LookupError) as error:
+        # NumPy would describe its attempt to read the row as a number or as nested lists.
+        if _is_other_object(row):
+            raise TypeError(f"its type is {type(row).__name__}, but {_WHAT_A_ROW_IS}") from error
+        if "setting an array element with a sequence" in str(error):
+            raise ValueError(f"its items differ in shape, but {_WHAT_A_ROW_IS}") from error
+        raise
     return ("ndarray", values) if values.ndim > 0 else ("number", values[np.newaxis])
+
+
+def _is_other_object(row: Any) -> bool:
+    """Return whether a row is neither a null, a number, a sequence nor some library's array."""
+    if _has_null(row) or isinstance(row, numbers.Number | Sequence | Mapping) or is_lazy(row):
+        return False
+    return not any(hasattr(type(row), name) for name in ("__array__", "__dlpack__"))
 
 
 def _unboxed(row: Any) -> Any:

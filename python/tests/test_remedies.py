@@ -118,6 +118,24 @@ CASES = {
         r"(a\.add_at\(.*?\))",
         "{}; assert a['x'].tolist() == values",
     ),
+    "an addition to packed records": Case(
+        "import numpy; fields = [('id', 'S3'), ('x', 'f8')]; values = 1",
+        "mcomp.create(name, 3, fields).add_at(..., values)",
+        r"with (align=True), and then .* (a\.add_at\(.*?\))",
+        "a = mcomp.create(name, 3, numpy.dtype(fields, {}), replace=True); {}",
+    ),
+    "a mask that a pickle would lose": Case(
+        "from astropy.utils.masked import Masked; value = Masked([1, 2], mask=[True, False])",
+        "mcomp.put(name, value)",
+        r"even in a pickle: [^;]* with (dtype=float)",
+        "assert str(mcomp.put(name, value, {})[0]) == 'nan'",
+    ),
+    "the keys of a dict": Case(
+        "value = {'a': 1}.keys()",
+        "mcomp.put(name, value)",
+        r"^[^:]*: convert it with (\w+)",
+        "mcomp.put(name, {}(value))",
+    ),
     "ragged rows that are objects": Case(
         "import types; rows = [types.SimpleNamespace(x=1)]",
         "mcomp.ragged.put(name, rows, dtype='f4')",

@@ -19,7 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 from mcomp import _core, _named_bytes, _pickles
 from mcomp._errors import UsageError, make
-from mcomp._objects import _codec, _copies
+from mcomp._objects import _codec, _copies, _tensors
 from mcomp._places import no_such_name
 
 if TYPE_CHECKING:
@@ -75,13 +75,12 @@ def _put_object(
                 "option, or put an ndarray",
             )
     placement = options.placement
-    # Its caller expects rows that can be read, but an object is only split by bytes.
+    # With `split`, the user expects rows that can be read, but an object is only split by bytes.
     if placement.is_split and _named_bytes.is_instance(value, "torch", "Tensor"):
-        on_cpu = "" if value.device.type == "cpu" else ".cpu()"
         raise make(
             "usage",
             "a tensor is stored as an object, whose rows cannot be read or split: put "
-            f"tensor.detach(){on_cpu}.numpy() to get an array, or omit split",
+            f"{_tensors.call_for_ndarray(value)} to get an array, or omit split",
         )
 
     def copy_object(drafts: _named_bytes.Drafts) -> _core.Allocation:

@@ -245,6 +245,8 @@ def test_a_tensor_is_a_value_and_torch_save_keeps_only_a_mapping(name, tmp_path)
     with pytest.raises(mcomp.errors.UsageError, match=r"put tensor\.detach\(\)\.numpy\(\)"):
         mcomp.put(name, weights, split=True)
     assert mcomp.put(name, weights.detach().numpy(), split=True)[3] == 3
+    with pytest.raises(mcomp.errors.UsageError, match=r"\.to_dense\(\)\.float\(\)\.numpy"):
+        mcomp.put(name, torch.eye(2, dtype=torch.bfloat16).to_sparse(), split=True)
     assert mcomp.put(name, {"weights": weights}, split=True, replace=True) is None
     assert mcomp.put(name, weights, replace=True) is None
     assert torch.equal(mcomp.get(name), weights)

@@ -41,16 +41,16 @@ def reduce(
     function: Any, array: Storage, axis: Axis, out: Any, keepdims: bool, **options: Any
 ) -> Any:
     """Return what one of NumPy's reductions would return for a copy of the array."""
-    # `numpy.ma.min` tries an argument of its own and expects this error, so don't read before it.
     is_spread = function in (np.var, np.std)
     own_options = {"ddof", "mean"} if is_spread else {"initial"}
+    # `numpy.ma.min` tries an argument of its own and expects this error, so don't read before it.
     if unknown := options.keys() - {"dtype", "where", *own_options}:
         raise TypeError(f"{function.__name__}() got an unexpected argument {unknown.pop()!r}")
     array = array.frozen()
     dtype = np.dtype(options.get("dtype"))
     is_plain = options.keys() <= {"dtype", "ddof"} and not dtype.hasobject
     if is_spread and not _is_inexact(dtype):
-        # NumPy rounds the mean to that type too.
+        # With an integer `dtype`, NumPy truncates the mean, which slabs can't reproduce.
         is_plain = False
     if out is not None or not is_plain or array.ndim == 0:
         return function(array[...], axis=axis, out=out, keepdims=keepdims, **options)
@@ -122,7 +122,8 @@ def _spread_of_slabs(
     deviations = np.empty(steps, dtype, array.order)
     if ddof >= count:
         _errors.warn(RuntimeWarning("Degrees of freedom <= 0 for slice"))
-    # A result in single precision needs only half of the digits of our sums.
+    # Our sums have 53 bits. A result in single precision has 24, so the correction can cancel 20.
+    # Any other result can spare only one.
     max_cancellation = 2**20 if result.dtype.itemsize <= 4 else 2
 
     def sums(slabs: Iterator[NDArray[Any]], estimate: Any) -> tuple[Any, Any, Any]:

@@ -41,7 +41,7 @@ import pickle
 import struct
 import sys
 from collections import Counter, OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, MappingView
 from typing import Any
 
 from mcomp import _core, _pickles
@@ -246,8 +246,10 @@ class _Encoder:
             raise UnsupportedError(
                 f"{problem}: convert it with np.array(), or for torchvision with PILToTensor()"
             )
+        if isinstance(value, Iterator | MappingView):
+            raise UnsupportedError(f"{problem}: convert it with list()")
         if hasattr(kind, "__array__"):
-            raise NeedsPickleError(problem, "convert it with np.asarray()")
+            raise NeedsPickleError(problem, "convert it with np.asarray(), which drops any masks")
         raise NeedsPickleError(problem, "convert it to a dict, a string or another plain value")
 
     def pickled(self, value: Any) -> Any:
@@ -260,8 +262,13 @@ class _Encoder:
         pickler = _TensorPickler if sys.modules.get("torch") else _Pickler
         try:
             pickler(file, outside, self).dump(value)
-        except (pickle.PicklingError, AttributeError, RecursionError) as error:
-            raise TypeError(f"this {type(value).__name__} cannot be pickled: {error}") from error
+        except UnsupportedError:
+            raise
+        except (pickle.PicklingError, AttributeError, RecursionError, TypeError) as error:
+            raise TypeError(
+                f"this {type(value).__name__} cannot be pickled: {error}. If it refers to a file, "
+                "load its data into memory, and store that"
+            ) from error
         node = ["pickle", self._buffers.add(file.getbuffer())]
         for buffer in outside:
             node.append(self._buffers.add(buffer.raw()))

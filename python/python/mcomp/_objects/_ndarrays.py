@@ -38,11 +38,13 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
     if is_scalar and not _is_same_scalar(value, array[()]):
         raise UnsupportedError(f"{value!r} would be loaded as {array[()]!r}: store its item()")
     if not is_scalar and not _transfer.is_plain(value):
-        raise NeedsPickleError(
-            f"a {type(value).__name__} might carry a mask or units, which would be lost",
-            "store its parts as plain arrays, or put() it by itself with dtype=float, which turns "
-            "masked elements into NaN",
-        )
+        problem = f"a {type(value).__name__} might carry a mask or units, which would be lost"
+        remedy = "store its parts as plain arrays"
+        if array.dtype.kind in "biuf":
+            remedy += ", or put() it by itself with dtype=float, which makes masked elements NaN"
+        if _pickle_drops_attributes(value):
+            raise UnsupportedError(f"{problem}, even in a pickle: {remedy}")
+        raise NeedsPickleError(problem, remedy)
     if array.dtype.hasobject:
         problem = f"dtype {array.dtype} contains Python objects, which cannot be shared"
         raise NeedsPickleError(problem, "use a fixed-size dtype")
@@ -53,6 +55,13 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
         raise UnsupportedError(str(error)) from error
     buffer = buffers.add(memory_of(array))
     return {"kind": "scalar" if is_scalar else "array", "layout": layout, "buffer": buffer}
+
+
+def _pickle_drops_attributes(value: Any) -> bool:
+    """NumPy pickles only the elements of a subclass, unless that class has its own method."""
+    methods = "__reduce__", "__reduce_ex__"
+    inherits = all(getattr(type(value), each) is getattr(np.ndarray, each) for each in methods)
+    return inherits and bool(getattr(value, "__dict__", None))
 
 
 def _is_same_scalar(value: Any, kept: Any) -> bool:

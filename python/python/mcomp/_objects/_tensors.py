@@ -34,6 +34,19 @@ def is_plain(value: Any) -> bool:
     return is_dense and value.device.type == "cpu" and not any(getattr(value, "names", ()))
 
 
+def call_for_ndarray(tensor: Any) -> str:
+    """Return the code that converts a tensor like this one to an ndarray, for an error message."""
+    torch = sys.modules["torch"]
+    call = "tensor.detach()"
+    if tensor.layout is not torch.strided:
+        call += ".to_dense()"
+    if tensor.device.type != "cpu":
+        call += ".cpu()"
+    if tensor.is_floating_point() and tensor.dtype not in (torch.half, torch.float, torch.double):
+        call += ".float()"
+    return call + ".numpy()"
+
+
 def describe(tensor: Any) -> Leaf:
     """Return a tensor's JSON description. `place` later adds its buffer, offset and strides."""
     if not is_plain(tensor):

@@ -17,13 +17,16 @@ _TYPES = {
 def type_name(view: View, operation: str) -> str:
     """Return the native client's name for a view's dtype. Raises if `operation` can't handle it."""
     part = view.dtype
-    if part.names:
-        numeric = [field for field in part.names if part[field].base.kind in "iufc"]
-        field = (numeric or part.names)[0]
+    if part.fields:
+        numeric = [field for field in part.fields if part[field].base.kind in "iufc"]
+        field = [*numeric, *part.fields][0]
+        size = part[field].base.alignment
+        is_aligned = part.itemsize % size == 0 and part.fields[field][1] % size == 0
+        first = "" if is_aligned else "create the dtype with align=True, and then "
         raise TypeError(
-            f"{operation}_at does not support records of dtype {part}: update one field of all "
-            f"records with a.{operation}_at({field!r}, values). To choose the records too, keep "
-            "each field in an array of its own"
+            f"{operation}_at does not support records of dtype {part}: {first}update one field of "
+            f"all records with a.{operation}_at({field!r}, values). To choose the records too, "
+            "keep each field in an array of its own"
         )
     if part.kind == "c":
         # To the servers, a complex number is two floats.

@@ -339,8 +339,9 @@ class Ragged:  # numpydoc ignore=PR01
         if isinstance(index, slice):
             rows = range(count)[index]
             return np.arange(rows.start, rows.stop, rows.step, dtype=np.int64)
-        ids = np.asarray(index)
-        if ids.dtype == bool and ids.shape == (count,) and not isinstance(index, tuple):
+        # We refuse a tuple below. Converting it could fail first, with NumPy's message.
+        ids = np.asarray(() if isinstance(index, tuple) else index)
+        if ids.dtype == bool and ids.shape == (count,):
             return np.flatnonzero(ids)
         is_integer = ids.dtype.kind in "iu" or ids.shape == (0,)
         if isinstance(index, tuple) or ids.ndim > 1 or not is_integer:

@@ -268,7 +268,7 @@ def _from_row(row: Any, dtype: np.dtype[Any] | None) -> tuple[str, NDArray[Any]]
         # NumPy would describe its attempt to read the row as a number or as nested lists.
         if _is_other_object(row):
             raise TypeError(f"its type is {type(row).__name__}, but {_WHAT_A_ROW_IS}") from error
-        if "setting an array element with a sequence" in str(error):
+        if any(text in str(error) for text in ("element with a sequence", "ragged sequence")):
             raise ValueError(f"its items differ in shape, but {_WHAT_A_ROW_IS}") from error
         raise
     return ("ndarray", values) if values.ndim > 0 else ("number", values[np.newaxis])

@@ -181,8 +181,8 @@ with jobs.scratch(2, 4, snapshots=sys.argv[1]):
     options = {"stderr": subprocess.PIPE, "cwd": ROOT / "bench/lab"}
     with program(code, lab.FOLDER / "saved", **options) as job:
         assert job.stdout.readline() == "\n"
-        # This cuts off the login node for good. The other machines end with the lab.
-        lab.link(2, "cut")
+        # The page never arrives, but the master still reaches it. That machine ends with the lab.
+        jobs.shell(1, f"ip route add blackhole {socket.gethostbyname('m2')}")
         print(file=job.stdin, flush=True)
         await_kernel_function(job.pid, "handle_userfault")
         job.terminate()
@@ -195,4 +195,4 @@ with jobs.scratch(2, 4, snapshots=sys.argv[1]):
 def test_a_page_fault_dies_without_waiting_for_an_outage():
     status, said = jobs.run(terminate_in_an_outage, machines=2)
     assert status == -signal.SIGTERM, said
-    assert "no snapshot was saved" in said
+    assert "saved an exit snapshot" in said

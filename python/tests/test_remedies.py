@@ -127,13 +127,13 @@ CASES = {
     "a mask that a pickle would lose": Case(
         "from astropy.utils.masked import Masked; value = Masked([1, 2], mask=[True, False])",
         "mcomp.put(name, value)",
-        r"even in a pickle: [^;]* with (dtype=float)",
+        r"even in a pickle: [^;]* with (dtype=float)[^;]*$",
         "assert str(mcomp.put(name, value, {})[0]) == 'nan'",
     ),
     "the keys of a dict": Case(
         "value = {'a': 1}.keys()",
         "mcomp.put(name, value)",
-        r"^[^:]*: convert it with (\w+)",
+        r"^[^:]*: convert it with (\w+)\(\)$",
         "mcomp.put(name, {}(value))",
     ),
     "ragged rows that are objects": Case(

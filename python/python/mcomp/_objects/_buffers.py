@@ -34,6 +34,10 @@ class NeedsPickleError(UnsupportedError):
         self.alternative = alternative
 
 
+class UnpicklableError(UnsupportedError):
+    """A pickle would fail too, or lose a part of the value, so we don't advise one."""
+
+
 class MissingDataError(UnsupportedError, ValueError):
     """The value has lost its contents, so a pickle could not store it either."""
 

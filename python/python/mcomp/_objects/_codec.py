@@ -41,7 +41,7 @@ import pickle
 import struct
 import sys
 from collections import Counter, OrderedDict
-from collections.abc import Callable, Iterator, MappingView
+from collections.abc import Callable, Generator, MappingView
 from typing import Any
 
 from mcomp import _core, _pickles
@@ -54,6 +54,7 @@ from mcomp._objects._buffers import (
     Leaf,
     MissingDataError,
     NeedsPickleError,
+    UnpicklableError,
     UnsupportedError,
     aligned,
 )
@@ -103,6 +104,8 @@ def encode(value: Any, allow_pickle: bool, callers: str = "put() and get()") -> 
         use_pickle = f"pass allow_pickle=True to {callers}"
         if isinstance(error, NeedsPickleError) and not allow_pickle:
             raise TypeError(f"{place}{error}: {use_pickle}, or {error.alternative}") from None
+        if isinstance(error, UnpicklableError) and not allow_pickle:
+            raise TypeError(f"{place}{error}") from None
         if not allow_pickle:
             raise TypeError(f"{place}{error}; or {use_pickle}") from None
     encoder = _Encoder()
@@ -246,8 +249,8 @@ class _Encoder:
             raise UnsupportedError(
                 f"{problem}: convert it with np.array(), or for torchvision with PILToTensor()"
             )
-        if isinstance(value, Iterator | MappingView):
-            raise UnsupportedError(f"{problem}: convert it with list()")
+        if isinstance(value, Generator | MappingView):
+            raise UnpicklableError(f"{problem}: convert it with list()")
         if hasattr(kind, "__array__"):
             raise NeedsPickleError(problem, "convert it with np.asarray(), which drops any masks")
         raise NeedsPickleError(problem, "convert it to a dict, a string or another plain value")
@@ -264,7 +267,9 @@ class _Encoder:
             pickler(file, outside, self).dump(value)
         except UnsupportedError:
             raise
-        except (pickle.PicklingError, AttributeError, RecursionError, TypeError) as error:
+        except (pickle.PicklingError, AttributeError, RecursionError) as error:
+            raise TypeError(f"this {type(value).__name__} cannot be pickled: {error}") from error
+        except TypeError as error:
             raise TypeError(
                 f"this {type(value).__name__} cannot be pickled: {error}. If it refers to a file, "
                 "load its data into memory, and store that"

@@ -13,7 +13,13 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp._core import Layout
-from mcomp._objects._buffers import Buffers, Leaf, NeedsPickleError, UnsupportedError
+from mcomp._objects._buffers import (
+    Buffers,
+    Leaf,
+    NeedsPickleError,
+    UnpicklableError,
+    UnsupportedError,
+)
 from mcomp._storage import _label, _transfer
 from mcomp._storage._view import View
 
@@ -43,7 +49,7 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
         if array.dtype.kind in "biuf":
             remedy += ", or put() it by itself with dtype=float, which makes masked elements NaN"
         if _pickle_drops_attributes(value):
-            raise UnsupportedError(f"{problem}, even in a pickle: {remedy}")
+            raise UnpicklableError(f"{problem}, even in a pickle: {remedy}")
         raise NeedsPickleError(problem, remedy)
     if array.dtype.hasobject:
         problem = f"dtype {array.dtype} contains Python objects, which cannot be shared"
@@ -61,7 +67,7 @@ def _pickle_drops_attributes(value: Any) -> bool:
     """NumPy pickles only the elements of a subclass, unless that class has its own method."""
     methods = "__reduce__", "__reduce_ex__"
     inherits = all(getattr(type(value), each) is getattr(np.ndarray, each) for each in methods)
-    return inherits and bool(getattr(value, "__dict__", None))
+    return inherits and type(value) is not np.matrix and bool(getattr(value, "__dict__", None))
 
 
 def _is_same_scalar(value: Any, kept: Any) -> bool:

@@ -65,7 +65,7 @@ def test_operators_raise(name):
 def test_errors_say_how_to_compute(name):
     array = mcomp.put(name, np.array([1, 2]))
     for call in (
-        lambda: array.std(),
+        lambda: array.argmax(),
         lambda: array.T,
         lambda: array + 1,
         lambda: 2.0 * array,

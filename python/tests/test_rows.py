@@ -159,9 +159,11 @@ def test_accumulated_values_are_cast_by_kind(name):
 
 
 def test_only_aligned_native_numbers_accumulate(name):
-    for dtype in ("?", ">f2", ">i4", ">c8", "g", "G", "m8[s]", "S1", "i4,i4"):
+    for dtype in ("?", ">f2", ">i4", ">c8", "g", "G", "m8[s]", "S1"):
         with pytest.raises(TypeError, match="native"):
             mcomp.put(name, np.zeros(2, dtype), replace=True).add_at([], 1)
+    with pytest.raises(TypeError, match="one field"):
+        mcomp.put(name, np.zeros(2, "i4,i4"), replace=True).add_at([], 1)
     with pytest.raises(TypeError, match="no order"):
         mcomp.put(name, np.zeros(2, "c8"), replace=True).max_at([], 1)
     with pytest.raises(ValueError, match="aligned"):

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use anyhow::{Context, bail};
 use signal_hook::consts::{SIGINT, SIGTERM};
@@ -50,22 +50,14 @@ pub(crate) struct Bench {
     /// Measurements that failed.
     pub(crate) failures: Vec<String>,
     asked_to_stop: Arc<AtomicBool>,
-    /// Whether the run has ended because of its time limit. Its results count then.
-    time_is_up: Arc<AtomicBool>,
 }
 
 impl Bench {
-    /// Prepares a run. SIGINT and SIGTERM end it between two measurements. SIGTERM means that its
-    /// time is over.
+    /// Prepares a run. SIGINT and SIGTERM end it between two measurements.
     pub(crate) fn new(mut settings: Settings) -> anyhow::Result<Bench> {
-        let (asked_to_stop, time_is_up) =
-            (Arc::<AtomicBool>::default(), Arc::<AtomicBool>::default());
-        for (signal, flag) in [
-            (SIGTERM, &time_is_up),
-            (SIGTERM, &asked_to_stop),
-            (SIGINT, &asked_to_stop),
-        ] {
-            signal_hook::flag::register(signal, Arc::clone(flag))
+        let asked_to_stop = Arc::<AtomicBool>::default();
+        for signal in [SIGINT, SIGTERM] {
+            signal_hook::flag::register(signal, Arc::clone(&asked_to_stop))
                 .context("cannot catch signals")?;
         }
         let mut notes = Vec::new();
@@ -89,7 +81,6 @@ impl Bench {
             notes,
             failures,
             asked_to_stop,
-            time_is_up,
         })
     }
 
@@ -99,16 +90,6 @@ impl Bench {
             bail!("interrupted: everything that was started has been ended");
         }
         Ok(())
-    }
-
-    /// Whether to report a run that has ended early. Adds a note.
-    pub(crate) fn counts_so_far(&mut self) -> bool {
-        let counts = self.time_is_up.load(Ordering::Relaxed) && !self.results.is_empty();
-        if counts {
-            self.notes
-                .push("the time was up before everything was measured".to_owned());
-        }
-        counts
     }
 
     /// Records a failure, so that the run continues. Returns an error only if the run must stop.
@@ -201,23 +182,14 @@ impl Bench {
             .collect())
     }
 
-    /// Repeats a round as often as selected, at least once, and starts no further one after
-    /// `timeout`.
+    /// Calls `round` once for each round of the run, without a warm-up.
     pub(crate) fn repeat(
         &mut self,
         id: &str,
-        timeout: Duration,
         mut round: impl FnMut(&mut Bench) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
         eprintln!("{id}");
-        let (start, wanted) = (Instant::now(), self.settings.rounds);
-        for done in 0..wanted {
-            if done > 0 && start.elapsed() > timeout {
-                self.notes.push(format!(
-                    "{id}: {done} of {wanted} rounds, because they take long here"
-                ));
-                break;
-            }
+        for _ in 0..self.settings.rounds {
             self.check_asked()?;
             round(self)?;
         }

@@ -30,14 +30,8 @@ pub(crate) enum Group {
     Segment,
     /// Memory that a program maps.
     Mapped,
-    /// A range on three servers, from its start to its end.
-    Stream,
     /// Memory of an idle connection.
     Idle,
-    /// A valid client beside a hostile one.
-    Hostile,
-    /// Time from the start of a process to its first reply.
-    Start,
     /// Full snapshots and restores.
     Snapshot,
     /// Incremental snapshots.
@@ -46,15 +40,13 @@ pub(crate) enum Group {
     Writers,
     /// Metadata.
     Agree,
-    /// The move of a server without replicas.
-    Move,
     /// Replicated memory.
     Replicas,
 }
 
 impl Group {
     /// All groups, in the order of the tables.
-    pub(crate) const ALL: [Group; 20] = [
+    pub(crate) const ALL: [Group; 16] = [
         Group::Trip,
         Group::Placed,
         Group::Connect,
@@ -65,15 +57,11 @@ impl Group {
         Group::Bulk,
         Group::Segment,
         Group::Mapped,
-        Group::Stream,
         Group::Idle,
-        Group::Hostile,
-        Group::Start,
         Group::Snapshot,
         Group::Incremental,
         Group::Writers,
         Group::Agree,
-        Group::Move,
         Group::Replicas,
     ];
 
@@ -90,15 +78,11 @@ impl Group {
             Group::Bulk => "bulk",
             Group::Segment => "segment",
             Group::Mapped => "map",
-            Group::Stream => "stream",
             Group::Idle => "idle",
-            Group::Hostile => "hostile",
-            Group::Start => "start",
             Group::Snapshot => "snapshot",
             Group::Incremental => "incremental",
             Group::Writers => "writers",
             Group::Agree => "agree",
-            Group::Move => "move",
             Group::Replicas => "replicas",
         }
     }
@@ -123,12 +107,9 @@ impl Group {
             Group::Bulk => "8 connections, large requests, one blocking client thread each, free",
             Group::Segment => "Reads of a local segment without a socket, one core",
             Group::Mapped => "Memory that a program maps, one client thread, free",
-            Group::Stream => "Sequential gigabyte over three servers, one client, free",
             Group::Idle => {
                 "Idle connections: server memory for each, and connections served at a time"
             }
-            Group::Hostile => "Writes of 4 KiB beside a hostile client, free (p99)",
-            Group::Start => "Start of a server process until it serves",
             Group::Snapshot => {
                 "Full snapshot and restore, three servers full of random bytes, free"
             }
@@ -141,9 +122,6 @@ impl Group {
             }
             Group::Agree => {
                 "Allocations of three servers, and puts of three etcd nodes, logs on one disk"
-            }
-            Group::Move => {
-                "Move of a full server, while a client changes 1 % of its blocks in each second"
             }
             Group::Replicas => "Memory with three replicas, over TCP, free",
         }
@@ -213,9 +191,6 @@ impl Case {
         let is_plain = !peer.name().ends_with("range");
         // Buffers matter only for operations of at least their size.
         if peer.name() == raw::SMALL_BUFFERS_NAME && self.work.size_bytes < 64 << 10 {
-            return false;
-        }
-        if peer.name() == raw::LOOPS_NAME && !matches!(self.group, Group::Many | Group::Connect) {
             return false;
         }
         // These systems exist to show the cost of TLS.

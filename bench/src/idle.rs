@@ -90,7 +90,7 @@ fn run_case(bench: &mut Bench, count: usize, memory: String, served: String) -> 
 /// is the same as one without a secret.
 fn is_plain(peer: &dyn Peer) -> bool {
     let is_variant = peer.name().ends_with("range")
-        || [raw::SMALL_BUFFERS_NAME, raw::LOOPS_NAME, PLAINTEXT_NAME].contains(&peer.name());
+        || [raw::SMALL_BUFFERS_NAME, PLAINTEXT_NAME].contains(&peer.name());
     peer.transport() == Transport::Tcp && !is_variant
 }
 

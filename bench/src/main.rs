@@ -14,26 +14,20 @@ mod bench;
 mod buffer;
 mod case;
 mod etcd;
-mod goals;
-mod hostile;
 mod idle;
 mod lab;
 mod limits;
 mod machine;
-mod map_copy;
 mod mapped;
 mod mcomp;
 mod measure;
 mod memcached;
 mod memory;
 mod metadata;
-mod moves;
-mod paged;
 mod peer;
 mod placement;
 mod process;
 mod raw;
-mod raw_loops;
 mod raw_request;
 mod raw_server;
 mod redis;
@@ -46,11 +40,8 @@ mod servers;
 mod snapshot;
 mod socket;
 mod sockets;
-mod start;
-mod stream;
 mod systems;
 mod table;
-mod target;
 mod usage;
 
 use std::io::Write;
@@ -104,12 +95,6 @@ enum Command {
         unix: Vec<String>,
         #[arg(long, value_name = "BYTES")]
         buffer_bytes: Option<usize>,
-        /// Send replies from a memory of this size, and store payloads in it
-        #[arg(long, value_name = "BYTES")]
-        memory_bytes: Option<usize>,
-        /// Use event loops instead of a thread for each connection
-        #[arg(long, value_name = "COUNT", conflicts_with = "memory_bytes")]
-        loops: Option<usize>,
     },
     /// Run a program that ends with its parent
     #[command(hide = true)]
@@ -212,16 +197,13 @@ fn main() -> ExitCode {
             tcp,
             unix,
             buffer_bytes,
-            memory_bytes,
-            loops,
         } => {
             let addresses: Vec<Address> = tcp
                 .into_iter()
                 .map(Address::Tcp)
                 .chain(unix.into_iter().map(Address::Abstract))
                 .collect();
-            raw_server::run(&addresses, buffer_bytes, memory_bytes, loops)
-                .map(|()| ExitCode::SUCCESS)
+            raw_server::run(&addresses, buffer_bytes).map(|()| ExitCode::SUCCESS)
         }
         Command::Tether {
             parent,
@@ -239,11 +221,7 @@ fn peers(args: &PeersArgs, settings: Settings) -> anyhow::Result<ExitCode> {
     limits::raise_open_files();
     let mut bench = Bench::new(settings)?;
     let machine = Machine::found(bench.cores.count());
-    if let Err(error) = measure_all(&mut bench)
-        && !bench.counts_so_far()
-    {
-        return Err(error);
-    }
+    measure_all(&mut bench)?;
     if bench.results.is_empty() && bench.failures.is_empty() {
         let groups = case::Group::ALL.map(case::Group::word).join("/, ");
         anyhow::bail!(
@@ -271,18 +249,12 @@ fn peers(args: &PeersArgs, settings: Settings) -> anyhow::Result<ExitCode> {
 }
 
 fn measure_all(bench: &mut Bench) -> anyhow::Result<()> {
-    // The memory of the client is measured first, while this process is small.
-    stream::run(bench)?;
     sockets::run(bench)?;
     memory::run(bench)?;
     mapped::run(bench)?;
-    map_copy::run(bench)?;
     idle::run(bench)?;
-    hostile::run(bench)?;
-    start::run(bench)?;
     snapshot::run(bench)?;
     metadata::run(bench)?;
-    moves::run(bench)?;
     replicas::run(bench)
 }
 

@@ -22,11 +22,11 @@ use crate::result::{CaseResult, Unit};
 use crate::servers::Servers;
 
 /// Name of the rows that mapped memory is compared with.
-pub(crate) const PLAIN: &str = "plain memory";
+const PLAIN: &str = "plain memory";
 /// Name of the rows of mapped memory.
-pub(crate) const MAPPED: &str = "mcomp mapping";
+const MAPPED: &str = "mcomp mapping";
 /// Name of the row of a block that a program has stored to.
-pub(crate) const EXPORTED: &str = "exported block";
+const EXPORTED: &str = "exported block";
 
 /// Memory of the cases with single words: more than the caches have.
 const WORDS_BYTES: usize = 64 << 20;
@@ -52,7 +52,7 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
     if bench.wants("map/take-back") {
         with_own_segment(bench, TAKEN_BLOCKS * BLOCK_BYTES as u64, take_back)?;
     }
-    crate::paged::run(bench)
+    Ok(())
 }
 
 /// Measures with a segment and a pager in this process, and with a mapping of all of it.

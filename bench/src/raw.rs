@@ -21,9 +21,6 @@ pub(crate) const NAME: &str = "raw";
 /// Name of the rows that show the effect of small socket buffers on large transfers.
 pub(crate) const SMALL_BUFFERS_NAME: &str = "raw, 64 KiB buffers,";
 
-/// Name of the rows that show the limit of event loops with many connections.
-pub(crate) const LOOPS_NAME: &str = "raw, event loops,";
-
 /// Name of the rows that show the cost of encryption without any socket; see [`cipher`].
 pub(crate) const CIPHER_NAME: &str = "raw AES-128-GCM";
 
@@ -34,8 +31,6 @@ pub(crate) enum Kind {
     Threads,
     /// Small fixed socket buffers on both sides, so that the data stays in the cache of a core.
     SmallBuffers,
-    /// One event loop for each core.
-    Loops,
 }
 
 impl Kind {
@@ -55,17 +50,24 @@ pub(crate) struct Raw {
 impl Raw {
     /// Starts a server for both kinds of sockets.
     pub(crate) fn start(scratch: &Scratch, kind: Kind) -> anyhow::Result<Vec<Box<dyn Peer>>> {
-        let addresses = [
-            Address::Tcp(scratch.free_address()?),
-            Address::Abstract(scratch.unique("raw")),
+        let tcp = scratch.free_address()?;
+        let unix = scratch.unique("raw");
+        let mut args = vec![
+            "raw-server".to_owned(),
+            format!("--tcp={tcp}"),
+            format!("--unix={unix}"),
         ];
-        let process = Rc::new(match kind {
-            Kind::Loops => {
-                let cores = std::thread::available_parallelism()?.get();
-                Raw::server_with(scratch, &addresses, &[("--loops", Some(cores as u64))])?
-            }
-            _ => Raw::server(scratch, &addresses, kind.buffer_bytes(), None)?,
-        });
+        if let Some(bytes) = kind.buffer_bytes() {
+            args.push(format!("--buffer-bytes={bytes}"));
+        }
+        let program = std::env::current_exe()?;
+        let process = Rc::new(Process::start_until_ready(
+            scratch,
+            "raw-server",
+            &program,
+            &args,
+        )?);
+        let addresses = [Address::Tcp(tcp), Address::Abstract(unix)];
         let peer = |address| {
             Box::new(Raw {
                 kind,
@@ -75,50 +77,6 @@ impl Raw {
         };
         Ok(addresses.into_iter().map(peer).collect())
     }
-
-    /// Starts a raw server on these addresses.
-    pub(crate) fn server(
-        scratch: &Scratch,
-        addresses: &[Address],
-        buffer_bytes: Option<usize>,
-        memory_bytes: Option<u64>,
-    ) -> anyhow::Result<Process> {
-        let buffer_bytes = buffer_bytes.map(|bytes| bytes as u64);
-        Raw::server_with(
-            scratch,
-            addresses,
-            &[
-                ("--buffer-bytes", buffer_bytes),
-                ("--memory-bytes", memory_bytes),
-            ],
-        )
-    }
-
-    fn server_with(
-        scratch: &Scratch,
-        addresses: &[Address],
-        settings: &[(&str, Option<u64>)],
-    ) -> anyhow::Result<Process> {
-        let mut args = vec!["raw-server".to_owned()];
-        for address in addresses {
-            let (flag, value) = match address {
-                Address::Tcp(address) => ("--tcp", address.to_string()),
-                Address::Abstract(name) => ("--unix", name.clone()),
-                Address::Path(path) => {
-                    anyhow::bail!("the raw server has no socket file {}", path.display())
-                }
-            };
-            args.extend([flag.to_owned(), value]);
-        }
-        for (flag, value) in settings {
-            args.extend(
-                value
-                    .iter()
-                    .flat_map(|value| [(*flag).to_owned(), value.to_string()]),
-            );
-        }
-        Process::start_until_ready(scratch, "raw-server", &std::env::current_exe()?, &args)
-    }
 }
 
 impl Peer for Raw {
@@ -126,7 +84,6 @@ impl Peer for Raw {
         match self.kind {
             Kind::Threads => NAME,
             Kind::SmallBuffers => SMALL_BUFFERS_NAME,
-            Kind::Loops => LOOPS_NAME,
         }
     }
 

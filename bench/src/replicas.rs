@@ -1,13 +1,10 @@
 //! Replicated memory: three servers with three replicas of each block.
 //!
-//! It is measured beside the same servers without replicas, beside a three-node etcd, and beside
-//! the minimum work of a client that uses a majority; and also with one dead or frozen server. Each
-//! call of a client uses the next home server, so that all servers have the same load. The clients
-//! use TCP.
+//! It is measured beside the same servers without replicas, and beside a three-node etcd. Each call
+//! of a client uses the next home server, so that all servers have the same load. The clients use
+//! TCP.
 
 mod cost;
-mod faults;
-mod majority;
 mod rates;
 
 use std::thread;
@@ -22,11 +19,8 @@ use crate::placement::Placement;
 use crate::servers::Servers;
 
 /// Names of the rows of replicated memory, and of the same servers without replicas.
-pub(crate) const REPLICATED: &str = "mcomp, 3 replicas";
+const REPLICATED: &str = "mcomp, 3 replicas";
 pub(crate) const SINGLE: &str = "mcomp, 1 replica";
-
-pub(crate) use faults::{DEAD, FROZEN, HEALTHY, HOME_DEATH};
-pub(crate) use majority::MAJORITY;
 
 const SERVERS: u32 = 3;
 /// Bytes of each server.
@@ -44,7 +38,7 @@ struct Case {
     measure: fn(&mut Bench, &Pair, &Case) -> anyhow::Result<()>,
 }
 
-const CASES: [Case; 10] = [
+const CASES: [Case; 8] = [
     Case {
         id: "replicas/get-4KiB-1",
         op: Op::Get,
@@ -68,18 +62,6 @@ const CASES: [Case; 10] = [
         op: Op::Set,
         clients: 64,
         measure: rates::run,
-    },
-    Case {
-        id: "replicas/majority-get-4KiB",
-        op: Op::Get,
-        clients: 1,
-        measure: majority::run,
-    },
-    Case {
-        id: "replicas/majority-set-4KiB",
-        op: Op::Set,
-        clients: 1,
-        measure: majority::run,
     },
     Case {
         id: "replicas/cpu-get-4KiB",
@@ -113,18 +95,18 @@ pub(crate) fn run(bench: &mut Bench) -> anyhow::Result<()> {
         .into_iter()
         .filter(|case| bench.wants(case.id))
         .collect();
-    if !wanted.is_empty() {
-        match Pair::start(bench) {
-            Ok(pair) => {
-                for case in wanted {
-                    let measured = (case.measure)(bench, &pair, &case);
-                    bench.note_failure(case.id, measured)?;
-                }
-            }
-            Err(error) => bench.note_failure("replicas/", Err(error))?,
-        }
+    if wanted.is_empty() {
+        return Ok(());
     }
-    faults::run(bench)
+    let pair = match Pair::start(bench) {
+        Ok(pair) => pair,
+        Err(error) => return bench.note_failure("replicas/", Err(error)),
+    };
+    for case in wanted {
+        let measured = (case.measure)(bench, &pair, &case);
+        bench.note_failure(case.id, measured)?;
+    }
+    Ok(())
 }
 
 /// Three servers with replicas, and three without.

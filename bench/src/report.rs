@@ -8,11 +8,9 @@ use anyhow::Context;
 use serde::Serialize;
 
 use crate::case::Group;
-use crate::goals::judge;
 use crate::machine::Machine;
 use crate::result::CaseResult;
 use crate::table;
-use crate::target::Target;
 
 /// Head of the Markdown file. Its links are those of bench/measurements.md.
 const HEAD: &str = "\
@@ -34,18 +32,16 @@ pub(crate) struct Report {
     pub(crate) notes: Vec<String>,
     pub(crate) failures: Vec<String>,
     pub(crate) results: Vec<CaseResult>,
-    pub(crate) targets: Vec<Target>,
 }
 
 impl Report {
-    /// Checks the targets.
+    /// Takes the results of a finished run.
     pub(crate) fn new(machine: Machine, bench: crate::bench::Bench) -> Report {
         let settings = &bench.settings;
         Report {
             machine,
             rounds: settings.rounds,
             window_ms: settings.window.as_millis() as u64,
-            targets: judge(&bench.results),
             notes: bench.notes,
             failures: bench.failures,
             results: bench.results,
@@ -63,8 +59,6 @@ impl Report {
                 table::text(&table::long(&results))
             );
         }
-        text.push_str("\nTargets\n");
-        text.extend(self.targets.iter().map(|target| format!("  {target}\n")));
         text.extend(self.notes.iter().map(|note| format!("note: {note}\n")));
         text
     }
@@ -111,8 +105,6 @@ impl Report {
                 .iter()
                 .map(|failure| format!("\nFailed: {failure}.\n")),
         );
-        text.push_str("\n## Targets\n\n");
-        text.extend(self.targets.iter().map(Target::markdown));
         for (group, results) in self.groups() {
             let (wide, long) = (
                 table::markdown(&table::wide(&results)),

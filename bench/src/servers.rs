@@ -19,7 +19,7 @@ use uuid::Uuid;
 use crate::bench::Bench;
 use crate::limits::ADMITTED_CONNECTIONS;
 use crate::peer::Transport;
-use crate::process::{Process, on_path};
+use crate::process::Process;
 use crate::scratch::Scratch;
 
 /// A running cluster. Dropping it stops the processes and deletes their memory.
@@ -137,7 +137,7 @@ impl Servers {
     }
 
     /// Writes the configuration without starting a process.
-    pub(crate) fn prepare(scratch: &Scratch, n: u32, k_bytes: u64) -> anyhow::Result<Servers> {
+    fn prepare(scratch: &Scratch, n: u32, k_bytes: u64) -> anyhow::Result<Servers> {
         Servers::configured(Shape::new(n, k_bytes), scratch.folder())
     }
 
@@ -195,46 +195,8 @@ impl Servers {
     }
 
     /// Starts server `id`, and waits until it is ready.
-    pub(crate) fn start_one(&mut self, scratch: &Scratch, id: u32) -> anyhow::Result<()> {
+    fn start_one(&mut self, scratch: &Scratch, id: u32) -> anyhow::Result<()> {
         self.start_process(scratch, &["server", "--id", &id.to_string()])
-    }
-
-    /// Starts the target of a move of server `id`, and returns its address. It has a /dev/shm of
-    /// its own, so the folder of the cluster must be elsewhere.
-    pub(crate) fn start_target(&mut self, scratch: &Scratch, id: u32) -> anyhow::Result<String> {
-        let (address, folder) = (
-            self.address(self.shape.n),
-            self.config.with_extension("target"),
-        );
-        let config = folder.join("mcomp.cfg");
-        std::fs::create_dir(&folder)?;
-        std::fs::write(
-            &config,
-            std::fs::read_to_string(&self.config)?.replace(&self.address(id), &address),
-        )?;
-        let namespaces = if mcomp_net::own_user() == 0 {
-            "-m"
-        } else {
-            "-Urm"
-        };
-        let script = format!(
-            "mount -t tmpfs tmpfs /dev/shm && exec \"$0\" server --id {id} --config \"$1\""
-        );
-        let args = [
-            namespaces,
-            "sh",
-            "-c",
-            &script,
-            &self.program.to_string_lossy(),
-            &config.to_string_lossy(),
-        ]
-        .map(str::to_owned);
-        let unshare =
-            on_path("unshare").context("the program `unshare` is missing: install util-linux")?;
-        self.processes.push(Process::start_until_ready(
-            scratch, "mcomp", &unshare, &args,
-        )?);
-        Ok(address)
     }
 
     fn start_process(&mut self, scratch: &Scratch, words: &[&str]) -> anyhow::Result<()> {
@@ -272,7 +234,7 @@ impl Servers {
     }
 
     /// Options of such a client.
-    pub(crate) fn options(&self, transport: Transport, threads: usize) -> Options {
+    fn options(&self, transport: Transport, threads: usize) -> Options {
         let addresses = (0..self.shape.n).map(|id| self.address(id));
         let mut options = Options::new(self.name(), self.space, addresses);
         options.replicas = self.shape.replicas;
@@ -304,7 +266,7 @@ impl Servers {
     }
 
     /// Address of server `id`.
-    pub(crate) fn address(&self, id: u32) -> String {
+    fn address(&self, id: u32) -> String {
         self.cluster.address(id)
     }
 

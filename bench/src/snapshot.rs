@@ -42,10 +42,6 @@ pub(crate) use saver::COPY;
 /// Number of servers.
 const SERVERS: u32 = 3;
 
-/// Time after which no further round of a group begins, so that a slow disk does not take the whole
-/// run.
-const TIMEOUT: Duration = Duration::from_secs(30);
-
 /// The memory has at most this fraction of the free disk space, because several files exist at a
 /// time.
 const SHARE_OF_DISK: u64 = 6;

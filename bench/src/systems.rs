@@ -12,7 +12,6 @@ pub(crate) fn start(bench: &mut Bench, placement: Placement) -> anyhow::Result<V
     bench.cores.enter_server(placement)?;
     let mut peers = raw::Raw::start(&bench.scratch, raw::Kind::Threads)?;
     peers.extend(raw::Raw::start(&bench.scratch, raw::Kind::SmallBuffers)?);
-    peers.extend(raw::Raw::start(&bench.scratch, raw::Kind::Loops)?);
     peers.extend(mcomp::Mcomp::start(&bench.scratch)?);
     for (name, program) in [("Redis", "redis-server"), ("Valkey", "valkey-server")] {
         if let Some(program) = process::on_path(program)

@@ -22,22 +22,6 @@ pub(crate) fn private_bytes(pid: u32) -> anyhow::Result<u64> {
     field(&format!("/proc/{pid}/status"), "RssAnon:")
 }
 
-/// Resident memory of this process in bytes.
-pub(crate) fn own_bytes() -> anyhow::Result<u64> {
-    field("/proc/self/status", "VmRSS:")
-}
-
-/// Maximum resident memory since [`forget_own_peak`].
-pub(crate) fn own_peak_bytes() -> anyhow::Result<u64> {
-    field("/proc/self/status", "VmHWM:")
-}
-
-/// Resets the maximum.
-pub(crate) fn forget_own_peak() -> anyhow::Result<()> {
-    fs::write("/proc/self/clear_refs", "5")
-        .context("cannot reset the peak of this process's memory")
-}
-
 /// Reads a field in kB from a file in /proc.
 pub(crate) fn field(path: &str, name: &str) -> anyhow::Result<u64> {
     let text = fs::read_to_string(path).with_context(|| format!("cannot read {path}"))?;

@@ -6,9 +6,7 @@ use anyhow::Context;
 use crate::bench::{Bench, System};
 use crate::case::{Group, size_word};
 use crate::measure::{self, Sample};
-use crate::peer::Conn;
 use crate::placement::Placement;
-use crate::replicas::majority::{MAJORITY, RawServers};
 use crate::replicas::{Case, Pair, SINGLE, SIZE_BYTES, connect};
 use crate::result::{CaseResult, Row, Unit};
 
@@ -49,21 +47,13 @@ pub(super) fn processor_time(bench: &mut Bench, pair: &Pair, case: &Case) -> any
     Ok(())
 }
 
-/// Large transfers of one client, beside the minimum work of a client that uses a majority.
+/// Large transfers of one client.
 pub(super) fn bulk(bench: &mut Bench, pair: &Pair, case: &Case) -> anyhow::Result<()> {
     bench.cores.enter_client(Placement::Free)?;
-    let raw = RawServers::start(bench)?;
-    let majority: Vec<Box<dyn Conn>> = vec![Box::new(raw.connect(case.op, LARGE_BYTES)?)];
-    let mut clients = vec![(MAJORITY, majority, raw.pids())];
-    for (name, servers) in pair.wanted(bench) {
-        clients.push((
-            name,
-            connect(servers, case.op, LARGE_BYTES, case.clients)?,
-            servers.pids(),
-        ));
-    }
     let mut systems: Vec<System<'_>> = Vec::new();
-    for (name, mut conns, pids) in clients {
+    for (name, servers) in pair.wanted(bench) {
+        let mut conns = connect(servers, case.op, LARGE_BYTES, case.clients)?;
+        let pids = servers.pids();
         let measure = move |window| {
             let sample = measure::rate(&mut conns, 1, &pids, window)?;
             Ok(Sample {

@@ -7,7 +7,7 @@ use mcomp_client::Cluster;
 use mcomp_shm::BLOCK_BYTES;
 
 use super::noise::PART_BYTES;
-use super::{Saved, Stage, TIMEOUT, result};
+use super::{Saved, Stage, result};
 use crate::bench::Bench;
 use crate::case::Group;
 use crate::result::Unit;
@@ -86,7 +86,7 @@ pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
     let cluster = stage.client()?;
     let [mut times_ms, mut sizes_mib, mut cpu_ms, mut extra_mib] =
         [const { [const { Vec::new() }; STEPS.len()] }; 4];
-    bench.repeat("incremental/", TIMEOUT, |bench| {
+    bench.repeat("incremental/", |bench| {
         let mut files = Vec::new();
         for (index, (_, change)) in STEPS.into_iter().enumerate() {
             if let Some(change) = change {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::redis::Redis;
 use super::saver::{COPY, Mcomp, PlainCopy, Saver};
-use super::{Stage, TIMEOUT, result};
+use super::{Stage, result};
 use crate::bench::Bench;
 use crate::case::{Group, size_word};
 use crate::mcomp;
@@ -27,7 +27,7 @@ struct Measured {
 /// Measures all systems in turn. A system that fails is left out and reported.
 pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
     let mut all = savers(bench, stage)?;
-    bench.repeat("snapshot/", TIMEOUT, |bench| {
+    bench.repeat("snapshot/", |bench| {
         let mut failed = Vec::new();
         for measured in &mut all {
             bench.check_asked()?;

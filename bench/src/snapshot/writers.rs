@@ -10,7 +10,7 @@ use std::thread;
 use anyhow::anyhow;
 use mcomp_client::Cluster;
 
-use super::{Saved, Stage, TIMEOUT, result};
+use super::{Saved, Stage, result};
 use crate::bench::Bench;
 use crate::case::Group;
 use crate::measure::Trips;
@@ -47,7 +47,7 @@ pub(super) fn run(bench: &mut Bench, stage: &Stage) -> anyhow::Result<()> {
     };
     let (mut medians, mut tails) = ([const { Vec::new() }; 2], [const { Vec::new() }; 2]);
     let (mut trips, mut holds) = (Vec::new(), Vec::new());
-    bench.repeat("writers/", TIMEOUT, |bench| {
+    bench.repeat("writers/", |bench| {
         let window = bench.settings.window;
         let small = Trips::run(&mut Small(&cluster), |elapsed| elapsed < window)?;
         let without = Trips::run(&mut writer, |elapsed| elapsed < window * WINDOWS)?;

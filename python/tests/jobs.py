@@ -9,11 +9,10 @@ import os
 import shlex
 import subprocess
 
+import lab
 import mcomp
 import numpy as np
 import psutil
-
-import lab
 
 MIB = 1 << 20
 STRIPE = 64 * MIB

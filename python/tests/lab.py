@@ -1,5 +1,5 @@
-"""Benchmarks in Python on the machines of `mcomp-bench lab`: functions on machines, their cost, and
-a table with targets.
+"""Runs the functions of tests and benchmarks on the machines of `mcomp-bench lab`, and measures
+their cost.
 
     def probe():                         # runs on machine 1
         with lab.measured() as cost:
@@ -15,7 +15,8 @@ a table with targets.
 
 Each call is a new process, which imports the file of the function. Arguments and results are
 pickled. Nothing needs a cleanup, because all processes and files end with the lab. `mcomp-bench`
-must be on the PATH.
+must be on the PATH. The benchmarks in bench/lab find this module through PYTHONPATH, which the
+scripts that start them set.
 """
 
 import argparse

@@ -15,6 +15,7 @@ import mcomp._jobs._scratch
 import pytest
 
 ROOT = Path(__file__).parents[2]
+TESTS = Path(__file__).parent
 TIMEOUT = 60
 
 MACHINES = pytest.mark.parametrize("machine", [{}, {"MCOMP_PAGER": "a"}], ids=["in place", "pager"])

@@ -8,14 +8,11 @@ import sys
 import time
 from pathlib import Path
 
+import lab
 import mcomp
 import numpy as np
 import pytest
-from support import ROOT, TIMEOUT, run
-
-BENCHMARKS = ROOT / "bench/lab"
-sys.path.append(str(BENCHMARKS))
-import lab  # noqa: E402
+from support import ROOT, TESTS, TIMEOUT, run
 
 pytestmark = pytest.mark.root("a lab needs root")
 
@@ -96,7 +93,8 @@ def test_a_model_crosses_the_network_once_for_each_machine():
 
 
 def test_all_benchmarks_run():
-    table = run(sys.executable, BENCHMARKS / "mapping.py", "--quick")
+    environment = os.environ | {"PYTHONPATH": str(TESTS)}
+    table = run(sys.executable, ROOT / "bench/lab/mapping.py", "--quick", env=environment)
     assert "10 mappings through a pager: descriptors" in table
 
 

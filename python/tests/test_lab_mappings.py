@@ -6,14 +6,12 @@ import sys
 import tempfile
 from pathlib import Path
 
+import lab
 import mcomp
 import numpy as np
 import pages
 import pytest
 from support import ROOT
-
-sys.path.append(str(ROOT / "bench/lab"))
-import lab
 
 pytestmark = pytest.mark.root("a lab needs root")
 

@@ -6,9 +6,10 @@ import socket
 import subprocess
 import sys
 
+import lab
 import mcomp
 from support import TIMEOUT, wait_until
-from test_lab import _find_the_lab, lab, pytestmark  # noqa: F401
+from test_lab import _find_the_lab, pytestmark  # noqa: F401
 
 SERVERS = 3
 """Server `i` moves from machine `i` to machine `SERVERS + i`."""

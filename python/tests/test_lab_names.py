@@ -2,10 +2,11 @@
 
 import subprocess
 
+import lab
 import mcomp
 import numpy as np
 import pytest
-from test_lab import _find_the_lab, lab, pytestmark  # noqa: F401
+from test_lab import _find_the_lab, pytestmark  # noqa: F401
 
 CLIENT_MACHINE = 2
 

@@ -8,14 +8,14 @@ import os
 import socket
 import subprocess
 
+import jobs
+import lab
 import mcomp
 import numpy as np
 import psutil
 import pytest
-from support import ROOT, TIMEOUT, program, wait_until
-from test_lab import _find_the_lab, lab, pytestmark  # noqa: F401
-
-import jobs  # isort: skip
+from support import TESTS, TIMEOUT, program, wait_until
+from test_lab import _find_the_lab, pytestmark  # noqa: F401
 
 SAVED = lab.FOLDER / "saved"
 LOG = lab.FOLDER / "job.log"
@@ -33,7 +33,7 @@ with jobs.scratch({machines}, 4, **{options!r}):
 def started(machines, **options):
     """Starts a job, and yields its process. The job ends when its stdin is closed."""
     script = JOB.format(machines=machines, options=options)
-    with LOG.open("a") as log, program(script, stderr=log, cwd=ROOT / "bench/lab") as job:
+    with LOG.open("a") as log, program(script, stderr=log, cwd=TESTS) as job:
         try:
             assert job.stdout.readline() == "\n"
             yield job

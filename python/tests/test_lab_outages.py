@@ -4,18 +4,15 @@ import json
 import os
 import shutil
 import subprocess
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
+import jobs
+import lab
 import mcomp
 import pytest
 from mcomp._named_bytes import Drafts
 from support import ROOT, TIMEOUT, command, stop_server, wait_until
-
-sys.path.append(str(ROOT / "bench/lab"))
-import jobs
-import lab
 
 pytestmark = pytest.mark.root("a lab needs root")
 

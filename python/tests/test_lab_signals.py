@@ -1,16 +1,13 @@
 """Round trips of signals and barriers, counted on the network of `mcomp-bench lab`."""
 
 import os
-import sys
 from concurrent.futures import ThreadPoolExecutor
 
+import lab
 import mcomp
 import numpy as np
 import pytest
 from support import ROOT, TIMEOUT
-
-sys.path.append(str(ROOT / "bench/lab"))
-import lab
 
 pytestmark = pytest.mark.root("a lab needs root")
 

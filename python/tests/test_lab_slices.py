@@ -3,15 +3,16 @@
 import os
 import sys
 
+import lab
 import mcomp
 import pytest
 from support import ROOT
 
+# These tests count the traffic of the benchmarks' own cases.
 sys.path.append(str(ROOT / "bench/lab"))
 import cache
 import datasets
 import keys
-import lab
 import ragged
 import slices
 from relay import Relay

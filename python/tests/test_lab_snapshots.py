@@ -5,21 +5,18 @@ import itertools
 import os
 import shutil
 import subprocess
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-import mcomp
-import numpy as np
-import pytest
-from support import ROOT, TIMEOUT, command, wait_until
-
-sys.path.append(str(ROOT / "bench/lab"))
 import jobs
 import lab
+import mcomp
 import moosefs
+import numpy as np
+import pytest
 from jobs import MIB, STRIPE
+from support import ROOT, TIMEOUT, command, wait_until
 
 pytestmark = pytest.mark.root("a lab needs root")
 needs_strace = pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")

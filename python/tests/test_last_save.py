@@ -18,15 +18,13 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import jobs
+import lab
 import mcomp
 import numpy as np
 import psutil
 import pytest
-from support import ROOT, TIMEOUT, program, run, wait_until
-
-sys.path.append(str(ROOT / "bench/lab"))
-import jobs
-import lab
+from support import ROOT, TESTS, TIMEOUT, program, run, wait_until
 
 SAVED = lab.FOLDER / "saved"
 KEY = SAVED / "mcomp.snapshot-key"
@@ -286,7 +284,7 @@ def terminate_and_resume(name):
     with contextlib.ExitStack() as undo:
         undo.callback(lambda: print(LOG.read_text()))
         log = undo.enter_context(LOG.open("w"))
-        job = Job(undo.enter_context(program(JOB, stderr=log, cwd=ROOT / "bench/lab")), undo)
+        job = Job(undo.enter_context(program(JOB, stderr=log, cwd=TESTS)), undo)
         need.take_away(job)
         job.process.terminate()
         if need.needs_sigkill:

@@ -5,10 +5,11 @@ import socket
 import subprocess
 import sys
 
+import lab
 import mcomp
 import numpy as np
 import pytest
-from test_lab import _find_the_lab, lab, pytestmark  # noqa: F401
+from test_lab import _find_the_lab, pytestmark  # noqa: F401
 
 SHAPE = (3 << 10, 1 << 10)
 NBYTES = 8 * SHAPE[0] * SHAPE[1]

@@ -8,13 +8,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import jobs
+import lab
 import mcomp
 import psutil
 import pytest
-from support import ROOT, TIMEOUT, program, wait_until
-from test_lab import _find_the_lab, lab  # noqa: F401
-
-import jobs  # isort: skip
+from support import TESTS, TIMEOUT, program, wait_until
+from test_lab import _find_the_lab  # noqa: F401
 
 HANG = """
 import ctypes
@@ -178,7 +178,7 @@ with jobs.scratch(2, 4, snapshots=sys.argv[1]):
     input()
     memory[-1]
 """
-    options = {"stderr": subprocess.PIPE, "cwd": ROOT / "bench/lab"}
+    options = {"stderr": subprocess.PIPE, "cwd": TESTS}
     with program(code, lab.FOLDER / "saved", **options) as job:
         assert job.stdout.readline() == "\n"
         # The page never arrives, but the master still reaches it. That machine ends with the lab.

@@ -10,9 +10,10 @@ import subprocess
 import threading
 from pathlib import Path
 
+import lab
 import mcomp
 import numpy as np
-from test_lab import _find_the_lab, lab, pytestmark  # noqa: F401
+from test_lab import _find_the_lab, pytestmark  # noqa: F401
 
 MACHINES, PROCESSES, BINS, CALL = 3, 8, 30_000, 2_500
 CALLS = 1_000_000 // (PROCESSES * CALL)

@@ -95,6 +95,9 @@ enter_environment() {
     add "$1" --no-cache --reinstall-package mcomp "$output"/*.whl
 }
 
+# The programs in bench/lab import lab.py and its helpers from this folder, so scripts put it on their PYTHONPATH.
+test_support=$PWD/python/tests
+
 # With MCOMP_TEST_ALL=1, as in CI, root runs tests behind this command, unless they are marked `root`.
 as_user=()
 if [ "${MCOMP_TEST_ALL:-}" = 1 ] && [ "$(id -u)" -eq 0 ]; then

@@ -7,13 +7,11 @@ import sys
 import tempfile
 from pathlib import Path
 
+import lab
 import pytest
-
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
-import lab  # noqa: E402
-import schedulers  # noqa: E402
-from schedulers import as_user, remains, run_in_lab  # noqa: E402
-from support import TIMEOUT, memory_cgroup, wait_until  # noqa: E402
+import schedulers
+from schedulers import as_user, remains, run_in_lab
+from support import TIMEOUT, memory_cgroup, wait_until
 
 pytestmark = schedulers.MARKS
 

@@ -2,13 +2,11 @@
 
 import subprocess
 import sys
-from pathlib import Path
 
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
-import lab  # noqa: E402
-import schedulers  # noqa: E402
-from schedulers import as_user, remains, run_in_lab  # noqa: E402
-from support import ROOT, wait_until  # noqa: E402
+import lab
+import schedulers
+from schedulers import as_user, remains, run_in_lab
+from support import ROOT, wait_until
 
 pytestmark = schedulers.MARKS
 

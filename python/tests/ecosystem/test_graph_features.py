@@ -4,19 +4,14 @@
 ourselves, and index the store as the loader would.
 """
 
-import sys
-from pathlib import Path
-
 import mcomp
+import pages
 import pytest
 import torch
+from support import ROOT
 from torch_geometric.datasets import KarateClub
 from torch_geometric.nn import GraphSAGE
 from torch_geometric.utils import k_hop_subgraph
-
-sys.path.insert(0, str(Path(__file__).parents[1]))
-import pages  # noqa: E402
-from support import ROOT  # noqa: E402
 
 GRAPH = KarateClub()[0]
 

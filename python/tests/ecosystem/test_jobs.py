@@ -9,13 +9,11 @@ import sys
 import tomllib
 from pathlib import Path
 
+import lab
 import pytest
-
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
-import lab  # noqa: E402
-import schedulers  # noqa: E402
-from schedulers import SCRATCH, as_user, output, remains, run_in_lab, started  # noqa: E402
-from support import TIMEOUT, wait_until  # noqa: E402
+import schedulers
+from schedulers import SCRATCH, as_user, output, remains, run_in_lab, started
+from support import TIMEOUT, wait_until
 
 pytestmark = schedulers.MARKS
 

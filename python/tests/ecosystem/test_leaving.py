@@ -4,14 +4,12 @@ import os
 import sys
 from pathlib import Path
 
+import lab
+import pages
 import pytest
-
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
-import lab  # noqa: E402
-import pages  # noqa: E402
-import schedulers  # noqa: E402
-from schedulers import HOME, output, remains, run_in_lab, started  # noqa: E402
-from support import ROOT, wait_until  # noqa: E402
+import schedulers
+from schedulers import HOME, output, remains, run_in_lab, started
+from support import ROOT, wait_until
 
 pytestmark = schedulers.MARKS
 

@@ -6,14 +6,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import binning
+import lab
 import mcomp
-
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
-import binning  # noqa: E402
-import lab  # noqa: E402
-import schedulers  # noqa: E402
-from schedulers import HOME, LOGS, SCRATCH, output, remains, run_in_lab  # noqa: E402
-from support import wait_until  # noqa: E402
+import schedulers
+from schedulers import HOME, LOGS, SCRATCH, output, remains, run_in_lab
+from support import wait_until
 
 pytestmark = schedulers.MARKS
 

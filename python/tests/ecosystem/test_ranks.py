@@ -7,15 +7,13 @@ import subprocess
 import sys
 from pathlib import Path
 
+import lab
 import mcomp
 import numpy as np
 import pytest
-
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
-import lab  # noqa: E402
-import schedulers  # noqa: E402
-from schedulers import HOME, as_user, remains, run_in_lab  # noqa: E402
-from support import wait_until  # noqa: E402
+import schedulers
+from schedulers import HOME, as_user, remains, run_in_lab
+from support import wait_until
 
 pytestmark = schedulers.MARKS
 

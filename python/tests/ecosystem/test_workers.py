@@ -3,10 +3,9 @@
 import sys
 from pathlib import Path
 
-sys.path[:0] = [str(Path(__file__).parents[1]), str(Path(__file__).parents[3] / "bench/lab")]
-import schedulers  # noqa: E402
-from schedulers import output, remains, run_in_lab, started  # noqa: E402
-from support import TIMEOUT, wait_until  # noqa: E402
+import schedulers
+from schedulers import output, remains, run_in_lab, started
+from support import TIMEOUT, wait_until
 
 pytestmark = schedulers.MARKS
 

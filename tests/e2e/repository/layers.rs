@@ -302,10 +302,9 @@ const MODULES: &[(&str, &str)] = &[
     ),
     (
         "bench",
-        "buffer limits peer placement raw_request scratch target usage | measure socket | lab \
-         process raw_loops script | etcd machine memcached raw raw_server redis | case | result | \
-         bench | servers | hostile mcomp paged map_copy replicas | memory metadata moves start \
-         stream systems | idle mapped snapshot sockets | goals table | report",
+        "buffer limits peer placement raw_request scratch usage | measure socket | lab process \
+         script | etcd machine memcached raw raw_server redis | case | result | bench | servers | \
+         mcomp replicas | memory metadata systems | idle mapped snapshot sockets | table | report",
     ),
 ];
 

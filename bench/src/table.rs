@@ -92,7 +92,7 @@ pub(crate) fn long(results: &[&CaseResult]) -> Grid {
 /// Formats a table for a terminal.
 pub(crate) fn text(grid: &Grid) -> String {
     let mut table = Table::new();
-    table.load_preset(presets::UTF8_BORDERS_ONLY);
+    table.load_style(presets::UTF8_BORDERS_ONLY);
     let mut rows = grid.iter();
     if let Some(head) = rows.next() {
         table.set_header(head);

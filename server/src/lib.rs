@@ -156,7 +156,7 @@ pub use error::{MetadataError, StartError};
 pub use mcomp_meta::CorruptState;
 pub use metadata::{
     LOG_ABANDONED, check_log_of, check_log_opens, check_noted_version, is_reading_damage,
-    noted_version,
+    noted_version, try_lock_log,
 };
 pub use monitoring::health::ReadyWait;
 pub use options::{Callback, OnInvited, OnMoved, OnRemoved, OnResized, ServerOptions};

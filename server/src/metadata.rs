@@ -78,7 +78,7 @@ use peers::PeerStates;
 use pending::{AppliedTracker, ReplyTarget};
 use raft_transport::RaftTransport;
 use store::{LogProfile, LogStore};
-pub use store::{check_log_opens, is_reading_damage};
+pub use store::{check_log_opens, is_reading_damage, try_lock_log};
 pub use version::{check_noted_version, noted_version};
 
 /// Capacity of the driver thread's event queue.

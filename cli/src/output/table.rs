@@ -8,7 +8,7 @@ use mcomp_wire::printable;
 pub(crate) fn table(headers: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table
-        .load_preset(presets::NOTHING)
+        .load_style(presets::NOTHING)
         .set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(headers.iter().copied());
     table.add_rows(rows.into_iter().map(|row| {

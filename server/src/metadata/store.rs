@@ -7,8 +7,9 @@
 
 use std::any::Any;
 use std::cell::Cell;
-use std::fs::DirBuilder;
+use std::fs::{DirBuilder, File, TryLockError};
 use std::io;
+use std::ops::Bound::Unbounded;
 use std::ops::Deref;
 use std::os::unix::fs::DirBuilderExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -151,7 +152,7 @@ impl LogStore {
             None => open_file(path, OFlags::empty()),
         };
         let file = file.map_err(folder_error)?;
-        let backend = FileBackend::new(file).map_err(|error| failed(path, error.into()))?;
+        let backend = FileBackend::new(file);
         let create = || {
             Ok(Database::builder()
                 .set_cache_size(profile.cache_bytes)
@@ -478,6 +479,20 @@ pub fn check_log_opens(path: &Path) -> Result<(), MetadataError> {
         Ok(())
     };
     catch_panic(open).map_err(|error| failed(path, error))
+}
+
+/// Locks a database file against all servers, until the result is dropped. We let redb take the
+/// lock, because the kind of lock that it uses has changed between its releases.
+///
+/// # Errors
+/// [`TryLockError::WouldBlock`] if a server has the database open.
+pub fn try_lock_log(file: File) -> Result<impl Sized, TryLockError> {
+    let backend = FileBackend::new(file);
+    match backend.try_lock_range(Unbounded, Unbounded) {
+        Ok(true) => Ok(backend),
+        Ok(false) => Err(TryLockError::WouldBlock),
+        Err(error) => Err(TryLockError::Error(io::Error::other(error))),
+    }
 }
 
 fn failed(path: &Path, source: redb::Error) -> MetadataError {
@@ -918,6 +933,18 @@ mod tests {
         transaction.commit().unwrap();
         drop(store);
         assert!(matches!(open(&path), Err(MetadataError::Corrupt { .. })));
+    }
+
+    #[test]
+    fn the_lock_for_deleting_a_log_and_an_open_store_exclude_each_other() {
+        let folder = tempfile::tempdir().unwrap();
+        let path = folder.path().join("one.redb");
+        let try_lock = || try_lock_log(open_file(&path, OFlags::empty()).unwrap());
+        let store = open(&path).unwrap();
+        assert!(matches!(try_lock(), Err(TryLockError::WouldBlock)));
+        drop(store);
+        let _lock = try_lock().unwrap();
+        assert!(matches!(open(&path), Err(MetadataError::Store { .. })));
     }
 
     #[test]

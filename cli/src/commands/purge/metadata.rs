@@ -10,6 +10,7 @@ use std::io;
 use std::path::PathBuf;
 
 use mcomp_config::Config;
+use mcomp_server::try_lock_log;
 use mcomp_shm::{SavedMemory, anonymous};
 use serde::Serialize;
 
@@ -119,25 +120,27 @@ fn remove(metadata: &MetadataFile) -> Result<(), CliError> {
         .write(true)
         .open(&metadata.path)
         .map_err(failed)?;
-    match file.try_lock() {
-        Ok(()) if metadata.is_memory() => std::fs::remove_file(&metadata.path).map_err(failed),
-        Ok(()) => {
-            std::fs::remove_file(&metadata.path).map_err(failed)?;
-            // The journal and history files are useless without the database. Ignore errors,
-            // because the server may never have created them.
-            let _ = std::fs::remove_file(metadata.path.with_extension("journal"));
-            let _ = std::fs::remove_file(metadata.path.with_extension("history"));
-            Ok(())
-        }
-        Err(TryLockError::WouldBlock) => {
+    let not_locked = |error| match error {
+        TryLockError::WouldBlock => {
             let text = format!(
                 "{path} is open in server {}: stop that server first",
                 metadata.id
             );
-            Err(CliError::new(Exit::TRY_AGAIN, "busy", text))
+            CliError::new(Exit::TRY_AGAIN, "busy", text)
         }
-        Err(TryLockError::Error(error)) => Err(failed(error)),
+        TryLockError::Error(error) => failed(error),
+    };
+    if metadata.is_memory() {
+        file.try_lock().map_err(not_locked)?;
+        return std::fs::remove_file(&metadata.path).map_err(failed);
     }
+    let _lock = try_lock_log(file).map_err(not_locked)?;
+    std::fs::remove_file(&metadata.path).map_err(failed)?;
+    // The journal and history files are useless without the database. Ignore errors, because the
+    // server may never have created them.
+    let _ = std::fs::remove_file(metadata.path.with_extension("journal"));
+    let _ = std::fs::remove_file(metadata.path.with_extension("history"));
+    Ok(())
 }
 
 #[cfg(test)]
@@ -177,8 +180,8 @@ mod tests {
         std::os::unix::fs::symlink(dir.join("demo2.0.redb"), dir.join("demo.7.redb")).unwrap();
         std::fs::write(dir.join("demo.0.journal"), "new").unwrap();
         std::fs::write(dir.join("demo.3.journal"), "old").unwrap();
-        let served = File::open(dir.join("demo.1.redb")).unwrap();
-        served.lock().unwrap();
+        let served = File::options().write(true).open(dir.join("demo.1.redb"));
+        let _lock = try_lock_log(served.unwrap()).unwrap();
         let (removed, rejected) = purge(&config, |id| id != 2).unwrap();
         let of = |files: &[&MetadataFile]| {
             files

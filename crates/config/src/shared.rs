@@ -121,7 +121,32 @@ fn is_overridden(shown: &EffectiveValue) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::keys::KEYS;
     use crate::search::Overrides;
+
+    /// The keys that we have decided not to compare, for the reasons at the top of this file.
+    const NOT_COMPARED: &str = "
+        cluster.name cluster.k cluster.n cluster.replicas
+        snapshot.dir snapshot.key_file metadata.dir
+        client.timeout client.connect_timeout client.max_connections
+        client.unix client.segment client.checksum
+        mapping.wait_max mapping.cache mapping.users
+        spin.server spin.client
+        security.secret_file security.server_user
+        trace.log_level trace.op_log trace.slow_request";
+
+    #[test]
+    fn every_key_is_either_compared_or_exempt() {
+        let compared = settings("/grid", "", &[]);
+        for key in KEYS.map(|key| key.dotted) {
+            let is_exempt = NOT_COMPARED.split_whitespace().any(|name| name == key);
+            assert!(
+                compared.contains_key(key) != is_exempt,
+                "decide whether {key} must be the same on all machines: list it either in \
+                 OF_SERVERS or OF_SNAPSHOTTERS, or in NOT_COMPARED"
+            );
+        }
+    }
 
     /// Returns all shared settings of a file in `folder`.
     fn settings(folder: &str, keys: &str, variables: &[(&str, &str)]) -> BTreeMap<String, String> {

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::Context;
 use mcomp_client::meta::Fence;
 use mcomp_client::{Cancellation, Cluster, Error, Options, RenewedSession, Session, ask_seeds};
-use mcomp_config::{Config, ConfigError, HostPort, Search, format_duration, is_scratch_name};
+use mcomp_config::{Config, ConfigError, HostPort, Search, format_duration};
 use mcomp_wire::printable;
 
 use crate::flags::{Command, GlobalFlags, LogFormat};
@@ -67,7 +67,7 @@ impl From<GlobalFlags> for Globals {
 /// Whether a command that uses the memory is a step of a job's script. It then waits out an outage
 /// like the job's other programs, instead of reporting it.
 pub(crate) fn is_job_step(config: &Config) -> bool {
-    is_scratch_name(config.name()) && config.client().has_default_timeout
+    config.is_scratch() && config.client().has_default_timeout
 }
 
 impl Globals {

@@ -10,9 +10,7 @@ use mcomp_client::{
     AccumulateOp, Cluster as Client, ElementType, Error, Options, Outcome, RenewedSession, Session,
     Signal, Status, UserfaultLevel, ask_seeds,
 };
-use mcomp_config::{
-    Config, ConfigError, HostPort, RunningScratch, Search, is_scratch_name, parse_seeds,
-};
+use mcomp_config::{Config, ConfigError, HostPort, RunningScratch, Search, parse_seeds};
 use pyo3::exceptions::{PyRuntimeWarning, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
@@ -342,9 +340,7 @@ impl Cluster {
     /// Whether the cluster saves snapshots by itself, on a schedule or when it ends.
     #[getter]
     fn saves(&self) -> bool {
-        let snapshot = self.settings.snapshot();
-        // A scratch cluster only has a key file if the user has given it a folder.
-        snapshot.every.is_some() || (is_scratch_name(&self.name) && snapshot.key_file.is_some())
+        self.settings.snapshot().every.is_some() || self.settings.job_folder().is_some()
     }
 
     /// Returns a clone whose requests carry a fencing token, which [`Lock`] has encoded.

@@ -55,7 +55,7 @@ mod _core {
     #[pymodule_export]
     use super::subclass::plain_copies;
     #[pymodule_export]
-    use super::{find_named, main, parse_size, printable};
+    use super::{find_named, is_scratch_name, main, parse_size, printable};
 
     /// The size from which `check_copy` checks. Hot paths compare with it to save the call.
     #[pymodule_export]
@@ -76,6 +76,12 @@ fn find_named(py: Python<'_>, name: &str) -> Option<String> {
     let name = name.parse().ok()?;
     let entry = py.detach(|| mcomp_launch::scratch::named::find_running(&name))?;
     serde_json::to_string(&entry).ok()
+}
+
+/// Returns whether a cluster with this name is a scratch cluster, even if it has ended.
+#[pyfunction]
+fn is_scratch_name(name: &str) -> bool {
+    mcomp_config::is_scratch_name(name)
 }
 
 /// Parses a size such as "40GiB", as in mcomp.cfg.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use mcomp_config::{Config, format_size, is_scratch_name};
+use mcomp_config::{Config, format_size};
 use mcomp_meta::CorruptState;
 use mcomp_net::auth::SecretError;
 use mcomp_net::{Endpoint, ListenError};
@@ -279,7 +279,7 @@ impl StartError {
 pub(crate) fn size_advice(config: &Config) -> &'static str {
     if config.is_on_demand() {
         ""
-    } else if is_scratch_name(config.name()) {
+    } else if config.is_scratch() {
         "; or pass a smaller size= (--size)"
     } else {
         "; or choose a smaller k"

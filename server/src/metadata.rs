@@ -42,7 +42,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use mcomp_config::{AllocationPolicy, Config, ServerEntry, is_scratch_name};
+use mcomp_config::{AllocationPolicy, Config, ServerEntry};
 use mcomp_consensus::{Node, NodeConfig, PeerMessage, RaftPeer, Random};
 use mcomp_meta::{CommandError, CorruptState};
 use mcomp_pager::Pager;
@@ -250,7 +250,7 @@ impl OpenLog {
             LogStore::delete(&path)?;
         }
         check_log_of(&path, segment.log_path())?;
-        let profile = if is_scratch_name(config.name()) {
+        let profile = if config.is_scratch() {
             LogProfile::SCRATCH
         } else {
             LogProfile::DURABLE

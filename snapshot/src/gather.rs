@@ -12,7 +12,7 @@ use std::thread::Builder;
 use std::time::Duration;
 
 use mcomp_client::snapshot::connect::connect_snapshot_process;
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::Config;
 use mcomp_net::{CallError, Connection, Stream};
 use mcomp_shm::STEP_BYTES;
 use mcomp_wire::control::{
@@ -116,7 +116,7 @@ impl CopyStream {
         let (name, connection) = connect_snapshot_process(config, id, Role::Node)?;
         // A job repeats a failed snapshot, so a dead connection should fail it in seconds, not at
         // the time limit.
-        if is_scratch_name(config.name()) {
+        if config.is_scratch() {
             let probed = connection.stream().probe_when_idle();
             probed.map_err(|error| SnapshotError::call(&name, error.into()))?;
         }

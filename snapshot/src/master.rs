@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use mcomp_client::{Cluster, Options};
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::Config;
 use mcomp_net::Cancellation;
 use mcomp_wire::control::{
     ListedSnapshot, Occasion, SnapshotCollect, SnapshotCreated, SnapshotProgress,
@@ -115,7 +115,7 @@ impl Master {
             faults: Mutex::default(),
             is_job_ending: AtomicBool::new(false),
             pauses: Mutex::default(),
-            is_scratch: is_scratch_name(config.name()),
+            is_scratch: config.is_scratch(),
         }
     }
 
@@ -705,8 +705,7 @@ impl SnapshotAttempt<'_> {
         if matches!(self.request, SnapshotRequest::Job(Occasion::Finished, _)) {
             fallback_parent = parents.choose(SnapshotRequest::Job(Occasion::FinalChanges, None));
         }
-        // Only a folder that the user has given to a scratch cluster gets a key file.
-        if is_scratch_name(self.config.name()) && self.config.snapshot().key_file.is_none() {
+        if self.config.is_scratch() && self.config.job_folder().is_none() {
             self.warn(TEMPORARY_FOLDER_WARNING.to_owned());
         }
         let number = next_number(&entries, keys.as_ref());
@@ -924,7 +923,7 @@ impl SnapshotAttempt<'_> {
             k_bytes: self.config.k(),
             is_on_demand: self.config.is_on_demand(),
             // A permanent cluster's memory might stem from a version that didn't track this.
-            is_handle_only: cut.is_handle_only() && is_scratch_name(self.config.name()),
+            is_handle_only: cut.is_handle_only() && self.config.is_scratch(),
             servers: cut.sources().iter().map(record).collect(),
             cut: cut.id(),
             parent: parent.map(|parent| Parent {

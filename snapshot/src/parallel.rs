@@ -8,7 +8,7 @@ use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::thread::{Builder, available_parallelism, scope};
 use std::time::Duration;
 
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::Config;
 use mcomp_process::free_addresses;
 use mcomp_shm::{SnapshotBudget, free_memory, in_background, segment_owner};
 use parking_lot::Mutex;
@@ -66,7 +66,7 @@ impl BufferBudget {
     /// Divides a job's [`SnapshotBudget`] among this machine's snapshot processes. A permanent
     /// cluster's processes share half of the free memory.
     pub(crate) fn measure(config: &Config, is_urgent: bool) -> BufferBudget {
-        let of_machine = if is_scratch_name(config.name()) {
+        let of_machine = if config.is_scratch() {
             SnapshotBudget::measure(config.name(), config.n()).map(|budget| {
                 if is_urgent {
                     budget.urgent_buffer_bytes

@@ -5,7 +5,7 @@
 
 use std::os::unix::fs::MetadataExt;
 
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::Config;
 use mcomp_net::own_user;
 
 use crate::SnapshotError;
@@ -36,7 +36,7 @@ pub fn keys_for_file(
     let Some(mut keys) = file_keys(config)? else {
         return Ok(key_beside(file));
     };
-    if is_scratch_name(config.name())
+    if config.is_scratch()
         && let Some(neighbor) = key_beside(file)
     {
         keys.extend(neighbor);

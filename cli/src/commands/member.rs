@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use mcomp_client::admin::{ServerState, ServerStatus};
 use mcomp_client::meta::MembersReport;
 use mcomp_client::{Cluster, Error};
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::Config;
 use mcomp_monitor::UNREACHABLE;
 use serde_json::json;
 
@@ -74,7 +74,7 @@ pub(crate) fn run(globals: &Globals, args: &MemberArgs) -> anyhow::Result<Exit> 
 /// A scratch cluster's controller only knows the servers that it has started. It would take one
 /// that has left for lost, and give up on the exit snapshot.
 fn refuse_scratch(config: &Config) -> Result<(), CliError> {
-    if !is_scratch_name(config.name()) {
+    if !config.is_scratch() {
         return Ok(());
     }
     Err(CliError::usage(format!(

@@ -3,7 +3,7 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use mcomp_config::{Config, is_scratch_name};
+use mcomp_config::Config;
 use mcomp_net::auth::Keyring;
 use mcomp_net::tls::Tls;
 use mcomp_net::{
@@ -35,7 +35,7 @@ pub fn connect_master(
         let mut connected = connect_cancellable(config, id, Role::Admin, cancellation);
         // A stand-in writes to the folder on its own machine, where the job's successor might not
         // look. So we prefer to wait for a master that is about to be restarted.
-        while is_scratch_name(config.name())
+        while config.is_scratch()
             && id == config.snapshot().master
             && matches!(connected, Err(NotRunning { .. }))
             && began.elapsed() < MASTER_RESTART_TIMEOUT

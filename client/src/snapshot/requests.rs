@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use mcomp_config::{Config, is_in_object_store, is_scratch_name};
+use mcomp_config::{Config, is_in_object_store};
 use mcomp_net::auth::Keyring;
 use mcomp_net::{Backoff, CallError, Cancellation, Connection};
 use mcomp_wire::control::{
@@ -60,7 +60,7 @@ pub(super) fn request_with_key(
         .set_request_timeout(timeout)
         .map_err(|error| failed(error.into()))?;
     // A job's controller repeats its saves too.
-    if key.is_some() || is_scratch_name(config.name()) {
+    if key.is_some() || config.is_scratch() {
         watch_path(&mut connection).map_err(|error| failed(error.into()))?;
     }
     let body = control::encode(request);
@@ -164,8 +164,7 @@ fn check_folder_is_shared(
     stand_in: &str,
     created: &SnapshotCreated,
 ) -> Result<(), RequestError> {
-    let is_for_job = is_scratch_name(config.name()) && config.snapshot().key_file.is_some();
-    if !is_for_job || Path::new(&created.path).exists() {
+    if config.job_folder().is_none() || Path::new(&created.path).exists() {
         return Ok(());
     }
     Err(RequestError::NotShared {

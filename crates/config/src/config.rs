@@ -9,6 +9,7 @@ use crate::error::ConfigError;
 use crate::origin::EffectiveValue;
 use crate::ownership::{SkipReason, SkippedFile};
 use crate::scalar::Scalar;
+use crate::scratch::is_scratch_name;
 use crate::store::StoreEndpoint;
 
 /// A validated cluster configuration. Parsing guarantees that:
@@ -273,6 +274,21 @@ impl Config {
     /// Name of the cluster.
     pub fn name(&self) -> &str {
         &self.name
+    }
+
+    /// Whether `mcomp scratch` has started this cluster for a job. Such a cluster has a controller
+    /// and fixed servers, and shares its machines' memory with the job's programs.
+    pub fn is_scratch(&self) -> bool {
+        is_scratch_name(&self.name)
+    }
+
+    /// The folder in which a job saves its results for the next run, if the user has given its
+    /// scratch cluster one. Other scratch clusters have a temporary snapshot folder that is deleted
+    /// with them. Always `None` for a permanent cluster.
+    pub fn job_folder(&self) -> Option<&Path> {
+        // Only snapshots that outlive the cluster and its secret need a key of their own.
+        let saves = self.is_scratch() && self.snapshot.key_file.is_some();
+        saves.then_some(&self.snapshot.dir)
     }
 
     /// The number of bytes of memory that each server contributes.

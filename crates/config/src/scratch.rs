@@ -31,7 +31,8 @@ const SOCKET_PREFIX: &str = "name.";
 /// The most symlinks that Linux follows in one path.
 const MAX_SYMLINKS: usize = 40;
 
-/// Whether `name` has the form that `mcomp scratch` gives to its temporary clusters.
+/// Whether `name` has the form that `mcomp scratch` gives to its temporary clusters. If you
+/// have a configuration, ask [`Config::is_scratch`](crate::Config::is_scratch) instead.
 pub fn is_scratch_name(name: &str) -> bool {
     name.strip_prefix(SCRATCH_PREFIX).is_some_and(|digits| {
         digits.len() == SCRATCH_DIGITS && digits.bytes().all(|digit| digit.is_ascii_hexdigit())

@@ -12,7 +12,7 @@ use std::thread;
 use std::time::{Duration, Instant, SystemTime};
 
 use mcomp_client::snapshot::RequestError;
-use mcomp_config::{Config, Search, format_size, is_scratch_name};
+use mcomp_config::{Config, Search, format_size};
 use mcomp_monitor::phrases::shell_quoted;
 use mcomp_net::own_user;
 use mcomp_process::spawn_thread;
@@ -316,8 +316,7 @@ fn outer_folder(options: &ScratchOptions) -> Option<PathBuf> {
     // The variable might name a cluster that was killed, and whose files are still there.
     ScratchFolder::remove_all_dead();
     let outer = Config::load(&Search::of_process(Some(path))).ok()?;
-    let saves = is_scratch_name(outer.name()) && outer.snapshot().key_file.is_some();
-    saves.then(|| outer.snapshot().dir.clone())
+    outer.job_folder().map(Path::to_owned)
 }
 
 /// If the scratch cluster named by `$MCOMP_CONFIG` or `--owner-config` saves to `own_folder`, waits

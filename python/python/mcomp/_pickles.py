@@ -199,7 +199,7 @@ def _find_client(name: str, config: str, addresses: tuple[str, ...]) -> Client:
     except Error as error:
         if default_name == name:
             return default_client
-        if name.startswith("scratch-"):
+        if _core.is_scratch_name(name):
             text = (
                 f"cluster {name!r} has ended, or this machine has not joined it: if you have "
                 "resumed it from a snapshot, replace each unpickled array with "

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING, Any
 from mcomp import _core, _keys, _pickles, _tasks
 from mcomp._client import reports_change
 from mcomp._errors import Error, make, partly_done
+from mcomp._operations import ADD, ASSIGN, Operation
 from mcomp._places import Place, find, handle_of, locate
 
 if TYPE_CHECKING:
     from mcomp._array._shared_array import Array
     from mcomp._storage._storage import Storage
-    from mcomp._write._write import Operation
 
 
 @functools.cache
@@ -212,7 +212,7 @@ class Batch:  # numpydoc ignore=PR01
         >>> grid[...].tolist()
         [[1, 0], [0, 1]]
         """
-        self._queue_write(self._item(array, index, value, "assign", _keys.UNSET), array.name)
+        self._queue_write(self._item(array, index, value, ASSIGN, _keys.UNSET), array.name)
 
     def add_at(
         self,
@@ -268,7 +268,7 @@ class Batch:  # numpydoc ignore=PR01
         >>> sums[:].tolist(), counts[:].tolist()
         ([0.5, 0.0, 3.0], [1, 0, 2])
         """
-        item = self._item(array, index, values, "add", once, check_values)
+        item = self._item(array, index, values, ADD, once, check_values)
         if _keys.is_key(once):
             identity = array._storage.allocation.generation, _core.Key(once)
             if identity in self._keys:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import numpy as np
 
-from mcomp import _core, _display, _keys, _mapping_registry, _pickles, _shards, _tasks
+from mcomp import _core, _display, _keys, _mapping_registry, _operations, _pickles, _shards, _tasks
 from mcomp._array import _collate, _mapped_array, _remedies
 from mcomp._array._operators import Operators
 from mcomp._array._read_ahead import ReadAhead
@@ -362,7 +362,7 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     @reports_change
     def __setitem__(self, index: Any, value: ArrayLike) -> None:
-        _updates.update(self._storage, index, value, "assign")
+        _updates.update(self._storage, index, value, _operations.ASSIGN)
 
     def read(self, index: Any = ..., out: NDArray[Any] | None = None) -> NDArray[Any]:
         """Copy the selected elements into private memory.
@@ -1086,7 +1086,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> counts[:].tolist()
         [1, 10, 2]
         """
-        _updates.update(self._storage, index, values, "add", once, check_values)
+        _updates.update(self._storage, index, values, _operations.ADD, once, check_values)
 
     @reports_change
     def pending(self, keys: Iterable[_T]) -> list[_T]:
@@ -1191,7 +1191,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> best[:].tolist()
         [2, 5]
         """
-        _updates.update(self._storage, index, values, "min")
+        _updates.update(self._storage, index, values, _operations.MIN)
 
     @reports_change
     def max_at(self, index: Any, values: ArrayLike) -> None:
@@ -1226,7 +1226,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         >>> best[:].tolist()
         [8, 5]
         """
-        _updates.update(self._storage, index, values, "max")
+        _updates.update(self._storage, index, values, _operations.MAX)
 
     @reports_change
     def fetch_add(self, index: Any, value: int) -> int:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import numpy as np
 
 from mcomp._errors import make
+from mcomp._operations import ADD, Operation
 from mcomp._storage._view import View
 
 _TYPES = {
@@ -14,8 +15,9 @@ _TYPES = {
 """The dtypes that servers can do arithmetic on. Maps `dtype.str` to the Rust client's name."""
 
 
-def type_name(view: View, operation: str) -> str:
+def type_name(view: View, operation: Operation) -> str:
     """Return the native client's name for a view's dtype. Raises if `operation` can't handle it."""
+    method = f"{operation.name}_at"
     part = view.dtype
     if part.fields:
         numeric = [field for field in part.fields if part[field].base.kind in "iufc"]
@@ -24,8 +26,8 @@ def type_name(view: View, operation: str) -> str:
         is_aligned = part.itemsize % size == 0 and part.fields[field][1] % size == 0
         first = "" if is_aligned else "create the dtype with align=True, and then "
         raise TypeError(
-            f"{operation}_at does not support records of dtype {part}: {first}update one field of "
-            f"all records with a.{operation}_at({field!r}, values). To choose the records too, "
+            f"{method} does not support records of dtype {part}: {first}update one field of "
+            f"all records with a.{method}({field!r}, values). To choose the records too, "
             "keep each field in an array of its own"
         )
     if part.kind == "c":
@@ -34,12 +36,12 @@ def type_name(view: View, operation: str) -> str:
     name = _TYPES.get(part.str)
     if name is None and not (part.name == "bfloat16" and part.isnative):
         raise TypeError(
-            f"{operation}_at does not support dtype {view.dtype}: "
+            f"{method} does not support dtype {view.dtype}: "
             "use native integers, or floats or complex numbers of at most double precision"
         )
-    if view.dtype.kind == "c" and operation != "add":
+    if view.dtype.kind == "c" and operation != ADD:
         raise TypeError(
-            f"{operation}_at does not support dtype {view.dtype}, which has no order: "
+            f"{method} does not support dtype {view.dtype}, which has no order: "
             "keep the real and imaginary parts in separate arrays"
         )
     strides = [
@@ -48,7 +50,7 @@ def type_name(view: View, operation: str) -> str:
     if any(offset % part.itemsize for offset in (view.offset, *strides)):
         raise make(
             "usage",
-            f"the {view.dtype} elements are not aligned, which {operation}_at requires: "
+            f"the {view.dtype} elements are not aligned, which {method} requires: "
             "create the structured dtype with align=True",
         )
     return name or "bfloat16"

@@ -39,10 +39,10 @@ _CALENDAR_ALIASES = {"gregorian": "standard", "365_day": "noleap", "366_day": "a
 
 def checked(write: Write, value: Any) -> Copy:
     """Pair a write with its value, arranged so that it broadcasts correctly by position."""
-    if write.operation != "assign":
+    if write.operation.accumulates:
         # An unsupported target explains an error better than a failed cast would.
         _accumulate.type_name(write.view, write.operation)
-    if write.has_lazy_index or (write.operation != "assign" and _sources.is_lazy(value)):
+    if write.has_lazy_index or (write.operation.accumulates and _sources.is_lazy(value)):
         from mcomp._write import _chunks
 
         if _sources.is_lazy(value) and not _sources.is_source(value):

@@ -113,7 +113,7 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
     values = source.data
     ndim = len(view.shape)
     if values.ndim > ndim:
-        if write.operation != "assign":
+        if write.operation.accumulates:
             raise ValueError(f"could not broadcast shape {values.shape} into {ndim} dimensions")
         # An assignment allows extra leading axes of length 1.
         values = values[(0,) * (values.ndim - ndim)]
@@ -124,7 +124,7 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
 
     count = math.prod(map(len, chunks))
     keys = _keys.ChunkKeys([False] * count)
-    if write.operation == "add":
+    if not write.operation.is_idempotent:
         keys = cleanup.enter_context(_keys.chunk_keys(write.target, write.key, chunks, count))
     # Once Dask runs, any error might follow a partial write. So check now that the array exists,
     # unless a single chunk has to bear the round trips of a fence too.

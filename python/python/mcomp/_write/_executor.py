@@ -75,7 +75,7 @@ def _is_large(copy: Copy) -> bool:
 
 def _runs_on_dask(copy: Copy) -> bool:
     write, source = copy
-    if write.operation != "assign":
+    if write.operation.accumulates:
         return write.has_lazy_index or source.is_dask
     # We simply fetch a scalar, unless it might share its tasks with the rest of a new dataset.
     is_fetched = not source.shape and write.is_visible
@@ -90,7 +90,7 @@ def _needs_slabs(copy: Copy) -> bool:
         return True
     # `Write.apply` casts an assigned ndarray in slabs by itself, and keeps each block atomic.
     # Nobody reads the blocks of an invisible write, whose exact cast would need a whole copy.
-    accumulates_file = write.operation != "assign" and not is_loaded(source)
+    accumulates_file = write.operation.accumulates and not is_loaded(source)
     return source.dtype != write.view.dtype and (accumulates_file or not write.is_visible)
 
 
@@ -101,7 +101,7 @@ def _write_here(copy: Copy) -> None:
         write.apply(source.load(), write.target.handle)
         return
     source = source.in_order_for(write.view, write.target.order)
-    if write.operation != "assign" and _is_worth_a_trial(copy):
+    if write.operation.accumulates and _is_worth_a_trial(copy):
         # A partial accumulation can't be repeated, so we first look for bad values.
         for box in source.slabs():
             write.convert(source.read(box))
@@ -215,7 +215,7 @@ def _isolated(copies: Sequence[Copy], cleanup: ExitStack) -> Sequence[Copy]:
     writes = [write for write, _ in copies if write.is_visible]
     if not writes or not (len(copies) > 1 or _runs_on_dask(copies[0]) or _needs_slabs(copies[0])):
         return copies
-    if writes[0].operation != "assign" and _runs_on_dask(copies[0]):
+    if writes[0].operation.accumulates and _runs_on_dask(copies[0]):
         # We leave this to `_isolated_plan`.
         return copies
     if not any(_reads(source, writes) for _, source in copies):
@@ -234,7 +234,7 @@ def _isolated_plan(plan: Plan, cleanup: ExitStack) -> Plan:
     from mcomp._write import _chunks
 
     write = plan.write
-    if write.operation == "assign" or not plan.tasks:
+    if not write.operation.accumulates or not plan.tasks:
         return plan
     operands = list(plan.operands)
     for place, operand in enumerate(operands):

@@ -38,21 +38,22 @@ _outage_ends: dict[str, float] = {}
 _warned_of_replicas: weakref.WeakSet[_core.Cluster] = weakref.WeakSet()
 
 
-def check_addition(write: Write, is_lazy: bool) -> None:
-    """Warn if a killed worker or a resumed job would leave the sum wrong or unfinished."""
+def check_repeats(write: Write, is_lazy: bool) -> None:
+    """Warn if a killed worker or a resumed job would apply a write twice, or only in part."""
     handle = write.target.handle
-    if _keys.check_key(write.key, "add_at"):
+    method = f"{write.operation.name}_at"
+    if _keys.check_key(write.key, method):
         if handle.replicas > 1 and handle not in _warned_of_replicas:
             _warned_of_replicas.add(handle)
             message = (
-                f"{write.target.name!r} has replicas, so an add_at whose worker is killed halfway "
-                "can't be completed, and blocks its key: to survive that, use replicas=1 with "
-                "snapshots"
+                f"{write.target.name!r} has replicas, so an {method} whose worker is killed "
+                "halfway can't be completed, and blocks its key: to survive that, use replicas=1 "
+                "with snapshots"
             )
             _tasks.warn(ReplicasWarning(message))
     elif is_lazy and write.key is _keys.UNSET and handle.saves:
         message = (
-            "add_at was called with Dask arrays and without once=, in a cluster that saves "
+            f"{method} was called with Dask arrays and without once=, in a cluster that saves "
             "snapshots. A job that resumes from one would add the finished chunks again: pass "
             "once=key, or once=False if that does not matter"
         )

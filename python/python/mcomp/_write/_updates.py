@@ -7,7 +7,8 @@ from typing import Any
 import numpy as np
 
 from mcomp import _core, _keys, _tasks
-from mcomp._casts import _convert, _masks_and_units
+from mcomp._casts import _masks_and_units
+from mcomp._operations import ASSIGN, Operation
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage
 from mcomp._write import (
@@ -18,9 +19,7 @@ from mcomp._write import (
     _signals,
     _sources,
 )
-from mcomp._write._write import Operation, Write
-
-_CASTINGS: dict[Operation, _convert.Casting] = {"assign": "unsafe", "add": "same_kind"}
+from mcomp._write._write import Write
 
 _PLAIN_TYPES = _masks_and_units.SCALARS | {np.ndarray, _masks_and_units.PlainList}
 """The values that need no check and no executor. They take the fast path to `Write.apply`."""
@@ -43,9 +42,9 @@ def write_to(
             _dimensions.selected_axes(target.whole, index, target.dims)
         # An assignment computes its index here, because the last of several values must win.
         entries = index if isinstance(index, tuple) else (index,)
-        is_lazy = operation != "assign" and any(map(_sources.is_lazy, entries))
+        is_lazy = operation.accumulates and any(map(_sources.is_lazy, entries))
     view = target.whole if is_lazy else target.whole.select(index)
-    casting = _CASTINGS.get(operation, "in_range")
+    casting = operation.casting
     form = None if target.membership is None else target.form()
     return Write(
         target, view, index, operation, casting, key, form, is_lazy, check_values=check_values
@@ -62,8 +61,8 @@ def update(
 ) -> None:
     """Implement an assignment, `add_at`, `min_at` or `max_at`."""
     write = write_to(array, index, operation, key, check_values)
-    if operation == "add":
-        _key_checks.check_addition(write, write.has_lazy_index or _sources.is_lazy(value))
+    if not operation.is_idempotent:
+        _key_checks.check_repeats(write, write.has_lazy_index or _sources.is_lazy(value))
     value = _masks_and_units.marked_if_plain(value)
     if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
         write.apply(value, array.handle)
@@ -75,7 +74,7 @@ def update(
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
-    write = write_to(array, index, "assign")
+    write = write_to(array, index, ASSIGN)
     # We look first, because the receiver of the signal might start to use keys at once.
     if write.fills(array, value):
         _key_checks.check_fill([array])
@@ -92,13 +91,13 @@ def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.
 
 def batch_item(write: Write, value: Any, handle: _core.Cluster) -> _core._BatchItem:
     """Return a write as the operation of a `Batch`, with a copy of its value."""
-    if write.has_lazy_index or (write.operation == "add" and _sources.is_lazy(value)):
+    if write.has_lazy_index or (write.operation.accumulates and _sources.is_lazy(value)):
         raise TypeError(
             "a batch can't add Dask arrays, because their chunks are added on the workers: "
             "call the array's own add_at()"
         )
-    if write.operation == "add":
-        _key_checks.check_addition(write, is_lazy=False)
+    if not write.operation.is_idempotent:
+        _key_checks.check_repeats(write, is_lazy=False)
     value = _masks_and_units.marked_if_plain(value)
     if type(value) not in _PLAIN_TYPES:
         value = _checks.checked(write, value).source.load()

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Literal, NamedTuple
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -14,13 +14,12 @@ from numpy.typing import NDArray
 from mcomp import _core, _keys, _mapping_registry, _tasks
 from mcomp._casts import _convert, _masks_and_units
 from mcomp._errors import make
+from mcomp._operations import ADD, ASSIGN, Operation
 from mcomp._storage import _index, _transfer, _variable
 from mcomp._storage._storage import Storage
 from mcomp._storage._view import View
 from mcomp._write import _accumulate, _assignment
 from mcomp._write._sources import Box, Source
-
-Operation = Literal["assign", "add", "min", "max"]
 
 
 @dataclass(slots=True)
@@ -34,7 +33,7 @@ class Write:
     """What `index` selects. If Dask has yet to compute the index, this is the whole array."""
 
     index: Any = ...
-    operation: Operation = "assign"
+    operation: Operation = ASSIGN
     casting: _convert.Casting = "unsafe"
 
     key: Any = _keys.UNSET
@@ -57,7 +56,7 @@ class Write:
         """
         view = self.view
         whole = self.target.whole
-        if self.operation != "assign" or view.shape != whole.shape or array.rows is not None:
+        if self.operation.accumulates or view.shape != whole.shape or array.rows is not None:
             return False
         is_whole = view.kind is _index.Kind.BASIC and view.dtype == whole.dtype
         is_scalar = type(value) in _masks_and_units.SCALARS or getattr(value, "ndim", None) == 0
@@ -85,7 +84,7 @@ class Write:
         """Broadcast a result of `convert`, and return it with the view, ready for `_transfer`."""
         view = self.view
         order = self.target.order
-        if self.operation == "assign":
+        if not self.operation.accumulates:
             return view.in_memory_order(_assignment.elements(view, self.index, converted), order)
         # The order of the elements enters a key's digest, so no optimization may influence it.
         by_columns = not _keys.is_key(self.key)
@@ -99,7 +98,7 @@ class Write:
         _tasks.note_write(
             target.name, may_repeat=self.key is not _keys.UNSET or not self.is_visible
         )
-        if self.operation != "assign":
+        if self.operation.accumulates:
             self._accumulate(values, handle)
             return
         values = self.convert(values)
@@ -115,6 +114,7 @@ class Write:
         type_name = _accumulate.type_name(self.view, self.operation)
         view, data = self.in_memory_order(self.convert(values))
         if _keys.is_key(self.key):
+            assert self.operation == ADD, "the native keys only cover additions"
             # This is a single native call, so that all languages cut it into the same pieces.
             keys, key = _keys.resolve(handle, target.layout, self.key, self.check_values)
             native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
@@ -124,7 +124,7 @@ class Write:
             is_private = isinstance(self.key, _keys.ChunkKey)
             _tasks.note_write(target.name, may_repeat=is_repeated or is_private)
         elif view.size > 0:
-            call = partial(handle.accumulate, self.operation, type_name)
+            call = partial(handle.accumulate, self.operation.name, type_name)
             _transfer.send(call, view, data, target.name, view.dtype.itemsize)
 
     def _might_overlap(self, values: NDArray[Any]) -> bool:
@@ -135,7 +135,10 @@ class Write:
 
     def batch_item(self, values: Any, handle: _core.Cluster, *, copy: bool) -> _core._BatchItem:
         """Like `apply`, but returns the operation for a batch. `copy` detaches it from `values`."""
-        type_name = _accumulate.type_name(self.view, "add") if self.operation == "add" else None
+        type_name = None
+        if self.operation.accumulates:
+            assert self.operation == ADD, "a batch has no other accumulation"
+            type_name = _accumulate.type_name(self.view, ADD)
         view, data = self.in_memory_order(self.convert(values))
         if view.kind is _index.Kind.FIELDS:
             text = f"a batch cannot assign the fields {self.index!r} at once: set() each of them"

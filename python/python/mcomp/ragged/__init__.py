@@ -34,6 +34,7 @@ from mcomp._casts import _masks_and_units
 from mcomp._client import reports_change
 from mcomp._cluster import Cluster, default_cluster
 from mcomp._errors import make
+from mcomp._operations import ASSIGN
 from mcomp._shards import Placement
 from mcomp._snapshots import Snapshot
 from mcomp._storage import _transfer
@@ -253,7 +254,7 @@ class Ragged:  # numpydoc ignore=PR01
                 copies = []
                 for array, start, values in ranges[first : first + _BATCH_ROWS]:
                     place = slice(start, start + len(values))
-                    write = _updates.write_to(array._storage, place, "assign")
+                    write = _updates.write_to(array._storage, place, ASSIGN)
                     copies.append(Copy(write, source_of(values)))
                 _executor.run(copies)
                 advance(sum(source.nbytes for _, source in copies))

@@ -4,6 +4,9 @@ The lab's network counts every change of direction on a connection. That oversta
 of a long pipelined transfer, because its first replies arrive while the client is still sending.
 This relay forwards requests at once, but withholds all replies until both sides have fallen silent.
 A client that pipelines its requests has sent all of them by then, so it waits only once.
+
+Between measurements the relay withholds nothing, because preparing one can take hundreds of round
+trips.
 """
 
 import os
@@ -32,6 +35,7 @@ class Relay:
         self.config = original.with_name(f"relay-{own_port}.cfg")
         self.config.write_text(text.replace(f"{host}:{port}", f"127.0.0.1:{own_port}"))
         self._waits = 0
+        self._is_counting = False
         threading.Thread(target=self._forward, daemon=True).start()
 
     def round_trips(self, action):
@@ -41,10 +45,12 @@ class Relay:
         a busy machine. Nothing can lower it, so we return the lowest count of a few attempts.
         """
         counts = []
+        self._is_counting = True
         while len(counts) < 4 and 1 not in counts:
             before = self._waits
             action()
             counts.append(self._waits - before)
+        self._is_counting = False
         return min(counts)
 
     def _forward(self):
@@ -70,7 +76,7 @@ class Relay:
                     has_sent = True
                 else:
                     withheld[other_end[source]] += data
-            if readable or not any(withheld.values()):
+            if self._is_counting and (readable or not any(withheld.values())):
                 continue
             # A slow server's replies can take several releases, which are still a single wait.
             if has_sent:

@@ -105,6 +105,7 @@ if [ "${MCOMP_TEST_ALL:-}" = 1 ] && [ "$(id -u)" -eq 0 ]; then
 fi
 
 # run_pytest ARGUMENTS...: runs the tests of the ordinary user and those of root side by side.
+# If $user_processes is set, it replaces --numprocesses in the ordinary user's pass.
 run_pytest() {
     if ((${#as_user[@]} == 0)); then
         pytest --quiet "$@"
@@ -113,7 +114,8 @@ run_pytest() {
     local root_pass user_status=0 root_status=0
     pytest --quiet -m root "$@" >"$output/root.log" 2>&1 &
     root_pass=$!
-    "${as_user[@]}" pytest --quiet -m "not root" "$@" || user_status=$?
+    "${as_user[@]}" pytest --quiet -m "not root" "$@" ${user_processes:+--numprocesses "$user_processes"} ||
+        user_status=$?
     wait $root_pass || root_status=$?
     echo "As root:"
     cat "$output/root.log"

@@ -24,6 +24,12 @@ ARRAYS = {
     "first result of a model of 100 MiB / Ray": "first use of a 100 MiB model / Ray",
     "bin 50M points into 1800 x 3600 / Dask, shuffle": "bin 50 million points / a shuffle in Dask",
     "read 1,024 ragged rows / Redis": "read 1,024 rows of varying length / Redis",
+    "64 cached samples of 150 kB on the server's machine / Redis": (
+        "read 64 cached images, local server / Redis"
+    ),
+    "64 cached samples of 150 kB from two other machines / Redis": (
+        "read 64 cached images, remote servers / Redis"
+    ),
     "write 1 MiB / Redis": "write 1 MiB / Redis",
     "step of a stencil / sockets": "step of a stencil / plain sockets",
     "Dask sum, 768 MiB / Dask's own array": "sum 768 MiB in Dask / Dask's own array",

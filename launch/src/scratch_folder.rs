@@ -517,12 +517,13 @@ impl Presence {
     fn restore_links(&self) -> io::Result<()> {
         self.create_metadata_folder()?;
         for (index, MetadataFiles { journal, database }) in self.metadata.iter().enumerate() {
-            journal.restore_link(database)?;
-            database.restore_link(database)?;
+            let is_log_open = || database.is_locked_as_database();
+            journal.restore_link(is_log_open)?;
+            database.restore_link(is_log_open)?;
             if let Some(segment) = self.anonymous.get(index)
                 && database.is_path_taken()
             {
-                segment.restore_link(segment)?;
+                segment.restore_link(|| segment.has_flock())?;
             }
         }
         Ok(())

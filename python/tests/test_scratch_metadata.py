@@ -115,6 +115,18 @@ def test_a_server_gets_an_abandoned_log_back_from_the_others(tmp_path):
     check_resume(tmp_path, 10)
 
 
+def test_a_server_can_be_killed_after_its_links_were_deleted():
+    with mcomp.scratch(1) as cluster:
+        (process,) = server_processes()
+        put_names(range(5))
+        delete_files_of(cluster)
+        # The node daemon writes the configuration after it has restored the links.
+        wait_until(Path(cluster.config).exists)
+        assert database_of(cluster).exists()
+        kill(process)
+        assert mcomp.get("name-4").tolist() == [4] * 3
+
+
 def test_a_lone_server_never_returns_with_an_outdated_log(tmp_path):
     with contextlib.closing(mcomp.scratch(1, "1MiB", snapshots=tmp_path)) as cluster:
         (process,) = server_processes()

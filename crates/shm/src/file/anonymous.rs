@@ -16,7 +16,10 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{FileExt, MetadataExt, symlink};
 use std::path::{Path, PathBuf};
 
-use rustix::fs::{MemfdFlags, Mode, OFlags, fchmod, fstat, memfd_create};
+use rustix::fs::{
+    FlockOperation, MemfdFlags, Mode, OFlags, fchmod, fcntl_lock, fstat, memfd_create,
+};
+use rustix::io::Errno;
 use rustix::process::{DumpableBehavior, dumpable_behavior};
 
 use crate::error::ShmError;
@@ -76,25 +79,41 @@ impl AnonymousFile {
         self.path.symlink_metadata().is_ok()
     }
 
-    /// Creates the link again if it was deleted, provided that a server has locked `proof`, which
-    /// is this file or one that the server only uses together with it.
+    /// Creates the link again if it was deleted, provided that `is_locked` finds a server's lock
+    /// on this file, or on one that the server only uses together with it.
     ///
     /// Without that lock, the deletion might have been deliberate, and the contents outdated. A
     /// server that can't write its metadata, for example, closes it, deletes the link and goes on.
-    pub fn restore_link(&self, proof: &AnonymousFile) -> io::Result<()> {
-        if self.is_path_taken() || !proof.is_locked()? {
+    pub fn restore_link(&self, is_locked: impl Fn() -> io::Result<bool>) -> io::Result<()> {
+        if self.is_path_taken() || !is_locked()? {
             return Ok(());
         }
         link(&self.file, &self.path)?;
         // A server that has given up the file since our first check has found no link to delete.
-        if !proof.is_locked().unwrap_or(false) && is_link(&self.path) {
+        if !is_locked().unwrap_or(false) && is_link(&self.path) {
             fs::remove_file(&self.path)?;
         }
         Ok(())
     }
 
-    /// Whether another process holds an exclusive flock(2) on the file.
-    fn is_locked(&self) -> io::Result<bool> {
+    /// Whether a server has this file open as its database. redb locks byte ranges with fcntl(2),
+    /// and only uses flock(2) on systems that lack open file description locks.
+    pub fn is_locked_as_database(&self) -> io::Result<bool> {
+        if self.has_flock()? {
+            return Ok(true);
+        }
+        // rustix's `fcntl_getlk` can't represent the owner of such a lock, which has the PID -1.
+        match fcntl_lock(&self.file, FlockOperation::NonBlockingLockShared) {
+            Ok(()) => fcntl_lock(&self.file, FlockOperation::Unlock)?,
+            Err(Errno::AGAIN | Errno::ACCESS) => return Ok(true),
+            Err(error) => return Err(error.into()),
+        }
+        Ok(false)
+    }
+
+    /// Whether another process holds an exclusive flock(2) on the file, as a server does on its
+    /// segment. The byte-range locks on a segment belong to programs that map it.
+    pub fn has_flock(&self) -> io::Result<bool> {
         match self.file.try_lock_shared() {
             Ok(()) => self.file.unlock().map(|()| false),
             Err(TryLockError::WouldBlock) => Ok(true),

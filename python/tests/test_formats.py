@@ -15,14 +15,21 @@ import numpy as np
 import pytest
 import xarray as xr
 from mcomp.errors import KeyReusedError
+from support import program, stop, wait_until
 
 DATA = Path(__file__).parents[2] / "tests/data"
 VERSIONS = sorted(DATA.glob("version-*"), key=lambda path: int(path.name.removeprefix("version-")))
+assert VERSIONS, "pytest would skip all tests"
 
 GRID = np.arange(6000, dtype="f4").reshape(2000, 3) % 7
 RECORDS = np.array([(1, "µm"), (2, "km")], dtype=[("id", ">i2"), ("unit", "U2")])
 KEYS = [7, "a.nc", b"raw", Path("b.nc"), ("c.nc", 2)]
 ONES = da.ones(8, dtype="i8", chunks=2)
+LONG = 1_000_000
+LONG_CALL = f"""
+import numpy as np
+mcomp.attach("long").add_at(np.arange({LONG})[::-1], 1, once="killed")
+"""
 
 
 def day(number):
@@ -34,10 +41,20 @@ def day(number):
     )
 
 
+def kill_an_addition_halfway():
+    array = mcomp.create("long", LONG, "i8", split=True)
+    with program(LONG_CALL) as process:
+        wait_until(lambda: array[::1000].any(), interval=0)
+        stop(process)
+    assert not array[:].all(), "the call was too quick: try again"
+
+
 def fill():
+    kill_an_addition_halfway()
     mcomp.put("grid", GRID, split=True)
     mcomp.put("columns", GRID, order="F")
     mcomp.put("records", RECORDS)
+    mcomp.put("bytes", b"\0plain\xff")
     sums = mcomp.create("sums", 8, "i8")
     for place, key in enumerate(KEYS):
         sums.add_at([place], 10, once=key)
@@ -74,6 +91,7 @@ def resumed(request, tmp_path_factory):
 def test_arrays_keep_their_values_and_types(resumed):
     for name, expected in {"grid": GRID, "columns": GRID, "records": RECORDS}.items():
         np.testing.assert_array_equal(resumed.attach(name)[...], expected, strict=True)
+    assert resumed.get("bytes") == b"\0plain\xff"
 
 
 def test_finished_additions_are_not_repeated(resumed):
@@ -86,6 +104,13 @@ def test_finished_additions_are_not_repeated(resumed):
         sums.add_at([0], 11, once=KEYS[0])
     sums.add_at([7], 100, once="new")
     assert sums[:].tolist() == [11, 11, 11, 11, 11, 1, 1, 101]
+
+
+def test_an_interrupted_addition_adds_only_what_is_missing(resumed):
+    array = resumed.attach("long")
+    assert 0 < array[:].sum() < LONG
+    array.add_at(np.arange(LONG)[::-1], 1, once="killed")
+    assert (array[:] == 1).all()
 
 
 def test_an_array_continues_to_grow(resumed):

@@ -313,7 +313,7 @@ def main(description, cases, machines, with_own_labs=()):
             print(f"failed: {error}", flush=True)
             has_failed = True
     if options.chart and not has_failed:
-        import chart
+        import chart  # from bench/lab, the folder of the running benchmark
 
         chart.draw(
             chart.array_ratios({row.chart: row.value for row in table}),

@@ -161,7 +161,7 @@ fn an_accumulation_is_checked() {
         body[at] = byte;
         Request::parse(ACCUMULATE, &body).unwrap_err()
     };
-    assert_eq!(error_with(0, 4), Malformed::Accumulation(4, 6));
+    assert_eq!(error_with(0, 255), Malformed::Accumulation(255, 6));
     assert_eq!(error_with(1, 0), Malformed::Accumulation(3, 0));
     assert_eq!(error_with(7, 1), Malformed::Reserved);
     assert_eq!(

@@ -12,7 +12,7 @@ class Operation(NamedTuple):
     """An assignment or an accumulation. Dask's workers get copies, so don't compare with `is`."""
 
     name: str
-    """For an accumulation, the name of its `AccumulateOp`, and of its method without ``_at``."""
+    """For an accumulation, the name of its `AccumulateOp`. Its method adds ``_at`` to that."""
 
     casting: Casting
 

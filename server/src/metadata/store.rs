@@ -481,8 +481,8 @@ pub fn check_log_opens(path: &Path) -> Result<(), MetadataError> {
     catch_panic(open).map_err(|error| failed(path, error))
 }
 
-/// Locks a database file against all servers, until the result is dropped. We let redb take the
-/// lock, because the kind of lock that it uses has changed between its releases.
+/// Locks a database file against all servers, until the result is dropped. `file` must be open for
+/// writing. We let redb take the lock, because the kind of lock has changed between its releases.
 ///
 /// # Errors
 /// [`TryLockError::WouldBlock`] if a server has the database open.

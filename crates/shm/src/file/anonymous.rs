@@ -102,7 +102,8 @@ impl AnonymousFile {
         if self.has_flock()? {
             return Ok(true);
         }
-        // rustix's `fcntl_getlk` can't represent the owner of such a lock, which has the PID -1.
+        // We test by taking a lock, because rustix's `fcntl_getlk` can't represent the PID -1 that
+        // Linux reports for an open file description lock.
         match fcntl_lock(&self.file, FlockOperation::NonBlockingLockShared) {
             Ok(()) => fcntl_lock(&self.file, FlockOperation::Unlock)?,
             Err(Errno::AGAIN | Errno::ACCESS) => return Ok(true),

@@ -129,8 +129,12 @@ def stop(process):
     os.waitpid(process.pid, os.WUNTRACED)
 
 
-def stop_server(pid):
-    """Like `stop`, for a process that is not our child."""
+def stop_pid(pid):
+    """Like `stop`, for a process that is not our child.
+
+    Sending SIGSTOP is not enough. The kernel wakes one thread to receive it, and the other threads
+    keep serving requests until that one gets a core.
+    """
     os.kill(pid, signal.SIGSTOP)
 
     def has_stopped():

@@ -23,7 +23,7 @@ from dask.base import tokenize
 from mcomp._storage import _storage
 from mcomp.errors import LockLostError, UnknownOutcomeError
 from numpy.testing import assert_array_equal
-from support import TIMEOUT, command, program, stop_server, wait_until
+from support import TIMEOUT, command, program, stop_pid, wait_until
 
 WIDTH = 700
 """The int64 elements in a row that spans two or three blocks, and so could tear."""
@@ -387,7 +387,7 @@ def test_a_stopped_server_never_causes_a_wrong_outcome(monkeypatch):
         server = mcomp.status()[0]["pid"]
 
         def append_while_stopped(step, value):
-            before(monkeypatch, step, lambda: stop_server(server))
+            before(monkeypatch, step, lambda: stop_pid(server))
             try:
                 hasty.attach("log").append(value)
             finally:

@@ -17,7 +17,7 @@ import psutil
 import pytest
 import xarray as xr
 from astropy import units
-from support import TIMEOUT, program, stop_server, wait_until
+from support import TIMEOUT, program, stop_pid, wait_until
 
 
 @pytest.mark.parametrize(("text", "size"), [("1MB", 245 * 4096), ("1.5 MiB", 3 << 19)])
@@ -99,7 +99,7 @@ def test_a_cluster_shows_its_memory_and_its_last_snapshot(tmp_path):
         mcomp.snapshot()
         assert re.search(r"last snapshot \d+ s ago", repr(cluster))
         server = mcomp.status()[0]["pid"]
-        stop_server(server)
+        stop_pid(server)
         frozen = repr(cluster)
         os.kill(server, signal.SIGCONT)
     assert frozen.endswith("not reachable>")
@@ -133,7 +133,7 @@ def test_a_killed_cluster_is_not_listed(tmp_path):
         name = owner.stdout.readline().strip()
         processes = psutil.Process(owner.pid).children(recursive=True)
         for process in processes:
-            process.suspend()
+            stop_pid(process.pid)
         for process in reversed(processes):
             process.kill()
         wait_until(lambda: name not in error_of("-m", "mcomp", "ls", folder=tmp_path))

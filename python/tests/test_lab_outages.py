@@ -12,7 +12,7 @@ import lab
 import mcomp
 import pytest
 from mcomp._named_bytes import Drafts
-from support import ROOT, TIMEOUT, command, stop_server, wait_until
+from support import ROOT, TIMEOUT, command, stop_pid, wait_until
 
 pytestmark = pytest.mark.root("a lab needs root")
 
@@ -57,7 +57,7 @@ def use_forgotten_connections():
     waiter, waiter_port = new_client()
     writer, writer_port = new_client()
     pid = json.loads(command("status", "--json"))["servers"][0]["pid"]
-    lab.on(0, stop_server, pid).result()
+    lab.on(0, stop_pid, pid).result()
     with ThreadPoolExecutor() as pool:
         write = pool.submit(writer.raw.write, 4096, bytes(24 * jobs.MIB))
         # This request is acknowledged, so only keepalive can tell that its connection has died.

@@ -24,7 +24,7 @@ import mcomp
 import numpy as np
 import psutil
 import pytest
-from support import ROOT, TESTS, TIMEOUT, program, run, wait_until
+from support import ROOT, TESTS, TIMEOUT, program, run, stop_pid, wait_until
 
 SAVED = lab.FOLDER / "saved"
 KEY = SAVED / "mcomp.snapshot-key"
@@ -152,7 +152,7 @@ def freeze_pager(job):
     # This read recalls the changed pages, so the pager is left with copies.
     job.run("mapped[:]")
     (pager,) = (each for each in psutil.process_iter(["cmdline"]) if is_our_pager(each))
-    pager.suspend()
+    stop_pid(pager.pid)
     job.undo.callback(kill, pager)
 
 

@@ -22,7 +22,7 @@ import pytest
 from distributed import Client, Nanny, Scheduler, SpecCluster
 from mcomp._jobs import _scratch
 from mcomp.errors import ClusterLostError
-from support import TIMEOUT, command, wait_until
+from support import TIMEOUT, command, stop_pid, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -124,7 +124,7 @@ def test_waiting_calls_fail_as_soon_as_memory_is_lost(replicas):
         flag = mcomp.create("flag", 3 * 4096, "u8", split=True)
         pids = {server: pid_of(server) for server in (1, 2)}
         for pid in pids.values():
-            os.kill(pid, signal.SIGSTOP)
+            stop_pid(pid)
         calls = [
             lambda: table.add_at(np.s_[1:], 1),
             lambda: table.add_at(2, 1, once="key"),
@@ -213,7 +213,7 @@ def test_a_worker_that_closes_waits_for_the_snapshot(tmp_path, how):
         (pid,) = client.run(os.getpid).values()
         wait_until(lambda: client.cluster.workers[0].plugins)
         # The snapshot takes longer than the 5 s that a nanny gives its worker.
-        os.kill(cluster._controller._pid, signal.SIGSTOP)
+        stop_pid(cluster._controller._pid)
         threading.Timer(6, os.kill, [cluster._controller._pid, signal.SIGCONT]).start()
         if how == "scale":
             client.cluster.scale(0)
@@ -245,7 +245,7 @@ def test_notices_share_a_snapshot_and_sigkill_would_free_the_memory(tmp_path):
         cluster = mcomp.scratch(size="1MiB", on=client, resume=tmp_path)
         table = mcomp.put("table", np.arange(5000), split=True)
         daemons = [psutil.Process(pid_of(server)).parent() for server in (0, 1)]
-        os.kill(cluster._controller._pid, signal.SIGSTOP)
+        stop_pid(cluster._controller._pid)
         try:
             for daemon in daemons:
                 daemon.terminate()

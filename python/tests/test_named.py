@@ -19,7 +19,7 @@ import mcomp._jobs._named
 import numpy as np
 import psutil
 import pytest
-from support import TIMEOUT, command, delete_files_of, program, run, stop_server, wait_until
+from support import TIMEOUT, command, delete_files_of, program, run, stop_pid, wait_until
 
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch"]
 
@@ -447,7 +447,7 @@ sys.stdin.read()
 
         # A controller that dies with an unread report resets its connection, like an outage.
         [controller] = psutil.Process(owner.pid).children()
-        stop_server(controller.pid)
+        stop_pid(controller.pid)
         stack.callback(lambda: have_exited([controller]) or controller.kill())
         os.kill(int(server), signal.SIGKILL)
         with mcomp.connect(config) as client:
@@ -468,7 +468,7 @@ sys.stdin.read()
 def test_a_paused_controller_keeps_its_name(name):
     config = command("scratch", "--name", name)
     controller = processes_of(name)[0]
-    stop_server(controller.pid)
+    stop_pid(controller.pid)
     try:
         assert [entry["state"] for entry in listed(name)] == ["unresponsive"]
     finally:

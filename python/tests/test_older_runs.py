@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 import mcomp
 import psutil
 import pytest
-from support import TIMEOUT, program, stop_server, wait_until
+from support import TIMEOUT, program, stop_pid, wait_until
 
 RECORD = ".mcomp.run"
 STRANGER = "scratch-0123456789ab\n"
@@ -162,7 +162,7 @@ def test_a_checkpoint_that_is_under_way_during_the_takeover_is_superseded(tmp_pa
                 checkpoint = pool.submit(old.do, "mcomp.snapshot(keep=2)")
                 while not checkpoint.done() and not any(tmp_path.glob(".mcs-*.tmp")):
                     pass
-                stop_server(master.pid)
+                stop_pid(master.pid)
                 if any(file.stat().st_size < 1 << 20 for file in tmp_path.glob(".mcs-*.tmp")):
                     break
                 master.resume()

@@ -15,7 +15,7 @@ import mcomp.zarr
 import numpy as np
 import pytest
 import xarray as xr
-from support import TIMEOUT, command, run
+from support import TIMEOUT, command, run, stop_pid
 
 DATA = np.arange(6 * 1024).reshape(6, 1024)
 
@@ -140,7 +140,7 @@ def test_later_tasks_need_no_lookup():
         others = [status["pid"] for status in cluster.status()[1:]]
         try:
             for pid in others:
-                os.kill(pid, signal.SIGSTOP)
+                stop_pid(pid)
             pickle.loads(pickled)[0, 0] = 7
             assert pickle.loads(pickled)[0, 0] == 7
         finally:

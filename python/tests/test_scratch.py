@@ -23,7 +23,7 @@ import pytest
 from distributed import Client, LocalCluster
 from mcomp._jobs import _proxy
 from mcomp._jobs._controller import Controller, spawn_controller
-from support import MACHINES, TIMEOUT, command, delete_files_of, program, stop_server, wait_until
+from support import MACHINES, TIMEOUT, command, delete_files_of, program, stop_pid, wait_until
 
 NO_START = f"^the cluster did not start on {os.uname().nodename}: "
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
@@ -84,7 +84,7 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
         config = owner.stdout.readline().strip()
         daemon = parent_of(processes_with(config)[0])
         controller = parent_of(daemon)
-        os.kill(controller, signal.SIGSTOP)
+        stop_pid(controller)
         os.kill(daemon, signal.SIGKILL)
         os.kill(controller, signal.SIGKILL)
         wait_until(lambda: not processes_with(config))
@@ -360,7 +360,7 @@ def test_a_restart_waits_for_the_exit_snapshot_of_a_killed_program(tmp_path, own
     with program(code, tmp_path) as owner:
         owner.stdout.readline()
         (controller,) = processes_with(f"--owner={owner.pid}\0")
-        os.kill(controller, signal.SIGSTOP)
+        stop_pid(controller)
     continues = threading.Timer(1, os.kill, [controller, signal.SIGCONT])
     continues.start()
     with mcomp.scratch(1, "1MiB", resume=tmp_path, snapshots=tmp_path / own_folder):
@@ -537,7 +537,7 @@ def test_ctrl_c_names_a_silent_server_that_the_exit_snapshot_waits_for(tmp_path,
     with subprocess.Popen(line, cwd=tmp_path, text=True, **pipes) as job:
         server = psutil.Process(int(job.stdout.readline()))
         try:
-            stop_server(server.pid)
+            stop_pid(server.pid)
             job.send_signal(signal.SIGINT)
             said = ""
             while "might have to wait for the network: server 0" not in said:
@@ -644,7 +644,7 @@ def test_only_a_rank_with_the_token_can_hold_a_cluster():
         slow = greet(b"r")
         assert greet(b"wrong\n").recv(100) == b""
         # The proxy finds the rank at the head of a flood.
-        os.kill(pid, signal.SIGSTOP)
+        stop_pid(pid)
         try:
             rank = greet(b'right\n{"rank": 1, "received": 0}\n')
             for _ in range(_proxy._STRANGERS_MAX + 50):

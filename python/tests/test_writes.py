@@ -21,7 +21,7 @@ from mcomp._storage import _transfer
 from mcomp.xarray import _update
 from numpy.testing import assert_array_equal
 from PIL import Image
-from support import stop_server, wait_until
+from support import stop_pid, wait_until
 
 pytestmark = pytest.mark.filterwarnings(
     "error::RuntimeWarning",
@@ -281,7 +281,7 @@ def test_the_error_says_if_late_chunks_cannot_be_shut_out():
         server = mcomp.status()[0]["pid"]
 
         def stop_the_server(_chunk):
-            stop_server(server)
+            stop_pid(server)
             raise OSError("a damaged file")
 
         values = da.ones(4, chunks=2).map_blocks(stop_the_server, meta=VALUES[:0])

@@ -13,7 +13,7 @@ import numpy as np
 import pytest
 import schedulers
 from schedulers import HOME, as_user, remains, run_in_lab
-from support import wait_until
+from support import stop_pid, wait_until
 
 pytestmark = schedulers.MARKS
 
@@ -230,7 +230,7 @@ def terminate_a_rank_during_a_slow_save():
     with launched(mpiexec("compute_until_told", "m0,m1")):
         _, rank = results(2)
         controller = int(schedulers.output(0, "pgrep", "-f", "scratch .*--owner="))
-        kill("SIGSTOP", controller)
+        lab.on(0, stop_pid, controller).result()
         schedulers.output(1, "kill", "-SIGTERM", str(rank))
         reset_and_await_reconnection(0)
         assert is_alive(1, rank)

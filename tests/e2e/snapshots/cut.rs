@@ -19,7 +19,9 @@ use mcomp_snapshot::snapshotter_status;
 use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
 
-use crate::harness::{Cluster, Setup, StopOnDrop, has_mutants_or_skip, scaled, seed, wait_until};
+use crate::harness::{
+    Cluster, Setup, StopOnDrop, freeze, has_mutants_or_skip, scaled, seed, wait_until,
+};
 
 const SERVERS: usize = 3;
 const BLOCK: usize = 4096;
@@ -359,7 +361,7 @@ fn create_with_a_freeze(
     std::thread::scope(|scope| {
         let creating = scope.spawn(|| create(config, false));
         writers.wait_for(writes);
-        cluster.signal_snapshotter(victim, Signal::STOP);
+        freeze(cluster.snapshotter_pid(victim));
         for acknowledged in &writers.acknowledged {
             let before = acknowledged.load(Ordering::SeqCst);
             wait_until("writers go on beside a frozen snapshot process", || {

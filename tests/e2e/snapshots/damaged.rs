@@ -19,7 +19,7 @@ use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 
-use crate::harness::{Cluster, Setup, scaled, seed, wait_until};
+use crate::harness::{Cluster, Setup, freeze, scaled, seed, wait_until};
 
 /// SHA-256 of a file.
 type Sum = [u8; 32];
@@ -503,7 +503,7 @@ fn a_snapshot_error_names_the_frozen_process() {
     let lines =
         "[client]\nconnect_timeout = \"300ms\"\ntimeout = \"1s\"\n[snapshot]\ntime_limit = \"3s\"";
     let cluster = Setup::new(2, "16KiB").with(lines).start();
-    cluster.signal_snapshotter(1, Signal::STOP);
+    freeze(cluster.snapshotter_pid(1));
     check_failure_names(&cluster, "snapshot process 1");
     cluster
         .client()

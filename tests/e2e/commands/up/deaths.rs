@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::{
     NO_PROCESSES, Up, pids, processes, segments_of, setup, signal_pid, wait_for_no_process,
 };
-use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, lines_of, mcomp, wait_until};
+use crate::harness::{Cluster, MCOMP, Setup, TIMEOUT, freeze, lines_of, mcomp, wait_until};
 
 /// A process that was started by a shell. It dies with this test at the latest.
 pub(super) struct ManualProcess(Child);
@@ -252,7 +252,7 @@ fn a_child_that_does_not_stop_is_killed_and_named() {
     let cluster = setup().prepare();
     let (up, ready) = Up::start(&cluster);
     let pid = pids(&ready, "servers")[1];
-    signal_pid(pid, Signal::STOP);
+    freeze(pid);
     up.signal(Signal::INT);
     wait_until("the others have ended", || {
         processes(cluster.dir.path()).len() == 2

@@ -6,8 +6,8 @@ use std::fs;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{NO_PROCESSES, Up, pids, processes, setup, signal_pid};
-use crate::harness::{Cluster, Setup, wait_until, with_prefix};
+use super::{NO_PROCESSES, Up, pids, processes, setup};
+use crate::harness::{Cluster, Setup, freeze, with_prefix};
 
 /// Runs one of the four commands with `--json`, which must exit with this code.
 fn json_of(cluster: &Cluster, code: i32, line: &str) -> Value {
@@ -146,10 +146,7 @@ fn a_frozen_server_does_not_reply_until_it_is_thawed() {
 
     // `up` asks the kernel for the state, so it does not matter which program has frozen the
     // process.
-    signal_pid(pid, Signal::STOP);
-    wait_until("every thread stands still", || {
-        thread_states(pid).iter().all(|state| *state == 'T')
-    });
+    freeze(pid);
     assert_eq!(change(&cluster, "freeze 1", "frozen"), (pid, false));
     assert_eq!(
         change(&cluster, "kill 1", "dead"),

@@ -15,7 +15,9 @@ use serde_json::{Value, json};
 
 use super::deaths::death_report;
 use super::{NO_PROCESSES, Up, pids, processes, setup, signal_pid};
-use crate::harness::{Cluster, MCOMP, Setup, copy_program, is_root_or_skip, mcomp, wait_until};
+use crate::harness::{
+    Cluster, MCOMP, Setup, copy_program, freeze, is_root_or_skip, mcomp, wait_until,
+};
 
 /// Restarts one server, and returns the report.
 fn restart(cluster: &Cluster, id: &str) -> Value {
@@ -162,12 +164,7 @@ fn a_server_that_cannot_be_restarted_keeps_running() {
     cluster.exits(64, &["up", "--restart", "every"]);
     cluster.exits(64, &["up", "--restart"]);
     let pid = pids(&ready, "servers")[1];
-    signal_pid(pid, Signal::STOP);
-    wait_until("the kernel has stopped it", || {
-        fs::read_to_string(format!("/proc/{pid}/stat"))
-            .expect("it lives")
-            .contains(") T ")
-    });
+    freeze(pid);
     let message = rejection(&cluster, 75, "busy", "1");
     assert!(message.contains("`mcomp thaw 1 --config /"), "{message}");
     cluster.ok(&["thaw", "1"]);

@@ -122,7 +122,7 @@ fn large_writes_succeed_with_any_server_down() {
     write(0, "with three of three");
     for victim in 0..SERVERS {
         let round = 3 * victim as usize;
-        cluster.signal_server(victim, Signal::STOP);
+        cluster.freeze_server(victim);
         write(
             round + 1,
             &format!("without server {victim}, which is frozen"),

@@ -117,6 +117,28 @@ def pid_of(server):
     return mcomp.status()[server]["pid"]
 
 
+def kill_with_their_files(cluster, pids):
+    """Deletes the segments and the metadata of servers, and kills them. `pids` is by server ID."""
+    processes = {server: psutil.Process(pid) for server, pid in pids.items()}
+    (daemon,) = {process.ppid() for process in processes.values()}
+    # While a server lives, its node daemon restores the links to its metadata once a second.
+    stop_pid(daemon)
+    try:
+        for server, process in processes.items():
+            os.remove(f"/dev/shm/mcomp.{cluster.name}.{server}")
+            for log in Path(cluster.config).parent.glob(f"metadata/*.{server}.*"):
+                log.unlink()
+            process.kill()
+        wait_until(lambda: all(has_exited(process) for process in processes.values()))
+    finally:
+        os.kill(daemon, signal.SIGCONT)
+
+
+def has_exited(process):
+    """The main thread can become a zombie while other threads still hold the process's files."""
+    return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
+
+
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_waiting_calls_fail_as_soon_as_memory_is_lost(replicas):
     with mcomp.scratch(3, "4MiB", replicas=replicas) as cluster, ThreadPoolExecutor(8) as pool:
@@ -135,11 +157,7 @@ def test_waiting_calls_fail_as_soon_as_memory_is_lost(replicas):
             mcomp.snapshot,
         ]
         waiting = [pool.submit(call) for call in calls]
-        for server, pid in pids.items():
-            os.remove(f"/dev/shm/mcomp.{cluster.name}.{server}")
-            for log in Path(cluster.config).parent.glob(f"metadata/*.{server}.*"):
-                log.unlink()
-            os.kill(pid, signal.SIGKILL)
+        kill_with_their_files(cluster, pids)
         errors = [future.exception(TIMEOUT) for future in waiting]
         errors += [pool.submit(call).exception(TIMEOUT) for call in calls]
         assert [type(error) for error in errors] == [ClusterLostError] * len(errors), errors

@@ -282,7 +282,7 @@ fn invalid_json(line: &[u8], error: &serde_json::Error) -> RequestError {
          without a BOM"
             .to_owned()
     } else {
-        format!("the line is not JSON: {error}")
+        format!("the line is not JSON ({error}): {NO_OBJECT}")
     })
 }
 
@@ -507,6 +507,7 @@ mod tests {
             (" \t\r", "the line is empty"),
             ("\u{feff}{}", "byte order mark"),
             ("hello", "not JSON"),
+            ("status", r#"such as {"op":"status"}"#),
             ("[1]", "JSON object"),
             ("{}", "\"op\" is missing"),
             (r#"{"op":5}"#, "unknown \"op\" 5"),

@@ -121,7 +121,8 @@ def kill_with_their_files(cluster, pids):
     """Deletes the segments and the metadata of servers, and kills them. `pids` is by server ID."""
     processes = {server: psutil.Process(pid) for server, pid in pids.items()}
     (daemon,) = {process.ppid() for process in processes.values()}
-    # While a server lives, its node daemon restores the links to its metadata once a second.
+    # Once a second, the node daemon restores the links to the metadata that a server has locked.
+    # We therefore keep it stopped until the servers have exited and released those locks.
     stop_pid(daemon)
     try:
         for server, process in processes.items():

@@ -127,7 +127,7 @@ def test_a_server_that_was_killed_on_request_stays_dead_until_the_exit_snapshot(
 def test_a_server_is_not_restarted_without_its_memory(tmp_path, caplog):
     cluster = mcomp.scratch(1, "1MiB", snapshots=tmp_path)
     os.remove(f"/dev/shm/mcomp.{cluster.name}.0")
-    # `rm -r` would fail if the node daemon restored a link in between.
+    # `rm -r` would fail if the node daemon restored a link in the folder that it had just emptied.
     Path(cluster.config).with_name("metadata").rename(Path(cluster.config).with_name("deleted"))
     kill(cluster.config, "server", 0)
     with pytest.raises(ConnectionError, match="no snapshot was saved"):

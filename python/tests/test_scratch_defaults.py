@@ -1,6 +1,5 @@
 """What a scratch cluster chooses when it is given neither servers nor a size."""
 
-import os
 import subprocess
 import sys
 import tomllib
@@ -77,10 +76,13 @@ def test_the_last_byte_of_an_odd_range_is_usable(tmp_path, monkeypatch):
         assert np.array_equal(mcomp.get("table"), values)
 
 
-def test_a_server_whose_link_is_deleted_saves_and_refuses_a_restart(tmp_path):
+def test_a_server_whose_link_is_broken_saves_and_refuses_a_restart(tmp_path):
     with mcomp.scratch(snapshots=tmp_path) as cluster:
         mcomp.put("before", np.arange(3))
-        os.remove(f"/dev/shm/mcomp.{cluster.name}.0")
+        # The node daemon would restore a deleted link within a second, but it keeps a broken one.
+        broken = Path(cluster.config).with_name("broken")
+        broken.symlink_to("missing")
+        broken.replace(f"/dev/shm/mcomp.{cluster.name}.0")
         line = [sys.executable, "-m", "mcomp", "up", "--restart", "0"]
         ended = subprocess.run(line, capture_output=True, text=True, timeout=TIMEOUT, check=False)
         assert "keep this server running" in ended.stderr

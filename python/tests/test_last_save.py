@@ -75,6 +75,11 @@ def hold_the_gil(job):
     wait_until(lambda: "futex" in Path(f"/proc/{job.process.pid}/wchan").read_text())
 
 
+def kill_controller_and_hold_the_gil(job):
+    hold_the_gil(job)
+    job.controller.kill()
+
+
 def handle_and_go_on(job):
     job.run("signal.signal(signal.SIGTERM, lambda *_: None)")
 
@@ -275,7 +280,12 @@ NEEDS = {
     "a node daemon": Need(
         lambda _: server(1).parent().kill(), "m1: its node daemon has ended", is_essential=True
     ),
-    "the controller": Need(lambda job: job.controller.kill(), "`mcomp scratch` was killed"),
+    # Python misses a signal that arrives just before a blocking read. The job then reports as if it
+    # had no GIL.
+    "the controller": Need(
+        lambda job: job.controller.kill(), "`mcomp scratch` was killed|cannot tell whether"
+    ),
+    "the controller and the GIL": Need(kill_controller_and_hold_the_gil, "cannot tell whether"),
 }
 
 

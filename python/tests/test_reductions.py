@@ -116,6 +116,15 @@ def test_a_first_slab_that_is_far_from_the_mean_costs_no_accuracy(name):
     assert mcomp.put(name, values).var() == pytest.approx(values.var(), rel=1e-13, abs=0)
 
 
+@pytest.mark.usefixtures("small_slabs")
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
+@pytest.mark.parametrize("dtype", ["f8", "c16"])
+@pytest.mark.parametrize("last", [[np.inf], [np.inf, -np.inf], [np.nan], [1e200]])
+def test_the_variance_is_nan_with_an_infinite_term_and_infinite_after_overflow(name, dtype, last):
+    values = np.array([0] * 8 + last, dtype)
+    np.testing.assert_array_equal(mcomp.put(name, values).var(), values.var(), strict=True)
+
+
 def test_the_variance_takes_numpys_other_arguments(name):
     array = mcomp.put(name, GRID)
     for options in {"dtype": "f4"}, {"dtype": int}, {"where": GRID > 2}, {"ddof": 0.5}:

@@ -144,7 +144,9 @@ def _spread_of_slabs(
     with _display.progress(array.name, array.whole.nbytes) as advance:
         for tile in _tiles(array, axes, steps):
             mean, squares, total = sums(_slabs(array, tile, axes, buffer, advance), None)
-            if (squares / max_cancellation > total).any():
+            has_cancelled = squares / max_cancellation > total
+            # An infinite term makes the variance NaN, but that only shows around the true mean.
+            if has_cancelled.any() or np.isinf(total).any():
                 _, _, total = sums(_slabs(array, tile, axes, buffer, lambda _: None), mean)
             total /= max(count - ddof, 0)
             result[tile] = total if function is np.var else np.sqrt(total)

@@ -280,8 +280,8 @@ NEEDS = {
     "a node daemon": Need(
         lambda _: server(1).parent().kill(), "m1: its node daemon has ended", is_essential=True
     ),
-    # Python misses a signal that arrives just before a blocking read. The job then reports as if it
-    # had no GIL.
+    # If SIGTERM arrives just before a blocking read, Python doesn't run its handler. Our native
+    # fallback thread then ends the job, and prints the second of these messages.
     "the controller": Need(
         lambda job: job.controller.kill(), "`mcomp scratch` was killed|cannot tell whether"
     ),

@@ -145,7 +145,8 @@ def _spread_of_slabs(
         for tile in _tiles(array, axes, steps):
             mean, squares, total = sums(_slabs(array, tile, axes, buffer, advance), None)
             has_cancelled = squares / max_cancellation > total
-            # An infinite term makes the variance NaN, but that only shows around the true mean.
+            # An infinite total comes from an overflow, or from an infinite element, for which NumPy
+            # returns NaN. A second pass with the true mean computes inf - inf in the latter case.
             if has_cancelled.any() or np.isinf(total).any():
                 _, _, total = sums(_slabs(array, tile, axes, buffer, lambda _: None), mean)
             total /= max(count - ddof, 0)

@@ -8,6 +8,7 @@ from concurrent.futures import ThreadPoolExecutor
 import dask.array
 import joblib
 import mcomp
+import numpy as np
 import pytest
 import zarr
 from mcomp import _named_bytes
@@ -197,3 +198,16 @@ def test_a_dead_server_is_no_missing_key():
         for call in (store.exists, store.get):
             with pytest.raises((ConnectionError, TimeoutError)):
                 sync(call("key"))
+
+
+@pytest.mark.parametrize(
+    "scalar",
+    [np.float64(1.5), np.int8(3), np.True_, np.str_("text"), np.datetime64("2024-12-01")],
+    ids=repr,
+)
+def test_a_numpy_scalar_comes_back_as_a_scalar(name, scalar):
+    """From NumPy 2.6 on, a scalar has `__dlpack__`, like the arrays of other packages."""
+    assert mcomp.put(name, scalar) is None
+    found = mcomp.get(name)
+    assert type(found) is type(scalar)
+    assert found == scalar

@@ -67,8 +67,9 @@ def from_arrow(value: Any) -> Any:
 
 def exports_dlpack(value: Any) -> bool:
     """Return whether a value is an array that NumPy and Arrow have no rules for."""
+    # From NumPy 2.6 on, its scalars have this method too.
     return hasattr(type(value), "__dlpack__") and not (
-        isinstance(value, np.ndarray) or exports_arrow(value)
+        isinstance(value, (np.ndarray, np.generic)) or exports_arrow(value)
     )
 
 

@@ -8,7 +8,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._casts import _lossless, _masks_and_units, _protocols
+from mcomp._casts import _lossless, _masks_and_units, _padding, _protocols
 from mcomp._casts._masks_and_units import has_objects
 from mcomp._named_bytes import is_instance
 
@@ -60,10 +60,8 @@ def to_new_array(value: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
         return _lossless.cast(value, converted.dtype) if is_promoted else converted
     if dtype.names is None:
         return converted
-    # NumPy leaves the padding of records uninitialized.
-    records = np.zeros(converted.shape, dtype)
-    records[...] = converted
-    return records
+    # We copy the records, because they might still be in the memory of the caller's value.
+    return _padding.clear(converted.copy())
 
 
 def _unwrapped(value: Any, dtype: np.dtype[Any] | None, casting: Casting) -> Any:
@@ -122,7 +120,7 @@ def _stacked(
             records[str(name)].T[...] = np.asarray(
                 convert(column, dtype[str(name)].base, casting)
             ).T
-        return records
+        return _padding.clear(records)
     parts = [np.asarray(_converted_part(column, dtype, casting)) for _, column in columns]
     if dtype is None and not (common := np.result_type(*{part.dtype for part in parts})).hasobject:
         parts = [_lossless.cast(part, common) for part in parts]

@@ -22,6 +22,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
+from mcomp._casts import _padding
+
 _PIECE_BYTES = 1 << 19
 """How much of an array we cast and compare at a time, which bounds the temporary memory."""
 
@@ -56,7 +58,7 @@ def cast(values: Any, dtype: DTypeLike) -> NDArray[Any]:
     if isinstance(values, np.ndarray) and values.dtype == dtype:
         return np.asarray(values)
     with np.errstate(all="ignore"):
-        return _cast(values, dtype)
+        return _padding.clear(_cast(values, dtype))
 
 
 def check_kinds(source: np.dtype[Any], dtype: np.dtype[Any]) -> None:
@@ -128,7 +130,6 @@ def _cast(values: Any, dtype: np.dtype[Any]) -> NDArray[Any]:
     if not hasattr(values, "__array__"):
         return _cast_nested(values, dtype)
     values = np.asarray(values)
-    # We zero the result, because NumPy never writes the padding bytes of records.
     result = np.zeros(values.shape, dtype)
     if values.size > 0:
         check_kinds(values.dtype, dtype)

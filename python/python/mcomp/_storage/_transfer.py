@@ -25,6 +25,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core, _display
+from mcomp._casts import _padding
 from mcomp._storage._index import Kind, MaskLookup
 from mcomp._storage._view import MAX_AXES, View
 
@@ -147,7 +148,9 @@ def _write_long_run(
     for index, slab in view.pieces(slab_size):
         buffer = np.zeros(len(held) + slab.nbytes, "u1")
         buffer[: len(held)] = held
-        np.ndarray(slab.shape, view.dtype, buffer, len(held))[...] = data[index]
+        elements = np.ndarray(slab.shape, view.dtype, buffer, len(held))
+        elements[...] = data[index]
+        _padding.clear(elements)
         start = slab.offset - len(held)
         end = slab.offset + slab.nbytes
         if end < view.offset + view.nbytes:
@@ -208,26 +211,12 @@ def order_of(array: NDArray[Any]) -> str:
 
 
 def copy_of(array: NDArray[Any], dtype: np.dtype[Any] | None = None) -> NDArray[Any]:
-    """Return a C-ordered copy, optionally cast, in which the padding bytes of records are zero.
-
-    NumPy's own copy leaves them uninitialized, which would leak heap contents to the cluster.
-    """
+    """Return a C-ordered copy, optionally cast, in which all padding bytes are zero."""
     copy = np.zeros(array.shape, array.dtype if dtype is None else dtype)
     if copy.nbytes >= _core.LARGE_COPY_BYTES:
         _core.check_copy(copy.nbytes, USE_SLICES)
     copy[...] = array
-    return copy
-
-
-def clear_padding(array: NDArray[Any]) -> None:
-    """Zero the unused bytes of each x87 `longdouble`, which NumPy leaves uninitialized."""
-    dtype = array.dtype
-    for name in dtype.names or ():
-        clear_padding(array[name])
-    if dtype.char in "gG" and dtype.isnative and np.finfo(dtype).nmant == 63:
-        size = np.dtype("g").itemsize
-        for start in range(0, dtype.itemsize, size):
-            array.getfield(np.dtype(f"S{size - 10}"), start + 10)[...] = b""
+    return _padding.clear(copy)
 
 
 def bytes_of(array: NDArray[Any]) -> NDArray[np.uint8]:

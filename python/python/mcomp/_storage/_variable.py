@@ -62,7 +62,6 @@ class Form:
         # Padding bytes can hold anything, but a repeated append must have the same digest.
         if self.dtype.char in "gGV":
             elements = _transfer.copy_of(elements)
-            _transfer.clear_padding(elements)
         return elements
 
     def convert(self, value: Any, dtype: np.dtype[Any], casting: _convert.Casting) -> Any:

@@ -11,6 +11,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp._casts import _padding
 from mcomp._storage import _transfer
 from mcomp._storage._index import Kind
 from mcomp._storage._view import View, is_element
@@ -51,8 +52,7 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
     is_ambiguous = is_record and not isinstance(value, np.ndarray)
     if view.kind is Kind.MASK or (view.kind is Kind.ARRAYS and not is_ambiguous):
         value = broadcast(view, np.asarray(value, view.dtype))
-        # Converted records have uninitialized padding, so they go through the zeroed array below to
-        # avoid leaking heap contents.
+        # Converted records have uninitialized padding, which we clear in a copy below.
         if not is_record:
             return value
     if view.nbytes > _MAX_EXPANDED_BYTES and view.shape:
@@ -61,10 +61,10 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
         with suppress(ValueError):
             data = np.zeros(shape, view.dtype)
             data[...] = value
-            return np.broadcast_to(data, view.shape)
+            return np.broadcast_to(_padding.clear(data), view.shape)
     data = np.zeros(view.shape, view.dtype)
     data[() if is_element(index, view) else ...] = value
-    return data
+    return _padding.clear(data)
 
 
 def _unrepeated_shape(view: View, value: Any) -> tuple[int, ...]:

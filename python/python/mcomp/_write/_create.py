@@ -13,7 +13,7 @@ import numpy as np
 from numpy.typing import DTypeLike, NDArray
 
 from mcomp import _core, _named_bytes
-from mcomp._casts import _convert, _masks_and_units
+from mcomp._casts import _convert, _masks_and_units, _padding
 from mcomp._errors import (
     OrderWarning,
     make,
@@ -38,7 +38,7 @@ def create(
     shape = lengths_of(shape)
     layout = _layout(np.dtype(options.dtype), shape, options)
     element, inner = split_subarray(np.dtype(options.dtype))
-    fill = _fill_element(element, fill_value)
+    fill = _padding.clear(_fill_element(element, fill_value))
     labels = _annotations.encode(layout, options.dims, options.attrs, fill)
     _dimensions.check_units(fill_value, options.attrs or {})
     if lifetime == "process":
@@ -74,6 +74,7 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options) -> Storage
         # no element has it or the copy fails too.
         with suppress(ValueError), np.errstate(all="ignore"):
             fill[...] = source.data.fill_element()
+        _padding.clear(fill)
     attrs = source.attrs if options.attrs is None else options.attrs
     if options.attrs is None and attrs:
         _annotations.check_inherited(layout, attrs, fill)

@@ -40,7 +40,6 @@ def append(array: Storage, value: Any, once: Any, check_values: bool) -> slice:
         if _keys.check_key(once, "append"):
             # The key's digest covers the bytes that we store.
             rows = _transfer.copy_of(copy.write.convert(copy.source.load()))
-            _transfer.clear_padding(rows)
             copy = Copy(copy.write, source_of(rows))
             contents = _transfer.bytes_of(rows)
         elif copy.source.is_dask:

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
+from mcomp._casts import _padding
 from mcomp._named_bytes import is_instance
 from mcomp._storage._transfer import SLAB_BYTES
 from mcomp.ragged._column import Converter, Piece, RowType, arrow, as_column, numbered
@@ -198,6 +199,7 @@ def _joined(converter: Converter, pieces: list[Piece]) -> Slab:
         values = np.zeros((lengths.sum(), *row_type.inner_shape), row_type.dtype)
         if parts:
             np.concatenate(parts, out=values)
+            _padding.clear(values)
     return Slab(converter.field, lengths, values)
 
 

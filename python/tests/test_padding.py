@@ -1,0 +1,108 @@
+"""When we copy or convert records, their padding brings no other bytes to the cluster.
+
+From NumPy 2.5 on, an assignment copies that padding, so CI also runs this file with a newer NumPy.
+"""
+
+import mcomp
+import numpy as np
+import pytest
+from mcomp._storage import _transfer
+
+GARBAGE = 0xA5
+PADDED = np.dtype([("flag", "?"), ("value", "f8")], align=True)
+DTYPES = {
+    "aligned": PADDED,
+    "nested": np.dtype([("tag", "u1"), ("pairs", PADDED, (2,))]),
+    "offsets": np.dtype({"names": ["value"], "formats": ["f8"], "offsets": [3], "itemsize": 13}),
+    "long double": np.dtype([("flag", "?"), ("value", "G")], align=True),
+}
+
+
+def set_to_one(array):
+    if array.dtype.names is None:
+        array[...] = 1
+    for name in array.dtype.names or ():
+        set_to_one(array[name])
+
+
+def records(count, dtype, padding=GARBAGE):
+    """Returns records whose fields are all 1, with this byte between those fields."""
+    array = np.full(count * dtype.itemsize, padding, "u1").view(dtype)
+    set_to_one(array)
+    return array
+
+
+def check(name, count, dtype):
+    stored = mcomp.attach(name)[...]
+    assert (stored == records(count, dtype)).all()
+    assert GARBAGE not in mcomp.raw.read(name)
+
+
+@pytest.fixture(params=DTYPES)
+def dtype(request):
+    return DTYPES[request.param]
+
+
+VALUES = {
+    "strided": lambda count, dtype: records(2 * count, dtype)[::2],
+    "one row": lambda count, dtype: records(1, dtype),
+    "scalar": lambda count, dtype: records(1, dtype)[0],
+    "list": lambda count, dtype: list(records(count, dtype)),
+}
+
+
+@pytest.mark.parametrize("value", VALUES)
+@pytest.mark.parametrize("count", [4, 400])
+def test_an_assignment(name, dtype, value, count):
+    array = mcomp.create(name, count, dtype)
+    for index in (..., slice(None, None, -1), np.arange(count), np.ones(count, bool)):
+        array[index] = VALUES[value](count, dtype)
+        check(name, count, dtype)
+    with mcomp.batch() as batch:
+        batch.set(array, ..., VALUES[value](count, dtype))
+    check(name, count, dtype)
+
+
+@pytest.mark.parametrize("step", [1, -1])
+def test_an_assignment_in_slabs(name, dtype, step, monkeypatch):
+    monkeypatch.setattr(_transfer, "SLAB_BYTES", 1000)
+    mcomp.create(name, 400, dtype)[::step] = records(800, dtype)[::2]
+    check(name, 400, dtype)
+
+
+@pytest.mark.parametrize("value", ["strided", "list"])
+def test_put_and_append(name, dtype, value):
+    array = mcomp.put(name, VALUES[value](4, dtype), dtype=dtype, maxshape=8)
+    array.append(VALUES[value](4, dtype))
+    check(name, 8, dtype)
+
+
+def test_a_fill_value(name, dtype):
+    array = mcomp.create(name, 4, dtype, fill_value=records(1, dtype)[0], maxshape=8)
+    array.resize(8)
+    check(name, 8, dtype)
+
+
+def test_an_array_within_an_object(name, dtype):
+    mcomp.put(name, {"rows": records(8, dtype)[::2]})
+    rows = mcomp.get(name)["rows"]
+    assert (rows == records(4, dtype)).all()
+    assert GARBAGE not in rows.tobytes()
+
+
+def test_the_rows_of_a_ragged_table(name, dtype):
+    mcomp.ragged.put(name, [records(1, dtype), records(3, dtype)])
+    check(f"{name}/values", 4, dtype)
+
+
+def test_padding_is_no_part_of_the_digest_of_an_append(name, dtype):
+    array = mcomp.create(name, 0, dtype, maxshape=4)
+    for padding in (1, GARBAGE):
+        assert array.append(records(2, dtype, padding), once="task") == slice(0, 2)
+    check(name, 2, dtype)
+
+
+def test_the_padding_of_a_field_may_be_the_value_of_another(name):
+    union = np.dtype({"names": ["record", "bytes"], "formats": [PADDED, "16u1"], "offsets": [0, 0]})
+    values = np.full(4 * union.itemsize, GARBAGE, "u1").view(union)
+    assert (mcomp.put(name, values[::2])["bytes"] == GARBAGE).all()

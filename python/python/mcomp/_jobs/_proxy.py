@@ -57,6 +57,12 @@ _ACCEPTS_MAX = _STRANGERS_MAX // 8
 Reading a rank's token takes a few iterations, during which a flood must not displace the rank.
 """
 
+_BACKLOG = 4096
+"""The requested length of the kernel's accept queue. The kernel caps it at `net.core.somaxconn`.
+
+`socket.SOMAXCONN` comes from the headers that Python was built with, and is 128 on conda-forge.
+"""
+
 _SILENCE_MAX = 30
 """Seconds for which the kernel holds back a connection that has sent nothing."""
 
@@ -270,7 +276,7 @@ class _Proxy:
             server = await asyncio.start_server(accept, sock=bound, backlog=_ACCEPTS_MAX)
             with server.sockets[0].dup() as listener:
                 # asyncio also uses `backlog` for the kernel's queue, which must hold all ranks.
-                listener.listen(socket.SOMAXCONN)
+                listener.listen(_BACKLOG)
                 # A rank then arrives together with its token. A sandbox might lack this option.
                 with contextlib.suppress(OSError):
                     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, _SILENCE_MAX)

@@ -413,12 +413,21 @@ def test_two_opens_never_share_dask_keys(name):
 def test_datasets_need_no_dask(name):
     program = f"""
 import sys
-sys.modules["dask"] = None
+from importlib.machinery import PathFinder
+
+# None in `sys.modules` would not do, because xarray takes any entry there for an imported Dask.
+class WithoutDask(PathFinder):
+    @classmethod
+    def find_spec(cls, name, path=None, target=None):
+        return None if name == "dask" else super().find_spec(name, path, target)
+
+sys.meta_path[sys.meta_path.index(PathFinder)] = WithoutDask
 import mcomp, xarray as xr
 step = xr.Dataset({{"a": ("t", [1.5])}}, {{"t": [7]}})
 mcomp.xarray.put({name!r}, step, maxshape={{"t": 2}})
 mcomp.xarray.write({name!r}, step * 2, "auto")
 mcomp.xarray.append({name!r}, step)
 assert xr.open_dataset({name!r}, engine="mcomp").a.values.tolist() == [3, 1.5]
+assert "dask" not in sys.modules
 """
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -3,7 +3,7 @@
 
 . scripts/lib/programs.sh
 
-newer_python=$PWD/target/python/newer nextest=$PWD/target/nextest-program deny=$PWD/target/tools
+nextest=$PWD/target/nextest-program deny=$PWD/target/tools
 export PATH=$PATH:$nextest/bin:$deny/bin
 
 update_debian() {
@@ -68,9 +68,8 @@ install_for_tests() {
         install_debian libopenmpi-dev openmpi-bin
     fi
     # The Python package is also tested with a newer interpreter.
-    if wants python && [ ! -x "$newer_python/bin/python" ]; then
-        micromamba create -qy -p "$newer_python" -c conda-forge python=3.14 >/dev/null ||
-            echo "Python 3.14 could not be installed"
+    if wants python; then
+        (. scripts/lib/python-package.sh && install_newer_python) || echo "the newer Python could not be installed"
     fi
     if wants ecosystem; then
         scripts/test-ecosystem --install-only

@@ -18,7 +18,8 @@ jobs:
       matrix:
         part: [text, rust, python, ecosystem, clippy, docs]
     env:
-      # We use internals of Dask, xarray and zarr, so the weekly run tests their newest releases.
+      # We use internals of Dask, xarray and zarr, so the weekly run tests their newest releases. The
+      # scripts then install the newest Python that has all the libraries, and print the versions.
       MCOMP_TEST_VERSIONS: ${{ github.event_name == 'schedule' && matrix.part != 'docs' && 'newest' || '' }}
     runs-on: ubuntu-24.04
     timeout-minutes: 60

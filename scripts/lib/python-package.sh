@@ -3,6 +3,14 @@
 
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 work=$target/python
+
+# The newest Python for which all libraries of our tests have wheels. Libraries drop old versions of
+# Python, so the system's interpreter would not get their newest releases.
+newer_python_version=3.14
+newer_python=$target/python/newer/bin/python
+# Environments with that interpreter have their own folder, so they never replace the pinned ones.
+[ "${MCOMP_TEST_VERSIONS:-}" != newest ] || work=$target/python/$newer_python_version
+
 # uv compiles nothing in advance, so each process would compile NumPy and Dask again.
 unset PYTHONDONTWRITEBYTECODE
 
@@ -21,27 +29,43 @@ add() {
     uv pip install --quiet --python "$work/$1" "${versions[@]}" "${@:2}"
 }
 
+install_newer_python() {
+    if [[ $("$newer_python" --version 2>/dev/null) != "Python $newer_python_version."* ]]; then
+        micromamba create -qy -p "${newer_python%/bin/python}" -c conda-forge "python=$newer_python_version" >/dev/null
+    fi
+}
+
 # enter_group ENVIRONMENT GROUP: installs a group of pyproject.toml, and changes to the folder python.
 enter_group() {
+    local python=python3
+    if [ "${MCOMP_TEST_VERSIONS:-}" = newest ]; then
+        install_newer_python
+        python=$newer_python
+    fi
     cd python
     export PATH=$work/$1/bin:$PATH
-    [ -x "$work/$1/bin/uv" ] || { python3 -m venv "$work/$1" && "$work/$1/bin/pip" install --quiet uv; }
+    [ -x "$work/$1/bin/uv" ] || { "$python" -m venv "$work/$1" && "$work/$1/bin/pip" install --quiet uv; }
     add "$1" --group "$2"
 }
 
-# add_torch ENVIRONMENT: PyTorch comes from conda-forge, because the wheel on PyPI needs gigabytes of CUDA.
+# add_torch ENVIRONMENT [VERSIONS]: installs the newest PyTorch within a range such as '<2.16'. It comes
+# from conda-forge, because the wheel on PyPI needs gigabytes of CUDA.
 add_torch() {
-    local version torch release='*' prefix=$work/torch
-    if [ "${MCOMP_TEST_VERSIONS:-}" = oldest ]; then
+    local version torch release=${2:-*} prefix=$work/torch
+    case ${MCOMP_TEST_VERSIONS:-} in
+    oldest)
         release=$(sed -n 's/^torch==//p' tests/oldest.txt)
         prefix=$work/torch-$release
-    fi
+        ;;
+    newest) prefix=$work/torch-$1 ;;
+    esac
+    local package="pytorch $release cpu_generic*"
     version=$(python -c 'import sysconfig; print(sysconfig.get_python_version())')
     torch=$prefix/lib/python$version/site-packages
     if [ ! -d "$torch/torch" ]; then
-        micromamba create -qy -p "$prefix" -c conda-forge "python=$version" "pytorch=$release=cpu_generic*"
+        micromamba create -qy -p "$prefix" -c conda-forge "python=$version" "$package"
     elif [ "${MCOMP_TEST_VERSIONS:-}" = newest ]; then
-        micromamba update -qy -p "$prefix" -c conda-forge 'pytorch=*=cpu_generic*'
+        micromamba update -qy -p "$prefix" -c conda-forge "$package"
     fi
     # Its packages come last on the path.
     echo "$torch" >"$work/$1/lib/python$version/site-packages/torch.pth"
@@ -50,6 +74,20 @@ add_torch() {
     chmod +x "$work/$1/bin/torchrun"
     # It needs a newer C++ library than the system's, which NumPy would load first.
     export LD_PRELOAD=$prefix/lib/libstdc++.so.6
+}
+
+# Prints the versions of Python and of the main libraries, if MCOMP_TEST_VERSIONS has chosen them.
+print_versions() {
+    [ -n "${MCOMP_TEST_VERSIONS:-}" ] || return 0
+    python - <<'END'
+import contextlib, importlib.metadata, platform
+
+versions = [f"Python {platform.python_version()}"]
+for name in "numpy pandas pyarrow xarray h5py zarr dask ray torch torch_geometric".split():
+    with contextlib.suppress(importlib.metadata.PackageNotFoundError):
+        versions.append(f"{name} {importlib.metadata.version(name)}")
+print("Testing with", ", ".join(versions))
+END
 }
 
 # The OpenMP library of PyTorch leaves a file for each worker that has ended without its exit handlers.

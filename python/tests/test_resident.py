@@ -108,6 +108,29 @@ print(resident_mib())
     assert resident_mib_after(code) >= 64
 
 
+def test_a_list_over_many_arrays_is_a_request_if_the_same_list_over_one_array_is():
+    code = """
+def read_through(count):
+    # A new client has mapped none of the pages.
+    client = mcomp.connect()
+    handle = client.attach("table")._storage.handle
+    rows = np.arange(0, len(table), 8)
+    starts = rows * table[0].nbytes
+    sources = np.arange(len(starts)) % count
+    lengths = np.full(len(starts), 8)
+    into = np.empty(len(starts))
+    handle.read(0, 8)
+    arguments = [([handle] * count, sources, starts, lengths, into)]
+    assert is_requested(lambda: mcomp._core.read_lists(arguments)), count
+    assert np.array_equal(into, rows)
+
+read_through(1)
+read_through(1024)
+print(resident_mib())
+"""
+    assert resident_mib_after(code) < 32
+
+
 IN_WORKER = """
 from distributed import Client
 

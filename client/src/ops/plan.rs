@@ -313,6 +313,17 @@ impl<'a> TransferPlan<'a> {
         }
     }
 
+    /// Whether any part is left to transfer.
+    pub(crate) fn has_parts(&self) -> bool {
+        self.parts.iter().any(|parts| !parts.is_empty())
+    }
+
+    /// Whether any part is left to transfer for `server`.
+    pub(crate) fn involves(&self, server: u32) -> bool {
+        let parts = self.parts.get(server as usize);
+        parts.is_some_and(|parts| !parts.is_empty())
+    }
+
     /// Yields ranges that touch the same blocks as the parts for `server`, and have about as many
     /// bytes.
     pub(crate) fn footprint(&self, server: u32) -> impl Iterator<Item = StridedRange<'a>> + Clone {

@@ -16,7 +16,7 @@
 use std::ops::Range;
 
 use mcomp_pager::{is_mapped_read_only, mapped_address};
-use mcomp_wire::{BLOCK_SIZE, Kind, Pattern, Source};
+use mcomp_wire::{BLOCK_SIZE, Kind, Pattern, Source, StridedRange};
 
 use crate::local_memory::{with_capacity, zeros};
 use crate::ops::list::{Action, List, Piece};
@@ -348,27 +348,43 @@ impl Cluster {
         plan: &mut TransferPlan<'_>,
         into: &mut [u8],
     ) -> Result<bool, Error> {
-        for index in 0..plan.parts.len() {
-            let server = index as u32;
-            if plan.parts[index].is_empty()
-                || self.has_fence()
-                || !self.pool(server).admit_local(plan.footprint(server))
-            {
-                continue;
-            }
-            let parts = std::mem::take(&mut plan.parts[index]);
-            if plan.piece.is_listed {
-                plan.parts[index] = self.read_listed_from_segment(server, plan, &parts, into)?;
-                continue;
-            }
-            for part in parts {
-                let target = &mut into[part.bytes()];
-                if !self.read_segment(server, plan.range_of(&part), target)? {
-                    plan.parts[index].push(part);
-                }
+        for server in 0..plan.parts.len() as u32 {
+            if plan.involves(server) && self.admits_direct_read(server, plan.footprint(server)) {
+                self.read_from_segment(server, plan, into)?;
             }
         }
-        Ok(plan.parts.iter().any(|parts| !parts.is_empty()))
+        Ok(plan.has_parts())
+    }
+
+    /// Decides whether we read `ranges` directly instead of sending one request to `server`.
+    pub(super) fn admits_direct_read<'p>(
+        &self,
+        server: u32,
+        ranges: impl Iterator<Item = StridedRange<'p>> + Clone,
+    ) -> bool {
+        !self.has_fence() && self.pool(server).admit_local(ranges)
+    }
+
+    /// Reads a plan's parts for one server directly. Those for which that fails stay in the plan.
+    pub(super) fn read_from_segment(
+        &self,
+        server: u32,
+        plan: &mut TransferPlan<'_>,
+        into: &mut [u8],
+    ) -> Result<(), Error> {
+        let index = server as usize;
+        let parts = std::mem::take(&mut plan.parts[index]);
+        if plan.piece.is_listed {
+            plan.parts[index] = self.read_listed_from_segment(server, plan, &parts, into)?;
+            return Ok(());
+        }
+        for part in parts {
+            let target = &mut into[part.bytes()];
+            if !self.read_segment(server, plan.range_of(&part), target)? {
+                plan.parts[index].push(part);
+            }
+        }
+        Ok(())
     }
 
     /// Reads one server's parts of a sorted list directly, and returns those for which that failed.

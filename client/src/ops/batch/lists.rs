@@ -33,9 +33,27 @@ pub fn gather_lists(lists: Vec<RangeList<'_>>) -> Result<(), Error> {
     let Some(&first) = lists.iter().find_map(|list| list.handles.first()) else {
         return Ok(());
     };
-    let mut batch = first.batch();
+    let mut planned = Vec::new();
     for list in lists {
-        batch.add_range_list(list)?;
+        let mut reads = Vec::new();
+        for (&handle, mut plan) in list.handles.iter().zip(list.plans()?) {
+            if first.check_same_client(handle).is_ok() && first.fence() == handle.fence() {
+                reads.push((handle, plan));
+                continue;
+            }
+            let reconnect_epoch = handle.reconnect_epoch()?;
+            if handle.read_from_segments(&mut plan, list.into)? {
+                handle.send_plan(&mut plan, list.into, &mut || ())?;
+            }
+            handle.check_epoch(reconnect_epoch)?;
+        }
+        let into = list.into;
+        planned.push(PlannedList { reads, into });
+    }
+    let direct_servers = choose_direct_servers(first, &planned);
+    let mut batch = first.batch();
+    for list in planned {
+        batch.add_planned_list(list, &direct_servers)?;
     }
     if batch.is_empty() {
         return Ok(());
@@ -46,19 +64,49 @@ pub fn gather_lists(lists: Vec<RangeList<'_>>) -> Result<(), Error> {
     Ok(())
 }
 
+/// The reads of one list that can join the batch, each with the handle of its allocation.
+struct PlannedList<'a> {
+    reads: Vec<(&'a Cluster, TransferPlan<'static>)>,
+    into: &'a mut [u8],
+}
+
+/// Returns the servers from whose shared memory we read directly.
+///
+/// All allocations would share one request to a server, so direct reads save that round trip only
+/// once. We therefore weigh it against the page faults of all of them together.
+fn choose_direct_servers(client: &Cluster, lists: &[PlannedList<'_>]) -> Vec<u32> {
+    let reads = lists.iter().flat_map(|list| &list.reads);
+    let plans = reads.map(|(_, plan)| plan);
+    let server_count = plans.clone().map(|plan| plan.parts.len()).max();
+    let mut direct_servers = Vec::new();
+    for server in 0..server_count.unwrap_or(0) as u32 {
+        let involved = plans.clone().filter(|plan| plan.involves(server));
+        let ranges = involved.flat_map(|plan| plan.footprint(server));
+        let is_involved = ranges.clone().next().is_some();
+        if is_involved && client.admits_direct_read(server, ranges) {
+            direct_servers.push(server);
+        }
+    }
+    direct_servers
+}
+
 impl<'a> Batch<'a> {
-    /// Adds one item for the ranges that we can't read from shared memory right now.
-    fn add_range_list(&mut self, list: RangeList<'a>) -> Result<(), Error> {
-        let own = self.handles.batch_cluster();
+    /// Reads what we can from the memory of `direct_servers`, and adds one item for the rest.
+    fn add_planned_list(
+        &mut self,
+        list: PlannedList<'a>,
+        direct_servers: &[u32],
+    ) -> Result<(), Error> {
         let mut remaining = Vec::new();
-        for (&handle, mut plan) in list.handles.iter().zip(list.plans()?) {
+        for (handle, mut plan) in list.reads {
             let reconnect_epoch = handle.reconnect_epoch()?;
-            if handle.read_from_segments(&mut plan, list.into)? {
-                if own.check_same_client(handle).is_ok() && own.fence() == handle.fence() {
-                    remaining.push((handle, plan));
-                } else {
-                    handle.send_plan(&mut plan, list.into, &mut || ())?;
+            for &server in direct_servers {
+                if plan.involves(server) {
+                    handle.read_from_segment(server, &mut plan, list.into)?;
                 }
+            }
+            if plan.has_parts() {
+                remaining.push((handle, plan));
             }
             handle.check_epoch(reconnect_epoch)?;
         }

@@ -153,6 +153,16 @@ def test_a_field_can_have_no_bytes(name, empty):
     assert array[...].tobytes() == local.tobytes()
 
 
+@pytest.mark.parametrize("fields", ["none", ["first", "last"]])
+def test_a_result_has_no_bytes_of_the_heap_where_the_read_writes_nothing(name, fields):
+    dtype = [("none", "S0"), ("first", "u1"), ("skipped", "V2000"), ("last", "u1")]
+    array = mcomp.create(name, 50, dtype)
+    # Malloc hands this freed memory to the next result of its size.
+    np.full(array[fields].nbytes, 255, "u1")
+    found = array[fields]
+    assert not np.ndarray(found.nbytes, "u1", found).any()
+
+
 def test_another_process_imports_the_package_of_a_type(name):
     mcomp.put(name, np.array([(1.5,)], [("weight", BFLOAT)]))
     assert (

@@ -164,7 +164,7 @@ class Batch:  # numpydoc ignore=PR01
 
         handle = self._handle_of(array)
         view = self._rows_for(array._storage, index).whole.select(index)
-        found = array._storage.zeros(view)
+        found = array._storage.empty(view)
         ordered_view, ordered = view.in_memory_order(found, array.order)
         packed = ordered if ordered.flags.c_contiguous else ordered.copy("C")
         is_scalar = is_element(index, view)

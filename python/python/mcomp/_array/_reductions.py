@@ -64,7 +64,7 @@ def reduce(
     if axis is not None:
         axes = tuple(axes[at] for at in (axis if isinstance(axis, tuple) else [axis]))
     shape = tuple(1 if at in axes else length for at, length in enumerate(array.shape))
-    result = array.zeros(View(sample.dtype, shape, ()))
+    result = array.empty(View(sample.dtype, shape, ()))
     if prototype.size == 0:
         result[...] = sample
     elif is_spread:

@@ -325,7 +325,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             self._storage.handle.read_strided(rows, found)
             return found
         view = whole.select(index)
-        found = self._storage.read(view, self._storage.zeros(view))
+        found = self._storage.read(view, self._storage.empty(view))
         return found[()] if is_element(index, view) else found
 
     def _loop(self, step: int) -> Iterator[Any]:
@@ -425,7 +425,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         view = self._storage.whole.select(index)
         if out is None:
-            return self._storage.read(view, self._storage.zeros(view))
+            return self._storage.read(view, self._storage.empty(view))
         out = _pickles.unwrap(out)
         if not isinstance(out, np.ndarray):
             raise TypeError(f"out has type {type(out).__name__}: pass a NumPy array")
@@ -923,7 +923,7 @@ class Array(Operators):  # numpydoc ignore=PR01
             self._storage.check_writable()
             _tasks.note_mapping(_mapping_registry.has_writable)
         if self.size == 0:
-            return self._storage.zeros(self._storage.whole)
+            return self._storage.empty(self._storage.whole)
         # `frombuffer` keeps our memoryview as the array's base, so if that view is read-only,
         # `setflags` cannot make the array writable.
         memory = np.frombuffer(self._storage.mapped_bytes(mode, prefetch=prefetch), "u1")

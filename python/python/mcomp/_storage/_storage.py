@@ -247,21 +247,21 @@ class Storage:
         if self.membership is not None:
             self.membership.before_write()
 
-    def zeros(self, view: View) -> NDArray[Any]:
-        """Allocate a private array for a view's elements.
-
-        We zero it because NumPy never writes the padding bytes of records, which would otherwise
-        keep whatever was on the heap.
-        """
+    def empty(self, view: View) -> NDArray[Any]:
+        """Allocate a private array for a view's elements, all of which the caller must write."""
+        # A read can skip the padding of records, and the one byte to which NumPy widens "S0". Those
+        # bytes would otherwise keep whatever was on the heap.
+        has_gaps = view.dtype.names is not None or view.dtype.itemsize == 0
+        allocate = np.zeros if has_gaps else np.empty
         # A large array takes no memory until we fill it. So we can check afterwards, and spare
         # small reads the slower `view.nbytes`.
         try:
-            zeros = np.zeros(view.shape, view.dtype, self.order)
+            result = allocate(view.shape, view.dtype, self.order)
         except MemoryError as error:
             raise make("full", f"no memory for a copy ({error}): {_transfer.USE_SLICES}") from None
-        if zeros.nbytes >= _core.LARGE_COPY_BYTES:
-            _core.check_copy(zeros.nbytes, _transfer.USE_SLICES)
-        return zeros
+        if result.nbytes >= _core.LARGE_COPY_BYTES:
+            _core.check_copy(result.nbytes, _transfer.USE_SLICES)
+        return result
 
     def read(self, view: View, out: NDArray[Any]) -> NDArray[Any]:
         """Read the elements of a view into `out`, and return that."""
@@ -270,7 +270,7 @@ class Storage:
 
     def __getitem__(self, index: Any) -> NDArray[Any]:
         view = self.whole.select(index)
-        return self.read(view, self.zeros(view))
+        return self.read(view, self.empty(view))
 
     def mapped_bytes(self, mode: str, *, prefetch: bool) -> memoryview:
         """Map our bytes into this process, or reuse an existing mapping."""

@@ -195,7 +195,9 @@ def train_with_torch():
     import torch.distributed as dist
     from torch.utils.data import DataLoader
 
-    assert "init_process_group" in error_of(on="torch")
+    too_early = error_of(on="torch")
+    assert "init_process_group" in too_early
+    assert "Lightning" in too_early
     # Like NCCL, this group has no backend for tensors on the CPU.
     dist.init_process_group("cuda:gloo")
     rank = dist.get_rank()

@@ -123,7 +123,7 @@ class _TorchGroup(Group):
             raise make(
                 "usage",
                 "this process has no process group: call torch.distributed.init_process_group() "
-                "first",
+                "first. If Lightning starts the ranks, call scratch() in its hook `setup` instead",
             )
         self._store = torch_internals.default_store()
         innermost = self._store

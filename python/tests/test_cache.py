@@ -23,7 +23,7 @@ from mcomp._named_bytes import Drafts
 from mcomp.cache import CachedDataset, _room
 from mcomp.cache._pieces import Pieces
 from mcomp.cache._store import Store
-from support import TIMEOUT, memory_cgroup, program, wait_until
+from support import TIMEOUT, memory_cgroup, program, stop_pid, wait_until
 
 MIB = 1 << 20
 FORK = multiprocessing.get_context("fork")
@@ -131,6 +131,59 @@ def test_a_miss_is_a_private_and_writable_copy_too(name, extra):
     for _ in range(2):
         assert cached.__getitems__([0, 1, 1, 3]) == [10, 11, 11, 13]
     assert buffer[0] == 3
+
+
+def test_a_pickled_sample_has_writable_arrays_in_their_own_order(name):
+    arrays = [np.ones((2, 3), order="F"), np.ones((2, 4))[:, ::2], np.array([None, 1])]
+    for array in arrays:
+        array.flags.writeable = False
+    cached = CachedDataset([(Fraction(1, 2), arrays, arrays[0])], name, allow_pickle=True)
+    for _ in range(2):
+        _, found, again = cached[0]
+        assert repr(found) == repr(arrays)
+        assert all(array.flags.writeable for array in found)
+        assert found[0].flags.f_contiguous
+        assert again is found[0]
+
+
+def test_a_subclass_gives_indexing_and_batches_the_same_samples_or_is_refused(name):
+    class OnlyItem(CachedDataset):
+        def __getitem__(self, index):
+            return -super().__getitem__(index)
+
+    class OnlyBatch(CachedDataset):
+        def __getitems__(self, indices):
+            return [-sample for sample in super().__getitems__(indices)]
+
+    class BatchFromItems(OnlyItem):
+        def __getitems__(self, indices):
+            return [self[index] for index in indices]
+
+    class Both(OnlyItem, OnlyBatch):
+        pass
+
+    with pytest.raises(TypeError, match=r"OnlyItem overrides __getitem__.* transform="):
+        OnlyItem([1, 2], name)
+    assert mcomp.ls(name) == []
+    for kind in OnlyBatch, BatchFromItems, Both:
+        cached = kind([1, 2], name)
+        assert [cached[0], cached[1]] == cached.__getitems__([0, 1]) == [-1, -2]
+
+
+@pytest.mark.parametrize(
+    "sample", ["np.ones(3)", "(range(3), np.ones(3))", "__import__('pandas').Series([1.0])"]
+)
+def test_the_first_sample_imports_none_of_our_modules(name, sample):
+    """A worker that another thread forks during such an import would hang on the module's lock."""
+    code = f"""
+import numpy as np
+cached = mcomp.cache.CachedDataset([{sample}], sys.argv[1], allow_pickle=True)
+before = set(sys.modules)
+cached[0], cached[0]
+print([module for module in sys.modules.keys() - before if module.startswith("mcomp")])
+"""
+    with program(code, name) as job:
+        assert job.communicate(timeout=TIMEOUT)[0] == "[]\n"
 
 
 def test_misses_use_the_datasets_own_batches(name):
@@ -370,10 +423,36 @@ def test_a_restarted_server_costs_no_error():
         assert read(cached) == []
 
 
+@pytest.mark.parametrize("step", ["_reserve", "_write"])
+def test_a_store_with_an_unknown_outcome_costs_no_error(step, caplog):
+    with mcomp.scratch(1) as cluster, mcomp.connect(cluster.config, timeout=2) as hasty:
+        cached = CachedDataset(Samples(8), "samples")
+        read(cached, [0])
+        server = mcomp.status()[0]["pid"]
+        patient_store = cached._store
+        cached._store = Store.open(hasty._client.core, "samples", len(cached), None)
+        read(cached, [0])
+        original = getattr(cached._store, step)
+
+        def stop_server_first(*arguments):
+            stop_pid(server)
+            return original(*arguments)
+
+        setattr(cached._store, step, stop_server_first)
+        try:
+            assert read(cached) == list(range(1, 8))
+        finally:
+            os.kill(server, signal.SIGCONT)
+        assert "might not have stored some samples" in caplog.text
+        cached._store = patient_store
+        read(cached)
+        assert read(cached) == []
+
+
 def test_a_full_cache_warns_once_and_then_writes_nothing(name):
     cached = CachedDataset(Samples(100, 10_000), name, size="256KiB")
     other = pickle.loads(pickle.dumps(cached))
-    with pytest.warns(RuntimeWarning, match="is full at .* a size above 256 KiB") as caught:
+    with pytest.warns(RuntimeWarning, match="full at .* above 256 KiB.* leave room") as caught:
         read(cached)
     assert len(caught) == 1
     assert piece_sizes(name) == [256 << 10]

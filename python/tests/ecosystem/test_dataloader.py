@@ -1,7 +1,9 @@
 """An array is a dataset for the DataLoader of PyTorch."""
 
+import collections
 import re
 
+import lab
 import mcomp._storage._transfer
 import numpy as np
 import pytest
@@ -42,6 +44,20 @@ def test_a_cache_of_tensors_can_be_split_but_not_made_from_a_split(name):
     for _ in range(3):
         assert torch.equal(torch.cat(list(loader)), expected)
     assert "20 of 40 samples" in repr(cached)
+
+
+Pair = collections.namedtuple("Pair", "row label")
+
+
+def test_a_pickled_miss_copies_only_the_view_that_is_its_sample(name):
+    table = torch.ones(16_000, 1000)
+    rows = [Pair(table[index], index) for index in range(4)]
+    cached = mcomp.cache.CachedDataset(rows, name, allow_pickle=True)
+    cached[0]
+    lab.peak_bytes()
+    before = lab.peak_bytes()
+    assert [pair.label for pair in cached.__getitems__([1, 2, 3])] == [1, 2, 3]
+    assert lab.peak_bytes() - before < table.nbytes / 2
 
 
 def test_the_remedies_for_a_sparse_matrix_work(name):

@@ -59,7 +59,7 @@ from mcomp._objects._buffers import (
     aligned,
 )
 
-__all__ = ["OBJECT", "decode", "encode"]
+__all__ = ["OBJECT", "decode", "encode", "import_encoders"]
 
 _MAGIC = b"mcomp.o1"
 _HEAD = struct.Struct("<8sQ")
@@ -87,12 +87,26 @@ _MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError,
 """The exceptions that Python, NumPy and PyTorch raise when we decode a malformed object."""
 
 
-def encode(value: Any, allow_pickle: bool, callers: str = "put() and get()") -> list[memoryview]:
+def import_encoders() -> None:
+    """Import now what `encode` and `decode` would import when they first meet an array or a frame.
+
+    If a process forks while another of its threads is importing a module, the child inherits that
+    module's lock, and hangs when it needs the module too.
+    """
+    _array_loader()
+    if sys.modules.get("pandas") is not None:
+        from mcomp._objects import _frames  # noqa: F401
+
+
+def encode(
+    value: Any, allow_pickle: bool, callers: str = "put() and get()", *, writable: bool = False
+) -> list[memoryview]:
     """Encode a value as a list of pieces, whose concatenation is the object.
 
     Contiguous arrays and tensors are not copied, so their pieces alias the caller's memory. If
     `decode` would not return the same value, we pickle it if allowed, or else raise `TypeError`.
-    That error names the `callers` that take `allow_pickle`.
+    That error names the `callers` that take `allow_pickle`. A pickle keeps a read-only array
+    read-only, unless you pass `writable`, which costs a copy of that array.
     """
     try:
         encoder = _Encoder()
@@ -109,7 +123,7 @@ def encode(value: Any, allow_pickle: bool, callers: str = "put() and get()") -> 
         if not allow_pickle:
             raise TypeError(f"{place}{error}; or {use_pickle}") from None
     encoder = _Encoder()
-    return encoder.pieces(encoder.pickled(value))
+    return encoder.pieces(encoder.pickled(value, writable))
 
 
 def decode(memory: Any, allow_pickle: bool) -> Any:
@@ -255,7 +269,7 @@ class _Encoder:
             raise NeedsPickleError(problem, "convert it with np.asarray(), which drops any masks")
         raise NeedsPickleError(problem, "convert it to a dict, a string or another plain value")
 
-    def pickled(self, value: Any) -> Any:
+    def pickled(self, value: Any, writable: bool) -> Any:
         """Pickle a value, and return the root node of the JSON tree that refers to the pickle.
 
         We pickle the whole value, not just its unsupported parts, to preserve sharing and cycles.
@@ -264,7 +278,7 @@ class _Encoder:
         outside: list[pickle.PickleBuffer] = []
         pickler = _TensorPickler if sys.modules.get("torch") else _Pickler
         try:
-            pickler(file, outside, self).dump(value)
+            pickler(file, outside, self, writable).dump(value)
         except UnsupportedError:
             raise
         except (pickle.PicklingError, AttributeError, RecursionError) as error:
@@ -295,20 +309,24 @@ class _Pickler(pickle.Pickler):
     """A pickler that keeps array data in out-of-band buffers, so that readers can share it."""
 
     def __init__(
-        self, file: io.BytesIO, outside: list[pickle.PickleBuffer], encoder: _Encoder
+        self,
+        file: io.BytesIO,
+        outside: list[pickle.PickleBuffer],
+        encoder: _Encoder,
+        writable: bool,
     ) -> None:
         super().__init__(file, 5, buffer_callback=outside.append)
         self._encoder = encoder
+        self._writable = writable
 
     def reducer_override(self, value: Any) -> Any:
         """Pickle a mapped array by value. A reference would let an immutable object change."""
         value = _pickles.unwrap(value)
         _check_holds_its_data(value)
         if is_instance(value, "numpy", "ndarray"):
-            from mcomp._storage import _transfer
+            from mcomp._objects import _ndarrays
 
-            if _transfer.is_plain(value):
-                return sys.modules["numpy"].asarray(value).__reduce_ex__(5)
+            return _ndarrays.reduce(value, self._writable)
         return NotImplemented
 
 

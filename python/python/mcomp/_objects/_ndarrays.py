@@ -37,6 +37,18 @@ def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
     return _transfer.bytes_of(ordered if ordered.flags.c_contiguous else _transfer.copy_of(ordered))
 
 
+def reduce(value: NDArray[Any], writable: bool) -> Any:
+    """Return the recipe that pickles an array by value, or `NotImplemented` for a subclass."""
+    if not _transfer.is_plain(value):
+        return NotImplemented
+    array = np.asarray(value)
+    # An array of Python objects is rebuilt from a list, so it is always writable afterwards.
+    if writable and not array.flags.writeable and not array.dtype.hasobject:
+        is_fortran = _transfer.order_of(array) == "F"
+        array = _transfer.copy_of(array.T).T if is_fortran else _transfer.copy_of(array)
+    return array.__reduce_ex__(5)
+
+
 def describe(value: Any, buffers: Buffers) -> Leaf:
     """Return the JSON description of an array or scalar, and add its bytes to `buffers`."""
     array = np.asarray(value)

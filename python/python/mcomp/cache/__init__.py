@@ -1,8 +1,8 @@
 """One cache of samples for all workers, ranks and runs.
 
-Wrap a dataset whose samples are slow to load, such as images that must be decoded. The first
-process that needs a sample computes and stores it, and all others then read it from the cluster. A
-named cluster or a snapshot keeps the samples for the next run.
+Wrap the step that loads a sample slowly, such as decoding an image. The first process that needs a
+sample computes and stores it, and all others then read it from the cluster. A named cluster or a
+snapshot keeps the samples for the next run. See :doc:`/docs/how-to/cache`.
 
 Examples
 --------
@@ -15,8 +15,6 @@ Examples
 
 from __future__ import annotations
 
-import contextlib
-import copy
 import operator
 from collections.abc import Callable, Iterable
 from typing import Any, SupportsIndex
@@ -56,8 +54,9 @@ class CachedDataset:
         can change its argument in place.
     size : int or str, optional
         The most bytes that the whole cache stores, such as ``"40GiB"``. Pass the same size in every
-        program, because each one applies its own. By default, the cache leaves each machine as much
-        free memory as it takes there. In a cluster with a `size`, that applies to its free bytes.
+        program, because each one applies its own, and leave room for the programs' own memory. By
+        default, the cache leaves each machine as much free memory as it takes there. In a cluster
+        with a `size`, that applies to its free bytes.
     allow_pickle : bool, default False
         Pickle the samples that can't be stored otherwise, and load such samples. Any client of the
         cluster can then make this process run arbitrary code.
@@ -74,7 +73,8 @@ class CachedDataset:
     FileExistsError
         If the name holds something else, or the cache of a dataset with another length.
     TypeError
-        If the dataset is iterable instead of map-style, or is a `torch.utils.data.Subset`.
+        If the dataset is iterable instead of map-style, or is a `torch.utils.data.Subset`. Also if
+        a subclass overrides `__getitem__` but not `__getitems__`, which a `DataLoader` calls.
 
     Warns
     -----
@@ -115,19 +115,24 @@ class CachedDataset:
     ) -> None:
         if not isinstance(name, str):
             raise TypeError(f"name has type {type(name).__name__}: pass the dataset, then a str")
+        _check_subclass(type(self))
         _check_dataset(dataset)
         if transform is not None and not callable(transform):
             raise TypeError(f"transform has type {type(transform).__name__}: pass a function")
         self.dataset = dataset
         self.transform = transform
         self._allow_pickle = allow_pickle
+        _codec.import_encoders()
         self._store = Store.open(default_client.core, name, len(dataset), _bytes_of(size))
 
     def __len__(self) -> int:
         return self._store.length
 
     def __getitem__(self, index: SupportsIndex) -> Any:
-        return self.__getitems__([index])[0]
+        if type(self).__getitem__ is CachedDataset.__getitem__:
+            return self.__getitems__([index])[0]
+        # A subclass has called us through `super()`, and its `__getitems__` might call it again.
+        return CachedDataset.__getitems__(self, [index])[0]
 
     def __getitems__(self, indices: Iterable[SupportsIndex]) -> list[Any]:
         """Return a list of samples, as PyTorch's `DataLoader` asks. Hits take two round trips."""
@@ -188,15 +193,7 @@ class CachedDataset:
 
     def _encoded(self, entry: Entry, sample: Any) -> NewSample:
         try:
-            try:
-                pieces = _codec.encode(sample, False, "CachedDataset()")
-            except TypeError:
-                if not self._allow_pickle:
-                    raise
-                # A pickle would keep read-only arrays read-only. PyTorch can't copy some tensors.
-                with contextlib.suppress(RuntimeError):
-                    sample = copy.deepcopy(sample)
-                pieces = _codec.encode(sample, True)
+            pieces = _codec.encode(sample, self._allow_pickle, "CachedDataset()", writable=True)
         except (TypeError, ValueError) as error:
             error_type = TypeError if isinstance(error, TypeError) else ValueError
             text = f"the wrapped dataset's sample {entry.sample} cannot be cached: {error}"
@@ -221,6 +218,15 @@ def _check_batch(batch: Any, count: int) -> None:
         raise TypeError(
             f"the dataset's __getitems__ returned a {type(batch).__name__} of length "
             f"{len(batch)} for {count} indices: return a list with a sample for each"
+        )
+
+
+def _check_subclass(kind: type[CachedDataset]) -> None:
+    has_own_getitem = kind.__getitem__ is not CachedDataset.__getitem__
+    if has_own_getitem and kind.__getitems__ is CachedDataset.__getitems__:
+        raise TypeError(
+            f"{kind.__name__} overrides __getitem__, which a DataLoader would skip because it "
+            "calls __getitems__: pass that code as transform=, or override __getitems__ too"
         )
 
 

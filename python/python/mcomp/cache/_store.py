@@ -107,7 +107,7 @@ class Store:
         self.length = length
         self._limit = limit
         self._opened: _Index | None = None
-        self._has_reported_unknown_room = False
+        self._has_reported_skipped_store = False
 
     @classmethod
     def open(cls, core: _core.Cluster, name: str, length: int, limit: int | None) -> Store:
@@ -193,16 +193,20 @@ class Store:
             claimed = self._claim(samples)
             pieces, start, count = self._reserve(header.cursor, claimed)
             self._write(pieces, start, claimed[:count])
+            if count < len(claimed):
+                self._mark_full(start + sum(each.record_length for each in claimed[: count + 1]))
         except NotFoundError as error:
             raise self._failure(str(error)) from error
-        except _room.UnknownRoomError as error:
-            # The server is probably restarting, which is no reason to mark the cache as full.
-            if not self._has_reported_unknown_room:
-                self._has_reported_unknown_room = True
-                _display.log(f"the cache {self.name!r} cannot grow at the moment: {error}")
-            return
-        if count < len(claimed):
-            self._mark_full(start + sum(each.record_length for each in claimed[: count + 1]))
+        except (UnknownOutcomeError, _room.UnknownRoomError) as error:
+            # A server has probably restarted or been cut off. Stopping after any step is as safe as
+            # being killed there, and the caller already has its samples. If the outage lasts, the
+            # next lookup fails.
+            if not self._has_reported_skipped_store:
+                self._has_reported_skipped_store = True
+                _display.log(
+                    f"the cache {self.name!r} might not have stored some samples, which a later "
+                    f"access will then compute again: {error}"
+                )
 
     def _claim(self, samples: list[NewSample]) -> list[NewSample]:
         # A batch can ask for one sample twice.
@@ -213,12 +217,9 @@ class Store:
             offset = _offset_of(each.entry.sample)
             requests += [("add", index, offset, 1), ("read", index, offset, _ENTRY.size)]
         results: list[Any] = self._client.core.batch(requests)
+        _raise_any(results)
         claimed = []
         for each, claims, entry in zip(distinct, results[::2], results[1::2], strict=True):
-            # A server that restarts can lose the result of an increment, which only costs a claim.
-            if isinstance(claims, UnknownOutcomeError):
-                continue
-            _raise_any([claims, entry])
             _, _, length = _ENTRY.unpack(entry)
             if claims == each.entry.claims and length == 0:
                 claimed.append(each)
@@ -293,10 +294,7 @@ class Store:
         _raise_any(self._client.core.batch(publications))
 
     def _mark_full(self, needed: int) -> None:
-        try:
-            is_first, _ = self._index().handle.compare_exchange(_NEEDED_OFFSET, 0, needed)
-        except NotFoundError as error:
-            raise self._failure(str(error)) from error
+        is_first, _ = self._index().handle.compare_exchange(_NEEDED_OFFSET, 0, needed)
         if not is_first:
             return
         if self._limit is not None and needed > self._limit:
@@ -305,6 +303,7 @@ class Store:
             remedy = "remove old caches and arrays, or give the cluster more memory or machines"
         if self._limit is None:
             remedy += ", or pass a size, without which a cache takes only half of the free memory"
+        remedy += ". A size must leave room for the program's own memory"
         stored = _display.size(self.read_header().cursor)
         _errors.warn(
             RuntimeWarning(

@@ -20,6 +20,7 @@ BUDGETS = {
     "README.md": 600,
     "docs/installation.md": 200,
     "docs/tutorials/*": 700,
+    "docs/how-to/cache.md": 600,
     "docs/how-to/*": 500,
     "docs/operate/runbook.md": 2300,
     "docs/operate/*": 700,

@@ -12,7 +12,7 @@ from PIL import Image
 
 import lab
 import others
-from lab import Row, compared, median, typical
+from lab import Row, alternating, compared, median, typical
 from relay import Relay
 
 BATCH = 64
@@ -52,6 +52,14 @@ def cache_hits(is_quick):
     return lab.on(2, time_hits, "from two other machines", {15: 1.2, 150: 1}, is_quick).result()
 
 
+def cache_plaintext_hits(is_quick):
+    """Like `cache_hits`, but mcomp doesn't encrypt either."""
+    lab.start_cluster("32MiB" if is_quick else "512MiB", servers=2, encrypt=False)
+    others.start_redis(0)
+    where = "from two other machines, unencrypted"
+    return lab.on(2, time_hits, where, {150: None}, is_quick).result()
+
+
 def cache_local_hits(is_quick):
     """Machine 0 has the server, Redis, LMDB's file and the reader."""
     lab.start_cluster("64MiB" if is_quick else "1GiB")
@@ -80,8 +88,8 @@ def compare_hits(images, title, target, is_quick):
         return [pickle.loads(sample) for sample in redis.mget(ids[number])]
 
     np.testing.assert_equal(cached.__getitems__(ids[0]), from_redis(0))
-    ours = typical(lambda number: cached.__getitems__(ids[number]), count)
-    rows = [compared(title, ours, "Redis", typical(from_redis, count), at_most=target)]
+    ours, theirs = alternating([lambda number: cached.__getitems__(ids[number]), from_redis], count)
+    rows = [compared(title, ours, "Redis", theirs, at_most=target)]
     if mcomp.local_server() is not None and images.noise.shape[0] == SIDES[150]:
         rows.append(compared(title, ours, "LMDB", time_lmdb(images, ids), at_most=2))
     redis.flushall()
@@ -207,4 +215,11 @@ def time_first_batch(pickled):
     return cost
 
 
-CASES = [cache_hits, cache_local_hits, cache_traffic, cache_first_epoch, cache_large]
+CASES = [
+    cache_hits,
+    cache_plaintext_hits,
+    cache_local_hits,
+    cache_traffic,
+    cache_first_epoch,
+    cache_large,
+]

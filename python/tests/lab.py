@@ -208,18 +208,28 @@ def measured():
     cost.round_trips = after["round_trips"] - before["round_trips"]
 
 
-def typical(action, count):
-    """Calls `action(i)` once to warm up, and then `count` times. Returns the median time, and the
-    mean traffic.
+def typical(action, count, first=0):
+    """Calls `action(first)` to warm up, and then `count` times with the following numbers. Returns
+    the median time, and the mean traffic.
     """
-    action(0)
+    action(first)
     times = []
     with measured() as total:
-        for number in range(1, count + 1):
+        for number in range(first + 1, first + count + 1):
             start = time.perf_counter()
             action(number)
             times.append(time.perf_counter() - start)
     return Cost(statistics.median(times), total.bytes / count, total.round_trips / count)
+
+
+def alternating(actions, count, turns=10):
+    """Like `typical` for each action. They take turns, because a shared machine's speed drifts."""
+    calls = -(-count // turns)
+    costs = [[] for _ in actions]
+    for first in range(0, count, calls):
+        for action, own in zip(actions, costs, strict=True):
+            own.append(typical(action, min(calls, count - first), first))
+    return [median(own) for own in costs]
 
 
 def median(costs):

@@ -159,30 +159,33 @@ def test_a_subclass_gives_indexing_and_batches_the_same_samples_or_is_refused(na
         def __getitems__(self, indices):
             return [self[index] for index in indices]
 
-    class Both(OnlyItem, OnlyBatch):
+    class Both(OnlyBatch, OnlyItem):
         pass
 
-    with pytest.raises(TypeError, match=r"OnlyItem overrides __getitem__.* transform="):
-        OnlyItem([1, 2], name)
+    class ItemAfterBatch(OnlyItem, OnlyBatch):
+        pass
+
+    for kind in OnlyItem, ItemAfterBatch:
+        with pytest.raises(TypeError, match=r"OnlyItem overrides __getitem__.* transform="):
+            kind([1, 2], name)
     assert mcomp.ls(name) == []
     for kind in OnlyBatch, BatchFromItems, Both:
         cached = kind([1, 2], name)
         assert [cached[0], cached[1]] == cached.__getitems__([0, 1]) == [-1, -2]
 
 
-@pytest.mark.parametrize(
-    "sample", ["np.ones(3)", "(range(3), np.ones(3))", "__import__('pandas').Series([1.0])"]
-)
+@pytest.mark.parametrize("sample", [np.ones(3), (range(3), np.ones(3)), pd.Series([1.0])])
 def test_the_first_sample_imports_none_of_our_modules(name, sample):
     """A worker that another thread forks during such an import would hang on the module's lock."""
-    code = f"""
-import numpy as np
-cached = mcomp.cache.CachedDataset([{sample}], sys.argv[1], allow_pickle=True)
+    code = """
+import pickle
+cached = pickle.loads(bytes.fromhex(sys.argv[1]))
 before = set(sys.modules)
 cached[0], cached[0]
 print([module for module in sys.modules.keys() - before if module.startswith("mcomp")])
 """
-    with program(code, name) as job:
+    pickled = pickle.dumps(CachedDataset([sample], name, allow_pickle=True))
+    with program(code, pickled.hex()) as job:
         assert job.communicate(timeout=TIMEOUT)[0] == "[]\n"
 
 
@@ -423,30 +426,39 @@ def test_a_restarted_server_costs_no_error():
         assert read(cached) == []
 
 
-@pytest.mark.parametrize("step", ["_reserve", "_write"])
+@pytest.mark.filterwarnings("ignore:the cache .* is full")
+@pytest.mark.parametrize("step", ["_claim", "_reserve", "_write", "_mark_full"])
 def test_a_store_with_an_unknown_outcome_costs_no_error(step, caplog):
-    with mcomp.scratch(1) as cluster, mcomp.connect(cluster.config, timeout=2) as hasty:
-        cached = CachedDataset(Samples(8), "samples")
+    """One step of the store goes to a stopped server, through a client that soon gives up."""
+    with mcomp.scratch(1) as cluster, mcomp.connect(cluster.config, timeout=1) as hasty:
+        cached = CachedDataset(Samples(8), "samples", size=4096)
         read(cached, [0])
         server = mcomp.status()[0]["pid"]
-        patient_store = cached._store
-        cached._store = Store.open(hasty._client.core, "samples", len(cached), None)
-        read(cached, [0])
-        original = getattr(cached._store, step)
+        store = Store(hasty._client, "samples", cached._store._id, len(cached), 4096)
 
-        def stop_server_first(*arguments):
+        def has_connected():
+            with contextlib.suppress(mcomp.Error):
+                store.read(store.look_up([0]))
+                # Local reads need no connection, but this addition does.
+                hasty.raw.add(("samples", 0), 0)
+                return True
+            return False
+
+        def on_stopped_server(*arguments):
+            if step == "_write":
+                arguments = store._index().pieces, *arguments[1:]
             stop_pid(server)
-            return original(*arguments)
+            return getattr(store, step)(*arguments)
 
-        setattr(cached._store, step, stop_server_first)
+        wait_until(has_connected)
+        setattr(cached._store, step, on_stopped_server)
         try:
             assert read(cached) == list(range(1, 8))
         finally:
             os.kill(server, signal.SIGCONT)
         assert "might not have stored some samples" in caplog.text
-        cached._store = patient_store
-        read(cached)
-        assert read(cached) == []
+        # The server can still execute the step, and so take a claim from us or mark the cache full.
+        wait_until(lambda: read(CachedDataset(Samples(8), "samples")) == [])
 
 
 def test_a_full_cache_warns_once_and_then_writes_nothing(name):

@@ -49,11 +49,19 @@ def test_a_cache_of_tensors_can_be_split_but_not_made_from_a_split(name):
 Pair = collections.namedtuple("Pair", "row label")
 
 
-def test_a_pickled_miss_copies_only_the_view_that_is_its_sample(name):
+class Image(torch.Tensor):
+    """It is copied like the tensors of torchvision."""
+
+    def __deepcopy__(self, memo):
+        return self.detach().clone()
+
+
+@pytest.mark.parametrize("kind", [torch.Tensor, Image])
+def test_a_pickled_miss_copies_only_the_view_that_is_its_sample(name, kind):
     table = torch.ones(16_000, 1000)
-    rows = [Pair(table[index], index) for index in range(4)]
+    rows = [Pair(table[index].as_subclass(kind), index) for index in range(4)]
     cached = mcomp.cache.CachedDataset(rows, name, allow_pickle=True)
-    cached[0]
+    assert type(cached[0].row) is kind
     lab.peak_bytes()
     before = lab.peak_bytes()
     assert [pair.label for pair in cached.__getitems__([1, 2, 3])] == [1, 2, 3]

@@ -33,6 +33,8 @@ meet a value that needs them.
 
 from __future__ import annotations
 
+import contextlib
+import copy
 import functools
 import io
 import json
@@ -99,14 +101,17 @@ def import_encoders() -> None:
 
 
 def encode(
-    value: Any, allow_pickle: bool, callers: str = "put() and get()", *, writable: bool = False
+    value: Any, allow_pickle: bool, callers: str = "put() and get()", *, as_copy: bool = False
 ) -> list[memoryview]:
     """Encode a value as a list of pieces, whose concatenation is the object.
 
     Contiguous arrays and tensors are not copied, so their pieces alias the caller's memory. If
     `decode` would not return the same value, we pickle it if allowed, or else raise `TypeError`.
-    That error names the `callers` that take `allow_pickle`. A pickle keeps a read-only array
-    read-only, unless you pass `writable`, which costs a copy of that array.
+    That error names the `callers` that take `allow_pickle`.
+
+    A pickle keeps a read-only array read-only, and holds the whole storage of a tensor subclass.
+    With `as_copy`, it has what `copy.deepcopy` makes of those two instead. Copying the whole value
+    would also duplicate the storage behind each view of a plain tensor.
     """
     try:
         encoder = _Encoder()
@@ -123,7 +128,7 @@ def encode(
         if not allow_pickle:
             raise TypeError(f"{place}{error}; or {use_pickle}") from None
     encoder = _Encoder()
-    return encoder.pieces(encoder.pickled(value, writable))
+    return encoder.pieces(encoder.pickled(value, as_copy))
 
 
 def decode(memory: Any, allow_pickle: bool) -> Any:
@@ -269,7 +274,7 @@ class _Encoder:
             raise NeedsPickleError(problem, "convert it with np.asarray(), which drops any masks")
         raise NeedsPickleError(problem, "convert it to a dict, a string or another plain value")
 
-    def pickled(self, value: Any, writable: bool) -> Any:
+    def pickled(self, value: Any, as_copy: bool) -> Any:
         """Pickle a value, and return the root node of the JSON tree that refers to the pickle.
 
         We pickle the whole value, not just its unsupported parts, to preserve sharing and cycles.
@@ -278,7 +283,7 @@ class _Encoder:
         outside: list[pickle.PickleBuffer] = []
         pickler = _TensorPickler if sys.modules.get("torch") else _Pickler
         try:
-            pickler(file, outside, self, writable).dump(value)
+            pickler(file, outside, self, as_copy).dump(value)
         except UnsupportedError:
             raise
         except (pickle.PicklingError, AttributeError, RecursionError) as error:
@@ -313,11 +318,11 @@ class _Pickler(pickle.Pickler):
         file: io.BytesIO,
         outside: list[pickle.PickleBuffer],
         encoder: _Encoder,
-        writable: bool,
+        as_copy: bool,
     ) -> None:
         super().__init__(file, 5, buffer_callback=outside.append)
         self._encoder = encoder
-        self._writable = writable
+        self._as_copy = as_copy
 
     def reducer_override(self, value: Any) -> Any:
         """Pickle a mapped array by value. A reference would let an immutable object change."""
@@ -326,7 +331,7 @@ class _Pickler(pickle.Pickler):
         if is_instance(value, "numpy", "ndarray"):
             from mcomp._objects import _ndarrays
 
-            return _ndarrays.reduce(value, self._writable)
+            return _ndarrays.reduce(value, self._as_copy)
         return NotImplemented
 
 
@@ -337,6 +342,13 @@ class _TensorPickler(_Pickler):
         if _tensors.is_plain(value) and not vars(value):
             return self._encoder.leaf(value)
         return None
+
+    def reducer_override(self, value: Any) -> Any:
+        if self._as_copy and _tensors.has_own_deepcopy(value):
+            # PyTorch can't copy some tensors.
+            with contextlib.suppress(RuntimeError):
+                return copy.deepcopy(value).__reduce_ex__(5)
+        return super().reducer_override(value)
 
 
 class _Unpickler(pickle.Unpickler):

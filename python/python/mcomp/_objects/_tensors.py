@@ -34,6 +34,15 @@ def is_plain(value: Any) -> bool:
     return is_dense and value.device.type == "cpu" and not any(getattr(value, "names", ()))
 
 
+def has_own_deepcopy(value: Any) -> bool:
+    """Return whether a value is of a tensor subclass that defines how it is copied.
+
+    Those of torchvision copy only their own elements, whereas `torch.Tensor` copies its storage.
+    """
+    tensor: Any = getattr(sys.modules["torch"], "Tensor", ())
+    return issubclass(type(value), tensor) and type(value).__deepcopy__ is not tensor.__deepcopy__
+
+
 def call_for_ndarray(tensor: Any) -> str:
     """Return the code that converts a tensor like this one to an ndarray, for an error message."""
     torch = sys.modules["torch"]

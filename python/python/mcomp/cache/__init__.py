@@ -87,6 +87,9 @@ class CachedDataset:
     The arrays of one batch are views of one private buffer, so copy any that you keep for long. If
     the cache has been removed, an access raises `FileNotFoundError`.
 
+    In a subclass that overrides both methods, ``super().__getitem__`` returns the cached sample
+    without calling the subclass's `__getitems__`.
+
     Examples
     --------
     >>> class Ramps:
@@ -122,7 +125,6 @@ class CachedDataset:
         self.dataset = dataset
         self.transform = transform
         self._allow_pickle = allow_pickle
-        _codec.import_encoders()
         self._store = Store.open(default_client.core, name, len(dataset), _bytes_of(size))
 
     def __len__(self) -> int:
@@ -193,7 +195,7 @@ class CachedDataset:
 
     def _encoded(self, entry: Entry, sample: Any) -> NewSample:
         try:
-            pieces = _codec.encode(sample, self._allow_pickle, "CachedDataset()", writable=True)
+            pieces = _codec.encode(sample, self._allow_pickle, "CachedDataset()", as_copy=True)
         except (TypeError, ValueError) as error:
             error_type = TypeError if isinstance(error, TypeError) else ValueError
             text = f"the wrapped dataset's sample {entry.sample} cannot be cached: {error}"
@@ -222,12 +224,14 @@ def _check_batch(batch: Any, count: int) -> None:
 
 
 def _check_subclass(kind: type[CachedDataset]) -> None:
-    has_own_getitem = kind.__getitem__ is not CachedDataset.__getitem__
-    if has_own_getitem and kind.__getitems__ is CachedDataset.__getitems__:
-        raise TypeError(
-            f"{kind.__name__} overrides __getitem__, which a DataLoader would skip because it "
-            "calls __getitems__: pass that code as transform=, or override __getitems__ too"
-        )
+    for base in kind.__mro__:
+        if "__getitems__" in vars(base):
+            return
+        if "__getitem__" in vars(base):
+            raise TypeError(
+                f"{base.__name__} overrides __getitem__, which a DataLoader would skip because it "
+                "calls __getitems__: pass that code as transform=, or override __getitems__ too"
+            )
 
 
 def _check_dataset(dataset: Any) -> None:

@@ -21,6 +21,7 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import itertools
+import logging  # noqa: F401 (see `import_encoders`; `_display.log` would import it lazily)
 import os
 import struct
 from typing import Any, NamedTuple
@@ -31,6 +32,7 @@ from mcomp import _core, _display, _errors, _named_bytes, _pickles
 from mcomp._client import Client
 from mcomp._errors import Error, NotFoundError, UnknownOutcomeError, make
 from mcomp._named_bytes import CACHE
+from mcomp._objects import _codec
 from mcomp._places import handle_of
 from mcomp.cache import _room
 from mcomp.cache._pieces import Pieces
@@ -108,6 +110,7 @@ class Store:
         self._limit = limit
         self._opened: _Index | None = None
         self._has_reported_skipped_store = False
+        _codec.import_encoders()
 
     @classmethod
     def open(cls, core: _core.Cluster, name: str, length: int, limit: int | None) -> Store:

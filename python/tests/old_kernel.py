@@ -16,10 +16,12 @@ import sys
 NUMBERS = {
     "x86_64": {"ioctl": 16, "madvise": 28, "setsockopt": 54, "getsockopt": 55, "prctl": 157,
                "memfd_create": 319, "userfaultfd": 323, "fcntl": 72, "waitid": 247,
-               "fallocate": 285, "setsid": 112},
+               "fallocate": 285, "setsid": 112, "seccomp": 317, "statx": 332, "linkat": 265,
+               "renameat2": 316},
     "aarch64": {"ioctl": 29, "madvise": 233, "setsockopt": 208, "getsockopt": 209, "prctl": 167,
                 "memfd_create": 279, "userfaultfd": 282, "fcntl": 25, "waitid": 95,
-                "fallocate": 47, "setsid": 157},
+                "fallocate": 47, "setsid": 157, "seccomp": 277, "statx": 291, "linkat": 37,
+                "renameat2": 276},
 }[platform.machine()]  # fmt: skip
 
 # Instructions of classic BPF, and the results of a filter; see seccomp(2).
@@ -67,13 +69,13 @@ RULES = [
 ]
 
 
-def instructions(rules):
+def instructions(rules, action=ERRNO):
     for error, conditions in rules:
         for index, (offset, comparison, value) in enumerate(conditions):
             to_next_rule = 2 * (len(conditions) - index) - 1
             yield LOAD, 0, 0, offset
             yield comparison, 0, to_next_rule, value
-        yield RETURN, 0, 0, ERRNO | error
+        yield RETURN, 0, 0, action | error
     yield RETURN, 0, 0, ALLOW
 
 

@@ -14,6 +14,7 @@ GAPS = [
     (errno.ENOSYS, [call("madvise"), argument(2, EQUALS, mmap.MADV_REMOVE)]),
     (errno.EINVAL, [call("fcntl"), argument(1, EQUALS, fcntl.F_OFD_GETLK)]),
     (errno.EINVAL, [call("fcntl"), argument(1, EQUALS, fcntl.F_OFD_SETLK)]),
+    (errno.EINVAL, [call("fcntl"), argument(1, EQUALS, fcntl.F_OFD_SETLKW)]),
 ]
 
 if __name__ == "__main__":

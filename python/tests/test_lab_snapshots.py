@@ -5,6 +5,7 @@ import itertools
 import os
 import shutil
 import subprocess
+import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
@@ -14,12 +15,15 @@ import lab
 import mcomp
 import moosefs
 import numpy as np
+import psutil
 import pytest
 from jobs import MIB, STRIPE
 from support import ROOT, TIMEOUT, command, wait_until
 
 pytestmark = pytest.mark.root("a lab needs root")
 needs_strace = pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
+needs_moosefs = pytest.mark.skipif(not moosefs.is_installed(), reason="MooseFS is not installed")
+needs_fuse = pytest.mark.skipif(not os.path.exists("/dev/fuse"), reason="this machine has no FUSE")
 
 SAVED = lab.FOLDER / "saved"
 SHARE_MIB = 72
@@ -283,7 +287,47 @@ def save_to_moosefs():
     assert written[0] < values.nbytes + STRIPE / 2, "the master had to write the table again"
 
 
-@pytest.mark.skipif(not moosefs.is_installed(), reason="MooseFS is not installed")
-@pytest.mark.skipif(not os.path.exists("/dev/fuse"), reason="this machine has no FUSE")
+@needs_moosefs
+@needs_fuse
 def test_a_job_on_moosefs_saves_beside_writers_and_resumes_exactly():
     jobs.run(save_to_moosefs, machines=3)
+
+
+JOB_TO_KILL = """
+import mcomp, sys
+with mcomp.scratch(1, "4MiB", resume=sys.argv[1]):
+    mcomp.put("step", 7)
+    mcomp.snapshot()
+    print("saved", flush=True)
+    sys.stdin.read()
+"""
+
+
+def resume_after_a_kill_on_moosefs():
+    moosefs.start(lab.FOLDER / "storage", machines=1)
+    folder = moosefs.FOLDER / "saved"
+    before = set(jobs.processes(0))
+    line = lab.command_on(0, sys.executable, "-c", JOB_TO_KILL, folder)
+    with subprocess.Popen(line, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as job:
+        assert job.stdout.readline() == b"saved\n"
+        prune = [sys.executable, "-m", "mcomp", "snapshot", "prune", "--all", "--unreplaced"]
+        refused = subprocess.run([*prune, folder], capture_output=True, text=True, check=False)
+        assert "a job is using" in refused.stderr, "the lock doesn't reach the login node"
+        # We stop all of the job's processes first, so that none of them can clean up.
+        victims = set(jobs.processes(0)) - before
+        for end in psutil.Process.suspend, psutil.Process.kill:
+            for process in victims:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    end(process)
+    assert job.returncode != 0
+    with mcomp.scratch(1, "4MiB", resume=folder):
+        assert mcomp.get("step") == 7
+
+
+@needs_moosefs
+@needs_fuse
+def test_a_job_on_moosefs_resumes_after_one_that_was_killed_on_another_machine():
+    """FUSE sends no unlock request for an open file description lock, so it is up to the file
+    system to release one when its file is closed.
+    """
+    jobs.run(resume_after_a_kill_on_moosefs, machines=1)

@@ -10,6 +10,7 @@ import shlex
 import shutil
 import socket
 import ssl
+import struct
 import subprocess
 import sys
 import threading
@@ -371,7 +372,8 @@ ENDINGS = {
         True,
     ),
     "daemonic worker": (
-        START + "started = multiprocessing.Semaphore(0)\n"
+        START + "multiprocessing.set_start_method('fork')\n"
+        "started = multiprocessing.Semaphore(0)\n"
         "work = lambda: (started.release(), signal.pause())\n"
         "multiprocessing.Process(target=work, daemon=True).start()\nstarted.acquire()",
         True,
@@ -662,7 +664,7 @@ def test_a_killed_writers_file_is_deleted_or_named_whatever_locks_there_are(fold
     killed.touch()
     job = [sys.executable, "-c", "import mcomp; mcomp.put('state', {'step': 8}, replace=True)"]
     with live.open("w") as writer:
-        fcntl.flock(writer, fcntl.LOCK_EX)
+        fcntl.fcntl(writer, fcntl.F_OFD_SETLK, struct.pack("hhqqi4x", fcntl.F_WRLCK, 0, 0, 0, 0))
         notes = subprocess.check_output(
             [*mounted, *SCRATCH, "--size=4MiB", f"--resume={folder}", "--", *job],
             stderr=subprocess.STDOUT,

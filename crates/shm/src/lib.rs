@@ -93,6 +93,7 @@ mod cut_read;
 mod error;
 mod export;
 mod file;
+mod file_lock;
 mod gate;
 mod layout;
 mod lifecycle;
@@ -140,6 +141,7 @@ pub use file::preflight::{
     Capacity, Limiter, Margin, capacities, capacity_with_swap, cgroups, free_memory, machine_bytes,
     memory_capacities, tightest_capacity,
 };
+pub use file_lock::{FileLock, lock_file};
 pub use gate::MemoryState;
 pub use layout::{
     AREA_BYTES, BLOCK_BYTES, CLUSTER_NAME_MAX_BYTES, K_MAX_BYTES, LAYOUT_VERSION, REGISTER_BYTES,

@@ -1,7 +1,7 @@
 //! The snapshot folder that the user gave a scratch cluster, and the snapshot it resumes from.
 
 use std::env;
-use std::fs::{DirBuilder, File, Metadata, TryLockError};
+use std::fs::{DirBuilder, File, Metadata};
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsFd, OwnedFd};
@@ -16,10 +16,12 @@ use mcomp_config::{Config, Search, format_size};
 use mcomp_monitor::phrases::shell_quoted;
 use mcomp_net::own_user;
 use mcomp_process::spawn_thread;
+use mcomp_shm::{FileLock, lock_file};
 use mcomp_snapshot::file::{Chain, Folder, SnapshotKind};
 use mcomp_snapshot::{Resume, SNAPSHOT_KEY_NAME, SnapshotError, ensure_snapshot_key};
 use mcomp_wire::Status;
 use rustix::fs::{Access, Mode, OFlags};
+use rustix::io::Errno;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, SendAncillaryBuffer,
     SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
@@ -176,7 +178,7 @@ impl Snapshots {
             ));
         }
         Ok(Snapshots {
-            lock: lock(&folder, File::try_lock_shared, LOCK_TIMEOUT)?,
+            lock: lock(&folder, FileLock::TryShared, LOCK_TIMEOUT)?,
             folder: Some(folder),
             notes,
             ..Snapshots::default()
@@ -198,7 +200,7 @@ impl Snapshots {
         let source_folder = folder_of(source);
         let folder = folder.unwrap_or_else(|| source_folder.to_owned());
         create_folder(&folder)?;
-        let lock = lock(&folder, File::try_lock, LOCK_TIMEOUT)?;
+        let lock = lock(&folder, FileLock::TryExclusive, LOCK_TIMEOUT)?;
         let mut notes = Vec::new();
         let resume = if is_same_folder(&folder, source_folder) {
             Resume::find(source)?
@@ -268,7 +270,7 @@ pub(super) fn queue_for_lock(folder: PathBuf) -> Sender<()> {
     let (is_wanted, ended) = mpsc::channel();
     let hold = move || {
         if let Some(file) = open_lock_file(&folder)
-            && file.lock_shared().is_ok()
+            && lock_file(&file, FileLock::WaitForShared).is_ok()
         {
             let _ = ended.recv();
         }
@@ -293,7 +295,7 @@ pub(super) fn is_memory_unusable(error: &SnapshotError) -> bool {
 /// their names. Fails if a job is using the folder.
 pub fn prune_folder(path: &Path) -> Result<Vec<String>, Error> {
     let folder = Folder::open(path).map_err(SnapshotError::from)?;
-    let _lock = lock(path, File::try_lock, Duration::ZERO).map_err(|error| {
+    let _lock = lock(path, FileLock::TryExclusive, Duration::ZERO).map_err(|error| {
         error.with_text(format!(
             "a job is using {}, so nothing was deleted: wait until it has ended",
             path.display()
@@ -425,7 +427,7 @@ fn find_in_own_folder(folder: &Path, notes: &mut Vec<String>) -> Result<Option<R
 /// lock, because that job might still be saving. If the wait times out, we use the snapshots that
 /// exist so far. If there are none yet, we fail rather than start with an empty cluster.
 fn find_in_other_folder(folder: &Path) -> Result<Option<Resume>, Error> {
-    let has_ended = lock(folder, File::try_lock, LOCK_TIMEOUT).map(drop);
+    let has_ended = lock(folder, FileLock::TryExclusive, LOCK_TIMEOUT).map(drop);
     let resume = Resume::find(folder)?;
     if resume.is_none() {
         has_ended?;
@@ -452,11 +454,7 @@ pub(super) fn local_path(path: &Path) -> Result<PathBuf, Error> {
 /// Returns `None`, and the job runs without a lock, if we can't lock files in the folder, as on
 /// Lustre without the mount option `flock`. We also return `None` if the lock file belongs to
 /// another user or is accessible to others, who could hold the lock to keep our jobs from starting.
-fn lock(
-    folder: &Path,
-    try_lock: fn(&File) -> Result<(), TryLockError>,
-    timeout: Duration,
-) -> Result<Option<File>, Error> {
+fn lock(folder: &Path, how: FileLock, timeout: Duration) -> Result<Option<File>, Error> {
     let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let opened = rustix::fs::open(folder.join(LOCK_NAME), flags, Mode::RUSR | Mode::WUSR);
     let Ok(file) = opened.map(File::from) else {
@@ -468,11 +466,10 @@ fn lock(
     }
     let mut wait = WaitForOtherJob::new(folder, timeout);
     loop {
-        match try_lock(&file) {
+        match lock_file(&file, how) {
             Ok(()) => return Ok(Some(file)),
-            Err(TryLockError::Error(_)) => return Ok(None),
-            Err(TryLockError::WouldBlock) if wait.try_extend() => thread::sleep(POLL_INTERVAL),
-            Err(TryLockError::WouldBlock) => {
+            Err(Errno::WOULDBLOCK) if wait.try_extend() => thread::sleep(POLL_INTERVAL),
+            Err(Errno::WOULDBLOCK) => {
                 let text = format!(
                     "another scratch cluster is using the snapshot folder {}: wait until it has \
                      saved its exit snapshot, for which the disk needs room, or give each job its \
@@ -482,13 +479,14 @@ fn lock(
                 );
                 return Err(Error::Busy(text));
             }
+            Err(_) => return Ok(None),
         }
     }
 }
 
 /// Creates a snapshot folder and its signing key if they are missing, and returns the key's
-/// fingerprint. We do this at startup, so that a bad path fails the job before it has done any
-/// work.
+/// fingerprint. We do this at startup, so that a bad path or an unsuitable file system fails the
+/// job before it has done any work.
 pub(super) fn prepare_folder(folder: &Path) -> Result<String, Error> {
     create_folder(folder)?;
     Ok(ensure_snapshot_key(&folder.join(SNAPSHOT_KEY_NAME))?)
@@ -547,7 +545,7 @@ fn mention_mid_step(path: &Path) -> String {
 
 #[cfg(test)]
 mod tests {
-    use mcomp_test_support::wait::TIMEOUT;
+    use mcomp_test_support::wait::{TIMEOUT, wait_until};
 
     use super::*;
 
@@ -555,16 +553,28 @@ mod tests {
     fn a_resuming_job_shares_its_folder_with_no_other_job() {
         let folder = tempfile::tempdir().unwrap();
         let lock = |how| lock(folder.path(), how, Duration::ZERO);
-        let saving = [lock(File::try_lock_shared), lock(File::try_lock_shared)].map(Result::unwrap);
-        assert!(lock(File::try_lock).is_err());
+        let saving = [lock(FileLock::TryShared), lock(FileLock::TryShared)].map(Result::unwrap);
+        assert!(lock(FileLock::TryExclusive).is_err());
         drop(saving);
         // A process that another test has just forked can hold our closed files for a moment.
-        let _resuming = super::lock(folder.path(), File::try_lock, TIMEOUT).unwrap();
-        assert!(lock(File::try_lock_shared).is_err());
+        let _resuming = super::lock(folder.path(), FileLock::TryExclusive, TIMEOUT).unwrap();
+        assert!(lock(FileLock::TryShared).is_err());
 
         // The holder might be another user if the file isn't private.
         let exposed = std::os::unix::fs::PermissionsExt::from_mode(0o644);
         std::fs::set_permissions(folder.path().join(LOCK_NAME), exposed).unwrap();
-        assert!(lock(File::try_lock).unwrap().is_none());
+        assert!(lock(FileLock::TryExclusive).unwrap().is_none());
+    }
+
+    #[test]
+    fn a_queued_lock_keeps_the_next_job_out_until_it_is_dropped() {
+        let folder = tempfile::tempdir().unwrap();
+        let resume = |timeout| lock(folder.path(), FileLock::TryExclusive, timeout);
+        let controller = resume(Duration::ZERO).unwrap();
+        let queued = queue_for_lock(folder.path().to_owned());
+        drop(controller);
+        wait_until("the queued lock", || resume(Duration::ZERO).is_err());
+        drop(queued);
+        assert!(resume(TIMEOUT).unwrap().is_some());
     }
 }

@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::Path;
 
-use mcomp_shm::STEP_BYTES;
+use mcomp_shm::{FileLock, STEP_BYTES, lock_file};
 use rustix::fs::{Advice, AtFlags, FlockOperation, Mode, OFlags, RenameFlags};
 use rustix::io::{Errno, retry_on_intr};
 use rustix::path::Arg;
@@ -118,15 +118,17 @@ pub(super) fn remove(dir: BorrowedFd<'_>, name: &str) -> Result<(), Errno> {
     rustix::fs::unlinkat(dir, name, AtFlags::empty())
 }
 
-/// Takes an exclusive `flock` on a file. Fails instead of blocking if the file is already locked.
-pub(super) fn lock(file: &File) -> Result<(), Errno> {
-    lock_as(file, FlockOperation::NonBlockingLockExclusive)
+/// Locks a file with [`lock_file`].
+pub(super) fn lock(file: &File, how: FileLock) -> Result<(), Errno> {
+    fault::check(Call::Lock)?;
+    lock_file(file, how)
 }
 
-/// Calls `flock` on a file. `how` must be one of the non-blocking operations.
-pub(super) fn lock_as(file: impl AsFd, how: FlockOperation) -> Result<(), Errno> {
+/// Takes an exclusive `flock` on a folder, without waiting. [`lock`] can't do that, because it
+/// needs a descriptor that is open for writing.
+pub(super) fn lock_folder(dir: BorrowedFd<'_>) -> Result<(), Errno> {
     fault::check(Call::Lock)?;
-    rustix::fs::flock(file, how)
+    rustix::fs::flock(dir, FlockOperation::NonBlockingLockExclusive)
 }
 
 /// Calls `write` until all bytes are written, retrying after short writes and interrupts. `write`

@@ -14,7 +14,7 @@ use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use rustix::fs::{CWD, FlockOperation, OFlags};
+use rustix::fs::{CWD, OFlags};
 use rustix::io::Errno;
 
 use super::error::io_error;
@@ -184,7 +184,7 @@ impl Dir {
     /// Takes an exclusive `flock` on the folder, which is held until the returned `Dir` is dropped.
     /// Returns `None` if someone else holds the lock.
     pub(crate) fn try_lock(self) -> Result<Option<Dir>, FileError> {
-        match calls::lock_as(self.fd()?, FlockOperation::NonBlockingLockExclusive) {
+        match calls::lock_folder(self.fd()?) {
             Ok(()) => Ok(Some(self)),
             Err(Errno::WOULDBLOCK) => Ok(None),
             Err(errno) => Err(io_error("lock", &self.path)(errno)),

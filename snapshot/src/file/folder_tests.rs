@@ -119,6 +119,19 @@ fn a_sweep_removes_only_the_files_of_dead_writers() {
 }
 
 #[test]
+fn a_writer_holds_an_fcntl_lock_and_no_flock() {
+    let (_scratch, folder) = scratch();
+    let temp = super::temp::TempFile::create(folder.dir()).unwrap();
+    // A classic POSIX lock would end here, when a descriptor of the file is closed.
+    drop(std::fs::File::open(temp.path()).unwrap());
+    let other = std::fs::File::open(temp.path()).unwrap();
+    let shared = rustix::fs::FlockOperation::NonBlockingLockShared;
+    let locked = rustix::fs::fcntl_lock(&other, shared);
+    assert_eq!(locked, Err(rustix::io::Errno::WOULDBLOCK));
+    other.try_lock().expect("nobody holds an flock");
+}
+
+#[test]
 fn a_snapshot_without_chunks_has_no_memory() {
     let (_scratch, folder) = scratch();
     let finished = SnapshotWriter::create(folder.dir(), full(1, 8))

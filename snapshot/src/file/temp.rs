@@ -6,15 +6,15 @@
 //! kernel marks the pages as clean even though their data was lost, so a second call would falsely
 //! succeed.
 //!
-//! The writer holds an `flock` on its temporary file. If the writer is killed, the file remains but
-//! the lock is released, so [`sweep`] can safely delete any temporary file that isn't locked.
+//! The writer holds a lock on its temporary file. If the writer is killed, the file remains but the
+//! lock is released, so [`sweep`] can safely delete any temporary file that isn't locked.
 //! Where locks don't work, we write without one, delete nothing, and tell the user what is left.
 
 use std::fs::File;
 use std::io::ErrorKind;
 use std::os::fd::AsFd;
 
-use rustix::fs::FlockOperation;
+use mcomp_shm::FileLock;
 use rustix::io::Errno;
 use uuid::Uuid;
 
@@ -37,7 +37,7 @@ pub(super) enum Publish {
 /// A file that is being written under a temporary name. It is deleted on drop, unless
 /// [`TempFile::publish`] has given it its final name.
 ///
-/// We hold an `flock` on the file, so that [`sweep`] doesn't mistake it for an abandoned one.
+/// We hold a lock on the file, so that [`sweep`] doesn't mistake it for an abandoned one.
 #[derive(Debug)]
 pub(super) struct TempFile {
     dir: Dir,
@@ -105,7 +105,7 @@ impl TempFile {
     /// Locks the newly created file. Returns false if a concurrent cleanup of abandoned files has
     /// already locked or deleted it, in which case the caller must create another one.
     fn lock(&self) -> Result<bool, FileError> {
-        match calls::lock(&self.file) {
+        match calls::lock(&self.file, FileLock::TryExclusive) {
             Ok(()) => {}
             // NFS reports a stale handle if another machine has deleted the file.
             Err(Errno::WOULDBLOCK | Errno::STALE) => return Ok(false),
@@ -180,8 +180,8 @@ pub(super) fn leftovers(dir: &Dir) -> Result<Leftovers, FileError> {
 /// Locks a temporary file until the result is dropped. Returns `None` if its writer is still using
 /// it, or if it is gone. A writer that has yet to lock its new file retries under another name.
 ///
-/// A shared lock is enough to conflict with the writer's. NFS would refuse an exclusive one,
-/// because we don't open the file for writing.
+/// A shared lock is enough to conflict with the writer's. For an exclusive one, we would have to
+/// open the file for writing.
 fn lock_if_abandoned(dir: &Dir, name: &str) -> Result<Option<File>, FileError> {
     let file = match dir.open_file(name) {
         Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::NotFound => {
@@ -189,7 +189,7 @@ fn lock_if_abandoned(dir: &Dir, name: &str) -> Result<Option<File>, FileError> {
         }
         opened => opened?,
     };
-    match calls::lock_as(&file, FlockOperation::NonBlockingLockShared) {
+    match calls::lock(&file, FileLock::TryShared) {
         Ok(()) => Ok(Some(file)),
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(errno) => Err(io_error("lock", &dir.path_of(name))(errno)),

@@ -231,8 +231,8 @@ const MODULES: &[(&str, &str)] = &[
         "crates/shm",
         "background error mutant sync | layout semaphore | file map resume span | areas budget copy | change \
          export reader register segment shadow slot | applied_index block cut cut_read mapping progress \
-         recovery replica send | staging strided | accumulate client_read gate omitted resident stream \
-         release reserve unsorted_read written | lifecycle | moves",
+         recovery replica send | staging strided | accumulate client_read file_lock gate omitted resident \
+         stream release reserve unsorted_read written | lifecycle | moves",
     ),
     (
         "crates/pager",

@@ -195,7 +195,7 @@ fn find_lock(
 }
 
 /// Builds an fcntl(2) lock request for `bytes`, whose offsets are relative to the file size `end`.
-fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
+pub(crate) fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
     let lock_type = if is_shared {
         libc::F_RDLCK
     } else {
@@ -210,8 +210,8 @@ fn request(end: u64, bytes: &Range<u64>, is_shared: bool) -> libc::flock {
     }
 }
 
-/// Runs an fcntl(2) lock command. Returns `false` if another mapping holds a conflicting lock.
-fn lock(file: RawFd, command: i32, request: &mut libc::flock) -> io::Result<bool> {
+/// Runs an fcntl(2) lock command. Returns `false` if another open file holds a conflicting lock.
+pub(crate) fn lock(file: RawFd, command: i32, request: &mut libc::flock) -> io::Result<bool> {
     // SAFETY: the lock commands that we use access nothing but the `flock` structure, which we
     // borrow exclusively.
     if unsafe { libc::fcntl(file, command, std::ptr::from_mut(request)) } == 0 {

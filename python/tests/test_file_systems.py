@@ -8,8 +8,9 @@ import subprocess
 import sys
 from pathlib import Path
 
+import mcomp
 import pytest
-from support import TIMEOUT
+from support import TIMEOUT, run
 
 MCOMP = [sys.executable, "-m", "mcomp"]
 SCRATCH = [*MCOMP, "scratch", "--servers=1", "--size=4MiB"]
@@ -68,3 +69,45 @@ def test_a_held_lock_has_two_errors(tmp_path, error):
     mounted = under("network_locks.py", tmp_path, str(error))
     prune = [*MCOMP, "snapshot", "prune", "--all", "--unreplaced", tmp_path]
     assert "a job is using" in error_of(*mounted, *prune)
+
+
+LACKS = {
+    "modes": "its file system ignores modes and shows 0644",
+    "links": "its file system has neither hard links nor RENAME_NOREPLACE",
+}
+
+
+def check_start_fails(folder, lack, *options):
+    error = error_of(*under("bucket.py", folder, lack), *SCRATCH, *options, "--", "echo", "started")
+    assert LACKS[lack] in error
+    assert "save on a local disk or NFS" in error
+    assert "chmod" not in error
+
+
+@pytest.mark.parametrize("lack", LACKS)
+@pytest.mark.parametrize("option", ["resume", "snapshots"])
+def test_every_start_says_what_the_file_system_lacks(tmp_path, lack, option):
+    for _ in range(2):
+        check_start_fails(tmp_path, lack, f"--{option}={tmp_path}")
+        assert os.listdir(tmp_path) == [".mcomp.lock"]
+
+
+@pytest.mark.parametrize("lack", LACKS)
+def test_a_folder_that_was_copied_to_such_a_file_system_fails_the_start_too(tmp_path, lack):
+    mcomp.scratch(1, "4MiB", resume=tmp_path).close()
+    before = sorted(os.listdir(tmp_path))
+    check_start_fails(tmp_path, lack, f"--resume={tmp_path}")
+    assert sorted(os.listdir(tmp_path)) == before
+
+
+def test_resuming_into_another_folder_also_blames_the_file_system_for_the_keys_mode(tmp_path):
+    copy = tmp_path / "copy"
+    mcomp.scratch(1, "4MiB", resume=copy).close()
+    check_start_fails(copy, "modes", f"--resume={copy}", f"--snapshots={tmp_path / 'own'}")
+
+
+def test_hard_links_are_enough(tmp_path):
+    mounted = under("bucket.py", tmp_path, "noreplace")
+    run(*mounted, *SCRATCH, f"--resume={tmp_path}", "--", "true", timeout=TIMEOUT)
+    assert len(list(tmp_path.glob("*.mcs"))) == 1
+    assert not list(tmp_path.glob(".*.tmp"))

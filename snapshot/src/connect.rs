@@ -99,7 +99,8 @@ pub fn file_keys(config: &Config) -> Result<Option<FileKeys>, SnapshotError> {
 /// # Errors
 ///
 /// [`SnapshotError::File`] if the file can't be created, or if it isn't a regular file that belongs
-/// to this user and that nobody else can access.
+/// to this user and that nobody else can access. Also if the folder's file system ignores modes, or
+/// has neither hard links nor `RENAME_NOREPLACE`.
 pub fn ensure_snapshot_key(path: &Path) -> Result<String, SnapshotError> {
     Ok(SnapshotKey::load_or_create(path)?.fingerprint())
 }

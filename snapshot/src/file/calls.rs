@@ -5,8 +5,8 @@
 //! wrappers just make the system call.
 //!
 //! There are three exceptions, into which tests can't inject faults: calls that only inspect a path
-//! or file (such as `stat` and `realpath`), setting the owner and mode of an exported image, and
-//! writing an image to a stream.
+//! or file (such as `stat` and `realpath`), setting a file's owner and mode, and writing an image
+//! to a stream.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};
@@ -95,15 +95,20 @@ pub(super) fn rename_over(dir: BorrowedFd<'_>, from: &str, to: &str) -> Result<(
     rustix::fs::renameat(dir, from, dir, to)
 }
 
-/// Renames a file within a folder. Fails if `to` already exists.
+/// Renames a file within a folder. Fails if `to` already exists, and with `EOPNOTSUPP` if the file
+/// system has no way to guarantee that.
 pub(super) fn rename_new(dir: BorrowedFd<'_>, from: &str, to: &str) -> Result<(), Errno> {
     fault::check(Call::Rename)?;
     match rustix::fs::renameat_with(dir, from, dir, to, RenameFlags::NOREPLACE) {
         // Some file systems, such as NFS, don't support `RENAME_NOREPLACE`. We fall back to a hard
         // link, which also fails if the target exists.
-        Err(Errno::INVAL | Errno::NOSYS) => {
+        Err(Errno::INVAL | Errno::NOSYS | Errno::OPNOTSUPP) => {
             fault::check(Call::Rename)?;
-            rustix::fs::linkat(dir, from, dir, to, AtFlags::empty())?;
+            match rustix::fs::linkat(dir, from, dir, to, AtFlags::empty()) {
+                // These errors also mean that the file system has no hard links.
+                Err(Errno::PERM | Errno::NOSYS) => return Err(Errno::OPNOTSUPP),
+                linked => linked?,
+            }
             // The file now has both names. If we fail to remove the temporary one, the next cleanup
             // of temporary files will do it.
             let _ = remove(dir, from);

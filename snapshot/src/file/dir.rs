@@ -145,9 +145,16 @@ impl Dir {
         renamed.map_err(io_error("rename a finished file to", &self.path_of(to)))
     }
 
-    /// Renames a file. Fails if `to` already exists.
+    /// Renames a file. Fails if `to` already exists, and with [`io::ErrorKind::Unsupported`] if the
+    /// file system has no way to guarantee that.
     pub(super) fn rename_new(&self, from: &str, to: &str) -> Result<(), FileError> {
         let renamed = calls::rename_new(self.fd()?, from, to);
+        if renamed == Err(Errno::OPNOTSUPP) {
+            let why = "its file system has neither hard links nor RENAME_NOREPLACE, so a new file \
+                       could replace another: save on a local disk or NFS";
+            let source = io::Error::new(io::ErrorKind::Unsupported, why);
+            return Err(io_error("save snapshots in", &self.path)(source));
+        }
         renamed.map_err(io_error("rename a finished file to", &self.path_of(to)))
     }
 

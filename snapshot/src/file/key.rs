@@ -16,11 +16,12 @@ use std::path::Path;
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_net::private::UnsafeFile;
 use mcomp_wire::Role;
+use rustix::fs::{Mode, fchmod};
 use uuid::Uuid;
 
 use super::dir::parent_of;
 use super::error::io_error;
-use super::temp::{Publish, TempFile};
+use super::temp::{Publish, TempFile, check_rename};
 use super::{Dir, FileError, FileKeys, calls};
 
 /// The file name of the key that signs snapshots, when it is stored in the snapshot folder so that
@@ -83,9 +84,13 @@ impl SnapshotKey {
 
     /// Loads the key, first creating it and its folder if necessary. If several processes race to
     /// create the key file, one of them wins, and they all load the winner's key.
+    ///
+    /// A job calls this at its start, so we also check that the file system can hold its snapshots.
     pub(crate) fn load_or_create(path: &Path) -> Result<SnapshotKey, FileError> {
         let dir = Dir::open_or_create(parent_of(path))?;
+        check_rename(&dir)?;
         if path.symlink_metadata().is_err() {
+            check_modes_work(path)?;
             create(&dir, path)?;
         }
         SnapshotKey::load(path)
@@ -131,9 +136,31 @@ fn check_private(file: &File, path: &Path) -> Result<(), FileError> {
         return Err(unusable(path, why));
     }
     if mode & 0o077 != 0 {
+        check_modes_work(path)?;
         let why = format!(
             "it has mode {mode:04o}, so other users can have forged the snapshots next to it: run \
              `chmod 600` on it only if you trust them all, and otherwise start in a new folder"
+        );
+        return Err(unusable(path, why));
+    }
+    Ok(())
+}
+
+/// Fails if even `chmod` couldn't make the key at `path` private, as on many mounted buckets and
+/// SMB shares. We try that with an empty file next to the key, and skip the check if we can't
+/// create one.
+fn check_modes_work(path: &Path) -> Result<(), FileError> {
+    let Ok(temp) = Dir::open(parent_of(path)).and_then(|dir| TempFile::create(&dir)) else {
+        return Ok(());
+    };
+    // Some file systems reject this call, and others ignore it, so only its effect counts.
+    let _ = fchmod(temp.file(), Mode::RUSR | Mode::WUSR);
+    let metadata = temp.file().metadata();
+    let mode = metadata.map_err(io_error("stat", &temp.path()))?.mode() & 0o7777;
+    if mode & 0o077 != 0 {
+        let why = format!(
+            "its file system ignores modes and shows {mode:04o} instead of 0600, so the key cannot \
+             be private there: save on a local disk or NFS"
         );
         return Err(unusable(path, why));
     }

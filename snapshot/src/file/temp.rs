@@ -49,8 +49,7 @@ pub(super) struct TempFile {
 impl TempFile {
     pub(super) fn create(dir: &Dir) -> Result<TempFile, FileError> {
         for _ in 0..CREATE_TRIES {
-            let random = Uuid::new_v4().simple().to_string();
-            let name = format!(".mcs-{}-{}.tmp", std::process::id(), &random[..16]);
+            let name = new_temporary_name();
             let file = dir.create_file(&name)?;
             let temp = TempFile {
                 dir: dir.clone(),
@@ -129,6 +128,25 @@ impl Drop for TempFile {
     }
 }
 
+/// Fails if the folder's file system can't do the rename of [`Publish::New`], which we try with an
+/// empty file. We ignore all other errors, such as a full disk, because they can be gone by the
+/// time of a save.
+pub(super) fn check_rename(dir: &Dir) -> Result<(), FileError> {
+    let Ok(mut temp) = TempFile::create(dir) else {
+        return Ok(());
+    };
+    let name = new_temporary_name();
+    let renamed = dir.rename_new(temp.name(), &name);
+    match &renamed {
+        Ok(()) => temp.name = Some(name),
+        Err(FileError::Io { source, .. }) if source.kind() == ErrorKind::Unsupported => {
+            return renamed;
+        }
+        Err(_) => {}
+    }
+    Ok(())
+}
+
 /// Deletes the temporary files that crashed writers left behind, and returns their names. We
 /// recognize them by the absence of a lock.
 pub(super) fn sweep(dir: &Dir) -> Result<Vec<String>, FileError> {
@@ -194,6 +212,11 @@ fn lock_if_abandoned(dir: &Dir, name: &str) -> Result<Option<File>, FileError> {
         Err(Errno::WOULDBLOCK) => Ok(None),
         Err(errno) => Err(io_error("lock", &dir.path_of(name))(errno)),
     }
+}
+
+fn new_temporary_name() -> String {
+    let random = Uuid::new_v4().simple().to_string();
+    format!(".mcs-{}-{}.tmp", std::process::id(), &random[..16])
 }
 
 fn temporary_names(dir: &Dir) -> Result<Vec<String>, FileError> {

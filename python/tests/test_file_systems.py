@@ -72,7 +72,7 @@ def test_a_held_lock_has_two_errors(tmp_path, error):
 
 
 LACKS = {
-    "modes": "its file system ignores modes and shows 0644",
+    "modes": "its file system ignores modes, and gives a new file 0644",
     "links": "its file system has neither hard links nor RENAME_NOREPLACE",
 }
 

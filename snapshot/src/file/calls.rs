@@ -5,8 +5,8 @@
 //! wrappers just make the system call.
 //!
 //! There are three exceptions, into which tests can't inject faults: calls that only inspect a path
-//! or file (such as `stat` and `realpath`), setting a file's owner and mode, and writing an image
-//! to a stream.
+//! or file (such as `stat` and `realpath`), setting the owner and mode of an exported image, and
+//! writing an image to a stream.
 
 use std::fs::{DirBuilder, File};
 use std::io::{self, Write};

@@ -16,7 +16,6 @@ use std::path::Path;
 use mcomp_net::auth::{Key, Keyring};
 use mcomp_net::private::UnsafeFile;
 use mcomp_wire::Role;
-use rustix::fs::{Mode, fchmod};
 use uuid::Uuid;
 
 use super::dir::parent_of;
@@ -128,6 +127,11 @@ fn check_private(file: &File, path: &Path) -> Result<(), FileError> {
     let owner = metadata.uid();
     let ours = rustix::process::geteuid().as_raw();
     let mode = metadata.mode() & 0o7777;
+    let is_exposed = mode & 0o077 != 0;
+    // A file system that ignores modes usually dictates the owner too, so this comes first.
+    if is_exposed {
+        check_modes_work(path)?;
+    }
     if owner != ours {
         let why = format!(
             "it belongs to user {owner}, but this process runs as user {ours}: use a folder of \
@@ -135,8 +139,7 @@ fn check_private(file: &File, path: &Path) -> Result<(), FileError> {
         );
         return Err(unusable(path, why));
     }
-    if mode & 0o077 != 0 {
-        check_modes_work(path)?;
+    if is_exposed {
         let why = format!(
             "it has mode {mode:04o}, so other users can have forged the snapshots next to it: run \
              `chmod 600` on it only if you trust them all, and otherwise start in a new folder"
@@ -146,21 +149,18 @@ fn check_private(file: &File, path: &Path) -> Result<(), FileError> {
     Ok(())
 }
 
-/// Fails if even `chmod` couldn't make the key at `path` private, as on many mounted buckets and
-/// SMB shares. We try that with an empty file next to the key, and skip the check if we can't
-/// create one.
+/// Fails if a file that we create with mode 0600 next to the key at `path` isn't private, as on
+/// many mounted buckets and SMB shares. We skip the check if we can't create a file there.
 fn check_modes_work(path: &Path) -> Result<(), FileError> {
     let Ok(temp) = Dir::open(parent_of(path)).and_then(|dir| TempFile::create(&dir)) else {
         return Ok(());
     };
-    // Some file systems reject this call, and others ignore it, so only its effect counts.
-    let _ = fchmod(temp.file(), Mode::RUSR | Mode::WUSR);
     let metadata = temp.file().metadata();
     let mode = metadata.map_err(io_error("stat", &temp.path()))?.mode() & 0o7777;
     if mode & 0o077 != 0 {
         let why = format!(
-            "its file system ignores modes and shows {mode:04o} instead of 0600, so the key cannot \
-             be private there: save on a local disk or NFS"
+            "its file system ignores modes, and gives a new file {mode:04o} instead of 0600, so \
+             the key cannot be private there: save on a local disk or NFS, without inherited ACLs"
         );
         return Err(unusable(path, why));
     }

@@ -68,6 +68,12 @@ def test_a_pickled_miss_copies_only_the_view_that_is_its_sample(name, kind):
     assert lab.peak_bytes() - before < table.nbytes / 2
 
 
+def test_a_cached_tensor_keeps_its_attributes(name):
+    image = torch.ones(3).as_subclass(Image)
+    image.path = "a.jpg"
+    assert mcomp.cache.CachedDataset([image], name, allow_pickle=True)[0].path == "a.jpg"
+
+
 def test_the_remedies_for_a_sparse_matrix_work(name):
     matrix = scipy.sparse.coo_array(np.diag([0, 5, 7]))
     with pytest.raises(TypeError, match="cannot be stored: pass allow_pickle=True"):

@@ -347,7 +347,10 @@ class _TensorPickler(_Pickler):
         if self._as_copy and _tensors.has_own_deepcopy(value):
             # PyTorch can't copy some tensors.
             with contextlib.suppress(RuntimeError):
-                return copy.deepcopy(value).__reduce_ex__(5)
+                compact = copy.deepcopy(value)
+                # Such a copy can lack the attributes that the program has added.
+                vars(compact).update(vars(value))
+                return compact.__reduce_ex__(5)
         return super().reducer_override(value)
 
 

@@ -6,6 +6,7 @@ From NumPy 2.5 on, an assignment copies that padding, so CI also runs this file 
 import mcomp
 import numpy as np
 import pytest
+from mcomp._casts import _padding
 from mcomp._storage import _transfer
 
 GARBAGE = 0xA5
@@ -75,6 +76,17 @@ def test_put_and_append(name, dtype, value):
     array = mcomp.put(name, VALUES[value](4, dtype), dtype=dtype, maxshape=8)
     array.append(VALUES[value](4, dtype))
     check(name, 8, dtype)
+
+
+def test_a_conversion_to_long_doubles(name):
+    array = mcomp.put(name, [1.0] * 40, dtype="g", maxshape=80)
+    for index in (..., np.arange(40), np.ones(40, bool)):
+        # NumPy hands this freed memory to the next array of its size.
+        np.full(array.nbytes, GARBAGE, "u1")
+        array[index] = np.ones(40)
+        assert mcomp.raw.read(name, array.nbytes) == _padding.clear(np.ones(40, "g")).tobytes()
+    array.append([1.0] * 40)
+    assert mcomp.raw.read(name, array.nbytes) == _padding.clear(np.ones(80, "g")).tobytes()
 
 
 def test_a_fill_value(name, dtype):

@@ -58,9 +58,9 @@ def to_new_array(value: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
         # NumPy's common dtype can round an integer, or turn a number into a string.
         is_promoted = _masks_and_units.is_nested(value) and not converted.dtype.hasobject
         return _lossless.cast(value, converted.dtype) if is_promoted else converted
-    if dtype.names is None:
+    if not _padding.is_in(dtype):
         return converted
-    # We copy the records, because they might still be in the memory of the caller's value.
+    # We copy the elements, because they might still be in the memory of the caller's value.
     return _padding.clear(converted.copy())
 
 

@@ -19,11 +19,16 @@ _X87_VALUE_BYTES = 10
 _REMEMBERED_MASKS = 64
 
 
+def is_in(dtype: np.dtype[Any]) -> bool:
+    """Return whether the elements of a dtype have padding."""
+    return dtype.char in "gGV" and _mask_of(dtype) is not None
+
+
 def clear(array: NDArray[Any]) -> NDArray[Any]:
     """Zero the padding of a C-contiguous array in place, and return that array."""
-    if array.dtype.char in "gGV" and (mask := _mask_of(array.dtype)) is not None:
+    if is_in(array.dtype):
         elements = np.ndarray((array.size, array.itemsize), "u1", array)
-        elements &= mask
+        elements &= _mask_of(array.dtype)
     return array
 
 

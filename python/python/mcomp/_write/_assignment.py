@@ -52,8 +52,8 @@ def elements(view: View, index: Any, value: Any) -> NDArray[Any]:
     is_ambiguous = is_record and not isinstance(value, np.ndarray)
     if view.kind is Kind.MASK or (view.kind is Kind.ARRAYS and not is_ambiguous):
         value = broadcast(view, np.asarray(value, view.dtype))
-        # Converted records have uninitialized padding, which we clear in a copy below.
-        if not is_record:
+        # A conversion leaves padding uninitialized, so we clear that in a copy below.
+        if not _padding.is_in(view.dtype):
             return value
     if view.nbytes > _MAX_EXPANDED_BYTES and view.shape:
         shape = _unrepeated_shape(view, value)

@@ -34,7 +34,10 @@ use pyo3::prelude::*;
 use pyo3::types::PyString;
 
 /// The extension module.
-#[pymodule]
+// Importing it makes a free-threaded interpreter enable the GIL. Our `unsafe` blocks only need an
+// attached thread, but the package fails some of its tests on such an interpreter, so we don't
+// claim to support it.
+#[pymodule(gil_used = true)]
 mod _core {
     #[pymodule_export]
     use super::array::{Append, Layout};

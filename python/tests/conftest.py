@@ -13,6 +13,10 @@ collect_ignore = ["ecosystem"]
 # A job in the background of a shell ignores Ctrl-C, and so would its children.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
+# From Python 3.12 on, a program with threads prints this warning when it forks. Many tests fork
+# such a program on purpose, and check its output.
+os.environ["PYTHONWARNINGS"] = "ignore:This process:DeprecationWarning"
+
 
 def pytest_collection_modifyitems(items):
     if os.geteuid() == 0:

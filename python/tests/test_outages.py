@@ -25,9 +25,9 @@ from support import ROOT, TIMEOUT, program, run, stop, wait_until
 
 # The outage must outlast the users' pause, so that each of them begins a call in it.
 RESTART = """
-import os, select, sys, time
+import ctypes, os, select, sys, time
 pid, how, *line = sys.argv[1:]
-has_exited = os.pidfd_open(int(pid))
+has_exited = ctypes.CDLL(None).syscall(434, int(pid), 0)  # conda-forge's Python lacks os.pidfd_open
 os.kill(int(pid), int(how))
 select.select([has_exited], [], [])
 time.sleep(0.5)

@@ -226,7 +226,7 @@ def test_a_mapped_buffer_may_overlap_the_extents():
 def test_shards_return_with_a_restore(data):
     with mcomp.scratch(2, "1MiB"):
         before = placement(
-            mcomp.put("array", data, order="F" if np.isfortran(data) else "C", split=[1, 0])
+            mcomp.put("array", data, order="F" if data.flags.fnc else "C", split=[1, 0])
         )
         snapshot = command("snapshot", "create")
         assert (mcomp.open_snapshot(snapshot)["array"].to_dask().compute() == data).all()

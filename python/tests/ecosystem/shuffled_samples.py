@@ -30,7 +30,9 @@ def check(batch):
 def run_epoch(samples):
     """Returns the numbers of the samples that all ranks have seen."""
     sampler = DistributedSampler(samples, shuffle=True)
-    loader = DataLoader(samples, 32, sampler=sampler, num_workers=1, collate_fn=check)
+    # Any other start method would load PyTorch again, for which the container has no memory.
+    workers = {"num_workers": 1, "multiprocessing_context": "fork"}
+    loader = DataLoader(samples, 32, sampler=sampler, collate_fn=check, **workers)
     own = [number for batch in loader for number in batch]
     assert {number % PARTS for number in own} == set(range(PARTS))
     seen = [None] * dist.get_world_size()

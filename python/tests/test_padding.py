@@ -78,8 +78,10 @@ def test_put_and_append(name, dtype, value):
     check(name, 8, dtype)
 
 
-def test_a_conversion_to_long_doubles(name):
-    array = mcomp.put(name, [1.0] * 40, dtype="g", maxshape=80)
+@pytest.mark.parametrize("dtype", ["g", None])
+def test_a_conversion_to_long_doubles(name, dtype):
+    array = mcomp.put(name, [np.longdouble(1), 1.0] * 20, dtype=dtype, maxshape=80)
+    assert mcomp.raw.read(name, array.nbytes) == _padding.clear(np.ones(40, "g")).tobytes()
     for index in (..., np.arange(40), np.ones(40, bool)):
         # NumPy hands this freed memory to the next array of its size.
         np.full(array.nbytes, GARBAGE, "u1")

@@ -56,9 +56,9 @@ def to_new_array(value: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
     converted = np.asarray(value, dtype)
     if dtype is None:
         # NumPy's common dtype can round an integer, or turn a number into a string.
-        is_promoted = _masks_and_units.is_nested(value) and not converted.dtype.hasobject
-        return _lossless.cast(value, converted.dtype) if is_promoted else converted
-    if not _padding.is_in(dtype):
+        if _masks_and_units.is_nested(value) and not converted.dtype.hasobject:
+            converted = _lossless.cast(value, converted.dtype)
+    if not _padding.is_in(converted.dtype):
         return converted
     # We copy the elements, because they might still be in the memory of the caller's value.
     return _padding.clear(converted.copy())

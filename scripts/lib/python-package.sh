@@ -52,13 +52,10 @@ enter_group() {
 # from conda-forge, because the wheel on PyPI needs gigabytes of CUDA.
 add_torch() {
     local version torch release=${2:-*} prefix=$work/torch
-    case ${MCOMP_TEST_VERSIONS:-} in
-    oldest)
+    if [ "${MCOMP_TEST_VERSIONS:-}" = oldest ]; then
         release=$(sed -n 's/^torch==//p' tests/oldest.txt)
         prefix=$work/torch-$release
-        ;;
-    newest) prefix=$work/torch-$1 ;;
-    esac
+    fi
     local package="pytorch $release cpu_generic*"
     version=$(python -c 'import sysconfig; print(sysconfig.get_python_version())')
     torch=$prefix/lib/python$version/site-packages

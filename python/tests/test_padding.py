@@ -5,6 +5,7 @@ From NumPy 2.5 on, an assignment copies that padding, so CI also runs this file 
 
 import mcomp
 import numpy as np
+import pandas as pd
 import pytest
 from mcomp._casts import _padding
 from mcomp._storage import _transfer
@@ -36,7 +37,8 @@ def records(count, dtype, padding=GARBAGE):
 def check(name, count, dtype):
     stored = mcomp.attach(name)[...]
     assert (stored == records(count, dtype)).all()
-    assert GARBAGE not in mcomp.raw.read(name)
+    # The allocation can continue with a table of idempotency keys, whose digests hold any byte.
+    assert GARBAGE not in mcomp.raw.read(name, stored.nbytes)
 
 
 @pytest.fixture(params=DTYPES)
@@ -89,6 +91,23 @@ def test_a_conversion_to_long_doubles(name, dtype):
         assert mcomp.raw.read(name, array.nbytes) == _padding.clear(np.ones(40, "g")).tobytes()
     array.append([1.0] * 40)
     assert mcomp.raw.read(name, array.nbytes) == _padding.clear(np.ones(80, "g")).tobytes()
+
+
+@pytest.mark.parametrize("dtype", [">g", ">G"])
+def test_byte_swapped_long_doubles(name, dtype):
+    array = mcomp.create(name, 40, dtype)
+    np.full(array.nbytes, GARBAGE, "u1")
+    array[...] = np.ones(40)
+    expected = _padding.clear(np.ones(40, dtype[1:])).byteswap()
+    assert mcomp.raw.read(name, array.nbytes) == expected.tobytes()
+
+
+def test_a_table_that_becomes_long_doubles(name):
+    frame = pd.DataFrame({"a": np.ones(20), "b": np.ones(20, int)})
+    expected = _padding.clear(np.ones(40, "g")).tobytes()
+    np.full(len(expected), GARBAGE, "u1")
+    mcomp.put(name, frame, dtype="g")
+    assert mcomp.raw.read(name, len(expected)) == expected
 
 
 def test_a_fill_value(name, dtype):

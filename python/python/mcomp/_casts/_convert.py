@@ -124,7 +124,10 @@ def _stacked(
     parts = [np.asarray(_converted_part(column, dtype, casting)) for _, column in columns]
     if dtype is None and not (common := np.result_type(*{part.dtype for part in parts})).hasobject:
         parts = [_lossless.cast(part, common) for part in parts]
-    return np.stack(parts, axis=1, dtype=dtype, casting="unsafe")
+    matrix = np.stack(parts, axis=1, dtype=dtype, casting="unsafe")
+    if _padding.is_in(matrix.dtype):
+        matrix = _padding.clear(np.ascontiguousarray(matrix))
+    return matrix
 
 
 def _filled(masked: Any, dtype: np.dtype[Any], casting: Casting) -> NDArray[Any]:

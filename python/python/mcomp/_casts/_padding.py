@@ -51,6 +51,10 @@ def _value_bytes(dtype: np.dtype[Any]) -> NDArray[np.uint8]:
             mask[offset : offset + field.itemsize] |= _value_bytes(field)
         return mask
     mask = np.full(dtype.itemsize, 255, "u1")
-    if dtype.char in "gG" and dtype.isnative and np.finfo(dtype).nmant == 63:
-        mask.reshape(-1, np.dtype("g").itemsize)[:, _X87_VALUE_BYTES:] = 0
+    # The type code doesn't suffice, because ml_dtypes 0.5 also uses "G" for an 8-bit float.
+    if dtype.type in (np.longdouble, np.clongdouble) and np.finfo(np.longdouble).nmant == 63:
+        reals = mask.reshape(-1, np.dtype(np.longdouble).itemsize)
+        if not dtype.isnative:
+            reals = reals[:, ::-1]
+        reals[:, _X87_VALUE_BYTES:] = 0
     return mask

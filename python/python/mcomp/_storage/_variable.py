@@ -16,7 +16,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from mcomp import _core
-from mcomp._casts import _convert, _lossless
+from mcomp._casts import _convert, _lossless, _padding
 from mcomp._errors import Error, NotFoundError, make
 from mcomp._named_bytes import VARIABLE
 from mcomp._storage import _annotations, _transfer
@@ -60,7 +60,7 @@ class Form:
                 error.add_note(_WIDEN)
             raise
         # Padding bytes can hold anything, but a repeated append must have the same digest.
-        if self.dtype.char in "gGV":
+        if _padding.is_in(self.dtype):
             elements = _transfer.copy_of(elements)
         return elements
 

@@ -37,7 +37,7 @@ def records(count, dtype, padding=GARBAGE):
 def check(name, count, dtype):
     stored = mcomp.attach(name)[...]
     assert (stored == records(count, dtype)).all()
-    # The allocation can continue with a table of idempotency keys, whose digests hold any byte.
+    # After its elements, a growing array stores its last keyed append, which has a random ID.
     assert GARBAGE not in mcomp.raw.read(name, stored.nbytes)
 
 

@@ -93,21 +93,31 @@ def test_a_conversion_to_long_doubles(name, dtype):
     assert mcomp.raw.read(name, array.nbytes) == _padding.clear(np.ones(80, "g")).tobytes()
 
 
-@pytest.mark.parametrize("dtype", [">g", ">G"])
+def long_doubles(dtype, padding):
+    """Returns 40 ones, with this byte in their padding."""
+    values = _padding.clear(np.ones(40, dtype))
+    values.view("u1").reshape(40, -1)[...] |= ~_padding._value_bytes(values.dtype) & padding
+    return values
+
+
+@pytest.mark.parametrize("dtype", ["g", "G"])
 def test_byte_swapped_long_doubles(name, dtype):
-    array = mcomp.create(name, 40, dtype)
-    np.full(array.nbytes, GARBAGE, "u1")
-    array[...] = np.ones(40)
-    expected = _padding.clear(np.ones(40, dtype[1:])).byteswap()
-    assert mcomp.raw.read(name, array.nbytes) == expected.tobytes()
+    array = mcomp.create(name, 40, f">{dtype}")
+    array[...] = long_doubles(dtype, GARBAGE).byteswap().view(array.dtype)[::-1]
+    assert mcomp.raw.read(name, array.nbytes) == long_doubles(dtype, 0).byteswap().tobytes()
 
 
-def test_a_table_that_becomes_long_doubles(name):
-    frame = pd.DataFrame({"a": np.ones(20), "b": np.ones(20, int)})
-    expected = _padding.clear(np.ones(40, "g")).tobytes()
-    np.full(len(expected), GARBAGE, "u1")
-    mcomp.put(name, frame, dtype="g")
-    assert mcomp.raw.read(name, len(expected)) == expected
+CONVERTED = {
+    "table": lambda: pd.DataFrame({"a": long_doubles("g", GARBAGE), "b": np.ones(40, int)}),
+    "masked": lambda: np.ma.array(long_doubles("g", GARBAGE), mask=np.arange(40) % 2),
+    "list": lambda: list(long_doubles("g", GARBAGE)),
+}
+
+
+@pytest.mark.parametrize(("value", "dtype"), [("table", "g"), ("masked", "g"), ("list", None)])
+def test_other_values_that_become_long_doubles(name, value, dtype):
+    array = mcomp.put(name, CONVERTED[value](), dtype=dtype)
+    assert mcomp.raw.read(name, array.nbytes) == _padding.clear(array[...]).tobytes()
 
 
 def test_a_fill_value(name, dtype):

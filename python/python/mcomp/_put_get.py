@@ -157,7 +157,7 @@ def _as_array_if_numbers(value: list[Any]) -> Any:
     """Convert a rectangular (nested) list of numbers to an ndarray, and return any other as is."""
     import numpy as np
 
-    from mcomp._casts import _lossless
+    from mcomp._casts import _lossless, _padding
 
     rows = [value]
     for _ in range(_MAX_DIMENSIONS):
@@ -174,7 +174,7 @@ def _as_array_if_numbers(value: list[Any]) -> Any:
             if has_integers and array.dtype.kind in "fc":
                 return _lossless.cast(value, array.dtype)
             # No dtype holds an integer of more than 64 bits.
-            return value if array.dtype.hasobject else array
+            return value if array.dtype.hasobject else _padding.clear(array)
         if kinds != {list}:
             return value
         rows = items

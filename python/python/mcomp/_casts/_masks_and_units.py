@@ -17,7 +17,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp._casts import _lossless, _protocols
+from mcomp._casts import _lossless, _padding, _protocols
 from mcomp._named_bytes import is_instance
 
 SCALARS = frozenset(
@@ -193,4 +193,4 @@ def filled(value: Any, dtype: np.dtype[Any], *, is_exact: bool) -> NDArray[Any]:
     present = np.asarray(value)[is_present]
     if present.size > 0:
         result[is_present] = _lossless.cast(present, dtype) if is_exact else present
-    return result
+    return _padding.clear(result)

@@ -25,10 +25,10 @@ ARRAYS = {
     "bin 50M points into 1800 x 3600 / Dask, shuffle": "bin 50 million points / a shuffle in Dask",
     "read 1,024 ragged rows / Redis": "read 1,024 rows of varying length / Redis",
     "64 cached samples of 150 kB on the server's machine / Redis": (
-        "read 64 cached images, local server / Redis"
+        "read 64 cached 150 kB images, local server / Redis"
     ),
     "64 cached samples of 150 kB from two other machines / Redis": (
-        "read 64 cached images, remote servers / Redis"
+        "read 64 cached 150 kB images, remote servers / Redis"
     ),
     "write 1 MiB / Redis": "write 1 MiB / Redis",
     "step of a stencil / sockets": "step of a stencil / plain sockets",

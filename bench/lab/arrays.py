@@ -79,7 +79,7 @@ def use_rows(is_quick):
     write_block = typical(lambda _: shared.write(slice(len(block)), block), count)
     set_block = typical(lambda _: redis.set("block", memoryview(block).cast("B")), count)
     return [
-        compared("read 1,024 random rows", read, "Redis", mget, at_most=0.5),
+        compared("read 1,024 random rows", read, "Redis", mget),
         Row(
             "read 1,024 random rows: round trips for each server",
             round(read.round_trips / 2, 1),
@@ -91,7 +91,6 @@ def use_rows(is_quick):
             "add_at of 1,024 rows: time / write",
             add.seconds / write.seconds,
             f"add_at: {add}; write: {write}",
-            at_most=1.5,
         ),
     ]
 
@@ -141,7 +140,7 @@ def load_epochs(is_quick):
 
     shared, local = mcomp.put("table", table, split=True), np.load(lab.FOLDER / "table.npy", "r+")
     ours, theirs = typical(lambda _: epoch(shared), 3), typical(lambda _: epoch(local), 3)
-    return compared("epoch of a DataLoader", ours, "local memmap", theirs, at_most=1.2)
+    return compared("epoch of a DataLoader", ours, "local memmap", theirs)
 
 
 def sparse_sgd(is_quick):
@@ -162,7 +161,7 @@ def sparse_sgd(is_quick):
         lab.on(machine, train_with_ray, machine, shape[0], steps) for machine in (1, 2)
     )
     return [
-        compared("step of sparse SGD", ours, "Ray", theirs, at_most=0.5),
+        compared("step of sparse SGD", ours, "Ray", theirs),
         Row("sparse SGD: lost additions", lost, f"of {added:,}", at_most=0),
     ]
 
@@ -239,7 +238,6 @@ def model(is_quick):
             first,
             "Ray",
             median(theirs),
-            at_most=1,
         ),
         Row("model: round trips of the second worker", second.round_trips, str(second), at_most=30),
     ]
@@ -328,9 +326,9 @@ def sum_with_dask(size_mib, copy):
         ours = typical(lambda _: add_up(chunks), count)
         moved = (lab.traffic(MACHINES) - before) / (count + 1)
         theirs = typical(lambda _: add_up(own), count)
-    title, at_most = ("Dask sum", None) if copy else ("Dask sum of views", 1.3)
+    title = "Dask sum" if copy else "Dask sum of views"
     return [
-        compared(f"{title}, {size_mib} MiB", ours, "Dask's own array", theirs, at_most=at_most),
+        compared(f"{title}, {size_mib} MiB", ours, "Dask's own array", theirs),
         Row(f"{title}: per cent of the array that moves", 100 * moved / shared.nbytes, at_most=1),
     ]
 
@@ -356,7 +354,7 @@ def submit_tasks(size_mib, count):
 
         ours = typical(lambda number: submit_all(shared, number), count)
         theirs = typical(lambda number: submit_all("argument", number), count)
-    return compared(f"100 submits with {size_mib} MiB", ours, "a string", theirs, at_most=1.2)
+    return compared(f"100 submits with {size_mib} MiB", ours, "a string", theirs)
 
 
 SIDE = 256
@@ -378,7 +376,7 @@ def stencil(is_quick):
     meetings = [call.result() for call in [lab.on(machine, meet, steps) for machine in (2, 3)]]
     most = max(meetings, key=lambda cost: cost.round_trips)
     return [
-        compared("step of a stencil", ours, "sockets", theirs, at_most=2),
+        compared("step of a stencil", ours, "sockets", theirs),
         Row("barrier: round trips", round(most.round_trips, 1), str(most), at_most=2),
     ]
 
@@ -460,7 +458,6 @@ def read_saved(size_mib):
         title,
         100 * ten.seconds / export.seconds,
         f"{ten.seconds * 1e3:.1f} ms of {export.seconds:.2f} s",
-        at_most=5,
     )
 
 
@@ -469,16 +466,16 @@ def shuffled_raw(is_quick):
     Both files are in memory. mcomp verifies each row against the file's signature.
     """
     lab.start_cluster("257MiB", snapshot_level=0)
-    return lab.on(0, read_shuffled, is_quick, "level 0", 2).result()
+    return lab.on(0, read_shuffled, is_quick, "level 0").result()
 
 
 def shuffled_zstd(is_quick):
     """The same with the default compression, where each row costs the decompression of a frame."""
     lab.start_cluster("257MiB")
-    return lab.on(0, read_shuffled, is_quick, "level 1", None).result()
+    return lab.on(0, read_shuffled, is_quick, "level 1").result()
 
 
-def read_shuffled(is_quick, level, at_most):
+def read_shuffled(is_quick, level):
     import h5py
 
     table = np.random.default_rng(0).random((1 << (13 if is_quick else 19), WIDTH), "f4")
@@ -509,7 +506,7 @@ def read_shuffled(is_quick, level, at_most):
         theirs = seconds_per_row(from_hdf5, shuffled.reshape(-1, size))
         title = f"{size:,} shuffled rows of a snapshot, {level}: processor time / h5py"
         details = f"each row: mcomp {ours * 1e6:.1f} us; h5py {theirs * 1e6:.1f} us"
-        results.append(Row(title, ours / theirs, details, at_most=at_most))
+        results.append(Row(title, ours / theirs, details))
     return results
 
 

@@ -49,7 +49,7 @@ def cache_hits(is_quick):
     """Machine 2 reads a cache that is split over machines 0 and 1. Redis is on machine 0."""
     lab.start_cluster("32MiB" if is_quick else "512MiB", servers=2)
     others.start_redis(0)
-    return lab.on(2, time_hits, "from two other machines", {15: 1.2, 150: 1}, is_quick).result()
+    return lab.on(2, time_hits, "from two other machines", [15, 150], is_quick).result()
 
 
 def cache_plaintext_hits(is_quick):
@@ -57,26 +57,26 @@ def cache_plaintext_hits(is_quick):
     lab.start_cluster("32MiB" if is_quick else "512MiB", servers=2, encrypt=False)
     others.start_redis(0)
     where = "from two other machines, unencrypted"
-    return lab.on(2, time_hits, where, {150: None}, is_quick).result()
+    return lab.on(2, time_hits, where, [150], is_quick).result()
 
 
 def cache_local_hits(is_quick):
     """Machine 0 has the server, Redis, LMDB's file and the reader."""
     lab.start_cluster("64MiB" if is_quick else "1GiB")
     others.start_redis(0)
-    return lab.on(0, time_hits, "on the server's machine", {15: 0.9, 150: 0.3}, is_quick).result()
+    return lab.on(0, time_hits, "on the server's machine", [15, 150], is_quick).result()
 
 
-def time_hits(where, targets, is_quick):
+def time_hits(where, sizes_kb, is_quick):
     rows = []
-    for kilobytes, target in targets.items():
+    for kilobytes in sizes_kb:
         images = Images(kilobytes, 16 if is_quick else 384)
         title = f"{BATCH} cached samples of {kilobytes} kB {where}"
-        rows += compare_hits(images, title, target, is_quick)
+        rows += compare_hits(images, title, is_quick)
     return rows
 
 
-def compare_hits(images, title, target, is_quick):
+def compare_hits(images, title, is_quick):
     cached = filled(images, "images")
     redis = others.redis(0)
     for ids in in_batches(range(len(images))):
@@ -89,9 +89,9 @@ def compare_hits(images, title, target, is_quick):
 
     np.testing.assert_equal(cached.__getitems__(ids[0]), from_redis(0))
     ours, theirs = alternating([lambda number: cached.__getitems__(ids[number]), from_redis], count)
-    rows = [compared(title, ours, "Redis", theirs, at_most=target)]
+    rows = [compared(title, ours, "Redis", theirs)]
     if mcomp.local_server() is not None and images.noise.shape[0] == SIDES[150]:
-        rows.append(compared(title, ours, "LMDB", time_lmdb(images, ids), at_most=2))
+        rows.append(compared(title, ours, "LMDB", time_lmdb(images, ids)))
     redis.flushall()
     mcomp.remove("images")
     return rows
@@ -174,7 +174,7 @@ def time_first_epoch(is_quick):
             filling.append(epoch(cached.__getitems__))
         second = epoch(cached.__getitems__)
     return [
-        compared("first epoch over JPEG files", median(filling), "no cache", median(plain), 1.25),
+        compared("first epoch over JPEG files", median(filling), "no cache", median(plain)),
         compared("second epoch over JPEG files", second, "no cache", median(plain)),
     ]
 
@@ -186,7 +186,7 @@ def cache_large(is_quick):
     pickled, overhead = lab.on(0, fill_large, mib).result()
     first = median([lab.on(2, time_first_batch, pickled).result() for _ in range(5)])
     return [
-        Row(f"first batch from {mib:,} MiB: ms", first.seconds * 1000, str(first), at_most=100),
+        Row(f"first batch from {mib:,} MiB: ms", first.seconds * 1000, str(first)),
         Row("memory beyond 16 MiB / samples of 15 kB", overhead, at_most=1.2),
     ]
 

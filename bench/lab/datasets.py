@@ -80,7 +80,6 @@ def time_changes(rows, columns, count):
         typical(lambda number: mcomp.xarray.append("weather", days[number]), count),
         "to_zarr",
         typical(lambda number: days[number].to_zarr(store, append_dim="time"), count),
-        at_most=0.5,
     )
     region = {"time": slice(3, 6), "lat": slice(5, rows // 2), "lon": slice(7, columns // 2)}
     part = first.isel(region) + 1
@@ -89,7 +88,6 @@ def time_changes(rows, columns, count):
         typical(lambda _: mcomp.xarray.write("weather", part, region), count),
         "to_zarr",
         typical(lambda _: part.to_zarr(store, region=region), count),
-        at_most=0.5,
     )
     xr.testing.assert_equal(xr.load_dataset("weather", engine="mcomp"), xr.open_zarr(store))
     return [appends, writes]

@@ -76,7 +76,6 @@ def matrix_product(is_quick):
             f"matrix product of {rows:,} rows: time / Global Arrays",
             our_seconds / their_seconds,
             details,
-            at_most=1,
             chart="matrix product in Fortran / Global Arrays",
         )
     ]

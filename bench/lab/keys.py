@@ -119,7 +119,6 @@ def time_additions(size, count):
         f"add_at of {size:,} elements with a key: time / without",
         keyed.seconds / plain.seconds,
         f"with: {keyed}; without: {plain}",
-        at_most=1.25,
     )
 
 
@@ -148,7 +147,6 @@ def measure_many_keys(count):
             f"{count:,} keys: time of the last calls / the first",
             last.seconds / first.seconds,
             f"last: {last}; first: {first}",
-            at_most=2,
         ),
     ]
 

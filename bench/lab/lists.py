@@ -28,22 +28,22 @@ def binning(is_quick):
     the grids end up in the servers' or the workers' memory.
     """
     shape, points = ((180, 360), 200_000) if is_quick else ((1800, 3600), 50_000_000)
-    return run_binning(shape, points, {"tree of bincounts": 0.5, "shuffle": 1.1})
+    return run_binning(shape, points, ["tree of bincounts", "shuffle"])
 
 
 def fine_binning(is_quick):
     """The same with a grid that is too large for a `bincount` in each task."""
     shape, points = ((900, 1800), 100_000) if is_quick else ((9000, 18000), 10_000_000)
-    return run_binning(shape, points, {"shuffle": 1.1})
+    return run_binning(shape, points, ["shuffle"])
 
 
-def run_binning(shape, points, targets):
+def run_binning(shape, points, rivals):
     lab.start_cluster(f"{4 * shape[0] * shape[1] // MIB + 16}MiB", servers=2)
     # The scheduler and the workers import this file for the functions of the tasks.
     paths = [os.path.dirname(os.path.abspath(__file__)), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     others.start_dask(2, [0, 1])
-    return lab.on(2, bin_points, shape, points, targets).result()
+    return lab.on(2, bin_points, shape, points, rivals).result()
 
 
 def granule(number, size, shape):
@@ -88,7 +88,7 @@ def join_pairs(pairs, length, dtypes):
     ]
 
 
-def bin_points(shape, points, targets):
+def bin_points(shape, points, rivals):
     import dask
     import dask.array as da
     from distributed import wait
@@ -142,16 +142,15 @@ def bin_points(shape, points, targets):
         keyed, keyed_totals = measure(lambda: with_mcomp(itertools.count()))
         assert totals[1].sum() == keyed_totals[1].sum() == points
         rows = []
-        for other, at_most in targets.items():
+        for other in rivals:
             theirs, expected = measure(with_shuffle if other == "shuffle" else with_tree)
             assert np.allclose(totals, expected, rtol=1e-4)
             title = f"bin {points / 1e6:g}M points into {shape[0]} x {shape[1]}"
-            for ours, suffix, slack in ((plain, "", 1), (keyed, " with keys", 1.25)):
+            for ours, suffix in ((plain, ""), (keyed, " with keys")):
                 row = Row(
                     f"{title}{suffix}: time / Dask, {other}",
                     ours.seconds / theirs.seconds,
                     f"mcomp: {ours.seconds:.2f} s; {other}: {theirs.seconds:.2f} s",
-                    at_most=at_most * slack,
                     chart=f"{title} / Dask, {other}" if ours is plain else "",
                 )
                 rows.append(row)
@@ -218,7 +217,7 @@ def time_elements(count, repetitions):
         theirs = typical(functools.partial(ask, operation), repetitions)
         title = f"{operation} {count:,} random elements: time / socket"
         details = f"mcomp: {ours.seconds * 1e3:.2f} ms; socket: {theirs.seconds * 1e3:.2f} ms"
-        rows.append(Row(title, ours.seconds / theirs.seconds, details, at_most=2))
+        rows.append(Row(title, ours.seconds / theirs.seconds, details))
     return rows
 
 
@@ -233,7 +232,7 @@ def time_short_list(count):
     assert array[[7, 99]].tolist() == [7, 99]
     two, one = typical(lambda _: array[[7, 99]], count), typical(lambda _: array[5], count)
     details = f"a[[7, 99]]: {two.seconds * 1e6:.1f} us; a[5]: {one.seconds * 1e6:.1f} us"
-    return Row("local a[[7, 99]]: time / a[5]", two.seconds / one.seconds, details, at_most=3)
+    return Row("local a[[7, 99]]: time / a[5]", two.seconds / one.seconds, details)
 
 
 def replica_changes(is_quick):
@@ -271,7 +270,7 @@ def replica_create(is_quick):
 
 
 def seconds_to_create(cluster, name, size):
-    """Infinite if the call fails, which misses the target instead of ending the run."""
+    """Infinite if the call fails, so that the table shows the failure and the run goes on."""
     start = time.perf_counter()
     try:
         cluster.create(name, size, "u1")
@@ -294,9 +293,8 @@ def time_creates(size_mib):
     moved = (lab.traffic(4) - before) / MIB
     title = f"three replicas, create of {size_mib} MiB"
     return [
-        # The target is a quarter of the 8.4 s that it took to send every block of zeros.
-        Row(f"{title}: seconds", large.result(), f"{moved:,.1f} MiB on the network", at_most=2.1),
-        Row(f"{title}: seconds of a small one", max(small), f"worst of {len(small)}", at_most=1),
+        Row(f"{title}: seconds", large.result(), f"{moved:,.1f} MiB on the network"),
+        Row(f"{title}: seconds of a small one", max(small), f"worst of {len(small)}"),
     ]
 
 

@@ -1,4 +1,4 @@
-"""Mapped memory between machines, beside its targets. scripts/bench-lab runs this file.
+"""Mapped memory between machines. scripts/bench-lab runs this file.
 
 Each case has a lab of its own, with the server on machine 0. It measures the installed package
 `mcomp`, or with $MCOMP_PROGRAM also another command. So this file can compare two versions. A
@@ -145,7 +145,7 @@ def write_back(is_quick):
     plain_s, mapped_s, cost = lab.on(1, rewrite_both, size, seconds).result()
     details = f"a pass: {mapped_s * 1e3:.1f} ms, plain {plain_s * 1e3:.1f} ms; all: {cost}"
     title = f"busy writer of {size // MIB} MiB: time over that of plain memory"
-    return [Row(title, mapped_s / plain_s, details, at_most=1.2)]
+    return [Row(title, mapped_s / plain_s, details)]
 
 
 def rewrite_both(size, seconds):
@@ -190,7 +190,6 @@ def snapshots(is_quick):
             title,
             small_ms / large_ms,
             f"longest waits: {small_ms:.1f} ms and {large_ms:.1f} ms",
-            at_most=0.1,
         )
     ]
 

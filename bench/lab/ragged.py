@@ -50,8 +50,8 @@ def time_rows(is_quick):
     mget = typical(from_redis, count)
     flat = typical(lambda number: table.flat(ids[number]), count)
     of_equal = typical(lambda number: equal[ids[number]], count)
-    flat_row = compared("read 1,024 ragged rows, flat", flat, "equal rows", of_equal, at_most=1.5)
-    return [compared("read 1,024 ragged rows", as_list, "Redis", mget, at_most=1), flat_row]
+    flat_row = compared("read 1,024 ragged rows, flat", flat, "equal rows", of_equal)
+    return [compared("read 1,024 ragged rows", as_list, "Redis", mget), flat_row]
 
 
 def ragged_traffic(is_quick):
@@ -114,7 +114,7 @@ def time_samples(is_quick):
     def from_redis(number):
         return [pickle.loads(sample) for sample in redis.mget(ids[number].tolist())]
 
-    def time_parts(parts, target):
+    def time_parts(parts):
         names = put_in_parts(samples, parts, split=True)
         table = mcomp.ragged.concat(names)
         np.testing.assert_equal(table[ids[0]], from_redis(0))
@@ -126,11 +126,11 @@ def time_samples(is_quick):
             mcomp.remove(name)
         title = f"read 1,024 samples in {parts} part{'s' * (parts > 1)}"
         return [
-            compared(title, ours, "Redis", mget, at_most=target),
+            compared(title, ours, "Redis", mget),
             Row(f"{title}, first after unpickling: ms", first_use.seconds * 1000, str(first_use)),
         ]
 
-    return [*time_parts(1, 0.7), *time_parts(16, 1), *time_parts(256, None), time_put(samples)]
+    return [*time_parts(1), *time_parts(16), *time_parts(256), time_put(samples)]
 
 
 def time_put(samples):
@@ -148,9 +148,7 @@ def time_put(samples):
 
     whole = typical(put_table, 7)
     mcomp.remove("table")
-    return compared(
-        "put an Arrow table", whole, "its columns", typical(put_columns, 7), at_most=1.2
-    )
+    return compared("put an Arrow table", whole, "its columns", typical(put_columns, 7))
 
 
 def sample_traffic(_):

@@ -156,7 +156,7 @@ def time_slices(is_quick):
             theirs = typical(functools.partial(ask, operation, title, values), count)
             ratio = ours.seconds / theirs.seconds
             details = f"mcomp: {ours.seconds * 1e3:.2f} ms; socket: {theirs.seconds * 1e3:.2f} ms"
-            rows.append(Row(f"{operation} {title}: time / socket", ratio, details, at_most=3))
+            rows.append(Row(f"{operation} {title}: time / socket", ratio, details))
     return rows
 
 

@@ -288,9 +288,9 @@ def run(job, machines, options, *arguments):
         return jobs.run(job, machines, options.mib, Path(folder), *arguments, machines=machines)
 
 
-def processor_row(title, ours, other, theirs, at_most=None):
+def processor_row(title, ours, other, theirs):
     ratio = ours.processor_s.sum() / theirs.processor_s.sum()
-    return Row(f"{title}: processor time / {other}", ratio, f"{other}: {theirs}", at_most=at_most)
+    return Row(f"{title}: processor time / {other}", ratio, f"{other}: {theirs}")
 
 
 def shared(options):
@@ -311,15 +311,15 @@ def shared(options):
         if options.no_others:
             continue
         torch_saving, torch_loading = run(torch_save_and_load, machines, options)
-        yield processor_row(f"{title}, save", saving, "PyTorch", torch_saving, 2)
+        yield processor_row(f"{title}, save", saving, "PyTorch", torch_saving)
         yield processor_row(f"{title}, save", saving, "to_zarr", run(dask_save, machines, options))
-        yield processor_row(f"{title}, resume", resuming, "PyTorch", torch_loading, 1.5)
+        yield processor_row(f"{title}, resume", resuming, "PyTorch", torch_loading)
         # A resume includes the cluster's start, whereas PyTorch loads into ranks that already run.
         yield processor_row(f"{title}, an empty start", starting, "PyTorch's load", torch_loading)
     for step, seconds in busiest.items():
         if 2 in seconds and 6 in seconds:
             title = f"{step}: processor time of the busiest machine, on 6 / on 2"
-            yield Row(title, seconds[6] / seconds[2], at_most=0.5)
+            yield Row(title, seconds[6] / seconds[2])
 
 
 def unshared(options):
@@ -331,7 +331,6 @@ def unshared(options):
             f"{title}: master's busiest thread / socket to file",
             saving.master_thread_s / copy_s,
             f"{saving.master_thread_s:.2f} s / {copy_s:.2f} s; save: {saving}; resume: {resuming}",
-            at_most=1.5,
         )
         yield Row(f"{title}: private MiB of a snapshot process", saving.private_bytes / MIB)
 
@@ -347,7 +346,7 @@ def tasks(options):
     for machines in options.machines:
         unpickled, kept = run(run_tasks, machines, options)
         title = f"{machines} machines, {TASKS:,} tasks that unpickle"
-        yield lab.compared(title, unpickled, "kept array", kept, at_most=2.5)
+        yield lab.compared(title, unpickled, "kept array", kept)
 
 
 def on_moosefs(options):
@@ -358,7 +357,7 @@ def on_moosefs(options):
         relayed = run(save_and_resume_on_moosefs, machines, options, False)
         for step, ours, theirs in zip(["save", "resume"], direct, relayed, strict=False):
             title = f"{machines} machines, MooseFS, {step}"
-            yield lab.compared(title, ours, "through the master", theirs, at_most=1)
+            yield lab.compared(title, ours, "through the master", theirs)
 
 
 def main():

@@ -245,7 +245,11 @@ def peak_bytes():
 
 @dataclasses.dataclass
 class Row:
-    """A line of the table: a value, its target if it has one, and the measurements behind it."""
+    """A line of the table: a value, and the measurements behind it.
+
+    Counts such as bytes and round trips can have a target. Times have none, because they depend on
+    the machine.
+    """
 
     title: str
     value: float
@@ -273,14 +277,13 @@ class Row:
         return f"{self.title:66} {self.value:8.{digits}f}  {target:7} {verdict:6}  {self.details}"
 
 
-def compared(title, ours, other, theirs, at_most=None):
+def compared(title, ours, other, theirs):
     """The row for the costs of mcomp and of another system."""
     details = f"mcomp: {ours}; {other}: {theirs}"
     return Row(
         f"{title}: time / {other}",
         ours.seconds / theirs.seconds,
         details,
-        at_most=at_most,
         chart=f"{title} / {other}",
     )
 

@@ -52,9 +52,9 @@ jobs:
       - run: scripts/test
 
   # An advisory can appear while Cargo.lock stays the same. Unlike scripts/lints/dependencies, this
-  # fails if it can't fetch them.
+  # fails if it can't fetch them. It runs weekly, for a release, and for the rehearsal of one.
   advisories:
-    if: github.event_name == 'schedule' || github.ref_type == 'tag'
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch' || github.ref_type == 'tag'
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:

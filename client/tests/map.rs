@@ -97,6 +97,15 @@ impl Process {
         writeln!(self.input, "{line}").unwrap();
     }
 
+    /// Sends SIGSTOP, and waits until all threads have stopped.
+    fn freeze(&self) {
+        self.signal(rustix::process::Signal::STOP);
+        let pid = rustix::process::Pid::from_child(&self.child);
+        let changed = rustix::process::waitpid(Some(pid), rustix::process::WaitOptions::UNTRACED);
+        let (_, status) = changed.unwrap().unwrap();
+        assert!(status.stopped(), "the process has ended");
+    }
+
     fn signal(&self, signal: rustix::process::Signal) {
         rustix::process::kill_process(rustix::process::Pid::from_child(&self.child), signal)
             .unwrap();
@@ -212,7 +221,7 @@ fn a_stopped_program_delays_no_request() {
     );
     let mut slowest = Duration::ZERO;
     for round in 0..20 {
-        program.signal(rustix::process::Signal::STOP);
+        program.freeze();
         let since = Instant::now();
         for block in 0..16 {
             cluster.write_at(block * BLOCK + 8, &[round; 4088]).unwrap();

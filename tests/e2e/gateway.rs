@@ -443,12 +443,14 @@ fn public_addresses_need_a_secret_and_a_token() {
         serde_json::json!({"tag": 0, "value": "nil"})
     );
 
+    // The reload closes the connections that the gateway has accepted, but not those in the
+    // listener's backlog. A reply proves that this one was accepted.
+    let mut open = gateway.connection();
+    let old_token = "Authorization: Bearer a-word-of-some-length\r\n";
+    assert_eq!(open.call("GET", "/read/0", old_token, b"").status, 200);
     std::fs::write(&file, "another-word-of-some-length").expect("a file");
-    let mut open = connect(&gateway.address);
     gateway.reload();
-    // The reload closes all connections.
-    let _ = open.read(&mut [0]);
-    drop(open);
+    open.assert_ended();
     let with = |token: &str| {
         gateway.call(
             "GET",

@@ -29,3 +29,28 @@ mod names;
 
 /// Signatures of snapshot files.
 mod signatures;
+
+use std::path::PathBuf;
+
+use crate::harness::{Cluster, preloadable};
+
+/// Builds a library for `LD_PRELOAD` in which each write to the temporary file of a snapshot or an
+/// export blocks forever. A test can then signal the writer without having to be faster than it.
+fn library_that_blocks_writes(cluster: &Cluster) -> PathBuf {
+    const SOURCE: &str = r#"
+#define _GNU_SOURCE
+#include <dlfcn.h>
+#include <stdio.h>
+#include <string.h>
+#include <unistd.h>
+ssize_t pwrite64(int file, const void *bytes, size_t size, off_t at) {
+    ssize_t (*write_at)(int, const void *, size_t, off_t) = dlsym(RTLD_NEXT, __func__);
+    char entry[64], path[4096] = "";
+    snprintf(entry, sizeof entry, "/proc/self/fd/%d", file);
+    if (readlink(entry, path, sizeof path - 1) > 0 && strstr(path, "/.mcs-"))
+        for (;;) pause();
+    return write_at(file, bytes, size, at);
+}
+"#;
+    preloadable(cluster.dir.path(), SOURCE)
+}

@@ -27,7 +27,7 @@ use std::sync::mpsc::Receiver;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
 
-use crate::harness::{Cluster, Setup, TIMEOUT, lines_of, wait_until};
+use crate::harness::{Cluster, Setup, TIMEOUT, await_exit, lines_of, wait_until};
 
 /// An empty list of processes.
 const NO_PROCESSES: [u32; 0] = [];
@@ -87,6 +87,17 @@ impl Up {
 
     pub(crate) fn signal(&self, signal: Signal) {
         signal_pid(self.child.id(), signal);
+    }
+
+    /// Kills it, and waits until its children have died too and released their addresses and
+    /// segments. `folder` is the cluster's scratch folder.
+    fn kill(&self, folder: &Path) {
+        let running = processes(folder);
+        self.signal(Signal::KILL);
+        for pid in running {
+            await_exit(pid);
+        }
+        wait_for_no_process(folder);
     }
 
     /// Waits until it has ended. It must not have printed another line.
@@ -167,7 +178,7 @@ fn only_a_new_cluster_gets_its_missing_secret() {
     wait_until("a client with the new secret is served", || {
         cluster.run(&["write", "0", "x"]).status.success()
     });
-    drop(up);
+    up.kill(cluster.dir.path());
     fs::remove_file(cluster.secret_path()).expect("a secret");
     for command in [&["up"][..], &["server", "--id", "0"], &["config", "check"]] {
         cluster.exits(74, command);
@@ -479,8 +490,7 @@ fn children_die_when_up_is_killed() {
     let (up, ready) = Up::start(&cluster);
     cluster.ok(&["write", "65534", "kept"]);
     assert_eq!(processes(cluster.dir.path()).len(), 5, "{ready}");
-    up.signal(Signal::KILL);
-    wait_for_no_process(cluster.dir.path());
+    up.kill(cluster.dir.path());
     assert_eq!(up.ended().code(), None);
     // Addresses and segments are free, so the next `up` finds all data.
     let (up, _) = Up::start(&cluster);

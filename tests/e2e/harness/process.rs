@@ -8,6 +8,7 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::Instant;
 
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process, pidfd_open};
 
 use super::{MCOMP, TIMEOUT, skip, wait_until};
@@ -152,6 +153,29 @@ pub(crate) fn wait_for_exit(child: &mut Child) -> Option<ExitStatus> {
 pub(crate) fn send_signal(child: u32, signal: Signal) {
     let pid = Pid::from_raw(child.cast_signed()).expect("a pid");
     kill_process(pid, signal).expect("a child can be signalled");
+}
+
+/// Kills a child, and waits until all its threads have exited, which closes its sockets. The child
+/// isn't reaped, so its owner can still signal it and wait for it.
+pub(crate) fn kill_and_await_exit(child: u32) {
+    send_signal(child, Signal::KILL);
+    await_exit(child);
+}
+
+/// Waits until all threads of any process have exited. Its command line and environment vanish from
+/// /proc earlier, while it still holds its sockets and locks.
+pub(crate) fn await_exit(pid: u32) {
+    let pid = Pid::from_raw(pid.cast_signed()).expect("a pid");
+    let exit = match pidfd_open(pid, PidfdFlags::empty()) {
+        Ok(exit) => exit,
+        // Its parent has already reaped it. Older kernels return EINVAL if that is under way.
+        Err(Errno::SRCH | Errno::INVAL) => return,
+        Err(error) => panic!("cannot open a pidfd for {pid:?}: {error}"),
+    };
+    wait_until("the process has exited", || {
+        let no_wait = Timespec::default();
+        poll(&mut [PollFd::new(&exit, PollFlags::IN)], Some(&no_wait)) == Ok(1)
+    });
 }
 
 /// Freezes a child, and waits until all its threads have stopped.

@@ -18,7 +18,10 @@ use rustix::process::Signal;
 use serde_json::Value;
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Network, Rule, Setup, StopOnDrop, TIMEOUT, scaled, wait_until};
+use crate::harness::{
+    Cluster, Network, Rule, Setup, StopOnDrop, TIMEOUT, freeze, kill_and_await_exit, scaled,
+    wait_until,
+};
 
 const K: u64 = 1 << 20;
 const SIZE: u64 = 8192;
@@ -403,7 +406,11 @@ fn a_stopped_or_dead_master_delays_allocations_only_briefly() {
         std::thread::scope(|scope| {
             scope.spawn(|| cluster.run(&["snapshot", "create"]));
             await_step(&cluster, &network);
-            cluster.signal_snapshotter(0, signal);
+            if signal == Signal::STOP {
+                freeze(cluster.snapshotter_pid(0));
+            } else {
+                kill_and_await_exit(cluster.snapshotter_pid(0));
+            }
             let began = Instant::now();
             let allocated = session.allocate(spec(Some("new")));
             let took = began.elapsed();
@@ -440,7 +447,7 @@ fn a_leader_that_dies_during_the_cut_loses_no_name() {
     filled(&session, spec(Some("replaced")), 1);
     let leader = leader(&cluster);
     let saved = Saved::create_with_change(&cluster, &network, Step::Paused, || {
-        cluster.signal_server(leader, Signal::KILL);
+        kill_and_await_exit(cluster.server_pid(leader));
         publish(&session, &filled(&session, spec(None), 2), "replaced");
     });
     let expected = [("replaced".to_owned(), vec![2; SIZE as usize])];
@@ -645,6 +652,6 @@ fn names_are_saved_under_steady_changes() {
 #[test]
 fn replicated_names_are_saved_under_steady_changes_and_a_new_leader() {
     check_steady_changes(setup(3, 3), |cluster| {
-        cluster.signal_server(leader(cluster), Signal::KILL);
+        kill_and_await_exit(cluster.server_pid(leader(cluster)));
     });
 }

@@ -19,6 +19,7 @@ use mcomp_wire::control::SnapshotCreated;
 use rustix::process::Signal;
 use sha2::{Digest, Sha256};
 
+use super::library_that_blocks_writes;
 use crate::harness::{Cluster, Setup, freeze, scaled, seed, wait_until};
 
 /// SHA-256 of a file.
@@ -376,6 +377,14 @@ fn a_killed_master_leaves_no_unfinished_snapshot() {
             [""; 0],
             "the next snapshot removes unfinished files"
         );
+        if round == 0 {
+            // This master can't finish its file, so at least one kill hits a running snapshot,
+            // however late we are.
+            let library = library_that_blocks_writes(&cluster);
+            let preload = format!("LD_PRELOAD={}", library.display());
+            cluster.stop_snapshotter(0);
+            cluster.start_snapshotter_with_prefix(&["env", &preload], 0);
+        }
         // Every other time when the file is created, otherwise at a random moment.
         let at_creation = round % 2 == 0;
         let timeout = Duration::from_micros(random.u64(..next.took_us * 5 / 4));

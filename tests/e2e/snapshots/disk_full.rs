@@ -299,8 +299,10 @@ fn servers_stop_while_their_disks_are_slow() {
     for id in 0..3 {
         cluster.signal_server(id, Signal::TERM);
     }
+    // We send no second SIGTERM, because a server that hasn't yet acted on the first one would then
+    // have only a second left before the signal terminates it.
     for id in 0..3 {
-        cluster.stop_server(id);
+        cluster.await_end_of_server(id);
     }
     assert!(
         began.elapsed() < Duration::from_secs(8),

@@ -12,7 +12,8 @@ use rustix::process::Signal;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 
-use crate::harness::{Cluster, Setup, freeze, seed, send_signal, wait_until};
+use super::library_that_blocks_writes;
+use crate::harness::{Cluster, Process, Setup, seed, send_signal, wait_for_exit, wait_until};
 
 const N: u32 = 3;
 const K: usize = 64 << 10;
@@ -265,13 +266,14 @@ fn an_interrupted_export_leaves_no_file() {
             .expect("the folder")
             .map(|entry| entry.expect("a name").file_name())
     };
-    let mut exporting = cluster.command(&export).spawn().expect("mcomp runs");
+    // The export must not finish before its signal thread has handled the signal.
+    let mut command = cluster.command(&export);
+    command.env("LD_PRELOAD", library_that_blocks_writes(&cluster));
+    let mut exporting = Process(command.spawn().expect("mcomp runs"));
     wait_until("the image is being written", || names().next().is_some());
-    freeze(exporting.id());
     let was_done = out.exists();
-    send_signal(exporting.id(), Signal::INT);
-    send_signal(exporting.id(), Signal::CONT);
-    let status = exporting.wait().expect("it ends");
+    send_signal(exporting.0.id(), Signal::INT);
+    let status = wait_for_exit(&mut exporting.0).expect("it ends");
     assert!(
         !was_done && status.signal() == Some(Signal::INT.as_raw()),
         "{status:?}"

@@ -167,6 +167,8 @@ fn ctrl_c_stops_a_long_dump_and_nothing_else() {
     repl.wait("the dump", |screen| screen.has_begun("00000010"));
     // Nothing reads the output now, so the command cannot end by itself.
     repl.interrupt();
+    // If we read on at once, the dump could finish before the signal thread has run.
+    repl.await_blocked();
     repl.wait("a prompt", super::terminal::Screen::is_ready);
     repl.wait("no end of the dump", |screen| !screen.has_line("00400000"));
     assert_eq!(repl.run("r 0 0"), "", "the next line is as any other");
@@ -188,6 +190,8 @@ fn a_second_ctrl_c_ends_a_waiting_command() {
     repl.wait("the line", |screen| {
         screen.has_line("mcomp> add 65536 1 --remote --timeout 1h")
     });
+    // The line is echoed before the editor has read the Enter key and started the command.
+    repl.await_blocked();
     let (signal, screen) = repl.interrupt_until_ended();
     assert_eq!(signal, Some(libc::SIGINT), "{screen}");
     assert!(

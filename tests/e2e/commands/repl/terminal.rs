@@ -15,7 +15,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use rustix::pty::{OpenptFlags, grantpt, openpt, ptsname, unlockpt};
 use rustix::termios::{Winsize, tcsetwinsize};
 
-use crate::harness::{TIMEOUT, wait_until};
+use crate::harness::{TIMEOUT, await_blocked, wait_until};
 
 const PROMPT: &str = "mcomp> ";
 
@@ -162,6 +162,12 @@ impl Terminal {
             self.screen.show(&bytes);
         }
         (status.expect("it has ended").signal(), self.screen.text(0))
+    }
+
+    /// Waits until all threads of the REPL are blocked, without reading its output. It has then
+    /// handled the keys and signals that we have sent, as far as it can.
+    pub(super) fn await_blocked(&self) {
+        await_blocked(self.child.id());
     }
 
     /// Sends SIGINT once.

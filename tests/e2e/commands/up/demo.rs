@@ -1,9 +1,9 @@
 //! The demo: alone, twice at the same time, and interrupted. It leaves no process, segment or file.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::fs::{self, File};
 use std::os::unix::process::ExitStatusExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::{Child, ExitStatus, Stdio};
 use std::sync::mpsc::Receiver;
 
@@ -12,13 +12,61 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{NO_PROCESSES, segments, signal_pid};
-use crate::harness::{TIMEOUT, lines_of, mcomp, wait_until, with_prefix};
+use crate::harness::{TIMEOUT, await_exit, lines_of, mcomp, preloadable, wait_until, with_prefix};
 use crate::repository::readme;
 
 /// The steps of the demo.
 const STEPS: [&str; 9] = [
     "start", "store", "count", "snapshot", "stop", "resume", "finish", "share", "clean up",
 ];
+
+fn scratch_folder() -> TempDir {
+    let folder = tempfile::Builder::new().prefix("mcomp-test-").tempdir();
+    folder.expect("a scratch folder")
+}
+
+/// Keeps some of a demo's child processes from starting, so that a test can signal the demo without
+/// having to be faster than its remaining steps.
+struct Gate {
+    /// For `LD_PRELOAD`. In those children, it waits for our lock before `main`.
+    library: PathBuf,
+    lock: File,
+    _folder: TempDir,
+}
+
+impl Gate {
+    /// Holds back the children that have an argument starting with `flag`.
+    fn for_children_with(flag: &str) -> Gate {
+        const SOURCE: &str = r#"
+#include <fcntl.h>
+#include <string.h>
+#include <sys/file.h>
+#include <unistd.h>
+__attribute__((constructor)) static void hold(int count, char **arguments) {
+    for (int i = 1; i < count; i++) {
+        if (strncmp(arguments[i], FLAG, strlen(FLAG)) != 0) continue;
+        int lock = open(LOCK, O_RDONLY);
+        flock(lock, LOCK_SH);
+        close(lock);
+    }
+}
+"#;
+        let folder = scratch_folder();
+        let path = folder.path().join("lock");
+        let lock = File::create(&path).expect("a lock file");
+        lock.lock().expect("a lock");
+        let source = format!("#define FLAG {flag:?}\n#define LOCK {path:?}\n{SOURCE}");
+        Gate {
+            library: preloadable(folder.path(), &source),
+            lock,
+            _folder: folder,
+        }
+    }
+
+    fn open(&self) {
+        self.lock.unlock().expect("an unlock");
+    }
+}
 
 /// A demo with its own temporary folder. Dropping it kills the process.
 #[derive(Debug)]
@@ -33,16 +81,14 @@ struct Demo {
 
 impl Demo {
     fn start(flags: &[&str]) -> Demo {
-        Demo::start_in(
-            tempfile::Builder::new()
-                .prefix("mcomp-test-")
-                .tempdir()
-                .expect("a scratch folder"),
-            flags,
-        )
+        Demo::start_in(scratch_folder(), flags, None)
     }
 
-    fn start_in(dir: TempDir, flags: &[&str]) -> Demo {
+    fn start_behind(gate: &Gate) -> Demo {
+        Demo::start_in(scratch_folder(), &[], Some(gate))
+    }
+
+    fn start_in(dir: TempDir, flags: &[&str], gate: Option<&Gate>) -> Demo {
         // SIGHUP must stop the demo even if the tests run under nohup.
         let demo = mcomp(&[&["demo"], flags].concat());
         let mut command = with_prefix(&["env", "--default-signal=HUP"], demo);
@@ -55,6 +101,9 @@ impl Demo {
             .current_dir("/")
             .stdout(Stdio::piped())
             .stderr(Stdio::piped());
+        if let Some(gate) = gate {
+            command.env("LD_PRELOAD", &gate.library);
+        }
         let mut child = command.spawn().expect("the demo starts");
         let lines = lines_of(child.stdout.take().expect("piped"));
         Demo {
@@ -288,9 +337,12 @@ fn an_interrupted_demo_leaves_nothing() {
         (5, Signal::INT),
         (6, Signal::TERM),
     ] {
-        let mut demo = Demo::start(&[]);
+        // Step 8 waits for these programs.
+        let gate = Gate::for_children_with("--program");
+        let mut demo = Demo::start_behind(&gate);
         wait_for_steps(&mut demo, steps);
         signal_pid(demo.child.id(), signal);
+        gate.open();
         let status = demo.wait();
         let stderr = demo.stderr();
         assert_eq!(
@@ -308,20 +360,29 @@ fn an_interrupted_demo_leaves_nothing() {
 
 #[test]
 fn the_next_demo_cleans_up_after_a_killed_one() {
-    let mut demo = Demo::start(&[]);
+    // Step 3 waits for the workers.
+    let gate = Gate::for_children_with("--worker");
+    let mut demo = Demo::start_behind(&gate);
     wait_for_steps(&mut demo, 1);
     assert_eq!(
         demo.shared_files(),
         [3, 1],
         "the files are seen while they are there"
     );
+    let running = demo.processes();
     signal_pid(demo.child.id(), Signal::KILL);
     assert_eq!(demo.wait().signal(), Some(9));
+    // A worker only asks to die with the demo once it runs.
+    gate.open();
+    // The next demo removes only a folder whose lock has been released.
+    for pid in running {
+        await_exit(pid);
+    }
     wait_until("no process is left", || demo.processes().is_empty());
     assert_eq!(demo.shared_files(), [0, 0], "the memory is gone at once");
     // The snapshot folder is left, unless another test's scratch cluster has already removed it.
     let dir = demo.dir.take().expect("the first one had it");
-    let mut next = Demo::start_in(dir, &[]);
+    let mut next = Demo::start_in(dir, &[], None);
     next.exits(0);
     assert_eq!(next.stderr(), "", "no messages");
 }

@@ -146,7 +146,7 @@ fn lose_machine(machines: &mut Machines, fail: impl FnOnce(&mut Machines)) -> Pr
 
 #[test]
 fn a_killed_pager_loses_only_stores_after_the_last_sync() {
-    let kill = |machines: &mut Machines| machines.pager(1).kill().expect("a kill");
+    let kill = |machines: &mut Machines| machines.kill_pager(1);
     lose_machine(&mut Machines::named(short_lease().start_servers()), kill)
         .ends_with_sigbus("the pager of this machine has ended");
 }

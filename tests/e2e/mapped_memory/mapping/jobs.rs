@@ -216,6 +216,7 @@ fn the_service_saves_the_stores_of_a_killed_job() {
     program.ok("fill 512 5");
     assert_eq!(job.processes().len(), 1, "the job has no pager of its own");
     job.signal(Signal::KILL);
+    wait_until("the job has ended", || job.processes().is_empty());
     machines.program(0).ok("check 512 5");
 }
 
@@ -317,8 +318,11 @@ fn the_service_waits_for_its_cluster_and_follows_a_replacement() {
     command.env("MCOMP_PAGER", "far").stdout(Stdio::piped());
     let mut service = Process(command.spawn().expect("a pager"));
     let lines = lines_of(service.0.stdout.take().expect("a pipe"));
-    for k in ["1MiB", "1MiB", "2MiB"] {
-        cluster.reset(Setup::new(1, k));
+    for replacement in [None, Some("1MiB"), Some("2MiB")] {
+        // A reset rewrites mcomp.cfg, and a starting service would exit if it found the file empty.
+        if let Some(k) = replacement {
+            cluster.reset(Setup::new(1, k));
+        }
         cluster.start_all_servers();
         cluster.wait_until_serving();
         wait_until("the service is ready for the new cluster", || {

@@ -110,6 +110,14 @@ impl Machines {
         &mut self.pagers[machine].as_mut().expect("machine 1 or 2").0
     }
 
+    /// Kills a machine's pager, and waits until it has exited. Until then, its threads could still
+    /// answer a recall or write back a block.
+    pub(super) fn kill_pager(&mut self, machine: usize) {
+        let pager = self.pager(machine);
+        pager.kill().expect("a kill");
+        pager.wait().expect("a child can be waited for");
+    }
+
     /// Whether links can be cut.
     pub(super) fn has_links(&self) -> bool {
         self.namespaces.is_some()

@@ -275,7 +275,7 @@ fn the_cluster_can_accept_each_loss_by_itself() {
     let mut writer = machines.program(1);
     writer.ok("store 8192 2");
     keep_storing(&machines.cluster, &mut writer, "count 8200");
-    machines.pager(1).kill().expect("a kill");
+    machines.kill_pager(1);
     assert_eq!(machines.program(2).ask("load 8192"), "2");
     wait_until("the log says so", || {
         machines
@@ -297,7 +297,7 @@ fn a_machine_that_dies_after_its_write_back_loses_nothing() {
     wait_until("the blocks are copies", || {
         std::fs::read(&path).is_ok_and(is_home)
     });
-    machines.pager(1).kill().expect("a kill");
+    machines.kill_pager(1);
     machines.program(2).ok("check 256 1");
 }
 
@@ -315,7 +315,7 @@ fn a_writer_that_dies_has_not_taken_the_part_of_its_neighbour() {
         assert_eq!(neighbour.ask(&format!("load {}", block * BLOCK)), "0");
     }
     victim.ok("fill 100 1");
-    machines.pager(1).kill().expect("a kill");
+    machines.kill_pager(1);
     assert_eq!(neighbour.ask(&format!("load {}", 100 * BLOCK)), "7");
 }
 

@@ -85,7 +85,7 @@ fn the_exit_of_the_last_program_waits_until_its_pager_has_left() {
     let mut program = machines.program(1);
     program.ok("fill 256 1");
     program.exit();
-    machines.pager(1).kill().expect("a kill");
+    machines.kill_pager(1);
     assert_eq!(
         machines
             .cluster

@@ -341,7 +341,7 @@ fn lost_blocks_are_saved_as_poisoned_and_restored_as_lost() {
     let unpoisoned = run_json(&machines.cluster, &["snapshot", "create"]);
     let mut victim = machines.program(1);
     keep_changing(&mut victim, &places);
-    machines.pager(1).kill().expect("a kill");
+    machines.kill_pager(1);
     let cluster = &machines.cluster;
     wait_until("the blocks are poisoned", || torn_blocks(cluster) == 2);
 
@@ -434,7 +434,7 @@ fn poisoned_blocks_are_zeroed_only_in_freed_memory() {
     let mut without_allocation = machines.client(1);
     without_allocation.ok(&format!("map-range {plain} 8"));
     keep_changing(&mut without_allocation, &[0]);
-    machines.pager(1).kill().expect("a kill");
+    machines.kill_pager(1);
     let cluster = &machines.cluster;
     let is_zero = |addr| read_word(&cluster.client(), addr + 8).is_ok_and(|word| word == 0);
     cluster.ok(&["free", "early"]);
@@ -467,7 +467,7 @@ fn after_a_death(setup: Setup, before: impl FnOnce(&Cluster)) -> Machines {
     for command in ["map old", "fill 256 1"] {
         victim.ok(command);
     }
-    machines.pager(1).kill().expect("a kill");
+    machines.kill_pager(1);
     let path = machines.cluster.config_path();
     let text = std::fs::read_to_string(path).expect("mcomp.cfg");
     std::fs::write(path, text.replace("lease = \"9s\"", "lease = \"3s\"")).expect("mcomp.cfg");

@@ -297,7 +297,7 @@ impl Run {
         if self.machines.has_links() {
             self.machines.cut_off(dead);
         }
-        self.machines.pager(dead).kill().expect("a kill");
+        self.machines.kill_pager(dead);
         let victims = self
             .workers
             .iter()

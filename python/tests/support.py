@@ -114,10 +114,10 @@ def memory_cgroup(limit):
         folder.rmdir()
 
 
-def delete_files_of(cluster):
-    """systemd-logind does this with `RemoveIPC=yes`."""
+def delete_files_of(cluster, prefix=""):
+    """systemd-logind does this with `RemoveIPC=yes`. Only names that start with `prefix` go."""
     # The folder goes last, so that its return shows that the node daemon has seen all deletions.
-    for path in sorted(Path("/dev/shm").glob(f"*{cluster.name}*"), key=Path.is_dir):
+    for path in sorted(Path("/dev/shm").glob(f"{prefix}*{cluster.name}*"), key=Path.is_dir):
         # The folder disappears at once, so that the repair can't race with our deletion.
         doomed = path.rename(path.with_name(f"deleted-{os.getpid()}"))
         subprocess.run(["rm", "-r", doomed], check=True)
@@ -148,14 +148,78 @@ def stop_pid(pid):
     wait_until(has_stopped)
 
 
+def has_exited(pid):
+    """Returns whether all threads of a process have exited, so that its files are closed."""
+    try:
+        status = Path(f"/proc/{pid}/status").read_text()
+    except (FileNotFoundError, ProcessLookupError):
+        return True
+    # The main thread is already a zombie while the other threads are still exiting.
+    return "(zombie)" in status and "\nThreads:\t1\n" in status
+
+
+def wait_for_exit(*pids):
+    wait_until(lambda: all(map(has_exited, pids)))
+
+
+def kill_pid(pid):
+    """Kills a process and waits until it has exited. It need not be our child.
+
+    Sending SIGKILL is not enough. The process keeps its sockets and locks until each of its threads
+    has had a core.
+    """
+    os.kill(pid, signal.SIGKILL)
+    wait_for_exit(pid)
+
+
+def stop_unless_exited(pid):
+    """Like `stop_pid`, for a process that can finish its work and exit at any moment."""
+
+    def is_at_rest():
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            threads = Path(f"/proc/{pid}/task").iterdir()
+            if all("(stopped)" in (each / "status").read_text() for each in threads):
+                return True
+        return has_exited(pid)
+
+    with contextlib.suppress(ProcessLookupError):
+        os.kill(pid, signal.SIGSTOP)
+        wait_until(is_at_rest, interval=0.001)
+
+
+def await_kernel_function(pid, name):
+    """Waits until a process's main thread sleeps in a kernel function whose name contains `name`.
+
+    Python misses a signal that arrives just before a blocking call, so signal it only after this.
+    """
+    wait_until(lambda: name in Path(f"/proc/{pid}/wchan").read_text())
+
+
+def await_watched_job(controller):
+    """Waits until `mcomp scratch` has told its node daemon which job to end if it is killed.
+
+    The job is already running by then. The controller starts its thread "job" right afterwards.
+    """
+
+    def has_thread():
+        # A thread can exit while we look.
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            threads = Path(f"/proc/{controller.pid}/task").iterdir()
+            return any((each / "comm").read_text() == "job\n" for each in threads)
+        return False
+
+    wait_until(has_thread)
+
+
 def check_ctrl_c_ends(call):
     """The call must be one that would otherwise wait for longer than `TIMEOUT`."""
     main = threading.main_thread().ident
     ctrl_c = threading.Timer(0.2, signal.pthread_kill, [main, signal.SIGINT])
     deadline = time.monotonic() + TIMEOUT
-    ctrl_c.start()
     try:
-        with pytest.raises(KeyboardInterrupt):
+        # The timer starts inside the block, or an early signal would end the whole run of pytest.
+        with pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            ctrl_c.start()
             call()
     finally:
         ctrl_c.cancel()
@@ -179,7 +243,7 @@ def check_exit_waits_for_the_pager(*line):
             finally:
                 own_pager.send_signal(signal.SIGCONT)
             assert process.wait(TIMEOUT) == 0
-        own_pager.kill()
+        kill_pid(own_pager.pid)
         assert mcomp.raw.read("word") == b"\7"
 
 

@@ -23,7 +23,7 @@ from mcomp._named_bytes import Drafts
 from mcomp.cache import CachedDataset, _room
 from mcomp.cache._pieces import Pieces
 from mcomp.cache._store import Store
-from support import TIMEOUT, memory_cgroup, program, stop_pid, wait_until
+from support import TIMEOUT, kill_pid, memory_cgroup, program, stop_pid, wait_until
 
 MIB = 1 << 20
 FORK = multiprocessing.get_context("fork")
@@ -419,7 +419,7 @@ def test_a_restarted_server_costs_no_error():
         for pieces in 1, 3:
             wait_until(lambda pieces=pieces: len(mcomp.ls("samples/")) >= pieces)
             wait_until(lambda: "pid" in mcomp.status()[pieces // 2])  # noqa: B023
-            os.kill(mcomp.status()[pieces // 2]["pid"], signal.SIGKILL)
+            kill_pid(mcomp.status()[pieces // 2]["pid"])
         for epoch in epochs:
             epoch.result(TIMEOUT)
         read(cached)

@@ -178,6 +178,9 @@ def test_a_stopped_filler_delays_others_only_briefly(model, end, monkeypatch):
             patch.setattr(_copies, "STALL_SECONDS", 0.1)
             get_privately(name, "stopped")
         filler.send_signal(end)
+        if end == signal.SIGKILL:
+            # Until it has exited, it holds its lock and looks like a stopped filler.
+            filler.wait(TIMEOUT)
         array = mcomp.get(name)["a"]
         assert (array.min(), file_of(array)[0]) == (7, str(path))
         assert filler.stdout.read() == ("7\n" if end == signal.SIGCONT else "")

@@ -23,7 +23,7 @@ import pyarrow as pa
 import pytest
 import xarray as xr
 from astropy.utils.masked import Masked
-from hypothesis import given, settings
+from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.extra import numpy as arrays
 from mcomp._casts import _lossless
@@ -92,7 +92,9 @@ def test_values_that_would_change_are_refused():
 NUMBERS = st.sampled_from(["?", "i1", ">i4", "i8", "u1", "u4", "u8", "f2", "f4", ">f8"])
 
 
-@settings(max_examples=200, deadline=None, database=None)
+@settings(
+    max_examples=200, deadline=None, database=None, suppress_health_check=[HealthCheck.too_slow]
+)
 @given(arrays.arrays(NUMBERS, 1), NUMBERS, st.booleans())
 def test_a_number_is_refused_only_if_numpy_would_change_it(values, dtype, as_list):
     with np.errstate(all="ignore"):

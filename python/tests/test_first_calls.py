@@ -17,7 +17,7 @@ import psutil
 import pytest
 import xarray as xr
 from astropy import units
-from support import TIMEOUT, program, stop_pid, wait_until
+from support import TIMEOUT, kill_pid, program, stop_pid, wait_until
 
 
 @pytest.mark.parametrize(("text", "size"), [("1MB", 245 * 4096), ("1.5 MiB", 3 << 19)])
@@ -135,7 +135,7 @@ def test_a_killed_cluster_is_not_listed(tmp_path):
         for process in processes:
             stop_pid(process.pid)
         for process in reversed(processes):
-            process.kill()
+            kill_pid(process.pid)
         wait_until(lambda: name not in error_of("-m", "mcomp", "ls", folder=tmp_path))
     # The next cluster removes the files.
     mcomp.scratch(1, "1MiB").close()

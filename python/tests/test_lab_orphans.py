@@ -14,7 +14,7 @@ import mcomp
 import numpy as np
 import psutil
 import pytest
-from support import TESTS, TIMEOUT, program, wait_until
+from support import TESTS, TIMEOUT, kill_pid, program, wait_until
 from test_lab import _find_the_lab, pytestmark  # noqa: F401
 
 SAVED = lab.FOLDER / "saved"
@@ -150,7 +150,7 @@ def test_nodes_that_stay_cut_off_save_and_clean_up(machines, options, expected):
 
 def restart_at_once():
     with started(2, resume=str(SAVED)) as job:
-        controller_of(job).kill()
+        kill_pid(controller_of(job).pid)
         return resumed_values()
 
 
@@ -164,7 +164,7 @@ def overtake_a_late_save():
         # The node's attempts to save fail until the second run is over.
         jobs.shell(0, f"mount --bind -o ro {SAVED} {SAVED}")
         lab.link(1, "cut")
-        controller_of(job).kill()
+        kill_pid(controller_of(job).pid)
     with mcomp.scratch(1, resume=SAVED, keep=1):
         mcomp.put("table", np.full(9, 2))
     (own,) = SAVED.glob("*.mcs")

@@ -15,10 +15,9 @@ import lab
 import mcomp
 import moosefs
 import numpy as np
-import psutil
 import pytest
 from jobs import MIB, STRIPE
-from support import ROOT, TIMEOUT, command, wait_until
+from support import ROOT, TIMEOUT, command, kill_pid, stop_pid, wait_until
 
 pytestmark = pytest.mark.root("a lab needs root")
 needs_strace = pytest.mark.skipif(not shutil.which("strace"), reason="strace is not installed")
@@ -314,11 +313,12 @@ def resume_after_a_kill_on_moosefs():
         refused = subprocess.run([*prune, folder], capture_output=True, text=True, check=False)
         assert "a job is using" in refused.stderr, "the lock doesn't reach the login node"
         # We stop all of the job's processes first, so that none of them can clean up.
-        victims = set(jobs.processes(0)) - before
-        for end in psutil.Process.suspend, psutil.Process.kill:
-            for process in victims:
-                with contextlib.suppress(psutil.NoSuchProcess):
-                    end(process)
+        victims = sorted(process.pid for process in set(jobs.processes(0)) - before)
+        for pid in victims:
+            stop_pid(pid)
+        # Children go first, because the death of a parent can wake or kill them.
+        for pid in reversed(victims):
+            kill_pid(pid)
     assert job.returncode != 0
     with mcomp.scratch(1, "4MiB", resume=folder):
         assert mcomp.get("step") == 7

@@ -24,7 +24,17 @@ import mcomp
 import numpy as np
 import psutil
 import pytest
-from support import ROOT, TESTS, TIMEOUT, program, run, stop_pid, wait_until
+from support import (
+    ROOT,
+    TESTS,
+    TIMEOUT,
+    kill_pid,
+    program,
+    run,
+    stop_pid,
+    wait_for_exit,
+    wait_until,
+)
 
 SAVED = lab.FOLDER / "saved"
 KEY = SAVED / "mcomp.snapshot-key"
@@ -77,7 +87,7 @@ def hold_the_gil(job):
 
 def kill_controller_and_hold_the_gil(job):
     hold_the_gil(job)
-    job.controller.kill()
+    kill(job.controller)
 
 
 def handle_and_go_on(job):
@@ -217,17 +227,24 @@ def server(machine):
 
 def kill_processes(_):
     for process in jobs.snapshot_process(0), server(1):
-        process.kill()
+        kill(process)
 
 
 def lose_memory(_):
     jobs.shell(1, "rm /dev/shm/mcomp.*")
-    server(1).kill()
+    kill(server(1))
+
+
+def kill_node_daemon(_):
+    children = server(1), jobs.snapshot_process(1)
+    kill(children[0].parent())
+    # They die only after their parent, and could complete a save until then.
+    wait_for_exit(*(child.pid for child in children))
 
 
 def kill(process):
-    with contextlib.suppress(psutil.NoSuchProcess):
-        process.kill()
+    with contextlib.suppress(ProcessLookupError):
+        kill_pid(process.pid)
 
 
 @dataclasses.dataclass
@@ -277,13 +294,11 @@ NEEDS = {
         is_essential=True,
     ),
     "any thread": Need(lambda job: limit_threads(job, 1, spare=0), "thread", is_essential=True),
-    "a node daemon": Need(
-        lambda _: server(1).parent().kill(), "m1: its node daemon has ended", is_essential=True
-    ),
+    "a node daemon": Need(kill_node_daemon, "m1: its node daemon has ended", is_essential=True),
     # If SIGTERM arrives just before a blocking read, Python doesn't run its handler. Our native
     # fallback thread then ends the job, and prints the second of these messages.
     "the controller": Need(
-        lambda job: job.controller.kill(), "`mcomp scratch` was killed|cannot tell whether"
+        lambda job: kill(job.controller), "`mcomp scratch` was killed|cannot tell whether"
     ),
     "the controller and the GIL": Need(kill_controller_and_hold_the_gil, "cannot tell whether"),
 }

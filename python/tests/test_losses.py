@@ -22,7 +22,7 @@ import pytest
 from distributed import Client, Nanny, Scheduler, SpecCluster
 from mcomp._jobs import _scratch
 from mcomp.errors import ClusterLostError
-from support import TIMEOUT, command, stop_pid, wait_until
+from support import TIMEOUT, command, kill_pid, stop_pid, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -119,25 +119,18 @@ def pid_of(server):
 
 def kill_with_their_files(cluster, pids):
     """Deletes the segments and the metadata of servers, and kills them. `pids` is by server ID."""
-    processes = {server: psutil.Process(pid) for server, pid in pids.items()}
-    (daemon,) = {process.ppid() for process in processes.values()}
+    (daemon,) = {psutil.Process(pid).ppid() for pid in pids.values()}
     # Once a second, the node daemon restores the links to the metadata that a server has locked.
     # We therefore keep it stopped until the servers have exited and released those locks.
     stop_pid(daemon)
     try:
-        for server, process in processes.items():
+        for server, pid in pids.items():
             os.remove(f"/dev/shm/mcomp.{cluster.name}.{server}")
             for log in Path(cluster.config).parent.glob(f"metadata/*.{server}.*"):
                 log.unlink()
-            process.kill()
-        wait_until(lambda: all(has_exited(process) for process in processes.values()))
+            kill_pid(pid)
     finally:
         os.kill(daemon, signal.SIGCONT)
-
-
-def has_exited(process):
-    """The main thread can become a zombie while other threads still hold the process's files."""
-    return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() == 1
 
 
 @pytest.mark.parametrize("replicas", [1, 3])

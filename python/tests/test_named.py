@@ -2,7 +2,6 @@
 
 import contextlib
 import fcntl
-import functools
 import json
 import os
 import re
@@ -19,7 +18,17 @@ import mcomp._jobs._named
 import numpy as np
 import psutil
 import pytest
-from support import TIMEOUT, command, delete_files_of, program, run, stop_pid, wait_until
+from support import (
+    TIMEOUT,
+    command,
+    delete_files_of,
+    has_exited,
+    program,
+    run,
+    stop_pid,
+    stop_unless_exited,
+    wait_until,
+)
 
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch"]
 
@@ -37,11 +46,7 @@ def processes_of(name):
 
 
 def have_exited(processes):
-    for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            if process.is_running() and process.status() != psutil.STATUS_ZOMBIE:
-                return False
-    return True
+    return all(not process.is_running() or has_exited(process.pid) for process in processes)
 
 
 @pytest.fixture
@@ -158,17 +163,14 @@ def test_a_successor_resumes_from_the_newest_state(name, tmp_path, ending):
                 process.send_signal(signal.SIGHUP)
     else:
         processes[0].send_signal(signal.Signals[ending])
-    wait_until(lambda: [entry["state"] for entry in listed(name)] != ["running"])
+    # A slow controller is listed as unresponsive, and might not have seen the signal yet.
+    wait_until(lambda: all(entry["state"] == "stopping" for entry in listed(name)))
 
     second = mcomp.scratch(name=name, resume=tmp_path)
     assert second.config != first.config
     assert second.resumed is not None
     first.stop()
     assert mcomp.attach("table")[-1] == 2
-
-
-def is_at_rest(process):
-    return process.status() in (psutil.STATUS_STOPPED, psutil.STATUS_ZOMBIE)
 
 
 def pause_during_the_exit_snapshot(name, folder, end):
@@ -185,8 +187,7 @@ def pause_during_the_exit_snapshot(name, folder, end):
         end(controller)
         wait_until(lambda: any(folder.glob("*.tmp")) or any(folder.glob("*.mcs")), interval=0)
         with contextlib.suppress(psutil.NoSuchProcess):
-            controller.suspend()
-            wait_until(functools.partial(is_at_rest, controller))
+            stop_unless_exited(controller.pid)
             if not any(folder.glob("*.mcs")):
                 wait_until(lambda: any(folder.glob("*.mcs")))
                 return steps, controller

@@ -8,7 +8,7 @@ import uuid
 from pathlib import Path
 
 import mcomp
-from support import TIMEOUT, run, wait_until
+from support import TIMEOUT, await_watched_job, run, wait_until
 
 OLD_PYTHON = [sys.executable, str(Path(__file__).with_name("old_kernel.py")), sys.executable]
 OLD_MCOMP = [*OLD_PYTHON, "-m", "mcomp"]
@@ -111,8 +111,8 @@ def test_a_killed_scratch_command_ends_its_job():
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
     with subprocess.Popen(line, **pipes) as controller:
         config = controller.stdout.readline().strip()
-        # The node daemon learns of the job a moment after its start.
         run(*OLD_MCOMP, "--config", config, "read", "0", "1")
+        await_watched_job(controller)
         controller.kill()
         os.set_blocking(controller.stdout.fileno(), False)
         wait_until(lambda: controller.stdout.buffer.raw.read(1) == b"")

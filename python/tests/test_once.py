@@ -16,7 +16,7 @@ import mcomp._jobs._scratch
 import numpy as np
 import pytest
 from mcomp.errors import KeyReusedError, UnknownOutcomeError
-from support import TIMEOUT, command, program, stop, wait_until
+from support import TIMEOUT, command, program, stop_unless_exited, wait_until
 
 ROWS = 6000
 
@@ -301,7 +301,7 @@ def stopped_halfway(array, number=0):
     before = array[:1000].sum()
     with program(LONG_CALL, number) as process:
         wait_until(lambda: array[:1000].sum() > before, interval=0)
-        stop(process)
+        stop_unless_exited(process.pid)
         yield process
 
 

@@ -16,7 +16,7 @@ import psutil
 import pytest
 from distributed import Client, LocalCluster
 from mcomp import _command
-from support import TIMEOUT, command, wait_until
+from support import TIMEOUT, command, stop_unless_exited, wait_until
 
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
 
@@ -88,7 +88,7 @@ def kill_during_exit_snapshot(folder, victim):
         # The master creates its temporary file after the cut, and then waits for the copy.
         wait_until(lambda: any(folder.glob(".mcs-*.tmp")) or any(folder.glob("*.mcs")), interval=0)
         with contextlib.suppress(psutil.NoSuchProcess):
-            copier.suspend()
+            stop_unless_exited(copier.pid)
             if not any(folder.glob("*.mcs")):
                 was_in_time.set()
                 process.kill()

@@ -23,7 +23,18 @@ import pytest
 from distributed import Client, LocalCluster
 from mcomp._jobs import _proxy
 from mcomp._jobs._controller import Controller, spawn_controller
-from support import MACHINES, TIMEOUT, command, delete_files_of, program, stop_pid, wait_until
+from support import (
+    MACHINES,
+    TIMEOUT,
+    await_kernel_function,
+    await_watched_job,
+    command,
+    delete_files_of,
+    kill_pid,
+    program,
+    stop_pid,
+    wait_until,
+)
 
 NO_START = f"^the cluster did not start on {os.uname().nodename}: "
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--servers=1", "--size=1MiB"]
@@ -85,8 +96,8 @@ def test_the_next_node_daemon_removes_a_dead_cluster_and_no_living_one(tmp_path)
         daemon = parent_of(processes_with(config)[0])
         controller = parent_of(daemon)
         stop_pid(controller)
-        os.kill(daemon, signal.SIGKILL)
-        os.kill(controller, signal.SIGKILL)
+        kill_pid(daemon)
+        kill_pid(controller)
         wait_until(lambda: not processes_with(config))
         with mcomp.scratch(1, "1MiB", snapshots=tmp_path / "new"):
             wait_until(lambda: not remains(config))
@@ -195,6 +206,10 @@ client.raw.write(0, payload)
     assert (b"known plaintext" in carried) == is_plain
 
 
+def has_pending_signal(pid):
+    return not re.search(r"ShdPnd:\s+0+\n", Path(f"/proc/{pid}/status").read_text())
+
+
 def test_the_command_passes_the_terminal_signals_and_the_exit_code():
     job = """
 import os, signal, mcomp
@@ -214,6 +229,8 @@ raise SystemExit(7)
         config, has_terminal = controller.stdout.readline().split()
         keys.write(b"\x03")
         assert controller.stdout.readline() == "SIGINT 0\n"
+        # The kernel would merge our signal with the terminal's, which is not passed on.
+        wait_until(lambda: not has_pending_signal(controller.pid))
         controller.send_signal(signal.SIGINT)
         assert controller.stdout.readline() == "SIGINT 1\n"
         controller.terminate()
@@ -222,7 +239,12 @@ raise SystemExit(7)
 
 
 def test_ctrl_c_reaches_a_job_that_has_left_the_process_group():
-    job = "import os, sys; os.setpgid(0, 0); print(flush=True); os.read(int(sys.argv[1]), 1)"
+    job = """
+import os, sys
+os.setpgid(0, 0)
+print(os.getpid(), flush=True)
+os.read(int(sys.argv[1]), 1)
+"""
     (terminal, far), (reader, writer) = pty.openpty(), os.pipe()
     line = ["setsid", "--ctty", *SCRATCH, "--", sys.executable, "-c", job, str(reader)]
     options = {"stdin": far, "stdout": subprocess.PIPE, "pass_fds": [reader]}
@@ -234,7 +256,7 @@ def test_ctrl_c_reaches_a_job_that_has_left_the_process_group():
     ):
         os.close(far)
         os.close(reader)
-        controller.stdout.readline()
+        await_kernel_function(int(controller.stdout.readline()), "pipe")
         keys.write(b"\x03")
         assert controller.wait(TIMEOUT) == 128 + signal.SIGINT
 
@@ -403,6 +425,8 @@ def job_that_cannot_save(folder, starter):
         try:
             said = next(line for line in job.stderr if "exit snapshot" in line)
             assert re.search(f"keeps its memory.*{folder}", said)
+            if starter == "python":
+                await_kernel_function(job.pid, "futex")
             yield job, int(re.search(r"`kill (\d+)`", said)[1])
         finally:
             job.terminate()
@@ -531,11 +555,12 @@ assert mcomp.get("state")["sums"].tolist() == [499500] * 2
     ids=["python", "command"],
 )
 def test_ctrl_c_names_a_silent_server_that_the_exit_snapshot_waits_for(tmp_path, prefix, start):
-    code = f"import mcomp\n{start}\nprint(mcomp.status()[0]['pid'])\ninput()"
+    code = f"import mcomp, os\n{start}\nprint(mcomp.status()[0]['pid'], os.getpid())\ninput()"
     line = [*prefix, sys.executable, "-uc", code]
     pipes = dict.fromkeys(["stdin", "stdout", "stderr"], subprocess.PIPE)
     with subprocess.Popen(line, cwd=tmp_path, text=True, **pipes) as job:
-        server = psutil.Process(int(job.stdout.readline()))
+        server, python = (psutil.Process(int(pid)) for pid in job.stdout.readline().split())
+        await_kernel_function(python.pid, "pipe")
         try:
             stop_pid(server.pid)
             job.send_signal(signal.SIGINT)
@@ -692,8 +717,7 @@ def test_a_killed_command_ends_its_job():
     line = [*SCRATCH, "--", "sh", "-c", 'echo "$MCOMP_CONFIG"; exec sleep 600']
     with subprocess.Popen(line, stdout=subprocess.PIPE, text=True) as controller:
         config = controller.stdout.readline().strip()
-        # The node daemon learns of the job a moment after its start.
-        command("--config", config, "read", "0", "1")
+        await_watched_job(controller)
         controller.kill()
         assert controller.stdout.read() == ""
     wait_until(lambda: not remains(config))

@@ -6,14 +6,13 @@ import signal
 import socket
 import subprocess
 import sys
-from pathlib import Path
 
 import jobs
 import lab
 import mcomp
 import psutil
 import pytest
-from support import TESTS, TIMEOUT, program, wait_until
+from support import TESTS, TIMEOUT, await_kernel_function, program, wait_until
 from test_lab import _find_the_lab  # noqa: F401
 
 HANG = """
@@ -25,10 +24,6 @@ def hang(library=ctypes.PyDLL):
     lock(mutex)
 """
 """Defines a call that never returns, not even for a signal. With `PyDLL`, it holds the GIL."""
-
-
-def await_kernel_function(pid, name):
-    wait_until(lambda: name in Path(f"/proc/{pid}/wchan").read_text())
 
 
 def terminate_in_hang(process, pid):

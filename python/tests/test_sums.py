@@ -3,8 +3,6 @@ break.
 """
 
 import contextlib
-import os
-import signal
 import socket
 import subprocess
 import threading
@@ -13,6 +11,7 @@ from pathlib import Path
 import lab
 import mcomp
 import numpy as np
+from support import kill_pid
 from test_lab import _find_the_lab, pytestmark  # noqa: F401
 
 MACHINES, PROCESSES, BINS, CALL = 3, 8, 30_000, 2_500
@@ -61,7 +60,7 @@ def add(process):
 
 
 def kill(server):
-    os.kill(mcomp.status()[server]["pid"], signal.SIGKILL)
+    kill_pid(mcomp.status()[server]["pid"])
 
 
 def kill_and_start(server):

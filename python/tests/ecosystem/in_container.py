@@ -2,7 +2,6 @@
 
 import os
 import signal
-import subprocess
 import sys
 import tempfile
 import threading
@@ -14,7 +13,7 @@ import numpy as np
 import pytest
 
 sys.path.append(str(Path(__file__).parents[1]))
-from support import wait_until
+from support import delete_files_of, wait_until
 
 MIB = 1 << 20
 ROW = np.random.default_rng(0).integers(256, size=MIB, dtype="u1")
@@ -67,11 +66,11 @@ def use_every_way():
 def lose_files():
     """The links to anonymous memory and to the metadata return, so a server survives a kill."""
     # systemd-logind deletes all of them at a logout.
-    for files in "mcomp*", "mcomp-*":
+    for prefix in "mcomp", "mcomp-":
         with tempfile.TemporaryDirectory() as saved:
             cluster = mcomp.scratch(1, "64MiB", resume=saved)
             table = mcomp.put("table", np.arange(3))
-            subprocess.check_call(f"rm -rf /dev/shm/{files}", shell=True)
+            delete_files_of(cluster, prefix)
             wait_until(Path(cluster.config).exists)
             wait_until(Path(f"/dev/shm/mcomp.{cluster.name}.0").exists)
             kill_server()

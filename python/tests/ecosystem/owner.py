@@ -13,6 +13,9 @@ from pathlib import Path
 import mcomp
 import numpy as np
 
+sys.path.append(str(Path(__file__).parents[1]))
+from support import wait_for_exit
+
 
 def visit(array):
     """Runs on each machine. It leaves a pager and a copy behind."""
@@ -91,7 +94,11 @@ def on_ray():
 def kill_and_await_restart(cluster):
     """Kills this machine's server and snapshot process. A snapshot then needs both of them back."""
     before = {server["pid"] for server in cluster.status()}
-    subprocess.check_call(["pkill", "-KILL", "-f", " (server|snapshotter) --id "])
+    pattern = " (server|snapshotter) --id "
+    pids = subprocess.check_output(["pgrep", "-f", pattern], text=True).split()
+    subprocess.check_call(["pkill", "-KILL", "-f", pattern])
+    # Until the old snapshot process has exited, its port still accepts our connection.
+    wait_for_exit(*pids)
     while True:
         after = {server.get("pid") for server in cluster.status()}
         if None not in after and after != before:

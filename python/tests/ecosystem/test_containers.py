@@ -11,7 +11,7 @@ import lab
 import pytest
 import schedulers
 from schedulers import as_user, remains, run_in_lab
-from support import TIMEOUT, memory_cgroup, wait_until
+from support import TIMEOUT, memory_cgroup, wait_for_exit, wait_until
 
 pytestmark = schedulers.MARKS
 
@@ -92,7 +92,10 @@ def intrude_and_kill(cgroup):
             line = lab.command_on(0, *stranger, "head", "-c1", path)
             assert b"denied" in subprocess.run(line, capture_output=True, check=False).stderr
         assert counter(cgroup, "shmem") > 190 << 20
+        pids = schedulers.output(0, "pgrep", "--uid", str(schedulers.USER_ID)).split()
         schedulers.output(0, "sh", "-c", "kill -s STOP -- -1; kill -s KILL -- -1")
+        # The next cluster removes the folder only if nobody holds its lock.
+        lab.on(0, wait_for_exit, *pids).result()
         owner.kill()
         owner.wait(TIMEOUT)
     # Only the folder with the configuration is left.

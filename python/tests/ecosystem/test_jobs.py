@@ -13,7 +13,7 @@ import lab
 import pytest
 import schedulers
 from schedulers import SCRATCH, as_user, output, remains, run_in_lab, started
-from support import TIMEOUT, wait_until
+from support import TIMEOUT, wait_for_exit, wait_until
 
 pytestmark = schedulers.MARKS
 
@@ -137,7 +137,9 @@ def test_a_snapshot_in_the_folder_of_another_machine_does_not_count():
 def run_batch_jobs():
     prepare("slurm")
     with started(0, *SCRATCH, "--on=slurm", "--", "sh", "-c", "echo; exec cat"):
+        pids = output(1, "pgrep", "-f", "/mcom[p] ").split()
         output(1, "pkill", "-KILL", "-f", "/mcom[p] ")
+        lab.on(1, wait_for_exit, *pids).result()
     assert all("mcomp" in name and " " not in name for name in remains())
     assert remains([1])
     output(0, "scancel", "1")
@@ -291,11 +293,12 @@ def stop_one_controller_and_lose_another():
         started(2, *SCRATCH, "--on=m1", *job) as (lost, _),
     ):
         kill(0, "STOP", f"-{pid}")
+        # nsenter stops itself once its child, the controller, has stopped.
+        os.waitpid(stopped.pid, os.WUNTRACED)
         lab.link(2, "cut")
         # The first controller has then been stopped for longer than the second one was silent.
         wait_until(lambda: not output(1, "ls", "/dev/shm"))
         kill(0, "CONT", f"-{pid}")
-        # nsenter has stopped with its child.
         stopped.send_signal(signal.SIGCONT)
         stopped.stdin.close()
         assert stopped.wait(TIMEOUT) == 0

@@ -54,10 +54,9 @@ def to_new_array(value: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
     if isinstance(value, np.ndarray):
         return np.asarray(value)
     converted = np.asarray(value, dtype)
-    if dtype is None:
-        # NumPy's common dtype can round an integer, or turn a number into a string.
-        if _masks_and_units.is_nested(value) and not converted.dtype.hasobject:
-            converted = _lossless.cast(value, converted.dtype)
+    # NumPy's common dtype can round an integer, or turn a number into a string.
+    if dtype is None and _masks_and_units.is_nested(value) and not converted.dtype.hasobject:
+        converted = _lossless.cast(value, converted.dtype)
     if not _padding.is_in(converted.dtype):
         return converted
     # We copy the elements, because they might still be in the memory of the caller's value.

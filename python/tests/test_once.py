@@ -2,7 +2,6 @@
 
 import contextlib
 import json
-import os
 import pickle
 import signal
 import threading
@@ -16,7 +15,7 @@ import mcomp._jobs._scratch
 import numpy as np
 import pytest
 from mcomp.errors import KeyReusedError, UnknownOutcomeError
-from support import TIMEOUT, command, program, stop_unless_exited, wait_until
+from support import TIMEOUT, command, kill_pid, program, stop_unless_exited, wait_until
 
 ROWS = 6000
 
@@ -451,7 +450,8 @@ def test_killed_servers_fail_no_call_and_repeat_no_element():
                 for server in (0, 1, 0, 1):
                     before = array[index[0]]
                     wait_until(lambda before=before: array[index[0]] > before, interval=0)
-                    os.kill(mcomp.status()[server]["pid"], signal.SIGKILL)
+                    wait_until(lambda server=server: "pid" in mcomp.status()[server])
+                    kill_pid(mcomp.status()[server]["pid"])
                     array[:].sum()
             finally:
                 is_over.set()

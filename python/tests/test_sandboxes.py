@@ -9,14 +9,15 @@ from pathlib import Path
 import mcomp
 import psutil
 import pytest
-from support import TIMEOUT, run, wait_until
+from support import TESTS, TIMEOUT, run, wait_until
 
 MIB = 1 << 20
 SANDBOX = [sys.executable, Path(__file__).with_name("sandbox.py")]
 MCOMP = [sys.executable, "-m", "mcomp"]
 
 JOB = """
-import mcomp, os, signal, sys
+import mcomp, os, sys
+from support import kill_pid
 MIB = 1 << 20
 folder, size = sys.argv[1], sys.argv[2] or None
 with mcomp.scratch(1, size, resume=folder) as cluster:
@@ -28,7 +29,7 @@ with mcomp.scratch(1, size, resume=folder) as cluster:
     assert reserved > 8 * MIB
     old[:] = 1
     assert mcomp.snapshot()["old"][:].all()
-    os.kill(mcomp.status()[0]["pid"], signal.SIGKILL)
+    kill_pid(mcomp.status()[0]["pid"])
     old[0] = 2
     assert old[:].sum() == 8 * MIB + 1
     mcomp.remove("old")
@@ -66,7 +67,9 @@ def host(request, tmp_path_factory):
 @pytest.mark.parametrize("size", ["", "16MiB"])
 def test_a_job_survives_a_killed_server_reuses_memory_and_resumes(host, size, tmp_path):
     prefix, reason = host
-    assert reason in run(*prefix, sys.executable, "-c", JOB, tmp_path, size, timeout=TIMEOUT)
+    assert reason in run(
+        *prefix, sys.executable, "-c", JOB, tmp_path, size, cwd=TESTS, timeout=TIMEOUT
+    )
 
 
 def test_the_demo_skips_its_pointers(host, tmp_path):

@@ -38,6 +38,7 @@ jobs:
   build:
     needs: version
     strategy:
+      fail-fast: false
       matrix:
         include:
           - { part: python, machine: ubuntu-24.04 }
@@ -70,6 +71,7 @@ jobs:
   debian:
     needs: version
     strategy:
+      fail-fast: false
       matrix:
         machine: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.machine }}
@@ -99,6 +101,7 @@ jobs:
   test-package:
     needs: debian
     strategy:
+      fail-fast: false
       matrix:
         machine: [ubuntu-24.04, ubuntu-24.04-arm]
     runs-on: ${{ matrix.machine }}

@@ -37,13 +37,13 @@ def fine_binning(is_quick):
     return run_binning(shape, points, ["shuffle"])
 
 
-def run_binning(shape, points, rivals):
+def run_binning(shape, points, baselines):
     lab.start_cluster(f"{4 * shape[0] * shape[1] // MIB + 16}MiB", servers=2)
     # The scheduler and the workers import this file for the functions of the tasks.
     paths = [os.path.dirname(os.path.abspath(__file__)), os.environ.get("PYTHONPATH")]
     os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
     others.start_dask(2, [0, 1])
-    return lab.on(2, bin_points, shape, points, rivals).result()
+    return lab.on(2, bin_points, shape, points, baselines).result()
 
 
 def granule(number, size, shape):
@@ -88,7 +88,7 @@ def join_pairs(pairs, length, dtypes):
     ]
 
 
-def bin_points(shape, points, rivals):
+def bin_points(shape, points, baselines):
     import dask
     import dask.array as da
     from distributed import wait
@@ -142,7 +142,7 @@ def bin_points(shape, points, rivals):
         keyed, keyed_totals = measure(lambda: with_mcomp(itertools.count()))
         assert totals[1].sum() == keyed_totals[1].sum() == points
         rows = []
-        for other in rivals:
+        for other in baselines:
             theirs, expected = measure(with_shuffle if other == "shuffle" else with_tree)
             assert np.allclose(totals, expected, rtol=1e-4)
             title = f"bin {points / 1e6:g}M points into {shape[0]} x {shape[1]}"

@@ -48,9 +48,9 @@ pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use mcomp_test_support::wait::{TIMEOUT, pause_between_polls, wait_at_most, wait_until};
 pub(crate) use network::{Network, Rule};
 pub(crate) use process::{
-    Process, as_stranger, await_blocked, await_exit, await_frozen, copy_program, freeze,
-    kill_and_await_exit, lines_of, mcomp, preloadable, private_mounts, send_signal, wait_for_exit,
-    with_prefix, without_root_access,
+    Process, as_stranger, await_blocked, await_blocked_or_exited, await_exit, await_frozen,
+    copy_program, freeze, kill_and_await_exit, lines_of, mcomp, preloadable, private_mounts,
+    send_signal, wait_for_exit, with_prefix, without_root_access,
 };
 pub(crate) use target::{Target, fixed_client};
 

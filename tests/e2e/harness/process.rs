@@ -198,6 +198,13 @@ pub(crate) fn await_blocked(child: u32) {
     });
 }
 
+/// Like [`await_blocked`], for a child that can also exit. We must not have reaped it.
+pub(crate) fn await_blocked_or_exited(child: u32) {
+    wait_until("the process is blocked or has exited", || {
+        are_all_threads_in('S', child) || are_all_threads_in('Z', child)
+    });
+}
+
 /// Whether all threads of a process have this state of proc_pid_stat(5).
 fn are_all_threads_in(wanted: char, pid: u32) -> bool {
     let mut tasks = fs::read_dir(format!("/proc/{pid}/task")).expect("the process lives");

@@ -12,7 +12,10 @@ use serde_json::{Value, json};
 use tempfile::TempDir;
 
 use super::{NO_PROCESSES, segments, signal_pid};
-use crate::harness::{TIMEOUT, await_exit, lines_of, mcomp, preloadable, wait_until, with_prefix};
+use crate::harness::{
+    TIMEOUT, await_blocked_or_exited, await_exit, lines_of, mcomp, preloadable, wait_until,
+    with_prefix,
+};
 use crate::repository::readme;
 
 /// The steps of the demo.
@@ -342,6 +345,8 @@ fn an_interrupted_demo_leaves_nothing() {
         let mut demo = Demo::start_behind(&gate);
         wait_for_steps(&mut demo, steps);
         signal_pid(demo.child.id(), signal);
+        // The demo's signal thread must run before the last step begins.
+        await_blocked_or_exited(demo.child.id());
         gate.open();
         let status = demo.wait();
         let stderr = demo.stderr();

@@ -27,7 +27,8 @@ fn cluster(random: &mut fastrand::Rng) -> (Cluster, u64) {
     eprintln!("{n} servers of {blocks} blocks");
     let checksum = ["auto", "on", "off"][random.usize(..3)];
     let setup = Setup::new(n, &format!("{}KiB", 4 * blocks))
-        .with(&format!("[client]\nchecksum = \"{checksum}\""));
+        .with(&format!("[client]\nchecksum = \"{checksum}\""))
+        .patient();
     (setup.start_servers(), u64::from(n) * blocks * BLOCK)
 }
 

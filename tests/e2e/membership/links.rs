@@ -16,6 +16,8 @@ use crate::harness::{Cluster, Setup, TIMEOUT, wait_until};
 /// Time for which the leader collects the entries of a lazy learner.
 const LAZY_DELAY: Duration = Duration::from_millis(100);
 const K: u64 = 256 << 10;
+/// How many runs of a scenario we time together.
+const RUNS: u32 = 5;
 
 fn setup(n: u32, replicas: u32) -> Setup {
     Setup::new(n, &K.to_string())
@@ -206,23 +208,31 @@ fn lock(caller: &Caller) {
     second.unlock().unwrap();
 }
 
+fn time_runs(scenario: fn(&Caller), caller: &Caller) -> Duration {
+    let began = Instant::now();
+    for _ in 0..RUNS {
+        scenario(caller);
+    }
+    began.elapsed()
+}
+
 fn clients_do_not_notice_lazy_learners(replicas: u32) {
-    const RUNS: u32 = 5;
     let cluster = setup(10, replicas).start_servers();
     let (_, learners) = roles(&cluster);
     let caller = Caller::new(&cluster, learners[0], 0);
+    // The learners of eight servers aren't lazy, so they show how slow this machine is.
+    let control = setup(8, replicas).start_servers();
+    let (_, control_learners) = roles(&control);
+    let control_caller = Caller::new(&control, control_learners[0], 0);
     for (name, scenario) in SCENARIOS {
+        let control_times = (0..3).map(|_| time_runs(scenario, &control_caller));
+        let control_time = control_times.min().expect("three times");
         // If a scenario waited for the collected entries, each run after the first would take the
-        // whole delay.
+        // whole delay. On an overloaded machine, the runs take that long even without waiting.
+        let limit = Duration::max(LAZY_DELAY * (RUNS - 2), 3 * control_time);
         wait_until(
             &format!("the scenario {name} does not wait for the leader's timer"),
-            || {
-                let began = Instant::now();
-                for _ in 0..RUNS {
-                    scenario(&caller);
-                }
-                began.elapsed() < LAZY_DELAY * (RUNS - 2)
-            },
+            || time_runs(scenario, &caller) < limit,
         );
     }
     let callers = learners

@@ -16,10 +16,7 @@ LOGS = lab.FOLDER / "logs"
 USER_ID = 54321
 SCRATCH = [sys.executable, "-m", "mcomp", "scratch", "--size=1MiB"]
 
-MARKS = [
-    pytest.mark.root("a lab needs root"),
-    pytest.mark.timeout(lab.TIMEOUT_S + 30),
-]
+MARKS = [pytest.mark.root("a lab needs root")]
 """The `pytestmark` of a module whose tests run in labs."""
 
 KILL_WAIT_S = 12

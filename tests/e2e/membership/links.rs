@@ -1,7 +1,7 @@
 //! A server has links only where it needs them, and lazy learners write rarely without delaying a
 //! client.
 //!
-//! The clusters here have more than eight servers, so their learners are lazy.
+//! The clusters under test have more than eight servers, so their learners are lazy.
 //! `scripts/bench/scale` measures larger ones.
 
 use std::fs;
@@ -217,11 +217,11 @@ fn time_runs(scenario: fn(&Caller), caller: &Caller) -> Duration {
 }
 
 fn clients_do_not_notice_lazy_learners(replicas: u32) {
-    let cluster = setup(10, replicas).start_servers();
+    let cluster = setup(10, replicas).patient().start_servers();
     let (_, learners) = roles(&cluster);
     let caller = Caller::new(&cluster, learners[0], 0);
     // The learners of eight servers aren't lazy, so they show how slow this machine is.
-    let control = setup(8, replicas).start_servers();
+    let control = setup(8, replicas).patient().start_servers();
     let (_, control_learners) = roles(&control);
     let control_caller = Caller::new(&control, control_learners[0], 0);
     for (name, scenario) in SCENARIOS {

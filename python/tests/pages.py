@@ -30,8 +30,8 @@ import types
 import warnings
 from pathlib import Path
 
-# pytest kills us after 180 s, and we need time to clean up before that.
-TIMEOUT_S = 150
+# pytest kills us after 330 s, and we need time to clean up before that.
+TIMEOUT_S = 300
 CLEANUP_STEP_TIMEOUT_S = 10
 
 BLOCK = re.compile(

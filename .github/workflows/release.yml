@@ -100,6 +100,8 @@ jobs:
   # This test boots a system of its own, which the container can't do.
   test-package:
     needs: debian
+    # One processor's package is tested even if the other's has failed to build.
+    if: ${{ !cancelled() }}
     strategy:
       fail-fast: false
       matrix:

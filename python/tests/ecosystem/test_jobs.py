@@ -145,9 +145,10 @@ def run_batch_jobs():
     output(0, "scancel", "1")
     del os.environ["SLURM_JOB_ID"], os.environ["SLURM_JOB_NODELIST"]
     mcomp = f"{sys.executable} -m mcomp"
+    # Slurm delivers the signal after scancel has returned, so it could kill a later step.
     job = (
-        "scancel --signal=USR1 $SLURM_JOB_ID; "
-        f"srun {mcomp} add 0 1 && {mcomp} add 0 0 && {mcomp} snapshot create"
+        f"srun {mcomp} add 0 1 && scancel --signal=USR1 $SLURM_JOB_ID && "
+        f"{mcomp} add 0 0 && {mcomp} snapshot create"
     )
     wrapped = f"{' '.join(SCRATCH)} --on slurm --snapshots saved -- sh -c '{job}'"
     output(

@@ -220,7 +220,7 @@ fn clients_do_not_notice_lazy_learners(replicas: u32) {
     let cluster = setup(10, replicas).patient().start_servers();
     let (_, learners) = roles(&cluster);
     let caller = Caller::new(&cluster, learners[0], 0);
-    // The learners of eight servers aren't lazy, so they show how slow this machine is.
+    // A cluster of eight servers has no lazy learners, so its times are our baseline.
     let control = setup(8, replicas).patient().start_servers();
     let (_, control_learners) = roles(&control);
     let control_caller = Caller::new(&control, control_learners[0], 0);

@@ -8,6 +8,7 @@ periodic snapshots have been saved, and then gets SIGTERM in the middle of its t
 
 import contextlib
 import itertools
+import logging
 import os
 import signal
 import subprocess
@@ -36,6 +37,14 @@ def add(table, task):
     table.add_at(rows_of(task), temporary[-1], once=task)
 
 
+def hide_failed_heartbeats():
+    """SIGTERM kills Dask's scheduler with the job. A worker that is waiting for the reply to a
+    heartbeat then logs a traceback, which says nothing about mcomp.
+    """
+    logger = logging.getLogger("distributed.worker")
+    logger.addFilter(lambda record: "scheduler during heartbeat" not in record.getMessage())
+
+
 @contextlib.contextmanager
 def start_workers():
     """Yields the argument `on`, and functions that start a task and wait for a list of them."""
@@ -51,6 +60,7 @@ def start_workers():
         from distributed import Client
 
         with Client(n_workers=WORKERS, threads_per_worker=1, dashboard_address=None) as dask:
+            dask.run(hide_failed_heartbeats)
             yield dask, lambda *task: dask.submit(add, *task), dask.gather
 
 

@@ -30,6 +30,15 @@ pub(crate) fn unix(cluster: &Cluster, id: u32) -> Endpoint {
     Endpoint::Unix(unix_name(&cluster.name, id, &cluster.address(id)))
 }
 
+/// A TCP connection from this local address.
+pub(crate) fn stream_from(ip: Ipv4Addr, to: &str) -> TcpStream {
+    let to: SocketAddr = to.parse().expect("an address");
+    let socket = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
+    bind(&socket, &SocketAddr::from((ip, 0))).expect("an address of this machine");
+    connect(&socket, &to).expect("the far side listens");
+    TcpStream::from(socket)
+}
+
 /// A handshake that server `id` and its snapshot process accept.
 pub(crate) fn hello(cluster: &Cluster, id: u32, role: Role) -> Hello {
     Hello {
@@ -100,11 +109,7 @@ impl Peer {
 
     /// Connects from this local address without sending anything.
     pub(crate) fn connect_from(ip: Ipv4Addr, to: &str) -> Peer {
-        let to: SocketAddr = to.parse().expect("an address");
-        let socket = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");
-        bind(&socket, &SocketAddr::from((ip, 0))).expect("an address of this machine");
-        connect(&socket, &to).expect("the far side listens");
-        Peer::over(TcpStream::from(socket).into())
+        Peer::over(stream_from(ip, to).into())
     }
 
     /// Makes the receive buffer of the kernel small.

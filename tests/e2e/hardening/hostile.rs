@@ -28,7 +28,7 @@ use crate::harness::{
     Cluster, Setup, TIMEOUT, is_root_or_skip, lines_of, send_signal, wait_for_exit, wait_until,
 };
 use crate::monitoring::metrics::{http, request, with_http};
-use crate::raw::{Peer, hello, tcp, unix};
+use crate::raw::{Peer, hello, stream_from, tcp, unix};
 
 /// Address of all hostile peers over TCP. The other clients of these tests use Unix sockets.
 const HOSTILE: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 66);
@@ -653,7 +653,9 @@ fn silent_monitors_make_room_for_others() {
     let mut cluster =
         with_http(Setup::new(1, "64KiB").with("[limits]\nhandshake_timeout = \"1h\""));
     cluster.start_server(0);
-    let mut slow = TcpStream::connect(http(&cluster, 0)).expect("a connection");
+    // This needs an address of its own, because the requests below can linger until their address
+    // has the most connections.
+    let mut slow = stream_from(Ipv4Addr::new(127, 0, 0, 67), &http(&cluster, 0));
     let _silent = hostile_peers(&http(&cluster, 0), 50);
     for _ in 0..10 {
         assert_eq!(

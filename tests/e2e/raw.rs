@@ -30,7 +30,7 @@ pub(crate) fn unix(cluster: &Cluster, id: u32) -> Endpoint {
     Endpoint::Unix(unix_name(&cluster.name, id, &cluster.address(id)))
 }
 
-/// A TCP connection from this local address.
+/// Connects to `to` from the local address `ip`.
 pub(crate) fn stream_from(ip: Ipv4Addr, to: &str) -> TcpStream {
     let to: SocketAddr = to.parse().expect("an address");
     let socket = socket(AddressFamily::INET, SocketType::STREAM, None).expect("a socket");

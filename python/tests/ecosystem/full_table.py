@@ -38,8 +38,10 @@ def add(table, task):
 
 
 def hide_failed_heartbeats():
-    """SIGTERM kills Dask's scheduler with the job. A worker that is waiting for the reply to a
-    heartbeat then logs a traceback, which says nothing about mcomp.
+    """Stops this Dask worker from logging failed heartbeats.
+
+    SIGTERM kills the scheduler with the job. A worker that is waiting for the reply to a heartbeat
+    then logs a traceback, which says nothing about mcomp.
     """
     logger = logging.getLogger("distributed.worker")
     logger.addFilter(lambda record: "scheduler during heartbeat" not in record.getMessage())

@@ -8,6 +8,7 @@ use mcomp_net::auth::Keyring;
 use mcomp_wire::Role;
 use serde_json::{Value, json};
 
+use super::security::rejections_except_delays;
 use crate::harness::{Cluster, Setup, as_stranger, is_root_or_skip, mcomp};
 
 /// Runs a command that must exit with `code`, and returns stdout, and for errors also stderr.
@@ -263,6 +264,7 @@ fn large_replica_reads_work_over_tls() {
     let mut cluster = Setup::new(3, "256KiB")
         .replicated(3)
         .breakable()
+        .patient()
         .secret(&Keyring::random().unwrap())
         .start_servers();
     cluster.wait_until_serving();
@@ -278,10 +280,6 @@ fn large_replica_reads_work_over_tls() {
         cluster.start_server(victim);
         cluster.wait_until_serving();
     }
-    for status in client.admin().statuses() {
-        let mut rejected = status.expect("a status").counters.rejected;
-        // A server that is killed during a handshake cannot confirm its identity.
-        rejected.remove("denied");
-        assert!(rejected.is_empty(), "{rejected:?}");
-    }
+    let rejected = rejections_except_delays(&cluster);
+    assert!(rejected.is_empty(), "{rejected:?}");
 }

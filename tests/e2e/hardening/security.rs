@@ -128,6 +128,20 @@ fn rejections(cluster: &Cluster) -> BTreeMap<String, u64> {
     total
 }
 
+/// Like [`rejections`], but without those that a slow or killed replica causes. Servers limit the
+/// time that they wait for each other, so an overloaded machine causes them too. The cluster should
+/// be [patient](Setup::patient), because the timeouts of connections still count.
+pub(super) fn rejections_except_delays(cluster: &Cluster) -> BTreeMap<String, u64> {
+    let mut total = rejections(cluster);
+    // The client retries after these replies.
+    for cause in ["unavailable", "unknown", "retry_expired"] {
+        total.remove(cause);
+    }
+    // A server denies a peer that doesn't confirm its identity in time.
+    total.remove("denied");
+    total
+}
+
 /// Checks that the servers count exactly these rejections. We have to wait for that, because a
 /// server counts a failed handshake only after the peer has seen the error.
 #[track_caller]

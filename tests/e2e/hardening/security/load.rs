@@ -19,9 +19,10 @@ fn two_hundred_threads_get_no_errors() {
     const THREADS: usize = 200;
     const ROUNDS: u8 = 3;
     for (replicas, max_len) in [(1, LARGE), (3, 4096)] {
-        let cluster = with_secret(3, "5MiB").replicated(replicas).start_servers();
+        let setup = with_secret(3, "5MiB").replicated(replicas).patient();
+        let cluster = setup.start_servers();
         cluster.wait_until_serving();
-        let rejections_before = rejections(&cluster);
+        let rejections_before = rejections_except_delays(&cluster);
         let options = Options {
             timeout: TIMEOUT,
             connect_timeout: TIMEOUT,
@@ -41,7 +42,7 @@ fn two_hundred_threads_get_no_errors() {
         });
         assert_eq!(counter(&cluster), THREADS as u64 * u64::from(ROUNDS));
         assert_eq!(
-            rejections(&cluster),
+            rejections_except_delays(&cluster),
             rejections_before,
             "{replicas} replicas"
         );

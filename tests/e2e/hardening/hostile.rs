@@ -653,8 +653,8 @@ fn silent_monitors_make_room_for_others() {
     let mut cluster =
         with_http(Setup::new(1, "64KiB").with("[limits]\nhandshake_timeout = \"1h\""));
     cluster.start_server(0);
-    // The slow monitor needs its own address. The requests below can linger until their address has
-    // the most connections, and the server then closes the oldest of those.
+    // The server evicts the oldest connection of the address that has the most connections. The
+    // requests below can pile up, so the slow monitor must not share their address.
     let mut slow = stream_from(Ipv4Addr::new(127, 0, 0, 67), &http(&cluster, 0));
     let _silent = hostile_peers(&http(&cluster, 0), 50);
     for _ in 0..10 {

@@ -128,9 +128,10 @@ fn rejections(cluster: &Cluster) -> BTreeMap<String, u64> {
     total
 }
 
-/// Like [`rejections`], but without those that a slow or killed replica causes. Servers limit the
-/// time that they wait for each other, so an overloaded machine causes them too. The cluster should
-/// be [patient](Setup::patient), because the timeouts of connections still count.
+/// Like [`rejections`], but ignores the rejections that occur when a replica is slow or killed.
+///
+/// Handshake, frame and write timeouts are still counted. Start the cluster with
+/// [`Setup::patient`], so that they don't expire on an overloaded machine.
 pub(super) fn rejections_except_delays(cluster: &Cluster) -> BTreeMap<String, u64> {
     let mut total = rejections(cluster);
     // The client retries after these replies.

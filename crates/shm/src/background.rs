@@ -1,9 +1,9 @@
 //! Low-priority threads for the bulk work of a snapshot.
 //!
 //! A snapshot may copy, send and write the entire memory, which keeps all cores busy for a while.
-//! At normal priority, this raises the p99 latency of writes by a factor of 12 to 14. At low
-//! priority, the factor is only 2 to 3. The threads that make the snapshot cut keep their normal
-//! priority, because replies to clients are held back until they finish.
+//! At normal priority, that raises the p99 latency of writes several times as much as it does at
+//! low priority. The threads that make the snapshot cut keep their normal priority, because replies
+//! to clients are held back until they finish.
 //!
 //! On a machine that is never idle, low-priority work would never finish. So when we detect that a
 //! thread is starving, we continue its work at normal priority.

@@ -205,7 +205,7 @@ impl Cluster {
     pub fn space_report_within(&self, timeout: Duration) -> Result<SpaceReport, Error> {
         let mut space = self.address_report(timeout)?;
         if self.is_on_demand() {
-            let reports = self.memory_reports(timeout.min(METADATA_REPLY_TIMEOUT))?;
+            let reports = self.memory_reports(timeout.min(METADATA_REPLY_TIMEOUT.get()))?;
             shortage::limit_to_memory(&mut space, &reports);
         }
         Ok(space)
@@ -290,7 +290,7 @@ impl Cluster {
                 server,
                 kind,
                 &encode(),
-                METADATA_REPLY_TIMEOUT.min(left / untried),
+                METADATA_REPLY_TIMEOUT.get().min(left / untried),
             ) {
                 Ok(reply) => {
                     pool.preferred.store(server, Relaxed);

@@ -206,7 +206,7 @@ impl Cluster {
                         let usual = now + timeout.min(replica_timeout(request));
                         let was_slow = slow_servers.contains(&server);
                         let reply_by = if was_slow {
-                            usual.max((began + timeout).min(now + SLOW_REPLICA_TIMEOUT))
+                            usual.max((began + timeout).min(now + SLOW_REPLICA_TIMEOUT.get()))
                         } else {
                             usual
                         };
@@ -350,8 +350,8 @@ fn is_stranger(error: &Error) -> bool {
 
 /// Returns whether the server answers a one-byte read of `addr` on a connection of its own.
 fn serves_read(pool: &Pool, addr: u64) -> bool {
-    let deadline = Instant::now() + REPLICA_TIMEOUT;
-    let Ok(mut connection) = pool.dedicated_within(REPLICA_TIMEOUT) else {
+    let deadline = Instant::now() + REPLICA_TIMEOUT.get();
+    let Ok(mut connection) = pool.dedicated_within(REPLICA_TIMEOUT.get()) else {
         return false;
     };
     let id = connection.next_id();
@@ -465,14 +465,16 @@ fn failed_attempt(pool: &Pool, error: CallError, is_sent: bool, modifies: bool) 
             status => Attempt::Rejected(label.rejected(status, message)),
         },
         error @ (CallError::Lost(_) | CallError::TimedOut(_)) => {
-            let error = label.no_reply(error, false, REPLICA_TIMEOUT);
+            let error = label.no_reply(error, false, REPLICA_TIMEOUT.get());
             if is_sent {
                 Attempt::Unknown(error)
             } else {
                 Attempt::NotDone(error)
             }
         }
-        error => Attempt::Rejected(label.no_reply(error, is_sent && modifies, REPLICA_TIMEOUT)),
+        error => {
+            Attempt::Rejected(label.no_reply(error, is_sent && modifies, REPLICA_TIMEOUT.get()))
+        }
     }
 }
 
@@ -742,7 +744,7 @@ fn request_ballots(
             .and_then(|()| connection.flush());
         ids.push(sent.ok().map(|()| id));
     }
-    let deadline = Instant::now() + REPLICA_TIMEOUT.min(connections[0].pool().timeout());
+    let deadline = Instant::now() + REPLICA_TIMEOUT.get().min(connections[0].pool().timeout());
     let mut frames = Vec::with_capacity(connections.len());
     // Keep receiving even after a replica has failed, because a connection with an outstanding
     // reply can't be reused.

@@ -176,7 +176,7 @@ fn launch(config: &Config, child_flags: &[OsString], messages: Messages) -> Resu
         flags,
         messages,
         ignores_job_signals: false,
-        stop_timeout: STOP_TIMEOUT,
+        stop_timeout: STOP_TIMEOUT.get(),
     })
 }
 

@@ -510,7 +510,7 @@ impl ServerContext {
         // Replicas receive blocks from each other, so their memory can be ahead of their log. If we
         // can't catch up, we omit nothing.
         let known = match &self.replicas {
-            Some(replicas) if self.metadata.catch_up(LOG_TIMEOUT) => {
+            Some(replicas) if self.metadata.catch_up(LOG_TIMEOUT.get()) => {
                 Some(replicas.log_number(self.metadata.fences.known()))
             }
             _ => None,

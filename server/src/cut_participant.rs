@@ -331,7 +331,7 @@ impl CutParticipant {
 
     /// Sets a deadline for the master's next message, so that pagers don't stay paused for long.
     fn await_master(&self) {
-        self.hold.lock().switch_due = Some(Instant::now() + SWITCH_TIMEOUT);
+        self.hold.lock().switch_due = Some(Instant::now() + SWITCH_TIMEOUT.get());
         self.timer.notify_all();
     }
 
@@ -603,7 +603,7 @@ impl CutParticipant {
                 self.time_out_hold(&mut hold);
             }
             if let Some(cut) = hold.cut_overdue_to_switch(now) {
-                hold.switch_due = Some(now + SWITCH_TIMEOUT);
+                hold.switch_due = Some(now + SWITCH_TIMEOUT.get());
                 if let Some(reason) = self.blocked_programs_message() {
                     MutexGuard::unlocked(&mut hold, || {
                         self.abort_overdue(cut, cut_aborted(reason))
@@ -633,8 +633,9 @@ impl CutParticipant {
             .is_some_and(|deadline| now >= deadline)
         {
             let message = format!(
-                "the snapshot made no progress for {STALLED_PAUSE_TIMEOUT:?} while writes were \
-                 waiting for it: check the disk of the snapshot folder"
+                "the snapshot made no progress for {:?} while writes were waiting for it: check the \
+                 disk of the snapshot folder",
+                STALLED_PAUSE_TIMEOUT.get()
             );
             Some((cut, RequestError::new(Status::LocalIo, message)))
         } else {
@@ -757,7 +758,8 @@ impl CutParticipant {
             return None;
         }
         Some(format!(
-            "programs that map the memory have waited {SWITCH_TIMEOUT:?} for the switch"
+            "programs that map the memory have waited {:?} for the switch",
+            SWITCH_TIMEOUT.get()
         ))
     }
 
@@ -780,7 +782,7 @@ impl Hold {
             return None;
         }
         let (_, renewed_at) = self.renewed?;
-        Some(renewed_at.max(self.writes_paused_at?) + STALLED_PAUSE_TIMEOUT)
+        Some(renewed_at.max(self.writes_paused_at?) + STALLED_PAUSE_TIMEOUT.get())
     }
 
     /// Returns when the timer thread must next wake up.
@@ -944,7 +946,10 @@ mod tests {
         for (renewed_at, paused_at) in [(began, later), (later, began)] {
             hold.renewed = Some((Uuid::nil(), renewed_at));
             hold.writes_paused_at = Some(paused_at);
-            assert_eq!(hold.pause_deadline(), Some(later + STALLED_PAUSE_TIMEOUT));
+            assert_eq!(
+                hold.pause_deadline(),
+                Some(later + STALLED_PAUSE_TIMEOUT.get())
+            );
         }
         hold.may_be_last = true;
         assert_eq!(hold.pause_deadline(), None);

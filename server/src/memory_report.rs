@@ -111,7 +111,7 @@ impl ServerContext {
         if self.segment.memory_state() != MemoryState::New || self.moves.check().is_err() {
             return;
         }
-        let deadline = Instant::now() + LOG_TIMEOUT;
+        let deadline = Instant::now() + LOG_TIMEOUT.get();
         let mut guard = self.pause.lock();
         while self.segment.memory_state() == MemoryState::New && !self.is_stopping() {
             if self.resume.wait_until(&mut guard, deadline).timed_out() {

@@ -466,7 +466,7 @@ impl Metadata {
         }
         metadata
             .fences
-            .wait_for_fences_of(applied_index, LOG_TIMEOUT);
+            .wait_for_fences_of(applied_index, LOG_TIMEOUT.get());
         let driver =
             spawn("raft", Box::new(move || driver.run(&received))).map_err(StartError::Thread)?;
         metadata.threads.lock().push(driver);
@@ -575,7 +575,7 @@ impl Metadata {
         event: DriverEvent,
         result: &Receiver<Result<T, CommandError>>,
     ) -> Result<T, RequestError> {
-        self.wait_at_most(LOG_TIMEOUT, event, result)
+        self.wait_at_most(LOG_TIMEOUT.get(), event, result)
     }
 
     fn wait_at_most<T>(
@@ -602,7 +602,11 @@ impl Metadata {
     /// Executes a step of `mcomp member recover`.
     pub(crate) fn recover(&self, step: RecoverStep) -> Result<LogReport, RequestError> {
         let (sender, result) = sync_channel(1);
-        self.wait_at_most(RECOVER_TIMEOUT, DriverEvent::Recover(step, sender), &result)
+        self.wait_at_most(
+            RECOVER_TIMEOUT.get(),
+            DriverEvent::Recover(step, sender),
+            &result,
+        )
     }
 
     /// Adopts the server list of a cluster that has invited this process to join, and wakes the
@@ -627,12 +631,12 @@ impl Metadata {
         self.hurry_to(index);
         let progress = self.fences.progress_towards(index, within);
         // On a busy machine each step takes longer, but the client still needs our reply in time.
-        let deadline = Instant::now() + LOG_TIMEOUT;
+        let deadline = Instant::now() + LOG_TIMEOUT.get();
         while Instant::now() < deadline {
             moves.check_after_decision()?;
             if self
                 .fences
-                .wait_for_index(index, within, LOG_TIMEOUT / AWAIT_STEPS)
+                .wait_for_index(index, within, LOG_TIMEOUT.get() / AWAIT_STEPS)
             {
                 return Ok(());
             }
@@ -661,7 +665,7 @@ impl Metadata {
         };
         self.hurry_to(index);
         // Wait until we have the entry ourselves, or the list below would be missing its ranges.
-        if !self.fences.wait_for_fences_of(index, LOG_TIMEOUT) {
+        if !self.fences.wait_for_fences_of(index, LOG_TIMEOUT.get()) {
             return Err(not_yet());
         }
         let (sender, result) = sync_channel(1);
@@ -674,7 +678,7 @@ impl Metadata {
         let is_wanted =
             |range: &NewOwner| within.is_none_or(|within| range.holds_up(index, within));
         // The peer needs a sign of progress before its request times out.
-        let pause_at = Some(Instant::now() + LOG_TIMEOUT / 4);
+        let pause_at = Some(Instant::now() + LOG_TIMEOUT.get() / 4);
         match replicas.prepare_ranges(&ranges[..count], is_wanted, pause_at) {
             Some(Preparation::Finished) => Ok(()),
             Some(Preparation::Paused) => Err(still_zeroing(index)),

@@ -22,6 +22,7 @@ use mcomp_moves::{Gate, MoveAction, Stage};
 use mcomp_pager::Pager;
 use mcomp_wire::meta::{Command, CommandRequest};
 use mcomp_wire::moves::MoveProgress;
+use mcomp_wire::timeouts::Timeout;
 
 use crate::context::ServerContext;
 use crate::move_state::MoveStatus;
@@ -31,7 +32,7 @@ use blocker::Blocker;
 
 /// When a server's memory is moved to another process, this is how long the old process keeps it
 /// closed to clients before it proposes to cancel the move.
-const CLOSED_MAX: Duration = Duration::from_secs(2);
+const CLOSED_MAX: Timeout = Timeout::from_secs(2);
 /// Added to `CLOSED_MAX` for each GiB of memory, because the final copy pass scans all blocks.
 const SCAN_TIME: Duration = Duration::from_millis(4);
 /// The delay before we retry a failed step.
@@ -128,7 +129,7 @@ impl ServerContext {
     /// Proposes to cancel the move if our memory has been closed for too long. Returns how soon to
     /// call this again.
     fn cancel_if_overdue(&self, attempt: u64, closed_at: Instant) -> Duration {
-        let closed_max = CLOSED_MAX + SCAN_TIME * (self.space.k() >> 30) as u32;
+        let closed_max = CLOSED_MAX.get() + SCAN_TIME * (self.space.k() >> 30) as u32;
         if let Some(left) = closed_max.checked_sub(closed_at.elapsed()) {
             return left;
         }

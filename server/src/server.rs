@@ -15,7 +15,7 @@ use mcomp_net::{Endpoint, KeptListeners, ListenScope, Listener, Phase, in_effect
 use mcomp_shm::{Kept, Opened, SavedMemory, Segment, SegmentSpec, ShmError};
 use mcomp_wire::control::ServerStatus;
 use mcomp_wire::mapping::MappingSpec;
-use mcomp_wire::timeouts::DRAIN_TIMEOUT;
+use mcomp_wire::timeouts::{DRAIN_TIMEOUT, Timeout};
 use mcomp_wire::{Problem, Role, Status};
 
 use crate::context::{OpenedFiles, ServerContext};
@@ -37,7 +37,7 @@ const LAST_REPLIES_TIMEOUT: Duration = Duration::from_secs(1);
 const LAST_HANDSHAKES_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a stopping server waits for the connection threads to exit after it has shut their
 /// sockets down.
-pub(crate) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const STOP_TIMEOUT: Timeout = Timeout::from_secs(5);
 /// How long a new server waits for the previous one to exit and release the segment.
 const PREVIOUS_EXIT_TIMEOUT: Duration = Duration::from_secs(3);
 
@@ -336,7 +336,7 @@ impl Server {
         let mut have_all_exited = connections.wait_until_none(LAST_REPLIES_TIMEOUT);
         if !have_all_exited {
             self.context.watchdog.shutdown_all();
-            have_all_exited = connections.wait_until_none(STOP_TIMEOUT);
+            have_all_exited = connections.wait_until_none(STOP_TIMEOUT.get());
         }
         for thread in self.threads.drain(..) {
             // If the thread panicked, it has already printed the reason.
@@ -418,7 +418,7 @@ impl Server {
         if !replicas.begin_drain() {
             return;
         }
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        let deadline = Instant::now() + DRAIN_TIMEOUT.get();
         self.context
             .connections
             .wait_for_requests_while(|| replicas.reaches_majority() && Instant::now() < deadline);

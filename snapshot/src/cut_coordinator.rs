@@ -521,7 +521,8 @@ impl CutCoordinator {
                 Ok(paused_us) => ended.paused = ended.paused.max(Duration::from_micros(paused_us)),
                 Err(error) if matches!(error.status(), Status::Full | Status::LocalIo) => {
                     ended.abort_cause = Some(error);
-                    let latest_end = Instant::now().min(self.renewed_at + STALLED_PAUSE_TIMEOUT);
+                    let latest_end =
+                        Instant::now().min(self.renewed_at + STALLED_PAUSE_TIMEOUT.get());
                     ended.paused = latest_end - self.began;
                 }
                 Err(error) => {

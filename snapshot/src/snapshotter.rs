@@ -19,6 +19,7 @@ use mcomp_net::{
     WatchdogLimits, unix_name,
 };
 use mcomp_shm::segment_owner;
+use mcomp_wire::timeouts::Timeout;
 use parking_lot::{Condvar, Mutex};
 
 use crate::SnapshotError;
@@ -47,7 +48,7 @@ const MAX_CONNECTIONS_PER_ORIGIN: usize = MAX_CONNECTIONS / 2;
 const SERVER_START_TIME: Duration = Duration::from_secs(10);
 
 /// How long shutdown waits for the connection threads to exit.
-const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+const STOP_TIMEOUT: Timeout = Timeout::from_secs(5);
 
 /// How long we wait for a stalled backup copy of the final snapshot before shutdown. After that,
 /// the copy is left for the next start.
@@ -259,7 +260,7 @@ impl Snapshotter {
         self.http = None;
         self.shared.wake();
         self.shared.watchdog.shutdown_all();
-        let drained = self.shared.connections.wait_until_none(STOP_TIMEOUT);
+        let drained = self.shared.connections.wait_until_none(STOP_TIMEOUT.get());
         for thread in self.threads.drain(..) {
             // If the thread panicked, its message is already on stderr.
             let _ = thread.join();

@@ -213,7 +213,7 @@ impl Recovery<'_> {
             .iter()
             .zip(&self.processes)
             .partition(|(_, process)| process.is_server);
-        let deadline = Instant::now() + RECOVER_REPLY_TIMEOUT;
+        let deadline = Instant::now() + RECOVER_REPLY_TIMEOUT.get();
         for (report, _) in servers {
             if !follows_by(self.connector, report, true, deadline) {
                 return Err(RecoveryError::NotFollowing(report.server));
@@ -252,7 +252,7 @@ impl Process {
             return Err(InspectError::UnexpectedReply);
         };
         connection
-            .set_request_timeout(RECOVER_REPLY_TIMEOUT)
+            .set_request_timeout(RECOVER_REPLY_TIMEOUT.get())
             .map_err(CallError::from)?;
         Ok(Process {
             connection,

@@ -19,7 +19,7 @@ use mcomp_wire::control::AwaitApplied;
 use mcomp_wire::meta::{
     Allocation, AllocationSpec, Command, Fence, Publication, Query, Replaces, is_ephemeral, lock_id,
 };
-use mcomp_wire::timeouts::METADATA_REPLY_TIMEOUT;
+use mcomp_wire::timeouts::{METADATA_REPLY_TIMEOUT, Timeout};
 use mcomp_wire::{Kind, Status, control, limits};
 
 use super::shortage::is_full;
@@ -32,10 +32,10 @@ use crate::{Cause, Cluster, Error, Outcome};
 
 /// How long we wait for a server to apply the log entry of a new allocation before we allocate
 /// elsewhere. The time for zeroing the memory is added to this.
-const SERVER_TIMEOUT: Duration = Duration::from_secs(1);
+const SERVER_TIMEOUT: Timeout = Timeout::from_secs(1);
 /// Replaces [`SERVER_TIMEOUT`] for replicated memory. It is shorter because another replica can
 /// zero the memory if the home server is slow.
-const HOME_TIMEOUT: Duration = Duration::from_millis(300);
+const HOME_TIMEOUT: Timeout = Timeout::from_millis(300);
 /// The slowest zeroing speed that our timeouts allow for, in bytes per second. It covers a Paxos
 /// round for each block over a slow network.
 pub(crate) const ZEROED_PER_SECOND: u64 = 32 << 20;
@@ -755,9 +755,9 @@ impl Cluster {
 
     pub(super) fn short_timeout(&self, server: u32) -> Duration {
         let max = if self.replicas() > 1 {
-            HOME_TIMEOUT
+            HOME_TIMEOUT.get()
         } else {
-            SERVER_TIMEOUT
+            SERVER_TIMEOUT.get()
         };
         max.min(self.pool(server).timeout())
     }
@@ -773,7 +773,7 @@ impl Cluster {
         let Ok(replicas) = self.replicas_to_try(home) else {
             return false;
         };
-        let timeout = SERVER_TIMEOUT + zeroing;
+        let timeout = SERVER_TIMEOUT.get() + zeroing;
         for server in replicas {
             if server != home && self.await_applied(server, request.clone(), timeout).is_ok() {
                 return true;
@@ -794,8 +794,9 @@ impl Cluster {
         let began = Instant::now();
         let mut deadline = began + timeout;
         loop {
-            let reply_timeout =
-                METADATA_REPLY_TIMEOUT.min(deadline.saturating_duration_since(Instant::now()));
+            let reply_timeout = METADATA_REPLY_TIMEOUT
+                .get()
+                .min(deadline.saturating_duration_since(Instant::now()));
             match self.call_outside_pool(server, Kind::Await, &body, reply_timeout) {
                 // The server is zeroing our memory, or other memory that has to come first.
                 Err(error) if error.is_metadata(Status::Busy) => {
@@ -813,7 +814,7 @@ impl Cluster {
                         && began.elapsed() < self.pool(server).timeout() =>
                 {
                     self.cancellation().sleep(Duration::from_millis(10))?;
-                    deadline = deadline.max(Instant::now() + SERVER_TIMEOUT);
+                    deadline = deadline.max(Instant::now() + SERVER_TIMEOUT.get());
                 }
                 Err(error) if self.outages().has_cluster_ended() => return Err(error),
                 Err(error) if error.is_transient() && Instant::now() < deadline => {

@@ -72,7 +72,7 @@ impl Session {
             Command::KeepAlive
         };
         cluster.await_freed(&Vec::from_iter(0..space.n()), self.command(command)?.index);
-        let ask_all = || cluster.memory_reports(METADATA_REPLY_TIMEOUT);
+        let ask_all = || cluster.memory_reports(METADATA_REPLY_TIMEOUT.get());
         let reports = cluster.outages().retry(ask_all)?;
         let mut usage = cluster.address_report(cluster.pool(0).timeout())?;
         let free = Vec::from_iter(usage.servers.iter().map(|(free, _)| *free));
@@ -173,7 +173,7 @@ impl Cluster {
     /// reserved all of its `k` bytes at its start.
     #[doc(hidden)]
     pub fn memory_report(&self, server: u32) -> Result<Option<MemoryReport>, Error> {
-        self.memory_report_within(server, METADATA_REPLY_TIMEOUT)
+        self.memory_report_within(server, METADATA_REPLY_TIMEOUT.get())
     }
 
     /// Like [`Cluster::memory_report`], but waits for a server that is away.

@@ -163,11 +163,11 @@ impl Cluster {
             fence: self.fence(),
         };
         let reconnect_epoch = self.reconnect_epoch()?;
-        let mut connection = self.connection_for_wait(server, sleep + REPLICA_TIMEOUT)?;
+        let mut connection = self.connection_for_wait(server, sleep + REPLICA_TIMEOUT.get())?;
         let value = connection.control(
             Kind::Wait,
             control::encode(&wait),
-            Instant::now() + sleep + REPLICA_TIMEOUT,
+            Instant::now() + sleep + REPLICA_TIMEOUT.get(),
         );
         if connection.is_reusable() {
             self.metadata_pool().put(server, connection);

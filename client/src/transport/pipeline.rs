@@ -887,9 +887,9 @@ pub(crate) fn checked_body<'b>(
 pub(crate) fn replica_timeout(request: &OutgoingRequest<'_>) -> Duration {
     let is_slow = request.is_scattered || request.kind == Kind::Accumulate;
     let base = if is_slow {
-        SLOW_REPLICA_TIMEOUT
+        SLOW_REPLICA_TIMEOUT.get()
     } else {
-        REPLICA_TIMEOUT
+        REPLICA_TIMEOUT.get()
     };
     base + transfer_time(request)
 }

@@ -382,7 +382,7 @@ impl Checker {
         Some(ClientConfig {
             timeout: timeout?,
             command_timeout: if self.is_default("client.timeout") {
-                COMMAND_TIMEOUT + pause
+                COMMAND_TIMEOUT.get() + pause
             } else {
                 timeout?
             },

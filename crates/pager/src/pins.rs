@@ -14,7 +14,7 @@ use parking_lot::{Condvar, Mutex};
 /// Returns how long a program can keep pages pinned. Recalls have to wait for pins, so this is
 /// well below the pager's lease period.
 pub(crate) fn pin_time(lease: Duration) -> Duration {
-    PIN_TIME_MAX.min(lease * 2 / 5)
+    PIN_TIME_MAX.get().min(lease * 2 / 5)
 }
 
 #[derive(Debug, Default)]

@@ -105,7 +105,7 @@ impl Supervisor<'_> {
     /// Waits until all threads of a child have stopped. If the child dies instead, we fail and
     /// queue its exit event for the main loop.
     fn wait_frozen(&mut self, pid: u32) -> Result<(), ControlError> {
-        let deadline = Instant::now() + STOP_TIMEOUT;
+        let deadline = Instant::now() + STOP_TIMEOUT.get();
         while !self.is_frozen(pid) {
             let next_poll = Instant::now() + POLL_INTERVAL;
             if let WaitOutcome::Exited(child) = self.wait_for_event(pid, next_poll)? {

@@ -20,6 +20,7 @@ use rustix::process::Signal;
 
 use mcomp_config::format_duration;
 use mcomp_shm::SavedMemory;
+use mcomp_wire::timeouts::Timeout;
 
 use super::child::{Child, ChildExit, ChildKind, LaunchError, Messages, Role};
 use super::control::PendingControl;
@@ -30,7 +31,7 @@ use crate::arguments::hide_variables;
 
 /// How long children get to stop gracefully before we kill them. This applies first to the snapshot
 /// processes, and then again to the servers.
-pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const STOP_TIMEOUT: Timeout = Timeout::from_secs(5);
 /// An exiting process has to unmap every page of its segment, so we allow another second for this
 /// many bytes of segment files.
 const UNMAPPED_BYTES_PER_SECOND: u64 = 4 << 30;

@@ -275,7 +275,7 @@ fn wait_for_lagging_log(
     gave_up_waiting_at: &mut Option<Instant>,
 ) {
     context.metadata.hurry();
-    if gave_up_waiting_at.is_some_and(|at| at.elapsed() < FENCE_TIMEOUT) {
+    if gave_up_waiting_at.is_some_and(|at| at.elapsed() < FENCE_TIMEOUT.get()) {
         return;
     }
     let fences = &context.metadata.fences;
@@ -284,11 +284,11 @@ fn wait_for_lagging_log(
         if context.moves.check_after_decision().is_err() {
             return;
         }
-        if fences.wait_for_serial(number, FENCE_TIMEOUT / FENCE_WAIT_STEPS) {
+        if fences.wait_for_serial(number, FENCE_TIMEOUT.get() / FENCE_WAIT_STEPS) {
             return;
         }
     }
-    if context.replicas.is_none() && !context.metadata.catch_up(LATE_FENCE_TIMEOUT) {
+    if context.replicas.is_none() && !context.metadata.catch_up(LATE_FENCE_TIMEOUT.get()) {
         *gave_up_waiting_at = Some(Instant::now());
     }
 }
@@ -541,7 +541,7 @@ fn admit_after_catching_up(
         // Don't count as busy while we catch up, because applying new fencing tokens waits for all
         // running requests and would therefore wait for us.
         guard.busy.end();
-        let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT);
+        let has_caught_up = context.metadata.catch_up(CATCH_UP_TIMEOUT.get());
         guard.busy.begin();
         if !has_caught_up && context.replicas.is_some() {
             let message = "the memory was leased, and this server cannot confirm that it still \

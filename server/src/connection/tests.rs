@@ -99,7 +99,7 @@ fn no_connection_keeps_the_segment_of_a_stopped_server() {
         let began = Instant::now();
         if !running.server.stop() {
             // A stop gives up on threads that get no processor, but only after several seconds.
-            assert!(began.elapsed() >= STOP_TIMEOUT);
+            assert!(began.elapsed() >= STOP_TIMEOUT.get());
             assert!(running.server.wait_for_requests(TIMEOUT));
         }
         assert_eq!(
@@ -162,7 +162,8 @@ fn receive_reply(client: &mut mcomp_net::Connection, sent_at: Instant) -> Receiv
         .expect("a reply");
     let status = Status::from_wire(reply.header.status);
     // The server measures the wait with a coarser clock, so we don't insist on all of it.
-    let has_timed_out = status == METADATA_TIMEOUT.status && sent_at.elapsed() > LOG_TIMEOUT / 2;
+    let has_timed_out =
+        status == METADATA_TIMEOUT.status && sent_at.elapsed() > LOG_TIMEOUT.get() / 2;
     assert!(status == Status::Ok || has_timed_out, "{status:?}");
     reply
 }

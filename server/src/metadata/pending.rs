@@ -14,7 +14,7 @@ use std::sync::mpsc::SyncSender;
 
 use mcomp_meta::{CommandError, CommandKey};
 use mcomp_wire::meta::{Command, CommandReply, CommandRequest, CommandResult, Query, QueryResult};
-use mcomp_wire::timeouts::LOG_TIMEOUT;
+use mcomp_wire::timeouts::{LOG_TIMEOUT, Timeout};
 use parking_lot::Mutex;
 
 use super::log_control::MAX_PAUSE;
@@ -32,7 +32,7 @@ const RESEND_QUERY_MS: u64 = 100;
 /// leader exchange heartbeats with all voters, so a fixed rate can keep a slow leader overloaded.
 const MAX_QUERY_FACTOR: u32 = 10;
 /// How long we keep retrying a command or query after a client last asked for it.
-const KEEP_MS: u64 = 4000;
+const KEEP_TIME: Timeout = Timeout::from_secs(4);
 /// How long the reply to an allocation waits for the memory to be zeroed. Overdue replies are sent
 /// on the next Raft tick.
 const READY_TIMEOUT_MS: u64 = 20;
@@ -257,11 +257,12 @@ impl PendingRequests {
         now_ms: u64,
         has_new_leader: bool,
     ) -> (Vec<CommandRequest>, Vec<u64>) {
+        let keep_ms = KEEP_TIME.get().as_millis() as u64;
         self.commands
-            .retain(|_, command| now_ms < command.requested_ms + KEEP_MS);
+            .retain(|_, command| now_ms < command.requested_ms + keep_ms);
         self.queries
-            .retain(|_, queries| now_ms < queries.requested_ms + KEEP_MS);
-        let timeout_ms = LOG_TIMEOUT.as_millis() as u64;
+            .retain(|_, queries| now_ms < queries.requested_ms + keep_ms);
+        let timeout_ms = LOG_TIMEOUT.get().as_millis() as u64;
         let mut commands = Vec::new();
         for command in self.commands.values_mut() {
             // Dropping a target sends the timeout reply to its client.
@@ -480,7 +481,8 @@ mod tests {
         let mut pending = PendingRequests::new(3);
         pending.add_queries(Vec::new(), 0);
         let resent = Vec::from_iter(
-            (0..KEEP_MS).filter(|now_ms| !pending.due_for_resend(*now_ms, false).1.is_empty()),
+            (0..KEEP_TIME.get().as_millis() as u64)
+                .filter(|now_ms| !pending.due_for_resend(*now_ms, false).1.is_empty()),
         );
         assert_eq!(resent, [100, 300, 700, 1500, 2500, 3500]);
     }

@@ -18,15 +18,16 @@ use mcomp_net::{
 use mcomp_shm::Segment;
 use mcomp_wire::control::{Hello, Identify, features};
 use mcomp_wire::meta::{MembersReport, Query, QueryResult};
+use mcomp_wire::timeouts::Timeout;
 use mcomp_wire::{Kind, Role, Status};
 use uuid::Uuid;
 
 use crate::peers::address_book::AddressBook;
 
 /// How long we wait for another server to verify our identity and answer IDENTIFY.
-const IDENTIFY_TIMEOUT: Duration = Duration::from_millis(2500);
+const IDENTIFY_TIMEOUT: Timeout = Timeout::from_millis(2500);
 /// The timeout for each address that we try when verifying another server's identity.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+const CONFIRM_TIMEOUT: Timeout = Timeout::from_secs(1);
 
 /// How long we wait for the first DNS lookup of a peer's name. If it takes longer, our next attempt
 /// finds the answer.
@@ -178,7 +179,7 @@ impl PeerConnector {
     ) -> Result<(Connection, u64), PeerError> {
         let mut connection = self.dial(address, peer, timeout)?;
         connection
-            .set_request_timeout(IDENTIFY_TIMEOUT)
+            .set_request_timeout(IDENTIFY_TIMEOUT.get())
             .map_err(CallError::from)?;
         let claim = Identify {
             server: self.id,
@@ -220,7 +221,7 @@ impl PeerConnector {
     /// Asks the process at `address`, which must be `server`, whether `token` is its identity
     /// token.
     pub(crate) fn confirms_at(&self, address: &str, server: u32, token: Uuid) -> bool {
-        let Ok(mut connection) = self.open(address, server, CONFIRM_TIMEOUT) else {
+        let Ok(mut connection) = self.open(address, server, CONFIRM_TIMEOUT.get()) else {
             return false;
         };
         matches!(connection.call(Kind::ConfirmIdentity, &token), Ok(()))
@@ -230,7 +231,7 @@ impl PeerConnector {
     /// means that our disk is a clone of its disk. Call this before we start answering requests, in
     /// case `address` leads back to us.
     pub(crate) fn has_twin_at(&self, address: &str, disk: u64) -> bool {
-        let Ok(mut connection) = self.dial(address, self.id, CONFIRM_TIMEOUT) else {
+        let Ok(mut connection) = self.dial(address, self.id, CONFIRM_TIMEOUT.get()) else {
             return false;
         };
         let mut query = |query: Query| connection.call(Kind::Query, &query).ok();
@@ -272,7 +273,8 @@ impl PeerConnector {
         server: u32,
         list: &MembersReport,
     ) -> Result<(), CallError> {
-        let Ok(mut connection) = self.open_any_cluster(address, server, CONFIRM_TIMEOUT) else {
+        let Ok(mut connection) = self.open_any_cluster(address, server, CONFIRM_TIMEOUT.get())
+        else {
             return Ok(());
         };
         connection.call(Kind::MoveInvite, &(self.segment.log_id(), list))

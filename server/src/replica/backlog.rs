@@ -43,7 +43,7 @@ impl LinkProbes {
         if self.sent_at.is_some_and(|at| now < at + PROBE_INTERVAL) {
             return false;
         }
-        if self.sent_at.is_some_and(|at| now > at + OP_TIMEOUT) {
+        if self.sent_at.is_some_and(|at| now > at + OP_TIMEOUT.get()) {
             // No request has been waiting meanwhile, and the earlier probes might have been lost.
             self.waiting_since = None;
         }
@@ -90,7 +90,7 @@ impl<'a> RequestWait<'a> {
         RequestWait {
             client,
             usual_deadline,
-            deadline: TransferDeadline::since(deadline - OP_TIMEOUT, OP_TIMEOUT)
+            deadline: TransferDeadline::since(deadline - OP_TIMEOUT.get(), OP_TIMEOUT.get())
                 .not_before(usual_deadline),
             progressed_at: now,
             longest_backlog: Duration::ZERO,
@@ -128,7 +128,7 @@ impl<'a> RequestWait<'a> {
         replicas.throttle.note_backlog(backlog, now);
         let waited = now - self.progressed_at;
         self.longest_backlog = self.longest_backlog.max(backlog.min(waited));
-        let is_stuck = waited > OP_TIMEOUT + self.longest_backlog * MAX_ROUND_TRIPS;
+        let is_stuck = waited > OP_TIMEOUT.get() + self.longest_backlog * MAX_ROUND_TRIPS;
         if is_stuck {
             return false;
         }

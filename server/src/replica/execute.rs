@@ -193,7 +193,7 @@ impl Replicas {
         ranges: usize,
         blocks: usize,
     ) -> Result<Admitted<'_>, RequestError> {
-        let mut wait = RequestWait::new(requester.client, Instant::now() + OP_TIMEOUT);
+        let mut wait = RequestWait::new(requester.client, Instant::now() + OP_TIMEOUT.get());
         let first_check = wait.next_check();
         let next_check = || {
             // We can't be stuck, because the requests ahead of us all end.
@@ -231,7 +231,7 @@ impl Replicas {
             }
             _ => write_op(&request, part, requester),
         });
-        let deadline = Instant::now() + OP_TIMEOUT;
+        let deadline = Instant::now() + OP_TIMEOUT.get();
         let membership = self.enter(deadline).ok_or_else(unavailable)?;
         Ok(self.start_ops(membership, ops, deadline))
     }
@@ -272,7 +272,7 @@ impl Replicas {
         then: impl FnOnce(WriteResult) + Send + 'static,
     ) {
         let PreparedWrite { kind, ops } = write;
-        self.run_then(ops, OP_TIMEOUT, move |results| {
+        self.run_then(ops, OP_TIMEOUT.get(), move |results| {
             then(WriteResult { kind, results })
         });
     }

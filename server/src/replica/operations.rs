@@ -225,7 +225,7 @@ impl Replicas {
         client: Option<WaitingClient<'_>>,
         ops: impl IntoIterator<Item = (u64, BlockOp), IntoIter: ExactSizeIterator>,
     ) -> Vec<BlockOpResult> {
-        self.run_until(ops.into_iter(), Instant::now() + OP_TIMEOUT, client)
+        self.run_until(ops.into_iter(), Instant::now() + OP_TIMEOUT.get(), client)
     }
 
     fn run_until(

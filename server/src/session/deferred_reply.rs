@@ -12,11 +12,10 @@
 
 use std::io::IoSlice;
 use std::sync::Arc;
-use std::time::Duration;
 
 use mcomp_meta::CommandError;
 use mcomp_net::{FrameEncoder, RejectionCause, Stream, WriteProgress, begin_frame, error_frame};
-use mcomp_wire::timeouts::LOG_TIMEOUT;
+use mcomp_wire::timeouts::{LOG_TIMEOUT, Timeout};
 use mcomp_wire::{Header, Status, control};
 use parking_lot::{Condvar, Mutex};
 use serde::Serialize;
@@ -31,7 +30,7 @@ pub(crate) struct TimeoutReply {
     pub(crate) message: &'static str,
     /// How long the connection's thread waits for the result, starting when it has something else
     /// to send.
-    timeout: Duration,
+    timeout: Timeout,
 }
 
 /// The reply to a metadata command that timed out. The client can safely retry the command.
@@ -47,7 +46,7 @@ pub(crate) const METADATA_TIMEOUT: TimeoutReply = TimeoutReply {
 pub(crate) const WRITE_UNKNOWN: TimeoutReply = TimeoutReply {
     status: Status::Unknown,
     message: "no reply yet: the write may or may not have happened",
-    timeout: Duration::MAX,
+    timeout: Timeout::from_secs(u64::MAX),
 };
 
 /// A handle with which any thread can send the reply to one request, exactly once. Dropping it
@@ -195,7 +194,7 @@ impl PendingReply {
         self.sent.wait_while_for(
             &mut state,
             |state| *state == ReplyState::Waiting,
-            self.on_timeout.timeout,
+            self.on_timeout.timeout.get(),
         );
         // If another thread is sending the reply right now, wait for it without a timeout. It only
         // makes a non-blocking system call.
@@ -298,7 +297,7 @@ mod tests {
     #[test]
     fn a_late_reply_is_not_sent() {
         let (reply, pending, mut far, _) = defer_with(TimeoutReply {
-            timeout: Duration::ZERO,
+            timeout: Timeout::from_secs(0),
             ..METADATA_TIMEOUT
         });
         assert!(

@@ -21,6 +21,7 @@ use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 
 use mcomp_net::{PeerOrigin, Stream};
+use mcomp_wire::timeouts::Timeout;
 use mcomp_wire::{Status, limits};
 use parking_lot::{Condvar, Mutex};
 use uuid::Uuid;
@@ -29,7 +30,7 @@ use uuid::Uuid;
 const MAX_WAITING: usize = 1024;
 
 /// How long a reconnecting client waits for its old connection's thread to release the session.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+const RELEASE_TIMEOUT: Timeout = Timeout::from_secs(2);
 
 /// The cached replies of one client session.
 ///
@@ -228,7 +229,7 @@ impl ReplyCaches {
         origin: PeerOrigin,
         stream: Stream,
     ) -> Option<(ReplyCache, bool)> {
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let deadline = Instant::now() + RELEASE_TIMEOUT.get();
         let mut table = self.table.lock();
         self.sweep(&mut table);
         while let Some(SessionSlot::Served(old)) = table.get(&(origin, id)) {
@@ -253,7 +254,7 @@ impl ReplyCaches {
     /// We ignore the sessions' origins, because the client's address might have changed during the
     /// outage. Only the client itself can know the ID of its session.
     pub(crate) fn disconnect(&self, ids: &[Uuid]) -> bool {
-        let deadline = Instant::now() + RELEASE_TIMEOUT;
+        let deadline = Instant::now() + RELEASE_TIMEOUT.get();
         let mut table = self.table.lock();
         loop {
             let mut is_served = false;

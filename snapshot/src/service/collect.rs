@@ -19,6 +19,7 @@ use std::time::{Duration, Instant};
 use mcomp_config::Config;
 use mcomp_shm::{BlockMeta, CutError, SegmentReader, ShmError};
 use mcomp_wire::control::{ServerStatus, SnapshotCollect};
+use mcomp_wire::timeouts::Timeout;
 use mcomp_wire::{Kind, Space, limits};
 use parking_lot::Mutex;
 use uuid::Uuid;
@@ -46,7 +47,7 @@ const WINDOW_BLOCKS: u64 = (WINDOW_BYTES / BLOCK) as u64;
 const MAX_ZERO_GAP: u64 = 15;
 
 /// If a block stays half written for this long, we assume that its server is frozen or dead.
-const BLOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const BLOCK_TIMEOUT: Timeout = Timeout::from_secs(2);
 
 /// Why a segment could not be copied.
 #[derive(Debug, thiserror::Error)]
@@ -335,7 +336,7 @@ impl CollectWork {
         let mut unchanged = 0;
         for (block, bytes) in range.clone().zip(window.as_chunks_mut::<BLOCK>().0) {
             let in_segment = self.first + block;
-            let deadline = Instant::now() + BLOCK_TIMEOUT;
+            let deadline = Instant::now() + BLOCK_TIMEOUT.get();
             let meta = self
                 .reader
                 .cut_meta(in_segment, self.request.epoch, deadline)?;

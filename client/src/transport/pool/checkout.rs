@@ -353,7 +353,7 @@ impl<'p> PooledConnection<'p> {
     pub(crate) fn resume_writes(&mut self, began: Instant) -> Result<(), CallError> {
         let mut timeout = self.pool.timeout;
         if self.pool.is_replicated() {
-            timeout = timeout.min(SLOW_REPLICA_TIMEOUT);
+            timeout = timeout.min(SLOW_REPLICA_TIMEOUT.get());
         }
         loop {
             let resumed = self.control(Kind::ResumeWrites, Vec::new(), Instant::now() + timeout);

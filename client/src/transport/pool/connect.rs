@@ -244,7 +244,7 @@ impl Pool {
     pub(super) fn connect_timeout(&self) -> Duration {
         let timeout = self.full_connect_timeout();
         if self.is_replicated() {
-            timeout.min(REPLICA_TIMEOUT)
+            timeout.min(REPLICA_TIMEOUT.get())
         } else {
             timeout
         }

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use mcomp_net::Backoff;
 use mcomp_process::process_identity;
 use mcomp_wire::mapping::UserfaultLevel;
+use mcomp_wire::timeouts::Timeout;
 
 use crate::application::mapping::{MappedMemory, send};
 use crate::application::part::{Part, PartState};
@@ -17,7 +18,7 @@ use crate::error::MapError;
 use crate::message::{PinReply, ProgramMessage};
 
 /// How long we keep trying to make all pages of a pin writable at the same time.
-const PIN_TIMEOUT: Duration = Duration::from_secs(5);
+const PIN_TIMEOUT: Timeout = Timeout::from_secs(5);
 /// The delays between attempts to pin. They grow so that many retrying threads don't starve the
 /// pager of CPU time.
 const BACKOFF: Backoff = Backoff::new(Duration::from_micros(200), Duration::from_millis(25));
@@ -87,7 +88,7 @@ impl MappedMemory {
                 }
                 Err(_) => {}
             }
-            let deadline = *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT);
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + PIN_TIMEOUT.get());
             if Instant::now() >= deadline {
                 return Err(MapError::NotPinned(
                     "others need them all the time, or they exceed the cache",
@@ -140,7 +141,7 @@ impl MappedMemory {
             blocks: part.blocks_at(addresses),
         };
         if send(part, request).is_ok() {
-            let deadline = Instant::now() + PIN_TIMEOUT;
+            let deadline = Instant::now() + PIN_TIMEOUT.get();
             let is_waiting = |state: &mut PartState| {
                 state.pins.get(&pin) == Some(&None)
                     && state.revoked.is_none()

@@ -775,8 +775,8 @@ impl RecallTimeout {
         let now = Instant::now();
         RecallTimeout {
             returns,
-            deadline: now + RECALL_TIMEOUT,
-            limit: now + lease.max(RECALL_TIMEOUT),
+            deadline: now + RECALL_TIMEOUT.get(),
+            limit: now + lease.max(RECALL_TIMEOUT.get()),
         }
     }
 
@@ -786,7 +786,7 @@ impl RecallTimeout {
         let now = Instant::now();
         if self.returns != returns {
             self.returns = returns;
-            self.deadline = self.limit.min(now + RECALL_TIMEOUT);
+            self.deadline = self.limit.min(now + RECALL_TIMEOUT.get());
         }
         (now < self.deadline).then_some(self.deadline)
     }

@@ -43,7 +43,7 @@ impl<'a> ControlClient<'a> {
         let processes = LocalProcesses::find(config, is_local)?;
         // Allow twice the time that one request can take, because ours may be queued behind
         // another.
-        let timeout = timeout.unwrap_or(2 * (STOP_TIMEOUT + ready_timeout(&processes)));
+        let timeout = timeout.unwrap_or(2 * (STOP_TIMEOUT.get() + ready_timeout(&processes)));
         Ok(ControlClient {
             config,
             processes,

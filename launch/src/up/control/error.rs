@@ -82,7 +82,7 @@ fn not_found(role: Role, ids: &[u32]) -> String {
 }
 
 fn no_reaction(role: Role, pid: u32, signal: Signal, command: impl Fn(&str) -> String) -> String {
-    let after = STOP_TIMEOUT.as_secs();
+    let after = STOP_TIMEOUT.get().as_secs();
     match signal {
         Signal::TERM | crate::up::PRIVATE_STOP_SIGNAL => {
             let kill = command(&format!("kill {}", role.argument()));

@@ -168,9 +168,10 @@ impl PagerLink {
         let mut guard = directory.state.lock();
         let is_deferred =
             |state: &mut DirectoryState| state.home.defers(self.id, &directory.blocks());
-        let waited = directory
-            .changed
-            .wait_while_for(&mut guard, is_deferred, RECALL_TIMEOUT);
+        let waited =
+            directory
+                .changed
+                .wait_while_for(&mut guard, is_deferred, RECALL_TIMEOUT.get());
         if waited.timed_out() {
             return Err(LinkError::busy(
                 "the server is overwriting blocks of this pager",

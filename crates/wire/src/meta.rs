@@ -23,7 +23,7 @@ use crate::members::{
     ListPosition, MemberState, RemovalCheck, RemovedServer, ServerLocation, ServerMove,
     ServerRecord, VersionRange, address_checksum,
 };
-use crate::{BLOCK_SIZE, ClusterSize, Malformed, codec, limits};
+use crate::{BLOCK_SIZE, ClusterSize, Malformed, limits};
 
 #[cfg(test)]
 mod golden;
@@ -51,28 +51,6 @@ pub struct CommandRequest {
 }
 
 impl CommandRequest {
-    /// Decodes the body of a COMMAND request. The trailing fields are optional on the wire: a
-    /// sender can omit the nonce, and along with it the `parts` of a [`Command::Allocate`].
-    pub fn decode(body: &[u8]) -> Result<CommandRequest, Malformed> {
-        let error = match codec::decode(body) {
-            Ok(request) => return Ok(request),
-            Err(error) => error,
-        };
-        let decode_padded = |zeros: &[u8]| codec::decode::<CommandRequest>(&[body, zeros].concat());
-        // Retry with the omitted fields filled in. A nonce of 0 and an empty list of parts are each
-        // encoded as a single zero byte.
-        if let Ok(request) = decode_padded(&[0]) {
-            return Ok(request);
-        }
-        if let Ok(request) = decode_padded(&[0, 0])
-            && let Command::Allocate(spec) = &request.command
-            && spec.parts.is_empty()
-        {
-            return Ok(request);
-        }
-        Err(error)
-    }
-
     /// Builds the request for a command that doesn't need a session.
     pub fn without_session(command: Command) -> CommandRequest {
         CommandRequest {
@@ -1379,32 +1357,6 @@ pub fn is_plain_name(name: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn only_the_nonce_and_the_parts_may_be_left_out() {
-        let without = |command, count: usize| {
-            let body = codec::encode(&CommandRequest::without_session(command));
-            CommandRequest::decode(&body[..body.len() - count])
-                .ok()
-                .map(|request| request.command)
-        };
-        let allocate = Command::Allocate(AllocationSpec {
-            size: 1,
-            ..AllocationSpec::default()
-        });
-        let free = Command::Free {
-            addr: 0,
-            generation: None,
-        };
-        assert_eq!(
-            [0, 1, 2, 3].map(|count| without(allocate.clone(), count).is_some()),
-            [true, true, true, false]
-        );
-        assert_eq!(
-            [1, 2].map(|count| without(free.clone(), count)),
-            [Some(free), None]
-        );
-    }
 
     #[test]
     fn golden_fence() {

@@ -269,7 +269,7 @@ impl ServedConnection {
     /// Decodes a metadata command and checks that this peer is allowed to send it. A command that
     /// opens a session is rewritten to include the peer's IP address or local user ID.
     fn read_command(&self, frame: &ReceivedFrame) -> Result<CommandRequest, RequestError> {
-        let mut request = decode_with(self.input.body(frame), CommandRequest::decode)?;
+        let mut request: CommandRequest = decode(self.input.body(frame))?;
         self.context.moves.check_not_gone()?;
         let action = match request.command {
             Command::OpenSession { token, ttl_ms } => {
@@ -469,13 +469,6 @@ fn being_removed() -> RequestError {
 
 /// Decodes the body of a control request, enforcing the size limit.
 pub(super) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, RequestError> {
-    decode_with(body, control::decode)
-}
-
-fn decode_with<T>(
-    body: &[u8],
-    decode: fn(&[u8]) -> Result<T, mcomp_wire::Malformed>,
-) -> Result<T, RequestError> {
     if body.len() > limits::MAX_CONTROL {
         let message = format!(
             "a control request of {} bytes; at most {} are allowed",
@@ -484,5 +477,5 @@ fn decode_with<T>(
         );
         return Err(RequestError::new(Status::TooLarge, message));
     }
-    decode(body).map_err(|error| RequestError::new(Status::Malformed, error.to_string()))
+    control::decode(body).map_err(|error| RequestError::new(Status::Malformed, error.to_string()))
 }

@@ -3,7 +3,7 @@
 use mcomp_net::{CallError, begin_frame};
 use mcomp_test_support::wait::{TIMEOUT, wait_until};
 use mcomp_wire::control::{RestoreAbort, RestoreBegin};
-use mcomp_wire::meta::{Command, CommandReply, CommandRequest};
+use mcomp_wire::meta::{AllocationSpec, Command, CommandReply, CommandRequest, Query};
 use mcomp_wire::timeouts::LOG_TIMEOUT;
 use mcomp_wire::{Ranges, Request, control};
 
@@ -108,6 +108,35 @@ fn no_connection_keeps_the_segment_of_a_stopped_server() {
             "round {round}"
         );
         drop(clients);
+    }
+}
+
+/// These bodies end in zeros, so a decoder that filled in missing fields would accept some of their
+/// truncations.
+#[test]
+fn every_truncation_of_a_metadata_request_is_rejected() {
+    let running = Running::start();
+    let mut client = running.connect(Uuid::nil()).unwrap();
+    let allocate = CommandRequest::without_session(Command::Allocate(AllocationSpec {
+        size: 1,
+        ..AllocationSpec::default()
+    }));
+    for (kind, body) in [
+        (Kind::Command, control::encode(&open_session(1))),
+        (Kind::Command, control::encode(&allocate)),
+        (
+            Kind::Query,
+            control::encode(&Query::Allocations { from: 0 }),
+        ),
+    ] {
+        for len in 0..body.len() {
+            let status = match client.call_raw(kind, &body[..len]) {
+                Ok(_) => Status::Ok,
+                Err(CallError::Rejected { status, .. }) => status,
+                Err(error) => panic!("{error}"),
+            };
+            assert_eq!(status, Status::Malformed, "{len} bytes of {kind} {body:?}");
+        }
     }
 }
 

@@ -83,13 +83,7 @@ pub(crate) fn empty_disk() -> Recovered {
 /// A command, a query, or a reply. The first byte selects the type, and the body follows.
 pub fn metadata_message(data: &[u8]) {
     const CHECKS: &[fn(&[u8])] = &[
-        |body| {
-            // A server also accepts a request without its last fields.
-            let at_server = CommandRequest::decode(body).ok();
-            if let Some(request) = check::<CommandRequest>(body) {
-                assert_eq!(at_server, Some(request));
-            }
-        },
+        |body| _ = check::<CommandRequest>(body),
         |body| _ = check::<CommandReply>(body),
         |body| _ = check::<Query>(body),
         |body| _ = check::<QueryResult>(body),

@@ -14,23 +14,28 @@ use super::{
     Member, MembersReport, OnLoss, Owner, ParentId, PastCommand, Publication, Query, QueryResult,
     Replaces, SessionOrigin, SessionReport, SpaceReport,
 };
-use crate::ClusterSize;
 use crate::control::{decode, encode};
+use crate::lineage::SnapshotRecords;
 use crate::members::{
     ListPosition, RemovalCheck, RemovedServer, ServerLocation, ServerMove, ServerRecord,
     VersionRange,
 };
+use crate::{ClusterSize, Malformed};
 
 /// The UUID used throughout these tests. `ID_BYTES` is its encoding.
 const ID: Uuid = Uuid::from_bytes([7; 16]);
 const ID_BYTES: &[u8] = &[16, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7, 7];
 
-/// Asserts that `value` encodes to the concatenation of `parts`, and that those bytes decode back
-/// to `value`.
+/// Asserts that `value` encodes to the concatenation of `parts`, that those bytes decode back to
+/// `value`, and that every truncation of them is rejected.
 fn same<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, parts: &[&[u8]]) {
     let bytes = parts.concat();
     assert_eq!(encode(value), bytes, "{value:?}");
     assert_eq!(decode::<T>(&bytes).as_ref(), Ok(value));
+    for len in 0..bytes.len() {
+        let truncated = decode::<T>(&bytes[..len]);
+        assert_eq!(truncated, Err(Malformed::Short), "{len} bytes of {value:?}");
+    }
 }
 
 fn a_lease() -> Lease {
@@ -492,6 +497,15 @@ fn outcomes_have_their_documented_bytes() {
     same(&query, &[&[16], ID_BYTES, &[3, 4]]);
     same(&QueryResult::Outcome(PastCommand::Forgotten), &[&[12, 0]]);
     same(&QueryResult::Outcome(PastCommand::NoEffect), &[&[12, 1]]);
+    let reply = CommandReply {
+        index: 3,
+        result: CommandResult::Done,
+        ended_on: Vec::new(),
+    };
+    same(
+        &QueryResult::Outcome(PastCommand::Done(Box::new(reply))),
+        &[&[12, 2], &[3, 0, 0]],
+    );
 }
 
 #[test]
@@ -532,6 +546,16 @@ fn golden_replies() {
         &[&[5], ID_BYTES, &[0xac, 2]],
     );
     same(&CommandResult::Passed { round: 300 }, &[&[6], &[0xac, 2]]);
+    let member = Member {
+        memory: ID,
+        incarnation: 300,
+        lost_memory: true,
+        previous_memory: None,
+    };
+    same(
+        &CommandResult::Joined(member),
+        &[&[7], ID_BYTES, &[0xac, 2, 1, 0]],
+    );
     same(&CommandResult::MemoryReported { is_lost: true }, &[&[8, 1]]);
     same(
         &CommandResult::RetainedSoftly {
@@ -613,6 +637,10 @@ fn golden_found() {
         &[&[1], &[1], &allocation_bytes()],
     );
     same(&QueryResult::Allocation(None), &[&[1], &[0]]);
+    same(
+        &QueryResult::Snapshots(SnapshotRecords::default()),
+        &[&[9], &[0; 7]],
+    );
     let names = QueryResult::Names {
         allocations: vec![an_allocation()],
         next: Some("b".into()),

@@ -424,7 +424,7 @@ Examples:
         #[arg(value_parser = clap::value_parser!(u16).range(1..=256))]
         servers: u16,
         /// Memory per server, a multiple of 4KiB
-        #[arg(short = 'k', long, alias = "k", value_name = "SIZE")]
+        #[arg(short = 'k', long, value_name = "SIZE")]
         #[arg(default_value = "64MiB", value_parser = value::size)]
         size: u64,
     },

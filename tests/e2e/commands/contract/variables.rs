@@ -163,7 +163,7 @@ fn config_init_takes_the_number_of_servers_and_their_size() {
     for (servers, size, k) in [
         (1, "-k4096", 4096),
         (4, "--size=1GiB", 1 << 30),
-        (256, "--k=1M", 1 << 20),
+        (256, "--size=1M", 1 << 20),
     ] {
         let folder = tempfile::tempdir().expect("a folder");
         let run = |args: &[&str]| {

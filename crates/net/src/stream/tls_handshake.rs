@@ -92,8 +92,8 @@ impl Stream {
         let Some(hello) = ClientHello::read(self, deadline)? else {
             // This client has no secret, and wouldn't understand a TLS alert.
             // The client shows this message to its user, so "it" is the server.
-            let message = "it requires a secret, and this side has none or runs an older version: \
-                           set security.secret_file to the cluster's secret";
+            let message = "it requires a secret, and this side has none: set security.secret_file \
+                           to the cluster's secret";
             self.reject_in_plaintext(Status::Denied, message)?;
             return Err(no_key());
         };
@@ -168,8 +168,8 @@ fn explain_plaintext_reply(mut reply: impl Read, deadline: Instant) -> CallError
             }
             Ok(Some(_)) | Err(_) => {
                 return denied(
-                    "it has no secret or runs an older version, and this side has a secret: set \
-                     security.secret_file there too, or check the address",
+                    "it has no secret, and this side has one: set security.secret_file there too, \
+                     or check the address",
                 );
             }
         }

@@ -94,7 +94,6 @@ numbered! {
         Accumulate = 0x1d "accumulate",
         /// Asks a server for its [`crate::control::ServerStatus`]. The request is empty.
         Status = 0x20 "status",
-        // The code 0x21 is retired and must not be reused.
         /// Sent by a client on the server's machine to get a *staging buffer*: shared memory
         /// through which it can pass large writes. The reply carries the buffer's file descriptor.
         Stage = 0x22 "stage",

@@ -312,6 +312,11 @@ const MODULES: &[(&str, &str)] = &[
 /// and a folder in its `src`.
 const FOLDERS: &[(&str, &str, &str)] = &[
     (
+        "crates/wire",
+        "meta",
+        "allocation fence name peer_fragment server_list | command | query",
+    ),
+    (
         "crates/shm",
         "file",
         "identity object_copies preflight | anonymous | object | image",

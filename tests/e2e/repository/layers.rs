@@ -313,6 +313,11 @@ const MODULES: &[(&str, &str)] = &[
 const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/wire",
+        "control",
+        "cut handshake memory mismatch restore waits | status",
+    ),
+    (
+        "crates/wire",
         "meta",
         "allocation fence name peer_fragment server_list | command | query",
     ),

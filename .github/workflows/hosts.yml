@@ -19,7 +19,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 150
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # The guests need namespaces, mounts and ptrace, but no KVM.
       options: --privileged --init --shm-size 8g
     steps:

@@ -54,7 +54,7 @@ jobs:
       TAG: ${{ needs.version.outputs.tag }}
     steps:
       - uses: actions/checkout@v5
-      - run: rustup default 1.95 && sudo apt-get update
+      - run: rustup default 1.100 && sudo apt-get update
       - if: matrix.part == 'image'
         uses: mamba-org/setup-micromamba@v2
       - if: matrix.part == 'site'
@@ -86,7 +86,7 @@ jobs:
       - run: apt-get update && apt-get install -y build-essential curl git pkg-config python3-venv
       - run: |
           curl --proto '=https' -fsS -o /tmp/rustup.sh https://sh.rustup.rs
-          sh /tmp/rustup.sh -y --profile minimal --default-toolchain 1.95
+          sh /tmp/rustup.sh -y --profile minimal --default-toolchain 1.100
           echo "$HOME/.cargo/bin" >>"$GITHUB_PATH"
       - uses: actions/checkout@v5
       - run: git config --global --add safe.directory "$PWD"

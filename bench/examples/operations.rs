@@ -67,7 +67,7 @@ fn run(
 /// 64 operations that go together.
 fn batch(cluster: &Cluster, op: &str, bytes: &mut [u8; 512]) -> Result<(), Error> {
     let mut batch = cluster.batch();
-    for (addr, bytes) in (4096..).step_by(8).zip(bytes.chunks_exact_mut(8)) {
+    for (addr, bytes) in (4096..).step_by(8).zip(bytes.as_chunks_mut::<8>().0) {
         match op {
             "batch-read" => batch.read(addr, 8),
             "batch-read-into" => batch.read_into(addr, bytes),

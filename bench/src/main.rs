@@ -10,6 +10,8 @@
 //! It also provides the [`lab`]: machines with a delayed network, for the benchmarks in bench/lab.
 //! Only the lab uses `unsafe`, for the ioctl(2) that creates its network devices.
 
+use mcomp_features as _;
+
 mod bench;
 mod buffer;
 mod case;

@@ -8,6 +8,8 @@
 //! C.
 #![expect(unsafe_code, reason = "exported names, and memory of the caller")]
 
+use mcomp_features as _;
+
 mod arguments;
 mod array;
 mod client;

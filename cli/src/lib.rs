@@ -19,6 +19,8 @@
 //! - Text that others can choose, such as an allocation's name, is escaped before it is printed, so
 //!   that it cannot inject terminal control sequences. Only explicitly raw output is exempt.
 
+use mcomp_features as _;
+
 mod bench;
 mod commands;
 mod demo;

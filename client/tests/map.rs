@@ -194,15 +194,16 @@ fn programs_and_clients_count_together() {
 
 /// Stores to 16 blocks until the process ends.
 fn store_for_ever(mapping: &Mapping) -> ! {
-    for round in 0u64.. {
+    let mut round = 0;
+    loop {
         for block in 0..16 {
             mapping
                 .atomic_u64(block * BLOCK as usize)
                 .unwrap()
                 .store(round, Relaxed);
         }
+        round += 1;
     }
-    unreachable!()
 }
 
 #[test]

@@ -2,7 +2,7 @@
 # docs/operate/containers.md shows how to run the image.
 # The default is one server on loopback, for `docker exec`. For a cluster, mount its files at /etc/mcomp.
 # scripts/packaging/test-image builds and runs this file.
-FROM rust:1.95-bookworm AS build
+FROM rust:1.100-bookworm AS build
 WORKDIR /src
 COPY . .
 RUN cargo build --release --locked -p mcomp-cli -p mcomp-preload && scripts/packaging/licenses >target/LICENSES.txt

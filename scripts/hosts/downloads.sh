@@ -34,7 +34,7 @@ download() {
             ;;
         rust)
             from_conda_forge "$folder" --no-deps \
-                {rust,rust-src,rust-std-x86_64-unknown-linux-gnu}=1.95.0
+                {rust,rust-src,rust-std-x86_64-unknown-linux-gnu}=1.100
             ;;
         esac
         touch "$folder/.complete"

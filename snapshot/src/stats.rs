@@ -147,7 +147,7 @@ impl CopyLimiter {
     pub(crate) fn try_acquire(&self) -> Option<CopyPermit<'_>> {
         let result = self
             .free
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |free| {
                 free.checked_sub(1)
             });
         result.is_ok().then(|| CopyPermit(self))

@@ -26,6 +26,9 @@ mod cluster;
 /// A control group with a memory limit.
 mod job;
 
+/// The shared libraries that tests load into other programs.
+mod libraries;
+
 /// A network between the servers that delays, loses or repeats messages.
 mod network;
 
@@ -39,6 +42,7 @@ use std::time::Duration;
 
 pub(crate) use cluster::{Cluster, ReplacedServer, Setup};
 pub(crate) use job::Job;
+pub(crate) use libraries::shared_library;
 pub(crate) use mcomp_test_support::scale::scaled;
 pub(crate) use mcomp_test_support::scratch::config_at;
 pub(crate) use mcomp_test_support::skip::{

@@ -265,7 +265,7 @@ impl OutagePolicy {
         let began_ms = now.saturating_sub(waited.as_millis() as u64);
         let is_first = self
             .reported_at_ms
-            .fetch_update(Relaxed, Relaxed, |at| (at < began_ms).then_some(now))
+            .try_update(Relaxed, Relaxed, |at| (at < began_ms).then_some(now))
             .is_ok();
         if !is_first {
             return;

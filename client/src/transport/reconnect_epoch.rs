@@ -56,7 +56,7 @@ impl ReconnectEpoch {
         let next = |word| Some(pack(unpack(word).0.wrapping_add(1), VALID));
         let before = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, next);
         unpack(before.expect("the closure always returns a value"))
             .0
             .wrapping_add(1)

@@ -44,7 +44,7 @@ impl RetryIds {
         let next = |last: u64| last.saturating_add(STEP).max(now);
         let last = self
             .last
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |last| {
                 Some(next(last))
             });
         RetryId {

@@ -370,7 +370,7 @@ impl SegmentWriter<'_> {
         if guard.is_exported() {
             let update = |word: &AtomicU64| {
                 slot.without_redo(|| {
-                    let updated = word.fetch_update(SeqCst, SeqCst, &mut decide);
+                    let updated = word.try_update(SeqCst, SeqCst, &mut decide);
                     let old = updated.unwrap_or_else(|old| old);
                     save(old);
                     old
@@ -392,7 +392,7 @@ impl SegmentWriter<'_> {
                 // lock. Use a compare-and-swap, so that we don't overwrite such a store.
                 if target.compare_exchange(old, new, Relaxed, Relaxed).is_err() {
                     old = target
-                        .fetch_update(SeqCst, SeqCst, &mut decide)
+                        .try_update(SeqCst, SeqCst, &mut decide)
                         .unwrap_or_else(|old| old);
                     save(old);
                 }

@@ -324,7 +324,7 @@ impl Segment {
                 .map
                 .entry(block)
                 .change_epoch
-                .fetch_update(Relaxed, Relaxed, |old| (old < epoch).then_some(epoch));
+                .try_update(Relaxed, Relaxed, |old| (old < epoch).then_some(epoch));
         }
     }
 

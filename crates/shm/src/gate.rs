@@ -37,7 +37,7 @@ impl Segment {
         let raise = |current| follows(current, epoch).then_some(epoch);
         self.header()
             .restore_epoch
-            .fetch_update(SeqCst, SeqCst, raise)
+            .try_update(SeqCst, SeqCst, raise)
             .is_ok()
     }
 
@@ -122,7 +122,7 @@ impl Segment {
         let changed = self
             .header()
             .gate
-            .fetch_update(SeqCst, SeqCst, |gate| Some((gate & !mask) | bits));
+            .try_update(SeqCst, SeqCst, |gate| Some((gate & !mask) | bits));
         debug_assert!(changed.is_ok());
     }
 }

@@ -192,7 +192,7 @@ impl Segment {
         }
         let portion = &account.portion_bytes;
         let take_one = |left: u64| left.checked_sub(page_bytes);
-        while let Err(left) = portion.fetch_update(Relaxed, Relaxed, take_one) {
+        while let Err(left) = portion.try_update(Relaxed, Relaxed, take_one) {
             let next = self.next_portion_bytes();
             if next < page_bytes {
                 return false;

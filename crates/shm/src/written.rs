@@ -51,7 +51,7 @@ impl Segment {
             .map
             .entry(block)
             .flags
-            .fetch_update(Relaxed, Relaxed, changed);
+            .try_update(Relaxed, Relaxed, changed);
     }
 
     /// Whether the block might hold data that matters, meaning anything other than zeros or

@@ -9,9 +9,10 @@ use crate::Malformed;
 pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
     // Most messages fit in 128 bytes. Growing an empty buffer to that size would take five
     // allocations.
-    let room = Vec::with_capacity(128);
-    postcard::to_extend(message, room)
-        .expect("control messages hold nothing that postcard cannot encode")
+    let mut body = Vec::with_capacity(128);
+    postcard::to_extend(message, &mut body)
+        .expect("control messages hold nothing that postcard cannot encode");
+    body
 }
 
 /// Decodes the body of a control message. Trailing bytes are an error, and any failure of postcard

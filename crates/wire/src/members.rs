@@ -24,7 +24,7 @@ pub fn voters_for(servers: u32) -> usize {
 /// Returns the CRC-32 of a postcard-encoded list of server addresses. A server sends this in the
 /// handshake, so that the client can tell whether its own list is out of date.
 pub fn address_checksum(addresses: &[String]) -> u32 {
-    crc32fast::hash(&postcard::to_extend(addresses, Vec::new()).expect("strings can be encoded"))
+    crc32fast::hash(&postcard::to_vec(addresses).expect("strings can be encoded"))
 }
 
 /// A server's network addresses and failure zone.

@@ -56,7 +56,9 @@ replace! {
         file: c_int, path: *const c_char, flags: c_int, mask: c_uint, status: Status<statx>
     ) -> c_int = |real| status.complete(file, real());
 
-    fn [write, pwrite, pwrite64, writev](
+    fn [write](file: c_int, data: *const c_void, len: usize) -> isize =
+        |real| explain(file, real(), "write");
+    fn [pwrite, pwrite64, writev](
         file: c_int, data: *const c_void, len: usize, offset: i64
     ) -> isize = |real| explain(file, real(), "write");
     fn [lseek, lseek64](file: c_int, offset: i64, whence: c_int) -> i64 =

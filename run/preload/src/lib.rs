@@ -41,6 +41,12 @@
 // UNSAFETY: this library defines C library functions and works with their callers' raw pointers.
 // Each replacement relies on the program to uphold the contract in the function's man page. We
 // access locks in shared memory only through atomics.
+#![expect(
+    invalid_runtime_symbol_definitions,
+    reason = "our replacements are `C-unwind` and never variadic: see `replace!`"
+)]
+
+use mcomp_features as _;
 
 #[macro_use]
 mod real;

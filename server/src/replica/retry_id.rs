@@ -136,7 +136,7 @@ impl Replicas {
         let next = |last: u64| Some(last.saturating_add(STEP).max(now));
         let last = self
             .clock
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, next)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, next)
             .unwrap_or_default();
         RetryId {
             session: self.session,

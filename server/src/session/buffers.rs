@@ -205,7 +205,7 @@ impl BudgetShare {
         let taken = self
             .budget
             .left
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, after)
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, after)
             .is_ok();
         if taken {
             self.bytes += more;

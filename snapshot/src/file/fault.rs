@@ -141,7 +141,7 @@ mod enabled {
             // zero, so each fault fires only once.
             let taken = fault
                 .left
-                .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
+                .try_update(Ordering::Relaxed, Ordering::Relaxed, |left| {
                     left.checked_sub(1)
                 });
             if taken == Ok(1) {

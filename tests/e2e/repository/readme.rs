@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use mcomp_client::Array;
 use mcomp_config::{Config, Overrides};
 
-use crate::harness::{Cluster, MCOMP, Setup, skip, wait_until};
+use crate::harness::{Cluster, MCOMP, Setup, shared_library, skip, wait_until};
 
 /// A file of the repository.
 pub(crate) fn read(path: &str) -> String {
@@ -142,8 +142,7 @@ fn smoke_a_c_program_shares_memory_through_pointers() {
     let cluster = Setup::new(2, "64KiB").patient().start_servers();
     let folder = cluster.dir.path();
     let library = folder.join("libmcomp.so.1");
-    let test_binary = std::env::current_exe().expect("the test binary");
-    symlink(test_binary.with_file_name("libmcomp.so"), &library).expect("a link");
+    symlink(shared_library("mcomp-capi", "libmcomp.so"), &library).expect("a link");
     let compiled = Command::new("cc")
         .current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../capi"))
         .args(["-Iinclude", "examples/squares.c", "-o"])

@@ -127,7 +127,12 @@ fn violation(image: &[u8]) -> Option<String> {
         for block in 0..RING {
             let at = address(server, block) as usize;
             let bytes = &image[at..at + BLOCK];
-            if bytes.chunks_exact(32).any(|chunk| chunk != &bytes[..32]) {
+            if bytes
+                .as_chunks::<32>()
+                .0
+                .iter()
+                .any(|chunk| chunk != &bytes[..32])
+            {
                 return Some(format!("block {block} of server {server} is mixed"));
             }
             *newest_count = word(at).max(*newest_count);

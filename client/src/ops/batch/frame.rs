@@ -225,8 +225,8 @@ impl<'a> BatchFrame<'a> {
     /// most `max_blocks` blocks. The range always includes its first request.
     pub(super) fn end_of_slice(&self, start: usize, max_blocks: usize) -> usize {
         let mut blocks = self.parts[start].blocks as usize;
-        for end in start + 1..self.parts.len() {
-            blocks += self.parts[end].blocks as usize;
+        for (end, part) in self.parts.iter().enumerate().skip(start + 1) {
+            blocks += part.blocks as usize;
             if blocks > max_blocks {
                 return end;
             }

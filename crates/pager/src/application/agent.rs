@@ -173,7 +173,7 @@ impl Agent {
         }));
         // The update fails if another thread of this process installed an agent first. We then use
         // that agent, and leak ours.
-        let earlier = AGENT.fetch_update(AcqRel, Acquire, |_| {
+        let earlier = AGENT.try_update(AcqRel, Acquire, |_| {
             Agent::of_process().is_none().then_some(new)
         });
         if earlier.is_ok_and(|earlier| earlier.is_null()) {

@@ -75,7 +75,7 @@ impl MappedMemory {
             for byte in self.byte_of_each_page(bytes.clone())? {
                 // Trigger a write fault by storing the byte's own value. We can't use
                 // `fetch_or(0)`, because the compiler would optimize it into a load.
-                let _ = byte.fetch_update(Relaxed, Relaxed, Some);
+                let _ = byte.try_update(Relaxed, Relaxed, Some);
             }
             match self.try_pin(&addresses) {
                 Ok(pinned) => return Ok(pinned),

@@ -83,7 +83,7 @@ pub(crate) mod atomic {
                 }
 
                 #[track_caller]
-                pub(crate) fn fetch_update(
+                pub(crate) fn try_update(
                     &self,
                     order: Ordering,
                     _failure: Ordering,

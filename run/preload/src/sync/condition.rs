@@ -143,7 +143,7 @@ impl Condition {
         };
         let (Ok(before) | Err(before)) = self
             .state
-            .fetch_update(SeqCst, SeqCst, |state| Some(entered(state)));
+            .try_update(SeqCst, SeqCst, |state| Some(entered(state)));
         entered(before) & !WAITERS
     }
 
@@ -154,7 +154,7 @@ impl Condition {
     /// Unregisters a waiter that stops waiting without having been signalled. Does nothing if a
     /// signal has already ended its round.
     fn leave(&self, round: u64) {
-        let _ = self.state.fetch_update(SeqCst, SeqCst, |state| {
+        let _ = self.state.try_update(SeqCst, SeqCst, |state| {
             (state & !WAITERS == round).then(|| state - 1)
         });
     }

@@ -58,7 +58,7 @@ impl SyncPtr<RwLock> {
                 Access::Read => (state & WRITER == 0).then_some(state + 1),
                 Access::Write => (state == 0).then_some(me),
             };
-            Wait::new(timeout).until(|| state.fetch_update(Acquire, Relaxed, next).is_ok())
+            Wait::new(timeout).until(|| state.try_update(Acquire, Relaxed, next).is_ok())
         })
     }
 }
@@ -73,7 +73,7 @@ impl RwLock {
             }
         };
         self.0
-            .fetch_update(Release, Relaxed, next)
+            .try_update(Release, Relaxed, next)
             .map_or(libc::EPERM, |_| 0)
     }
 }

@@ -46,14 +46,14 @@ impl Semaphore {
                 allow_cancellation(cleanup);
             }
             self.0
-                .fetch_update(Acquire, Relaxed, |value| (value > 0).then(|| value - 1))
+                .try_update(Acquire, Relaxed, |value| (value > 0).then(|| value - 1))
                 .is_ok()
         })
     }
 
     fn post(&self) -> c_int {
         self.0
-            .fetch_update(Release, Relaxed, |value| value.checked_add(1))
+            .try_update(Release, Relaxed, |value| value.checked_add(1))
             .map_or_else(|_| fail(Errno::OVERFLOW), |_| 0)
     }
 }

@@ -177,7 +177,7 @@ pub(crate) fn parse_servers(meta: &mut Meta, section: &[u8]) -> Result<(), Forma
     for (server, record) in meta
         .servers
         .iter_mut()
-        .zip(records.chunks_exact(SERVER_BYTES))
+        .zip(records.as_chunks::<SERVER_BYTES>().0)
     {
         let record = ServerBytes::ref_from_bytes(record).expect("the sizes are equal");
         *server = ServerRecord {

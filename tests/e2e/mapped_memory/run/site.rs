@@ -5,13 +5,15 @@ use std::cell::Cell;
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::{ChildStdin, Command, ExitStatus, Stdio};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 
 use super::setup;
 use crate::harness::{
-    Cluster, Process, Setup, TIMEOUT, lines_of, pause_between_polls, skip, with_prefix,
+    Cluster, Process, Setup, TIMEOUT, lines_of, pause_between_polls, shared_library, skip,
+    with_prefix,
 };
 use crate::mapped_memory::mapping::machines::Machines;
 
@@ -24,11 +26,10 @@ pub(super) const RUN_TIMEOUT: Duration = Duration::from_secs(120);
 /// run for seconds.
 const POLL_DELAY: Duration = Duration::from_millis(5);
 
-/// Path of the preloaded library, which Cargo builds beside the test binary.
+/// Path of the preloaded library.
 pub(crate) fn library() -> PathBuf {
-    std::env::current_exe()
-        .expect("the test binary")
-        .with_file_name(LIBRARY)
+    static PATH: LazyLock<PathBuf> = LazyLock::new(|| shared_library("mcomp-preload", LIBRARY));
+    PATH.clone()
 }
 
 /// Whether this user has the full userfault level, which a heap needs. Otherwise

@@ -273,8 +273,8 @@ impl<W: Width> Node<W> {
     /// Returns a mask of the children that are entirely free.
     pub(super) fn fully_free(&self) -> u64 {
         let mut set = 0;
-        for child in 0..CHILDREN as usize {
-            set |= u64::from(self.numbers[child] == FREE) << child;
+        for (child, &number) in self.numbers.iter().enumerate() {
+            set |= u64::from(number == FREE) << child;
         }
         set
     }

@@ -100,8 +100,8 @@ int mcomp_usage_error(const char *message);
 
 /* --- Clients and handles --- */
 
-/** The version of the binary interface that this header describes. It changes when existing
- * programs would break, which can happen in any release until mcomp 1.0. */
+/** The version of the binary interface that this header describes. Any release can change it,
+ * and programs must then be recompiled. */
 #define MCOMP_ABI_VERSION 1
 
 /** Returns the MCOMP_ABI_VERSION that the library was built with. */

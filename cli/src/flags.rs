@@ -63,8 +63,7 @@ Examples:
   mcomp read 0x1000 5           read them
   mcomp snapshot create         save the whole memory to a file
 
-`mcomp COMMAND --help` explains a command and has examples. All but the stable commands may change \
-until mcomp 1.0.
+`mcomp COMMAND --help` explains a command and has examples.
 
 Addresses are decimal, or hexadecimal with 0x. Sizes accept K, M, G, KiB, MiB and GiB, all powers \
 of two. Durations accept ms, s, min and h, and default to seconds.

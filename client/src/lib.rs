@@ -21,8 +21,6 @@
 //! or give it a temporary one with `mcomp scratch --snapshots saved -- cargo run`. The crate's
 //! folder `examples` has longer programs.
 //!
-//! This crate's interface may change until mcomp 1.0.
-//!
 //! # Where to start
 //!
 //! | task | start with |

@@ -64,28 +64,19 @@ def test_the_site_cuts_off_no_code(name):
             assert len(line) <= 79
 
 
-def promised(subject):
-    """Returns the names in one row of the table of stable interfaces."""
-    row = re.search(rf"(?m)^\| \[{subject}\].*", page("stability"))[0]
-    return set(re.findall(r"`(.*?)`", row))
-
-
-def test_the_help_begins_with_the_stable_commands():
+def test_the_readme_uses_only_the_common_commands():
     _about, _usage, first_group, *_ = command("--help").split("\n\n")
-    assert first_group.startswith("Stable commands:")
-    assert subcommands_in_help(first_group) == promised("Commands")
-
-
-def test_the_readme_uses_only_stable_commands():
+    assert first_group.startswith("Common commands:")
     readme = (ROOT / "README.md").read_text()
     words = re.findall(r"(?:(?:\$ |`|/)mcomp|cargo run.*? --) ([\w-]+)", readme)
     assert "restore" in words
-    assert set(words) <= promised("Commands")
+    assert set(words) <= subcommands_in_help(first_group)
 
 
-def test_the_stable_keys_are_the_required_ones():
+def test_only_four_keys_are_required():
+    """Another required key would break the configurations that users already have."""
     required = {key for key, default in references["defaults"]().items() if default == "none"}
-    assert required == promised("Configuration")
+    assert required == {"cluster.name", "cluster.k", "cluster.n", "server.address"}
 
 
 def test_every_exit_code_has_an_entry():

@@ -5,11 +5,10 @@ use clap::Subcommand;
 
 use super::Command;
 
-/// Each heading of the help text with its subcommands, in display order. The first group is the
-/// one that docs/reference/stability.md promises to keep.
+/// Each heading of the help text with its subcommands, in display order.
 pub(crate) const COMMAND_GROUPS: &[(&str, &[&str])] = &[
     (
-        "Stable commands",
+        "Common commands",
         &[
             "demo", "scratch", "config", "up", "status", "read", "write", "fill", "snapshot",
             "restore", "gateway", "bench", "purge",

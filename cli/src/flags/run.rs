@@ -15,7 +15,7 @@ The program needs no changes. A call that mcomp cannot support fails with a one-
 stderr. Pipes, sockets, signals and file locks stay local to each machine. With -v, the command \
 finishes by listing what was shared, what stayed local, and how much data was transferred.
 
---heap is experimental. It is slower than swap, so use it only on machines that have none.
+--heap is slower than swap, so use it only on machines that have none.
 
 Exits with the program's exit code.
 
@@ -26,7 +26,7 @@ pub(crate) struct RunArgs {
     /// Store shm_open and sem_open objects with matching names in the cluster; may be repeated
     #[arg(long, value_name = "PATTERN", value_parser = pattern)]
     pub(crate) share: Vec<String>,
-    /// Experimental: serve allocations of 256 KiB or more from a cluster heap of this size
+    /// Serve allocations of 256 KiB or more from a cluster heap of this size
     #[arg(long, value_name = "SIZE", value_parser = heap_size)]
     pub(crate) heap: Option<u64>,
     /// Where a forked child keeps its copy of the heap

@@ -24,10 +24,20 @@ BUDGETS = {
     "docs/how-to/*": 500,
     "docs/operate/runbook.md": 2300,
     "docs/operate/*": 700,
-    "docs/explanation/performance.md": 900,
     "docs/explanation/*": 800,
 }
 TOTAL_BUDGET = 21_500
+
+TABLE_OF_THE_MANUAL = r"## The manual\n\n(?:\|.*\n)+\Z"
+
+# The start of each figure in the README, and its case in the results of `scripts/bench-lab arrays`.
+FIGURES = {
+    "Reading 1,024 random rows": "read 1,024 random rows: time / Redis",
+    "A step of sparse SGD": "step of sparse SGD: time / Ray",
+    "Writing 1 MiB": "write 1 MiB: time / Redis",
+    "Summing 768 MiB": "Dask sum, 768 MiB: time / Dask's own array",
+}
+ARRAY_RESULTS = "docs/internals/performance-notes.md"
 
 
 def read(page):
@@ -42,8 +52,13 @@ def budget(page):
 
 
 def prose_words(page):
-    """Counts the words outside fenced blocks, comments and link targets. Tables count as prose."""
+    """Counts the words outside fenced blocks, comments and link targets.
+
+    Tables count as prose, except for the README's table of the manual.
+    """
     text = pages.BLOCK.sub("", read(page))
+    if page == "README.md":
+        text = re.sub(TABLE_OF_THE_MANUAL, "", text)
     text = re.sub(r"<!--.*?-->|(?<=\])\(.*?\)", "", text)
     return sum(1 for word in text.split() if re.search(r"\w", word))
 
@@ -101,6 +116,23 @@ def test_examples_can_be_pasted_into_the_interpreter(page):
 
 def test_the_manual_stays_within_its_budget():
     assert sum(prose_words(page) for page in filter(budget, PAGES)) <= TOTAL_BUDGET
+
+
+def test_the_readme_ends_with_a_table_of_all_pages():
+    [table] = re.findall(TABLE_OF_THE_MANUAL, read("README.md"))
+    linked = set(re.findall(r"\]\((.*?)\)", table))
+    assert set(PAGES) - linked == {"README.md", "python/README.md"}
+
+
+@pytest.mark.parametrize(("start", "case"), FIGURES.items())
+def test_a_figure_of_the_readme_is_the_measured_one(start, case):
+    def times_ms(page, line_start):
+        [line] = [line for line in read(page).splitlines() if line.startswith(line_start)]
+        return [float(time) for time in re.findall(r"([\d.]+) ms", line)]
+
+    ours, theirs = times_ms(ARRAY_RESULTS, f"| `{case}` |")
+    # The README may round to two digits.
+    assert times_ms("README.md", f"- {start}") == pytest.approx([ours, theirs], rel=0.05)
 
 
 @pytest.mark.parametrize(

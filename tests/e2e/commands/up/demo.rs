@@ -224,8 +224,15 @@ fn smoke_the_demo_prints_what_the_readme_shows() {
             .map(|line| line.replace(char::is_numeric, ""))
             .collect()
     };
-    let page = readme::read("README.md");
-    let shown = comparable(readme::blocks(&page, "text")[0]);
+    let transcript = |path: &str| comparable(readme::blocks(&readme::read(path), "text")[0]);
+    let shown = transcript("docs/reference/commands.md");
+
+    // The README has an excerpt of that transcript.
+    let mut remaining = shown.iter();
+    for line in transcript("README.md").iter().filter(|line| *line != "...") {
+        assert!(remaining.any(|other| other == line), "{line}");
+    }
+
     let printed = printed.concat();
     if cfg!(debug_assertions) {
         assert_eq!(comparable(&printed), shown);

@@ -9,6 +9,7 @@ import struct
 import mcomp
 import numpy as np
 import pytest
+import stored.tensors
 import torch
 from mcomp._objects import _codec
 from torch.optim import lr_scheduler
@@ -45,6 +46,20 @@ def test_a_checkpoint_keeps_ties_metadata_and_integer_keys(name):
     other = tied_model()
     other.load_state_dict(weights, assign=True)
     assert torch.equal(other(words), model(words))
+
+
+def test_the_tensors_that_format_version_1_has_stored_open_whole(tmp_path_factory):
+    job = stored.tensors.JOB
+    [file] = stored.copy_of(job, tmp_path_factory.mktemp("files")).glob("*.mcs")
+    with stored.resumed(job, tmp_path_factory.mktemp("resumed"), servers=3) as cluster:
+        for source in cluster, mcomp.open_snapshot(file):
+            checkpoint = source.get("checkpoint")
+            stored.assert_same(stored.tensors.checkpoint(), checkpoint)
+            weights = checkpoint["weights"]
+            weights["first"][2, 3] = -1
+            assert weights["tied"][3, 2] == weights["part"][1, 1] == -1
+            pickled = source.get("pickled", allow_pickle=True)
+            stored.assert_same(vars(stored.tensors.pickled()), vars(pickled))
 
 
 SCHEDULERS = {

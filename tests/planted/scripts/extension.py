@@ -1,0 +1,3 @@
+"""Deliberately bad code, which `scripts/lint` has to find by its extension."""
+
+import os

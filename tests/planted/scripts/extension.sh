@@ -1,0 +1,2 @@
+# Deliberately bad code, which `scripts/lint` has to find by its extension.
+cd folder

@@ -145,10 +145,16 @@ def run_batch_jobs():
     output(0, "scancel", "1")
     del os.environ["SLURM_JOB_ID"], os.environ["SLURM_JOB_NODELIST"]
     mcomp = f"{sys.executable} -m mcomp"
-    # Slurm delivers the signal after scancel has returned, so it could kill a later step.
+    # Slurm delivers the signal after scancel has returned. The servers are step 0 and ignore it, so
+    # only the log of each node shows that it has arrived.
+    sent = f"Sent signal {signal.SIGUSR1:d} to StepId=$SLURM_JOB_ID.0"
+    await_signal = " && ".join(
+        f'until grep -qF "{sent}" {lab.FOLDER}/slurm/m{node}.log; do sleep 0.05; done'
+        for node in range(2)
+    )
     job = (
-        f"srun {mcomp} add 0 1 && scancel --signal=USR1 $SLURM_JOB_ID && "
-        f"{mcomp} add 0 0 && {mcomp} snapshot create"
+        f"scancel --signal=USR1 $SLURM_JOB_ID && {await_signal} && "
+        f"srun {mcomp} add 0 1 && {mcomp} add 0 0 && {mcomp} snapshot create"
     )
     wrapped = f"{' '.join(SCRATCH)} --on slurm --snapshots saved -- sh -c '{job}'"
     output(

@@ -633,8 +633,8 @@ impl CutParticipant {
             .is_some_and(|deadline| now >= deadline)
         {
             let message = format!(
-                "the snapshot made no progress for {:?} while writes were waiting for it: check the \
-                 disk of the snapshot folder",
+                "the snapshot made no progress for {:?} while writes were waiting for it: check \
+                 the disk of the snapshot folder",
                 STALLED_PAUSE_TIMEOUT.get()
             );
             Some((cut, RequestError::new(Status::LocalIo, message)))

@@ -27,6 +27,7 @@ use mcomp_wire::meta::{
     Allocation, Command, CommandReply, CommandRequest, CommandResult, FIRST_WAIT, Fence, Lease,
     PastCommand, Query, QueryResult, is_ephemeral,
 };
+use mcomp_wire::timeouts::Timeout;
 use mcomp_wire::{Kind, Status, control, limits};
 use uuid::Uuid;
 
@@ -40,15 +41,15 @@ pub(super) const DEFAULT_TTL: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// How long a caller waits for the servers to free its unpublished allocations
 /// ([`Command::Discard`]) before leaving the retries to the heartbeat thread.
-const DISCARD_TIMEOUT: Duration = Duration::from_secs(2);
+const DISCARD_TIMEOUT: Timeout = Timeout::from_secs(2);
 /// When a mapping is dropped, we tell the servers that they can reuse its memory. This is how long
 /// the drop waits for their reply before the heartbeat thread takes over.
 const LEAVE_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long [`Lock::revoke`] waits for the metadata log, and then for each server. That is enough
 /// for a Raft election or a restart, but doesn't hold up a Ctrl-C for long.
-const REVOKE_TIMEOUT: Duration = Duration::from_secs(5);
+const REVOKE_TIMEOUT: Timeout = Timeout::from_secs(5);
 /// The longest that dropping a session waits for servers that are running, but have no majority.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+const CLOSE_TIMEOUT: Timeout = Timeout::from_secs(5);
 /// The longest that a command is allowed to wait for a lock or at a barrier.
 const MAX_WAIT: Duration = Duration::from_millis(limits::MAX_WAIT_MS);
 
@@ -417,7 +418,7 @@ impl Session {
         let command = Command::Discard { label };
         inner.numbers.lock().cleanups.push_back(command.clone());
         let is_pending = || inner.numbers.lock().cleanups.contains(&command);
-        let deadline = Instant::now() + DISCARD_TIMEOUT;
+        let deadline = Instant::now() + DISCARD_TIMEOUT.get();
         while is_pending() {
             if Instant::now() >= deadline || inner.send_heartbeat(deadline).is_err() {
                 inner.wake.notify_all();
@@ -563,7 +564,7 @@ impl Session {
         thread.join();
         let mut timeout = self.cluster().pool(0).timeout();
         if purpose == Purpose::Upkeep {
-            timeout = timeout.min(CLOSE_TIMEOUT);
+            timeout = timeout.min(CLOSE_TIMEOUT.get());
         }
         let deadline = Instant::now() + timeout;
         match self
@@ -960,7 +961,7 @@ impl Lock {
     #[doc(hidden)]
     pub fn revoke(self, handles: &[&Cluster]) -> Result<(), Error> {
         let cluster = self.session.cluster.clone();
-        let timeout = REVOKE_TIMEOUT.min(cluster.pool(0).timeout());
+        let timeout = REVOKE_TIMEOUT.get().min(cluster.pool(0).timeout());
         let index = self.unlock_within(timeout)?;
         let mut servers = BTreeSet::new();
         for shard in handles.iter().flat_map(|handle| handle.shards()) {

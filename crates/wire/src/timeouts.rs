@@ -12,7 +12,7 @@ use std::time::Duration;
 #[cfg(feature = "mutants")]
 pub mod test_factor;
 
-/// A time limit that grows when a test asks for patience. It is a constant in every build without
+/// A time limit that grows in a patient test. It is a constant in every build without
 /// the feature `mutants`, which no release enables.
 #[derive(Clone, Copy, Debug)]
 pub struct Timeout(Duration);

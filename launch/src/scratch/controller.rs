@@ -22,6 +22,7 @@ use mcomp_net::{in_effect, is_local};
 use mcomp_process::spawn_thread;
 use mcomp_snapshot::SnapshotError;
 use mcomp_wire::control::{Baseline, Occasion, SnapshotCreated};
+use mcomp_wire::timeouts::Timeout;
 use rustix::process::{Pid, Signal, kill_process};
 use signal_hook::consts::SIGINT;
 
@@ -47,7 +48,7 @@ const START_TIMEOUT: Duration = Duration::from_secs(3600);
 const START_TIMEOUT_PER_GIB: Duration = Duration::from_secs(60);
 /// How long we wait for the node daemons to clean up at shutdown. The processes that launched them,
 /// such as ssh, then get another `EXIT_TIMEOUT` to exit.
-const STOP_TIMEOUT: Duration = Duration::from_secs(30);
+const STOP_TIMEOUT: Timeout = Timeout::from_secs(30);
 /// Added to `STOP_TIMEOUT`, because the kernel has to unmap and free every page of the segments.
 const STOP_TIMEOUT_PER_GIB: Duration = Duration::from_secs(2);
 const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -797,8 +798,9 @@ impl Controller {
     /// once they have cleaned up. We don't wait for a machine in an outage. Its node daemon
     /// cleans up when it has waited for us in vain.
     pub(super) fn stop_node_daemons(&mut self) {
-        let deadline =
-            Instant::now() + STOP_TIMEOUT + STOP_TIMEOUT_PER_GIB * self.plan.gib_per_machine();
+        let deadline = Instant::now()
+            + STOP_TIMEOUT.get()
+            + STOP_TIMEOUT_PER_GIB * self.plan.gib_per_machine();
         self.broadcast(&ControllerMessage::Dismiss);
         while self.node_daemons.iter().any(NodeDaemon::is_reachable) {
             let progress = Progress {

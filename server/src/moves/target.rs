@@ -12,6 +12,7 @@ use mcomp_net::{CallError, Connection, is_local};
 use mcomp_shm::{BLOCK_BYTES, BlockState, BlockUse, MemoryState, ReplicaState, mutant};
 use mcomp_wire::control::encode;
 use mcomp_wire::moves::{CopiedBlock, CopyPart, CopyRequest, HeldRange, MovePhase};
+use mcomp_wire::timeouts::Timeout;
 use mcomp_wire::{BLOCK_SIZE, Kind, Status};
 
 use super::blocker::{self, Blocker};
@@ -19,7 +20,7 @@ use crate::context::ServerContext;
 use crate::move_state::GateGuard;
 
 /// The timeout for connecting to the source, and also for catching up with the metadata log.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+const CONNECT_TIMEOUT: Timeout = Timeout::from_secs(2);
 /// The timeout for each request to the source. It is generous because the source recalls dirty
 /// blocks from its pagers before it closes its memory.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
@@ -39,7 +40,7 @@ impl ServerContext {
         let opened = self
             .connector
             .with_checksums()
-            .open(source, self.id, CONNECT_TIMEOUT);
+            .open(source, self.id, CONNECT_TIMEOUT.get());
         let mut link = opened.map_err(Blocker::SourceUnreachable)?;
         self.moves.watch_link(attempt, Some(link.stream().handle()));
         let received = self.receive_over(&mut link, attempt);
@@ -87,7 +88,7 @@ impl ServerContext {
         let words: Vec<u64> = link.call(Kind::MoveCopy, &CopyRequest::Finish)?;
         // The header words that we inherit include the source's applied log index, which we would
         // rely on after a restart. So our own log must contain those entries first.
-        if !self.metadata.catch_up(CONNECT_TIMEOUT) {
+        if !self.metadata.catch_up(CONNECT_TIMEOUT.get()) {
             return Err(Blocker::NoLeader);
         }
         let gate_guard = self.lock_gate_for_receiving(attempt)?;
@@ -155,7 +156,7 @@ impl ServerContext {
         loop {
             // Catch up with the log before the pass, not after it. Otherwise more blocks would
             // change while we wait, and lengthen the final pass.
-            let has_leader = self.metadata.catch_up(CONNECT_TIMEOUT);
+            let has_leader = self.metadata.catch_up(CONNECT_TIMEOUT.get());
             let began = Instant::now();
             let copied = self.copy_pass(link, attempt)?;
             let has_shrunk = copied < before - before / 8;

@@ -314,7 +314,7 @@ fn a_gateway_survives_the_restart_of_a_server() {
 /// With replicas, registers and conditions use compare-and-swap on replicated blocks, and no single
 /// server is needed.
 #[test]
-fn a_gateway_works_with_two_of_three_replicas() {
+fn timed_a_gateway_works_with_two_of_three_replicas() {
     let mut cluster = Setup::new(3, "64KiB").replicated(3).start_servers();
     let gateway = Gateway::start(&cluster, &[]);
     let mut connection = gateway.connection();

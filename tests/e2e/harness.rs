@@ -13,7 +13,7 @@
 //! - Dropping a cluster, also after a panic, kills its processes and removes its segments and
 //!   files.
 //! - To wait for an event, use [`wait_until`] and never a fixed time.
-//! - A test that expects no timeout to expire uses [`Setup::patient`], as the smoke tests do.
+//! - Clusters have long timeouts, unless the test is named `timed_*`: see [`patient`].
 //! - A random test takes its length from [`scaled`], and its seed from [`seed`].
 //! - Threads that poll a flag are ended by a [`StopOnDrop`], so that a panic cannot make the test
 //!   hang.
@@ -31,6 +31,9 @@ mod libraries;
 
 /// A network between the servers that delays, loses or repeats messages.
 mod network;
+
+/// Long timeouts for the tests that don't wait for one.
+mod patient;
 
 /// Child processes: how they start, stop, freeze and print.
 mod process;
@@ -51,10 +54,11 @@ pub(crate) use mcomp_test_support::skip::{
 pub(crate) use mcomp_test_support::stop::StopOnDrop;
 pub(crate) use mcomp_test_support::wait::{TIMEOUT, pause_between_polls, wait_at_most, wait_until};
 pub(crate) use network::{Network, Rule};
+pub(crate) use patient::scale_timeouts_of;
 pub(crate) use process::{
     Process, as_stranger, await_blocked, await_blocked_or_exited, await_exit, await_frozen,
-    copy_program, freeze, kill_and_await_exit, lines_of, mcomp, preloadable, private_mounts,
-    send_signal, wait_for_exit, with_prefix, without_root_access,
+    copy_program, freeze, isolated, kill_and_await_exit, lines_of, mcomp, preloadable,
+    private_mounts, send_signal, wait_for_exit, with_prefix, without_root_access,
 };
 pub(crate) use target::{Target, fixed_client};
 

@@ -11,7 +11,7 @@ use mcomp_wire::control::{Hello, features};
 use mcomp_wire::{Accumulation, Kind, Role, Source, Status, StridedRange};
 use uuid::Uuid;
 
-use crate::harness::{Cluster, Setup, TIMEOUT, has_mutants_or_skip, seed_or, wait_until};
+use crate::harness::{Cluster, Setup, has_mutants_or_skip, seed_or, wait_until};
 use crate::raw::{self, Peer};
 
 /// Sorted lists: what they select, and what a server rejects.
@@ -22,14 +22,6 @@ mod resumable;
 mod sums;
 
 const BLOCK: u64 = 4096;
-
-/// Options whose timeout is long enough for a loaded machine.
-fn patient(cluster: &Cluster) -> Options {
-    Options {
-        timeout: TIMEOUT,
-        ..Options::from_config(&cluster.config())
-    }
-}
 
 fn connect(options: Options) -> Client {
     Client::with_options(options).expect("a client")
@@ -90,7 +82,7 @@ fn floats_are_added_in_one_order() {
             .start_servers();
         cluster.wait_until_serving();
         let (client, mut random) = (
-            connect(patient(&cluster)),
+            connect(Options::from_config(&cluster.config())),
             fastrand::Rng::with_seed(seed_or(1)),
         );
         let mut expected = vec![0.0; client.size() as usize / 8];
@@ -125,8 +117,8 @@ fn floats_are_added_in_one_order() {
 
 #[test]
 fn smoke_rows_and_scattered_elements_take_one_request_for_each_server() {
-    let cluster = Setup::new(2, "1MiB").patient().start_servers();
-    let client = connect(patient(&cluster));
+    let cluster = Setup::new(2, "1MiB").start_servers();
+    let client = connect(Options::from_config(&cluster.config()));
     let rows: Vec<u64> = (0..1024).map(|row| row * 2048).collect();
     add(&client, &rows, 512, &vec![1.0; 1024 * 64]).expect("no fault");
     assert_eq!(requests(&client), [1, 1]);
@@ -138,7 +130,7 @@ fn smoke_rows_and_scattered_elements_take_one_request_for_each_server() {
 #[test]
 fn a_rejected_call_changes_nothing() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
-    let client = connect(patient(&cluster));
+    let client = connect(Options::from_config(&cluster.config()));
     let session = client.session().expect("a session");
     let allocation = session
         .allocate(AllocationSpec {
@@ -176,7 +168,7 @@ fn a_rejected_call_changes_nothing() {
         .write_all_at(&[1], BLOCK + 9 * 64 + 56)
         .expect("a torn block");
     cluster.start_server(0);
-    let client = connect(patient(&cluster));
+    let client = connect(Options::from_config(&cluster.config()));
     let error = add(
         &client,
         &[8 * BLOCK, 9 * BLOCK],
@@ -258,7 +250,10 @@ fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>)
     let mut cluster = Setup::new(1, "64KiB").prepare();
     cluster.start_server_with_prefix(&["env", "MCOMP_STRETCH_COPY_US=1000000"], 0);
     cluster.wait_until_serving();
-    let (client, path) = (connect(patient(&cluster)), cluster.segment_path(0));
+    let (client, path) = (
+        connect(Options::from_config(&cluster.config())),
+        cluster.segment_path(0),
+    );
     let segment = File::options()
         .read(true)
         .write(true)
@@ -284,7 +279,7 @@ fn interrupted_call(damage: impl FnOnce(&File)) -> (Result<(), Error>, Vec<f64>)
         call.join().expect("no panic")
     });
     cluster.wait_until_serving();
-    let sums = floats(&connect(patient(&cluster)));
+    let sums = floats(&connect(Options::from_config(&cluster.config())));
     let first_of_blocks = sums.into_iter().step_by(BLOCK as usize / 8);
     (result, first_of_blocks.take(8).collect())
 }
@@ -307,7 +302,7 @@ fn replicas_reject_a_broadcast_that_would_take_much_memory() {
 #[test]
 fn a_batch_with_an_accumulation_waits_for_the_server_of_a_read() {
     let mut cluster = Setup::new(2, "64KiB").start_servers();
-    let client = connect(patient(&cluster));
+    let client = connect(Options::from_config(&cluster.config()));
     cluster.kill_server(1);
     std::thread::scope(|scope| {
         let call = scope.spawn(|| {
@@ -349,7 +344,7 @@ fn check_gaps(starts: &[u64], pattern: &Pattern) {
     let mut cluster = Setup::new(1, "64KiB").prepare();
     cluster.start_server_with_prefix(&["env", "MCOMP_STRETCH_COPY_US=1000000"], 0);
     cluster.wait_until_serving();
-    let client = connect(patient(&cluster));
+    let client = connect(Options::from_config(&cluster.config()));
     let segment = File::options()
         .read(true)
         .write(true)
@@ -374,7 +369,7 @@ fn check_gaps(starts: &[u64], pattern: &Pattern) {
         cluster.start_server(0);
         call.join().expect("no panic").expect("the call continues");
     });
-    let sums = floats(&connect(patient(&cluster)));
+    let sums = floats(&connect(Options::from_config(&cluster.config())));
     assert_eq!(sums[..4], [1.0, 7.0, 1.0, 0.0]);
     assert_eq!(sums.iter().sum::<f64>(), 16.0 + 7.0);
 }

@@ -38,7 +38,7 @@ struct Memory {
 
 impl Memory {
     fn new() -> Memory {
-        let cluster = Setup::new(N as u32, "16KiB").patient().start_servers();
+        let cluster = Setup::new(N as u32, "16KiB").start_servers();
         let client = cluster.client();
         let mut memory = Memory {
             cluster,

@@ -27,8 +27,7 @@ fn cluster(random: &mut fastrand::Rng) -> (Cluster, u64) {
     eprintln!("{n} servers of {blocks} blocks");
     let checksum = ["auto", "on", "off"][random.usize(..3)];
     let setup = Setup::new(n, &format!("{}KiB", 4 * blocks))
-        .with(&format!("[client]\nchecksum = \"{checksum}\""))
-        .patient();
+        .with(&format!("[client]\nchecksum = \"{checksum}\""));
     (setup.start_servers(), u64::from(n) * blocks * BLOCK)
 }
 

@@ -631,12 +631,12 @@ fn no_errors_beside_a_removal(replicas: u32) {
 }
 
 #[test]
-fn an_addition_and_a_removal_cause_no_errors() {
+fn timed_an_addition_and_a_removal_cause_no_errors() {
     no_errors_beside_a_removal(1);
 }
 
 #[test]
-fn an_addition_and_a_removal_cause_no_errors_with_replicas() {
+fn timed_an_addition_and_a_removal_cause_no_errors_with_replicas() {
     no_errors_beside_a_removal(3);
 }
 

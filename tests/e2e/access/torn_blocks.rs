@@ -87,7 +87,7 @@ fn check_uniform(bytes: &[u8]) {
 fn smoke_concurrent_writes_never_tear_a_block() {
     let writes = scaled(300).max(50);
     let seed = seed();
-    let cluster = Setup::new(2, "64KiB").patient().start_servers();
+    let cluster = Setup::new(2, "64KiB").start_servers();
     let clients = [client(&cluster, true), client(&cluster, false)];
     let sums: Vec<u32> = (0..=u8::MAX)
         .map(|byte| crc32fast::hash(&[byte; BLOCK]))

@@ -27,10 +27,9 @@ fn servers(replicas: u32) -> Cluster {
     cluster
 }
 
-/// A client on another machine that outlasts a loaded machine.
-fn patient_client(cluster: &Cluster) -> Client {
+/// A client on another machine.
+fn tcp_client(cluster: &Cluster) -> Client {
     let options = Options {
-        timeout: TIMEOUT,
         unix: false,
         segment: false,
         ..Options::from_config(&cluster.config())
@@ -40,7 +39,7 @@ fn patient_client(cluster: &Cluster) -> Client {
 
 /// Starts a thread that waits while [`WORD`] is zero, and returns when it has reached a server.
 fn waiter(cluster: &Cluster) -> JoinHandle<Result<Option<u64>, Error>> {
-    let (waiting, client) = (patient_client(cluster), patient_client(cluster));
+    let (waiting, client) = (tcp_client(cluster), tcp_client(cluster));
     let thread = thread::spawn(move || waiting.wait(WORD, 0, 2 * TIMEOUT));
     wait_until("the thread sleeps", || {
         client.notify(WORD).expect("a notification")
@@ -113,7 +112,6 @@ fn smoke_each_change_wakes_its_waiters() {
     for replicas in [1, 3] {
         let cluster = Setup::new(replicas, "64KiB")
             .replicated(replicas)
-            .patient()
             .start_servers();
         cluster.wait_until_serving();
         let clients = [cluster.remote_client(), cluster.client()];
@@ -163,7 +161,7 @@ fn a_signal_follows_its_whole_write() {
             .replicated(replicas)
             .start_servers();
         cluster.wait_until_serving();
-        let client = patient_client(&cluster);
+        let client = tcp_client(&cluster);
         let barrier = client.barrier(WORD - 8, threads as u32).expect("a barrier");
         let slot = |thread: u64, round: u64| WORD + (round % 3 * threads + thread) * SLOT;
         let run = |own: u64| {
@@ -201,7 +199,7 @@ fn a_signal_follows_its_whole_write() {
 fn a_failed_write_gives_no_signal() {
     for replicas in [1, 3] {
         let cluster = servers(replicas);
-        let client = patient_client(&cluster);
+        let client = tcp_client(&cluster);
         let (data, counters) = (
             allocate(&client, "data", 64),
             allocate(&client, "counters", 8),
@@ -299,7 +297,7 @@ fn a_batch_can_stop_at_its_first_failure() {
             status != Status::Ok || BatchItems::parse_reply(&reply.body).expect("items").len() == 2
         );
         assert_eq!(
-            patient_client(&cluster).read_vec(WORD, 8).expect("a read"),
+            tcp_client(&cluster).read_vec(WORD, 8).expect("a read"),
             count.to_le_bytes()
         );
     }
@@ -327,7 +325,7 @@ fn a_wait_outlasts_its_server() {
             cluster.start_server(0);
             cluster.wait_until_serving();
         }
-        let client = patient_client(&cluster);
+        let client = tcp_client(&cluster);
         wait_until("the thread sleeps again", || {
             client.notify(WORD).expect("a notification")
         });
@@ -352,7 +350,7 @@ fn a_restore_ends_a_wait() {
 #[test]
 fn a_wait_never_returns_a_value_of_restored_memory() {
     let cluster = Setup::new(1, "64KiB").start();
-    let client = patient_client(&cluster);
+    let client = tcp_client(&cluster);
     client.swap(WORD, 7).expect("a change");
     let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a plain path");
     // The first wait opens its connection after the restore, and the second one has a connection
@@ -400,7 +398,7 @@ fn no_party_passes_a_barrier_early() {
     // 200 waiting threads are more than the connections of the pool.
     for (replicas, parties) in [(1, 8), (1, 200), (3, 16)] {
         let cluster = servers(replicas);
-        let client = patient_client(&cluster);
+        let client = tcp_client(&cluster);
         let barrier = client.barrier(WORD, parties).expect("a barrier");
         thread::scope(|scope| {
             for _ in 0..parties {
@@ -419,7 +417,7 @@ fn no_party_passes_a_barrier_early() {
 #[test]
 fn a_party_that_gives_up_leaves_the_barrier() {
     let cluster = servers(1);
-    let client = patient_client(&cluster);
+    let client = tcp_client(&cluster);
     let error = client
         .barrier(WORD, 3)
         .and_then(|barrier| barrier.wait(Duration::from_millis(20)))

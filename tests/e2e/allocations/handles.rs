@@ -226,7 +226,7 @@ fn no_call_of_an_old_handle_reaches_the_next_owner() {
 
 #[test]
 fn smoke_addresses_of_a_handle_are_offsets() {
-    let cluster = Setup::new(3, &K.to_string()).patient().start_servers();
+    let cluster = Setup::new(3, &K.to_string()).start_servers();
     let (client, size) = (cluster.client(), K + 8);
     let session = client.session_with_ttl(TIMEOUT).expect("a session");
     let [_, handle] = ["first", "second"].map(|name| filled(&session, name, size, 0));
@@ -339,7 +339,7 @@ fn items_of_a_batch_and_both_sides_of_a_copy_are_checked() {
 
 #[test]
 fn smoke_local_reads_need_one_request_after_each_free() {
-    let cluster = Setup::new(1, "1MiB").patient().start_servers();
+    let cluster = Setup::new(1, "1MiB").start_servers();
     let client = cluster.client();
     let session = client.session_with_ttl(TIMEOUT).expect("a session");
     let handles: Vec<Client> = (0..20)
@@ -471,7 +471,7 @@ fn a_restarted_server_needs_no_majority_to_judge_handles() {
 }
 
 #[test]
-fn the_server_checks_the_generation_of_a_frame() {
+fn timed_the_server_checks_the_generation_of_a_frame() {
     let cluster = Setup::new(1, "64KiB").start_servers();
     let allocation = allocate(&cluster.client().session().expect("a session"), "a", 8);
     let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));

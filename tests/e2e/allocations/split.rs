@@ -150,7 +150,7 @@ fn lists_show_servers_and_extents_but_no_address() {
 }
 
 #[test]
-fn a_placement_that_cannot_be_met_allocates_nothing() {
+fn timed_a_placement_that_cannot_be_met_allocates_nothing() {
     let mut cluster = setup().start_servers();
     add_grid(&cluster);
     cluster.ok(&["alloc", "32KiB", "--server", "1"]);
@@ -333,7 +333,7 @@ fn each_server_zeroes_its_extent_and_rejects_old_handles() {
 }
 
 #[test]
-fn replicas_zero_the_extent_of_a_server_that_is_down() {
+fn timed_replicas_zero_the_extent_of_a_server_that_is_down() {
     let mut cluster = setup().replicated(3).start_servers();
     cluster.wait_until_serving();
     add_grid(&cluster);

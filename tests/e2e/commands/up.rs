@@ -387,7 +387,7 @@ fn up_reports_memory_without_metadata() {
 
 #[test]
 fn smoke_memory_survives_ctrl_c_and_sigterm_until_a_purge() {
-    let cluster = setup().patient().prepare();
+    let cluster = setup().prepare();
     let folder = cluster.dir.path();
     for (round, signal) in [Signal::INT, Signal::TERM, Signal::INT]
         .into_iter()

@@ -79,7 +79,7 @@ fn segment(cluster: &Cluster, id: u32) -> PathBuf {
 
 #[test]
 fn smoke_a_killed_server_restarts_with_all_its_data() {
-    let (mut cluster, noise) = start_with_noise(Setup::new(N, "64KiB").patient());
+    let (mut cluster, noise) = start_with_noise(Setup::new(N, "64KiB"));
     for id in [0, 1, 2, 1] {
         let before = incarnation(&cluster, id);
         cluster.kill_server(id);

@@ -51,7 +51,7 @@ fn message(output: &Output) -> String {
 
 #[test]
 fn smoke_lost_memory_is_an_error_until_a_restore() {
-    let mut cluster = Setup::new(2, "64KiB").patient().start();
+    let mut cluster = Setup::new(2, "64KiB").start();
     cluster.ok(&["write", "0", "first"]);
     cluster.ok(&["write", &SECOND.to_string(), "second"]);
     let snapshot = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a path");
@@ -224,7 +224,7 @@ fn lost_metadata_is_not_a_new_cluster() {
 /// A machine is replaced while the other servers are down. Nothing on it tells that from a first
 /// start.
 #[test]
-fn a_server_without_any_file_waits_for_the_others() {
+fn timed_a_server_without_any_file_waits_for_the_others() {
     for is_one_machine in [true, false] {
         let mut cluster = Setup::new(3, "64KiB")
             .secret(&Keyring::random().expect("keys"))
@@ -262,7 +262,7 @@ fn a_server_without_any_file_waits_for_the_others() {
 
 /// After a reboot, server 0 has lost its log too, and is faster than the others.
 #[test]
-fn a_server_without_any_file_waits_for_starting_servers() {
+fn timed_a_server_without_any_file_waits_for_starting_servers() {
     for is_segment_finished in [false, true] {
         let mut cluster = Setup::new(3, "64KiB").start_servers();
         cluster.wait_until_serving();
@@ -460,7 +460,7 @@ fn a_client_of_replicas_notices_a_new_cluster() {
 
 /// The write-ahead log is the only trace of the earlier life.
 #[test]
-fn an_empty_log_after_a_reboot_is_not_a_new_cluster() {
+fn timed_an_empty_log_after_a_reboot_is_not_a_new_cluster() {
     let mut cluster = cluster(1);
     cluster.stop_server(0);
     fs::remove_file(cluster.segment_path(0)).expect("it has a segment");

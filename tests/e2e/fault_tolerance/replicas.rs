@@ -74,7 +74,6 @@ fn smoke_reads_and_writes_succeed_with_any_server_down() {
     // A connection to the frozen server is meant to time out.
     let mut cluster = setup()
         .with("[client]\nconnect_timeout = '2s'")
-        .patient()
         .start_servers();
     // Until all servers have joined, the death of one leaves no majority.
     cluster.wait_until_serving();
@@ -352,7 +351,7 @@ fn a_replica_that_restarts_empty_during_a_stalled_restore_serves_after_its_abort
 }
 
 #[test]
-fn the_writes_of_a_restore_are_repeated_if_the_replicas_are_too_slow() {
+fn timed_the_writes_of_a_restore_are_repeated_if_the_replicas_are_too_slow() {
     let cluster = Setup::new(3, "1MiB")
         .replicated(3)
         .with("[client]\ntimeout = '60s'")
@@ -370,7 +369,7 @@ fn the_writes_of_a_restore_are_repeated_if_the_replicas_are_too_slow() {
             restorer.finish()
         });
         // The fault is this delay, in which both requests run out of time.
-        std::thread::sleep(3 * mcomp_wire::timeouts::OP_TIMEOUT);
+        std::thread::sleep(3 * mcomp_wire::timeouts::OP_TIMEOUT.get());
         cluster.signal_server(1, Signal::CONT);
         cluster.signal_server(2, Signal::CONT);
         writes.join().expect("no panic").expect("they are repeated");
@@ -453,7 +452,7 @@ fn a_snapshot_succeeds_after_a_server_missed_all_writes() {
 }
 
 #[test]
-fn operations_fail_without_a_majority_and_recover() {
+fn timed_operations_fail_without_a_majority_and_recover() {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();
@@ -483,7 +482,7 @@ fn operations_fail_without_a_majority_and_recover() {
 
 /// The thread that learns the result of a write sends the reply. Here no thread ever learns it.
 #[test]
-fn writes_without_a_majority_report_what_is_known() {
+fn timed_writes_without_a_majority_report_what_is_known() {
     let cluster = setup().start_servers();
     cluster.wait_until_serving();
     cluster
@@ -654,7 +653,7 @@ fn after_the_loss_of_all_replicas_errors_explain_recovery() {
 }
 
 #[test]
-fn operations_are_linearizable_under_random_faults() {
+fn timed_operations_are_linearizable_under_random_faults() {
     let max = scaled(10_000);
     let seed = seed();
     let mut cluster = setup().breakable().start_servers();
@@ -694,7 +693,7 @@ fn an_abandoned_call_takes_effect_before_the_next_one_or_never() {
 /// A frozen server does not know yet that the lock has another holder. In its socket is a write of
 /// the earlier holder.
 #[test]
-fn a_late_write_under_a_lost_lock_has_no_effect() {
+fn timed_a_late_write_under_a_lost_lock_has_no_effect() {
     let cluster = setup().start_servers();
     cluster.wait_until_serving();
     let client = cluster.client();

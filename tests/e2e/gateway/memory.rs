@@ -4,7 +4,7 @@ use super::{Gateway, HttpResponse};
 use crate::harness::{Cluster, Setup};
 
 fn start() -> (Cluster, Gateway) {
-    let cluster = Setup::new(2, "2MiB").patient().start_servers();
+    let cluster = Setup::new(2, "2MiB").start_servers();
     let gateway = Gateway::start(&cluster, &[]);
     (cluster, gateway)
 }

@@ -129,17 +129,12 @@ fn rejections(cluster: &Cluster) -> BTreeMap<String, u64> {
 }
 
 /// Like [`rejections`], but ignores the rejections that occur when a replica is slow or killed.
-///
-/// Handshake, frame and write timeouts are still counted. Start the cluster with
-/// [`Setup::patient`], so that they don't expire on an overloaded machine.
 pub(super) fn rejections_except_delays(cluster: &Cluster) -> BTreeMap<String, u64> {
     let mut total = rejections(cluster);
     // The client retries after these replies.
     for cause in ["unavailable", "unknown", "retry_expired"] {
         total.remove(cause);
     }
-    // A server denies a peer that doesn't confirm its identity in time.
-    total.remove("denied");
     total
 }
 

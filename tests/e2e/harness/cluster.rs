@@ -13,18 +13,9 @@ use mcomp_net::auth::Keyring;
 use mcomp_test_support::scratch::{SHM, ScratchCluster, Shape};
 use rustix::process::Signal;
 
+use super::patient::{is_patient, raise_timeouts, scale_own_timeouts};
 use super::process::{freeze, mcomp, send_signal, wait_for_exit, with_prefix};
 use super::{Network, TIMEOUT, pause_between_polls, wait_until};
-
-/// The timeouts that [`Setup::patient`] raises, by section and key of mcomp.cfg.
-const RAISED_TIMEOUTS: [(&str, &str); 6] = [
-    ("client", "timeout"),
-    ("client", "connect_timeout"),
-    ("limits", "handshake_timeout"),
-    ("limits", "frame_timeout"),
-    ("limits", "write_timeout"),
-    ("snapshot", "hold_max"),
-];
 
 /// The configuration of a cluster.
 #[derive(Clone, Debug)]
@@ -34,7 +25,6 @@ pub(crate) struct Setup {
     secret: Option<Keyring>,
     has_network: bool,
     has_disk: bool,
-    is_patient: bool,
 }
 
 impl Setup {
@@ -50,11 +40,11 @@ impl Setup {
             secret: None,
             has_network: false,
             has_disk: true,
-            is_patient: false,
         }
     }
 
-    /// More lines of mcomp.cfg, for example a section `[limits]`.
+    /// More lines of mcomp.cfg, for example a section `[limits]`. A timeout that is set here keeps
+    /// its value in a patient test.
     pub(crate) fn with(mut self, lines: &str) -> Setup {
         self.shape = self.shape.with(lines);
         self
@@ -82,16 +72,6 @@ impl Setup {
     /// for the metadata.
     pub(crate) fn without_disk(mut self) -> Setup {
         self.has_disk = false;
-        self
-    }
-
-    /// Raises the timeouts of clients, commands, servers and snapshots to [`TIMEOUT`], so that a
-    /// stalled process fails no call. Timeouts that [`Setup::with`] sets keep their values. The
-    /// cluster stays patient when it grows or is reset.
-    ///
-    /// This is not the default, because many tests wait for a call to time out.
-    pub(crate) fn patient(mut self) -> Setup {
-        self.is_patient = true;
         self
     }
 
@@ -123,27 +103,10 @@ impl Setup {
     }
 }
 
-/// Adds those of the [`RAISED_TIMEOUTS`] that the lines of a mcomp.cfg don't set yet.
-fn raise_timeouts(sections: &mut String) {
-    for (section, key) in RAISED_TIMEOUTS {
-        let assignment = format!("{key} = ");
-        if sections.lines().any(|line| line.starts_with(&assignment)) {
-            continue;
-        }
-        // TOML allows each header only once.
-        let header = format!("[{section}]\n");
-        if !sections.contains(&header) {
-            sections.push_str(&header);
-        }
-        *sections = sections.replace(&header, &format!("{header}{assignment}\"{TIMEOUT:?}\"\n"));
-    }
-}
-
 /// A cluster of real processes. Its name, folder, addresses and mcomp.cfg are those of a
 /// [`ScratchCluster`].
 pub(crate) struct Cluster {
     pub(crate) n: u32,
-    is_patient: bool,
     env: Vec<(String, String)>,
     servers: Vec<Option<Child>>,
     snapshotters: Vec<Option<Child>>,
@@ -162,6 +125,7 @@ impl Deref for Cluster {
 /// Configuration and files.
 impl Cluster {
     fn prepare(setup: Setup) -> Cluster {
+        scale_own_timeouts();
         let parent = if setup.has_disk {
             std::env::temp_dir()
         } else {
@@ -175,7 +139,6 @@ impl Cluster {
         let env = setup.env.clone();
         let mut cluster = Cluster {
             n: 0,
-            is_patient: setup.is_patient,
             env,
             servers: Vec::new(),
             snapshotters: Vec::new(),
@@ -192,7 +155,7 @@ impl Cluster {
         self.servers.resize_with(self.n as usize, || None);
         self.snapshotters.resize_with(self.n as usize, || None);
         let mut shape = setup.shape.clone();
-        if self.is_patient {
+        if is_patient() {
             raise_timeouts(&mut shape.sections);
         }
         self.write_config(&shape);
@@ -284,7 +247,7 @@ impl Cluster {
         Client::with_options(options).expect("a client")
     }
 
-    /// The options of a program, but with the shorter default timeout of commands, because many tests
+    /// The options of a program, but with the shorter default timeout of commands, because timed tests
     /// wait for a call to fail.
     fn client_options(&self) -> mcomp_client::Options {
         mcomp_client::Options {
@@ -371,7 +334,7 @@ impl Cluster {
         }
         // A single server is normally ready when it prints its first line. After a stall, that line
         // can say "not ready", so a patient test asks as well.
-        if self.n > 1 || self.is_patient {
+        if self.n > 1 || is_patient() {
             self.wait_until_ready();
         }
     }

@@ -12,7 +12,7 @@ use super::MCOMP;
 
 /// Returns the path of an up-to-date build of `file`, which is a library of `package`.
 pub(crate) fn shared_library(package: &str, file: &str) -> PathBuf {
-    if std::env::var_os("MCOMP_TEST_BUILT").is_some() {
+    if std::env::var_os("MCOMP_TEST_BUILT").is_some_and(|value| value == "1") {
         return Path::new(MCOMP).with_file_name(file);
     }
     let mut cargo = Command::new(env!("CARGO"));

@@ -1,5 +1,6 @@
 //! Child processes of the tests: how they start, stop, freeze and print.
 
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
@@ -11,7 +12,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use rustix::process::{Pid, PidfdFlags, Signal, geteuid, kill_process, pidfd_open};
 
-use super::{MCOMP, TIMEOUT, skip, wait_until};
+use super::{MCOMP, TIMEOUT, scale_timeouts_of, skip, wait_until};
 
 /// A child process that is killed when it is dropped.
 pub(crate) struct Process(pub(crate) Child);
@@ -24,13 +25,20 @@ impl Drop for Process {
     }
 }
 
-/// An `mcomp` command without a cluster. It does not inherit the `MCOMP_…` variables of the tests.
-pub(crate) fn mcomp(args: &[&str]) -> Command {
-    let mut command = Command::new(MCOMP);
+/// A program that uses mcomp. It has the test's timeouts, but none of its `MCOMP_…` variables.
+pub(crate) fn isolated(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
     let ours = std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MCOMP_"));
     for (name, _) in ours {
         command.env_remove(name);
     }
+    scale_timeouts_of(&mut command);
+    command
+}
+
+/// An `mcomp` command without a cluster.
+pub(crate) fn mcomp(args: &[&str]) -> Command {
+    let mut command = isolated(MCOMP);
     command.args(args).stdin(Stdio::null());
     command
 }

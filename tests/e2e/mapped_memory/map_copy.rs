@@ -77,7 +77,7 @@ fn writers_of_neighbouring_bytes_meet_at_barriers() {
 #[test]
 fn smoke_counters_under_locks_are_exact() {
     for replicas in [1, 3] {
-        let cluster = start_with_grid(setup(replicas).patient(), 32);
+        let cluster = start_with_grid(setup(replicas), 32);
         let client = cluster.client();
         let session = client.session_with_ttl(TIMEOUT).expect("a session");
         in_threads(16, |thread| {

@@ -438,7 +438,7 @@ fn only_listed_users_map_in_place() {
 }
 
 #[test]
-fn pinned_pages_stay_for_a_limited_time() {
+fn timed_pinned_pages_stay_for_a_limited_time() {
     let machines = Machines::named(setup().start_servers());
     for machine in [0, 1] {
         let (mut program, mut other) = (machines.program(machine), machines.program(2));

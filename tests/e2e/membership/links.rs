@@ -217,11 +217,11 @@ fn time_runs(scenario: fn(&Caller), caller: &Caller) -> Duration {
 }
 
 fn clients_do_not_notice_lazy_learners(replicas: u32) {
-    let cluster = setup(10, replicas).patient().start_servers();
+    let cluster = setup(10, replicas).start_servers();
     let (_, learners) = roles(&cluster);
     let caller = Caller::new(&cluster, learners[0], 0);
     // A cluster of eight servers has no lazy learners, so its times are our baseline.
-    let control = setup(8, replicas).patient().start_servers();
+    let control = setup(8, replicas).start_servers();
     let (_, control_learners) = roles(&control);
     let control_caller = Caller::new(&control, control_learners[0], 0);
     for (name, scenario) in SCENARIOS {

@@ -480,7 +480,7 @@ fn a_cluster_in_use_is_no_target() {
 
 #[test]
 fn smoke_a_server_changes_its_address_on_its_own_machine() {
-    let mut cluster = setup(3).patient().start_servers();
+    let mut cluster = setup(3).start_servers();
     let client = cluster.client();
     client.write_at(K, b"kept").expect("a write");
     let (address, config) = (cluster.address(300), cluster.dir.path().join("moved.cfg"));
@@ -518,7 +518,7 @@ fn smoke_a_server_changes_its_address_on_its_own_machine() {
 }
 
 #[test]
-fn a_dead_server_moves_only_without_its_memory() {
+fn timed_a_dead_server_moves_only_without_its_memory() {
     let mut cluster = setup(3)
         .with("[limits]\nretry_window = \"1s\"")
         .start_servers();

@@ -56,7 +56,7 @@ fn with_file(path: &Path, args: &[&str]) -> Output {
 }
 
 #[test]
-fn one_seed_and_the_secret_replace_the_file() {
+fn timed_one_seed_and_the_secret_replace_the_file() {
     let keyring = Keyring::random().expect("random numbers");
     let mut cluster = Setup::new(3, "64KiB")
         .replicated(3)

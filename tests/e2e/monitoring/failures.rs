@@ -159,7 +159,7 @@ fn lose_memory(cluster: &mut Cluster, id: u32) {
 }
 
 #[test]
-fn cut_off_from_its_peers() {
+fn timed_cut_off_from_its_peers() {
     let (cluster, gateway) = healthy(replicated().breakable());
     fires(&cluster, &[]);
     cluster.network().split(&[&[0], &[1, 2]], Rule::Refuse);
@@ -195,7 +195,7 @@ fn other_secret() {
 }
 
 #[test]
-fn full_metadata_disk() {
+fn timed_full_metadata_disk() {
     let (cluster, gateway) = healthy(replicated());
     limit_file_size(cluster.server_pid(0), Some(0));
     // Only the attempt matters: it adds an entry to the log.

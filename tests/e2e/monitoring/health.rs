@@ -156,7 +156,6 @@ fn smoke_health_and_ok_to_stop_name_the_reasons() {
     let mut cluster = Setup::new(3, "64KiB")
         .replicated(3)
         .with("[snapshot]\nevery = \"off\"")
-        .patient()
         .start_servers();
     let text = |output: std::process::Output| String::from_utf8(output.stdout).expect("text");
     let client = cluster.client();
@@ -281,7 +280,7 @@ fn servers_know_of_a_snapshot_that_fails_before_its_cut() {
 }
 
 #[test]
-fn status_fails_if_the_servers_cannot_reach_each_other() {
+fn timed_status_fails_if_the_servers_cannot_reach_each_other() {
     let cluster = Setup::new(2, "64KiB").breakable().start_servers();
     cluster.wait_until_serving();
     cluster.ok(&["status"]);

@@ -95,7 +95,7 @@ fn survives_the_loss_of_the_master(cluster: &Cluster) {
 
 #[test]
 fn smoke_a_second_folder_is_a_backup() {
-    survives_the_loss_of_the_master(&setup("backup").patient().start());
+    survives_the_loss_of_the_master(&setup("backup").start());
 }
 
 #[test]

@@ -102,7 +102,7 @@ fn a_reload_rejects_no_new_client() {
     let cluster = Setup::new(1, "64KiB")
         .with("[limits]\nretry_window = '60s'")
         .start_servers();
-    edit(&cluster, "60s", "70s");
+    edit(&cluster, "'60s'", "'70s'");
     cluster.signal_server(0, Signal::HUP);
     let mut count = 0;
     wait_until("the server has reloaded", || {

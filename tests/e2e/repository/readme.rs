@@ -10,7 +10,7 @@ use std::process::{Child, Command, Stdio};
 use mcomp_client::Array;
 use mcomp_config::{Config, Overrides};
 
-use crate::harness::{Cluster, MCOMP, Setup, shared_library, skip, wait_until};
+use crate::harness::{Cluster, MCOMP, Setup, isolated, shared_library, skip, wait_until};
 
 /// A file of the repository.
 pub(crate) fn read(path: &str) -> String {
@@ -37,15 +37,6 @@ impl Drop for Running {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
-    }
-}
-
-/// Removes the variables that would change what mcomp does.
-fn remove_variables(command: &mut Command) {
-    for (name, _) in
-        std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("MCOMP_"))
-    {
-        command.env_remove(name);
     }
 }
 
@@ -139,7 +130,7 @@ fn the_program_of_the_rust_page_is_an_example() {
 /// other tests of the C library, but the first tier must not need Python.
 #[test]
 fn smoke_a_c_program_shares_memory_through_pointers() {
-    let cluster = Setup::new(2, "64KiB").patient().start_servers();
+    let cluster = Setup::new(2, "64KiB").start_servers();
     let folder = cluster.dir.path();
     let library = folder.join("libmcomp.so.1");
     symlink(shared_library("mcomp-capi", "libmcomp.so"), &library).expect("a link");
@@ -150,8 +141,7 @@ fn smoke_a_c_program_shares_memory_through_pointers() {
         .status();
     assert!(compiled.expect("cc runs").success());
 
-    let mut program = Command::new(folder.join("squares"));
-    remove_variables(&mut program);
+    let mut program = isolated(folder.join("squares"));
     program.current_dir(folder).env("LD_LIBRARY_PATH", folder);
     let output = program.output().expect("the program runs");
     let sum: u64 = (0..4000).map(|number| number * number).sum();
@@ -174,8 +164,7 @@ pub(crate) fn has_examples() -> bool {
 
 /// An example of the client library, ready to run in the folder of the cluster.
 pub(crate) fn example(cluster: &Cluster, name: &str, args: &[&str]) -> Command {
-    let mut command = Command::new(examples().join(name));
-    remove_variables(&mut command);
+    let mut command = isolated(examples().join(name));
     command
         .args(args)
         .current_dir(cluster.dir.path())

@@ -205,7 +205,7 @@ fn lock_fails_if_the_lock_was_lost_meanwhile() {
 /// Two of three servers have lost their logs, so there is no majority. A snapshot must still save
 /// the memory.
 #[test]
-fn a_snapshot_works_without_a_metadata_majority() {
+fn timed_a_snapshot_works_without_a_metadata_majority() {
     let (mut cluster, allocated) = with_allocations(3, "64KiB");
     let whole = snapshot(&cluster);
     // All are killed at once, because a living leader would send its log to the others.

@@ -497,7 +497,7 @@ fn too_many_changes_after_the_cut_lose_no_name() {
 }
 
 #[test]
-fn memory_that_a_late_server_has_not_zeroed_is_never_saved() {
+fn timed_memory_that_a_late_server_has_not_zeroed_is_never_saved() {
     let cluster = Setup::new(3, "1MiB")
         .without_disk()
         .with("[snapshot]\nhold_max = \"10s\"\n[client]\ntimeout = \"8s\"")

@@ -182,7 +182,7 @@ fn a_file_survives_the_loss_of_every_server() {
 
 #[test]
 fn smoke_an_incremental_chain_survives_the_loss_of_every_server() {
-    let mut memory_file = FileInMemory::with(Setup::new(N, "64KiB").patient());
+    let mut memory_file = FileInMemory::with(Setup::new(N, "64KiB"));
     let mut chain = vec![(memory_file.snapshot(false), memory_file.memory.clone())];
     for _ in 0..3 {
         memory_file.change();

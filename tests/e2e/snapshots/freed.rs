@@ -95,7 +95,7 @@ fn only_the_bytes_of_freed_allocations_are_omitted() {
 }
 
 #[test]
-fn a_plain_write_that_overtakes_the_free_is_saved() {
+fn timed_a_plain_write_that_overtakes_the_free_is_saved() {
     for replicas in [1, 3] {
         let cluster = setup(replicas).breakable().start();
         cluster.wait_until_serving();

@@ -4,7 +4,7 @@ use mcomp_client::meta::AllocationSpec;
 use mcomp_client::{AccumulateOp, ElementType, Options};
 use mcomp_wire::{Accumulation, Kind, ListedBlock, Ranges, Status};
 
-use super::{BLOCK, add, connect, floats, open_session, patient};
+use super::{BLOCK, add, connect, floats, open_session};
 use crate::harness::{Setup, seed_or};
 
 /// The rows cross blocks and servers, and the list of single bytes has several pieces.
@@ -15,7 +15,7 @@ fn rows_of_any_length_are_written_and_read() {
         cluster.wait_until_serving();
         let client = connect(Options {
             unix,
-            ..patient(&cluster)
+            ..Options::from_config(&cluster.config())
         });
         let mut random = fastrand::Rng::with_seed(seed_or(1));
         let mut expected = vec![0; client.size() as usize];
@@ -71,7 +71,7 @@ fn a_hostile_list_changes_nothing() {
         assert_eq!(send(1, 36), Status::Unaligned);
         assert_eq!(send(48, 32), Status::OutOfRange);
         assert_eq!(send(1, 32), Status::Ok);
-        let sums = floats(&connect(patient(&cluster)));
+        let sums = floats(&connect(Options::from_config(&cluster.config())));
         assert_eq!(sums.iter().sum::<f64>(), 4.0);
     }
 }
@@ -79,7 +79,7 @@ fn a_hostile_list_changes_nothing() {
 #[test]
 fn a_mistake_in_the_last_piece_changes_nothing() {
     let cluster = Setup::new(1, "64KiB").start_servers();
-    let client = connect(patient(&cluster));
+    let client = connect(Options::from_config(&cluster.config()));
     let session = client.session().expect("a session");
     let spec = AllocationSpec {
         size: BLOCK,
@@ -99,7 +99,7 @@ fn a_mistake_in_the_last_piece_changes_nothing() {
 #[test]
 fn a_lease_stops_a_list_only_if_the_list_selects_its_bytes() {
     let cluster = Setup::new(1, "64KiB").start_servers();
-    let client = connect(patient(&cluster));
+    let client = connect(Options::from_config(&cluster.config()));
     let session = client.session().expect("a session");
     let [before, leased, after] = [None, Some(3_600_000), None].map(|lease_ms| {
         let spec = AllocationSpec {

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 
 use mcomp_client::{AccumulateOp, Cluster as Client, ElementType, Error, Options, Pattern, Source};
 
-use super::{BLOCK, add, connect, floats, patient};
+use super::{BLOCK, add, connect, floats};
 use crate::fault_tolerance::crash::connections::{StopProxy, run_proxy};
 use crate::harness::{
     Cluster, Setup, StopOnDrop, has_mutants_or_skip, scaled, seed_or, wait_until,
@@ -112,7 +112,7 @@ impl Sums {
 
     /// Number of floats that no outcome of the calls explains.
     fn wrong_floats(&self, cluster: &Cluster) -> usize {
-        let found = floats(&connect(patient(cluster)));
+        let found = floats(&connect(Options::from_config(&cluster.config())));
         let is_right =
             |at: &usize| (0.0..=self.unknown[*at]).contains(&(found[*at] - self.certain[*at]));
         ALL_FLOATS - (0..ALL_FLOATS).filter(is_right).count()
@@ -188,7 +188,7 @@ fn direct_clients(cluster: &Cluster) -> Vec<Client> {
         .map(|unix| {
             connect(Options {
                 unix,
-                ..patient(cluster)
+                ..Options::from_config(&cluster.config())
             })
         })
         .into()
@@ -238,7 +238,7 @@ fn a_million_operands_count_once_beside_kills_and_breaks() {
             servers,
             has_fixed_servers: true,
             unix: false,
-            ..patient(&cluster)
+            ..Options::from_config(&cluster.config())
         }));
         let fault = |cluster: &mut Cluster, number: u32| match number % 4 {
             3 => restart_as_planned(cluster, number / 4),

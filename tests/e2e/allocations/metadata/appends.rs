@@ -17,7 +17,7 @@ const WIDTH: usize = 512;
 /// successor's read of the length carries its fencing token, it reserves the same row, and
 /// overwrites it after the first appender was told that it is stored.
 #[test]
-fn the_length_is_not_read_from_a_server_that_accepts_the_previous_appender() {
+fn timed_the_length_is_not_read_from_a_server_that_accepts_the_previous_appender() {
     let cluster = Setup::new(3, "64KiB").breakable().start_servers();
     let client = cluster.client();
     let spec = ArraySpec {

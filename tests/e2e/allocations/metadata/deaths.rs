@@ -75,7 +75,7 @@ fn closing_a_session_does_not_wait_for_its_heartbeat() {
 
 /// The client cannot know whether the server died before or after it received the command.
 #[test]
-fn a_command_to_a_dead_server_has_an_unknown_outcome() {
+fn timed_a_command_to_a_dead_server_has_an_unknown_outcome() {
     let mut cluster = Setup::new(1, "64KiB").start_servers();
     let client = cluster.client();
     let session = client.session().expect("a session");

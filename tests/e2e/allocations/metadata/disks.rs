@@ -174,7 +174,7 @@ fn a_recovery_continues_with_the_last_log() {
 /// Server 2 misses an allocation. Then server 0 loses its disk, and server 1 is away until after
 /// the recovery.
 #[test]
-fn a_recovery_needs_every_server_or_its_id() {
+fn timed_a_recovery_needs_every_server_or_its_id() {
     let mut cluster = with_results(setup(3));
     cluster.stop_server(2);
     wait_until("the others decide", || {

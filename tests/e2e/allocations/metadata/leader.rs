@@ -181,7 +181,7 @@ fn a_new_cluster_survives_the_death_of_its_first_leader() {
 }
 
 #[test]
-fn commands_succeed_with_a_majority_and_fail_without() {
+fn timed_commands_succeed_with_a_majority_and_fail_without() {
     let cluster = Setup::new(5, &K.to_string()).without_disk().start_servers();
     let client = cluster.client();
     let all: Vec<u32> = (0..5).collect();

@@ -37,9 +37,7 @@ fn expire(cluster: &Cluster, id: &str) {
 
 #[test]
 fn smoke_leased_memory_is_usable_until_the_release() {
-    let cluster = Setup::new(1, &(2 * K).to_string())
-        .patient()
-        .start_servers();
+    let cluster = Setup::new(1, &(2 * K).to_string()).start_servers();
     let id = String::from_utf8(cluster.ok(&["lease", "64", "1h"])).expect("text");
     let id = id.trim();
     assert_eq!(cluster.ok(&["lease", "get", id]), [0; 64]);

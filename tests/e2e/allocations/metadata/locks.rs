@@ -45,10 +45,7 @@ fn is_not_free<T>(result: Result<T, Error>) -> bool {
 #[test]
 fn smoke_a_counter_without_atomics_counts_under_a_lock() {
     const ROUNDS: u32 = 6;
-    let cluster = Setup::new(3, "64KiB")
-        .without_disk()
-        .patient()
-        .start_servers();
+    let cluster = Setup::new(3, "64KiB").without_disk().start_servers();
     cluster.ok(&["alloc", "4", "--name", "counter"]);
     cluster.ok(&["write", "counter", "1000"]);
     let add = r#"n=$("$MCOMP" read counter 4); "$MCOMP" write counter $((n + 1))"#;

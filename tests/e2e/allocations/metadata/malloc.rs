@@ -481,10 +481,7 @@ fn invalid_requests_fail_with_a_reason() {
 
 #[test]
 fn smoke_a_file_across_two_servers_is_read_back_unchanged() {
-    let cluster = Setup::new(2, "64KiB")
-        .without_disk()
-        .patient()
-        .start_servers();
+    let cluster = Setup::new(2, "64KiB").without_disk().start_servers();
     let mut random = fastrand::Rng::with_seed(seed());
     let bytes: Vec<u8> = (0..100_001).map(|_| random.u8(..)).collect();
     let (put, got) = (

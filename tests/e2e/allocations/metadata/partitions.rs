@@ -228,7 +228,7 @@ fn check_three_continue(part: impl Fn(&Cluster, u32)) {
 }
 
 #[test]
-fn three_of_four_continue_without_an_isolated_leader() {
+fn timed_three_of_four_continue_without_an_isolated_leader() {
     for rule in PARTINGS {
         check_three_continue(|cluster, first| {
             let three: Vec<u32> = (0..4).filter(|id| *id != first).collect();
@@ -238,7 +238,7 @@ fn three_of_four_continue_without_an_isolated_leader() {
 }
 
 #[test]
-fn a_leader_that_receives_nothing_steps_down() {
+fn timed_a_leader_that_receives_nothing_steps_down() {
     for rule in [Rule::Hold, Rule::Lose] {
         check_three_continue(|cluster, first| {
             for id in (0..4).filter(|id| *id != first) {
@@ -249,7 +249,7 @@ fn a_leader_that_receives_nothing_steps_down() {
 }
 
 #[test]
-fn a_leader_that_cannot_send_is_replaced() {
+fn timed_a_leader_that_cannot_send_is_replaced() {
     for rule in [Rule::Hold, Rule::Lose] {
         check_three_continue(|cluster, first| {
             for id in (0..4).filter(|id| *id != first) {
@@ -261,7 +261,7 @@ fn a_leader_that_cannot_send_is_replaced() {
 
 /// The server only starts to wait for the command's result when it reads the end of the requests.
 #[test]
-fn a_half_closed_connection_learns_that_its_command_timed_out() {
+fn timed_a_half_closed_connection_learns_that_its_command_timed_out() {
     let cluster = Setup::new(3, "64KiB").start_servers();
     cluster.wait_until_serving();
     let mut peer = Peer::open(&tcp(&cluster, 0), &hello(&cluster, 0, Role::Client));

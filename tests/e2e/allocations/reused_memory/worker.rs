@@ -17,7 +17,7 @@ use rustix::process::{Signal, set_parent_process_death_signal};
 use super::K;
 use super::contents::Contents;
 use super::tally::{Event, Violation, print_report};
-use crate::harness::{Cluster, config_at};
+use crate::harness::{Cluster, config_at, scale_timeouts_of};
 
 /// Variable that turns the test `ENTRY` into a worker: its number, its seed and the path of
 /// mcomp.cfg.
@@ -32,6 +32,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// The command that starts a worker.
 pub(super) fn command(cluster: &Cluster, number: u64, seed: u64) -> Command {
     let mut command = Command::new(std::env::current_exe().expect("the test binary"));
+    scale_timeouts_of(&mut command);
     command.args(["--exact", ENTRY, "--nocapture"]);
     command.env(
         ARGUMENTS,

@@ -325,7 +325,7 @@ fn code_78_names_the_file_and_the_mistake() {
         (good.replace("k = \"64KiB\"", "k = \"64KB\""), "64KB"),
         (good.replace("k = \"64KiB\"", "k = 100"), "100"),
         (
-            format!("{good}[client]\ntimout = \"1s\"\n"),
+            good.replace("\ntimeout = ", "\ntimout = "),
             "did you mean \"timeout\"",
         ),
         (

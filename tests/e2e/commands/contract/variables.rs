@@ -1,5 +1,6 @@
 //! Sources of configuration values: flags, variables, the file and defaults. Misspelled variables.
 
+use std::fs;
 use std::process::Command;
 
 use serde_json::{Value, json};
@@ -21,6 +22,9 @@ fn timeout(mut command: Command) -> (Value, Value) {
 #[test]
 fn a_flag_wins_over_a_variable_over_the_file_over_the_default() {
     let plain = setup().prepare();
+    let patient = fs::read_to_string(plain.config_path()).expect("mcomp.cfg");
+    let unset = patient.replace("\ntimeout = ", "\n# timeout = ");
+    fs::write(plain.config_path(), unset).expect("mcomp.cfg is writable");
     let show = ["config", "show", "--json"];
     assert_eq!(
         timeout(plain.command(&show)),

@@ -91,7 +91,7 @@ fn a_shell_works_when_its_servers_start_later() {
 }
 
 #[test]
-fn a_killed_server_is_named_and_used_after_its_restart() {
+fn timed_a_killed_server_is_named_and_used_after_its_restart() {
     let mut cluster = setup().start_servers();
     let mut shell = Shell::start(&cluster);
     shell.ok(json!({"op": "write", "addr": K - 2, "text": "kept"}));

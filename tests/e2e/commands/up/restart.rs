@@ -7,7 +7,7 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::os::unix::net::{SocketAddr, UnixStream};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 
 use mcomp_test_support::stranger::{Grip, hold_name};
 use rustix::process::{Signal, geteuid};
@@ -16,7 +16,7 @@ use serde_json::{Value, json};
 use super::deaths::death_report;
 use super::{NO_PROCESSES, Up, pids, processes, setup, signal_pid};
 use crate::harness::{
-    Cluster, MCOMP, Setup, copy_program, freeze, is_root_or_skip, mcomp, wait_until,
+    Cluster, MCOMP, Setup, copy_program, freeze, is_root_or_skip, isolated, mcomp, wait_until,
 };
 
 /// Restarts one server, and returns the report.
@@ -200,14 +200,11 @@ fn a_restart_runs_the_current_executable() {
     );
     install(&program);
     std::os::unix::fs::symlink(&program, &link).expect("a link");
-    let mut command = Command::new(&link);
+    let mut command = isolated(&link);
     let plain = cluster.command(&["up"]);
     command
         .args(plain.get_args())
         .current_dir(cluster.dir.path());
-    for (name, _) in plain.get_envs() {
-        command.env_remove(name);
-    }
     let up = Up::run(&cluster, command);
     up.line();
     cluster.ok(&["write", "0", "kept"]);

@@ -28,8 +28,9 @@ struct FullCut {
 impl FullCut {
     fn begin(replicas: u32) -> Option<FullCut> {
         let shm = PrivateShm::create(32 * K)?;
-        let setup = Setup::new(3, &K.to_string()).replicated(replicas);
-        let mut cluster = setup.patient().prepare();
+        // Even the timed test must not lose its cut to a stall between two steps.
+        let setup = Setup::new(3, &K.to_string()).with("[snapshot]\nhold_max = \"1min\"");
+        let mut cluster = setup.replicated(replicas).prepare();
         for id in 0..3 {
             cluster.start_server_with_prefix(&shm.enter(), id);
         }
@@ -195,17 +196,17 @@ fn a_paused_write_can_be_cancelled_and_survives_a_killed_server() {
 }
 
 #[test]
-fn writers_go_on_after_a_minute_without_progress() {
+fn timed_writers_go_on_after_a_minute_without_progress() {
     let Some(mut cut) = FullCut::begin(1) else {
         return;
     };
     let client = Client::with_options(Options {
         default_timeout: None,
-        ..cut.options(STALLED_PAUSE_TIMEOUT + TIMEOUT)
+        ..cut.options(STALLED_PAUSE_TIMEOUT.get() + TIMEOUT)
     })
     .unwrap();
     let began = Instant::now();
     client.write_at(0, &[2]).unwrap();
-    assert!(began.elapsed() >= STALLED_PAUSE_TIMEOUT);
+    assert!(began.elapsed() >= STALLED_PAUSE_TIMEOUT.get());
     assert_eq!(cut.end()[0], Status::LocalIo);
 }

@@ -284,7 +284,7 @@ fn invalid_additions_are_rejected_without_an_effect() {
 /// and restores all of it.
 #[test]
 fn smoke_a_cluster_without_replicas_grows_to_three_servers() {
-    let mut cluster = Setup::new(1, K).patient().start();
+    let mut cluster = Setup::new(1, K).start();
     let old_config = cluster.dir.path().join("old.cfg");
     fs::copy(cluster.config_path(), &old_config).expect("mcomp.cfg is there");
     let client = cluster.client();

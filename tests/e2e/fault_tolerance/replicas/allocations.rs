@@ -64,7 +64,7 @@ impl Allocated {
 
 /// The returning server must not zero the memory again for its owner.
 #[test]
-fn a_returning_home_server_does_not_zero_memory_again() {
+fn timed_a_returning_home_server_does_not_zero_memory_again() {
     let mut cluster = Setup::new(SERVERS, &format!("{K_KIB}KiB"))
         .replicated(3)
         .start_servers();
@@ -139,7 +139,7 @@ fn a_returning_home_server_does_not_zero_memory_again() {
 /// A block stores the last log entry for which it was zeroed. So the order of the requests and the
 /// server that zeroes it do not matter.
 #[test]
-fn allocations_are_zero_without_their_home_server() {
+fn timed_allocations_are_zero_without_their_home_server() {
     let cluster = Setup::new(SERVERS, &format!("{K_KIB}KiB"))
         .replicated(3)
         .start_servers();
@@ -344,7 +344,7 @@ fn allocate_in(session: &Session, block: u64, size: u64) -> Allocation {
 /// The home server of the block was frozen with a write in its socket, and still knows the old
 /// lease when it continues.
 #[test]
-fn a_late_write_under_a_lease_misses_the_next_owner() {
+fn timed_a_late_write_under_a_lease_misses_the_next_owner() {
     let cluster = Setup::new(SERVERS, &format!("{K_KIB}KiB"))
         .replicated(3)
         .start_servers();
@@ -391,7 +391,7 @@ fn a_late_write_under_a_lease_misses_the_next_owner() {
 /// Two servers zero memory of one block for two owners, while the clock of the block is ahead of
 /// theirs.
 #[test]
-fn each_owner_gets_zeros_whichever_server_writes_them() {
+fn timed_each_owner_gets_zeros_whichever_server_writes_them() {
     let cluster = Setup::new(SERVERS, &format!("{K_KIB}KiB"))
         .replicated(3)
         .start_servers();

@@ -105,7 +105,7 @@ fn zeroing_sends_no_zeros() {
 }
 
 #[test]
-fn a_replica_that_has_missed_a_change_gets_the_whole_block() {
+fn timed_a_replica_that_has_missed_a_change_gets_the_whole_block() {
     let mut cluster = start("64KiB");
     let client = cluster.client();
     let mut expected = vec![7; BLOCK as usize];
@@ -151,7 +151,7 @@ fn prepare_blocks(cluster: &Cluster, len: usize) {
 }
 
 #[test]
-fn blocks_are_not_resent_while_their_replies_are_queued() {
+fn timed_blocks_are_not_resent_while_their_replies_are_queued() {
     let cluster = start("1MiB");
     let data = vec![2; MIB as usize / 4];
     prepare_blocks(&cluster, data.len());
@@ -218,7 +218,7 @@ fn a_small_allocation_overtakes_a_large_one() {
 }
 
 #[test]
-fn slow_zeroing_reports_progress_and_continues() {
+fn timed_slow_zeroing_reports_progress_and_continues() {
     let mut cluster = start("64MiB");
     let client = cluster.client();
     let words: Vec<u64> = (0..64).map(|mib| mib * MIB).collect();

@@ -105,7 +105,7 @@ fn a_large_write_has_its_reply_before_the_next_is_complete() {
 }
 
 #[test]
-fn large_writes_succeed_with_any_server_down() {
+fn timed_large_writes_succeed_with_any_server_down() {
     let mut cluster = cluster();
     let client = cluster.client();
     let size = client.size() as usize;

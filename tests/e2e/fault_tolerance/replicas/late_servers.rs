@@ -51,7 +51,7 @@ fn can_write(cluster: &Cluster, home: u32, addr: u64, fence: Fence) -> bool {
 }
 
 #[test]
-fn a_former_owner_cannot_write_through_a_late_server() {
+fn timed_a_former_owner_cannot_write_through_a_late_server() {
     let cluster = Setup::new(SERVERS, K)
         .replicated(3)
         .breakable()
@@ -280,7 +280,7 @@ pub(super) fn allocate_without_await(cluster: &Cluster, server: u32, size: u64) 
 /// The three replicas of a block differ: the home server lacks an allocation, one knows its end,
 /// and one only its start.
 #[test]
-fn an_allocation_that_ends_before_its_zeroing_shows_no_bytes() {
+fn timed_an_allocation_that_ends_before_its_zeroing_shows_no_bytes() {
     let (home, current, late, elsewhere) = (0, 1, 2, 3);
     let mut cluster = Setup::new(5, K).replicated(3).breakable().start_servers();
     cluster.wait_until_serving();

@@ -192,7 +192,7 @@ pub(super) fn add_repeatedly(
 
 /// A server was frozen or dead when it was replaced, and learns of it when it continues.
 #[test]
-fn a_replaced_server_ends_when_it_returns() {
+fn timed_a_replaced_server_ends_when_it_returns() {
     if private_mounts().is_none() {
         return;
     }

@@ -11,7 +11,7 @@ use mcomp_wire::{AtomicOp, Kind, Request, Role, Status, flags};
 use rustix::process::Signal;
 
 use super::{BLOCK, SERVERS, setup};
-use crate::harness::{Cluster, StopOnDrop, TIMEOUT, wait_until};
+use crate::harness::{Cluster, StopOnDrop, wait_until};
 use crate::raw::{self, Peer};
 
 /// Two words in block 1: one for additions, one for compare-and-swap.
@@ -20,13 +20,9 @@ const SWAPPED: u64 = BLOCK + 16;
 /// More threads than two rounds have results.
 const THREADS: u64 = 32;
 
-/// A client whose timeout is long enough for a loaded machine.
-fn patient_client(cluster: &Cluster) -> Client {
-    Client::with_options(Options {
-        timeout: TIMEOUT,
-        ..Options::from_config(&cluster.config())
-    })
-    .expect("a client")
+/// A client with the options of a program, where [`Cluster::client`] has those of a command.
+fn program_client(cluster: &Cluster) -> Client {
+    Client::with_options(Options::from_config(&cluster.config())).expect("a client")
 }
 
 /// The previous values that one thread has got from the two words.
@@ -71,7 +67,7 @@ fn change(client: &Client, thread: u64, seen: &mut Seen) -> Result<(), Error> {
 fn beside_a_busy_block(steps: &[&dyn Fn(&mut Cluster)]) {
     let mut cluster = setup().start_servers();
     cluster.wait_until_serving();
-    let clients = [(); 4].map(|()| patient_client(&cluster));
+    let clients = [(); 4].map(|()| program_client(&cluster));
     let (stop, calls) = (
         AtomicBool::new(false),
         [const { AtomicU64::new(0) }; THREADS as usize],
@@ -137,7 +133,7 @@ fn reload(cluster: &mut Cluster, ids: &[u32]) {
     let config = fs::read_to_string(cluster.config_path()).expect("mcomp.cfg is there");
     fs::write(
         cluster.config_path(),
-        config + "\n[limits]\nmax_connections = 900\n",
+        config.replace("[limits]\n", "[limits]\nmax_connections = 900\n"),
     )
     .expect("mcomp.cfg is writable");
     for id in ids.iter() {
@@ -230,7 +226,7 @@ fn overtaken_additions_are_made_once(fault: impl FnOnce(&mut Cluster), survivors
         number: now.as_micros() as u64 * 4096,
     });
     assert_eq!(result_from(&cluster, &[0], executed), 0);
-    let client = patient_client(&cluster);
+    let client = program_client(&cluster);
     add_hundreds(&client, 30);
     fault(&mut cluster);
     let before = client.fetch_add(COUNTER, 0).expect("a majority");
@@ -253,7 +249,7 @@ fn results_outlive_restarts_in_turn() {
     let restart_in_turn = |cluster: &mut Cluster| {
         for id in (0..SERVERS).chain(0..SERVERS) {
             cluster.stop_server(id);
-            add_hundreds(&patient_client(cluster), 1);
+            add_hundreds(&program_client(cluster), 1);
             cluster.start_server(id);
             cluster.wait_until_serving();
         }

@@ -33,7 +33,7 @@ fn data(len: usize) -> Vec<u8> {
 }
 
 #[test]
-fn large_and_small_requests_outlast_the_timeout_on_a_slow_link() {
+fn timed_large_and_small_requests_outlast_the_timeout_on_a_slow_link() {
     let cluster = slow_cluster();
     // The server doesn't read the second megabyte while it copies the first.
     let data = data(2 * LEN);
@@ -65,7 +65,7 @@ fn large_and_small_requests_outlast_the_timeout_on_a_slow_link() {
 }
 
 #[test]
-fn a_write_fails_over_once_a_slow_link_stops_in_one_direction() {
+fn timed_a_write_fails_over_once_a_slow_link_stops_in_one_direction() {
     let cluster = slow_cluster();
     let network = cluster.network();
     let data = data(LEN);

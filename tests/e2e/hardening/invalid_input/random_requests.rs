@@ -218,7 +218,7 @@ fn attack(cluster: &Cluster, role: Role, mut random: fastrand::Rng, end: Instant
 }
 
 #[test]
-fn random_requests_of_all_roles_do_no_lasting_harm() {
+fn timed_random_requests_of_all_roles_do_no_lasting_harm() {
     let cluster = Setup::new(3, "64KiB")
         .replicated(3)
         .without_disk()

@@ -307,7 +307,7 @@ fn a_low_open_file_limit_lowers_max_connections() {
 }
 
 #[test]
-fn snapshots_work_while_clients_use_all_connections() {
+fn timed_snapshots_work_while_clients_use_all_connections() {
     let cluster = Setup::new(1, "1MiB")
         .with("[limits]\nmax_connections = 2")
         .start();

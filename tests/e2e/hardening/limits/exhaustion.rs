@@ -214,7 +214,7 @@ fn a_segment_above_the_file_size_limit_is_not_created() {
 
 /// For example, a snapshot may have filled the disk that contains the log.
 #[test]
-fn commands_succeed_again_when_the_log_can_grow() {
+fn timed_commands_succeed_again_when_the_log_can_grow() {
     let cluster = Setup::new(1, "1MiB").start_servers();
     let session = cluster.client().session().expect("a session");
     let allocate = || {
@@ -247,7 +247,7 @@ fn commands_succeed_again_when_the_log_can_grow() {
 /// Writes to a closed pipe and to a file at its maximum size cause signals, which end a program by
 /// default.
 #[test]
-fn sigpipe_and_sigxfsz_end_no_process() {
+fn timed_sigpipe_and_sigxfsz_end_no_process() {
     let cluster = Setup::new(1, "1MiB").start();
     let mut peer = open_peer(&cluster);
     for signal in [Signal::PIPE, Signal::XFSZ] {

@@ -19,15 +19,11 @@ fn two_hundred_threads_get_no_errors() {
     const THREADS: usize = 200;
     const ROUNDS: u8 = 3;
     for (replicas, max_len) in [(1, LARGE), (3, 4096)] {
-        let setup = with_secret(3, "5MiB").replicated(replicas).patient();
+        let setup = with_secret(3, "5MiB").replicated(replicas);
         let cluster = setup.start_servers();
         cluster.wait_until_serving();
         let rejections_before = rejections_except_delays(&cluster);
-        let options = Options {
-            timeout: TIMEOUT,
-            connect_timeout: TIMEOUT,
-            ..remote_options(&cluster)
-        };
+        let options = remote_options(&cluster);
         at_once(THREADS, |thread| {
             let client = client_with(options.clone());
             let own = ((thread + 1) * LARGE) as u64;

@@ -345,7 +345,7 @@ fn snapshots_have_stores_of_a_program_that_outlived_its_server() {
 }
 
 #[test]
-fn a_server_with_a_shorter_lease_honours_the_earlier_one() {
+fn timed_a_server_with_a_shorter_lease_honours_the_earlier_one() {
     let mut machines = Machines::named(setup_of_one_server().start_servers());
     let mut program = machines.program(1);
     program.ok("store 0 7");

@@ -36,7 +36,7 @@ fn pagers_follow_a_move() {
 }
 
 #[test]
-fn an_expired_pager_keeps_its_poisoned_blocks() {
+fn timed_an_expired_pager_keeps_its_poisoned_blocks() {
     let setup = Setup::new(2, "1MiB")
         .without_disk()
         .with("[mapping]\nlease = \"2s\"");

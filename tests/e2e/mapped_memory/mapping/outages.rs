@@ -77,7 +77,7 @@ fn a_program_waits_for_a_server_that_is_stopped_or_killed() {
 }
 
 #[test]
-fn an_expired_pager_keeps_its_stores_through_a_restart() {
+fn timed_an_expired_pager_keeps_its_stores_through_a_restart() {
     let mut machines = machines("lease = \"2s\"");
     let mut writer = expire_writer(&mut machines);
     let error = read_word(&machines.cluster.client(), 8192)
@@ -208,7 +208,7 @@ fn reuse_of_its_memory_after_a_restart_ends_an_expired_pager() {
 }
 
 #[test]
-fn a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
+fn timed_a_write_of_a_whole_block_ends_the_wait_and_a_suspended_pager() {
     let mut machines = machines("lease = \"2s\"");
     let (writer, client) = (expire_writer(&mut machines), machines.cluster.client());
     let mut readers = [0, 2].map(|machine| machines.program(machine));

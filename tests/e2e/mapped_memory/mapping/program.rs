@@ -19,7 +19,9 @@ use rustix::process::{
 use rustix::process::{getpid, pidfd_getfd, pidfd_open};
 
 use super::{BLOCK, stencil};
-use crate::harness::{Cluster, MCOMP, Process, TIMEOUT, config_at, lines_of, wait_for_exit};
+use crate::harness::{
+    Cluster, MCOMP, Process, TIMEOUT, config_at, lines_of, scale_timeouts_of, wait_for_exit,
+};
 
 /// Variable with the path of mcomp.cfg. It turns the test `ENTRY` into a program.
 pub(super) const CONFIG: &str = "MCOMP_TEST_PROGRAM";
@@ -42,6 +44,7 @@ impl Program {
             .env("MCOMP_PROGRAM", MCOMP);
         // The log of a pager that the program starts ends with the cluster.
         command.env("TMPDIR", cluster.dir.path());
+        scale_timeouts_of(&mut command);
         command
     }
 

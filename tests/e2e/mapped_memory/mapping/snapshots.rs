@@ -173,7 +173,7 @@ fn many_threads_store_and_prefetch_beside_cuts() {
 }
 
 #[test]
-fn a_pin_waits_for_a_cut_and_ends_a_slow_one() {
+fn timed_a_pin_waits_for_a_cut_and_ends_a_slow_one() {
     let machines = Machines::named(
         setup()
             .with("[snapshot]\nhold_max = \"10s\"")
@@ -234,7 +234,7 @@ fn snapshots_have_the_stores_of_all_machines() {
 }
 
 #[test]
-fn a_drain_pauses_no_writer_for_longer_than_its_master_lives() {
+fn timed_a_drain_pauses_no_writer_for_longer_than_its_master_lives() {
     let machines = Machines::named(
         Setup::new(2, "8MiB")
             .with("[mapping]\nlease = \"2min\"")
@@ -414,7 +414,7 @@ fn lost_blocks_are_saved_as_poisoned_and_restored_as_lost() {
 }
 
 #[test]
-fn poisoned_blocks_are_zeroed_only_in_freed_memory() {
+fn timed_poisoned_blocks_are_zeroed_only_in_freed_memory() {
     let mut machines = Machines::named(with_lease(1, "3s").start_servers());
     let allocate = |name| {
         let addr = run_json(&machines.cluster, &["alloc", "8KiB", "--name", name])["addr"]

@@ -127,7 +127,7 @@ fn smoke_the_stores_are_at_the_server_when_the_command_returns() {
         return skip("$LD_PRELOAD can't name a library in a folder with this checkout's path");
     }
     let (site, program) = (
-        Site::with(super::setup_of_size("9MiB").patient()),
+        Site::with(super::setup_of_size("9MiB")),
         c_program("objects"),
     );
     site.start(1, SHARE, &[&program, "leave_objects"])

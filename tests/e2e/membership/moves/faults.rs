@@ -90,7 +90,7 @@ fn beside_additions(cluster: &mut Cluster, scenario: impl FnOnce(&mut Cluster)) 
 }
 
 #[test]
-fn the_source_is_killed_at_each_step() {
+fn timed_the_source_is_killed_at_each_step() {
     if !has_mutants_or_skip() {
         return;
     }
@@ -140,7 +140,7 @@ fn the_source_is_killed_at_each_step() {
 }
 
 #[test]
-fn the_target_is_killed_at_each_step() {
+fn timed_the_target_is_killed_at_each_step() {
     if !has_mutants_or_skip() {
         return;
     }
@@ -191,7 +191,7 @@ fn the_target_is_killed_at_each_step() {
 }
 
 #[test]
-fn a_closed_source_opens_only_by_the_log() {
+fn timed_a_closed_source_opens_only_by_the_log() {
     if !has_mutants_or_skip() {
         return;
     }

@@ -132,7 +132,7 @@ fn an_occupied_unix_socket_is_reported_with_the_process() {
 }
 
 #[test]
-fn other_configurations_and_frozen_servers_are_failures() {
+fn timed_other_configurations_and_frozen_servers_are_failures() {
     let mut cluster = setup().start();
     let file = fs::read_to_string(cluster.config_path()).expect("the file");
     fs::write(cluster.config_path(), file.replace("64KiB", "128KiB")).expect("the file");

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 use crate::gateway::Gateway;
 use crate::harness::{
-    Cluster, MCOMP, Setup, copy_program, has_or_skip, is_root_or_skip, wait_until,
+    Cluster, MCOMP, Setup, copy_program, has_or_skip, is_root_or_skip, isolated, wait_until,
 };
 
 fn setup(n: u32) -> Setup {
@@ -88,7 +88,7 @@ fn doctor_of_another_user_sees_only_the_cluster() {
             .expect("a mode");
     }
     let doctor = |cluster: &Cluster, code| {
-        let mut command = Command::new(&program);
+        let mut command = isolated(&program);
         command
             .arg("doctor")
             .arg("--config")

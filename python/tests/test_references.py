@@ -67,7 +67,7 @@ def test_the_site_cuts_off_no_code(name):
 def test_the_readme_uses_only_the_common_commands():
     _about, _usage, first_group, *_ = command("--help").split("\n\n")
     assert first_group.startswith("Common commands:")
-    readme = (ROOT / "README.md").read_text()
+    readme, _table = (ROOT / "README.md").read_text().split("## The manual")
     words = re.findall(r"(?:(?:\$ |`|/)mcomp|cargo run.*? --) ([\w-]+)", readme)
     assert "restore" in words
     assert set(words) <= subcommands_in_help(first_group)

@@ -105,7 +105,7 @@ def test_a_zarr_store(source):
     assert dict(group.attrs) == {"title": "gauges"}
     assert sorted(group.array_keys()) == ["chunks", "shards"]
     for array in group.array_values():
-        assert_same(RAMP, array[:])
+        np.testing.assert_array_equal(array[:], RAMP, strict=True)
     assert source.get("zarr keys/empty") == b""
 
 
@@ -122,10 +122,10 @@ def check_dataset(source, steps):
 
 def test_a_dataset(source):
     found = check_dataset(source, steps=2)
-    first = values.step(1)
-    assert first.rain.encoding.items() <= found.rain.encoding.items()
-    assert found.cloud.encoding["dtype"].metadata == first.cloud.encoding["dtype"].metadata
-    assert "scale_factor" not in found.level.encoding
+    enum = values.step(1).cloud.encoding["dtype"].metadata
+    assert found.cloud.encoding["dtype"].metadata == enum
+    # The job has written to both variables, whose values might no longer fit their packing.
+    assert "scale_factor" not in found.level.encoding | found.rain.encoding
 
 
 def test_plain_memory(source):
@@ -152,7 +152,9 @@ def test_the_full_file_has_the_earlier_state(full):
     assert_same(RAMP, full.get("history/changed"))
     assert full.get("history/replaced") == full.get("history/removed") == {"step": 1}
     assert full.ls("references/") == []
-    assert check_dataset(full, steps=1).level.encoding["scale_factor"] == 0.5
+    found = check_dataset(full, steps=1)
+    assert values.step(1).rain.encoding.items() <= found.rain.encoding.items()
+    assert found.level.encoding["scale_factor"] == 0.5
 
 
 def test_a_resume_keeps_all_names(resumed, incremental):

@@ -239,6 +239,8 @@ def start_slurm_daemons(nodes, grace_time_s=0):
     wait_until(Path("/run/munge/munge.socket.2").exists)
     start(lab.command_on(0, "/usr/sbin/slurmctld", "-D"))
     for machine in range(nodes):
+        # Jobs read this log, which slurmd would create for root alone.
+        (folder / f"m{machine}.log").touch(0o644)
         start(lab.command_on(machine, "/usr/sbin/slurmd", "-D"))
     wait_until(lambda: succeeds(0, "sh", "-c", f"sinfo -h -p all -t idle -o %D | grep -qx {nodes}"))
 

@@ -145,9 +145,9 @@ def run_batch_jobs():
     output(0, "scancel", "1")
     del os.environ["SLURM_JOB_ID"], os.environ["SLURM_JOB_NODELIST"]
     mcomp = f"{sys.executable} -m mcomp"
-    # Slurm delivers the signal after scancel has returned. The servers are step 0 and ignore it, so
+    # Slurm delivers the signal after scancel has returned. The servers' steps ignore it, so
     # only the log of each node shows that it has arrived.
-    sent = f"Sent signal {signal.SIGUSR1:d} to StepId=$SLURM_JOB_ID.0"
+    sent = f"Sent signal {signal.SIGUSR1:d} to StepId=$SLURM_JOB_ID."
     await_signal = " && ".join(
         f'until grep -qF "{sent}" {lab.FOLDER}/slurm/m{node}.log; do sleep 0.05; done'
         for node in range(2)

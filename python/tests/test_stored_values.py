@@ -96,7 +96,9 @@ def test_a_ragged_table(source, name):
 
 def test_a_zarr_store(source):
     if isinstance(source, mcomp.Snapshot):
-        # Our store needs a cluster, but the value of each key is plain bytes.
+        with pytest.raises(TypeError, match=r"snapshot\.restore\('zarr'\)"):
+            mcomp.zarr.Store("zarr", cluster=source)
+        # The value of each key is plain bytes.
         keys = {name.removeprefix("zarr/"): source.get(name) for name in source.ls("zarr/")}
         store = zarr.storage.MemoryStore({key: cpu.Buffer.from_bytes(keys[key]) for key in keys})
     else:
@@ -191,10 +193,14 @@ def check_cache():
     assert_same([*cached, "computed"], [cache[index] for index in range(len(cache))])
 
 
-def test_a_cache_is_restored_from_the_file(incremental):
+def test_a_cache_and_a_zarr_store_are_restored_from_the_file(incremental):
     with mcomp.scratch(1) as cluster:
-        cluster.open_snapshot(incremental.path, unsigned=True).restore("cache")
+        snapshot = cluster.open_snapshot(incremental.path, unsigned=True)
+        snapshot.restore("cache")
         check_cache()
+        snapshot.restore("zarr")
+        array = zarr.open_array(mcomp.zarr.Store("zarr"), path="chunks", mode="r")
+        np.testing.assert_array_equal(array[:], RAMP, strict=True)
 
 
 @pytest.mark.parametrize("servers", [1, 3])

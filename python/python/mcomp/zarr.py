@@ -118,6 +118,11 @@ class Store(_Store):
     def __init__(
         self, prefix: str, *, cluster: Cluster | None = None, read_only: bool = False
     ) -> None:
+        if not isinstance(cluster, Cluster | None):
+            raise TypeError(
+                f"a zarr store needs a Cluster, not a {type(cluster).__name__}: to read a saved "
+                f"store, first copy it into a cluster with snapshot.restore({prefix!r})"
+            )
         super().__init__(read_only=read_only)
         self._prefix = prefix.strip("/")
         self._cluster = cluster or default_cluster

@@ -93,7 +93,7 @@ def count_write_traffic():
         Row(
             "a Dask chunk: round trips",
             max(one, two / 2),
-            f"a call with one: {one}; with two: {two}",
+            f"a write of one chunk: {one}; of two: {two}",
             at_most=3,
         ),
     ]

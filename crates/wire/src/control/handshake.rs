@@ -41,7 +41,7 @@ pub mod features {
     /// field holds the number of replicas according to the client's `mcomp.cfg`, or 0 if the client
     /// doesn't specify it.
     pub const REPLICAS_SHIFT: u32 = 8;
-    /// The server takes its memory on demand; see [`super::memory`].
+    /// The server takes its memory on demand; see [`crate::control::memory`].
     pub const ON_DEMAND: u32 = 1 << 11;
 
     /// Extracts the number of replicas from the features of a [`Hello`](super::Hello), or returns

@@ -53,6 +53,12 @@ impl Cluster {
         })?;
         Ok(list.records().cluster_id)
     }
+
+    /// Whether `other` reaches the same cluster, possibly through another client.
+    #[doc(hidden)]
+    pub fn is_same_cluster(&self, other: &Cluster) -> Result<bool, Error> {
+        Ok(self.check_same_client(other).is_ok() || self.cluster_id()? == other.cluster_id()?)
+    }
 }
 
 /// Builds the configuration entry for a server that we reach at `address`. `location` is what the

@@ -201,7 +201,7 @@ impl Layout {
         } else {
             Growth::By(rows)
         };
-        let append = handle.access(py, |client| {
+        let append = handle.modify(py, |client| {
             let session = &handle.session;
             session.run(|session| match key {
                 Some(key) => array::Append::begin_once(client, &self.0, session, &key.0),

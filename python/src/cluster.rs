@@ -1,6 +1,7 @@
 //! The Python class [`Cluster`], which wraps the Rust client's reads, writes, atomics, allocations
 //! and locks.
 
+use std::borrow::Cow;
 use std::ffi::{CString, OsString};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -22,11 +23,13 @@ use crate::resident::refresh_limit;
 use crate::strided::{Data, Selection};
 
 mod batch;
+mod held_locks;
 mod keys;
 pub(crate) mod lists;
 mod lock;
 mod soft_reference;
 
+use held_locks::HeldLock;
 pub(crate) use keys::{AppendKey, Group, Key, Keys};
 pub(crate) use lock::Lock;
 pub(crate) use soft_reference::SoftReference;
@@ -142,6 +145,23 @@ impl Cluster {
         })
     }
 
+    /// Like [`Cluster::access`], for an operation that changes memory.
+    pub(crate) fn modify<T: Send>(
+        &self,
+        py: Python<'_>,
+        run: impl FnOnce(&Client) -> Result<T, Error> + Send,
+    ) -> PyResult<T> {
+        self.access(py, |_| run(&*self.writer()?))
+    }
+
+    /// Returns the client for a write, which [this thread's locks](held_locks) fence.
+    pub(crate) fn writer(&self) -> Result<Cow<'_, Client>, Error> {
+        Ok(match self.thread_fence()? {
+            Some(fence) => Cow::Owned(self.client.fenced(fence)),
+            None => Cow::Borrowed(&self.client),
+        })
+    }
+
     /// If `error` says that our allocation no longer exists, replaces its message with one that
     /// names the allocation. Other errors are returned unchanged.
     fn with_name(&self, error: Error) -> Error {
@@ -180,12 +200,12 @@ impl Cluster {
             Err(ended) if ended.is_metadata(Status::NotFound) => counters.with_name(ended),
             _ => self.with_name(error),
         };
+        let signaled = || {
+            let counters = &*counters.writer()?;
+            write(&*self.writer()?, Signal { counters, addr })
+        };
         call(py, || {
-            let signal = Signal {
-                counters: &counters.client,
-                addr,
-            };
-            match write(&self.client, signal) {
+            match signaled() {
                 Err(error) if error.is_metadata(Status::NotFound) => Err(with_name(error)),
                 result => result,
             }
@@ -199,6 +219,25 @@ impl Cluster {
         run: impl Fn(&Arc<Session>) -> Result<T, Error> + Sync,
     ) -> PyResult<T> {
         call(py, || self.session.run(&run))
+    }
+
+    /// Like [`Cluster::command`], but fails if this thread has lost a lock.
+    fn command_under_locks<T: Send>(
+        &self,
+        py: Python<'_>,
+        run: impl Fn(&Arc<Session>) -> Result<T, Error> + Sync,
+    ) -> PyResult<T> {
+        self.command(py, |session| {
+            self.check_thread_locks()?;
+            run(session)
+        })
+    }
+
+    /// Returns the session in which to publish our drafts, unless this thread has lost a lock.
+    fn publisher(&self) -> Result<Arc<Session>, Error> {
+        let session = self.session.current()?;
+        self.check_thread_locks()?;
+        Ok(session)
     }
 }
 
@@ -433,7 +472,7 @@ impl Cluster {
     fn write(&self, py: Python<'_>, addr: u64, data: &Bound<'_, PyAny>) -> PyResult<()> {
         let buffer = Buffer::readable(data)?;
         let bytes = buffer.bytes();
-        self.access(py, |client| client.write_at(addr, bytes))
+        self.modify(py, |client| client.write_at(addr, bytes))
     }
 
     /// Whether `buffer` lies in mapped cluster memory. Such a buffer might overlap the memory that
@@ -489,7 +528,7 @@ impl Cluster {
         let starts = &starts[..];
         let source = data.source()?;
         let Some((counters, addr)) = signal else {
-            return self.access(py, |client| client.write_strided(starts, &layout.0, source));
+            return self.modify(py, |client| client.write_strided(starts, &layout.0, source));
         };
         self.signal(py, (counters.get(), addr), |client, signal| {
             client.write_strided_and_signal(starts, &layout.0, source, signal)
@@ -512,7 +551,7 @@ impl Cluster {
         let Selection(starts, layout) = &selection;
         let starts = &starts[..];
         let operands = data.source()?;
-        self.access(py, |client| {
+        self.modify(py, |client| {
             client.accumulate_strided(op, element, starts, &layout.0, operands)
         })
     }
@@ -555,7 +594,7 @@ impl Cluster {
     /// Fetches a private copy of the `length` bytes starting at `addr`. Changes to the copy reach
     /// the servers only when its `release` method is called.
     fn map_copy(&self, py: Python<'_>, addr: u64, length: u64) -> PyResult<MappedCopy> {
-        let fetch = || self.access(py, |client| client.map_copy_range(addr, length));
+        let fetch = || self.modify(py, |client| client.map_copy_range(addr, length));
         retry_without_garbage(py, fetch).map(MappedCopy)
     }
 
@@ -566,13 +605,13 @@ impl Cluster {
     }
 
     fn fill(&self, py: Python<'_>, addr: u64, length: u64, byte: u8) -> PyResult<()> {
-        self.access(py, |client| client.fill(addr, length, byte))
+        self.modify(py, |client| client.fill(addr, length, byte))
     }
 
     /// Atomically adds `delta` to the 64-bit word at `addr`, wrapping around on overflow. Returns
     /// the previous value.
     fn add(&self, py: Python<'_>, addr: u64, delta: u64) -> PyResult<u64> {
-        self.access(py, |client| client.fetch_add(addr, delta))
+        self.modify(py, |client| client.fetch_add(addr, delta))
     }
 
     /// Atomically stores `new` in the 64-bit word at `addr` if the word equals `expected`. Returns
@@ -584,7 +623,7 @@ impl Cluster {
         expected: u64,
         new: u64,
     ) -> PyResult<(bool, u64)> {
-        self.access(py, |client| client.compare_exchange(addr, expected, new))
+        self.modify(py, |client| client.compare_exchange(addr, expected, new))
             .map(|done| (done.swapped, done.previous))
     }
 
@@ -615,7 +654,7 @@ impl Cluster {
         timeout: Option<f64>,
     ) -> PyResult<u64> {
         let timeout = time_limit(timeout)?;
-        self.access(py, |client| client.barrier(addr, parties)?.wait(timeout))
+        self.modify(py, |client| client.barrier(addr, parties)?.wait(timeout))
     }
 
     /// Like `write`, but afterwards increments a 64-bit counter. `signal` is the counter's
@@ -698,8 +737,7 @@ impl Cluster {
             Err(_) => Replaces::Nothing,
         };
         call(py, || {
-            self.session
-                .current()?
+            self.publisher()?
                 .publish(&allocation.0, name, labels, replaces)
         })
         .map(Allocation)
@@ -708,7 +746,7 @@ impl Cluster {
     /// Like `publish`, but for several allocations in one atomic step.
     fn publish_all(&self, py: Python<'_>, drafts: Vec<Draft>, replace: bool) -> PyResult<()> {
         let publications = publications(drafts, replace);
-        call(py, || self.session.current()?.publish_all(publications))
+        call(py, || self.publisher()?.publish_all(publications))
     }
 
     /// Raises if the names and labels are too long for a single call of `publish_all`.
@@ -727,13 +765,13 @@ impl Cluster {
     /// Renames the allocation `source` to `target`. If another allocation is already named
     /// `target`, it is freed.
     fn rename(&self, py: Python<'_>, source: &str, target: &str) -> PyResult<()> {
-        self.command(py, |session| session.rename(source, target))
+        self.command_under_locks(py, |session| session.rename(source, target))
             .map(drop)
     }
 
     /// Frees the allocation with this name.
     fn free_named(&self, py: Python<'_>, name: &str) -> PyResult<()> {
-        self.command(py, |session| session.free_named(name))
+        self.command_under_locks(py, |session| session.free_named(name))
             .map(drop)
     }
 
@@ -777,7 +815,24 @@ impl Cluster {
         let cluster = slf.get();
         let wait = duration(wait)?;
         let lock = cluster.command(slf.py(), |session| session.lock(name, wait))?;
-        Ok(Lock::new(lock, slf.clone().unbind()))
+        Ok(Lock::new(lock, None, slf.clone().unbind()))
+    }
+
+    /// Like `lock`, and fences this thread's writes to the cluster until the lock is released.
+    fn lock_for_thread(slf: &Bound<'_, Self>, name: &str, wait: f64) -> PyResult<Lock> {
+        let cluster = slf.get();
+        let wait = duration(wait)?;
+        let (lock, held) = cluster.command(slf.py(), |session| {
+            let lock = session.lock(name, wait)?;
+            let held = HeldLock::register(name, lock.fence(), cluster, session);
+            Ok((lock, held))
+        })?;
+        Ok(Lock::new(lock, Some(held), slf.clone().unbind()))
+    }
+
+    /// Raises if this thread has lost a lock from `lock_for_thread`.
+    fn check_locks(&self, py: Python<'_>) -> PyResult<()> {
+        self.access(py, |_| self.check_thread_locks())
     }
 
     /// Waits for our turn to create a value of `size` bytes named `name`. See
@@ -792,7 +847,7 @@ impl Cluster {
         let lock = cluster.command(slf.py(), |session| {
             session.lock_creation(name, size, may_wait)
         })?;
-        Ok(lock.map(|lock| Lock::new(lock, slf.clone().unbind())))
+        Ok(lock.map(|lock| Lock::new(lock, None, slf.clone().unbind())))
     }
 
     /// Waits for at most `wait` seconds until `parties` callers have arrived at the barrier `name`.

@@ -78,11 +78,10 @@ impl Keys {
     }
 
     /// Returns keys with the same settings, whose requests carry this fencing token.
-    pub(super) fn fenced(&self, fence: Fence) -> Keys {
+    #[must_use]
+    pub fn fenced(&self, fence: Fence) -> Keys {
         Keys {
             array: self.array.fenced(fence),
-            // The tables that we know were opened without the token.
-            known: Arc::default(),
             ..self.clone()
         }
     }
@@ -186,6 +185,21 @@ impl Keys {
         self.length_offset.is_some()
     }
 
+    /// Returns the tables that we know, with our fencing token. The clone that opened them might
+    /// have had another.
+    fn known_tables(&self) -> Arc<Tables> {
+        let known = self.known.load_full();
+        let fence = self.array.fence();
+        if known.0.iter().all(|table| table.handle.fence() == fence) {
+            return known;
+        }
+        let mut tables = known.0.clone();
+        for table in &mut tables {
+            table.handle = table.handle.with_fence(fence);
+        }
+        Arc::new(Tables(tables))
+    }
+
     fn fetch_tables(&self) -> Result<Vec<Allocation>, Error> {
         if self.is_private {
             return Err(self.group_has_ended());
@@ -195,7 +209,7 @@ impl Keys {
 
     /// Fetches and opens the present tables.
     fn refresh(&self) -> Result<Arc<Tables>, Error> {
-        let known = self.known.load_full();
+        let known = self.known_tables();
         let mut tables = Vec::new();
         for child in self.fetch_tables()? {
             // A new handle would have to ask its servers again whether the memory is ready.

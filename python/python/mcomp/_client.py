@@ -91,8 +91,8 @@ def reports_change(function: Callable[_P, _T]) -> Callable[_P, _T]:
 
 @reports_change
 def acquire_lock(core: _core.Cluster, name: str, timeout: float | None) -> _core.Lock:
-    """Acquire a cluster-wide lock, waiting for up to `timeout` seconds, or forever for None."""
-    return retry_wait(functools.partial(core.lock, name), timeout)
+    """Acquire a lock that fences this thread's writes. A `timeout` of None means forever."""
+    return retry_wait(functools.partial(core.lock_for_thread, name), timeout)
 
 
 def retry_wait(wait: Callable[[float], _T], timeout: float | None) -> _T:

@@ -846,16 +846,13 @@ class Cluster:
     def lock(self, name: str, *, timeout: float | None = None) -> Iterator[Cluster]:
         """Hold a cluster-wide lock for the duration of a `with` block.
 
-        A holder can lose the lock without noticing, for example while its machine is suspended. To
-        be safe against that, write through the yielded client. Its requests carry the lock's
-        fencing token, so the servers reject its writes to any memory block that a later holder has
-        accessed through its own client. The token does not fence operations on names, so `remove`
-        still succeeds after the lock was lost.
+        A holder can lose the lock without noticing, for example while its machine is suspended. So
+        inside the block, this thread's writes to the cluster carry the lock's fencing token, and
+        the servers reject them once they know of the loss. Replacing, renaming or removing a name
+        fails then too. In nested blocks, the loss of any of the locks has that effect.
 
-        An array from `mcomp.attach` has no token, even inside the block, so its late write would
-        overwrite the work of the next holder. Every holder must attach through the yielded client.
-        Stores through a mapping can't carry a token, so `Array.map` raises `ValueError` for an
-        array of the yielded client. Use an index, or `Array.map_copy`.
+        Other threads and forked children have no token, but a thread can use the yielded client.
+        Stores through a mapping never have one: use an index, or `Array.map_copy` inside the block.
 
         Parameters
         ----------
@@ -867,21 +864,21 @@ class Cluster:
         Yields
         ------
         Cluster
-            A client whose writes, and those of arrays attached through it, carry the token.
-            Neither this client nor its arrays can be pickled.
+            A client whose reads and writes carry the token in any thread, as do those of arrays
+            attached through it. They can't be pickled or mapped.
 
         Raises
         ------
         TimeoutError
             If the lock is still held by someone else after `timeout` seconds.
         mcomp.errors.LockLostError
-            On leaving the `with` block, if the lock was lost in the meantime.
+            If the lock was lost: at the next write, or else on leaving the `with` block.
 
         Examples
         --------
-        >>> _ = mcomp.create("total", 1, "i4")
-        >>> with mcomp.lock("total", timeout=5) as held:
-        ...     held.attach("total")[0] += 1
+        >>> total = mcomp.create("total", 1, "i4")
+        >>> with mcomp.lock("total", timeout=5):
+        ...     total[0] += 1
         ...
         """
         lock = acquire_lock(self._core, name, timeout)
@@ -1277,6 +1274,7 @@ class Raw:
         if isinstance(allocation, str):
             self._cluster._core.free_named(allocation)
         else:
+            self._cluster._core.check_locks()
             self._cluster._core.free(allocation.addr, allocation.generation)
 
 

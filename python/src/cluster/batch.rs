@@ -3,8 +3,10 @@
 //! Even adding an item to a [`Batch`] can wait for a server, or for another thread that needs the
 //! GIL. So we first convert all arguments, and then build and run the batch without the GIL.
 
-use mcomp_client::array::Claims;
-use mcomp_client::{AccumulateOp, AtomicOp, Batch, BatchOutcome, ElementType};
+use std::borrow::Cow;
+
+use mcomp_client::array::{self, Claims};
+use mcomp_client::{AccumulateOp, AtomicOp, Batch, BatchOutcome, Cluster as Client, ElementType};
 use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -45,16 +47,21 @@ pub(super) fn run(
     }
     let needed_bytes = result_bytes(&operations, cluster);
     check_copy(py, needed_bytes, "read less in each batch")?;
+    let client = if operations.iter().all(Operation::is_read) {
+        Cow::Borrowed(&cluster.client)
+    } else {
+        cluster.access(py, |_| cluster.writer())?
+    };
     let mut steps = Vec::new();
     for (operation, (_, handle, ..)) in operations.iter_mut().zip(items) {
         steps.push((&handle.get().client, operation.step()?));
     }
     // Nothing may raise between claiming a key and running the batch, because with replicas the key
     // would stay unfinished.
-    let mut claims = KeyedAddition::claim_all(py, cluster, &keyed)?;
+    let mut claims = KeyedAddition::claim_all(py, &client, &keyed)?;
     let mut repeated_positions = Vec::new();
     let results = call(py, || {
-        let mut batch = cluster.client.batch();
+        let mut batch = client.batch();
         let mut keyed_positions = Vec::new();
         for (handle, step) in steps {
             if let Some(step) = step {
@@ -116,7 +123,7 @@ fn result_bytes(operations: &[Operation<'_>], cluster: &Cluster) -> u64 {
 
 /// The arguments of an addition with an idempotency key.
 struct KeyedAddition {
-    keys: Py<Keys>,
+    keys: array::Keys,
     key: Py<Key>,
     element: ElementType,
     selection: Selection,
@@ -125,9 +132,10 @@ struct KeyedAddition {
 
 impl KeyedAddition {
     fn of((_, _, place, operand): &BatchItem<'_>) -> PyResult<KeyedAddition> {
-        let (keys, key, dtype, data): (_, _, String, _) = operand.extract()?;
+        let (keys, key, dtype, data): (Py<Keys>, _, String, _) = operand.extract()?;
+        let keys = call(operand.py(), || keys.get().writer())?;
         Ok(KeyedAddition {
-            keys,
+            keys: keys.into_owned(),
             key,
             element: named(ElementType::ALL, &dtype)?,
             selection: place.extract()?,
@@ -138,7 +146,7 @@ impl KeyedAddition {
     /// Claims the keys of a batch, if it has any.
     fn claim_all<'a>(
         py: Python<'_>,
-        cluster: &Cluster,
+        client: &Client,
         keyed: &'a [KeyedAddition],
     ) -> PyResult<Option<Claims<'a>>> {
         if keyed.is_empty() {
@@ -148,7 +156,7 @@ impl KeyedAddition {
         for each in keyed {
             let Selection(starts, layout) = &each.selection;
             let starts = &starts[..];
-            let keys = &each.keys.get().keys;
+            let keys = &each.keys;
             let key = each.key.get().0;
             let element = each.element;
             let operands = each.data.source()?;
@@ -156,7 +164,7 @@ impl KeyedAddition {
                 keys.addition(key, element, starts, &layout.0, operands)
             })?);
         }
-        call(py, || Ok(Some(Claims::acquire(&cluster.client, additions))))
+        call(py, || Ok(Some(Claims::acquire(client, additions))))
     }
 }
 
@@ -191,6 +199,10 @@ impl<'a> Operation<'a> {
                 )));
             }
         })
+    }
+
+    fn is_read(&self) -> bool {
+        matches!(self, Operation::Read(..) | Operation::ReadStrided(..))
     }
 
     /// Returns `None` for an addition with a key, which its claim adds to the batch.

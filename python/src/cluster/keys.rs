@@ -1,10 +1,11 @@
 //! The Python wrappers for an array's idempotency keys.
 
+use std::borrow::Cow;
 use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
-use mcomp_client::{ElementType, array};
+use mcomp_client::{ElementType, Error, array};
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyBytes, PyString, PyTuple};
@@ -77,7 +78,7 @@ fn key_of(value: &Bound<'_, PyAny>, max_depth: u32) -> PyResult<array::Key> {
 /// The keys of one array, which remember its key tables.
 #[pyclass(frozen, module = "mcomp._core")]
 pub(crate) struct Keys {
-    pub(crate) keys: array::Keys,
+    keys: array::Keys,
     handle: Cluster,
 }
 
@@ -87,6 +88,14 @@ impl Keys {
             keys: array::Keys::new(&handle.client, layout),
             handle: handle.clone(),
         }
+    }
+
+    /// Like [`Cluster::writer`], for a change to the keys or a keyed addition.
+    pub(super) fn writer(&self) -> Result<Cow<'_, array::Keys>, Error> {
+        Ok(match self.handle.thread_fence()? {
+            Some(fence) => Cow::Owned(self.keys.fenced(fence)),
+            None => Cow::Borrowed(&self.keys),
+        })
     }
 }
 
@@ -106,9 +115,8 @@ impl Keys {
         let starts = &starts[..];
         let operands = data.source()?;
         self.handle.access(py, |_| {
-            let addition = self
-                .keys
-                .addition(key.0, element, starts, &layout.0, operands);
+            let keys = self.writer()?;
+            let addition = keys.addition(key.0, element, starts, &layout.0, operands);
             addition?.run()
         })
     }
@@ -135,11 +143,11 @@ impl Keys {
     }
 
     fn forget(&self, py: Python<'_>) -> PyResult<()> {
-        self.handle.access(py, |_| self.keys.forget())
+        self.handle.access(py, |_| self.writer()?.forget())
     }
 
     fn begin_group(&self, py: Python<'_>, key: &Key, description: &[u8]) -> PyResult<Group> {
-        let begin = |_: &_| self.keys.begin_group(key.0, description);
+        let begin = |_: &_| self.writer()?.begin_group(key.0, description);
         self.handle.access(py, begin).map(Group)
     }
 

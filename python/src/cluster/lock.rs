@@ -1,17 +1,17 @@
 //! The Python wrapper for a held cluster-wide lock.
 
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use pyo3::prelude::*;
 
-use super::Cluster;
+use super::{Cluster, HeldLock};
 use crate::error::call;
 
 /// A cluster-wide lock that this process holds.
 #[pyclass(frozen, module = "mcomp._core")]
 pub(crate) struct Lock {
-    /// `None` once the lock has been released.
-    lock: Mutex<Option<mcomp_client::Lock>>,
+    /// The lock, and its registration if it fences a thread. `None` once it has been released.
+    lock: Mutex<Option<(mcomp_client::Lock, Option<Arc<HeldLock>>)>>,
     cluster: Py<Cluster>,
     /// The encoded fencing token, for `Cluster.with_token` in another process.
     #[pyo3(get)]
@@ -19,17 +19,17 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    pub(crate) fn new(lock: mcomp_client::Lock, cluster: Py<Cluster>) -> Lock {
+    pub(super) fn new(lock: mcomp_client::Lock, held: Option<Arc<HeldLock>>, cluster: Py<Cluster>) -> Lock {
         Lock {
             token: lock.fence().emit().to_vec(),
-            lock: Mutex::new(Some(lock)),
+            lock: Mutex::new(Some((lock, held))),
             cluster,
         }
     }
 
     fn take(&self) -> Option<mcomp_client::Lock> {
         let mut lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
-        lock.take()
+        lock.take().map(|(lock, _)| lock)
     }
 }
 
@@ -41,7 +41,7 @@ impl Lock {
     fn cluster(&self) -> Option<Cluster> {
         let lock = self.lock.lock().unwrap_or_else(PoisonError::into_inner);
         lock.as_ref()
-            .map(|lock| self.cluster.get().fenced(lock.fence()))
+            .map(|(lock, _)| self.cluster.get().fenced(lock.fence()))
     }
 
     /// Releases the lock. Further calls do nothing.

@@ -433,7 +433,7 @@ fn claim_all(cluster: &Cluster, requests: &[Request<'_>]) -> Vec<Result<Claimed,
         }
         let lookup_of = |at: &usize| {
             let Request { keys, claim } = requests[*at];
-            Lookup::new(keys.known.load_full(), &[claim.key])
+            Lookup::new(keys.known_tables(), &[claim.key])
         };
         let mut lookups: Vec<Lookup> = open.iter().map(lookup_of).collect();
         let reads = Lookup::read_all(cluster, &mut lookups);

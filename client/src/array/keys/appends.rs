@@ -105,7 +105,7 @@ impl Keys {
 
     /// Looks up keys in all tables that could hold them, even those that we didn't know.
     fn look_up_everywhere(&self, keys: &[Key]) -> Result<Lookup, Error> {
-        let lookup = self.look_up(self.known.load_full(), keys)?;
+        let lookup = self.look_up(self.known_tables(), keys)?;
         let is_conclusive = |probe: Probe| probe.vacancy.is_some() || !probe.entries.is_empty();
         if keys.iter().all(|key| is_conclusive(lookup.probe(*key))) {
             return Ok(lookup);
@@ -196,7 +196,7 @@ impl AppendKey {
         loop {
             let lookup = self
                 .keys
-                .look_up(self.keys.known.load_full(), &[reservation.key])?;
+                .look_up(self.keys.known_tables(), &[reservation.key])?;
             let probe = lookup.probe(reservation.key);
             // If another attempt has committed our rows, we have lost the lock, and the caller will
             // learn that from the commit.

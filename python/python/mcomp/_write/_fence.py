@@ -35,6 +35,12 @@ class Fence:
 
     def __enter__(self) -> bytes:
         self._lock = self._handles[0].lock(self._name, 0)
+        # From now on, our token expires together with the locks of the calling thread.
+        try:
+            self._handles[0].check_locks()
+        except BaseException:
+            self._lock.discard()
+            raise
         return self._lock.token
 
     def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:

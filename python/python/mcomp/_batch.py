@@ -21,12 +21,12 @@ if TYPE_CHECKING:
 
 
 @functools.cache
-def _array_code() -> tuple[type[Array], Any]:
+def _array_code() -> tuple[type[Array], Any, Any]:
     """Import the array code. Cached, because an import statement per call costs 20 %."""
     from mcomp._array._shared_array import Array
-    from mcomp._write import _updates
+    from mcomp._write import _key_checks, _updates
 
-    return Array, _updates
+    return Array, _updates, _key_checks
 
 
 class Batch:  # numpydoc ignore=PR01
@@ -75,10 +75,10 @@ class Batch:  # numpydoc ignore=PR01
         self._known_rows: dict[Storage, Storage] = {}
         # For the position of each `get`, a function that returns its elements once they are read.
         self._getters: dict[int, Callable[[], Any]] = {}
-        # For the position of each modification, what it changes, and its argument `once`.
-        self._writes: dict[int, tuple[str, Any]] = {}
-        # The arrays that an operation fills with a scalar, by their generations.
-        self._filled: dict[int, Storage] = {}
+        # What the queued operations modify, apart from those that have the argument `once`.
+        self._written: builtins.set[str] = set()
+        # The arrays that an operation resets, by their generations.
+        self._reset: dict[int, Storage] = {}
 
     def __enter__(self) -> Batch:
         self._is_open = True
@@ -89,10 +89,9 @@ class Batch:  # numpydoc ignore=PR01
         self._is_open = False
         items = self._items
         getters = self._getters
-        writes = self._writes
-        filled = list(self._filled.values())
-        self._filled = {}
-        self._writes = {}
+        reset = list(self._reset.values())
+        self._reset = {}
+        self._written = set()
         self._items = []
         self._getters = {}
         self._keys = set()
@@ -100,15 +99,12 @@ class Batch:  # numpydoc ignore=PR01
         if exception is not None:
             return
         # We look for keys first, because the batch itself might use new ones after the fill.
-        if filled:
-            from mcomp._write import _key_checks
-
-            _key_checks.check_fill(filled)
+        if reset:
+            _, _, key_checks = _array_code()
+            key_checks.check_reset(reset)
         results = self._core.batch(items)
         # False stands for an addition that its key has made unnecessary.
         self.results = [None if result is False else result for result in results]
-        for position, (name, once) in writes.items():
-            _tasks.note_write(name, may_repeat=once is False or results[position] is False)
         for position, getter in getters.items():
             if self.results[position] is None:
                 self.results[position] = getter()
@@ -194,13 +190,9 @@ class Batch:  # numpydoc ignore=PR01
         IndexError
             If the index is invalid or out of bounds.
         ValueError
-            If the array is read-only, or in the same cases as `get`.
-
-        Warns
-        -----
-        StaleKeysWarning
-            On leaving the `with` block, as in `Array.write`. All fills of whole arrays share
-            one more round trip, which looks for their keys.
+            If the array is read-only, or in the same cases as `get`. Leaving the `with` block
+            raises it, and sends nothing, if this resets an array that has keys, as in
+            `Array.write`. All resets of a batch share one more round trip, which looks for keys.
 
         Examples
         --------
@@ -239,8 +231,8 @@ class Batch:  # numpydoc ignore=PR01
         values : array_like
             Broadcast to the selection, cast with ``casting="same_kind"``, and copied now.
         once : int, str, bytes, path or tuple of these, optional
-            An idempotency key, as in `Array.add_at`. All keys of a batch share three more round
-            trips.
+            An idempotency key, as in `Array.add_at`. A Dask or Ray task must pass one, or False.
+            All keys of a batch share three more round trips.
         check_values : bool, default True
             As in `Array.add_at`.
 
@@ -278,10 +270,16 @@ class Batch:  # numpydoc ignore=PR01
                     "give each call its own key",
                 )
             self._keys.add(identity)
-        self._queue_write(item, array.name, once)
+        if once is _keys.UNSET:
+            self._queue_write(item, array.name)
+        else:
+            _keys.note_write(array._storage, once)
+            self._items.append(item)
 
-    def _queue_write(self, item: _core._BatchItem, name: str, once: Any = _keys.UNSET) -> None:
-        self._writes[len(self._items)] = name, once
+    def _queue_write(self, item: _core._BatchItem, name: str) -> None:
+        if name not in self._written:
+            _tasks.note_write(name)
+            self._written.add(name)
         self._items.append(item)
 
     def _item(
@@ -293,15 +291,15 @@ class Batch:  # numpydoc ignore=PR01
         key: Any,
         check_values: bool = True,
     ) -> _core._BatchItem:
-        _, updates = _array_code()
+        _, updates, key_checks = _array_code()
         handle = self._handle_of(array)
         storage = array._storage
         write = updates.write_to(
             self._rows_for(storage, index), index, operation, key, check_values
         )
         item = updates.batch_item(write, value, handle)
-        if write.fills(storage, value):
-            self._filled[storage.allocation.generation] = storage
+        if key_checks.is_reset(storage, write, value):
+            self._reset[storage.allocation.generation] = storage
         return item
 
     def _check_open(self) -> None:
@@ -318,7 +316,7 @@ class Batch:  # numpydoc ignore=PR01
 
     def _handle_of(self, array: Array) -> _core.Cluster:
         """Return a handle for the array's allocation that uses this batch's client."""
-        array_type, _ = _array_code()
+        array_type, _, _ = _array_code()
         self._check_open()
         if not isinstance(array, array_type):
             raise TypeError(

@@ -497,15 +497,14 @@ class Cluster:
             :doc:`/docs/reference/python`.
         ValueError
             If an array of integers has missing elements, if `dims` or `attrs` are invalid, or if a
-            string or path is given with `dims`.
+            string or path is given with `dims`. Also if the new array would replace one that has
+            keys from ``once=``, unless it is an ndarray of zeros. Call `Array.forget` first.
 
         Warns
         -----
         OrderWarning
             If an ndarray's order "F" is kept although `order` was not given. The elements of each
             row are then far apart, which makes ``a[ids]`` slow.
-        LostKeysWarning
-            If the new array replaces one that has keys from ``once=``. Call `Array.forget` first.
 
         Notes
         -----

@@ -139,10 +139,6 @@ class CopyWarning(RuntimeWarning):
     """`mcomp.get` made a private copy of an object, because it could not share one."""
 
 
-class LostKeysWarning(RuntimeWarning):
-    """An array or a dataset is replaced, and loses its keys from ``once=``."""
-
-
 class OrderWarning(RuntimeWarning):
     """`mcomp.put` kept the column-major order of a value, in which rows are slow."""
 
@@ -153,14 +149,6 @@ class OverlapWarning(RuntimeWarning):
 
 class ReplicasWarning(RuntimeWarning):
     """With replicas, an ``add_at(once=)`` that is killed halfway can't be completed."""
-
-
-class RerunWarning(RuntimeWarning):
-    """A write has no key in ``once=`` to protect it if its task or job runs again."""
-
-
-class StaleKeysWarning(RuntimeWarning):
-    """A scalar fills a whole array, which keeps its keys from ``once=``."""
 
 
 _CLASSES = {

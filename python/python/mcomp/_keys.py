@@ -9,10 +9,10 @@ import weakref
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, TypeVar
 
 from mcomp import _core, _tasks
-from mcomp._errors import Error, KeyReusedError, RerunWarning, make
+from mcomp._errors import Error, KeyReusedError, make
 
 if TYPE_CHECKING:
     from mcomp._storage._storage import Storage
@@ -36,7 +36,13 @@ _T = TypeVar("_T")
 
 _CHUNK_TAG = b"\0mcomp.chunk"
 
-_has_warned = False
+
+class Owner(Protocol):
+    """What has keys and a length of its own: an array, or a dataset for all its variables."""
+
+    name: str
+    handle: _core.Cluster
+    layout: _core.Layout
 
 
 class ChunkKey(NamedTuple):
@@ -99,10 +105,28 @@ def is_key(once: Any) -> bool:
 
 
 def check_key(once: Any, operation: str) -> bool:
-    """Like `is_key`, but warns if `once` is missing inside a task."""
-    if once is UNSET and not _has_warned:
-        _warn_in_task(operation)
+    """Like `is_key`, but raises if `once` is missing inside a task.
+
+    We can't invent a key, because a rerun need not make the same calls in the same order.
+    """
+    if once is UNSET and (scheduler := _tasks.scheduler()):
+        raise make(
+            "usage",
+            f"{operation} needs once= in a {scheduler} task, because {scheduler} runs a task again "
+            "if its worker dies, and the call would then count twice: pass once=key with a key "
+            "that identifies the call, or once=False if that does not matter",
+        )
     return is_key(once)
+
+
+def note_write(owner: Owner, once: Any) -> None:
+    """Call `_tasks.note_write` for a write with this argument `once`, or this key of a chunk."""
+    may_repeat = once is not UNSET
+    # For a chunk, the call that it belongs to has decided already.
+    if is_key(once) and not isinstance(once, (ChunkKey, GroupKey)) and _tasks.is_rerun():
+        # The key might have been forgotten since the first run, or be a different one each time.
+        may_repeat = not pending(owner.handle, owner.layout, [once])
+    _tasks.note_write(owner.name, may_repeat=may_repeat)
 
 
 def resolve(
@@ -197,17 +221,3 @@ def _reused_chunk(once: Any, was_finished: bool, has_begun: bool) -> KeyReusedEr
     error.outcome = "unknown" if has_begun else "fail"
     error.is_complete = was_finished
     return error
-
-
-def _warn_in_task(operation: str) -> None:
-    global _has_warned
-    scheduler = _tasks.scheduler()
-    if scheduler is None:
-        return
-    _has_warned = True
-    message = (
-        f"{operation} was called in a {scheduler} task without once=. {scheduler} runs a task "
-        "again if its worker dies, and the call then counts twice: pass once=key with a key that "
-        "identifies the task, or once=False if that does not matter"
-    )
-    _tasks.warn(RerunWarning(message))

@@ -23,7 +23,7 @@ from pathlib import Path
 from types import FrameType
 from typing import Any, Literal, NamedTuple
 
-from mcomp import _core, _tasks
+from mcomp import _core
 from mcomp._client import Client, open_core
 from mcomp._default_client import default_client
 from mcomp._errors import Error, NotFoundError, make, warn
@@ -146,7 +146,8 @@ def token_nonce() -> tuple[bytes, ...]:
     """
     global _tokenize_call
     if dask_internals.might_tokenize_unnoticed():
-        _tasks.warn_of_old_dask()
+        # Such a Dask either hashes this pickle, or finds it unstable and picks a random token.
+        return (new_token(),)
     call = dask_internals.tokenize_call()
     if call is None:
         return ()

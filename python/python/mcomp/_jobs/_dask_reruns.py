@@ -4,8 +4,9 @@ Dask assumes that tasks have no side effects. When a worker is lost, it recomput
 were there, even after later steps of the job, whose work a repeated assignment would then undo.
 
 A task that writes says so in its metadata, which the worker sends to the scheduler along with the
-task's completion. If its result is None, our scheduler plugin replaces the task by that constant.
-Any other result has to be recomputed, so we can only warn if that changes an array again.
+task's completion. If the result is small, our worker plugin adds that too, and our scheduler plugin
+replaces the task by a constant. A larger result has to be recomputed. The scheduler plugin then
+wraps the task in `_run_again`, under which a write raises unless it is safe to repeat.
 
 The constant keeps the task's dependencies, although Dask then recomputes them for nothing. The
 workers remember those edges too, and would wait forever for one that we had removed.
@@ -14,106 +15,231 @@ workers remember those edges too, and would wait forever for one that we had rem
 from __future__ import annotations
 
 import asyncio
+import io
 import pickle
+import threading
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from concurrent import futures
+from contextlib import contextmanager
+from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
+import cloudpickle
 from distributed import Scheduler, SchedulerPlugin, Worker, WorkerPlugin
 from distributed.core import Status
 from distributed.scheduler import TaskState
 
-from mcomp._errors import RerunWarning
+from mcomp._errors import Error, make
 from mcomp._libraries import dask_internals
 
 task_spec = dask_internals.import_task_spec()
 
 _WRITES = "mcomp.writes"
-"""The key in a task's metadata. Its value says what harm a rerun has done, or is empty."""
+"""The key in the metadata of a task that might have written."""
+
+_MAPS = "mcomp.maps"
+"""The key in the metadata of a task that might have stored to a mapping."""
+
+_RESULT = "mcomp.result"
+"""The key in a writing task's metadata for its pickled result, which is None if it is too large."""
+
+_MAX_RESULT_BYTES = 100 << 10
+"""Up to this size, Ray also keeps a result with the task's caller, and so never recomputes it."""
 
 _REGISTER_SECONDS = 30
 
-_registered: weakref.WeakSet[Worker] = weakref.WeakSet()
+_registrations: weakref.WeakKeyDictionary[Worker, futures.Future[str | None]] = (
+    weakref.WeakKeyDictionary()
+)
+"""The latest call of `_register` by each worker."""
+
+_in_rerun = ContextVar("mcomp.in_rerun", default=False)
+
+_running_reruns: list[Any] = []
+"""The keys of the finished tasks that are running again in this process."""
+
+_might_store: Callable[[], bool] | None = None
+"""The argument of `note_mapping`. Before that call, this process has no writable mapping."""
 
 
-def note_write(worker: Worker, key: Any, name: str | None, may_repeat: bool) -> None:
-    """Implement `_tasks.note_write`. `key` is None unless we are in a task's own thread.
+def note_write(worker: Worker, key: Any, name: str, may_repeat: bool) -> None:
+    """Implement `_tasks.note_write`. `key` is None unless we are in a task's own thread."""
+    if not may_repeat and is_rerun():
+        raise _refusal(f"would change {name!r} a second time", "only let it make calls with a key")
+    _mark(worker, key, _WRITES)
 
-    `name` is None if we only know that the worker has a writable mapping.
 
-    zarr writes from threads of its own, for example. We then mark all running tasks, which is safe
-    because Dask itself assumes that tasks are pure, and can be replaced by their results.
+def note_mapping(worker: Worker, key: Any, might_store: Callable[[], bool]) -> None:
+    """Implement `_tasks.note_mapping` for one worker."""
+    global _might_store
+    if is_rerun():
+        raise _refusal_of_stores()
+    _might_store = might_store
+    _mark(worker, key, _WRITES, _MAPS)
+    worker.loop.add_callback(_watch, worker)
+    # The tasks that are already running can use the mapping too.
+    worker.loop.add_callback(_mark, worker, None, _WRITES, _MAPS)
+
+
+def is_rerun() -> bool:
+    """Implement `_tasks.is_rerun`.
+
+    zarr's threads inherit the context of the task that they work for. Those of a thread pool don't,
+    so we have to assume that they work for any rerun that is going on.
+    """
+    if not _running_reruns:
+        return False
+    if dask_internals.has_worker_context():
+        return _in_rerun.get()
+    return threading.current_thread() is not threading.main_thread()
+
+
+def _has_writable_mapping() -> bool:
+    return _might_store is not None and _might_store()
+
+
+def _refusal(problem: str, alternative: str) -> Error:
+    return make(
+        "usage",
+        f"Dask has lost the result of a finished task, and running that task again {problem}: let "
+        f"it return less than {_MAX_RESULT_BYTES >> 10} KiB, which the scheduler keeps, or "
+        f"{alternative}",
+    )
+
+
+def _refusal_of_stores() -> Error:
+    return _refusal("might repeat its stores to a mapping", "map the arrays with mode='r'")
+
+
+# The worker's side
+
+
+def _mark(worker: Worker, key: Any, *marks: str) -> None:
+    """Add marks to a task's metadata, and make sure that both plugins are installed.
+
+    Without a key we mark all running tasks, because zarr writes from threads of its own, for
+    example. Dask itself assumes that tasks are pure, so it is safe to keep any task's result.
     """
     tasks = worker.state.all_running_tasks if key is None else {worker.state.tasks.get(key)}
-    is_certain = name is not None and len(tasks) == 1
-    array = "a mapped array" if name is None else repr(name)
-    harm = f"{'has' if is_certain else 'might have'} changed {array}"
     for task in filter(None, tasks):
-        known = task.metadata.setdefault(_WRITES, "")
-        # A certain harm replaces a suspected one.
-        if not may_repeat and (is_certain or not known):
-            task.metadata[_WRITES] = harm
-    if tasks and worker not in _registered:
+        for mark in marks:
+            task.metadata[mark] = True
+    if not tasks:
+        return
+    registration = _registrations.get(worker)
+    if registration is None:
+        worker.loop.add_callback(_watch, worker)
         loop = worker.loop.asyncio_loop  # type: ignore[attr-defined]
-        _registered.add(worker)
         registration = asyncio.run_coroutine_threadsafe(_register(worker), loop)
-        # Any other thread might be the one that runs the event loop, so waiting there could
-        # deadlock.
-        if key is not None:
-            futures.wait([registration], _REGISTER_SECONDS)
+        _registrations[worker] = registration
+    # The event loop might be running in any other thread, or waiting for it, so waiting there could
+    # deadlock.
+    if key is not None and not registration.done():
+        futures.wait([registration], _REGISTER_SECONDS)
+    if registration.done() and not registration.cancelled() and registration.result():
+        _registrations.pop(worker, None)
+        raise make(
+            "usage",
+            f"Dask's scheduler did not accept mcomp's plugin ({registration.result()}), so it "
+            "would repeat the writes of finished tasks if a worker were lost: install mcomp for "
+            "the scheduler",
+        )
 
 
-def note_mapping(worker: Worker, might_store: Callable[[], bool]) -> None:
-    """Implement `_tasks.note_mapping` for one worker."""
+async def _register(worker: Worker) -> str | None:
+    """Install the scheduler plugin, and return the scheduler's objection if it has one.
 
-    def install() -> None:
-        worker.plugins.setdefault("mcomp-mappings", _MappingWatcher(worker, might_store))
-        note_write(worker, None, None, may_repeat=False)
-
-    worker.loop.add_callback(install)
-
-
-@dataclass
-class _MappingWatcher(WorkerPlugin):
-    """Marks each task that starts while its worker has a writable mapping."""
-
-    worker: Worker
-    might_store: Callable[[], bool]
-
-    def transition(self, key: Any, start: str, finish: str, **_: Any) -> None:
-        if finish == "executing" and self.might_store():
-            note_write(self.worker, None, None, may_repeat=False)
-
-
-async def _register(worker: Worker) -> None:
-    """Install the plugin. The workers do that, because the Dask client need not use mcomp."""
+    The workers do this, because the Dask client need not use mcomp.
+    """
     try:
         await worker.scheduler.register_scheduler_plugin(
             plugin=pickle.dumps(FinishedWrites()), name=FinishedWrites.name, idempotent=True
         )
     except OSError:
         # The worker is closing, or has lost its connection. Its next write tries again.
-        _registered.discard(worker)
+        _registrations.pop(worker, None)
     except Exception as error:
-        if worker.status in (Status.closing, Status.closed):
-            return
-        _warn_clients(
-            worker,
-            f"Dask's scheduler did not accept mcomp's plugin ({error!r}), so it will repeat the "
-            "writes of finished tasks if a worker is lost: install mcomp for the scheduler",
-        )
+        if worker.status not in (Status.closing, Status.closed):
+            return repr(error)
+    return None
 
 
-def _warn_clients(sender: Worker | Scheduler, message: str) -> None:
-    """Send the same event as `distributed.warn`, which only works within a task."""
-    event = {"message": pickle.dumps(message), "category": pickle.dumps(RerunWarning)}
-    sender.log_event("warn", event)
+def _watch(worker: Worker) -> None:
+    """Install the worker plugin. Only the worker's event loop may call this."""
+    worker.plugins.setdefault("mcomp-writes", _Watcher(worker))
+
+
+@dataclass
+class _Watcher(WorkerPlugin):
+    """Marks each task that starts beside a writable mapping, and pickles the writers' results."""
+
+    worker: Worker
+
+    def transition(self, key: Any, start: str, finish: str, **_: Any) -> None:
+        if finish == "executing" and _has_writable_mapping():
+            _mark(self.worker, None, _WRITES, _MAPS)
+        elif finish == "memory":
+            # The message about the task's completion already exists, but shares this dictionary.
+            metadata = self.worker.state.tasks[key].metadata
+            if _WRITES in metadata:
+                metadata[_RESULT] = self._pickle_if_small(key)
+
+    def _pickle_if_small(self, key: Any) -> bytes | None:
+        # Dask's estimate spares us from loading a large result that it has spilled to disk.
+        if self.worker.state.tasks[key].get_nbytes() > _MAX_RESULT_BYTES:
+            return None
+        file = _SmallFile()
+        try:
+            cloudpickle.dump(self.worker.data[key], file)
+        except Exception:
+            # Pickling runs the user's code, which can raise anything.
+            return None
+        return file.getvalue()
+
+
+class _SmallFile(io.BytesIO):
+    """Stops a pickler early, because Dask's estimate ignores what a user's object refers to."""
+
+    def write(self, data: Any) -> int:
+        if self.tell() + memoryview(data).nbytes > _MAX_RESULT_BYTES:
+            raise OverflowError
+        return super().write(data)
+
+
+def _run_again(task: Any, has_mapped: bool, keys: list[Any], *inputs: Any) -> Any:
+    """Recompute the result of a finished task from its inputs, which have these keys."""
+    with _rerunning(task.key, has_mapped):
+        return task(dict(zip(keys, inputs, strict=True)))
+
+
+async def _await_again(task: Any, has_mapped: bool, keys: list[Any], *inputs: Any) -> Any:
+    """Like `_run_again`, for a task whose function is a coroutine."""
+    with _rerunning(task.key, has_mapped):
+        return await task(dict(zip(keys, inputs, strict=True)))
+
+
+@contextmanager
+def _rerunning(key: Any, has_mapped: bool) -> Iterator[None]:
+    # We can't intercept a store, so we must not even start beside an existing mapping.
+    if has_mapped and _has_writable_mapping():
+        raise _refusal_of_stores()
+    _running_reruns.append(key)
+    token = _in_rerun.set(True)
+    try:
+        yield
+    finally:
+        _in_rerun.reset(token)
+        _running_reruns.remove(key)
+
+
+# The scheduler's side
 
 
 class FinishedWrites(SchedulerPlugin):
-    """Watches the tasks that have written through mcomp and finished."""
+    """Replaces the tasks that have written through mcomp and finished."""
 
     name = "mcomp-finished-writes"
 
@@ -140,25 +266,21 @@ class FinishedWrites(SchedulerPlugin):
         elif finish == "forgotten":
             self._finished.pop(key, None)
         elif finish == "waiting" and key in self._finished:
-            # If the program itself submits or retries the task, it wants the writes again. It might
-            # not expect that of a retried task's ancestors, though, so those still cause a warning.
+            # If the program itself submits or retries the task, it wants the writes again. That is
+            # not so for the ancestors of a retried task, which Dask only needs for their results.
             is_retry = stimulus_id.startswith(dask_internals.RETRY_STIMULUS)
             if stimulus_id == self._latest_submission or (is_retry and task.who_wants):
                 task.run_spec = self._finished.pop(key)
-            elif is_retry:
-                task.run_spec = self._finished[key]
 
     def _note_result(self, task: TaskState, metadata: dict[str, Any] | None) -> None:
-        harm = (metadata or {}).get(_WRITES)
-        if harm is None:
+        if metadata is None or _WRITES not in metadata or task.key in self._finished:
             return
-        if harm and task.key in self._finished:
-            _warn_clients(
-                self._scheduler,
-                f"Dask needed the result of a finished task {task.prefix.name!r} and has run it "
-                f"again, which {harm} a second time: check that array. A task whose "
-                "whole result is None is not repeated when a worker is lost",
-            )
-        self._finished.setdefault(task.key, task.run_spec)
-        if task.type == "NoneType":
-            task.run_spec = task_spec.DataNode(task.key, None)
+        original: Any = task.run_spec
+        self._finished[task.key] = original
+        if (result := metadata.get(_RESULT)) is not None:
+            task.run_spec = task_spec.Task(task.key, pickle.loads, result)
+            return
+        keys = list(original.dependencies)
+        run = _await_again if original.is_coro else _run_again
+        function = partial(run, original, _MAPS in metadata, keys)
+        task.run_spec = task_spec.Task(task.key, function, *map(task_spec.TaskRef, keys))

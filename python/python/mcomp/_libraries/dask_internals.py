@@ -9,6 +9,7 @@ import re
 import sys
 import threading
 import traceback
+from types import FrameType
 from typing import Any
 
 UNORDERED_SHUFFLE = re.compile("zpartd|shuffle-transfer|hash-join-transfer")
@@ -22,6 +23,21 @@ RETRY_STIMULUS = "stimulus-retry"
 
 SELF_RETIREMENT_STIMULUS = "worker-close-gracefully"
 """The prefix of the stimulus ID that scheduler plugins see when a worker retires itself."""
+
+_TRIALS = {
+    "apply_infer_dtype": "dask.array",
+    "compute_meta": "dask.array",
+    "apply_along_axis": "dask.array",
+    "emulate": "dask",
+    "_emulate": "dask",
+    "_meta": "dask",
+    "_meta_chunk": "dask",
+    "infer_template": "xarray",
+}
+"""The functions that try out a user's function, each with a prefix of its module's name.
+
+Until 2025, the DataFrames were in the package `dask_expr`.
+"""
 
 
 @functools.cache
@@ -93,12 +109,29 @@ def is_store_without_token(key: Any) -> bool:
     return is_old and "store-map" in str(key)
 
 
+def is_trial_call() -> bool:
+    """Return whether Dask is only calling a user's function to learn the type of its result.
+
+    Dask leaves no other sign of that than its frames. Every write asks, so this loop is kept lean.
+    """
+    if "dask.base" not in sys.modules:
+        return False
+    frame: FrameType | None = sys._getframe(1)
+    while frame is not None:
+        if frame.f_code.co_name in _TRIALS:
+            module = frame.f_globals.get("__name__", "")
+            if module.startswith(_TRIALS[frame.f_code.co_name]):
+                return True
+        frame = frame.f_back
+    return False
+
+
 def workers() -> list[Any]:
-    """Return the workers in this process, including closed ones."""
+    """Return the workers that are running in this process."""
     kind = getattr(sys.modules.get("distributed.worker"), "Worker", None)
     if kind is None or not kind._instances:
         return []
-    return list(kind._instances)
+    return [worker for worker in list(kind._instances) if worker.status.name != "closed"]
 
 
 def current_task() -> tuple[Any, Any] | None:
@@ -110,6 +143,29 @@ def current_task() -> tuple[Any, Any] | None:
     if threading.current_thread() is threading.main_thread():
         return None
     return state.execution_state["worker"], state.key
+
+
+def has_worker_context() -> bool:
+    """Return whether our context variables are those of a task or an actor, or a copy of them."""
+    try:
+        sys.modules["distributed"].get_worker()
+    except ValueError:
+        return False
+    return True
+
+
+def might_serve_task() -> bool:
+    """Return whether we might be in a thread that a task has started, or in an async task.
+
+    We can only assume that in a worker's own process, whose main thread runs its event loop.
+    """
+    main = threading.main_thread()
+    own = [worker for worker in workers() if getattr(worker, "thread_id", None) == main.ident]
+    if not any(worker.state.all_running_tasks for worker in own):
+        return False
+    if threading.current_thread() is main:
+        return has_worker_context()
+    return not getattr(sys.modules["distributed.worker"].thread_state, "actor", False)
 
 
 def occupies_worker_thread() -> bool:

@@ -26,7 +26,7 @@ import numpy as np
 from dask.base import compute, persist
 from dask.highlevelgraph import HighLevelGraph
 
-from mcomp import _keys, _tasks
+from mcomp import _keys
 from mcomp._casts import _masks_and_units
 from mcomp._errors import Error, NotFoundError, make
 from mcomp._libraries import dask_internals
@@ -122,6 +122,7 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
         for operand in operands:
             operand.data = with_known_chunks(operand.data)
 
+    _keys.note_write(write.target, write.key if write.is_visible else False)
     count = math.prod(map(len, chunks))
     keys = _keys.ChunkKeys([False] * count)
     if not write.operation.is_idempotent:
@@ -142,12 +143,8 @@ def plan(copy: Copy, cleanup: ExitStack) -> Plan:
             box.append(slice(None) if axis in index_axes else slice(*borders[axis][at : at + 2]))
         blocks = [operand.block(position, chunks) for operand in operands]
         tasks.append(_ChunkTask(write, key, places, tuple(box), blocks))
-    remaining = _without_finished(
-        Plan(write, [_rechunk(each, chunks) for each in operands], tasks), keys
-    )
-    may_repeat = write.key is False or not write.is_visible or not remaining.tasks
-    _tasks.note_write(write.target.name, may_repeat=may_repeat)
-    return remaining
+    rechunked = [_rechunk(each, chunks) for each in operands]
+    return _without_finished(Plan(write, rechunked, tasks), keys)
 
 
 def _without_finished(plan: Plan, keys: _keys.ChunkKeys) -> Plan:

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import ExitStack
 from dataclasses import replace
-from typing import Any, Protocol
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core, _keys, _tasks
+from mcomp import _core, _keys
 from mcomp._errors import Error, KeyReusedError, LockLostError, make
 from mcomp._storage import _transfer, _variable
 from mcomp._storage._storage import Storage
@@ -21,14 +21,6 @@ from mcomp._write._write import Copy, Write
 
 _MAX_LOST_TURNS = 10
 """How often an append that has lost its turn tries again, as in client/src/array.rs."""
-
-
-class Owner(Protocol):
-    """What has a length and keys of its own: an array, or a dataset for all its variables."""
-
-    name: str
-    handle: _core.Cluster
-    layout: _core.Layout
 
 
 def append(array: Storage, value: Any, once: Any, check_values: bool) -> slice:
@@ -76,7 +68,7 @@ def _count_rows(shape: tuple[int, ...], capacity: View, name: str) -> int:
 
 
 def grow(
-    owner: Owner,
+    owner: _keys.Owner,
     copies: Sequence[Copy],
     count: int,
     once: Any = False,
@@ -92,6 +84,7 @@ def grow(
     No source may be a Dask array. Computing it under our lock could deadlock, because all of Dask's
     threads might be running tasks that wait for the same lock.
     """
+    _keys.note_write(owner, once if count > 0 else False)
     key = None
     if _keys.is_key(once):
         keys, native_key = _keys.resolve(owner.handle, owner.layout, once, check_values)
@@ -107,12 +100,15 @@ def grow(
             if retries == 0:
                 raise
             retries -= 1
-    _tasks.note_write(owner.name, may_repeat=append.is_repeated or once is False or count == 0)
     return slice(*append.rows)
 
 
 def _take_turn(
-    owner: Owner, copies: Sequence[Copy], count: int, is_total: bool, key: _core.AppendKey | None
+    owner: _keys.Owner,
+    copies: Sequence[Copy],
+    count: int,
+    is_total: bool,
+    key: _core.AppendKey | None,
 ) -> _core.Append:
     """Lock the owner, write the rows unless an earlier call with `key` has, and commit them."""
     with ExitStack() as cleanup:

@@ -1,45 +1,34 @@
-"""Warnings about writes after which an array's idempotency keys might not describe its values.
+"""Refuses the writes after which an array's idempotency keys would not describe its values.
 
 We never drop keys by ourselves, because we can't tell a reset from a deliberate correction.
 """
 
 from __future__ import annotations
 
-import math
-import time
 import weakref
 from collections.abc import Iterable, Sequence
+from typing import Any
 
-from mcomp import _core, _keys, _tasks
-from mcomp._errors import (
-    ClusterLostError,
-    Error,
-    LostKeysWarning,
-    ReplicasWarning,
-    RerunWarning,
-    RestoredError,
-    StaleKeysWarning,
-)
+import numpy as np
+
+from mcomp import _core, _keys, _named_bytes, _tasks
+from mcomp._casts import _masks_and_units
+from mcomp._errors import Error, ReplicasWarning, make
+from mcomp._storage import _index
 from mcomp._storage._storage import Storage
 from mcomp._write._write import Write
 
-_LOOKUP_SECONDS = 3
-"""How long a write waits to learn whether there are keys. A fill itself needs no Raft quorum."""
+_LOOKUP_SECONDS = 24 * 60 * 60
+"""How long we wait to learn whether there are keys. The client's own timeout ends that sooner."""
 
-_OUTAGE_LOOKUP_SECONDS = 0.05
-"""How long it waits during an outage, so that a program without a quorum keeps running."""
-
-_OUTAGE_SECONDS = 20
-"""How long we assume an outage after a failed lookup, unless another one succeeds."""
-
-_outage_ends: dict[str, float] = {}
-"""The monotonic time until which we assume an outage, by the name of the cluster."""
+_SAMPLES = 32
+"""How many elements `is_zeros` looks at before it scans a whole array."""
 
 _warned_of_replicas: weakref.WeakSet[_core.Cluster] = weakref.WeakSet()
 
 
 def check_repeats(write: Write, is_lazy: bool) -> None:
-    """Warn if a killed worker or a resumed job would apply a write twice, or only in part."""
+    """Raise if a rerun task or a resumed job would apply a write twice."""
     handle = write.target.handle
     method = f"{write.operation.name}_at"
     if _keys.check_key(write.key, method):
@@ -52,63 +41,81 @@ def check_repeats(write: Write, is_lazy: bool) -> None:
             )
             _tasks.warn(ReplicasWarning(message))
     elif is_lazy and write.key is _keys.UNSET and handle.saves:
-        message = (
-            f"{method} was called with Dask arrays and without once=, in a cluster that saves "
-            "snapshots. A job that resumes from one would add the finished chunks again: pass "
-            "once=key, or once=False if that does not matter"
+        raise make(
+            "usage",
+            f"{method} of Dask arrays to {write.target.name!r} needs once= in a cluster that saves "
+            "snapshots, because a job that resumes from one would add the finished chunks again: "
+            "pass once=key, or once=False if that does not matter",
         )
-        _tasks.warn(RerunWarning(message))
 
 
-def check_fill(arrays: Sequence[Storage]) -> None:
-    """Warn about those arrays that have keys, because a call fills them with a scalar."""
-    finding = "keeps its keys, so calls with those keys will add nothing"
+def is_reset(array: Storage, write: Write, value: Any) -> bool:
+    """Return whether a write assigns a scalar, or an ndarray of zeros, to all of `array`."""
+    view = write.view
+    whole = write.target.whole
+    if write.operation.accumulates or view.shape != whole.shape or array.rows is not None:
+        return False
+    if view.kind is not _index.Kind.BASIC or view.dtype != whole.dtype or whole.size == 0:
+        return False
+    if type(value) in _masks_and_units.SCALARS or getattr(value, "ndim", None) == 0:
+        # An array of one element is often a flag, which must not need the Raft leader to be set.
+        return whole.size > 1 or is_zeros(np.asarray(value))
+    return is_zeros(value)
+
+
+def is_zeros(value: Any) -> bool:
+    """Return whether a value is an ndarray that contains nothing but zeros."""
+    if not isinstance(value, np.ndarray):
+        return False
+    data = np.asarray(value)
+    step = data.size // _SAMPLES
+    if step > _SAMPLES and np.count_nonzero(data.flat[::step]):
+        return False
+    return not np.count_nonzero(data)
+
+
+def check_reset(arrays: Sequence[Storage]) -> None:
+    """Raise if any of the arrays that a call is about to reset has keys."""
     flags = _have_keys(arrays[0].handle, [array.allocation for array in arrays])
-    if flags is None:
-        finding = "keeps any keys that it has, which could not be looked up (see mcomp.status())"
-        flags = [True] * len(arrays)
-    for array, might_have_keys in zip(arrays, flags, strict=True):
-        if might_have_keys:
-            message = (
-                f"all of {array.name!r} is being overwritten, but it {finding}: to start again, "
-                "call its forget() first"
+    for array, has_keys in zip(arrays, flags, strict=True):
+        if has_keys:
+            raise make(
+                "usage",
+                f"cannot reset {array.name!r} while it has keys from once=, because calls with "
+                "those keys would then add nothing: to start again, call its forget() first",
             )
-            _tasks.warn(StaleKeysWarning(message))
 
 
 def check_replacement(
     core: _core.Cluster, name: str, variables: Iterable[_core.Allocation] = ()
 ) -> None:
-    """Warn if the array, or the dataset with these variables, that `put` will replace has keys."""
+    """Raise if the array, or the dataset with these variables, that `put` will replace has keys.
+
+    The new values might be a copy of the old ones, even if they come from an ndarray.
+    """
     old = core.find(name)
-    if old is None:
+    if old is None or not any(_have_keys(core, [old, *variables])):
         return
-    flags = _have_keys(core, [old, *variables])
-    if flags is None or any(flags):
-        keys = "its keys" if flags else "any keys that it has, which could not be looked up"
-        message = (
-            f"{name!r} is being replaced and loses {keys}, so finished calls count again: ask "
-            "pending() beforehand and run only those, or call forget() first to start again. To go "
-            "back to a snapshot with its keys, use the snapshot's restore()"
-        )
-        _tasks.warn(LostKeysWarning(message))
+    is_dataset = _named_bytes.DATASET in dict(old.labels)
+    forget = f"mcomp.xarray.forget({name!r})" if is_dataset else "its forget()"
+    raise make(
+        "usage",
+        f"cannot replace {name!r} while it has keys from once=, because its finished calls would "
+        f"then count again: ask pending() which calls are left, and call {forget} first. To go "
+        "back to a snapshot with its keys, use the snapshot's restore()",
+    )
 
 
-def _have_keys(core: _core.Cluster, allocations: list[_core.Allocation]) -> list[bool] | None:
-    """Return whether each allocation has keys, or None if we could not find out.
+def _have_keys(core: _core.Cluster, allocations: list[_core.Allocation]) -> list[bool]:
+    """Return whether each allocation has keys.
 
     Any process might have used a key, so we ask the Raft leader, in one round trip for all of them.
     """
-    is_outage = time.monotonic() < _outage_ends.get(core.name, -math.inf)
-    timeout = _OUTAGE_LOOKUP_SECONDS if is_outage else _LOOKUP_SECONDS
     try:
-        flags = core.have_children(allocations, timeout)
-    except (ClusterLostError, RestoredError):
-        # The keys no longer matter, and a warning would distract from the error of the next write.
-        return [False] * len(allocations)
-    except Error:
-        if not is_outage:
-            _outage_ends[core.name] = time.monotonic() + _OUTAGE_SECONDS
-        return None
-    _outage_ends.pop(core.name, None)
-    return flags
+        return core.have_children(allocations, _LOOKUP_SECONDS)
+    except Error as error:
+        error.add_note(
+            "nothing was written: resetting or replacing a whole array first looks for its keys, "
+            "which needs a majority of the servers"
+        )
+        raise

@@ -64,20 +64,19 @@ def update(
     if not operation.is_idempotent:
         _key_checks.check_repeats(write, write.has_lazy_index or _sources.is_lazy(value))
     value = _masks_and_units.marked_if_plain(value)
+    if _key_checks.is_reset(array, write, value):
+        _key_checks.check_reset([array])
     if type(value) in _PLAIN_TYPES and not write.has_lazy_index:
         write.apply(value, array.handle)
     else:
         _executor.run([_checks.checked(write, value)])
-    if write.fills(array, value):
-        _key_checks.check_fill([array])
 
 
 def assign_and_signal(array: Storage, index: Any, value: Any, counter: _signals.Counter) -> None:
     """Implement `Array.write` with a signal."""
     write = write_to(array, index, ASSIGN)
-    # We look first, because the receiver of the signal might start to use keys at once.
-    if write.fills(array, value):
-        _key_checks.check_fill([array])
+    if _key_checks.is_reset(array, write, value):
+        _key_checks.check_reset([array])
     if type(value) not in _PLAIN_TYPES or getattr(value, "nbytes", 0) > _transfer.SLAB_BYTES:
         copy = _checks.checked(write, value)
         nbytes = copy.source.nbytes

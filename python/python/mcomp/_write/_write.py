@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core, _keys, _mapping_registry, _tasks
-from mcomp._casts import _convert, _masks_and_units
+from mcomp import _core, _keys, _mapping_registry
+from mcomp._casts import _convert
 from mcomp._errors import make
 from mcomp._operations import ADD, ASSIGN, Operation
 from mcomp._storage import _index, _transfer, _variable
@@ -49,19 +49,6 @@ class Write:
 
     check_values: bool = True
 
-    def fills(self, array: Storage, value: Any) -> bool:
-        """Return whether this is ``array[:] = scalar``, for a whole array of several elements.
-
-        `array` is the one that `target` was frozen from.
-        """
-        view = self.view
-        whole = self.target.whole
-        if self.operation.accumulates or view.shape != whole.shape or array.rows is not None:
-            return False
-        is_whole = view.kind is _index.Kind.BASIC and view.dtype == whole.dtype
-        is_scalar = type(value) in _masks_and_units.SCALARS or getattr(value, "ndim", None) == 0
-        return is_whole and is_scalar and whole.size > 1
-
     def piece(self, box: Box) -> Write:
         """Return the write for a part of the selection."""
         return replace(self, view=self.view.piece(box), index=...)
@@ -94,10 +81,7 @@ class Write:
     def apply(self, values: Any, handle: _core.Cluster) -> None:
         """Write a value that is in memory. `handle` is the target's, or a fenced clone of that."""
         target = self.target
-        # We only learn from the servers whether a key covers the write.
-        _tasks.note_write(
-            target.name, may_repeat=self.key is not _keys.UNSET or not self.is_visible
-        )
+        _keys.note_write(target, self.key if self.is_visible else False)
         if self.operation.accumulates:
             self._accumulate(values, handle)
             return
@@ -119,10 +103,7 @@ class Write:
             keys, key = _keys.resolve(handle, target.layout, self.key, self.check_values)
             native = _transfer.native_data(data, copy=_transfer.is_mapped(data))
             with _keys.naming(self.key):
-                is_repeated = keys.add(key, type_name, view.selection(), native)
-            # A private chunk key says nothing about reruns of the call that it belongs to.
-            is_private = isinstance(self.key, _keys.ChunkKey)
-            _tasks.note_write(target.name, may_repeat=is_repeated or is_private)
+                keys.add(key, type_name, view.selection(), native)
         elif view.size > 0:
             call = partial(handle.accumulate, self.operation.name, type_name)
             _transfer.send(call, view, data, target.name, view.dtype.itemsize)

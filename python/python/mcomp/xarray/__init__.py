@@ -69,7 +69,7 @@ def put(
     replace : bool, default False
         Atomically replace an existing dataset. The cluster briefly needs room for both. Variables
         that only the old dataset has are removed afterwards. The new dataset has no keys,
-        so you get a `mcomp.errors.LostKeysWarning` if the old one had any.
+        so this raises `ValueError` if the old one has any: call `forget` first.
     exist_ok : bool, default False
         If the dataset exists, keep it with its keys, and don't read the values of `dataset`. It
         must have the same variables, dimensions, dtypes and `maxshape`, and can have grown.
@@ -142,7 +142,8 @@ def append(
         coordinate counts as one step. Attributes are checked as in `write`, but not stored.
     once : int, str, bytes, path or tuple of these, optional
         An idempotency key, such as the name of the input file. Only the first call with this key
-        adds its steps, and all of them return the same slice.
+        adds its steps, and all of them return the same slice. A Dask or Ray task must pass a key,
+        or False if a rerun may append again.
     check_values : bool, default True
         If false, a repetition only needs as many steps as the key's first call, whose values stay.
     cluster : mcomp.Cluster, optional

@@ -777,14 +777,17 @@ class Cluster:
         ------
         PermissionError
             If this client does not have the admin role.
+        mcomp.errors.FileError
+            If a failure has left the file incomplete: some memory was lost, or a majority of the
+            servers was down, so that no names could be saved. The message names the file, which
+            stays and has all the rest.
 
         Warns
         -----
         RuntimeWarning
-            If a failure has left the file incomplete: some memory was lost, or a majority of the
-            servers was down, so that no names could be saved. Also once if the machines share the
-            folder, but could not write the file in parallel. Also if the file will be deleted with
-            its scratch cluster, or if something is wrong with the folder's key.
+            Once if the machines share the folder, but could not write the file in parallel. Also if
+            the file will be deleted with its scratch cluster, or if something is wrong with the
+            folder's key.
 
         Examples
         --------

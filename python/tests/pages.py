@@ -34,6 +34,9 @@ from pathlib import Path
 TIMEOUT_S = 300
 CLEANUP_STEP_TIMEOUT_S = 10
 
+# The start of PyTorch's warning about a read-only ndarray.
+READ_ONLY = "The given NumPy array is not writable"
+
 BLOCK = re.compile(
     r"^(?: *<!-- tested by (?P<tester>\S+) -->\n+)?"
     r"(?P<indent> *)```(?P<language>.*)\n(?P<code>(?s:.*?))^(?P=indent)```$",
@@ -187,9 +190,10 @@ def run(page, cleanup):
     os.environ["DASK_TEMPORARY_DIRECTORY"] = folder
     os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     # Another program may be using the port of Dask's dashboard.
-    os.environ["PYTHONWARNINGS"] = "ignore:Port 8787,error::RuntimeWarning"
-    # No example may cause one of our warnings, here or in a worker.
+    os.environ["PYTHONWARNINGS"] = f"ignore:Port 8787,error::RuntimeWarning,error:{READ_ONLY}"
+    # No example may cause one of our warnings, or `READ_ONLY`, here or in a worker.
     warnings.simplefilter("error", RuntimeWarning)
+    warnings.filterwarnings("error", READ_ONLY)
     # A Dask worker logs an error if its heartbeat coincides with the shutdown of its scheduler.
     os.environ["DASK_LOGGING"] = repr({"distributed.worker": "critical"})
     # The reader has no cluster yet. An inherited variable could make us purge a real one.

@@ -59,3 +59,9 @@ def test_every_kind_of_index_selects_the_same_rows_as_in_a_tensor(store):
         assert torch.equal(store[None, attr.attr_name, None], tensor)
         for index in [one_id, no_ids, torch.tensor([33, 0, 33]), slice(3, 9), 5]:
             assert torch.equal(store[None, attr.attr_name, index], tensor[index])
+
+
+@pytest.mark.parametrize("key", [(None, "edge_attr"), (("user", "rates", "film"), "stars")])
+def test_edge_features_are_refused(store, key):
+    with pytest.raises(ValueError, match="is an edge feature"):
+        type(store)({key: store.arrays[None, "x"]})

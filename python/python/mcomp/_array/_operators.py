@@ -25,6 +25,18 @@ _WITHOUT_A_COPY = (
     "and temporaries must fit"
 )
 
+_IN_PLACE_REMEDIES = {
+    "fill": "a[...] = value",
+    "flat": "a[...].flat to read, and a[np.unravel_index(index, a.shape)] = values to write",
+    "itemset": "a[index] = value",
+    "partition": "a[...] = np.partition(a, kth)",
+    "put": "a[np.unravel_index(index, a.shape)] = values",
+    "setfield": "a[field] = value",
+    "setflags": "mcomp.attach(name, mode='r') for a read-only array",
+    "sort": "a[...] = np.sort(a)",
+}
+"""What replaces the attributes of an ndarray that change it, since ``a[...]`` is read-only."""
+
 
 class Operators(Stored):
     """The base class of `Array`. Each method here either behaves as on an ndarray, or raises."""
@@ -43,6 +55,10 @@ class Operators(Stored):
         def __getattr__(self, name: str) -> NoReturn:
             if name in XARRAY_ATTRIBUTES:
                 raise AttributeError(f"only xarray has {name!r}: use a.to_xarray().{name}")
+            if name in _IN_PLACE_REMEDIES:
+                raise AttributeError(
+                    f"a shared array has no attribute {name!r}: use {_IN_PLACE_REMEDIES[name]}"
+                )
             remedy = (
                 f": use a[...].{name} to work on a copy, {_WITHOUT_A_COPY}"
                 if hasattr(np.ndarray, name)

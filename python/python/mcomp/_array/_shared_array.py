@@ -9,14 +9,16 @@ from typing import TYPE_CHECKING, Any, Literal, TypeVar
 import numpy as np
 
 from mcomp import _core, _display, _keys, _mapping_registry, _operations, _pickles, _shards, _tasks
-from mcomp._array import _collate, _mapped_array, _remedies
+from mcomp._array import _collate, _mapped_array, _remedies, _views
 from mcomp._array._operators import Operators
 from mcomp._array._read_ahead import ReadAhead
 from mcomp._array._reductions import Axis, reduce
 from mcomp._client import reports_change
-from mcomp._errors import MapError, NotFoundError, make
+from mcomp._errors import MapError, make
+from mcomp._libraries import dask_internals
 from mcomp._places import find
 from mcomp._storage import _transfer, _variable
+from mcomp._storage._index import Kind
 from mcomp._storage._storage import Storage, check_mode, read_only
 from mcomp._storage._view import View, is_element
 from mcomp._write import (
@@ -34,6 +36,9 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 
+_VIEW_KINDS = (Kind.BASIC, Kind.FIELDS)
+"""The kinds of index for which NumPy returns a view."""
+
 
 class Array(Operators):  # numpydoc ignore=PR01
     """An array in a cluster's memory, shared by every process that attaches to its name.
@@ -41,9 +46,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     Get one from `mcomp.create`, `mcomp.put` or `mcomp.attach`.
 
     ``a[i]`` reads elements into a private ndarray, and ``a[i] = v`` writes them. Both accept any
-    NumPy index; `read` and `write` have the details. Because ``a[i]`` is a copy, ``a[i][j] = v``
-    changes nothing in the cluster: write ``a[i, j] = v``. And ``a[i] += 1`` is a read followed by a
-    write, so it can lose concurrent updates: use `add_at`.
+    NumPy index; `read` and `write` have the details. Where NumPy would return a view, the copy is
+    read-only, so ``a[i][j] = v`` raises: write ``a[i, j] = v``, or get a writable copy from `read`.
+    ``a[i] += 1`` is a read followed by a write, so it can lose concurrent updates: use `add_at`.
 
     There are no operators, so ``a + 1`` and ``a == 0`` raise `TypeError`. Compute on a copy,
     ``a[...]``, or on the shared memory itself with `map`. See :doc:`/docs/reference/numpy`.
@@ -326,6 +331,8 @@ class Array(Operators):  # numpydoc ignore=PR01
             return found
         view = whole.select(index)
         found = self._storage.read(view, self._storage.empty(view))
+        if view.kind in _VIEW_KINDS:
+            _views.protect(found)
         return found[()] if is_element(index, view) else found
 
     def _loop(self, step: int) -> Iterator[Any]:
@@ -367,7 +374,7 @@ class Array(Operators):  # numpydoc ignore=PR01
     def read(self, index: Any = ..., out: NDArray[Any] | None = None) -> NDArray[Any]:
         """Copy the selected elements into private memory.
 
-        Unlike ``a[index]``, this can reuse an existing array, and never returns a scalar.
+        Unlike ``a[index]``, this always returns a writable ndarray, and can reuse an existing one.
 
         Parameters
         ----------
@@ -468,14 +475,10 @@ class Array(Operators):  # numpydoc ignore=PR01
             If either array is read-only, or `signal` does not select exactly one 64-bit integer.
             Also if the values cannot be broadcast, have masked elements that the dtype cannot
             represent, have a dimension that the selection lacks, or have a "units" attribute that
-            differs from the array's.
-
-        Warns
-        -----
-        StaleKeysWarning
-            If a scalar fills a whole array of several elements, as in ``a[:] = 0``, and the array
-            has keys from ``once=``. Call `forget` first. Looking for keys costs such a fill one
-            more round trip. Other assignments keep the keys too, but don't look for them.
+            differs from the array's. Finally, if the array has keys from ``once=``, and the call
+            resets it by assigning a scalar or an ndarray of zeros to all of it: call `forget`
+            first. Looking for keys costs a reset one more round trip, and needs a majority of the
+            servers.
 
         Notes
         -----
@@ -549,7 +552,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         once : int, str, bytes, path or tuple of these, optional
             An idempotency key, as in `add_at`. Only the first call with this key adds the rows, and
             all of them return the same slice, with or without replicas. If no rows are added, the
-            key stays unused. The rows must fit in this process's memory.
+            key stays unused. The rows must fit in this process's memory. A Dask or Ray task must
+            pass a key, or ``False`` if a rerun may append again.
         check_values : bool, default True
             If false, a repetition only needs as many rows as the first call, whose values stay.
 
@@ -834,6 +838,8 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Raises
         ------
+        FileNotFoundError
+            If the mapping is writable, and the array is removed or replaced during the block.
         mcomp.errors.MapError
             If this machine does not allow the mapping, or the mapping is lost before the flush.
         ValueError
@@ -852,6 +858,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         memory = self.mapped(mode, prefetch=prefetch)
         yield memory
         _mapping_registry.sync(memory)
+        if mode == self._storage.mode == "r+" and memory.size > 0:
+            _mapped_array.check_not_replaced(self._storage)
 
     def mapped(self, mode: Literal["r+", "r"] = "r+", *, prefetch: bool = False) -> NDArray[Any]:
         """Map the array into this process, and return the shared memory as an ndarray.
@@ -864,8 +872,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         mode : {"r+", "r"}, default "r+"
             With "r", the result is read-only, and a store that bypasses NumPy's writeable flag
             kills the process. That page protection is lifted once this process also maps the array
-            for writing, unless this `Array` was attached with mode "r". Such an array is always
-            mapped read-only, whatever mode you pass here.
+            for writing. An array that was attached with mode "r" always gives a read-only result.
         prefetch : bool, default False
             Fetch all pages up front, which saves round trips if the accesses are random.
 
@@ -878,7 +885,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         Raises
         ------
         mcomp.errors.MapError
-            If this machine does not allow the mapping.
+            If this machine does not allow the mapping, or if a shard had to be mapped at another
+            address and still is.
         ValueError
             If the cluster has replicas, or the array was attached through a lock. Use `map_copy`
             instead.
@@ -887,14 +895,12 @@ class Array(Operators):  # numpydoc ignore=PR01
         -----
         CacheWarning
             If the part of the array that other machines hold does not fit in this machine's cache.
-        OverlapWarning
-            If the same elements are also mapped at another address, and one mapping is writable.
-            NumPy then cannot see that ``writer[1:] = reader[:-1]`` overlaps, so copy the source.
 
         Notes
         -----
         A load or store cannot raise an exception. It waits while a server is down, and it kills the
-        process if the memory is gone, for example after a restore of the whole cluster. If the
+        process if the memory is gone, for example after a restore of the whole cluster. If this
+        process closes the scratch cluster, the pages on this machine stay as private memory. If the
         array is removed or replaced, the mapping keeps the old memory, so later stores no longer
         reach the array of that name. See :doc:`/docs/reference/mappings`.
 
@@ -919,6 +925,9 @@ class Array(Operators):  # numpydoc ignore=PR01
         if self._storage.capacity is not None:
             return Array(self._storage.frozen()).mapped(mode, prefetch=prefetch)
         check_mode(mode)
+        if dask_internals.is_trial_call():
+            # We can't tell whether the function only reads, and must not store its invented data.
+            mode = "r"
         if mode == self._storage.mode == "r+":
             self._storage.check_writable()
             _tasks.note_mapping(_mapping_registry.has_writable)
@@ -943,8 +952,8 @@ class Array(Operators):  # numpydoc ignore=PR01
 
         Raises `BufferError` if the array cannot be mapped and no copy was requested.
 
-        Don't send the result of `torch.from_dlpack` to another process: `torch.multiprocessing`
-        silently moves it out of the cluster, also for the sender. Send the `Array` instead.
+        PyTorch can't send the tensor to another process without moving it out of the cluster, so
+        that raises `BufferError`, as `share_memory_` does. Send the `Array` instead.
         """
         return _mapped_array.to_dlpack(
             self, self.dtype, copy, stream=stream, max_version=max_version, dl_device=dl_device
@@ -955,15 +964,16 @@ class Array(Operators):  # numpydoc ignore=PR01
 
     @_remedies.mapping_block
     def map_copy(self) -> Iterator[NDArray[Any]]:
-        """Work on a private copy during a `with` block, then write back the bytes that changed.
+        """Work on a private copy during a `with` block, then write back the changed elements.
 
         Several processes can thus update different elements of the same page, such as different
         columns, without the page bouncing between them. Unlike `map`, this also works with
         replicas. It needs twice the array's size in local memory.
 
         Changes are found by comparison, so storing the value that an element already had writes
-        nothing back. If the `with` block raises, nothing is written back. If two processes add to
-        the same element, one addition is lost, because each adds to its own copy: use `add_at`.
+        nothing back. Of a record, only the changed fields are written. If the `with` block raises,
+        nothing is written back. If two processes add to the same element, one addition is lost,
+        because each adds to its own copy: use `add_at`.
 
         Yields
         ------
@@ -991,21 +1001,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         """
         self._storage.check_writable()
         _tasks.note_write(self.name)
-        frozen = self._storage.frozen()
-        start, end = frozen.bounds()
-        memory = self._storage.handle.map_copy(start, end - start)
-        array = np.ndarray(frozen.shape, self.dtype, memory, 0, frozen.whole.strides)
-        try:
-            yield array
-        finally:
-            array.flags.writeable = False
-        try:
-            reports_change(memory.release)()
-        except NotFoundError as error:
-            raise make(
-                "not_found",
-                f"{self.name!r} was removed or replaced during the `with` block: attach it again",
-            ) from error
+        yield from _mapped_array.copy_block(self._storage)
 
     # Atomic operations
 
@@ -1032,8 +1028,8 @@ class Array(Operators):  # numpydoc ignore=PR01
             An idempotency key, such as the name of the task's input file. However many processes
             make this call with this key, it counts once: a repetition adds only what an interrupted
             call has left out. The key belongs to this array until `forget`, also in snapshots, and
-            costs three more round trips. ``False`` says that a rerun may add again. Without `once`,
-            a call inside a Dask or Ray task warns with `mcomp.errors.RerunWarning`.
+            costs three more round trips. ``False`` says that a rerun may add again. A Dask or Ray
+            task must pass one or the other.
         check_values : bool, default True
             If false, a repetition only needs the same index as the key's first call, even if that
             one checked its values. Each element gets its value from exactly one attempt. Use this
@@ -1045,7 +1041,8 @@ class Array(Operators):  # numpydoc ignore=PR01
             If the array's dtype is not a native integer, float16 to float64, bfloat16, complex64 or
             complex128, or if `values` cannot be cast to it.
         ValueError
-            If the array is read-only, or the elements are an unaligned field of a record.
+            If the array is read-only, or the elements are an unaligned field of a record. Also if
+            `once` is missing in a task, or with Dask arrays in a cluster that saves snapshots.
         mcomp.errors.KeyReusedError
             If the key belongs to a call with another index or other values.
         mcomp.errors.UnknownOutcomeError
@@ -1063,9 +1060,8 @@ class Array(Operators):  # numpydoc ignore=PR01
         added. Chunks of unknown length are paired by position, as in Dask's arithmetic; if the
         arguments differ in their number, Dask first computes the lengths.
 
-        Prefer that to calling `add_at` in ``map_blocks`` or ``map_partitions``. Unless you pass
-        ``meta``, Dask first calls your function on invented data to learn the type of its result,
-        and that data would be added too. The same goes for `min_at`, `max_at` and assignments.
+        In ``map_blocks`` or ``map_partitions``, pass ``meta``. Otherwise Dask first calls your
+        function on invented data to learn the type of its result, and a write in that call raises.
 
         **Rounding.** The values of a repeated index are summed in their order before they are sent,
         within each piece of up to 262,144 indices and 64 MiB. For 16-bit floats, that sum is
@@ -1135,9 +1131,9 @@ class Array(Operators):  # numpydoc ignore=PR01
     def forget(self) -> None:
         """Drop all keys of `add_at` and `append`, so that they can be used again.
 
-        Call it between two rounds of a job. The elements stay as they are, and conversely,
-        ``a[:] = 0`` keeps the keys, and warns. An `add_at` with a key that is running meanwhile can
-        fail half done.
+        Call it between two rounds of a job, before ``a[:] = 0``, which raises while there are keys.
+        The elements stay as they are. An `add_at` with a key that is running meanwhile can fail
+        half done.
 
         Raises
         ------
@@ -1384,10 +1380,10 @@ class Array(Operators):  # numpydoc ignore=PR01
     def barrier(self, index: Any, parties: int, timeout: float | None = None) -> int:
         """Block until `parties` callers have arrived, using one 64-bit integer as a barrier.
 
-        The element counts the arrivals of all rounds, so it must be zero before the first round. A
-        caller that is killed while it waits still counts, and so does one that was waiting when a
-        snapshot was taken. The next round would then open too early, so reset the element before
-        you restart a job. A call takes up to two round trips, plus one for each further second of
+        The element must be zero before the first round. Its value is then opaque, and writing zero
+        resets it. Arrivals from before a restore or a resume don't count. A caller that is killed
+        while it waits does count, so reset the element if you restart the workers without either.
+        After the first call, each takes up to two round trips, plus one for each further second of
         waiting.
 
         Parameters
@@ -1423,6 +1419,7 @@ class Array(Operators):  # numpydoc ignore=PR01
         (1, 1)
         """
         handle, offset = self._counter(index)
+        _tasks.note_write(self.name)
         return handle.barrier_at(offset, _signals.parties_of(parties), timeout)
 
     def _counter(self, index: Any) -> _signals.Counter:

@@ -29,6 +29,7 @@ import numpy as np
 from numpy.typing import ArrayLike, DTypeLike, NDArray
 
 from mcomp import _client, _core, _display, _named_bytes
+from mcomp._array import _views
 from mcomp._array._shared_array import Array
 from mcomp._casts import _masks_and_units
 from mcomp._client import reports_change
@@ -63,7 +64,8 @@ class Ragged:  # numpydoc ignore=PR01
     Get one from `put`, `create`, `attach` or `concat`. ``rows[i]`` returns a copy of one row, as
     the ndarray, bytes, str or dict that was stored. A slice, a list of integers or a boolean mask
     returns a list of rows. The ndarrays of such a list share a buffer, so copy a row to keep it
-    without the others.
+    without the others. As with an `Array`, the ndarrays from an integer, a slice or a loop are
+    read-only, because a store to them would not reach the table. ``rows[i] += x`` does.
 
     If the rows are dicts, ``rows["energy"]`` is a table of that field's values, and a list of names
     gives a table of smaller dicts. Neither reads anything. A number is a NumPy scalar, and several
@@ -152,7 +154,7 @@ class Ragged:  # numpydoc ignore=PR01
         return Ragged, (self._parts,)
 
     def __deepcopy__(self, memo: object) -> Any:
-        return self[:]
+        return self[np.arange(len(self))]
 
     def __getitem__(self, index: Any) -> Any:
         if self._names_fields(index):
@@ -168,6 +170,9 @@ class Ragged:  # numpydoc ignore=PR01
                 needed += _OBJECT_BYTES * ids.size
         if needed >= _core.LARGE_COPY_BYTES:
             _core.check_copy(needed, "read fewer rows, or use flat()")
+        if ids.ndim == 0 or isinstance(index, slice) or index is ...:
+            for values, _ in flat:
+                _views.protect(values)
         columns = [_cut(kind, *each) for kind, each in zip(kinds, flat, strict=True)]
         rows = columns[0]
         if fields := self.fields:

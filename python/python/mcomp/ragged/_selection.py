@@ -119,7 +119,7 @@ class Selection:
             [([array], item_type, [start], [length])] = requests
             # A part with only empty rows might have another type.
             if length > 0:
-                return [array[start : start + length]]
+                return [array.read(slice(start, start + length))]
 
         totals = [int(request.lengths.sum()) for request in requests]
         sizes = [request.item_type.item_bytes for request in requests]

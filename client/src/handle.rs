@@ -50,6 +50,9 @@ pub(crate) struct Handle {
     is_ready: AtomicBool,
     first_server: u32,
     parts: Box<[Part]>,
+    /// A direct-mapped cache of the offsets at which we have created a [`Barrier`](crate::Barrier).
+    /// Relaxed is enough, because a miss costs only an extra request.
+    barriers: [AtomicU64; 8],
 }
 
 /// What we know about the allocation's memory on one server.
@@ -87,6 +90,7 @@ impl Handle {
             is_ready: is_ready.into(),
             first_server,
             parts: (first_server..=last_server).map(part).collect(),
+            barriers: std::array::from_fn(|_| u64::MAX.into()),
         }
     }
 
@@ -98,6 +102,18 @@ impl Handle {
     #[inline]
     pub(crate) fn is_immutable(&self) -> bool {
         self.is_immutable
+    }
+
+    pub(crate) fn has_barrier_at(&self, offset: u64) -> bool {
+        self.barrier_slot(offset).load(Relaxed) == offset
+    }
+
+    pub(crate) fn remember_barrier_at(&self, offset: u64) {
+        self.barrier_slot(offset).store(offset, Relaxed);
+    }
+
+    fn barrier_slot(&self, offset: u64) -> &AtomicU64 {
+        &self.barriers[(offset / 8) as usize % self.barriers.len()]
     }
 
     /// Whether all servers have zeroed their part of the allocation.

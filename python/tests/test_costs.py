@@ -429,7 +429,6 @@ def in_thread(array, at):
         lambda array, at: array.add_at([at], 1),
         lambda array, at: array.fetch_add(at, 1),
         lambda array, at: array.compare_exchange(at, 0, 1),
-        lambda array, at: array.barrier(at, 1),
         lambda array, at: mcomp.raw.write((array.name, 8 * at), b"\1"),
         lambda array, at: mcomp.raw.fill((array.name, 8 * at), 1, 1),
         lambda array, at: mcomp.raw.add((array.name, 8 * at), 1),
@@ -445,6 +444,14 @@ def test_a_loop_sees_the_writes_of_its_process(name, set_to_one):
     assert not any(itertools.islice(loop, 50))
     set_to_one(mcomp.attach(name), 50)
     assert next(loop) == 1
+
+
+def test_a_loop_reads_again_after_a_barrier(name):
+    array = mcomp.create(name, 100, "i8")
+    loop = iter(array)
+    assert not any(itertools.islice(loop, 50))
+    array.barrier(50, 1)
+    assert next(loop) == array[50] != 0
 
 
 def test_a_loop_sees_stores_to_an_earlier_mapping(name):

@@ -234,7 +234,7 @@ PYTHON = {
         u.array.compare_exchange(0, u.count, u.count + 1), True
     ),
     "Array.wait Array.notify": lambda u: times_out(u.array.wait, u.array.notify, 0),
-    "Array.barrier": lambda u: u.changes(lambda: u.array.barrier(0, 1), 0),
+    "Array.barrier": lambda u: u.expect(u.array.barrier(0, 1), u.count + 1),
     "Array.append": append,
     "Array.resize": resize,
     "Array.to_dask Array.to_xarray": lambda u: u.expect(u.array.to_xarray().sum().values, 0),

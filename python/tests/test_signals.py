@@ -1,12 +1,13 @@
 """Writes with a signal, and barriers at a counter."""
 
+import contextlib
 from concurrent.futures import ThreadPoolExecutor
 
 import mcomp
 import numpy as np
 import pytest
 from mcomp._write import _signals
-from support import TIMEOUT
+from support import TIMEOUT, wait_until
 
 INDICES = [
     3,
@@ -88,7 +89,69 @@ def test_the_error_names_the_array_that_has_ended():
 def test_a_party_that_times_out_has_left(counters):
     with pytest.raises(TimeoutError, match="1 of 2 parties"):
         counters.barrier(0, 2, timeout=0.01)
-    assert (counters[0], counters.barrier(0, 1), counters.barrier(0, 1)) == (0, 1, 2)
+    assert (counters.barrier(0, 1), counters.barrier(0, 1)) == (1, 2)
+
+
+def check_next_round(arrivals, number):
+    """One of two parties must not pass alone, and both together must pass this round."""
+    with pytest.raises(TimeoutError, match="1 of 2 parties"):
+        arrivals.barrier(0, 2, timeout=0)
+    with ThreadPoolExecutor(2) as pool:
+        assert list(pool.map(lambda _: arrivals.barrier(0, 2, TIMEOUT), "ab")) == [number] * 2
+
+
+def snapshot_while_one_waits(arrivals):
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(arrivals.barrier, 0, 2, TIMEOUT)
+        wait_until(lambda: arrivals.notify(0))
+        saved = mcomp.snapshot()
+        assert arrivals.barrier(0, 2, TIMEOUT) == waiting.result()
+    return saved
+
+
+def test_a_restore_drops_the_arrivals_of_its_snapshot():
+    with mcomp.scratch(1, "1MiB"):
+        arrivals = mcomp.create("arrivals", 1, "i8")
+        check_next_round(arrivals, 1)
+        snapshot_while_one_waits(arrivals).restore("arrivals")
+        check_next_round(mcomp.attach("arrivals"), 2)
+
+
+def test_each_resume_drops_the_arrivals_of_its_snapshot(tmp_path):
+    for number in 1, 2, 3:
+        with contextlib.suppress(InterruptedError), mcomp.scratch(1, "1MiB", resume=tmp_path):
+            arrivals = mcomp.create("arrivals", 1, "i8", exist_ok=True)
+            check_next_round(arrivals, number)
+            snapshot_while_one_waits(arrivals)
+            raise InterruptedError
+
+
+def test_a_plain_count_of_arrivals_loses_only_its_unfinished_round():
+    """Earlier clients saved a counter in this form."""
+    with mcomp.scratch(1, "1MiB"):
+        mcomp.put("arrivals", np.array([7]))
+        mcomp.snapshot().restore("arrivals")
+        check_next_round(mcomp.attach("arrivals"), 4)
+
+
+@pytest.mark.parametrize("parties", [1, 2, 32])
+def test_zero_resets_a_barrier(counters, parties):
+    with ThreadPoolExecutor(parties) as pool:
+        for _ in range(5):
+            for number in 1, 2:
+                rounds = pool.map(lambda _: counters.barrier(0, parties, TIMEOUT), range(parties))
+                assert set(rounds) == {number}
+            counters[0] = 0
+
+
+def test_an_overwritten_barrier_does_not_open(counters):
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(counters.barrier, 0, 2, TIMEOUT)
+        wait_until(lambda: counters.notify(0))
+        counters[0] = -1
+        with pytest.raises(ValueError, match="overwritten"):
+            waiting.result()
+    assert counters.barrier(0, 1) == 1
 
 
 @pytest.mark.parametrize(("replicas", "threads"), [(1, 200), (3, 8)])

@@ -415,18 +415,57 @@ fn no_party_passes_a_barrier_early() {
 }
 
 #[test]
+fn arrivals_from_before_a_restore_do_not_count() {
+    let cluster = Setup::new(1, "64KiB").start();
+    let client = tcp_client(&cluster);
+    cluster.ok(&["alloc", "8", "--name", "counter"]);
+    let open = || client.open("counter").expect("a handle");
+    let addr = open().address_of(0);
+    let unallocated = addr ^ WORD;
+    // The first pair of parties uses a handle and an address, and the second has no allocation.
+    let pairs = || {
+        let at = |addr| client.barrier(addr, 2).expect("a barrier");
+        [
+            (open().barrier(0, 2).expect("a barrier"), at(addr)),
+            (at(unallocated), at(unallocated)),
+        ]
+    };
+    // Earlier clients saved a plain count, here of three rounds and one more arrival.
+    for addr in [addr, unallocated] {
+        client.swap(addr, 7).expect("a change");
+    }
+    for round in [4, 5] {
+        let path = String::from_utf8(cluster.ok(&["snapshot", "create"])).expect("a plain path");
+        cluster.ok(&["restore", path.trim()]);
+        client.reconnect();
+        for (first, second) in pairs() {
+            let alone = first.wait(Duration::ZERO);
+            assert!(matches!(alone, Err(Error::Timeout(_))), "{alone:?}");
+            thread::scope(|scope| {
+                for party in [&first, &second] {
+                    scope.spawn(|| assert_eq!(party.wait(TIMEOUT).expect("both arrive"), round));
+                }
+            });
+        }
+        // A party arrives, and is killed.
+        for addr in [addr, unallocated] {
+            client.fetch_add(addr, 1).expect("an addition");
+        }
+    }
+}
+
+#[test]
 fn a_party_that_gives_up_leaves_the_barrier() {
     let cluster = servers(1);
     let client = tcp_client(&cluster);
-    let error = client
-        .barrier(WORD, 3)
-        .and_then(|barrier| barrier.wait(Duration::from_millis(20)))
-        .expect_err("alone");
+    let barrier = client.barrier(WORD, 3).expect("a barrier");
+    let empty = client.read_vec(WORD, 8).expect("a read");
+    let error = barrier.wait(Duration::from_millis(20)).expect_err("alone");
     assert!(
         matches!(error, Error::Timeout(_)) && error.to_string().contains("2 of 3 parties"),
         "{error}"
     );
-    assert_eq!(client.read_vec(WORD, 8).expect("a read"), [0; 8]);
+    assert_eq!(client.read_vec(WORD, 8).expect("a read"), empty);
 
     let observer = client.clone();
     let cancellation = Cancellation::when(move || observer.notify(WORD).expect("a notification"));
@@ -438,7 +477,7 @@ fn a_party_that_gives_up_leaves_the_barrier() {
         .and_then(|client| client.barrier(WORD, 3)?.wait(TIMEOUT))
         .expect_err("cancelled while asleep");
     assert!(matches!(error, Error::Cancelled(Outcome::Fail)), "{error}");
-    assert_eq!(client.read_vec(WORD, 8).expect("a read"), [0; 8]);
+    assert_eq!(client.read_vec(WORD, 8).expect("a read"), empty);
 }
 
 #[test]

@@ -195,6 +195,11 @@ impl RequestHandler {
     }
 
     fn write_register(&self, head: &RequestHead, body: &[u8]) -> Result<HttpResponse, Problem> {
+        if let Some(list) = memory::conditions(head).next() {
+            return Err(Problem::usage(format!(
+                "a register has no ETag to compare with {list}: send conditions to /v1/memory"
+            )));
+        }
         let write: RegisterWrite = json_body(head, body, r#"{"addr": NUMBER, "value": TEXT}"#)?;
         let tag = register::write(&self.cluster, write.addr, &write.value, self.timeout)?;
         Ok(json_response(&json!({"tag": tag})))

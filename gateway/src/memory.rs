@@ -12,9 +12,8 @@
 //! - A conditional write that fits into one aligned 16-byte word is a single compare-and-swap, so
 //!   the precondition holds at the instant of the write. The response then has the header
 //!   `mcomp-if-match: atomic`.
-//! - For other conditional writes, we check the precondition just before writing, and the response
-//!   has `mcomp-if-match: checked`. Another client can write in between, so clients need a lock
-//!   (`mcomp lock`) to prevent lost updates.
+//! - We refuse other writes whose condition depends on the bytes, because another client could
+//!   write between our check and our write.
 //!
 //! Clients have to split transfers that exceed the maximum body size.
 
@@ -204,6 +203,12 @@ pub(crate) fn patch(
     write(&target, head, body, timeout)
 }
 
+/// Returns the lists of ETags in the request's `If-Match` and `If-None-Match` headers.
+pub(crate) fn conditions(head: &RequestHead) -> impl Iterator<Item = &str> {
+    let names = ["if-match", "if-none-match"];
+    names.into_iter().filter_map(|name| head.field(name))
+}
+
 /// Checks the HTTP preconditions of a write. They refer to the ETag of `bytes`, which would be
 /// overwritten.
 fn check_conditions(head: &RequestHead, bytes: &[u8]) -> Result<(), Problem> {
@@ -231,7 +236,7 @@ fn write(
         len,
     } = *target;
     let written = with_generation(HttpResponse::empty(204), target).with("etag", tag_of(body));
-    if head.field("if-match").is_none() && head.field("if-none-match").is_none() {
+    if conditions(head).next().is_none() {
         memory.write_at(offset, body)?;
         return Ok(written);
     }
@@ -247,9 +252,16 @@ fn write(
         )?;
         return Ok(written.with("mcomp-if-match", "atomic"));
     }
+    // No concurrent write can change the result of a wildcard, or the ETag of zero bytes.
+    if !body.is_empty() && conditions(head).any(|list| list.trim() != "*") {
+        return Err(Problem::usage(format!(
+            "a conditional write of {len} bytes at offset {offset} cannot be atomic: keep it \
+             within {WORD} aligned bytes, or write without the condition under `mcomp lock`"
+        )));
+    }
     check_conditions(head, &memory.read_vec(offset, len)?)?;
     memory.write_at(offset, body)?;
-    Ok(written.with("mcomp-if-match", "checked"))
+    Ok(written)
 }
 
 /// Atomically checks the condition and writes `body`, which starts `at` bytes into the 16-byte word

@@ -17,7 +17,7 @@ GET / is a web page with a live map of the cluster.
 Register N is a text stored in the 4096-byte block at address N x 4096. Write it with POST \
 /write, and read it with GET /read/N. /v1/memory/PLACE is the memory at an address, a name, or \
 NAME+64. Read it with GET and a Range, and write it with PUT, or with PATCH and a Content-Range. \
-All of these support If-Match.
+Reads support If-Match, and so do writes within 16 aligned bytes.
 
 Every HTTP client acts with the gateway's key, so by default the gateway listens on a loopback \
 address, and serves only its own user and root. Other users and proxies need --token-file, and \

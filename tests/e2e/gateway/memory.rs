@@ -193,13 +193,7 @@ fn rejected_requests_change_nothing() {
 #[test]
 fn conditional_requests_need_the_current_etag() {
     let (_cluster, gateway) = start();
-    for (addr, len, how) in [
-        (64, 8, "atomic"),
-        (128, 16, "atomic"),
-        (131, 5, "atomic"),
-        (200, 16, "checked"),
-        (4000, 300, "checked"),
-    ] {
+    for (addr, len) in [(64, 8), (128, 16), (131, 5)] {
         let (path, first) = (format!("/v1/memory/{addr}"), vec![b'a'; len]);
         let range = format!("Range: bytes=0-{}\r\n", len - 1);
         assert_eq!(gateway.call("PUT", &path, "", &first).status, 204);
@@ -217,7 +211,7 @@ fn conditional_requests_need_the_current_etag() {
         let put = gateway.call("PUT", &path, &condition, &second);
         assert_eq!(
             (put.status, put.field("mcomp-if-match")),
-            (204, Some(how)),
+            (204, Some("atomic")),
             "{addr} {put:?}"
         );
         // The same condition fails now, because the ETag has changed.
@@ -239,6 +233,37 @@ fn conditional_requests_need_the_current_etag() {
             .assert_problem(412, "precondition");
         assert_eq!(gateway.call("GET", &path, &range, b"").body, second);
     }
+}
+
+#[test]
+fn a_condition_that_cannot_be_atomic_is_refused() {
+    let (_cluster, gateway) = start();
+    for (addr, len) in [(15, 2), (64, 17), (200, 16), (4000, 300)] {
+        let path = format!("/v1/memory/{addr}");
+        let range = format!("Range: bytes=0-{}\r\n", len - 1);
+        let read = || gateway.call("GET", &path, &range, b"");
+        let body = vec![b'a'; len];
+        let if_match = format!("If-Match: {}\r\n", etag(&read()));
+        let patch = format!("{if_match}Content-Range: bytes 0-{}/*\r\n", len - 1);
+        for (method, fields) in [
+            ("PUT", if_match.as_str()),
+            ("PUT", "If-Match: *\r\nIf-None-Match: \"other\"\r\n"),
+            ("PATCH", patch.as_str()),
+        ] {
+            let refused = gateway.call(method, &path, fields, &body);
+            refused.assert_problem(400, "usage");
+        }
+        // A wildcard doesn't depend on the bytes.
+        let excluded = gateway.call("PUT", &path, "If-None-Match: *\r\n", &body);
+        excluded.assert_problem(412, "precondition");
+        assert_eq!(read().body, vec![0; len]);
+        let written = gateway.call("PUT", &path, "If-Match: *\r\n", &body);
+        assert_eq!((written.status, read().body), (204, body));
+    }
+    let fields = "Content-Type: application/json\r\nIf-Match: \"0\"\r\n";
+    let register = gateway.call("POST", "/write", fields, br#"{"addr": 2, "value": "a"}"#);
+    register.assert_problem(400, "usage");
+    assert_eq!(gateway.write(2, "b"), 1);
 }
 
 /// Two counters share one word of 16 bytes. Several threads increment each with its ETag, and no

@@ -850,7 +850,7 @@ class Cluster:
 
         A holder can lose the lock without noticing, for example while its machine is suspended. So
         inside the block, this thread's writes to the cluster carry the lock's fencing token, and
-        the servers reject them once they know of the loss. Replacing, renaming or removing a name
+        the servers reject them once they know of the loss. Creating, replacing or removing a name
         fails then too. In nested blocks, the loss of any of the locks has that effect.
 
         Other threads and forked children have no token, but a thread can use the yielded client.

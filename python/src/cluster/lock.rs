@@ -19,7 +19,11 @@ pub(crate) struct Lock {
 }
 
 impl Lock {
-    pub(super) fn new(lock: mcomp_client::Lock, held: Option<Arc<HeldLock>>, cluster: Py<Cluster>) -> Lock {
+    pub(super) fn new(
+        lock: mcomp_client::Lock,
+        held: Option<Arc<HeldLock>>,
+        cluster: Py<Cluster>,
+    ) -> Lock {
         Lock {
             token: lock.fence().emit().to_vec(),
             lock: Mutex::new(Some((lock, held))),

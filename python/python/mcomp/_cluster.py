@@ -455,9 +455,8 @@ class Cluster:
             of xarray, and are otherwise refused.
         attrs : dict, optional
             As in `create`. Only valid if the value becomes an `Array`. Defaults to the attributes
-            of an `Array` or an `xarray.DataArray`. From h5py and netCDF4, only "units" is copied,
-            and from zarr nothing, because attributes like "scale_factor" describe the packed
-            values.
+            of an `Array` or an `xarray.DataArray`, and to the "units" of h5py, netCDF4 or zarr.
+            The value's calendar, packing and fill value are added unless you give others.
         maxshape : int or tuple of int, optional
             Let the array grow up to this shape, as in `create`.
         replace : bool, default False
@@ -514,9 +513,11 @@ class Cluster:
         64 MiB, unless a single compressed chunk is larger. To copy only some fields of such a
         dataset, pass its ``fields("x")``.
 
-        Packed netCDF variables are unpacked. Missing floats become NaN, missing times NaT, and
-        missing strings empty. For integers with missing values, pass a floating-point `dtype`. An
-        `xarray.DataArray` loses its coordinates.
+        netCDF4 and xarray unpack their variables. Missing floats then become NaN, missing times
+        NaT, and missing strings empty. For integers with missing values, pass a floating-point
+        `dtype`. h5py and zarr decode nothing, so the array gets their numbers with attributes such
+        as "scale_factor", which `xarray.decode_cf` applies. An `xarray.DataArray` loses its
+        coordinates. For strings of varying length, use `mcomp.ragged.put`.
 
         **Dask arrays** are computed once, and the workers write their chunks directly to the
         cluster. For a single small chunk, or through the client that `lock` yields, Dask keeps the

@@ -262,7 +262,7 @@ def test_units_are_never_dropped(name):
             with pytest.raises(TypeError, match="have the unit 'km'"):
                 call(..., lazy)
     for call in calls:
-        with pytest.raises(ValueError, match="has the units 'km'"):
+        with pytest.raises(ValueError, match="the units m, but the values have km"):
             call(..., xr.DataArray([1, 1], attrs={"units": "km"}))
     array.append(xr.DataArray([1], attrs={"units": "m"}))
     assert array[:].tolist() == [0, 0, 1]
@@ -329,7 +329,7 @@ def test_sources_are_checked_anywhere_in_a_sequence(name):
         assert_array_equal(array[-1], tile.T)
     array[None, :1] = [[tile]]
     assert_array_equal(array[0], tile.T)
-    with pytest.raises(ValueError, match="has the units 'km'"):
+    with pytest.raises(ValueError, match="the units m, but the values have km"):
         array[0] = [[0, 0], [0, xr.DataArray(1, attrs={"units": "km"})]]
 
 
@@ -407,9 +407,8 @@ def test_the_units_of_files_are_compared_and_copied(name, tmp_path):
         array = mcomp.put(name, data)
         assert array.attrs == {"units": "m"}
         array[:] = data
-        _dimensions.check_units(array, data.attrs)
         data.attrs["units"] = "km"
-        with pytest.raises(ValueError, match="has the units 'km'"):
+        with pytest.raises(ValueError, match="the units m, but the values have km"):
             array[:] = data.astype("f4")
     with netCDF4.Dataset(tmp_path / "a.nc", "w") as file:
         variable = file.createVariable("data", "f8")

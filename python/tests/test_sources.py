@@ -196,6 +196,43 @@ def test_unusual_hdf5_data_sets(name, hdf5):
             mcomp.put(name, hdf5[key], replace=True, allow_pickle=True)
 
 
+def test_the_advice_for_text_cuts_no_string(name, hdf5, netcdf, tmp_path):
+    words = np.array(["Oslo", "Tromsø", "", "x" * 99, "end"], object)
+    netcdf.createVariable("words", str, "y")[:] = words
+    in_zarr = tmp_path / "a.zarr"
+    xr.Dataset({"words": ("y", words)}).to_zarr(in_zarr, consolidated=False)
+    for value in [
+        hdf5.create_dataset("words", data=words, dtype=h5py.string_dtype()),
+        hdf5.create_dataset("matrix", data=words[None], dtype=h5py.string_dtype()),
+        hdf5["words"].asstr(),
+        netcdf["words"],
+        zarr.open_array(in_zarr / "words"),
+        dask.array.from_array(words, 2),
+    ]:
+        with pytest.raises(TypeError, match="Python objects") as raised:
+            mcomp.put(name, value)
+        assert eval(str(raised.value).partition(" with ")[2])[:] == words.tolist()
+        mcomp.remove(name)
+        with pytest.raises(TypeError, match="cut strings off"):
+            mcomp.put(name, value, dtype=str)
+
+    value = xr.DataArray(words, dims="y")
+    with pytest.raises(TypeError, match="Python objects") as raised:
+        mcomp.put(name, value)
+    eval(str(raised.value).partition(" with ")[2])
+    assert mcomp.xarray.attach(name)["values"].values.tolist() == words.tolist()
+    mcomp.remove(name, recursive=True)
+
+    hdf5["records"] = np.array([(1, "Tromsø")], [("id", "i8"), ("site", h5py.string_dtype())])
+    value = hdf5["records"]
+    with pytest.raises(TypeError, match="Python objects") as raised:
+        mcomp.put(name, value)
+    table = eval(
+        str(raised.value).partition(" with ")[2], {"name": name, "value": value, **globals()}
+    )
+    assert table[:] == [{"id": 1, "site": "Tromsø".encode()}]
+
+
 def test_views_of_hdf5_data_sets(name, hdf5):
     hdf5["records"] = np.array([(1, [2, 3]), (4, [5, 6])], "i2,(2,)f4")
     hdf5["numbers"] = CUBE

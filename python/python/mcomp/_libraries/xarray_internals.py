@@ -1,8 +1,10 @@
-"""The private names of xarray."""
+"""The private names of xarray, and the way in which it lays out its files."""
 
 from __future__ import annotations
 
+import base64
 import functools
+import struct
 import sys
 from typing import Any
 
@@ -23,6 +25,21 @@ def innermost_data(variable: Any) -> Any:
     while hasattr(data, "array"):
         data = data.array
     return data
+
+
+def attrs_of_zarr(array: Any) -> dict[str, Any]:
+    """Return the attributes of a zarr array, with the "_FillValue" that xarray would find."""
+    attrs = dict(array.attrs)
+    fill = attrs.get("_FillValue")
+    if "_ARRAY_DIMENSIONS" in attrs and array.fill_value is not None:
+        # In format 2, xarray uses the array's own fill value instead of an attribute.
+        attrs["_FillValue"] = array.fill_value
+    elif isinstance(fill, str) and array.dtype.kind == "f":
+        # In format 3, it encodes a float in Base64, because JSON has no NaN.
+        is_encoded = len(fill) == 12 and fill.endswith("=")
+        number = struct.unpack("<d", base64.b64decode(fill))[0] if is_encoded else float(fill)
+        attrs["_FillValue"] = array.dtype.type(number)
+    return attrs
 
 
 @functools.cache

@@ -1,7 +1,7 @@
 """Comparing what a value says about itself with its destination, before we read any of it.
 
-That covers its shape and dtype, its dimension names and units (`_dimensions`), and for a variable
-of a dataset also its coordinates and the attributes of the CF conventions.
+That covers its shape and dtype, its dimension names (`_dimensions`), its units and packing
+(`_meaning`), and for a variable of a dataset also its coordinates and their projection.
 """
 
 from __future__ import annotations
@@ -22,9 +22,8 @@ from mcomp._casts import _lossless, _masks_and_units
 from mcomp._errors import make
 from mcomp._named_bytes import is_instance
 from mcomp._storage import _index
-from mcomp._storage._storage import Storage, Stored
-from mcomp._storage._variable import FILL_KEYS, is_neutral_fill
-from mcomp._write import _accumulate, _dimensions, _sources
+from mcomp._storage._storage import Storage
+from mcomp._write import _accumulate, _dimensions, _meaning, _sources
 from mcomp._write._sources import Source, source_of
 from mcomp._write._write import Copy, Write
 
@@ -33,8 +32,6 @@ _GRID_MAPPING_KEYS = frozenset({"grid_mapping_name", "crs_wkt", "spatial_ref"})
 
 _NOT_PROJECTION_KEYS = frozenset({"GeoTransform", "comment", "history", "long_name"})
 """The attributes of such a variable in which tiles of the same projection can differ."""
-
-_CALENDAR_ALIASES = {"gregorian": "standard", "365_day": "noleap", "366_day": "all_leap"}
 
 
 def checked(write: Write, value: Any) -> Copy:
@@ -68,10 +65,9 @@ def _aligned(write: Write, value: Any) -> Source:
 def _aligned_array(write: Write, value: Any, *, is_row: bool) -> Source:
     """Check and arrange one array. `is_row` means that it is an item of a sequence."""
     target = write.target
-    _dimensions.check_units(value, target.attrs)
+    source = _checked_source(write, value)
     if target.membership is not None:
         _check_variable(target, write.index, value)
-    source = source_of(value)
     dims = target.dims
     if not source.dims or not (dims or _dimensions.has_labels(write.index)):
         return source
@@ -86,19 +82,28 @@ def _aligned_items(write: Write, value: Any, *, is_field: bool = False) -> Any:
         if not is_field:
             return _aligned_array(write, value, is_row=True)
         # The axes within a record's field have no names.
-        _dimensions.check_units(value, write.target.attrs)
+        return _checked_source(write, value)
     is_field |= isinstance(value, tuple) and write.view.dtype.names is not None
     return _masks_and_units.map_objects(
         value, lambda item: _aligned_items(write, item, is_field=is_field)
     )
 
 
-def _check_variable(array: Storage, index: Any, value: Any) -> None:
-    """Refuse a value that contradicts ``array[index]``, which is part of a dataset."""
-    if _sources.is_xarray(value) or isinstance(value, Stored):
+def _checked_source(write: Write, value: Any) -> Source:
+    """Describe an array, unless its attributes contradict the target's or the operation."""
+    source = source_of(value)
+    if _sources.has_attrs(value):
+        target = write.target
         # If we store dates, the attributes that describe our integers only apply to numbers.
-        attrs = array.own_attrs() if value.dtype == object else array.attrs
-        check_meaning(array.name, array.dtype, attrs, value)
+        attrs = target.own_attrs() if source.dtype == object else target.attrs
+        check_attrs(target.name, write.view.dtype, attrs, source)
+        if write.operation.accumulates:
+            _meaning.check_operands(source)
+    return source
+
+
+def _check_variable(array: Storage, index: Any, value: Any) -> None:
+    """Refuse a value whose coordinates contradict ``array[index]``, which is part of a dataset."""
     dims = array.dims
     if not (dims and is_instance(value, "xarray", "DataArray")):
         return
@@ -132,7 +137,7 @@ def _check_variable(array: Storage, index: Any, value: Any) -> None:
         # Other lengths either fail later, or repeat one step on purpose.
         if value[dim].size == stored.size:
             form = coordinate.form()
-            check_meaning(coordinate.name, form.dtype, coordinate.own_attrs(), value[dim])
+            check_attrs(coordinate.name, form.dtype, coordinate.own_attrs(), value[dim])
             given = form.encode(value[dim].values.ravel())
             remedy = f"sort the values, or store them by position with drop_vars({dim!r})"
             check_same(coordinate, stored, given, remedy, value[dim].dtype)
@@ -231,41 +236,9 @@ def _check_projection(name: str, ours: Mapping[str, Any], theirs: Mapping[str, A
     )
 
 
-def check_meaning(name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], given: Any) -> None:
-    """Raise if the attributes of a given array give its numbers another meaning than ours.
-
-    The other arguments describe the stored variable. We know the attributes of the CF conventions.
-    """
+def check_attrs(
+    name: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], given: _meaning.Described
+) -> None:
+    """Raise if the attributes of the given values contradict those of the array `name`."""
     _check_projection(name, attrs, given.attrs)
-    for key in "units", "calendar", "scale_factor", "add_offset", "_Unsigned", *FILL_KEYS:
-        ours = _meaning(attrs, key)
-        theirs = _meaning(given.attrs, key)
-        is_unit = key in ("units", "calendar")
-        if theirs is None:
-            # xarray moves an attribute to the encoding when it applies it. Arithmetic drops that.
-            is_scaling = key in ("scale_factor", "add_offset")
-            is_unpacked = given.dtype.kind == "f" and (is_scaling or dtype.kind in "iu")
-            is_applied = key in getattr(given, "encoding", {}) or (is_unpacked and not is_unit)
-            differs = ours is not None and is_applied
-        elif ours is None:
-            differs = not is_unit
-        else:
-            differs = not np.array_equal(ours, theirs)
-        if differs:
-            remedy = "decode the values, and put() a decoded dataset, as xarray opens it by default"
-            if is_unit and theirs is not None:
-                remedy = "convert them"
-            raise make(
-                "usage", f"{name!r} has the {key} {ours}, but the values have {theirs}: {remedy}"
-            )
-
-
-def _meaning(attrs: Mapping[str, Any], key: str) -> Any:
-    """Return an attribute in a form that we can compare, or None if it has no effect."""
-    value = attrs.get(key)
-    if isinstance(value, bytes) and key not in FILL_KEYS:
-        value = value.decode(errors="surrogateescape")
-    if key == "calendar" and " since " in str(attrs.get("units")):
-        value = str(value or "standard").lower()
-        return _CALENDAR_ALIASES.get(value, value)
-    return None if key in FILL_KEYS and is_neutral_fill(value) else value
+    _meaning.check(repr(name), dtype, attrs, given)

@@ -19,11 +19,12 @@ from mcomp._errors import (
     make,
     warn,
 )
+from mcomp._named_bytes import is_instance
 from mcomp._shards import Options
 from mcomp._storage import _annotations, _label, _transfer
 from mcomp._storage._storage import Storage, Stored, add_draft
 from mcomp._storage._view import split_subarray
-from mcomp._write import _checks, _dimensions, _executor, _key_checks, _sources
+from mcomp._write import _checks, _dimensions, _executor, _key_checks, _meaning, _sources
 from mcomp._write._sources import Source, source_of
 from mcomp._write._write import Copy, write_to_draft
 
@@ -40,7 +41,7 @@ def create(
     element, inner = split_subarray(np.dtype(options.dtype))
     fill = _padding.clear(_fill_element(element, fill_value))
     labels = _annotations.encode(layout, options.dims, options.attrs, fill)
-    _dimensions.check_units(fill_value, options.attrs or {})
+    _sources.check_meaning(repr(name), element, options.attrs or {}, fill_value)
     if lifetime == "process":
         labels.append(_named_bytes.EPHEMERAL)
     source = source_of(fill) if _transfer.bytes_of(fill).any() else None
@@ -67,6 +68,8 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options) -> Storage
                 )
             )
     dtype = source.dtype if options.dtype is None else _cast_dtype(source.dtype, options.dtype)
+    if options.dtype is None and dtype.hasobject:
+        raise _has_objects(value, source)
     layout = _layout(dtype, source.shape, options)
     fill = np.zeros((), dtype)
     if isinstance(source.data, Storage):
@@ -75,16 +78,39 @@ def put(core: _core.Cluster, name: str, value: Any, options: Options) -> Storage
         with suppress(ValueError), np.errstate(all="ignore"):
             fill[...] = source.data.fill_element()
         _padding.clear(fill)
-    attrs = source.attrs if options.attrs is None else options.attrs
+    attrs = _meaning.attrs_for_copy(source, dtype, options.attrs)
     if options.attrs is None and attrs:
         _annotations.check_inherited(layout, attrs, fill)
     labels = _annotations.encode(layout, source.dims if dims is None else dims, attrs, fill)
-    if options.replace:
+    # Zeros start afresh, as `create` does, so the old keys may go.
+    if options.replace and not _key_checks.is_zeros(value):
         _key_checks.check_replacement(core, name)
-    # As in an assignment, the arrays within a sequence must match our names and units.
+    # As in an assignment, the arrays within a sequence must match our attributes and names.
     has_arrays = _masks_and_units.is_nested(value) and _masks_and_units.has_objects(value)
-    contents = value if has_arrays and (dims or attrs) else source
+    if has_arrays:
+        _sources.check_meaning(repr(name), dtype, attrs, value)
+    contents = value if has_arrays and dims else source
     return _publish(core, name, layout, labels, source.shape, contents, options)
+
+
+def _has_objects(value: Any, source: Source) -> TypeError:
+    """Return the error for elements of varying size. A dtype of our choice might cut them off."""
+    rows = "value"
+    if _sources.is_hdf5_text(value):
+        rows = "value.asstr()"
+    if len(source.shape) != 1 or source.is_dask:
+        rows = f"np.asarray({rows}).ravel()"
+    remedy = f"store strings or rows of any length with mcomp.ragged.put(name, {rows})"
+    if is_instance(value, "xarray", "DataArray"):
+        remedy = (
+            "store strings or dates with mcomp.xarray.put(name, value.to_dataset(name='values'))"
+        )
+    elif source.dtype.names is not None:
+        fields = "{field: value[field] for field in value.dtype.names}"
+        remedy = f"store the fields with mcomp.ragged.put(name, {fields})"
+    return TypeError(
+        f"dtype {source.dtype} contains Python objects, which an array cannot hold: {remedy}"
+    )
 
 
 def _layout(dtype: np.dtype[Any], shape: tuple[int, ...], options: Options) -> _core.Layout:
@@ -160,7 +186,10 @@ def _cast_dtype(source: np.dtype[Any], requested: DTypeLike) -> np.dtype[Any]:
     if dtype.subdtype is not None:
         raise TypeError(f"dtype {dtype} would change the shape: use {dtype.base}")
     if dtype.itemsize == 0 and source.kind in "OT":
-        raise TypeError(f"dtype {dtype} has no length: specify one, as in 'U16'")
+        raise TypeError(
+            f"dtype {dtype} has no length, and too short a one would cut strings off: store them "
+            "with mcomp.ragged.put(), or specify the length of the longest"
+        )
     if dtype.name in ("datetime64", "timedelta64") and source.kind in "OSTU":
         raise TypeError(f"dtype {dtype} has no unit of time: specify a unit, as in '{dtype}[s]'")
     # The cast fills in a missing length or unit of time.

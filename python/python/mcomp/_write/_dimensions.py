@@ -15,7 +15,7 @@ rearrange an index, so we refuse one whose labels contradict the positions of it
 from __future__ import annotations
 
 import re
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -201,20 +201,6 @@ def needs_transpose(
         f"the value has the dimensions {own}, so dims={tuple(dims)} would move a name to another "
         "axis: transpose the value, or omit dims",
     )
-
-
-def check_units(value: Any, attrs: Mapping[str, Any]) -> None:
-    """Raise if a source and an array with these attributes both have units, but different ones."""
-    wanted = _sources.units_in(attrs)
-    if wanted is None:
-        return
-    units = _sources.units_of(value)
-    if units is not None and units != wanted:
-        raise make(
-            "usage",
-            f"the value has the units {units!r}, but the array has {wanted!r}: convert the "
-            "value, or pass a plain array if both mean the same",
-        )
 
 
 def _are_defaults(dims: Iterable[Hashable]) -> bool:

@@ -14,8 +14,9 @@ from __future__ import annotations
 import itertools
 import math
 import sys
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -28,7 +29,9 @@ from mcomp._libraries import dask_internals, h5py_internals, xarray_internals
 from mcomp._named_bytes import is_instance
 from mcomp._storage import _transfer
 from mcomp._storage._storage import Storage, Stored
+from mcomp._storage._variable import FILL_KEYS
 from mcomp._storage._view import View
+from mcomp._write import _meaning
 
 _MAX_CHUNKS = 1024
 """The most chunks in a slab. HDF5 and zarr need several KiB of memory for each chunk of a read."""
@@ -68,7 +71,11 @@ class Source:
 
     order: str = "C"
     dims: tuple[str, ...] | None = None
-    attrs: Mapping[str, Any] | None = None
+    attrs: Mapping[str, Any] = field(default_factory=dict)
+    """Of a file's attributes, we only keep those that `_meaning` knows."""
+
+    encoding: Collection[str] = ()
+    """The attributes that the file's reader applies, which no longer describe the elements."""
 
     target_itemsize: int = 0
     """The size of an element after its cast, which must also fit in a slab."""
@@ -264,6 +271,13 @@ def is_xarray(value: Any) -> bool:
     return is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable")
 
 
+def is_hdf5_text(value: Any) -> bool:
+    """Return whether a value is a data set of strings, which h5py reads as bytes by default."""
+    if not is_instance(value, "h5py", "Dataset"):
+        return False
+    return sys.modules["h5py"].check_string_dtype(value.dtype) is not None
+
+
 def is_lazy(value: Any) -> bool:
     """Return whether a value is a Dask collection, or an array of xarray that contains one."""
     # Every accumulation passes through here, so the usual values skip the search.
@@ -298,10 +312,7 @@ def source_of(value: Any, to_ndarray: Callable[[Any], NDArray[Any]] = np.asanyar
         view = h5py_internals.View(value)
         return _of_hdf5(view.dataset, view)
     if is_instance(value, "zarr", "Array"):
-        # Format 2 of zarr has no dimension names, so xarray keeps them in an attribute.
-        names = getattr(getattr(value, "metadata", None), "dimension_names", None)
-        dims = _complete_dims(names or value.attrs.get("_ARRAY_DIMENSIONS"), value.shape)
-        return Source(value, value.dtype, value.shape, value.chunks, dims=dims)
+        return _of_zarr(value)
     meta = dask_internals.meta_of(value)
     _masks_and_units.refuse_units(meta)
     checked = value.map_blocks(_check_dtype, value.dtype, dtype=value.dtype, meta=meta)
@@ -325,32 +336,17 @@ def with_loaded_items(value: Any) -> Any:
     return _masks_and_units.map_objects(value, with_loaded_items)
 
 
-def units_of(value: Any) -> str | None:
-    """Return the "units" attribute of a value that `is_source` accepts."""
-    if is_instance(value, "netCDF4", "Variable"):
-        return units_in({"units": getattr(value, "units", None)})
-    if h5py_internals.is_view(value):
-        value = h5py_internals.View(value).dataset
-    return units_in(getattr(value, "attrs", None) or {})
+def check_meaning(target: str, dtype: np.dtype[Any], attrs: Mapping[str, Any], value: Any) -> None:
+    """Apply `_meaning.check` to a source, or to the sources at any depth of a sequence."""
+    if not is_source(value):
+        _masks_and_units.map_objects(value, partial(check_meaning, target, dtype, attrs))
+    elif has_attrs(value):
+        _meaning.check(target, dtype, attrs, source_of(value))
 
 
-def units_in(attrs: Mapping[str, Any]) -> str | None:
-    """Return the attribute "units" as text. HDF5 files often have bytes, or an array of one."""
-    units = attrs.get("units")
-    if isinstance(units, (np.ndarray, list)) and np.size(units) == 1:
-        units = np.ravel(units)[0]
-    if isinstance(units, bytes):
-        return units.decode(errors="surrogateescape")
-    return None if units is None else str(units)
-
-
-def _file_attrs(variable: Any) -> dict[str, str]:
-    """Return the attributes for a copy of a file's variable.
-
-    We only keep the units. Others, such as "scale_factor", can describe the encoding in the file.
-    """
-    units = units_of(variable)
-    return {} if units is None else {"units": units}
+def has_attrs(value: Any) -> bool:
+    """Return whether a source can say what its numbers mean. Dask's are plain, like NumPy's."""
+    return not is_instance(value, "dask.array", "Array")
 
 
 def _of_hdf5(dataset: Any, view: Any) -> Source:
@@ -363,9 +359,17 @@ def _of_hdf5(dataset: Any, view: Any) -> Source:
     is_compressed = dataset.id.get_create_plist().get_nfilters() > 0
     shape = dataset.shape + element.shape
     dims = _complete_dims([dim.label for dim in dataset.dims], shape)
-    return Source(
-        view, dtype, shape, dataset.chunks, is_compressed, dims=dims, attrs=_file_attrs(dataset)
-    )
+    attrs = _meaning.select(dataset.attrs, dataset.dtype.base, _meaning.KEYS)
+    attrs = _meaning.after_cast(attrs, dataset.dtype.base, dtype)
+    return Source(view, dtype, shape, dataset.chunks, is_compressed, dims=dims, attrs=attrs)
+
+
+def _of_zarr(array: Any) -> Source:
+    # Format 2 of zarr has no dimension names, so xarray keeps them in an attribute.
+    names = getattr(getattr(array, "metadata", None), "dimension_names", None)
+    dims = _complete_dims(names or array.attrs.get("_ARRAY_DIMENSIONS"), array.shape)
+    attrs = _meaning.select(xarray_internals.attrs_of_zarr(array), array.dtype, _meaning.KEYS)
+    return Source(array, array.dtype, array.shape, array.chunks, dims=dims, attrs=attrs)
 
 
 def _of_netcdf(variable: Any) -> Source:
@@ -384,12 +388,33 @@ def _of_netcdf(variable: Any) -> Source:
         packing = [variable.getncattr(key) for key in keys if variable.scale]
         dtype = np.result_type(variable.dtype, *packing)
     source = Source(variable, dtype, shape, dims=variable.dimensions[: len(shape)])
-    source.attrs = _file_attrs(variable)
+    source.encoding = _meaning.PACKING_KEYS if variable.scale else ()
+    source.attrs = _attrs_of_netcdf(variable, dtype)
     chunks = variable.chunking()
     if chunks not in (None, "contiguous"):
         source.chunks = chunks[: len(shape)]
         source.is_compressed = _has_filters(variable.filters())
     return source
+
+
+def _attrs_of_netcdf(variable: Any, dtype: np.dtype[Any]) -> dict[str, Any]:
+    """Return the attributes that netCDF4 doesn't apply. By default, it masks and unpacks."""
+    keys = [key for key in variable.ncattrs() if key in _meaning.KEYS]
+    attrs = _meaning.select({key: variable.getncattr(key) for key in keys}, dtype, keys)
+    packing = {}
+    if variable.scale:
+        packing = {key: attrs.pop(key) for key in _meaning.PACKING_KEYS if key in attrs}
+    for key in FILL_KEYS:
+        if variable.mask:
+            attrs.pop(key, None)
+        elif packing and key in attrs:
+            # Without a mask, netCDF4 unpacks a fill value like any other element.
+            fill = np.array(attrs[key], ndmin=1).astype(variable.dtype)
+            if packing.get("_Unsigned") in ("true", "True"):
+                fill = fill.view(fill.dtype.str.replace("i", "u"))
+            unpacked = fill * packing.get("scale_factor", 1) + packing.get("add_offset", 0)
+            attrs[key] = unpacked.squeeze()[()]
+    return attrs
 
 
 def _of_xarray(variable: Any) -> Source:
@@ -411,6 +436,7 @@ def _of_xarray(variable: Any) -> Source:
         )
     source.dims = variable.dims
     source.attrs = variable.attrs
+    source.encoding = variable.encoding
     return source
 
 

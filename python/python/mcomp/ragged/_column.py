@@ -16,7 +16,7 @@ from mcomp._casts import _convert, _masks_and_units, _protocols
 from mcomp._named_bytes import is_instance
 from mcomp._storage._transfer import SLAB_BYTES, is_plain
 from mcomp._storage._view import split_subarray
-from mcomp._write._sources import is_lazy, is_xarray, with_loaded_items
+from mcomp._write._sources import check_meaning, is_lazy, is_source, is_xarray, with_loaded_items
 
 _BLOCK_ELEMENTS = SLAB_BYTES // 16
 """How many elements of a column we convert at a time. A cast can widen each to 16 bytes."""
@@ -184,6 +184,10 @@ def arrow() -> Any:
 
 def as_column(rows: Any) -> Any:
     """Return a `pyarrow.ChunkedArray`, or a sequence that we can read more than once."""
+    if is_source(rows):
+        _check_is_decoded(rows)
+    if is_instance(rows, "zarr", "Array") and rows.ndim > 0:
+        return _ZarrRows(rows)
     # A loop over a column of pandas would yield Python objects, which have no dtype.
     rows = _arrow_behind(rows)
     is_text = _has_pandas_dtype(rows, "StringDtype")
@@ -211,6 +215,26 @@ def as_column(rows: Any) -> Any:
     if not is_sequence or isinstance(rows, (str, Mapping, Set, Iterator, *_BINARY_TYPES)):
         raise TypeError(f"{type(rows).__name__} is not a sequence of rows: pass a list or a column")
     return rows
+
+
+class _ZarrRows:
+    """The rows of a zarr array, whose own loop would decode a whole chunk for each of them."""
+
+    def __init__(self, array: Any) -> None:
+        self._array = array
+
+    def __len__(self) -> int:
+        return int(self._array.shape[0])
+
+    def __iter__(self) -> Iterator[Any]:
+        step = self._array.chunks[0]
+        for start in range(0, len(self), step):
+            yield from self._array[start : start + step]
+
+
+def _check_is_decoded(value: Any) -> None:
+    """Refuse packed numbers and fill values, because a table has no attributes to explain them."""
+    check_meaning("a ragged table", np.dtype(float), {}, value)
 
 
 def numbered(rows: Any, ids: NDArray[Any] | None = None) -> Iterator[tuple[int, Any]]:
@@ -300,6 +324,8 @@ def _to_ndarray(row: Any, dtype: np.dtype[Any] | None) -> NDArray[Any]:
     if row is None:
         raise ValueError(_NULL)
     if type(row) is not np.ndarray:
+        row = _masks_and_units.marked_if_plain(row)
+        _check_is_decoded(row)
         row = with_loaded_items(row)
     if dtype is not None:
         values = _convert.convert(row, dtype, "exact")

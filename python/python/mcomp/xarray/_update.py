@@ -113,7 +113,7 @@ def _match(stored: StoredDataset, dataset: xr.Dataset) -> dict[str, Source]:
                 "it with drop_vars(), or put() a dataset that has it",
             )
         own = stored.variables[key]
-        _checks.check_meaning(own.array.name, own.form.dtype, own.attrs, variable)
+        _checks.check_attrs(own.array.name, own.form.dtype, own.attrs, variable)
         source = _source_of(own, variable)
         source.check_shape_is_known()
         if variable.dims != own.dims:

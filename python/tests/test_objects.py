@@ -265,6 +265,48 @@ def test_tables_return_without_a_copy(name):
     assert not found["n"].chunk(0).buffers()[1].is_mutable
 
 
+def columns_with_views(count):
+    texts = [None if row % 7 == 0 else f"sentence number {row:08}" * 4 for row in range(count)]
+    views = pa.array(texts, pa.string_view())
+    steps = pa.array(range(count + 1), pa.int32())
+    structs = pa.StructArray.from_arrays([views, steps[1:]], ["text", "n"], mask=views.is_null())
+    return {
+        "plain": pa.array(texts),
+        "string": views,
+        "binary": pa.array(texts, pa.binary_view()),
+        "struct": structs,
+        "list": pa.LargeListArray.from_arrays(steps, structs),
+        "fixed list": pa.FixedSizeListArray.from_arrays(views, 1),
+        "map": pa.MapArray.from_arrays(steps, steps[1:], views),
+        "extension": pa.ExtensionArray.from_storage(pa.opaque(views.type, "a", "b"), views),
+    }
+
+
+@pytest.mark.parametrize("kind", columns_with_views(1))
+@pytest.mark.parametrize("start", [0, 1003])
+def test_a_slice_of_arrow_costs_only_its_rows(kind, start):
+    column = columns_with_views(2000)[kind][start : start + 20]
+    # The chunks of another column divide a table into batches.
+    table = pa.table({"a": column, "b": pa.chunked_array([[0] * 10] * 2)}, metadata={"a": "b"})
+    batch = pa.record_batch({"a": column})
+    for value in table, table[:0], [table, {1}], batch, column, table["a"]:
+        encoded = b"".join(_codec.encode(value, allow_pickle=True))
+        assert len(encoded) < 6000
+        assert _codec.decode(encoded, allow_pickle=True) == value
+
+
+def test_a_pickle_drops_no_attribute_of_an_array(name):
+    value = np.ones(2).view(Measurements)
+    assert type(returned(name, value, allow_pickle=True)) is Measurements
+    value.unit = "km"
+    with pytest.raises(TypeError, match="even in a pickle"):
+        mcomp.put(name, [value], allow_pickle=True, replace=True)
+
+
+class Measurements(np.ndarray):
+    pass
+
+
 def test_an_arrow_column_that_would_not_return_is_rejected(name):
     class Unregistered(pa.ExtensionType):
         def __arrow_ext_serialize__(self):

@@ -31,16 +31,20 @@ def exports_arrow(value: Any) -> bool:
     return not (is_instance(value, "pandas", "DataFrame") or is_instance(value, "pandas", "Series"))
 
 
+def has_polars_objects(value: Any) -> bool:
+    """Return whether a value is a column or table of Polars that holds Python objects."""
+    if is_instance(value, "polars", "Series"):
+        return bool(value.dtype == sys.modules["polars"].Object)
+    return is_instance(value, "polars", "DataFrame") and any(map(has_polars_objects, value))
+
+
 def import_arrow(value: Any) -> Any:
     """Import a value as a `pyarrow.ChunkedArray`. A table becomes a column of structs."""
     if is_instance(value, "pyarrow", "ChunkedArray"):
         # pyarrow 18 can crash when it exports string views through the C interface.
         return value
-    is_series = is_instance(value, "polars", "Series")
-    if is_series or is_instance(value, "polars", "DataFrame"):
-        dtypes = [value.dtype] if is_series else value.dtypes
-        if sys.modules["polars"].Object in dtypes:
-            raise TypeError("polars exports an Object as its address: convert it with to_list()")
+    if has_polars_objects(value):
+        raise TypeError("polars exports an Object as its address: convert it with to_list()")
     try:
         pyarrow = importlib.import_module("pyarrow")
     except ImportError:

@@ -48,9 +48,8 @@ from typing import Any
 
 from mcomp import _core, _pickles
 from mcomp._errors import Error, make
-from mcomp._libraries import xarray_internals
 from mcomp._named_bytes import OBJECT, is_instance
-from mcomp._objects import _copies, _tables, _tensors
+from mcomp._objects import _copies, _lazy, _tables, _tensors
 from mcomp._objects._buffers import (
     Buffers,
     Leaf,
@@ -75,16 +74,6 @@ _MAX_DEPTH = 100
 _REMEMBERED_TREES = 2048
 _MAX_REMEMBERED_BYTES = 512
 
-_LAZY_TYPES = (
-    ("dask.array", "Array"),
-    ("h5py", "HLObject"),
-    ("netCDF4", "Dataset"),
-    ("netCDF4", "Variable"),
-    ("zarr", "Array"),
-    ("zarr", "Group"),
-)
-"""The types whose instances never hold their own data, as the package and name of each."""
-
 _MALFORMED = (ValueError, TypeError, LookupError, ArithmeticError, RuntimeError, struct.error)
 """The exceptions that Python, NumPy and PyTorch raise when we decode a malformed object."""
 
@@ -98,6 +87,8 @@ def import_encoders() -> None:
     _array_loader()
     if sys.modules.get("pandas") is not None:
         from mcomp._objects import _frames  # noqa: F401
+    if sys.modules.get("pyarrow") is not None:
+        from mcomp._objects import _slices  # noqa: F401
 
 
 def encode(
@@ -260,7 +251,7 @@ class _Encoder:
             return _tables.describe(value, self._buffers)
         kind = type(value)
         name = f"{kind.__module__}.{kind.__qualname__}".removeprefix("builtins.")
-        _check_holds_its_data(value)
+        _lazy.refuse(value)
         problem = f"Python objects of type {name} cannot be stored"
         if is_instance(value, "xarray", "Dataset"):
             raise UnsupportedError(f"{problem}: use mcomp.xarray.put()")
@@ -270,9 +261,7 @@ class _Encoder:
             )
         if isinstance(value, Generator | MappingView):
             raise UnpicklableError(f"{problem}: convert it with list()")
-        if hasattr(kind, "__array__"):
-            raise NeedsPickleError(problem, "convert it with np.asarray(), which drops any masks")
-        raise NeedsPickleError(problem, "convert it to a dict, a string or another plain value")
+        raise NeedsPickleError(problem, _conversion_of(value))
 
     def pickled(self, value: Any, as_copy: bool) -> Any:
         """Pickle a value, and return the root node of the JSON tree that refers to the pickle.
@@ -327,11 +316,16 @@ class _Pickler(pickle.Pickler):
     def reducer_override(self, value: Any) -> Any:
         """Pickle a mapped array by value. A reference would let an immutable object change."""
         value = _pickles.unwrap(value)
-        _check_holds_its_data(value)
+        _lazy.refuse(value)
         if is_instance(value, "numpy", "ndarray"):
             from mcomp._objects import _ndarrays
 
             return _ndarrays.reduce(value, self._as_copy)
+        # Arrow's tables, batches and columns all pickle their arrays.
+        if is_instance(value, "pyarrow", "Array"):
+            from mcomp._objects import _slices
+
+            return _slices.for_pickle(value).__reduce_ex__(5)
         return NotImplemented
 
 
@@ -363,27 +357,25 @@ class _Unpickler(pickle.Unpickler):
         return self._leaves[index]
 
 
-def _check_holds_its_data(value: Any) -> None:
-    """Reject a value whose elements are in a file, or have not been computed yet.
+def _conversion_of(value: Any) -> str:
+    """Advise on a value of an unsupported type. Joining columns in an ndarray would round them."""
+    from mcomp._casts import _protocols
 
-    Its pickle would only hold a path or a recipe, so the object would change along with the file,
-    and a snapshot would lack the data.
-    """
-    kind = type(value)
-    if kind.__module__.partition(".")[0] not in ("dask", "h5py", "netCDF4", "xarray", "zarr"):
-        return
-    if is_instance(value, "xarray", "Dataset"):
-        is_lazy = not all(map(xarray_internals.is_in_memory, value.variables.values()))
-    elif is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable"):
-        is_lazy = not xarray_internals.is_in_memory(value)
-    else:
-        is_lazy = any(is_instance(value, package, name) for package, name in _LAZY_TYPES)
-    if is_lazy:
-        raise TypeError(
-            f"this {kind.__module__.partition('.')[0]} {kind.__name__} only refers to its data, so "
-            "it cannot be part of an object: put() each array under a name of its own, or use "
-            "mcomp.xarray.put()"
-        )
+    if _protocols.has_polars_objects(value):
+        return "convert its columns of dtype Object with to_list()"
+    if _protocols.exports_arrow(value):
+        is_table = hasattr(type(value), "columns")
+        table = "value" if is_table else "{'values': pyarrow.chunked_array(value)}"
+        return f"convert it with pyarrow.table({table})"
+    is_extension = is_instance(value, "pandas.api.extensions", "ExtensionArray")
+    if is_extension or is_instance(value, "pandas", "Index"):
+        return "convert it with pandas.Series(value)"
+    if is_instance(value, "xarray", "DataArray") or is_instance(value, "xarray", "Variable"):
+        return "put() it by itself"
+    dtype = getattr(value, "dtype", None) if hasattr(type(value), "__array__") else None
+    if is_instance(dtype, "numpy", "dtype"):
+        return "convert it with np.asarray(), which drops any masks and units"
+    return "convert it to a dict, a string or another plain value"
 
 
 def _is_frame(value: Any) -> bool:

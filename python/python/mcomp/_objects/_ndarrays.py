@@ -40,6 +40,8 @@ def memory_of(array: NDArray[Any]) -> NDArray[np.uint8]:
 def reduce(value: NDArray[Any], writable: bool) -> Any:
     """Return the recipe that pickles an array by value, or `NotImplemented` for a subclass."""
     if not _transfer.is_plain(value):
+        if _pickle_drops_attributes(value):
+            raise _subclass_error(value)
         return NotImplemented
     array = np.asarray(value)
     # An array of Python objects is rebuilt from a list, so it is always writable afterwards.
@@ -56,16 +58,10 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
     if is_scalar and not _is_same_scalar(value, array[()]):
         raise UnsupportedError(f"{value!r} would be loaded as {array[()]!r}: store its item()")
     if not is_scalar and not _transfer.is_plain(value):
-        problem = f"a {type(value).__name__} might carry a mask or units, which would be lost"
-        remedy = "store its parts as plain arrays"
-        if array.dtype.kind in "biuf":
-            remedy += ", or put() it by itself with dtype=float, which makes masked elements NaN"
-        if _pickle_drops_attributes(value):
-            raise UnpicklableError(f"{problem}, even in a pickle: {remedy}")
-        raise NeedsPickleError(problem, remedy)
+        raise _subclass_error(value)
     if array.dtype.hasobject:
         problem = f"dtype {array.dtype} contains Python objects, which cannot be shared"
-        raise NeedsPickleError(problem, "use a fixed-size dtype")
+        raise NeedsPickleError(problem, "convert it with tolist()")
     order = _transfer.order_of(array)
     try:
         layout = _label.new_layout(array.dtype, array.shape, order).label
@@ -73,6 +69,16 @@ def describe(value: Any, buffers: Buffers) -> Leaf:
         raise UnsupportedError(str(error)) from error
     buffer = buffers.add(memory_of(array))
     return {"kind": "scalar" if is_scalar else "array", "layout": layout, "buffer": buffer}
+
+
+def _subclass_error(value: NDArray[Any]) -> UnsupportedError:
+    problem = f"a {type(value).__name__} might carry a mask or units, which would be lost"
+    remedy = "store its parts as plain arrays"
+    if value.dtype.kind in "biuf":
+        remedy += ", or put() it by itself with dtype=float, which makes masked elements NaN"
+    if _pickle_drops_attributes(value):
+        return UnpicklableError(f"{problem}, even in a pickle: {remedy}")
+    return NeedsPickleError(problem, remedy)
 
 
 def _pickle_drops_attributes(value: Any) -> bool:

@@ -22,20 +22,19 @@ class _Sink(list[Any]):
 
 def describe(table: Any, buffers: Buffers) -> Leaf:
     """Return the JSON description of an Arrow table, and add its bytes to `buffers`."""
+    from mcomp._objects import _slices
+
     arrow = import_arrow()
     for index in range(table.num_columns):
         _check_column(table.select([index]))
     sink = _Sink()
     with arrow.ipc.new_stream(sink, table.schema) as writer:
-        writer.write_table(table)
+        writer.write_table(_slices.for_ipc(table))
         # Arrow only writes a column's dictionary along with a record batch, and an empty table
         # produces none, so we add an empty batch.
         if table.num_rows == 0 and table.num_columns > 0:
-            writer.write_batch(
-                arrow.record_batch(
-                    [column.combine_chunks() for column in table.columns], table.schema
-                )
-            )
+            columns = [_slices.trimmed(column.combine_chunks()) for column in table.columns]
+            writer.write_batch(arrow.record_batch(columns, table.schema))
     return {"kind": "table", "buffer": buffers.add(*sink)}
 
 

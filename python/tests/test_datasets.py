@@ -327,6 +327,32 @@ def test_a_changed_variable_is_no_longer_packed(name, way, tmp_path):
     assert saved.b.encoding["dtype"] == "i1"
 
 
+@pytest.mark.parametrize(
+    ("packing", "misfit"),
+    [
+        ({"dtype": "i1", "scale_factor": 0.5, "_FillValue": -1}, 64),
+        ({"dtype": "i1", "scale_factor": 0.5, "add_offset": 1, "_FillValue": -1}, 0.5),
+        ({"dtype": "i1", "scale_factor": 0.5, "_Unsigned": "true", "_FillValue": -1}, 127.5),
+        ({"dtype": "i1", "scale_factor": 0.5}, np.nan),
+        ({"dtype": "f4"}, 1e300),
+        ({"missing_value": -9.0}, -9),
+    ],
+)
+def test_an_open_dataset_does_not_pack_a_new_value_that_would_change(name, packing, misfit):
+    put(name, xr.Dataset({"a": ("t", [1.5, 2], {}, packing)}))
+    opened = attach(name), xr.open_dataset(name, engine="mcomp", cache=False)
+    array = mcomp.attach(f"{name}/a")
+    array[...] = opened[0].a * 2
+    for dataset in opened:
+        assert dataset.a.values.tolist() == [3, 4]
+    array[0] = misfit
+    for dataset in opened:
+        with pytest.raises(ValueError, match="open the dataset again"):
+            dataset.a.compute()
+        assert dataset.a[1] == 4
+    np.testing.assert_array_equal(attach(name).a, [misfit, 4])
+
+
 def test_fill_values_hide_no_new_value_and_lose_no_missing_one(name, tmp_path):
     def step(date, number, text):
         variables = {"number": ("t", [number]), "text": ("t", np.array([text], object))}

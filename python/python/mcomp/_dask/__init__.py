@@ -19,7 +19,7 @@ import os
 import pickle
 import socket
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -39,8 +39,13 @@ task_spec = dask_internals.import_task_spec()
 
 _MAX_SEED_CHUNKS = 100_000
 
+Check = Callable[[Storage, NDArray[Any]], None]
+"""A function that can refuse the elements which a task has read from an array."""
 
-def to_dask(array: Storage, chunks: Any, copy: bool) -> dask.array.Array:
+
+def to_dask(
+    array: Storage, chunks: Any, copy: bool, check: Check | None = None
+) -> dask.array.Array:
     """Implement `Array.to_dask`."""
     lengths = chunk_lengths(array, _chunks_by_axis(array, chunks))
     shards = array.shards()
@@ -49,7 +54,7 @@ def to_dask(array: Storage, chunks: Any, copy: bool) -> dask.array.Array:
     # A snapshot's array has no shards, and all workers read it equally fast.
     client = _current_client() if shards else None
     lazy: dask.array.Array
-    if client is None and copy:
+    if client is None and copy and check is None:
         lazy = dask.array.from_array(array, lengths, name=name)  # type: ignore[no-untyped-call]
         return lazy
 
@@ -67,7 +72,7 @@ def to_dask(array: Storage, chunks: Any, copy: bool) -> dask.array.Array:
         nbytes = array.dtype.itemsize * math.prod(part.stop - part.start for part in index)
         shard = _shard_of(index, array.layout.split_axis, shards)
         hosts = hosts_of_shards[shard] if hosts_of_shards else frozenset()
-        source = ChunkSource(pickled, nbytes, hosts, copy)
+        source = ChunkSource(pickled, nbytes, hosts, copy, check)
         # Dask merges a later slice into the read only if the task calls its own `getter`.
         tasks[key] = task_spec.Task(key, getter, task_spec.DataNode(None, source), index)
     return dask.array.Array(tasks, name, lengths, array.dtype)  # type: ignore[no-untyped-call]
@@ -83,15 +88,19 @@ class ChunkSource:
     """The addresses by which Dask might know the chunk's machine."""
 
     copy: bool = True
+    check: Check | None = None
 
     def __reduce__(self) -> tuple[Any, ...]:
         if _pickles.purpose() != "send":
             _pickles.warn_of_reference(_load(self.pickled).name)
-        return ChunkSource, (self.pickled, self.chunk_bytes, self.hosts, self.copy)
+        return ChunkSource, (self.pickled, self.chunk_bytes, self.hosts, self.copy, self.check)
 
     def __getitem__(self, index: Any) -> NDArray[Any]:
         array = _load(self.pickled)
-        return array[index] if self.copy else array.view_or_copy(index)
+        elements = array[index] if self.copy else array.view_or_copy(index)
+        if self.check is not None:
+            self.check(array, np.asarray(elements))
+        return elements
 
 
 @functools.lru_cache(16)

@@ -326,6 +326,14 @@ class Membership:
             raise _invalid_label(self._allocation, "attrs")
         return entry["attrs"]
 
+    def has_changed(self) -> bool:
+        """Read the variable's changed flag, if it has one."""
+        flag = bytearray(1)
+        offset = changed_flag_of(self._allocation)
+        if offset is not None:
+            self.dataset()[0].read_into(offset, flag)
+        return flag != b"\0"
+
     def before_write(self) -> None:
         """Set the variable's changed flag, if it has one."""
         if self._is_marked:

@@ -102,7 +102,8 @@ def put(
     **A variable's encoding** keeps the type, packing, fill value, time units and compression that
     it has in a file, but not its chunks. Once Python has written to a variable, it is opened
     without a narrower type or packing, with which ``to_netcdf`` could alter it. The fill value of
-    floats then becomes NaN.
+    floats then becomes NaN. A dataset that was already open raises `ValueError` if it reads a new
+    number that its packing can't hold.
 
     Examples
     --------

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import importlib.util
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -87,7 +88,8 @@ def attach(cluster: Cluster | Snapshot | None, name: str, chunks: Any) -> xr.Dat
         elif is_fitted and (chunks == "auto" or array.ndim == 0):
             data = indexing.CopyOnWriteArray(opened.lazy_data(key))
         else:
-            data = _dask.to_dask(array, tuple(lengths[dim] for dim in own.dims), copy=True)
+            own_lengths = tuple(lengths[dim] for dim in own.dims)
+            data = _dask.to_dask(array, own_lengths, copy=True, check=opened.check_for(key))
             if isinstance(own.form, Objects):
                 data = data.map_blocks(own.form.decode, meta=np.empty((0,) * data.ndim, object))
         variables[key] = xr.Variable(own.dims, data, own.attrs, opened.encoding(key))
@@ -111,8 +113,17 @@ class _Opened:
             return _encoding.unpacked(encoding, self.arrays[key].dtype)
         return encoding
 
+    def check_for(self, key: str) -> Callable[[Storage, NDArray[Any]], None] | None:
+        """Return the check for each read of a variable whose `encoding` could wrap new numbers."""
+        own = self.stored.variables[key]
+        is_packed = own.changed_flag is not None and key not in self._changed
+        # The arrays of a snapshot are of a subclass, and never change.
+        if is_packed and own.form.value_dtype.kind in "iuf" and type(own.array) is Storage:
+            return partial(_encoding.check_still_fit, self.encoding(key))
+        return None
+
     def lazy_data(self, key: str) -> Any:
-        reader = _Reader(self.arrays[key], self.stored.variables[key].form)
+        reader = _Reader(self.arrays[key], self.stored.variables[key].form, self.check_for(key))
         return indexing.LazilyIndexedArray(reader)
 
     def dataset(self, variables: Mapping[str, xr.Variable]) -> xr.Dataset:
@@ -172,6 +183,7 @@ class _Reader(BackendArray):
 
     array: Storage
     form: Form
+    check: Callable[[Storage, NDArray[Any]], None] | None = None
 
     @property
     def shape(self) -> tuple[int, ...]:
@@ -185,8 +197,12 @@ class _Reader(BackendArray):
         # xarray's lazy wrappers only pass vectorized indexers without slices, which mean the same
         # as in NumPy.
         if isinstance(key, indexing.OuterIndexer):
-            return self.form.decode(self._read_outer(key.tuple))
-        return self.form.decode(self.array[*key.tuple, ...])
+            elements = self._read_outer(key.tuple)
+        else:
+            elements = self.array[*key.tuple, ...]
+        if self.check is not None:
+            self.check(self.array, elements)
+        return self.form.decode(elements)
 
     def _read_outer(self, parts: tuple[Any, ...]) -> NDArray[Any]:
         """Read all combinations of the positions, as `numpy.ix_` would select them."""

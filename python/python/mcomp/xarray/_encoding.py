@@ -10,8 +10,11 @@ from typing import Any
 
 import numpy as np
 from numpy.lib.format import drop_metadata
+from numpy.typing import NDArray
 
+from mcomp._errors import make
 from mcomp._storage import _label
+from mcomp._storage._storage import Storage
 from mcomp._storage._variable import FILL_KEYS, is_neutral_fill
 
 _PACKING_KEYS = (
@@ -75,6 +78,40 @@ def is_packed(encoding: Mapping[str, Any], dtype: np.dtype[Any]) -> bool:
 def _hides_a_number(fill_value: Any) -> bool:
     """Return whether a number that equals this fill value would be read back as missing."""
     return not (is_neutral_fill(fill_value) or isinstance(fill_value, (str, bytes)))
+
+
+def check_still_fit(encoding: Mapping[str, Any], array: Storage, values: NDArray[Any]) -> None:
+    """Raise if values that were written after a dataset was opened don't fit its packing.
+
+    We can't take that packing away from the open dataset, nor tell whether it is being saved.
+    """
+    if array.membership is None or not array.membership.has_changed():
+        return
+    misfits = values[~_fit(encoding, values)]
+    if misfits.size > 0:
+        raise make(
+            "usage",
+            f"{array.name!r} now has the value {misfits[0]}, which to_netcdf() would change "
+            "with the packing that the variable had when it was opened: open the dataset again",
+        )
+
+
+def _fit(encoding: Mapping[str, Any], values: NDArray[Any]) -> NDArray[np.bool_]:
+    """Return which numbers a file with this encoding would keep, apart from rounding them."""
+    in_file = np.dtype(encoding.get("dtype") or values.dtype)
+    fills = [encoding[key] for key in FILL_KEYS if encoding.get(key) is not None]
+    packed = (values - np.float64(encoding.get("add_offset", 0))) / encoding.get("scale_factor", 1)
+    read_as = in_file
+    if in_file.kind in "iu":
+        packed = np.rint(packed)
+        kind = {"true": "u", "false": "i"}.get(str(encoding.get("_Unsigned")), in_file.kind)
+        read_as = np.dtype(f"{kind}{in_file.itemsize}")
+    with np.errstate(all="ignore"):
+        stored = packed.astype(read_as)
+        fit = stored == packed if in_file.kind != "f" else np.isinf(stored) == np.isinf(packed)
+        for fill in fills:
+            fit &= ~np.isin(stored, np.asarray(fill).astype(read_as))
+    return np.where(np.isnan(packed), bool(fills) or in_file.kind == "f", fit)
 
 
 def unpacked(encoding: Mapping[str, Any], dtype: np.dtype[Any]) -> dict[str, Any]:

@@ -5,3 +5,4 @@ pub(crate) mod copy;
 pub(crate) mod map;
 pub(crate) mod overlap;
 pub(crate) mod pager;
+pub(crate) mod units;

@@ -5,8 +5,9 @@ use std::marker::PhantomData;
 use mcomp_pager::{View, ViewElement};
 
 use super::typed::offset_in;
-use super::{Array, Element};
-use crate::{Error, Mapping};
+use super::{Array, Element, Layout};
+use crate::mapping::units::Units;
+use crate::{Cluster, Error, MappedCopy, Mapping, Place};
 
 /// An [`Array`] whose elements are accessed with loads and stores instead of requests.
 ///
@@ -90,5 +91,47 @@ impl<T: Element + ViewElement> MappedArray<T> {
             Some(offset) => offset as usize / size_of::<T>(),
             None => panic!("index {index:?} is outside the shape {:?}", self.shape),
         }
+    }
+}
+
+impl Cluster {
+    /// Maps a private copy of some memory, which the program synchronizes with the servers at
+    /// locks and barriers. This suits many writers that share a page. `place` is an allocation's
+    /// name or a part of one, in the syntax of [`Place::parse`].
+    ///
+    /// A mapped copy works on any machine, with replicated memory, and without special privileges.
+    /// It uses twice the mapped size in private memory.
+    ///
+    /// ```
+    /// # use mcomp_client::{Array, ArraySpec, Cluster};
+    /// # let cluster = Cluster::from_env()?;
+    /// # let array = Array::<f64>::create(&cluster, "cells", &ArraySpec::new(&[512]))?;
+    /// let session = cluster.session()?;
+    /// let mut grid = cluster.map_copy("cells")?;
+    /// let wait = std::time::Duration::from_secs(10);
+    /// let mut locked = grid.lock(&session, "grid-lock", wait)?; // fetches the latest values
+    /// locked.values_mut::<f64>()[7] += 0.5;
+    /// locked.unlock()?; // sends the changed element
+    /// # Ok::<(), mcomp_client::Error>(())
+    /// ```
+    pub fn map_copy(&self, place: &str) -> Result<MappedCopy, Error> {
+        let place = Place::parse(place)?.open_named(self)?;
+        place.memory.map_copy_range(place.offset, place.len)
+    }
+
+    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_copy`]. On the whole
+    /// cluster, as opposed to a [handle](Cluster::open) for one allocation, the mapping ignores
+    /// allocations, so it doesn't know an array's elements either.
+    pub fn map_copy_range(&self, addr: u64, len: u64) -> Result<MappedCopy, Error> {
+        MappedCopy::new(self, addr, len, self.array_units())
+    }
+
+    /// Returns `None` unless this is the handle of an array whose elements have several bytes.
+    fn array_units(&self) -> Option<Units> {
+        let layout = Layout::of(self.allocation()?).ok()?;
+        let element_bytes = layout.dtype().itemsize();
+        let (_, row_bytes) = layout.rows();
+        // The rows of an empty array can have no bytes.
+        (element_bytes > 1).then(|| Units::new(row_bytes.max(element_bytes), element_bytes))
     }
 }

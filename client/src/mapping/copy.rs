@@ -3,7 +3,7 @@
 //!
 //! The mapping keeps a second copy, the *twin*, which holds the bytes as they were last fetched or
 //! sent. Comparing the two copies reveals exactly what the program has modified. Several programs
-//! can therefore write to different bytes of the same page without exchanging any messages.
+//! can therefore write to different elements of the same page without exchanging any messages.
 
 use std::fmt;
 use std::ops::{Deref, DerefMut, Range};
@@ -13,10 +13,11 @@ use mcomp_shm::BLOCK_BYTES;
 use zerocopy::{FromBytes, Immutable, IntoBytes};
 
 use crate::local_memory::{check_copy, zeros};
-use crate::{Barrier, Cluster, Error, Lock, Place, Session};
+use crate::mapping::units::Units;
+use crate::{Barrier, Cluster, Error, Lock, Session};
 
-/// How many bytes we fetch or send at a time. This bounds the temporary memory that we need on top
-/// of the two full copies in a [`MappedCopy`].
+/// How many bytes we fetch or send at a time, rounded up to whole elements. This bounds the temporary
+/// memory that we need on top of the two full copies in a [`MappedCopy`].
 const STEP_BYTES: usize = 2 << 20;
 /// Within a modified block, we compare chunks of this size first, and compare single bytes only in
 /// the chunks that differ.
@@ -30,9 +31,11 @@ const LINE_BYTES: usize = 64;
 ///   all stores since the last release.
 /// - **Loads** see other programs' stores after the next acquire: [`acquire`](Self::acquire), a
 ///   barrier, or taking a lock.
-/// - **Only modified bytes are sent.** Storing the value that was already there doesn't count as a
-///   modification. If two programs modify the same number without a lock or barrier in between, the
-///   result can be a mix of their bytes.
+/// - **Only modified elements are sent,** each as a whole. If two programs modify the same one, the
+///   later release wins. Storing the value that was already there doesn't count as a modification.
+/// - **Memory that is not an array** has the numbers of [`values_mut`](Self::values_mut) as its
+///   elements, or the smallest of them if you use several types. Once you borrow it mutably as bytes
+///   or structs, the elements are single bytes, so two writers of a number can leave a mix.
 /// - **A release is not atomic.** A snapshot, or a reader that doesn't hold the lock, might see
 ///   only part of it.
 /// - **Restores and frees.** Acquires and releases fail once the memory has been restored from a
@@ -45,39 +48,23 @@ pub struct MappedCopy {
     /// The program's copy of the memory. We store it as words so that it is 8-byte aligned.
     words: Vec<u64>,
     twin: Vec<u8>,
+    /// `None` if the memory is not an array, or just one of bytes.
+    units: Option<Units>,
+    /// The size of the smallest number that the program has been able to store, which stands in for
+    /// missing `units`.
+    store_bytes: usize,
 }
 
-impl Cluster {
-    /// Maps a private copy of some memory, which the program synchronizes with the servers at
-    /// locks and barriers. This suits many writers that share a page. `place` is an allocation's
-    /// name or a part of one, in the syntax of [`Place::parse`].
-    ///
-    /// A mapped copy works on any machine, with replicated memory, and without special privileges.
-    /// It uses twice the mapped size in private memory.
-    ///
-    /// ```
-    /// # use mcomp_client::{Array, ArraySpec, Cluster};
-    /// # let cluster = Cluster::from_env()?;
-    /// # let array = Array::<u8>::create(&cluster, "cells", &ArraySpec::new(&[4096]))?;
-    /// let session = cluster.session()?;
-    /// let mut grid = cluster.map_copy("cells")?;
-    /// let wait = std::time::Duration::from_secs(10);
-    /// let mut locked = grid.lock(&session, "grid-lock", wait)?; // fetches the latest bytes
-    /// locked.values_mut::<f64>()[7] += 0.5;
-    /// locked.unlock()?; // sends the changed bytes
-    /// # Ok::<(), mcomp_client::Error>(())
-    /// ```
-    pub fn map_copy(&self, place: &str) -> Result<MappedCopy, Error> {
-        let place = Place::parse(place)?.open_named(self)?;
-        place.memory.map_copy_range(place.offset, place.len)
-    }
-
-    /// Maps the `len` bytes starting at `addr`, like [`Cluster::map_copy`]. On the whole
-    /// cluster, as opposed to a [handle](Cluster::open) for one allocation, the mapping ignores
-    /// allocations.
-    pub fn map_copy_range(&self, addr: u64, len: u64) -> Result<MappedCopy, Error> {
-        self.check_mutable()?;
-        self.check_range(addr, len)?;
+impl MappedCopy {
+    /// Fetches the `len` bytes starting at `addr`.
+    pub(crate) fn new(
+        cluster: &Cluster,
+        addr: u64,
+        len: u64,
+        units: Option<Units>,
+    ) -> Result<MappedCopy, Error> {
+        cluster.check_mutable()?;
+        cluster.check_range(addr, len)?;
         check_copy(
             len.saturating_mul(2),
             "`map_copy` keeps the data twice, so use `map`, or read and write smaller parts",
@@ -85,17 +72,26 @@ impl Cluster {
         let twin = zeros(len)?;
         let words = zeros(len.div_ceil(8))?;
         let mut mapping = MappedCopy {
-            cluster: self.pin_epoch()?,
+            cluster: cluster.pin_epoch()?,
             addr,
             words,
             twin,
+            units,
+            store_bytes: size_of::<u64>(),
         };
         mapping.acquire()?;
         Ok(mapping)
     }
-}
 
-impl MappedCopy {
+    /// Divides each of the array's elements at these byte offsets, so that programs can modify
+    /// different fields of one record. Only Python knows the layout of a record.
+    #[doc(hidden)]
+    pub fn set_field_offsets(&mut self, offsets: Vec<u64>) {
+        if let Some(units) = &mut self.units {
+            units.cut_at(offsets);
+        }
+    }
+
     /// Views the memory as a slice of `T`, leaving out any incomplete value at the end. `T` must
     /// not need an alignment of more than 8.
     pub fn values<T: FromBytes + Immutable>(&self) -> &[T] {
@@ -108,35 +104,39 @@ impl MappedCopy {
     /// Like [`MappedCopy::values`], but mutable.
     pub fn values_mut<T: FromBytes + IntoBytes>(&mut self) -> &mut [T] {
         const { assert!(align_of::<T>() <= align_of::<u64>()) };
-        <[T]>::mut_from_prefix(self)
+        let is_number = size_of::<T>() == align_of::<T>();
+        let store_bytes = if is_number { size_of::<T>() } else { 1 };
+        <[T]>::mut_from_prefix(self.bytes_for_stores(store_bytes))
             .expect("the words are aligned")
             .0
     }
 
-    /// Fetches other programs' changes by reading the whole range. Bytes that this program has
+    /// Fetches other programs' changes by reading the whole range. Elements that this program has
     /// modified since its last release keep their local values.
     pub fn acquire(&mut self) -> Result<(), Error> {
-        let mut buffer = vec![0; self.len().min(STEP_BYTES)];
-        for step in steps(self.len()) {
-            let fetched = &mut buffer[..step.len()];
+        let mut fetched = Vec::new();
+        for step in self.steps() {
+            fetched.resize(step.len(), 0);
             self.cluster
-                .read_at(self.addr + step.start as u64, fetched)?;
+                .read_at(self.addr + step.start as u64, &mut fetched)?;
+            let changed = self.changed_ranges(step.clone());
             merge(
                 &mut self.words.as_mut_bytes()[step.clone()],
                 &mut self.twin[step],
-                fetched,
+                &fetched,
+                &changed,
             );
         }
         Ok(())
     }
 
-    /// Sends the bytes that this program has modified, and returns how many there were.
+    /// Sends the elements that this program has modified, and returns their size in bytes.
     ///
     /// After an error, some of the bytes might have arrived. The next release resends all that
     /// weren't acknowledged.
     pub fn release(&mut self) -> Result<usize, Error> {
         let mut sent = 0;
-        for step in steps(self.len()) {
+        for step in self.steps() {
             sent += self
                 .release_step(step)
                 .map_err(|error| self.after_sending(sent, error))?;
@@ -147,7 +147,7 @@ impl MappedCopy {
     fn release_step(&mut self, step: Range<usize>) -> Result<usize, Error> {
         let addr = self.addr + step.start as u64;
         let local = &self.words.as_bytes()[step.clone()];
-        let ranges = changed_ranges(local, &self.twin[step.clone()]);
+        let ranges = self.changed_ranges(step.clone());
         if ranges.is_empty() {
             return Ok(0);
         }
@@ -213,6 +213,62 @@ impl MappedCopy {
     pub fn discard(&mut self) {
         self.words.as_mut_bytes()[..self.twin.len()].copy_from_slice(&self.twin);
     }
+
+    /// Lends the bytes to the program, which will store numbers of `store_bytes` to them.
+    #[inline]
+    fn bytes_for_stores(&mut self, store_bytes: usize) -> &mut [u8] {
+        self.store_bytes = self.store_bytes.min(store_bytes);
+        &mut self.words.as_mut_bytes()[..self.twin.len()]
+    }
+
+    /// Returns the unit that contains the byte `at`, as far as we have mapped it.
+    fn unit_around(&self, at: usize) -> Range<usize> {
+        let Some(units) = &self.units else {
+            let start = at - at % self.store_bytes;
+            return start..self.len().min(start + self.store_bytes);
+        };
+        let unit = units.around(self.addr + at as u64);
+        let start = unit.start.saturating_sub(self.addr) as usize;
+        start..self.len().min((unit.end - self.addr) as usize)
+    }
+
+    /// Divides the copy into ranges of about [`STEP_BYTES`], without dividing a unit.
+    fn steps(&self) -> Vec<Range<usize>> {
+        let mut steps = Vec::new();
+        let mut start = 0;
+        while start < self.len() {
+            let end = self.unit_around(self.len().min(start + STEP_BYTES) - 1).end;
+            steps.push(start..end);
+            start = end;
+        }
+        steps
+    }
+
+    /// Returns the runs of units in which the program's copy differs from its twin, as offsets
+    /// within `step`. A run never includes an unchanged unit, because writing that back could
+    /// overwrite another program's update.
+    fn changed_ranges(&self, step: Range<usize>) -> Vec<Range<usize>> {
+        let local = &self[step.clone()];
+        let twin = &self.twin[step.clone()];
+        let differs = |range: &Range<usize>| local[range.clone()] != twin[range.clone()];
+        let mut ranges: Vec<Range<usize>> = Vec::new();
+        let mut covered = 0;
+        for block in pieces(0..local.len(), BLOCK_BYTES).filter(differs) {
+            for at in pieces(block, LINE_BYTES).filter(differs).flatten() {
+                if at < covered || local[at] == twin[at] {
+                    continue;
+                }
+                let unit = self.unit_around(step.start + at);
+                let start = unit.start - step.start;
+                covered = unit.end - step.start;
+                match ranges.last_mut() {
+                    Some(range) if range.end == start => range.end = covered,
+                    _ => ranges.push(start..covered),
+                }
+            }
+        }
+        ranges
+    }
 }
 
 impl Deref for MappedCopy {
@@ -227,7 +283,7 @@ impl Deref for MappedCopy {
 impl DerefMut for MappedCopy {
     #[inline]
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.words.as_mut_bytes()[..self.twin.len()]
+        self.bytes_for_stores(1)
     }
 }
 
@@ -256,7 +312,7 @@ pub struct LockedCopy<'a> {
 }
 
 impl LockedCopy<'_> {
-    /// Sends the modified bytes and releases the lock. If sending fails, the unsent stores are
+    /// Sends the modified elements and releases the lock. If sending fails, the unsent stores are
     /// discarded, because the next release would otherwise send them without holding the lock.
     pub fn unlock(mut self) -> Result<(), Error> {
         self.release_and_unlock()
@@ -305,10 +361,6 @@ impl DerefMut for LockedCopy<'_> {
     }
 }
 
-fn steps(len: usize) -> impl Iterator<Item = Range<usize>> {
-    pieces(0..len, STEP_BYTES)
-}
-
 fn pieces(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>> {
     range
         .clone()
@@ -316,36 +368,23 @@ fn pieces(range: Range<usize>, size: usize) -> impl Iterator<Item = Range<usize>
         .map(move |start| start..range.end.min(start + size))
 }
 
-/// Returns the ranges in which the program's copy differs from its twin, the copy from the last
-/// synchronization. A range never includes an unchanged byte, because writing that byte back could
-/// overwrite another program's update.
-fn changed_ranges(local: &[u8], twin: &[u8]) -> Vec<Range<usize>> {
-    let differs = |range: &Range<usize>| local[range.clone()] != twin[range.clone()];
-    let mut ranges: Vec<Range<usize>> = Vec::new();
-    for block in pieces(0..local.len(), BLOCK_BYTES).filter(differs) {
-        let changed_lines = pieces(block, LINE_BYTES).filter(differs);
-        for at in changed_lines.flatten().filter(|at| local[*at] != twin[*at]) {
-            match ranges.last_mut() {
-                Some(range) if range.end == at => range.end += 1,
-                _ => ranges.push(at..at + 1),
-            }
-        }
+/// Merges freshly fetched bytes into the program's copy, except where the program has `changed` it.
+/// `twin` is then set to the fetched bytes.
+fn merge(local: &mut [u8], twin: &mut [u8], fetched: &[u8], changed: &[Range<usize>]) {
+    let mut start = 0;
+    for range in changed {
+        update(local, fetched, start..range.start);
+        start = range.end;
     }
-    ranges
+    update(local, fetched, start..fetched.len());
+    update(twin, fetched, 0..fetched.len());
 }
 
-/// Merges freshly fetched bytes into the program's copy, skipping the bytes that the program has
-/// modified (those that differ from `twin`). `twin` is then set to the fetched bytes.
-fn merge(local: &mut [u8], twin: &mut [u8], fetched: &[u8]) {
-    for block in pieces(0..local.len(), BLOCK_BYTES) {
-        let local = &mut local[block.clone()];
-        let twin = &mut twin[block.clone()];
-        let fetched = &fetched[block];
-        if twin != fetched {
-            for ((local, old), new) in local.iter_mut().zip(&*twin).zip(fetched) {
-                *local = if *local == *old { *new } else { *local };
-            }
-            twin.copy_from_slice(fetched);
+/// Copies a range, but skips blocks that are already equal, so that zeros take no memory.
+fn update(target: &mut [u8], source: &[u8], range: Range<usize>) {
+    for block in pieces(range, BLOCK_BYTES) {
+        if target[block.clone()] != source[block.clone()] {
+            target[block.clone()].copy_from_slice(&source[block]);
         }
     }
 }

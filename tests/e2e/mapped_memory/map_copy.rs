@@ -4,7 +4,7 @@ use std::num::NonZeroUsize;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use mcomp_client::meta::{AllocationSpec, Fence};
-use mcomp_client::{Error, Outcome, Status};
+use mcomp_client::{Array, ArraySpec, Error, Outcome, Status};
 
 use crate::harness::{Cluster, Setup, TIMEOUT, seed, wait_until};
 
@@ -95,6 +95,52 @@ fn smoke_counters_under_locks_are_exact() {
             [3200; 4]
         );
     }
+}
+
+/// Each writer changes another byte of every element, so a mix would have several bits set.
+#[test]
+fn writers_of_one_element_leave_a_value_that_one_has_stored() {
+    const WRITERS: usize = 8;
+    let cluster = with_grid(1, 8000);
+    let client = cluster.client();
+    Array::<u64>::create(&client, "array", &ArraySpec::new(&[1000])).expect("an array");
+    for name in ["array", "grid"] {
+        let all_fetched = std::sync::Barrier::new(WRITERS);
+        in_threads(WRITERS, |writer| {
+            let mut copy = client.map_copy(name).expect("a mapping");
+            all_fetched.wait();
+            if name == "array" {
+                for element in copy.chunks_mut(8) {
+                    element[writer] = 1;
+                }
+            } else {
+                copy.values_mut::<u64>().fill(1 << (8 * writer));
+            }
+            copy.acquire().expect("an acquire");
+            assert_eq!(copy.values::<u64>(), [1 << (8 * writer); 1000]);
+            assert_eq!(copy.release().expect("a release"), 8000);
+        });
+        let copy = client.map_copy(name).expect("a mapping");
+        assert!(
+            copy.values::<u64>()
+                .iter()
+                .all(|value| value.is_power_of_two())
+        );
+    }
+}
+
+#[test]
+fn a_part_of_an_array_sends_no_byte_outside_itself() {
+    let cluster = with_grid(1, 1);
+    let client = cluster.client();
+    let array = Array::<u32>::create(&client, "array", &ArraySpec::new(&[3])).expect("an array");
+    let mut copy = client.map_copy("array[2:9]").expect("a mapping");
+    array.handle().fill(0, 12, 1).expect("another writer");
+    copy[1] = 2;
+    copy[6] = 3;
+    assert_eq!(copy.release().expect("a release"), 3);
+    let expected = [1, 1, 0, 2, 1, 1, 1, 1, 3, 1, 1, 1];
+    assert_eq!(array.handle().read_vec(0, 12).expect("a read"), expected);
 }
 
 #[test]

@@ -1,10 +1,11 @@
-//! Creates the pager that `mcomp pager` runs. [`crate::mapping::pager`] explains how programs find
-//! it.
+//! Creates the pager that `mcomp pager` runs, and lets this program's mappings outlive a cluster.
+//! [`crate::mapping::pager`] explains how programs find their pager.
 
 use std::io;
 use std::time::Instant;
 
 use mcomp_pager::{MachinePager, PagerSettings, host_name};
+use mcomp_wire::BLOCK_SIZE;
 use uuid::Uuid;
 
 use super::Admin;
@@ -12,6 +13,32 @@ use crate::Error;
 use crate::transport::server_list::MAX_LIST_AGE;
 
 impl Admin<'_> {
+    /// Lets the pages that this process maps in place outlive the cluster as private memory. Call it
+    /// just before you stop the cluster, and [`Admin::settle_mappings`] afterwards.
+    ///
+    /// # Errors
+    ///
+    /// Those of a read, if the servers can't recall the blocks that other machines have changed.
+    /// The other pages are still kept.
+    pub fn keep_mappings(&self) -> Result<(), Error> {
+        let whole = self.cluster.whole();
+        for (server, blocks) in mcomp_pager::keep_mappings(&whole.pool(0).options().cluster) {
+            // A checksum recalls the blocks like a read, but doesn't send them to us.
+            let addr = u64::from(server) * whole.k() + blocks.start * BLOCK_SIZE;
+            whole.checksum(addr, (blocks.end - blocks.start) * BLOCK_SIZE)?;
+        }
+        Ok(())
+    }
+
+    /// Makes the pages of [`Admin::keep_mappings`] private if the cluster has ended. We also unmap
+    /// the segments that we read directly, so that those pages are freed with their last mapping.
+    pub fn settle_mappings(&self) {
+        mcomp_pager::settle_mappings();
+        for server in 0..self.cluster.list().records().servers() {
+            self.cluster.pool(server).detach_segment();
+        }
+    }
+
     /// Returns the socket name of the long-running pager that serves all of this user's programs
     /// for this cluster. Pass it to [`Admin::pager_named`] to create that pager.
     ///

@@ -371,6 +371,11 @@ impl Pool {
         self.segment.load().is_some() || self.attach_segment()
     }
 
+    /// Unmaps the server's segment, until a later handshake offers it again.
+    pub(crate) fn detach_segment(&self) {
+        self.segment.store(None);
+    }
+
     /// Decides whether a call should try to read its `ranges` directly. A single contiguous range
     /// needn't ask, because its page faults cost no more than a request.
     pub(crate) fn admit_local<'p>(

@@ -4,6 +4,7 @@
 pub(crate) mod agent;
 pub(crate) mod backing;
 pub(crate) mod calls;
+pub(crate) mod kept;
 pub(crate) mod mapping;
 pub(crate) mod pages;
 pub(crate) mod part;

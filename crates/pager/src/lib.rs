@@ -115,7 +115,7 @@ mod pins;
 mod program;
 mod userfault;
 
-pub use application::agent::{hide_from_program, say};
+pub use application::agent::{hide_from_program, keep_mappings, say, settle_mappings};
 pub use application::backing::{Backing, Source};
 pub use application::mapping::MappedMemory;
 pub use application::part::MapOptions;

@@ -105,6 +105,16 @@ impl SegmentReader {
         SegmentReader { file: None, ..self }
     }
 
+    /// Hands the segment's open file to the caller. Snapshot reads fail afterwards.
+    pub fn take_file(&mut self) -> Option<File> {
+        self.file.take()
+    }
+
+    /// Returns the offset in the segment's file at which a block's bytes start.
+    pub fn block_offset(&self, block: u64) -> u64 {
+        self.map.regions().data_offset + block * BLOCK_BYTES as u64
+    }
+
     /// Returns the file's `st_blksize`, in which tmpfs reports the size of its huge pages if it
     /// uses them, and otherwise that of a base page.
     pub(crate) fn max_page_bytes(&self) -> Option<u64> {

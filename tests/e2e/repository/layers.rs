@@ -333,7 +333,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
     (
         "crates/pager",
         "application",
-        "backing reservation | pages | part | agent | mapping | calls pinned view",
+        "backing reservation | pages | part | kept | agent | mapping | calls pinned view",
     ),
     (
         "crates/pager",
@@ -373,7 +373,7 @@ const FOLDERS: &[(&str, &str, &str)] = &[
         "buffers deferred_reply progress_records reply_cache waiters waiting_client",
     ),
     ("client", "snapshot", "connect | requests"),
-    ("client", "mapping", "copy overlap pager | map"),
+    ("client", "mapping", "units | copy overlap pager | map"),
     (
         "client",
         "ops",

@@ -9,6 +9,7 @@
 //! a forked child that closes all its descriptors, as daemons do.
 
 use std::io;
+use std::ops::Range;
 use std::ptr;
 use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed};
 use std::sync::atomic::{AtomicBool, AtomicPtr};
@@ -64,6 +65,10 @@ pub(crate) enum AgentTask {
     Leave(Sender<()>),
     /// Tells all pagers that the process has forked, then drops the sender to signal completion.
     NoteFork(Sender<()>),
+    /// Implements [`keep_mappings`] for the cluster with this name, and sends its result.
+    Keep(String, Sender<(u32, Range<u64>)>),
+    /// Implements [`settle_mappings`], then drops the sender to signal completion.
+    Settle(Sender<()>),
 }
 
 struct Agent {
@@ -103,6 +108,31 @@ struct AgentThread {
 /// Call this before creating the first mapping.
 pub fn hide_from_program() {
     IS_HIDDEN.store(true, Relaxed);
+}
+
+/// Announces that `cluster` is about to be stopped. When its servers have ended, the pages that this
+/// process maps in place become private memory, instead of being revoked.
+///
+/// Returns the runs of those blocks whose latest values their server doesn't have, each with the
+/// server's ID. The caller should have them recalled, because such blocks are revoked after all.
+pub fn keep_mappings(cluster: &str) -> Vec<(u32, Range<u64>)> {
+    ask(|sender| AgentTask::Keep(cluster.to_owned(), sender))
+}
+
+/// Makes the mappings of [`keep_mappings`] private now if their servers have ended. The agent would
+/// otherwise notice that a moment later.
+pub fn settle_mappings() {
+    ask(AgentTask::Settle);
+}
+
+/// Submits a task if this process has ever mapped memory, and collects the agent's replies.
+fn ask<T>(task: impl FnOnce(Sender<T>) -> AgentTask) -> Vec<T> {
+    let (sender, replies) = channel();
+    // If we can't start the agent thread, it wasn't running, so nothing is mapped.
+    if Agent::of_process().is_none() || submit(task(sender)).is_err() {
+        return Vec::new();
+    }
+    replies.iter().collect()
 }
 
 /// Queues a task for the agent thread, starting the thread if it isn't running.
@@ -301,6 +331,17 @@ impl AgentThread {
             AgentTask::NoteFork(_sender) => {
                 for link in &self.links {
                     link.tell(&ProgramMessage::Forked);
+                }
+            }
+            AgentTask::Keep(cluster, sender) => {
+                for stale in self.links.iter_mut().flat_map(|link| link.keep(&cluster)) {
+                    // This can't fail, because the caller waits until we drop the sender.
+                    let _ = sender.send(stale);
+                }
+            }
+            AgentTask::Settle(_sender) => {
+                for link in &mut self.links {
+                    link.settle();
                 }
             }
         }

@@ -261,6 +261,13 @@ impl MappedMemory {
         !self.pages.is_own()
     }
 
+    /// Whether all pages have outlived their cluster as private memory, which a forked child
+    /// inherits. See [`keep_mappings`](crate::keep_mappings).
+    #[doc(hidden)]
+    pub fn is_private(&self) -> bool {
+        self.pages.is_private()
+    }
+
     /// Whether the mapping is read-only, so that a store raises SIGSEGV.
     pub fn is_read_only(&self) -> bool {
         self.pages.is_read_only()

@@ -41,6 +41,12 @@ impl PartPages {
         }
     }
 
+    /// Selects some of these pages, by byte offsets from the first one.
+    pub(crate) fn slice(&self, bytes: Range<usize>) -> PartPages {
+        let first = self.bytes.start;
+        PartPages::new(&self.reservation, first + bytes.start..first + bytes.end)
+    }
+
     /// Returns the address of the first page. This *base* address identifies the mapping part in
     /// messages to the pager.
     pub(crate) fn base(&self) -> u64 {
@@ -67,6 +73,26 @@ impl PartPages {
         unsafe { mm::mmap(self.start(), self.bytes.len(), none, flags, file, offset) }?;
         self.advise(Advice::LinuxDontDump)?;
         self.advise(Advice::LinuxDontFork)
+    }
+
+    /// Maps a file over the pages copy-on-write, so that no store reaches the file or a pager.
+    ///
+    /// A forked child inherits the pages once the whole reservation is private. Before that, it must
+    /// inherit none, because it can only reserve the addresses again if all of them are free.
+    pub(crate) fn map_private(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
+        let mut rights = ProtFlags::READ;
+        rights.set(ProtFlags::WRITE, !self.is_read_only());
+        let flags = MapFlags::PRIVATE | MapFlags::NORESERVE | MapFlags::FIXED;
+        // SAFETY: we own these reserved addresses, and no Rust reference other than to atomics
+        // points into them.
+        unsafe { mm::mmap(self.start(), self.bytes.len(), rights, flags, file, offset) }?;
+        self.advise(Advice::LinuxDontDump)?;
+        self.reservation.add_private(self.bytes.len());
+        if self.reservation.is_private() {
+            PartPages::new(&self.reservation, 0..self.reservation.len).advise(Advice::LinuxDoFork)
+        } else {
+            self.advise(Advice::LinuxDontFork)
+        }
     }
 
     /// Makes the pages readable, and also writable unless `is_read_only` is set.

@@ -55,6 +55,8 @@ pub(crate) struct Reservation {
     /// Identifies the process that made the reservation, so that we can detect a fork.
     process: u32,
     origin: Origin,
+    /// How many of the bytes have outlived their cluster as private memory.
+    private_bytes: AtomicUsize,
 }
 
 /// Where a reservation's addresses came from. This determines what happens to them when it is
@@ -106,6 +108,7 @@ impl Reservation {
                 entry,
                 process: process_identity(),
                 origin: Origin::Renewed,
+                private_bytes: AtomicUsize::new(0),
             }),
             None => reserve(start.addr().get(), len)
                 .map(|start| Reservation::listed(start, len, Origin::Renewed)),
@@ -140,6 +143,16 @@ impl Reservation {
         self.entry.is_read_only.load(SeqCst)
     }
 
+    /// Records that `bytes` more of the range have become private memory.
+    pub(crate) fn add_private(&self, bytes: usize) {
+        self.private_bytes.fetch_add(bytes, SeqCst);
+    }
+
+    /// Whether the whole range has become private memory.
+    pub(crate) fn is_private(&self) -> bool {
+        self.private_bytes.load(SeqCst) == self.len
+    }
+
     fn listed(start: NonNull<u8>, len: usize, origin: Origin) -> Reservation {
         let unused =
             entries().find(|entry| entry.len.compare_exchange(0, len, SeqCst, SeqCst).is_ok());
@@ -153,6 +166,7 @@ impl Reservation {
             entry,
             process: process_identity(),
             origin,
+            private_bytes: AtomicUsize::new(0),
         }
     }
 }

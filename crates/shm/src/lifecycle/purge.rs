@@ -3,17 +3,18 @@
 //! File names must match exactly, so purging `demo` doesn't touch the segments of `demo2`. Segments
 //! that are in use or belong to another user are reported, but not removed.
 
+use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 
-use rustix::fs::{FallocateFlags, FlockOperation, fallocate};
+use rustix::fs::FlockOperation;
 
 use crate::error::ShmError;
 use crate::file::image::HeaderCopy;
 use crate::file::object::{self, OpenMode, SegmentFile};
 use crate::file::{anonymous, identity};
-use crate::layout::{self, SegmentState};
-use crate::mapping::mapping_lock::is_mapped;
+use crate::layout::{self, BLOCK_BYTES, SegmentState};
+use crate::mapping::mapping_lock::{is_mapped, mappings_of};
 
 /// Describes a segment that [`list`] found in `/dev/shm`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -177,17 +178,32 @@ fn try_remove(cluster: &str, id: u32) -> Result<(), ShmError> {
 /// the file frees nothing for as long as an idle client still maps it for local reads.
 ///
 /// Such clients notice that the segment is retired. Programs that map it in place, and other
-/// replicas, would read zeros, so we leave their segments alone.
+/// replicas, would read zeros, so we spare the mapped blocks, and all of a replicated segment.
 pub fn free_pages(cluster: &str, id: u32) -> Result<(), ShmError> {
     let file = SegmentFile::open(cluster, id, OpenMode::ReadWrite)?;
     let regions = HeaderCopy::of(&file)?.verify(&file.path, file.file_bytes()?, cluster, id)?;
-    if regions.has_registers() || !file.lock()? || is_mapped(&file)? {
+    if regions.has_registers() || !file.lock()? {
         return Ok(());
     }
+    let mut mappings = mappings_of(&file, regions.blocks())?;
+    mappings.sort_unstable_by_key(|mapping| mapping.blocks.start);
     retire(&file)?;
-    let punch = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
-    fallocate(&file.file, punch, regions.data_offset, regions.file_bytes)
-        .map_err(|errno| ShmError::io("free", &file.path, errno))
+    let offset_of = |block| regions.data_offset + block * BLOCK_BYTES as u64;
+    let free = |bytes: Range<u64>| {
+        if bytes.is_empty() {
+            return Ok(());
+        }
+        file.punch(bytes)
+            .map_err(|errno| ShmError::io("free", &file.path, errno))
+    };
+    let mut next = 0;
+    for mapping in mappings {
+        free(offset_of(next)..offset_of(mapping.blocks.start))?;
+        next = next.max(mapping.blocks.end);
+    }
+    // A program that keeps its pages needs the bitmaps and the table to tell which are stale.
+    free(offset_of(next)..regions.bitmaps_offset)?;
+    free(regions.shadow_offset..regions.file_bytes)
 }
 
 /// Marks the segment as retired, so that processes which map it stop using it. We use `pwrite`

@@ -322,6 +322,14 @@ fn set_bit(words: &[AtomicU64; 2], pager: u8, is_set: bool) {
 }
 
 impl SegmentReader {
+    /// Whether the block's bytes might not be its latest contents, because a remote pager has write
+    /// access, the block is poisoned, or the server is in the middle of a write.
+    pub fn is_stale(&self, block: u64) -> bool {
+        let entry = self.map.peek(block);
+        let is_changing = entry.seq.load(Relaxed) % 2 == 1 && !export::is_exported(entry);
+        is_changing || entry.flags.load(Relaxed) & (FLAG_EXCLUSIVE | FLAG_TORN) != 0
+    }
+
     /// Whether a remote pager has write access to the block, like [`Segment::is_exclusive`].
     #[inline]
     pub(crate) fn is_exclusive(&self, block: u64) -> bool {

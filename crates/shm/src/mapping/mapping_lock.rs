@@ -103,26 +103,7 @@ impl Segment {
     /// # Errors
     /// [`ShmError::Io`] if the file's locks can't be queried.
     pub fn mappings(&self) -> Result<Vec<LockedMapping>, ShmError> {
-        let mut mappings = Vec::new();
-        let mut ranges = Vec::new();
-        ranges.push(0..MAPPING_IDS.into());
-        while let Some(range) = ranges.pop() {
-            let Some((found, _)) = find_lock(&self.file, range.clone())? else {
-                continue;
-            };
-            let id = found.start as u32;
-            let window = window_of(id);
-            let (locked, is_plain) = find_lock(&self.file, window.clone())?.unwrap_or_default();
-            let block_at = |byte: u64| byte.saturating_sub(window.start).min(self.blocks());
-            mappings.push(LockedMapping {
-                id,
-                blocks: block_at(locked.start)..block_at(locked.end),
-                is_plain,
-            });
-            ranges.extend([range.start..found.start, found.end..range.end]);
-        }
-        mappings.sort_unstable_by_key(|mapping| mapping.id);
-        Ok(mappings)
+        mappings_of(&self.file, self.blocks())
     }
 
     /// Whether the mapping with the ID `id` still exists.
@@ -143,6 +124,30 @@ pub fn has_mapping_locks() -> bool {
     let mut first_byte = request(0, &(0..1), false);
     let result = lock(file.as_raw_fd(), libc::F_OFD_GETLK, &mut first_byte);
     !result.is_err_and(|error| error.kind() == io::ErrorKind::InvalidInput)
+}
+
+/// Lists the mappings of a segment that has this many blocks, sorted by ID.
+pub(crate) fn mappings_of(file: &SegmentFile, blocks: u64) -> Result<Vec<LockedMapping>, ShmError> {
+    let mut mappings = Vec::new();
+    let mut ranges = Vec::new();
+    ranges.push(0..MAPPING_IDS.into());
+    while let Some(range) = ranges.pop() {
+        let Some((found, _)) = find_lock(file, range.clone())? else {
+            continue;
+        };
+        let id = found.start as u32;
+        let window = window_of(id);
+        let (locked, is_plain) = find_lock(file, window.clone())?.unwrap_or_default();
+        let block_at = |byte: u64| byte.saturating_sub(window.start).min(blocks);
+        mappings.push(LockedMapping {
+            id,
+            blocks: block_at(locked.start)..block_at(locked.end),
+            is_plain,
+        });
+        ranges.extend([range.start..found.start, found.end..range.end]);
+    }
+    mappings.sort_unstable_by_key(|mapping| mapping.id);
+    Ok(mappings)
 }
 
 /// Whether any program has a writable mapping of the segment.

@@ -13,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
+use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::MetadataExt;
 use std::sync::Arc;
@@ -27,6 +28,7 @@ use rustix::process::{PidfdFlags, getpid, pidfd_open};
 
 use super::waits::{Waits, say};
 use crate::application::backing::Backing;
+use crate::application::kept::KeptSegment;
 use crate::application::part::Part;
 use crate::channel::Channel;
 use crate::error::MapError;
@@ -55,6 +57,8 @@ pub(super) struct Link {
     parts: BTreeMap<u64, LinkedPart>,
     /// Inode of the mapped file, which lets us detect that the server's segment was replaced.
     inode: u64,
+    /// The server's segment, if our parts are to become private memory when it is removed.
+    kept: Option<KeptSegment>,
     /// While reconnecting: the time of the next attempt.
     retry_at: Option<Instant>,
     backoff: Backoff,
@@ -114,6 +118,7 @@ impl Link {
             channel: None,
             parts: BTreeMap::new(),
             inode: 0,
+            kept: None,
             retry_at: None,
             backoff: BACKOFF,
             timer: None,
@@ -237,6 +242,31 @@ impl Link {
             self.tell(&ProgramMessage::Leave);
             self.is_leaving = true;
             self.owed_since.get_or_insert_with(Instant::now);
+        }
+    }
+
+    /// If this link's server is a local one of `cluster`, lets our parts outlive it. Returns their
+    /// stale blocks, as [`keep_mappings`](super::keep_mappings) does.
+    pub(super) fn keep(&mut self, cluster: &str) -> Vec<(u32, Range<u64>)> {
+        let Some(kept) = KeptSegment::open(cluster, &self.backing) else {
+            return Vec::new();
+        };
+        let stale = self
+            .parts_in(PartStage::Mapped)
+            .flat_map(|linked| kept.stale_blocks(&linked.part))
+            .map(|blocks| (self.backing.id().server, blocks))
+            .collect();
+        self.kept = Some(kept);
+        stale
+    }
+
+    /// If our parts are to outlive the server, checks now whether it has ended.
+    pub(super) fn settle(&mut self) {
+        if self.kept.is_some() {
+            self.receive();
+            if self.channel.is_none() {
+                self.find_next_server();
+            }
         }
     }
 
@@ -658,9 +688,42 @@ impl Link {
         match self.connect() {
             Ok(()) => {}
             Err(_) if self.backing.is_replaced(self.inode) => {
+                self.make_private();
                 self.end(&self.explain_end("the segment of its server was removed or replaced"))
             }
             Err(_) => self.retry_later(),
+        }
+    }
+
+    /// Ends the parts by turning their pages into private memory, if the program has asked for
+    /// that. A part for which this fails is left for the caller to revoke.
+    fn make_private(&mut self) {
+        let Some(kept) = self.kept.take() else {
+            return;
+        };
+        for base in self.bases(|linked| linked.stage == PartStage::Mapped) {
+            let part = &self.parts[&base].part;
+            let is_private = part.change(|state| {
+                if state.is_dropped {
+                    return false;
+                }
+                let Ok(is_complete) = kept.make_private(part) else {
+                    return false;
+                };
+                if !is_complete {
+                    say(
+                        "some memory that this program maps is gone: its scratch cluster was \
+                         closed before another machine had returned it. Accessing it will kill the \
+                         program with SIGBUS.",
+                    );
+                }
+                state.revoked = Some("its scratch cluster was closed".to_owned());
+                true
+            });
+            if is_private {
+                self.repeat_faults(part);
+                self.forget(base);
+            }
         }
     }
 

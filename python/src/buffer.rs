@@ -216,6 +216,10 @@ impl Mapping {
     /// Maps the memory again at the same address. A forked child must call this before it accesses
     /// the memory.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
+        // The child has inherited private pages like any others.
+        if self.call(py, |mapping| Ok::<_, Error>(mapping.is_private()))? {
+            return Ok(());
+        }
         let mapping = self.call(py, mcomp_client::Mapping::renew_after_fork)?;
         self.renewed
             .lock()
@@ -331,7 +335,12 @@ pub(crate) struct MappedCopy(pub(crate) mcomp_client::MappedCopy);
 
 #[pymethods]
 impl MappedCopy {
-    /// Sends the bytes that the program has modified to the servers.
+    /// Divides each record at these byte offsets, so that `release` sends single fields.
+    fn set_field_offsets(&mut self, offsets: Vec<u64>) {
+        self.0.set_field_offsets(offsets);
+    }
+
+    /// Sends the elements that the program has modified to the servers.
     fn release(&mut self, py: Python<'_>) -> PyResult<()> {
         call(py, || self.0.release()).map(drop)
     }

@@ -204,11 +204,9 @@ impl Cluster {
             let counters = &*counters.writer()?;
             write(&*self.writer()?, Signal { counters, addr })
         };
-        call(py, || {
-            match signaled() {
-                Err(error) if error.is_metadata(Status::NotFound) => Err(with_name(error)),
-                result => result,
-            }
+        call(py, || match signaled() {
+            Err(error) if error.is_metadata(Status::NotFound) => Err(with_name(error)),
+            result => result,
         })
     }
 
@@ -871,6 +869,16 @@ impl Cluster {
     /// Makes later calls fail at once if a server is down, because the cluster has been stopped.
     fn stop_waiting(&self) {
         self.client.admin().stop_waiting();
+    }
+
+    /// Lets the pages that this process maps in place outlive the cluster, which is about to stop.
+    fn keep_mappings(&self, py: Python<'_>) -> PyResult<()> {
+        call(py, || self.client.admin().keep_mappings())
+    }
+
+    /// Makes the pages of `keep_mappings` private memory now, if the cluster has ended.
+    fn settle_mappings(&self, py: Python<'_>) {
+        py.detach(|| self.client.admin().settle_mappings());
     }
 
     /// Returns the ID of this process's session, or `None` if it has none or has lost it.

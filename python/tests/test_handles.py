@@ -59,7 +59,9 @@ def test_old_handles_leave_the_next_array_alone(replicas):
 
 def test_a_removal_ends_a_wait_and_new_mappings(name):
     array = mcomp.create(name, 1, "i8")
-    with ThreadPoolExecutor(1) as pool, array.map() as memory:
+    writing = array.map()
+    with ThreadPoolExecutor(1) as pool, array.map("r") as memory:
+        writing.__enter__()
         waiting = pool.submit(array.wait, 0, 0, TIMEOUT)
         wait_until(lambda: array.notify(0))
         mcomp.put(name, [5], replace=True)
@@ -67,6 +69,8 @@ def test_a_removal_ends_a_wait_and_new_mappings(name):
         with pytest.raises(FileNotFoundError, match=name), array.map():
             pass
         assert memory[0] == 0
+    with pytest.raises(FileNotFoundError, match="replaced during the `with` block"):
+        writing.__exit__(None, None, None)
 
 
 def test_an_open_array_needs_no_majority():

@@ -53,7 +53,6 @@ def is_protected(memory):
     return (rights, os.waitstatus_to_exitcode(os.wait()[1])) == ("r--s", -signal.SIGSEGV)
 
 reader, writer = mcomp.attach(sys.argv[1], mode="r"), mcomp.attach(sys.argv[1])
-warnings.simplefilter("error", mcomp.errors.OverlapWarning)
 assert is_protected(np.asarray(reader, copy=False))
 with reader.map() as protected, writer.map("r") as early:
     assert is_protected(protected) and is_protected(early)
@@ -62,11 +61,7 @@ try:
 except mcomp.errors.UsageError as error:
     print(error)
 
-with warnings.catch_warnings(record=True, action="always") as caught:
-    memory = writer.mapped()
-    assert is_protected(reader.mapped())
-categories = [warning.category for warning in caught if warning.filename == "<string>"]
-assert categories.count(mcomp.errors.OverlapWarning) == 2
+memory = writer.mapped()
 assert np.shares_memory(memory, early) and not early.flags.writeable
 memory[1] = 2
 if os.fork() == 0:
@@ -76,6 +71,18 @@ else:
 """
     assert "read-only mapping" in output_of(code, name, **machine)
     assert array[:4].tolist() == [1, 2, 3, 1]
+
+
+@pytest.mark.parametrize("modes", [("r", "r+"), ("r+", "r")])
+def test_numpy_sees_that_a_reader_overlaps_a_writer(name, modes):
+    expected = np.arange(5000)
+    mcomp.put(name, expected)
+    views = {mode: mcomp.attach(name, mode=mode).mapped() for mode in modes}
+    views["r+"][1:] += views["r"][:-1]
+    expected[1:] += expected[:-1]
+    assert (mcomp.attach(name)[:] == expected).all()
+    with pytest.raises(ValueError, match="WRITEABLE"):
+        views["r"].flags.writeable = True
 
 
 def test_a_mapping_lasts_without_a_block(name):

@@ -24,7 +24,6 @@ from distributed import Client, LocalCluster
 from mcomp._jobs import _proxy
 from mcomp._jobs._controller import Controller, spawn_controller
 from support import (
-    MACHINES,
     TIMEOUT,
     await_kernel_function,
     await_watched_job,
@@ -573,13 +572,6 @@ def test_ctrl_c_names_a_silent_server_that_the_exit_snapshot_waits_for(tmp_path,
         finally:
             server.resume()
         assert "saved an exit snapshot" in job.stderr.read()
-
-
-@MACHINES
-def test_a_mapping_that_outlives_its_cluster_says_why_it_is_gone(machine):
-    code = "with mcomp.scratch(1, '1MiB'): memory = mcomp.create('a', 1).mapped()\ninput()"
-    with program(code, stderr=subprocess.PIPE, env={**os.environ, **machine}) as process:
-        assert "maps is gone: its scratch cluster was closed" in process.stderr.readline()
 
 
 def test_a_job_whose_segment_is_too_large_is_told_of_size_and_not_of_k():

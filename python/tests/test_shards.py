@@ -198,9 +198,14 @@ def test_a_shard_is_mapped_while_another_server_is_down():
         with shard.array.map(prefetch=True) as memory:
             memory += 1
             assert np.shares_memory(memory, shard.array.mapped("r"))
-            with pytest.warns(mcomp.errors.OverlapWarning):
-                hasty.attach("array", mode="r").shards[2].array.mapped()
+            reader = hasty.attach("array", mode="r")
+            assert np.shares_memory(memory, reader.shards[2].array.mapped())
+            with pytest.raises(mcomp.errors.MapError, match="delete the views"):
+                reader.mapped()
         assert (array[shard.rows] == model[shard.rows] + 1).all()
+        del memory
+        with pytest.raises(ConnectionError):
+            reader.mapped()
 
 
 def test_a_mapped_buffer_may_overlap_the_extents():

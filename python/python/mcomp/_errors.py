@@ -143,10 +143,6 @@ class OrderWarning(RuntimeWarning):
     """`mcomp.put` kept the column-major order of a value, in which rows are slow."""
 
 
-class OverlapWarning(RuntimeWarning):
-    """An array is mapped at two addresses, so NumPy cannot detect overlaps between them."""
-
-
 class ReplicasWarning(RuntimeWarning):
     """With replicas, an ``add_at(once=)`` that is killed halfway can't be completed."""
 

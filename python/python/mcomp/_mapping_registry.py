@@ -4,17 +4,17 @@ Memory stays mapped for as long as its Python object exists, including in the ch
 
 NumPy detects overlapping arrays by comparing pointers, so all arrays of an allocation should share
 one mapping. But an address has only one protection, so that mapping is read-only until the first
-array is mapped for writing, and writable for all of them afterwards. *Readers*, arrays that were
-attached with mode "r", are the exception: they share a second mapping, which always stays
-read-only.
+array is mapped for writing, and writable for all of them afterwards.
 
 A shard normally uses the mapping of its whole array too. If the whole array cannot be mapped, we
 map just the shard's bytes. Local rows are therefore usable without the other servers, a pager or
-userfaultfd.
+userfaultfd. While such a mapping exists, we refuse another one of the same bytes, unless both are
+read-only.
 """
 
 from __future__ import annotations
 
+import gc
 import sys
 import threading
 import time
@@ -26,7 +26,8 @@ from typing import Any, NamedTuple
 
 from mcomp import _core, _display, _pickles, _tasks
 from mcomp._client import report_change
-from mcomp._errors import CacheWarning, Error, MapError, OverlapWarning, make, warn
+from mcomp._errors import CacheWarning, Error, MapError, make, warn
+from mcomp._libraries import torch_internals
 
 
 class _Key(NamedTuple):
@@ -34,13 +35,17 @@ class _Key(NamedTuple):
 
     `memory` consists of the cluster's name, the allocation's generation (its unique ID), and the
     fencing token if it was attached under a lock. Such an array can't be mapped, and the token
-    keeps it from finding another array's mapping. `is_reader` selects the separate, read-only
-    mapping for arrays attached with mode "r". `bytes` is the mapped range within the allocation.
+    keeps it from finding another array's mapping. `bytes` is the mapped range within the
+    allocation.
     """
 
     memory: tuple[str, int, int | None]
-    is_reader: bool
     bytes: range
+
+    def covers(self, other: _Key) -> bool:
+        """Return whether this mapping includes all bytes of `other`."""
+        is_inside = self.bytes.start <= other.bytes.start and other.bytes.stop <= self.bytes.stop
+        return self.memory == other.memory and is_inside
 
     def overlaps(self, other: _Key) -> bool:
         """Return whether `other` is a different mapping that covers some of the same bytes."""
@@ -56,6 +61,9 @@ _shared: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDic
 
 _partial: weakref.WeakValueDictionary[_Key, _core.Mapping] = weakref.WeakValueDictionary()
 """The mappings that cover just a shard, because the whole array could not be mapped."""
+
+_copies: set[range] = set()
+"""The addresses of each mapped copy whose `with` block is still running."""
 
 
 @dataclass
@@ -174,34 +182,55 @@ def shared(
     allocation: _core.Allocation,
     used: range,
     *,
-    is_reader: bool,
     is_read_only: bool,
     prefetch: bool,
 ) -> memoryview:
     """Map the byte range `used` of an allocation, reusing an existing mapping if possible."""
     name = allocation.name or ""
-    own = _Key((handle.name, allocation.generation, handle.fence), is_reader, used)
+    own = _Key((handle.name, allocation.generation, handle.fence), used)
     whole = own._replace(bytes=range(allocation.size))
-    key = own if own in _partial else whole
+    key = next((key for key in _partial_keys() if key.covers(own)), whole)
     try:
-        mapping = _existing(handle, key, used)
-        if mapping is None:
-            mapping = _new_shared(handle, key, used, name, is_read_only)
+        mapping = _find_or_map(handle, key, used, name, is_read_only)
     except Error as error:
         if key == own or error.kind not in ("map", "timeout", "unavailable"):
             raise
         key = own
-        mapping = _new_shared(handle, own, used, name, is_read_only)
+        mapping = _find_or_map(handle, own, used, name, is_read_only)
     if not is_read_only:
         mapping.allow_stores()
         report_change()
-    _warn_of_overlap(mapping, key, whole, name)
     start = used.start - key.bytes.start
     end = used.stop - key.bytes.start
     if prefetch:
         mapping.prefetch(start, end)
     memory = memoryview(mapping)[start:end]
     return memory.toreadonly() if is_read_only else memory
+
+
+@contextmanager
+def track_copy(memory: _core.MappedCopy) -> Iterator[None]:
+    """Keep PyTorch from moving tensors out of a mapped copy, whose stores we would then miss."""
+    start = _core.address_of(memory) or 0
+    addresses = range(start, start + memoryview(memory).nbytes)
+    _copies.add(addresses)
+    torch_internals.forbid_moves(_is_mapped)
+    try:
+        yield
+    finally:
+        _copies.discard(addresses)
+
+
+def keep_after_end(core: _core.Cluster) -> None:
+    """Let the local pages of our mappings become private memory when a cluster ends.
+
+    Call `settle_mappings` once it has ended.
+    """
+    stop_lingering()
+    # An error only concerns pages that another machine hasn't returned. Those are revoked, with a
+    # message, and must not keep the cluster from ending.
+    with suppress(Error):
+        core.keep_mappings()
 
 
 def might_map(address: int, generation: int) -> bool:
@@ -262,8 +291,48 @@ def renew_after_fork() -> None:
 
 def _register(mapping: _core.Mapping) -> _core.Mapping:
     _all[id(mapping)] = mapping
+    torch_internals.forbid_moves(_is_mapped)
     report_change()
     return mapping
+
+
+def _is_mapped(address: int) -> bool:
+    """Return whether an address lies in a mapping, or in a mapped copy."""
+    is_in_copy = any(address in addresses for addresses in _copies.copy())
+    return is_in_copy or any(mapping.contains(address) for mapping in _living())
+
+
+def _find_or_map(
+    handle: _core.Cluster, key: _Key, used: range, name: str, is_read_only: bool
+) -> _core.Mapping:
+    """Return the mapping for `key`, unless it would hide overlapping operands from NumPy."""
+    mapping = _existing(handle, key, used)
+    whole = key._replace(bytes=range(handle.size))
+    if _is_aliased(key, whole, is_read_only):
+        # The program might no longer use the other mapping.
+        stop_lingering()
+        gc.collect()
+        if _is_aliased(key, whole, is_read_only):
+            raise make(
+                "map",
+                f"some rows of {name!r} are already mapped at another address, where NumPy cannot "
+                "detect overlaps with them: delete the views of that earlier mapping first",
+            )
+    return mapping or _new_shared(handle, key, used, name, is_read_only)
+
+
+def _is_aliased(key: _Key, whole: _Key, is_read_only: bool) -> bool:
+    """Return whether some of these bytes are also mapped elsewhere, and either side is writable."""
+    for other_key in filter(key.overlaps, [whole, *_partial_keys()]):
+        other = _shared.get(other_key) or _partial.get(other_key)
+        if other is not None and not (is_read_only and other.is_read_only):
+            return True
+    return False
+
+
+def _partial_keys() -> list[_Key]:
+    """Return the keys of `_partial`. Other threads can safely add mappings meanwhile."""
+    return [reference.key for reference in _partial.valuerefs()]
 
 
 def _new_shared(
@@ -271,7 +340,7 @@ def _new_shared(
 ) -> _core.Mapping:
     """Create and register a mapping. If another thread won the race, return its mapping."""
     if len(key.bytes) < handle.size:
-        mapping = _register(handle.map(is_read_only, used.start, len(used)))
+        mapping = _register(handle.map(is_read_only, key.bytes.start, len(key.bytes)))
         return _partial.setdefault(key, mapping)
     if used == key.bytes:
         mapping = new(handle, name, is_read_only)
@@ -297,29 +366,6 @@ def _existing(handle: _core.Cluster, key: _Key, used: range) -> _core.Mapping | 
         mappings.pop(key, None)
         return None
     return mapping
-
-
-def _warn_of_overlap(mapping: _core.Mapping, key: _Key, whole: _Key, name: str) -> None:
-    """Warn if some of these bytes are also mapped elsewhere, and either mapping is writable."""
-    others = [whole._replace(is_reader=is_reader) for is_reader in (False, True)]
-    others += [reference.key for reference in _partial.valuerefs()]
-    for other_key in others:
-        if not key.overlaps(other_key):
-            continue
-        other = _shared.get(other_key) or _partial.get(other_key)
-        if other is not None and not (mapping.is_read_only and other.is_read_only):
-            cause = "attach(mode='r')" if other_key.is_reader != key.is_reader else "a shard"
-            facts = (
-                f"{name!r} is mapped at two addresses because of {cause}, "
-                "and at least one is writable"
-            )
-            warn(
-                OverlapWarning(
-                    f"{facts}: NumPy cannot detect overlaps between them, "
-                    "so copy() a source that overlaps its target"
-                )
-            )
-            return
 
 
 def _living() -> Iterator[_core.Mapping]:

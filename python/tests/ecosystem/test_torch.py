@@ -2,7 +2,6 @@
 
 import argparse
 import json
-import multiprocessing
 import random
 import struct
 
@@ -142,19 +141,6 @@ def test_a_rejected_checkpoint_names_the_key(name):
         mcomp.put(name, {"run": {"epoch": 1, "args": argparse.Namespace()}})
     with pytest.raises(TypeError, match=r"value\['model'\]\['weight'\]: .* on meta"):
         mcomp.put(name, {"model": torch.nn.Linear(1, 1, device="meta").state_dict()})
-
-
-def test_torch_multiprocessing_moves_a_tensor_out_of_the_cluster(name):
-    """docs/reference/limits.md warns of this. PyTorch also patches the standard module."""
-    array = mcomp.create(name, 2, "i8")
-    tensor = torch.from_dlpack(array)
-    tensor[0] = 1
-    queue = multiprocessing.SimpleQueue()
-    queue.put(tensor)
-    received = queue.get()
-    queue.close()
-    tensor[1] = 2
-    assert (received.tolist(), array[:].tolist()) == ([1, 2], [1, 0])
 
 
 def test_types_and_views_return_exactly(name):

@@ -18,14 +18,17 @@ import sys
 import time
 from collections import deque
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, SupportsIndex
 
 import numpy as np
 from numpy.typing import NDArray
 
-from mcomp import _core, _pickles
-from mcomp._errors import Error, make
+from mcomp import _core, _mapping_registry, _pickles
+from mcomp._client import reports_change
+from mcomp._errors import Error, NotFoundError, make
 from mcomp._libraries import dask_internals
+from mcomp._storage._storage import Storage
 
 if TYPE_CHECKING:
     from mcomp._array._shared_array import Array
@@ -296,6 +299,54 @@ def new(
     array = MappedArray(shape, dtype, memory, offset, strides)
     array._origin = source, memory
     return array
+
+
+def check_not_replaced(storage: Storage) -> None:
+    """Raise if the stores of a `map` block went to an array that no longer exists."""
+    # The stores have already arrived, so an outage is no reason to fail.
+    with suppress(ConnectionError, TimeoutError), _explaining_removal(storage.name):
+        storage.handle.read(storage.bounds()[0], 1)
+
+
+def copy_block(storage: Storage) -> Iterator[NDArray[Any]]:
+    """Implement `Array.map_copy`."""
+    frozen = storage.frozen()
+    start, end = frozen.bounds()
+    memory = storage.handle.map_copy(start, end - start)
+    if storage.dtype.names is not None:
+        memory.set_field_offsets(np.flatnonzero(~_inner_bytes(storage.dtype)).tolist())
+    array = np.ndarray(frozen.shape, storage.dtype, memory, 0, frozen.whole.strides)
+    try:
+        with _mapping_registry.track_copy(memory):
+            yield array
+    finally:
+        array.flags.writeable = False
+    with _explaining_removal(storage.name):
+        reports_change(memory.release)()
+
+
+def _inner_bytes(dtype: np.dtype[Any]) -> NDArray[np.bool_]:
+    """Return a mask of an element's bytes, which is true for all but the first of each scalar."""
+    if dtype.subdtype is not None:
+        base, shape = dtype.subdtype
+        return np.tile(_inner_bytes(base), math.prod(shape))
+    if dtype.fields is None:
+        return np.arange(dtype.itemsize) > 0
+    mask = np.zeros(dtype.itemsize, bool)
+    for field, offset, *_ in dtype.fields.values():
+        mask[offset : offset + field.itemsize] |= _inner_bytes(field)
+    return mask
+
+
+@contextmanager
+def _explaining_removal(name: str) -> Iterator[None]:
+    try:
+        yield
+    except NotFoundError as error:
+        raise make(
+            "not_found",
+            f"{name!r} was removed or replaced during the `with` block: attach it again",
+        ) from error
 
 
 def to_dlpack(source: Array, dtype: np.dtype[Any], copy: bool | None, **options: Any) -> Any:

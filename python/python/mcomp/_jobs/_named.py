@@ -12,7 +12,7 @@ import json
 import os
 from typing import Any
 
-from mcomp import _core
+from mcomp import _core, _mapping_registry
 from mcomp._cluster import Cluster
 from mcomp._default_client import default_client
 from mcomp._errors import Error
@@ -164,7 +164,9 @@ class Named(Cluster):
             # Our sessions end with the cluster anyway.
             with contextlib.suppress(Error):
                 client.close()
+        _mapping_registry.keep_after_end(self._core)
         _run([f"--stop={self._name}", f"--only={self._core.name}"], "stopped")
+        self._core.settle_mappings()
         for client in clients:
             client._is_stopped = True
             # Arrays that outlive the cluster must not wait for it to return.

@@ -15,6 +15,7 @@ import sys
 import warnings
 from typing import Any
 
+from mcomp import _mapping_registry
 from mcomp._client import open_core
 from mcomp._cluster import Cluster
 from mcomp._core import Dataset
@@ -376,6 +377,7 @@ class Scratch(Cluster):
             with self._end:
                 atexit.unregister(self._close_at_exit)
                 _running.remove(self)
+                self._end.callback(_mapping_registry.keep_after_end, self._core)
                 # Arrays that outlive the cluster must not wait for it to return.
                 self._end.callback(self._core.stop_waiting)
                 end = self._end_of_job(error, is_exiting)
@@ -397,6 +399,8 @@ class Scratch(Cluster):
                 raise
             # A loop that retries after a loss must not swallow Ctrl-C.
             log(str(lost))
+        finally:
+            self._core.settle_mappings()
         if lacks_only_close and self._might_resume_from_checkpoint():
             log(
                 "this job counts as interrupted, so a resume goes back to its last checkpoint, if "

@@ -274,13 +274,11 @@ class Storage:
 
     def mapped_bytes(self, mode: str, *, prefetch: bool) -> memoryview:
         """Map our bytes into this process, or reuse an existing mapping."""
-        is_reader = self.mode == "r"
         return _mapping_registry.shared(
             self.handle,
             self.allocation,
             range(*self.bounds()),
-            is_reader=is_reader,
-            is_read_only=is_reader or mode == "r",
+            is_read_only="r" in (self.mode, mode),
             prefetch=prefetch,
         )
 

@@ -32,8 +32,7 @@ pub(super) type BatchItem<'py> = (
 /// Adds one operation to a batch, without touching a Python object.
 type Step<'a> = Box<dyn FnOnce(&mut Batch<'a>) + Send + 'a>;
 
-/// Runs the operations as one batch of `cluster`, and returns the result or exception of each. The
-/// result of an addition with a key is `False` if an earlier call with that key had finished.
+/// Runs the operations as one batch of `cluster`, and returns the result or exception of each.
 pub(super) fn run(
     py: Python<'_>,
     cluster: &Cluster,
@@ -59,7 +58,6 @@ pub(super) fn run(
     // Nothing may raise between claiming a key and running the batch, because with replicas the key
     // would stay unfinished.
     let mut claims = KeyedAddition::claim_all(py, &client, &keyed)?;
-    let mut repeated_positions = Vec::new();
     let results = call(py, || {
         let mut batch = client.batch();
         let mut keyed_positions = Vec::new();
@@ -68,9 +66,6 @@ pub(super) fn run(
                 step(batch.on(handle));
             } else if let Some(claims) = &mut claims {
                 let position = batch.len();
-                if claims.is_repeated(keyed_positions.len()) {
-                    repeated_positions.push(position);
-                }
                 claims.add_to(&mut batch, keyed_positions.len());
                 keyed_positions.push(position);
             }
@@ -92,12 +87,7 @@ pub(super) fn run(
         Ok(_) => Ok(py.None()),
         Err(error) => exception_of(py, &handle.get().with_name(error)).into_py_any(py),
     };
-    let results = results.into_iter().zip(items).map(to_python);
-    let mut results = results.collect::<PyResult<Vec<_>>>()?;
-    for position in repeated_positions {
-        results[position] = false.into_py_any(py)?;
-    }
-    Ok(results)
+    results.into_iter().zip(items).map(to_python).collect()
 }
 
 /// Returns how much memory the reads will take. Nothing has touched their buffers yet.

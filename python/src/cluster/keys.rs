@@ -101,7 +101,7 @@ impl Keys {
 
 #[pymethods]
 impl Keys {
-    /// Returns whether an earlier call with the key had finished, so that nothing was added.
+    /// Adds `data` to the selection, unless an earlier call with the key has finished.
     fn add(
         &self,
         py: Python<'_>,
@@ -109,7 +109,7 @@ impl Keys {
         dtype: &str,
         selection: Selection,
         data: Data,
-    ) -> PyResult<bool> {
+    ) -> PyResult<()> {
         let element = named(ElementType::ALL, dtype)?;
         let Selection(starts, layout) = &selection;
         let starts = &starts[..];
@@ -117,7 +117,7 @@ impl Keys {
         self.handle.access(py, |_| {
             let keys = self.writer()?;
             let addition = keys.addition(key.0, element, starts, &layout.0, operands);
-            addition?.run()
+            addition?.run().map(drop)
         })
     }
 

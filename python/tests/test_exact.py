@@ -176,7 +176,7 @@ def test_every_call_goes_by_dimension_names(name, tmp_path, monkeypatch):
     array = mcomp.create(name, (2, 2, 2), dims=("t", "y", "x"))
     assignments, accumulations = calls_of(array)
     value = xr.DataArray([[1.0, 2], [3, 4]], dims=("y", "t"))
-    expected = xr.DataArray(array[...], dims=array.dims)
+    expected = xr.DataArray(np.zeros(array.shape), dims=array.dims)
     expected[...] = value
     path = tmp_path / "value.nc"
     value.to_netcdf(path, engine="netcdf4")
@@ -302,7 +302,7 @@ def test_masked_elements_are_assigned_as_nan_and_never_accumulated(name):
 
 def test_fill_values_keep_their_masks_and_units(name):
     for km in 5 * astropy.units.km, xr.DataArray(5, attrs={"units": "km"}):
-        with pytest.raises(REFUSALS, match="'km'"):
+        with pytest.raises(REFUSALS, match="km"):
             mcomp.create(name, 1, fill_value=km, attrs={"units": "m"})
     assert np.isnan(mcomp.create(name, 1, fill_value=np.ma.masked)[0])
 

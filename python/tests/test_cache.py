@@ -2,6 +2,7 @@
 
 import collections
 import contextlib
+import functools
 import multiprocessing
 import os
 import pickle
@@ -27,6 +28,9 @@ from support import TIMEOUT, kill_pid, memory_cgroup, program, stop_pid, wait_un
 
 MIB = 1 << 20
 FORK = multiprocessing.get_context("fork")
+
+# Such a cache computes only its misses. test_cache_checks.py covers the hits that others compute.
+unchecked = functools.partial(CachedDataset, check=False)
 
 pytestmark = pytest.mark.filterwarnings("error", "ignore:.*use of fork", "ignore:this snapshot")
 
@@ -102,7 +106,7 @@ def test_a_transform_can_change_its_sample_in_place(name):
         sample["values"] += 1
         return sample["values"][0]
 
-    cached = CachedDataset(Samples(9), name, transform=augment)
+    cached = unchecked(Samples(9), name, transform=augment)
     assert cached.dataset.computed == []
     for _ in range(3):
         assert cached.__getitems__([3, -1, np.int64(3)]) == [4, 9, 4]
@@ -195,7 +199,7 @@ def test_misses_use_the_datasets_own_batches(name):
             self.computed.append(indices)
             return [self.expected(index) for index in indices]
 
-    cached = CachedDataset(Batched(9), name)
+    cached = unchecked(Batched(9), name)
     assert read(cached, [1, 5]) == [[1, 5]]
     assert read(cached, [7, 5, 2]) == [[7, 2]]
     assert read(cached, [1, 2]) == []
@@ -204,22 +208,13 @@ def test_misses_use_the_datasets_own_batches(name):
         cached.__getitems__([0, 8])
 
 
-def test_a_later_program_is_told_of_stored_samples(name, caplog):
-    CachedDataset(Samples(9), name)
-    read(CachedDataset(Samples(9), name))
-    assert not caplog.messages
-    assert read(CachedDataset(Samples(9), name)) == []
-    (message,) = caplog.messages
-    assert f"mcomp.remove({name!r})" in message
-
-
 def test_an_empty_dataset_has_an_empty_cache(name):
     assert list(CachedDataset([], name)) == []
 
 
 @pytest.mark.parametrize("method", ["fork", "spawn"])
 def test_workers_share_the_cache(name, method):
-    cached = CachedDataset(Samples(200), name)
+    cached = unchecked(Samples(200), name)
     read(cached, [0])
     batches = [(cached, list(range(first, 200, 4))) for first in range(4)]
     with multiprocessing.get_context(method).Pool(2) as pool:
@@ -228,7 +223,7 @@ def test_workers_share_the_cache(name, method):
 
 
 def test_pieces_grow_by_an_eighth_and_samples_span_them(name):
-    cached = CachedDataset(Samples(400, 300_000), name)
+    cached = unchecked(Samples(400, 300_000), name)
     read(cached)
     assert read(pickle.loads(pickle.dumps(cached))) == []
     sizes = piece_sizes(name)
@@ -248,12 +243,12 @@ def test_programs_that_read_in_the_same_order_store_each_sample_once(threads, re
             return [self[index] for index in indices]
 
     def work(_):
-        cached = CachedDataset(InStep(16, 600_000 // threads), "samples")
+        cached = unchecked(InStep(16, 600_000 // threads), "samples")
         read(cached)
 
     with mcomp.scratch(3, "16MiB", replicas=replicas), ThreadPoolExecutor(threads) as pool:
         list(pool.map(work, range(threads)))
-        cached = CachedDataset(Samples(16, 600_000 // threads), "samples")
+        cached = unchecked(Samples(16, 600_000 // threads), "samples")
         assert read(cached) == []
         assert cached._store.count() == (16, reserved_bytes("samples"))
 
@@ -264,7 +259,7 @@ def test_threads_fill_one_cache_without_errors(threads, replicas):
         return cached.__getitems__(range(first, 800, threads))
 
     with mcomp.scratch(3, "32MiB", replicas=replicas), ThreadPoolExecutor(threads) as pool:
-        cached = CachedDataset(Samples(800, 20_000), "samples")
+        cached = unchecked(Samples(800, 20_000), "samples")
         list(pool.map(work, range(threads)))
         assert read(cached) == []
         assert len(piece_sizes("samples")) == 2
@@ -299,7 +294,7 @@ def halted_worker(owner, method, how, cached):
     ("owner", "method"), [(Store, "_reserve"), (Drafts, "publish"), (Pieces, "write")]
 )
 def test_a_later_miss_stores_the_samples_of_a_killed_worker(name, owner, method):
-    cached = CachedDataset(Samples(16), name)
+    cached = unchecked(Samples(16), name)
     with halted_worker(owner, method, signal.SIGKILL, cached):
         assert len(read(cached)) == 16
     assert read(cached) == []
@@ -307,7 +302,7 @@ def test_a_later_miss_stores_the_samples_of_a_killed_worker(name, owner, method)
 
 
 def test_a_stopped_worker_that_stores_late_does_no_harm(name):
-    cached = CachedDataset(Samples(32), name)
+    cached = unchecked(Samples(32), name)
     with halted_worker(Pieces, "write", signal.SIGSTOP, cached) as worker:
         assert len(read(cached)) == 32
         os.kill(worker.pid, signal.SIGCONT)
@@ -319,10 +314,10 @@ def test_a_stopped_worker_that_stores_late_does_no_harm(name):
 @pytest.mark.parametrize("recursive", [False, True])
 @pytest.mark.parametrize(("owner", "method"), [(Drafts, "publish"), (Pieces, "write")])
 def test_a_worker_of_a_removed_cache_leaves_nothing(name, recursive, owner, method, capfd):
-    cached = CachedDataset(Samples(16), name)
+    cached = unchecked(Samples(16), name)
     with halted_worker(owner, method, signal.SIGSTOP, cached) as worker:
         mcomp.remove(name, recursive=recursive)
-        successor = CachedDataset(Samples(16, 8), name)
+        successor = unchecked(Samples(16, 8), name)
         os.kill(worker.pid, signal.SIGCONT)
         worker.join(TIMEOUT)
     assert "has been removed" in capfd.readouterr().err
@@ -335,13 +330,13 @@ def test_a_worker_of_a_removed_cache_leaves_nothing(name, recursive, owner, meth
 
 
 def test_a_stopped_worker_does_not_write_into_a_restored_cache(name, capfd):
-    cached = CachedDataset(Samples(24, MIB), name)
+    cached = unchecked(Samples(24, MIB), name)
     read(cached, [0])
     saved = mcomp.snapshot()
     read(cached, list(range(1, 9)))
     with halted_worker(Pieces, "write", signal.SIGSTOP, cached) as worker:
         saved.restore(name)
-        restored = CachedDataset(Samples(24, MIB), name)
+        restored = unchecked(Samples(24, MIB), name)
         assert len(read(restored, list(reversed(range(24))))) == 23
         os.kill(worker.pid, signal.SIGCONT)
         worker.join(TIMEOUT)
@@ -350,18 +345,18 @@ def test_a_stopped_worker_does_not_write_into_a_restored_cache(name, capfd):
 
 
 def test_removing_again_frees_the_pieces_whose_index_is_gone(name):
-    read(CachedDataset(Samples(3), name))
+    read(unchecked(Samples(3), name))
     mcomp.raw.free(name)
     mcomp.remove(name)
     assert mcomp.ls(name) == []
 
 
 def test_removing_spares_other_values_below_the_name(name):
-    read(CachedDataset(Samples(3), name))
+    read(unchecked(Samples(3), name))
     mcomp.put(f"{name}/notes", "text")
     mcomp.remove(name)
     assert mcomp.ls(name) == [f"{name}/notes"]
-    read(CachedDataset(Samples(3), f"{name}/inner"))
+    read(unchecked(Samples(3), f"{name}/inner"))
     mcomp.remove(name, recursive=True)
     assert mcomp.ls(name) == []
 
@@ -386,7 +381,7 @@ def test_workers_are_killed_and_snapshots_are_taken_while_it_fills(tmp_path):
     snapshots = []
     with mcomp.scratch(3, snapshots=tmp_path):
         # One piece suffices, so that no killed creator delays this test.
-        cached = CachedDataset(Samples(6000, 400), "samples")
+        cached = unchecked(Samples(6000, 400), "samples")
         read(cached, [0])
         allowed = FORK.RawValue("i", 0)
         workers = collections.deque(start_worker() for _ in range(16))
@@ -407,14 +402,14 @@ def test_workers_are_killed_and_snapshots_are_taken_while_it_fills(tmp_path):
             end(worker)
     for servers, (share, path) in zip((1, 2, 4), snapshots, strict=True):
         with mcomp.scratch(servers, resume=path):
-            cached = CachedDataset(Samples(6000, 400), "samples")
+            cached = unchecked(Samples(6000, 400), "samples")
             assert 0 < len(read(cached)) <= (1 - share) * len(cached)
             assert read(cached) == []
 
 
 def test_a_restarted_server_costs_no_error():
     with mcomp.scratch(2), ThreadPoolExecutor(4) as pool:
-        cached = CachedDataset(Samples(1500, 40_000), "samples")
+        cached = unchecked(Samples(1500, 40_000), "samples")
         epochs = [pool.submit(read, cached, list(range(first, 1500, 4))) for first in range(4)]
         for pieces in 1, 3:
             wait_until(lambda pieces=pieces: len(mcomp.ls("samples/")) >= pieces)
@@ -431,7 +426,7 @@ def test_a_restarted_server_costs_no_error():
 def test_a_store_with_an_unknown_outcome_costs_no_error(step, caplog):
     """One step of the store goes to a stopped server, through a client that soon gives up."""
     with mcomp.scratch(1) as cluster, mcomp.connect(cluster.config, timeout=1) as hasty:
-        cached = CachedDataset(Samples(8), "samples", size=4096)
+        cached = unchecked(Samples(8), "samples", size=4096)
         read(cached, [0])
         server = mcomp.status()[0]["pid"]
         store = Store(hasty._client, "samples", cached._store._id, len(cached), 4096)
@@ -458,11 +453,11 @@ def test_a_store_with_an_unknown_outcome_costs_no_error(step, caplog):
             os.kill(server, signal.SIGCONT)
         assert "might not have stored some samples" in caplog.text
         # The server can still execute the step, and so take a claim from us or mark the cache full.
-        wait_until(lambda: read(CachedDataset(Samples(8), "samples")) == [])
+        wait_until(lambda: read(unchecked(Samples(8), "samples")) == [])
 
 
 def test_a_full_cache_warns_once_and_then_writes_nothing(name):
-    cached = CachedDataset(Samples(100, 10_000), name, size="256KiB")
+    cached = unchecked(Samples(100, 10_000), name, size="256KiB")
     other = pickle.loads(pickle.dumps(cached))
     with pytest.warns(RuntimeWarning, match="full at .* above 256 KiB.* leave room") as caught:
         read(cached)
@@ -473,10 +468,10 @@ def test_a_full_cache_warns_once_and_then_writes_nothing(name):
 
     index = mcomp.raw.read(name)
     assert read(other) == list(range(25, 100))
-    assert len(read(CachedDataset(Samples(100, 10_000), name, size=256 << 10))) == 75
+    assert len(read(unchecked(Samples(100, 10_000), name, size=256 << 10))) == 75
     assert mcomp.raw.read(name) == index
 
-    larger = CachedDataset(Samples(100, 10_000), name, size="1MiB")
+    larger = unchecked(Samples(100, 10_000), name, size="1MiB")
     assert len(read(larger)) == 75
     assert read(cached) == []
     assert sum(piece_sizes(name)) == MIB
@@ -486,18 +481,18 @@ def test_it_leaves_half_of_a_cluster_with_a_size_and_reopens_when_there_is_room(
     with mcomp.scratch(2, "8MiB"):
         mcomp.create("table", 12 * MIB, "u1", split=True)
         with pytest.warns(RuntimeWarning, match="more memory"):
-            read(CachedDataset(Samples(70, 100_000), "samples"))
+            read(unchecked(Samples(70, 100_000), "samples"))
         assert 1.9 * MIB < sum(piece_sizes("samples")) <= 2 * MIB
-        assert len(read(CachedDataset(Samples(70, 100_000), "samples"))) == 50
+        assert len(read(unchecked(Samples(70, 100_000), "samples"))) == 50
         mcomp.remove("table")
-        cached = CachedDataset(Samples(70, 100_000), "samples")
+        cached = unchecked(Samples(70, 100_000), "samples")
         assert len(read(cached)) == 50
         assert read(cached) == []
 
 
 def test_a_size_beyond_the_memory_makes_it_full():
     with mcomp.scratch(1, "4MiB"):
-        cached = CachedDataset(Samples(70, 100_000), "samples", size="1GiB")
+        cached = unchecked(Samples(70, 100_000), "samples", size="1GiB")
         with pytest.warns(RuntimeWarning, match="more memory"):
             read(cached)
         assert 3 * MIB < reserved_bytes("samples") < 4 * MIB
@@ -535,7 +530,7 @@ with mcomp.scratch(2):
 
 
 def fill_in_task(name):
-    return len(read(CachedDataset(Samples(9), name)))
+    return len(read(unchecked(Samples(9), name)))
 
 
 def test_a_dask_task_that_fills_it_is_no_writer(name, monkeypatch):
@@ -605,11 +600,11 @@ def test_the_datasets_exception_passes_through(name):
 
     with pytest.raises(FileNotFoundError, match="nothing is named"):
         CachedDataset(Missing(3), name)[1]
-    assert read(CachedDataset(Samples(3), name)) == [0, 1, 2]
+    assert read(unchecked(Samples(3), name)) == [0, 1, 2]
 
 
 def test_a_wrong_entry_or_a_missing_piece_is_an_error(name):
-    cached = CachedDataset(Samples(8), name)
+    cached = unchecked(Samples(8), name)
     read(cached)
     start, length = struct.unpack("<QQ", mcomp.raw.read((name, 32 + 8), 16))
     other = mcomp.raw.read((name, 32 + 7 * 32 + 8), 16)
@@ -621,7 +616,7 @@ def test_a_wrong_entry_or_a_missing_piece_is_an_error(name):
     assert read(cached, [1]) == []
     mcomp.remove(mcomp.ls(f"{name}/")[0])
     mcomp.raw.write((name, 32 + 8), bytes(16))
-    for each in cached, CachedDataset(Samples(8), name):
+    for each in cached, unchecked(Samples(8), name):
         for index in 0, 1:
             with pytest.raises(ValueError, match="is damaged"):
                 each[index]

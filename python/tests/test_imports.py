@@ -25,6 +25,7 @@ PICKLED = [
     "mcomp._shards.Shard",
     "mcomp._snapshots._unpickle",
     "mcomp.cache.CachedDataset",
+    "mcomp.cache._audit._audit_of",
     "mcomp.cache._store._unpickle",
     "mcomp.errors.NotFoundError",
     "mcomp.ragged.Ragged",

@@ -187,7 +187,8 @@ def test_pickled_handles_load_and_say_what_they_referred_to(source, full):
 def check_cache():
     """Our dataset has other samples than the cached one had, so we can tell a hit from a miss."""
     *cached, _ = values.samples()
-    cache = CachedDataset(["computed"] * (len(cached) + 1), "cache", allow_pickle=True)
+    others = ["computed"] * (len(cached) + 1)
+    cache = CachedDataset(others, "cache", allow_pickle=True, check=False)
     assert_same([*cached, "computed"], [cache[index] for index in range(len(cache))])
     cache.dataset = None
     assert_same([*cached, "computed"], [cache[index] for index in range(len(cache))])

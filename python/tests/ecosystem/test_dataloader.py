@@ -74,6 +74,31 @@ def test_a_cached_tensor_keeps_its_attributes(name):
     assert mcomp.cache.CachedDataset([image], name, allow_pickle=True)[0].path == "a.jpg"
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.uint8])
+def test_a_loaders_worker_notices_changed_tensors(name, dtype):
+    table = torch.ones(8, 3, dtype=dtype)
+    cached = mcomp.cache.CachedDataset(table, name)
+    loader = DataLoader(cached, 4, num_workers=1, multiprocessing_context="fork")
+    for _ in range(2):
+        assert torch.equal(torch.cat(list(loader)), table)
+    table *= 2
+    with pytest.raises(ValueError, match=r"was 1.*, and is now 2.*check=False"):
+        list(loader)
+
+
+def test_a_check_of_the_cache_preserves_the_random_state_of_pytorch(name):
+    class Seeding(list):
+        def __getitem__(self, index):
+            torch.manual_seed(index)
+            return torch.rand(3)
+
+    cached = mcomp.cache.CachedDataset(Seeding([None]), name)
+    miss = cached[0]
+    before = torch.manual_seed(7).get_state()
+    assert torch.equal(cached[0], miss)
+    assert torch.equal(torch.get_rng_state(), before)
+
+
 def test_the_remedies_for_a_sparse_matrix_work(name):
     matrix = scipy.sparse.coo_array(np.diag([0, 5, 7]))
     with pytest.raises(TypeError, match="cannot be stored: pass allow_pickle=True"):

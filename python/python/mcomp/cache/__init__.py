@@ -16,7 +16,7 @@ Examples
 from __future__ import annotations
 
 import operator
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, SupportsIndex
 
 from mcomp import _core, _display
@@ -24,6 +24,8 @@ from mcomp._default_client import default_client
 from mcomp._errors import Error, UsageError, make
 from mcomp._named_bytes import is_instance
 from mcomp._objects import _codec
+from mcomp.cache._audit import Audit, preserved_random_states
+from mcomp.cache._compare import first_difference
 from mcomp.cache._store import Entry, NewSample, Store
 
 __all__ = ["CachedDataset"]
@@ -47,8 +49,7 @@ class CachedDataset:
         return the same sample for an index in every process, so wrap the whole dataset and split it
         afterwards. The constructor reads no sample.
     name : str
-        The cache's identity. Nothing detects a change of the dataset's code or files, so change the
-        name too.
+        The cache's identity. Change it along with the dataset's code or files.
     transform : callable, optional
         Applied to the whole sample on every access, and never cached. Put anything random here. It
         can change its argument in place.
@@ -60,6 +61,9 @@ class CachedDataset:
     allow_pickle : bool, default False
         Pickle the samples that can't be stored otherwise, and load such samples. Any client of the
         cluster can then make this process run arbitrary code.
+    check : bool, default True
+        Compute each process's hits number 1, 2, 4, 8 and so on again, to notice a dataset that has
+        changed or is random. After a mismatch, every access raises `ValueError`. See the notes.
 
     Attributes
     ----------
@@ -87,25 +91,33 @@ class CachedDataset:
     The arrays of one batch are views of one private buffer, so copy any that you keep for long. If
     the cache has been removed, an access raises `FileNotFoundError`.
 
+    The check compares samples before `transform`. Types, keys, shapes, integers and bytes must be
+    equal, and floats within 0.1 % of their array's largest finite value. It skips text, and can
+    miss a change to only a few samples. If the dataset raises, perhaps because its files are gone,
+    you get the cached sample. The global random states of Python, NumPy and PyTorch are preserved.
+
     In a subclass that overrides both methods, ``super().__getitem__`` returns the cached sample
     without calling the subclass's `__getitems__`.
 
     Examples
     --------
     >>> class Ramps:
+    ...     step = 1
     ...     def __len__(self):
     ...         return 100
     ...     def __getitem__(self, index):
-    ...         print("computing", index)
-    ...         return {"ramp": np.arange(index), "label": index % 2}
+    ...         return {"ramp": self.step * np.arange(index), "label": index % 2}
     ...
     >>> ramps = mcomp.cache.CachedDataset(Ramps(), "ramps-v1")
     >>> ramps[3]
-    computing 3
     {'ramp': array([0, 1, 2]), 'label': 1}
-    >>> ramps[3]
-    {'ramp': array([0, 1, 2]), 'label': 1}
+    >>> Ramps.step = 2
+    >>> ramps[3]  # doctest: +ELLIPSIS
+    Traceback (most recent call last):
+    mcomp.errors.UsageError: the dataset's sample 3 differs from the one in the cache...
     """
+
+    _audit: Audit | None = None
 
     def __init__(
         self,
@@ -115,6 +127,7 @@ class CachedDataset:
         transform: Callable[[Any], Any] | None = None,
         size: int | str | None = None,
         allow_pickle: bool = False,
+        check: bool = True,
     ) -> None:
         if not isinstance(name, str):
             raise TypeError(f"name has type {type(name).__name__}: pass the dataset, then a str")
@@ -125,6 +138,8 @@ class CachedDataset:
         self.dataset = dataset
         self.transform = transform
         self._allow_pickle = allow_pickle
+        if check:
+            self._audit = Audit.start()
         self._store = Store.open(default_client.core, name, len(dataset), _bytes_of(size))
 
     def __len__(self) -> int:
@@ -138,6 +153,8 @@ class CachedDataset:
 
     def __getitems__(self, indices: Iterable[SupportsIndex]) -> list[Any]:
         """Return a list of samples, as PyTorch's `DataLoader` asks. Hits take two round trips."""
+        if self._audit is not None and self._audit.mismatch is not None:
+            raise make("usage", self._audit.mismatch)
         entries = self._store.look_up([self._checked(index) for index in indices])
         hits = iter(self._load([entry for entry in entries if entry.length > 0]))
         misses = iter(self._compute([entry for entry in entries if entry.length == 0]))
@@ -166,7 +183,38 @@ class CachedDataset:
         return position % length
 
     def _load(self, entries: list[Entry]) -> list[Any]:
-        return list(map(self._decoded, entries, self._store.read(entries)))
+        encodings = self._store.read(entries)
+        samples = list(map(self._decoded, entries, encodings))
+        if self._audit is not None:
+            for at in self._audit.count_hits(len(entries)):
+                if difference := self._difference(entries[at], encodings[at], samples[at]):
+                    name = self._store.name
+                    self._audit.mismatch = (
+                        f"the dataset's sample {entries[at].sample} differs from the one in the "
+                        f"cache {name!r} ({difference}): if the dataset has changed or is random, "
+                        "move any random step to transform=, and create a CachedDataset with a new "
+                        f"name or after mcomp.remove({name!r}). To accept the cached samples, pass "
+                        "check=False"
+                    )
+                    raise make("usage", self._audit.mismatch)
+        return samples
+
+    def _difference(self, entry: Entry, encoding: memoryview, sample: Any) -> str | None:
+        """Describe how a hit differs from what a miss would return now, if it does."""
+        with preserved_random_states():
+            try:
+                [fresh] = self._fetch([entry.sample])
+            except Exception:
+                # A job that resumes on other machines might have the cache, but not the files.
+                return None
+        try:
+            fresh_encoding = self._encoded(entry, fresh).encoding
+        except (TypeError, ValueError) as error:
+            return str(error)
+        # A stored encoding is followed by padding.
+        if fresh_encoding == encoding[: len(fresh_encoding)]:
+            return None
+        return first_difference(sample, self._decoded(entry, fresh_encoding))
 
     def _compute(self, entries: list[Entry]) -> list[Any]:
         """Get the samples of empty entries from the dataset, and store them if we can.
@@ -175,23 +223,25 @@ class CachedDataset:
         """
         if not entries:
             return []
-        get_batch = getattr(self.dataset, "__getitems__", None)
-        new_samples = []
-        if get_batch is None:
-            # A dataset can reuse a buffer, so we encode each sample before we ask for the next one.
-            for entry in entries:
-                new_samples.append(self._encoded(entry, self.dataset[entry.sample]))
-        else:
-            batch = get_batch([entry.sample for entry in entries])
-            _check_batch(batch, len(entries))
-            for entry, sample in zip(entries, batch, strict=True):
-                new_samples.append(self._encoded(entry, sample))
+        # A dataset can reuse a buffer, so we encode each sample before we ask for the next one.
+        fetched = self._fetch([entry.sample for entry in entries])
+        new_samples = [self._encoded(*each) for each in zip(entries, fetched, strict=True)]
         # Decoding comes first, so that we never store a pickle that can't be loaded.
         samples = [self._decoded(entry, encoding) for entry, encoding in new_samples]
         header = self._store.read_header()
         if not header.is_full:
             self._store.add(header, new_samples)
         return samples
+
+    def _fetch(self, indices: list[int]) -> Iterator[Any]:
+        get_batch = getattr(self.dataset, "__getitems__", None)
+        if get_batch is None:
+            for index in indices:
+                yield self.dataset[index]
+        else:
+            batch = get_batch(indices)
+            _check_batch(batch, len(indices))
+            yield from batch
 
     def _encoded(self, entry: Entry, sample: Any) -> NewSample:
         try:

@@ -133,11 +133,6 @@ class Store:
         store = cls(Client(core), name, cache_id, length, limit)
         store._opened = store._open_index(index)
         header = store.read_header()
-        if header.cursor > 0:
-            _display.log(
-                f"the cache {name!r} already has {_display.size(header.cursor)} of samples: if "
-                f"they are out of date, choose a new name, or call mcomp.remove({name!r})"
-            )
         if header.is_full:
             store._reopen_if_possible(header)
         return store

@@ -10,8 +10,10 @@
 use std::collections::BTreeMap;
 
 use mcomp_client::meta::{Allocation, AllocationSpec, Extent, Fence, Owner, SpaceReport};
+use mcomp_client::snapshot::requests::check_complete;
 use mcomp_client::{Cluster, Error, OpenPlace, Options, Place, Role, Session};
 use mcomp_config::Config;
+use mcomp_snapshot::SnapshotError;
 use mcomp_wire::control::SnapshotCreated;
 use serde::Serialize;
 use uuid::Uuid;
@@ -408,6 +410,16 @@ fn fraction(part: u64, whole: u64) -> f64 {
     } else {
         part as f64 / whole as f64
     }
+}
+
+/// Takes a snapshot. If it lacks the names or some blocks, its file stays, but this fails.
+pub(crate) fn take_snapshot(
+    config: &Config,
+    incremental: bool,
+) -> Result<SnapshotCreated, SnapshotError> {
+    let created = mcomp_snapshot::create(config, incremental, &mut drop)?;
+    check_complete(&created)?;
+    Ok(created)
 }
 
 impl SnapshotReply {

@@ -21,7 +21,7 @@ use uuid::Uuid;
 pub use crate::request_error::RequestError;
 use crate::transport::outage::warn;
 use crate::{Cluster, Error};
-use requests::{flaw_of, request_with_key, wait_for_queue};
+use requests::{check_complete, request_with_key, wait_for_queue};
 
 thread_local! {
     /// The warning of this thread's last snapshot, which we don't repeat at every checkpoint.
@@ -81,10 +81,7 @@ impl Cluster {
     /// Like [`Cluster::snapshot`], but can save only the changes, and delete older snapshots.
     pub fn snapshot_with(&self, options: SnapshotOptions) -> Result<Snapshot, Error> {
         let (_, created) = self.request_snapshot(options, &mut |_| {})?;
-        // A program must not mistake such a file for its checkpoint.
-        if let Some(flaw) = flaw_of(&created) {
-            return Err(RequestError::Incomplete(flaw).into());
-        }
+        check_complete(&created)?;
         let previous = LAST_WARNING.try_with(|last| last.replace(created.warning.clone()));
         if let Some(warning) = &created.warning
             && previous.as_ref() != Ok(&created.warning)

@@ -5,7 +5,7 @@ use std::io::ErrorKind;
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
 
-use mcomp_client::snapshot::requests::flaw_of;
+use mcomp_client::snapshot::requests::check_complete;
 use mcomp_client::snapshot::{RequestError, SnapshotOptions};
 use mcomp_client::{Outcome, Status};
 use mcomp_config::{Config, ConfigError, Search};
@@ -34,7 +34,7 @@ pub(crate) struct Created {
     master: String,
     /// The ID of the snapshot's cut, the instant that it captures.
     cut: String,
-    /// What is missing from the snapshot or has slowed it down, if anything.
+    /// What has slowed the snapshot down or is wrong with its folder, if anything.
     flaw: Option<String>,
 }
 
@@ -49,12 +49,14 @@ pub(crate) fn create_snapshot(
 ) -> PyResult<Created> {
     let (master, created) = call(py, || {
         let options = SnapshotOptions { incremental, keep };
-        Ok(cluster
+        let (master, created) = cluster
             .client
-            .request_snapshot(options, &mut |at| report(&progress, at.done, at.total))?)
+            .request_snapshot(options, &mut |at| report(&progress, at.done, at.total))?;
+        check_complete(&created)?;
+        Ok((master, created))
     })?;
     Ok(Created {
-        flaw: flaw_of(&created).or(created.warning),
+        flaw: created.warning,
         path: created.path.into(),
         master,
         cut: created.cut.to_string(),
@@ -203,15 +205,11 @@ impl Dataset {
         to: &str,
         progress: Py<PyAny>,
     ) -> PyResult<Vec<String>> {
+        let client = cluster.access(py, |_| cluster.writer())?;
         call(py, || {
             let restore = PrefixRestore::prepare(&self.0, prefix, to)?;
             let mut progress = |done, total| report(&progress, done, total);
-            restore.run(
-                &cluster.client,
-                &cluster.session,
-                &cancellation(),
-                &mut progress,
-            )?;
+            restore.run(&client, &cluster.session, &cancellation(), &mut progress)?;
             Ok(restore.names().map(str::to_owned).collect())
         })
     }

@@ -416,3 +416,26 @@ def test_quiet_restores_are_one_instant_and_disturb_no_other_name():
         "no allocation belongs to two versions"
     )
     assert len({mcomp.get(name)[0] for name in names}) == 1
+
+
+def test_a_snapshot_with_a_lost_block_is_an_error_that_names_its_file(tmp_path):
+    with mcomp.scratch(1, "1MiB", snapshots=tmp_path) as cluster:
+        blocks = mcomp.put("blocks", np.ones((3, 4096), "u1"))
+        number = cluster._core.find("blocks").addr // 4096
+        with open(f"/dev/shm/mcomp.{cluster.name}.0", "r+b") as segment:
+            # Set the block's flag "torn". See docs/internals/segment.md.
+            os.pwrite(segment.fileno(), b"\1", 4096 + number * 64 + 56)
+
+        with pytest.raises(mcomp.errors.FileError, match="has 1 poisoned") as raised:
+            mcomp.snapshot()
+        [path] = [word for word in str(raised.value).split() if word.endswith(".mcs")]
+        assert mcomp.open_snapshot(path)["blocks"][2].all()
+
+        line = [sys.executable, "-m", "mcomp"]
+        created = subprocess.run([*line, "snapshot", "create"], capture_output=True, check=False)
+        assert (created.returncode, created.stdout) == (65, b"")
+        shell = subprocess.run([*line, "shell"], input=b'{"op":"snapshot"}', capture_output=True)
+        assert json.loads(shell.stdout)["kind"] == "bad_data"
+
+        blocks[0] = 2
+        assert mcomp.snapshot()["blocks"][:, 0].tolist() == [2, 1, 1]

@@ -14,6 +14,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context;
 use indicatif::BinaryBytes;
 use mcomp_client::snapshot::SnapshotOptions;
+use mcomp_client::snapshot::requests::check_complete;
 use mcomp_client::{Cluster, Options};
 use mcomp_config::{Config, ConfigError};
 use mcomp_launch::interrupt;
@@ -21,7 +22,8 @@ use mcomp_snapshot::file::{
     Chain, FileError, FileKeys, Folder, PruneScope, SnapshotEntry, SnapshotFile, SnapshotState,
 };
 use mcomp_snapshot::{
-    SnapshotPath, create_as, is_in_object_store, snapshotter_status, wait_for_object_store,
+    SnapshotError, SnapshotPath, create_as, is_in_object_store, snapshotter_status,
+    wait_for_object_store,
 };
 use mcomp_wire::control::{SnapshotCreate, SnapshotCreated, SnapshotProgress};
 use mcomp_wire::printable;
@@ -199,9 +201,10 @@ fn create(globals: &Globals, which: FolderFlag, args: &CreateArgs) -> anyhow::Re
     if which.backup {
         created.path = folder.join(&created.name).display().to_string();
     }
+    check_complete(&created).map_err(SnapshotError::from)?;
     output::reply(globals.json, SnapshotReply::of(&created), &created.path)?;
     globals.note_on_terminal(created_note(&created, args.incremental));
-    if let Some(warning) = created_warning(&created) {
+    if let Some(warning) = &created.warning {
         globals.note(warning);
     }
     Ok(Exit::DONE)
@@ -221,18 +224,6 @@ fn note_backup_error(globals: &Globals, config: &Config) -> bool {
     !error.is_empty()
 }
 
-/// Returns a warning if a new snapshot is incomplete, because it has poisoned (unreadable) blocks
-/// or no allocation table.
-pub(crate) fn created_warning(created: &SnapshotCreated) -> Option<String> {
-    let poisoned = poisoned_text(created.poisoned_blocks)
-        .map(|poisoned| format!("the snapshot has {poisoned}: see `mcomp health`"));
-    let warnings = poisoned
-        .into_iter()
-        .chain(allocations_warning(created))
-        .chain(created.warning.clone());
-    warnings.reduce(|first, second| format!("{first}; {second}"))
-}
-
 /// Describes a snapshot's number of poisoned (unreadable) blocks. Returns `None` if there are none.
 pub(crate) fn poisoned_text(blocks: u64) -> Option<String> {
     (blocks > 0).then(|| {
@@ -241,12 +232,6 @@ pub(crate) fn poisoned_text(blocks: u64) -> Option<String> {
             output::count(blocks as usize, "poisoned block")
         )
     })
-}
-
-fn allocations_warning(created: &SnapshotCreated) -> Option<String> {
-    let text = "the snapshot has no allocation table, because the metadata was unavailable: a \
-                restore leaves nothing allocated";
-    created.allocations.is_none().then(|| text.to_owned())
 }
 
 fn created_note(created: &SnapshotCreated, incremental: bool) -> String {

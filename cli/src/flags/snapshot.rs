@@ -46,8 +46,8 @@ pub(crate) enum SnapshotCommand {
     #[command(after_help = "\
 Without --keep, the file stays until you delete it or run `mcomp snapshot prune --all`. If \
 mcomp.cfg sets snapshot.backup, the command also waits for a verified backup copy, retrying for 3 \
-minutes during an outage. If that fails, it exits with 69, and the copy is made later. Torn or \
-lost blocks are saved as poisoned.
+minutes during an outage. If that fails, it exits with 69, and the copy is made later. If blocks \
+are torn or lost, or the names are unavailable, it saves the rest and exits with 65.
 
 Examples:
   mcomp snapshot create

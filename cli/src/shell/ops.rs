@@ -515,15 +515,11 @@ pub(super) const OPERATIONS: &[Operation] = &[
                 "number",
                 "time from the request to the finished file, in microseconds",
             ),
-            reply(
-                "allocations",
-                "number or null",
-                "saved allocations; null if the metadata was unavailable",
-            ),
+            reply("allocations", "number", "saved allocations"),
             reply(
                 "poisoned_blocks",
                 "number",
-                "number of blocks that were torn or lost when the snapshot was taken",
+                "always 0, because torn or lost blocks are the error bad_data",
             ),
         ],
         example: r#"{"op":"snapshot"}"#,

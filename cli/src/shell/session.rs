@@ -20,7 +20,7 @@ use crate::exit::{CliError, Exit};
 use crate::globals::Globals;
 use crate::operations::{
     self, AllocationReply, ExchangeReply, FreeReply, ListReply, ReleaseReply, RenewReply,
-    SnapshotReply, SpaceReply, ValueReply, WholeAllocation,
+    SnapshotReply, SpaceReply, ValueReply, WholeAllocation, take_snapshot,
 };
 
 /// The most bytes that one read request can return.
@@ -205,8 +205,7 @@ impl ShellState {
             )),
             ShellRequest::Snapshot { incremental } => {
                 let config = cluster.admin().current_config(&self.config);
-                let created = mcomp_snapshot::create(&config, incremental, &mut |_| ())?;
-                ShellReply::Snapshot(SnapshotReply::of(&created))
+                ShellReply::Snapshot(SnapshotReply::of(&take_snapshot(&config, incremental)?))
             }
         })
     }

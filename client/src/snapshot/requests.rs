@@ -139,22 +139,28 @@ pub fn wait_for_queue<T>(
     }
 }
 
-/// Describes what is missing from a new snapshot and what to do, or returns `None` if it is
-/// complete.
-pub fn flaw_of(created: &SnapshotCreated) -> Option<String> {
+/// Fails if a new snapshot lacks the names or some blocks, so that nobody mistakes it for a
+/// checkpoint. Its file stays, because it might hold all that is left of the memory.
+///
+/// # Errors
+///
+/// [`RequestError::Incomplete`], which says what is missing and what to do.
+pub fn check_complete(created: &SnapshotCreated) -> Result<(), RequestError> {
     let path = &created.path;
     if created.allocations.is_none() {
-        return Some(format!(
-            "the snapshot {path} contains no names, because the metadata was unavailable: take \
-             another snapshot"
-        ));
+        return Err(RequestError::Incomplete(format!(
+            "the snapshot {path} contains no names, because the metadata was unavailable: bring \
+             back a majority of the servers, and take another snapshot"
+        )));
     }
     let blocks = created.poisoned_blocks;
-    (blocks > 0).then(|| {
-        format!(
-            "the snapshot {path} has {blocks} poisoned (torn or lost) blocks: run `mcomp health`"
-        )
-    })
+    if blocks > 0 {
+        return Err(RequestError::Incomplete(format!(
+            "the snapshot {path} has {blocks} poisoned (torn or lost) blocks: repair them as \
+             `mcomp health` says, and take another snapshot"
+        )));
+    }
+    Ok(())
 }
 
 /// Fails if `stand_in` has saved a job's snapshot in a folder that this machine doesn't see. The

@@ -176,17 +176,17 @@ fn check_unchanged_contents(client: &Client) {
 }
 
 fn write_snapshots(mut cluster: Cluster, folder: &Path) {
-    let save = |cluster: &Cluster, args: &[&str]| {
-        let printed = String::from_utf8(cluster.ok(args)).expect("a path");
-        let path = Path::new(printed.trim());
-        let bytes = fs::read(path).expect("the snapshot");
-        fs::write(folder.join(path.file_name().expect("a file")), bytes).expect("a copy");
+    let save = |cluster: &Cluster, incremental: bool| {
+        let created = mcomp_snapshot::create(&cluster.config(), incremental, &mut drop);
+        let created = created.expect("a snapshot");
+        let bytes = fs::read(created.path).expect("the snapshot");
+        fs::write(folder.join(created.name), bytes).expect("a copy");
     };
     let session = cluster.client().session_with_ttl(HOUR).expect("a session");
     write_first_contents(&cluster, &session);
-    save(&cluster, &["snapshot", "create"]);
+    save(&cluster, false);
     write_later_contents(&mut cluster, &session);
-    save(&cluster, &["snapshot", "create", "--incremental"]);
+    save(&cluster, true);
 }
 
 fn write_server_files(mut cluster: Cluster, folder: &Path) {

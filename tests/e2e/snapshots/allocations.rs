@@ -203,7 +203,7 @@ fn lock_fails_if_the_lock_was_lost_meanwhile() {
 }
 
 /// Two of three servers have lost their logs, so there is no majority. A snapshot must still save
-/// the memory.
+/// the memory, before it fails.
 #[test]
 fn timed_a_snapshot_works_without_a_metadata_majority() {
     let (mut cluster, allocated) = with_allocations(3, "64KiB");
@@ -218,18 +218,10 @@ fn timed_a_snapshot_works_without_a_metadata_majority() {
     for id in 0..3 {
         cluster.start_server(id);
     }
-    let created = cluster.run(&["snapshot", "create"]);
-    assert!(
-        String::from_utf8_lossy(&created.stderr).contains("leaves nothing allocated"),
-        "{created:?}"
-    );
-    let path = PathBuf::from(String::from_utf8(created.stdout).expect("a path").trim());
-    let shown = json(&cluster.ok(&[
-        "snapshot",
-        "show",
-        path.to_str().expect("a plain path"),
-        "--json",
-    ]));
+    let error = String::from_utf8(cluster.exits(65, &["snapshot", "create"]).stderr).expect("text");
+    assert!(error.contains("contains no names"), "{error}");
+    let path = error.split(' ').find(|word| word.ends_with(".mcs"));
+    let shown = json(&cluster.ok(&["snapshot", "show", path.expect("a path"), "--json"]));
     assert_eq!(
         (&shown["allocations"], &shown["state"]),
         (&Value::Null, &Value::from("complete"))

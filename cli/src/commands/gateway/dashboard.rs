@@ -12,11 +12,11 @@ use serde::Serialize;
 use serde_json::json;
 
 use crate::commands::allocations::shown_labels;
-use crate::commands::snapshot::created_warning;
 use crate::commands::up;
 use crate::exit::{ErrorReport, Exit};
 use crate::flags::Buttons;
 use crate::globals::Globals;
+use crate::operations::take_snapshot;
 
 /// How many bytes from the start of an allocation the web page shows.
 const SHOWN_BYTES: u64 = 128;
@@ -74,8 +74,8 @@ impl ClusterDashboard {
     fn execute(&self, action: Action) -> anyhow::Result<String> {
         let request = match action {
             Action::Snapshot => {
-                let created = mcomp_snapshot::create(&self.globals.config()?, false, &mut |_| {})?;
-                let warning = created_warning(&created).map(|warning| format!("; {warning}"));
+                let created = take_snapshot(&self.globals.config()?, false)?;
+                let warning = created.warning.map(|warning| format!("; {warning}"));
                 return Ok(format!(
                     "created {}{}",
                     created.name,

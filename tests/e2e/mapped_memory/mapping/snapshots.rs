@@ -345,17 +345,17 @@ fn lost_blocks_are_saved_as_poisoned_and_restored_as_lost() {
     let cluster = &machines.cluster;
     wait_until("the blocks are poisoned", || torn_blocks(cluster) == 2);
 
-    assert!(said(cluster, 0, &["snapshot", "create"]).contains("2 poisoned blocks"));
+    assert!(said(cluster, 65, &["snapshot", "create"]).contains("has 2 poisoned"));
     cluster
         .client()
         .write_at(exact, &5u64.to_le_bytes())
         .expect("a write");
-    let created = run_json(cluster, &["snapshot", "create", "--incremental"]);
-    let file = created["path"].as_str().expect("a path");
+    let created = mcomp_snapshot::create(&cluster.config(), true, &mut drop).expect("a snapshot");
+    let file = created.path.as_str();
     assert_eq!(
         json!([
-            created["full"],
-            created["poisoned_blocks"],
+            created.full,
+            created.poisoned_blocks,
             unpoisoned["poisoned_blocks"]
         ]),
         json!([false, 2, 0])

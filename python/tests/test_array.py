@@ -296,6 +296,18 @@ def test_lists_are_shared():
     values.shm.unlink()
 
 
+def test_a_list_has_its_items_as_soon_as_it_has_a_name(name, monkeypatch):
+    seen = []
+
+    def attach_first(*arguments):
+        monkeypatch.undo()
+        seen.extend(ShareableList(name=name))
+        return mcomp._mapping_registry.new(*arguments)
+
+    monkeypatch.setattr(mcomp._mapping_registry, "new", attach_first)
+    assert list(ShareableList([1, "two"], name=name)) == seen == [1, "two"]
+
+
 def test_values_are_not_changed_in_silence(name):
     with pytest.raises(TypeError, match="mask"):
         mcomp.put(name, np.ma.array([1, 2], mask=[0, 1]))

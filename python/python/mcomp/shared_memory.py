@@ -28,11 +28,13 @@ def _make_filename() -> str:
     return f"psm_{uuid.uuid4().hex[:8]}"
 
 
-def _create(core: _core.Cluster, name: str | None, size: int) -> _core.Allocation:
-    """Allocate zero-filled memory under `name`, or under an unused random name."""
+def _create(
+    core: _core.Cluster, name: str | None, size: int, data: bytearray | None = None
+) -> _core.Allocation:
+    """Store `data`, or else zeros, under `name` or under an unused random name."""
     while True:
         try:
-            return _named_bytes.store(core, name or _make_filename(), None, size)
+            return _named_bytes.store(core, name or _make_filename(), data, size)
         except ExistsError:
             if name:
                 raise
@@ -104,6 +106,9 @@ class SharedMemory:
             allocation = _create(core, name, size)
         else:
             allocation = find(core, name)
+        self._map(core, allocation, is_new=create)
+
+    def _map(self, core: _core.Cluster, allocation: _core.Allocation, is_new: bool) -> None:
         self._core = core
         self._name = allocation.name or ""
         self._size = allocation.size
@@ -112,7 +117,7 @@ class SharedMemory:
             mapping = _mapping_registry.new(self._handle, self._name)
             _tasks.note_mapping(_mapping_registry.has_writable)
         except BaseException:
-            if create:
+            if is_new:
                 with contextlib.suppress(Error):
                     core.free(allocation.addr, allocation.generation)
             raise
@@ -262,8 +267,10 @@ class ShareableList(Sequence[Any]):
                 memory, _COUNT.size + position * _ENTRY.size, len(memory), room, len(data), kind
             )
             memory += data.ljust(room, b"\0")
-        self.shm = SharedMemory(name, create=True, size=len(memory), cluster=cluster)
-        self._buf[:] = memory
+        # The name must appear with the items, or a process that attaches would see an empty list.
+        core = (cluster or default_cluster)._core
+        self.shm = SharedMemory.__new__(SharedMemory)
+        self.shm._map(core, _create(core, name, len(memory), memory), is_new=True)
         self._length = len(items)
 
     @property

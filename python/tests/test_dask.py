@@ -16,7 +16,6 @@ import pandas as pd
 import pytest
 from dask.base import tokenize
 from distributed import Client, Event, Worker, get_worker
-from mcomp import _tasks
 from mcomp._storage._storage import Storage
 from support import TIMEOUT, has_version, wait_until
 
@@ -91,17 +90,18 @@ def test_equal_tasks_that_share_one_token_need_pure_false(client, name, pure, ru
     assert hits[:].tolist() == [runs] * 6
 
 
-def test_an_equal_store_writes_again_or_warns(client, array, recwarn):
-    _tasks._warn_of_old_store.cache_clear()
+def test_an_equal_store_writes_again_or_raises(client, array):
+    if not has_version(dask, 2025, 4):
+        with pytest.raises(ValueError, match="install Dask 2025.4"):
+            da.store(da.ones(DATA.shape), array, lock=False)
+        assert (array[...] == DATA).all()
+        return
     held = []
     for value in (1, 2, 1):
         store = da.store(da.full(DATA.shape, value), array, lock=False, compute=False)
         held.append(store.persist())
         held[-1].compute()
-    if has_version(dask, 2025, 4):
-        assert (array[...] == 1).all()
-    else:
-        wait_until(lambda: any("install Dask 2025.4" in str(each.message) for each in recwarn))
+    assert (array[...] == 1).all()
 
 
 def test_collections_see_writes_despite_cached_results(client, array):

@@ -1,9 +1,8 @@
-"""An array's keys and its values stay together, or the user is told."""
+"""An array's keys and its values stay together, or the call raises."""
 
 import json
 import sys
 import threading
-import warnings
 from concurrent.futures import ThreadPoolExecutor
 
 import dask
@@ -13,14 +12,8 @@ import numpy as np
 import pytest
 import xarray as xr
 from mcomp._write._write import Write
-from mcomp.errors import (
-    KeyReusedError,
-    LostKeysWarning,
-    ReplicasWarning,
-    RerunWarning,
-    StaleKeysWarning,
-)
-from support import ROOT, command, wait_until
+from mcomp.errors import KeyReusedError, ReplicasWarning, UsageError
+from support import ROOT, command
 
 pytestmark = pytest.mark.filterwarnings("error::RuntimeWarning", "ignore:this snapshot will be")
 
@@ -78,17 +71,39 @@ def write(request, name):
     return write_in_a_batch if request.param == "batch" else mcomp.Array.__setitem__
 
 
-def test_a_fill_warns_of_the_keys_of_any_client(name, write):
-    array = mcomp.create(name, (2, 2))
+RESETS = [
+    (..., 0),
+    (np.s_[:], np.float32(1)),
+    (np.s_[:50, ::-1], np.array(0)),
+    (np.s_[:], np.zeros((50, 50))),
+    (..., np.zeros(50, "i1")),
+]
+
+
+def test_a_reset_raises_while_any_client_has_used_keys(name, write):
+    array = mcomp.create(name, (50, 50))
     write(array, ..., 0)
     with mcomp.connect() as other:
-        other.attach(name).add_at(0, 1, once="key")
-    for index, value in (..., 0), (np.s_[:], np.float32(1)), (np.s_[:2, ::-1], np.array(0)):
-        with pytest.warns(StaleKeysWarning, match=r"forget\(\)"):
+        other.attach(name).add_at((0, 1), 4, once="key")
+    for index, value in RESETS:
+        with pytest.raises(UsageError, match=r"forget\(\)"):
             write(array, index, value)
-    assert array.pending(["key"]) == []
+    write(array, ..., array[...] / 2)
+    assert (array[...].sum(), array.pending(["key"])) == (2, [])
     array.forget()
     write(array, ..., 0)
+    array.add_at((0, 1), 4, once="key")
+    assert array[...].sum() == 4
+
+
+@pytest.mark.parametrize("shape", [(), 1])
+def test_only_zero_resets_a_single_element(name, write, shape):
+    total = mcomp.create(name, shape)
+    total.add_at(..., 1, once="key")
+    write(total, ..., 2)
+    with pytest.raises(UsageError, match="cannot reset"):
+        write(total, ..., 0)
+    assert total[...] == 2
 
 
 def count_native_calls(function, *arguments):
@@ -107,16 +122,17 @@ def count_native_calls(function, *arguments):
     return len(calls)
 
 
-def test_only_a_fill_costs_more_than_writing_a_part(name, write):
+def test_only_a_reset_costs_more_than_writing_a_part(name, write):
     field = mcomp.create(f"{name}/field", (2, 2))
     flag = mcomp.create(f"{name}/flag", 1)
     records = mcomp.create(f"{name}/records", 2, "f8,f8")
     part = count_native_calls(write, field, 0, 1)
     for assignment in [
-        (field, ..., np.zeros((2, 2))),
+        (field, ..., np.eye(2)[::-1]),
+        (field, 0, np.zeros(2)),
         (field, ..., [1, 2]),
         (field, [0, 0], 1),
-        (flag, 0, 1),
+        (flag, 0, 0),
         (flag, ..., 1),
         (records, "f0", 1),
     ]:
@@ -124,7 +140,7 @@ def test_only_a_fill_costs_more_than_writing_a_part(name, write):
     assert count_native_calls(write, field, ..., 1) == part + 1
 
 
-def test_a_batch_warns_once_of_each_reset_array_with_earlier_keys(name):
+def test_a_batch_that_resets_an_array_with_earlier_keys_sends_nothing(name):
     unused, old, new = (mcomp.create(f"{name}/{end}", 4) for end in ("unused", "old", "new"))
     old.add_at(0, 1, once="key")
 
@@ -134,9 +150,12 @@ def test_a_batch_warns_once_of_each_reset_array_with_earlier_keys(name):
                 batch.set(array, ..., 0)
             batch.add_at(new, 0, 1, once="key")
 
-    with pytest.warns(StaleKeysWarning, match=old.name) as caught:
+    with pytest.raises(UsageError, match=old.name):
         reset_and_add()
-    assert len(caught) == 1
+    assert (old[0], new[0]) == (1, 0)
+    old.forget()
+    reset_and_add()
+    assert (old[0], new[0]) == (0, 1)
 
 
 def test_resets_from_many_threads_find_no_keys(name):
@@ -146,46 +165,45 @@ def test_resets_from_many_threads_find_no_keys(name):
     assert array[:].tolist() == [7] * 4
 
 
-def test_without_a_raft_leader_assignments_succeed_and_only_fills_warn():
-    with mcomp.scratch(3, "1MiB"):
-        array = mcomp.create("sums", 4, server=0)
-        array.add_at(0, 1, once="key")
-        command("kill", "1")
-        command("kill", "2")
-        array[:] = np.arange(4)
-        for value in 7, 8:
-            with pytest.warns(StaleKeysWarning, match="could not be looked up"):
-                array[:] = value
-            assert array[:].tolist() == [value] * 4
-        command("start", "1")
-        array.forget()
-
-        def resets_quietly():
-            with warnings.catch_warnings(record=True, action="always") as caught:
+def test_without_a_raft_leader_only_resets_fail():
+    with mcomp.scratch(3, "1MiB") as cluster:
+        mcomp.create("sums", 4, server=0).add_at(0, 1, once="key")
+        with mcomp.connect(cluster.config, timeout=2) as impatient:
+            array = impatient.attach("sums")
+            array[0] = 1
+            command("kill", "1")
+            command("kill", "2")
+            array[:] = np.arange(4)
+            with pytest.raises(mcomp.Error, match="nothing was written"):
                 array[:] = 0
-            return not caught
+            assert array[:].tolist() == [0, 1, 2, 3]
+        command("start", "1")
 
-        wait_until(resets_quietly)
 
-
-def test_put_warns_if_it_replaces_an_array_with_keys(name):
+def test_put_does_not_replace_an_array_with_keys(name):
     array = mcomp.put(name, np.zeros(0), maxshape=1, replace=True)
     array.append(1, once="key")
     with pytest.raises(ValueError, match="no idempotency keys"):
         array.append(2, once="next")
-    with pytest.warns(LostKeysWarning, match="loses its keys"):
-        array = mcomp.put(name, array[:] + 0, replace=True)
+    for copy in array, array[:]:
+        with pytest.raises(UsageError, match=r"its forget\(\)"):
+            mcomp.put(name, copy, maxshape=2, replace=True)
+    assert mcomp.attach(name).pending(["key", "next"]) == ["next"]
+    array.forget()
     mcomp.put(name, array, replace=True).add_at(0, 1, once="key")
-    # `create` discards the values together with their keys.
+    # These discard the values together with their keys.
+    mcomp.put(name, np.zeros(1), replace=True).add_at(0, 1, once="key")
+    assert mcomp.get(name) == 1
     mcomp.create(name, 1, replace=True)
 
 
-def test_put_warns_if_it_replaces_a_dataset_whose_variable_has_keys(name):
+def test_put_does_not_replace_a_dataset_whose_variable_has_keys(name):
     mcomp.xarray.put(name, day(0), replace=True)
     mcomp.attach(f"{name}/rain").add_at(0, 1, once="key")
-    mcomp.xarray.write(name, day(0))
-    with pytest.warns(LostKeysWarning, match="loses its keys"):
+    with pytest.raises(UsageError, match="mcomp.xarray.forget"):
         mcomp.xarray.put(name, day(0), replace=True)
+    assert mcomp.get(f"{name}/rain") == 1.5
+    mcomp.xarray.forget(name)
     mcomp.xarray.put(name, day(0), replace=True)
 
 
@@ -206,17 +224,18 @@ def test_a_dataset_has_keys_like_an_array(name):
             mcomp.xarray.put(name, other, maxshape={"day": length}, exist_ok=True)
     mcomp.xarray.forget(name)
     assert mcomp.xarray.append(name, day(0), once=0) == slice(4, 5)
-    with pytest.warns(LostKeysWarning, match="loses its keys"):
+    with pytest.raises(UsageError, match="has keys"):
         mcomp.xarray.put(name, mcomp.xarray.attach(name), maxshape={"day": 20}, replace=True)
 
 
 def test_dask_arrays_need_a_key_in_a_cluster_that_saves(tmp_path):
     with mcomp.scratch(1, "1MiB", snapshots=tmp_path):
         hits = mcomp.create("hits", 4)
-        with pytest.warns(RerunWarning, match="saves"):
+        with pytest.raises(UsageError, match="saves"):
             hits.add_at(da.arange(4), 1)
         hits.add_at(da.arange(4), 1, once=False)
         hits.add_at(da.arange(4), 1, once="key")
+        assert hits[:].tolist() == [2] * 4
 
 
 def test_the_first_key_with_replicas_warns():

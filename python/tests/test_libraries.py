@@ -1,4 +1,4 @@
-"""The oldest versions that we declare agree, and older ones get an error or a warning."""
+"""The oldest versions that we declare agree, and older ones get an error."""
 
 import re
 import sys
@@ -15,24 +15,19 @@ ZARR_FOR_STORE = EXTRAS["zarr"][0].removeprefix("zarr>=")
 
 # Dask keeps working, because its modules have already imported these.
 WITH_OLD_DASK = """
-import sys, warnings
+import sys
 import dask.array, distributed, mcomp
 
 dask.__version__ = "2024.8.0"
 sys.modules["dask.task_spec"] = None
 del dask._task_spec.List
 array = mcomp.attach(sys.argv[1])
-warnings.simplefilter("always")
-warnings.showwarning = lambda message, *_: print(message)
 """
 
 TASKS = """
 with distributed.Client(processes=False, protocol="tcp://", dashboard_address=None) as client:
-    # The worker is in this process, so the client would show its warning a second time.
-    client.unsubscribe_topic("warn")
-    for step in range(2):
-        client.submit(array.add_at, 0, 1, once=step, pure=False).result()
-assert array[0] == 2
+    print(client.submit(array.add_at, 0, 1, once=1).exception())
+    assert client.submit(array.__getitem__, 0).result() == 0
 """
 
 ASSIGNMENT = """
@@ -41,6 +36,12 @@ try:
 except ImportError as error:
     print(error)
 assert not array[:].any()
+"""
+
+# Such a Dask doesn't let us see when a call of `tokenize` begins.
+TOKENS = """
+mcomp._libraries.dask_internals.tokenize_call = lambda: None
+assert dask.base.tokenize(lambda array=array: 0) != dask.base.tokenize(lambda array=array: 0)
 """
 
 
@@ -56,16 +57,17 @@ def test_the_requirements_accept_the_oldest_versions():
         assert version == OLDEST[library.partition("[")[0]]
 
 
-@pytest.mark.parametrize(
-    "code",
-    [TASKS, ASSIGNMENT, "dask.base.tokenize(lambda: array)"],
-    ids=["tasks", "assignment", "token"],
-)
-def test_an_older_dask_is_reported_once(name, code):
+@pytest.mark.parametrize("code", [TASKS, ASSIGNMENT], ids=["tasks", "assignment"])
+def test_an_older_dask_writes_nothing(name, code):
     mcomp.create(name, 2)
     output = run(sys.executable, "-c", WITH_OLD_DASK + code, name)
     assert "Dask 2024.8.0 is too old" in output
     assert output.count(f"install Dask {OLDEST['dask']} or newer") == 1
+
+
+def test_an_older_dask_merges_no_equal_calls(name):
+    mcomp.create(name, 2)
+    run(sys.executable, "-c", WITH_OLD_DASK + TOKENS, name)
 
 
 def test_the_store_names_the_zarr_that_it_needs(monkeypatch):

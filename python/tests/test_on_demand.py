@@ -121,7 +121,6 @@ def check(snapshot):
             assert np.isin(snapshot[current][:], allowed).all()
 
 
-@pytest.mark.filterwarnings("ignore:.*keys that it has, which could not be looked up")
 def test_arrays_come_and_go_beside_snapshots_and_killed_servers(tmp_path):
     """MCOMP_TEST_SCALE=100 turns this into a soak test."""
     is_done = threading.Event()

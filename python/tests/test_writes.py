@@ -25,7 +25,6 @@ from support import stop_pid, wait_until
 
 pytestmark = pytest.mark.filterwarnings(
     "error::RuntimeWarning",
-    "ignore::mcomp.errors.LostKeysWarning",
     "ignore::mcomp.errors.ReplicasWarning",
     "ignore:this snapshot will be",
 )
@@ -104,10 +103,11 @@ CALLS = {
 
 def new_target(name, call):
     before = np.array(CALLS[call][0], float)
+    mcomp.remove(name, recursive=True, missing_ok=True)
     if call.startswith("xarray"):
-        mcomp.xarray.put(name, as_dataset(before), maxshape={"x": 4}, replace=True)
+        mcomp.xarray.put(name, as_dataset(before), maxshape={"x": 4})
         return mcomp.attach(f"{name}/v")
-    return mcomp.put(f"{name}/v", before, maxshape=4, replace=True)
+    return mcomp.put(f"{name}/v", before, maxshape=4)
 
 
 @pytest.fixture(scope="module")

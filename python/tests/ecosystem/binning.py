@@ -72,8 +72,8 @@ def process(path, fault=None):
         log.append([int(path.stem), values.sum()], once=once)
     if signaller is not None:
         signaller.wait()
-    # Without a result, Dask would never run a finished task again.
-    return path
+    # With a small result, Dask would never run a finished task again.
+    return bytes(200 << 10)
 
 
 def signal_soon(path, fault):

@@ -8,7 +8,6 @@ import os
 import signal
 import tempfile
 import uuid
-import warnings
 from pathlib import Path
 
 import binning
@@ -201,24 +200,25 @@ def test_a_task_finds_the_scratch_cluster_of_its_job():
         assert grid[0] == 7
 
 
-def test_only_a_task_without_a_key_warns(name):
+def test_only_a_task_needs_once(name):
     hits = mcomp.create(name, 1, "i8")
 
-    def count_warnings(**key):
-        with warnings.catch_warnings(record=True) as warned:
-            warnings.simplefilter("always")
+    def is_refused(**key):
+        try:
             hits.add_at(0, 1, **key)
-        return sum("once=" in str(each.message) for each in warned)
+        except mcomp.errors.UsageError as error:
+            return "needs once= in a Ray task" in str(error)
+        return False
 
-    @ray.remote(max_calls=1)
+    @ray.remote
     def task():
-        return [count_warnings(**key) for key in ({"once": 1}, {"once": False}, {}, {})]
+        return [is_refused(**key) for key in ({"once": 1}, {"once": False}, {}, {})]
 
     @ray.remote(num_cpus=0)
     class Actor:
         def call(self):
-            return count_warnings()
+            return is_refused()
 
-    assert result(task.remote()) == [0, 0, 1, 0]
+    assert result(task.remote()) == [False, False, True, True]
     actor = Actor.remote()
-    assert result(actor.call.remote()) == 0
+    assert result(actor.call.remote()) is False

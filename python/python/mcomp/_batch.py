@@ -102,9 +102,7 @@ class Batch:  # numpydoc ignore=PR01
         if reset:
             _, _, key_checks = _array_code()
             key_checks.check_reset(reset)
-        results = self._core.batch(items)
-        # False stands for an addition that its key has made unnecessary.
-        self.results = [None if result is False else result for result in results]
+        self.results = self._core.batch(items)
         for position, getter in getters.items():
             if self.results[position] is None:
                 self.results[position] = getter()

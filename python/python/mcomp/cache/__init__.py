@@ -114,7 +114,7 @@ class CachedDataset:
     >>> Ramps.step = 2
     >>> ramps[3]  # doctest: +ELLIPSIS
     Traceback (most recent call last):
-    mcomp.errors.UsageError: the dataset's sample 3 differs from the one in the cache...
+    mcomp.errors.UsageError: the dataset's sample 3 differs from ...
     """
 
     _audit: Audit | None = None

@@ -59,13 +59,13 @@ def test_a_removed_array_keeps_its_memory_while_it_is_mapped():
     with mcomp.scratch() as cluster:
         table = mcomp.create("table", 8 * MIB, "u1", fill_value=1)
         mcomp.create("other", 8 * MIB, "u1")
-        with table.map() as mapped:
-            mapped[::4096] = 2
-            mcomp.remove("table")
-            kill_server(cluster, 0)
-            mcomp.remove("other")
-            wait_until(lambda: memory(cluster) < 8 * MIB + BASE_BYTES)
-            assert mapped.sum() == 8 * MIB + 2048
+        mapped = table.mapped()
+        mapped[::4096] = 2
+        mcomp.remove("table")
+        kill_server(cluster, 0)
+        mcomp.remove("other")
+        wait_until(lambda: memory(cluster) < 8 * MIB + BASE_BYTES)
+        assert mapped.sum() == 8 * MIB + 2048
         del mapped
         wait_until(lambda: memory(cluster) < BASE_BYTES)
 

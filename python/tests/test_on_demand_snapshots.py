@@ -142,7 +142,7 @@ def test_plain_bytes_keep_their_addresses(tmp_path, servers):
 
 def test_a_removed_array_that_was_still_mapped_is_released_after_a_resume(tmp_path):
     with mcomp.scratch(snapshots=tmp_path):
-        with mcomp.create("removed", 8 * MIB, "u1", fill_value=1).map():
+        with mcomp.create("removed", 8 * MIB, "u1", fill_value=1).map("r"):
             mcomp.remove("removed")
             path = mcomp.snapshot().path
         assert not mcomp.ls()

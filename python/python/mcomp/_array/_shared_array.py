@@ -474,11 +474,11 @@ class Array(Operators):  # numpydoc ignore=PR01
         ValueError
             If either array is read-only, or `signal` does not select exactly one 64-bit integer.
             Also if the values cannot be broadcast, have masked elements that the dtype cannot
-            represent, have a dimension that the selection lacks, or have a "units" attribute that
-            differs from the array's. Finally, if the array has keys from ``once=``, and the call
-            resets it by assigning a scalar or an ndarray of zeros to all of it: call `forget`
-            first. Looking for keys costs a reset one more round trip, and needs a majority of the
-            servers.
+            represent, have a dimension that the selection lacks, or have other units, another
+            calendar, packing or fill value than the array. Finally, if the array has keys from
+            ``once=``, and the call resets it by assigning a scalar or an ndarray of zeros to all of
+            it: call `forget` first. Looking for keys costs a reset one more round trip, and needs a
+            majority of the servers.
 
         Notes
         -----

@@ -478,7 +478,8 @@ int mcomp_notify(const mcomp *cluster, uint64_t addr);
  * barrier lives in the 64-bit word at `addr`, which must be zero before its first use, and it can
  * be reused for any number of rounds. Its value is opaque, and arrivals from before a restore
  * don't count. After MCOMP_TIMED_OUT, the caller's arrival has been withdrawn, so the call can be
- * retried. Pass an allocation's handle, because a plain address costs a lookup each time. */
+ * retried. Pass an allocation's handle: with a plain address, each call also looks the allocation
+ * up, which takes more round trips and needs a majority of the servers. */
 int mcomp_barrier(const mcomp *cluster, uint64_t addr, uint32_t parties, uint64_t timeout_ms);
 
 /* --- Snapshots --- */

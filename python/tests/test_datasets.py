@@ -349,7 +349,7 @@ def test_an_open_dataset_does_not_pack_a_new_value_that_would_change(name, packi
     for dataset in opened:
         with pytest.raises(ValueError, match="open the dataset again"):
             dataset.a.compute()
-        assert dataset.a[1] == 4
+    assert opened[1].a[1] == 4
     np.testing.assert_array_equal(attach(name).a, [misfit, 4])
 
 

@@ -99,7 +99,7 @@ def _has_objects(value: Any, source: Source) -> TypeError:
     if _sources.is_hdf5_text(value):
         rows = "value.asstr()"
     if len(source.shape) != 1 or source.is_dask:
-        rows = f"np.asarray({rows}).ravel()"
+        rows = f"np.asarray({rows}[...]).ravel()"
     remedy = f"store strings or rows of any length with mcomp.ragged.put(name, {rows})"
     if is_instance(value, "xarray", "DataArray"):
         remedy = (

@@ -100,7 +100,7 @@ class Batch:  # numpydoc ignore=PR01
             return
         # We look for keys first, because the batch itself might use new ones after the fill.
         if reset:
-            _, _, key_checks = _array_code()
+            key_checks = _array_code()[2]
             key_checks.check_reset(reset)
         self.results = self._core.batch(items)
         for position, getter in getters.items():

@@ -114,7 +114,8 @@ def is_trial_call() -> bool:
 
     Dask leaves no other sign of that than its frames. Every write asks, so this loop is kept lean.
     """
-    if "dask.base" not in sys.modules:
+    # Dask's DataFrames import its arrays too, but `distributed` alone does not.
+    if "dask.array" not in sys.modules:
         return False
     frame: FrameType | None = sys._getframe(1)
     while frame is not None:

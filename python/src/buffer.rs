@@ -199,15 +199,15 @@ impl Mapping {
         py: Python<'_>,
         run: impl FnOnce(&mcomp_client::Mapping) -> Result<T, E> + Send,
     ) -> PyResult<T> {
-        let renewed = self
-            .renewed
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .last()
-            .cloned();
+        let renewed = self.last_renewed();
         call(py, || {
             run(renewed.as_deref().unwrap_or(&self.mapping)).map_err(Into::into)
         })
+    }
+
+    fn last_renewed(&self) -> Option<Arc<Detached<mcomp_client::Mapping>>> {
+        let renewed = self.renewed.lock().unwrap_or_else(PoisonError::into_inner);
+        renewed.last().cloned()
     }
 }
 
@@ -217,7 +217,7 @@ impl Mapping {
     /// the memory.
     fn after_fork(&self, py: Python<'_>) -> PyResult<()> {
         // The child has inherited private pages like any others.
-        if self.call(py, |mapping| Ok::<_, Error>(mapping.is_private()))? {
+        if self.is_private() {
             return Ok(());
         }
         let mapping = self.call(py, mcomp_client::Mapping::renew_after_fork)?;
@@ -236,6 +236,13 @@ impl Mapping {
     /// Waits until earlier stores to the mapping have reached the servers.
     fn sync(&self, py: Python<'_>) -> PyResult<()> {
         self.call(py, mcomp_client::Mapping::sync)
+    }
+
+    /// Whether all pages have outlived their cluster as private memory.
+    #[getter]
+    fn is_private(&self) -> bool {
+        let renewed = self.last_renewed();
+        renewed.as_deref().unwrap_or(&self.mapping).is_private()
     }
 
     /// Whether the mapping is read-only, so that a store raises SIGSEGV.

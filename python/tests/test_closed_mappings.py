@@ -10,7 +10,7 @@ import pytest
 from support import TIMEOUT
 
 START = """
-import mcomp, os, subprocess, sys, threading
+import mcomp, os, pickle, subprocess, sys, threading
 import numpy as np
 
 def on_another_machine(code):
@@ -60,6 +60,7 @@ assert os.wait()[1] == 0
 assert (split == expected).all() and (reader[1:] == expected[1:]).all()
 split += 1
 assert (split == expected + 1).all()
+assert (pickle.loads(pickle.dumps(split[::2])) == split[::2]).all()
 try:
     mcomp.sync(split)
 except mcomp.errors.MapError as error:
@@ -81,17 +82,20 @@ print(view.tolist())
     assert process.stdout == "[1, 2]\n", process.stderr
 
 
-def test_only_the_mapped_memory_stays_and_only_until_its_last_view():
-    check_quiet("""
+@pytest.mark.parametrize("size", [None, "32MiB"], ids=["anonymous", "file"])
+def test_only_the_mapped_memory_stays_and_only_until_its_last_view(size):
+    check_quiet(f"""
 def has_mapped(inode):
     with open("/proc/self/maps") as areas:
         return any(area.split()[4] == str(inode) for area in areas)
 
-with mcomp.scratch(1) as cluster:
+with mcomp.scratch(1, {size!r}) as cluster:
     before, kept, after = (mcomp.put(name, np.ones(8 << 20, "u1")) for name in "abc")
-    view = kept.mapped()[5:]
+    view = kept.mapped("r")[5:]
     assert before[0] == 1
-    segment = os.open(f"/dev/shm/mcomp.{cluster._core.name}.0", os.O_RDONLY)
+    path = f"/dev/shm/mcomp.{{cluster._core.name}}.0"
+    assert os.path.islink(path) or {size!r}
+    segment = os.open(path, os.O_RDONLY)
 assert view.all()
 status = os.fstat(segment)
 assert 8 << 20 <= status.st_blocks * 512 < 12 << 20, status

@@ -106,6 +106,17 @@ def test_a_trial_can_read(name):
     assert looked_up.compute().tolist() == [0, 20, 40, 60]
 
 
+def test_a_trial_can_read_in_a_block_beside_a_writable_mapping(name):
+    table = mcomp.put(name, np.arange(4) * 10)
+
+    def look_up(cells):
+        with table.map("r") as memory:
+            return memory[cells]
+
+    with table.map():
+        assert CELLS.map_blocks(look_up).compute().tolist() == [0, 10, 20, 30]
+
+
 def test_a_users_function_may_have_the_name_of_a_trial(name):
     def emulate():
         mcomp.create(name, 1)[0] = 1

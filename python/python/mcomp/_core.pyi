@@ -316,6 +316,7 @@ class Mapping:
 
     views: int
     is_read_only: bool
+    is_private: bool
     exceeded_cache: int | None
     def sync(self) -> None: ...
     def after_fork(self) -> None: ...

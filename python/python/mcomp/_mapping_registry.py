@@ -104,9 +104,10 @@ def sync(memory: Any) -> None:
     >>> memory[0] = 1
     >>> mcomp.sync(memory)
     """
-    mapping = _mapping_of(_pickles.unwrap(memory))
+    memory = _pickles.unwrap(memory)
+    mapping = _mapping_of(memory)
     if mapping is not None:
-        if not mapping.is_read_only:
+        if _is_writable(memory):
             _tasks.note_write("a mapping")
         mapping.sync()
 
@@ -297,9 +298,9 @@ def _register(mapping: _core.Mapping) -> _core.Mapping:
 
 
 def _is_mapped(address: int) -> bool:
-    """Return whether an address lies in a mapping, or in a mapped copy."""
+    """Return whether an address lies in a mapping that is still shared, or in a mapped copy."""
     is_in_copy = any(address in addresses for addresses in _copies.copy())
-    return is_in_copy or any(mapping.contains(address) for mapping in _living())
+    return is_in_copy or any(each.contains(address) and not each.is_private for each in _living())
 
 
 def _find_or_map(
@@ -382,6 +383,13 @@ def _of_other_allocations(generation: int) -> Iterator[_core.Mapping]:
         mapping = reference()
         if mapping is not None and reference.key.memory[1] != generation:
             yield mapping
+
+
+def _is_writable(memory: Any) -> bool:
+    # A memoryview can't describe every dtype, and `flags.writeable` warns for some arrays.
+    if hasattr(memory, "__array_interface__"):
+        return not memory.__array_interface__["data"][1]
+    return not memoryview(memory).readonly
 
 
 def _mapping_of(memory: Any) -> _core.Mapping | None:

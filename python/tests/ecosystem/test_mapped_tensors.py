@@ -90,6 +90,26 @@ def test_a_loaders_worker_sends_copies_and_keeps_its_mapping(name):
     assert array[...].tolist() == [[1, 9], [2, 9]]
 
 
+class Subclass(torch.Tensor):
+    pass
+
+
+@pytest.mark.parametrize("wrap", [torch.nn.Parameter, lambda row: row.as_subclass(Subclass)])
+def test_a_loaders_worker_sends_other_kinds_of_tensors(name, wrap):
+    rows = [wrap(row) for row in torch.from_dlpack(mcomp.put(name, [[1.0], [2.0]]))]
+    loader = DataLoader(
+        rows, 2, collate_fn=list, num_workers=1, multiprocessing_context=FORK, timeout=TIMEOUT
+    )
+    [batch] = loader
+    assert [(type(row), row.item()) for row in batch] == [(type(row), row.item()) for row in rows]
+
+
+def test_a_tensor_can_move_once_its_cluster_is_closed():
+    with mcomp.scratch(1):
+        tensor = torch.from_dlpack(mcomp.put("a", [1, 2]))
+    assert tensor.share_memory_().tolist() == [1, 2]
+
+
 def test_pytorch_can_be_imported_after_the_mapping(name):
     """This also pins the order in which PyTorch imports its modules and registers its reducers."""
     mcomp.put(name, [1, 2])

@@ -393,6 +393,8 @@ def _place(array: MappedArray) -> _Place | None:
     if base is None or array.size == 0:
         return None
     source, memory = base._origin
+    if memory.base.obj.is_private:
+        return None
     # Avoid `flags.writeable`, which warns for the results of `np.broadcast_arrays`.
     address, is_read_only = array.__array_interface__["data"]
     offset = address - memory.__array_interface__["data"][0]

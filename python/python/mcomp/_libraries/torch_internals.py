@@ -60,6 +60,7 @@ class _MoveGuard:
         from multiprocessing.reduction import ForkingPickler
 
         ForkingPickler.register(torch.Tensor, self._reduce_tensor)
+        ForkingPickler.register(torch.UntypedStorage, self._reduce_storage)
 
     def _guarded(self, move: Callable[..., Any]) -> Callable[..., Any]:
         @functools.wraps(move)
@@ -74,13 +75,24 @@ class _MoveGuard:
 
         return call
 
-    def _reduce_tensor(self, tensor: Any) -> Any:
-        """Send a copy of a mapped tensor if a `DataLoader`'s worker returns it as part of a batch.
+    def _is_in_batch(self, memory: Any) -> bool:
+        """Return whether a tensor or storage is mapped, and a `DataLoader`'s worker is sending it.
 
-        A batch isn't meant to be shared, and an error in the worker's queue would hang the loader.
+        We then send a copy. A batch isn't meant to be shared, and an error in the worker's queue
+        would hang the loader.
         """
+        is_worker = sys.modules["torch"].utils.data.get_worker_info() is not None
+        return is_worker and self._is_mapped(memory.data_ptr())
+
+    def _reduce_tensor(self, tensor: Any) -> Any:
+        """Copy just a plain tensor's elements, which can be far fewer than those of its storage."""
         torch = sys.modules["torch"]
-        is_batch = torch.utils.data.get_worker_info() is not None
-        if is_batch and tensor.layout == torch.strided and self._is_mapped(tensor.data_ptr()):
+        if tensor.layout == torch.strided and self._is_in_batch(tensor):
             tensor = tensor.detach().clone().requires_grad_(tensor.requires_grad)
         return torch.multiprocessing.reductions.reduce_tensor(tensor)
+
+    def _reduce_storage(self, storage: Any) -> Any:
+        """Copy the storage of any other tensor, such as a `Parameter` or one of a subclass."""
+        if self._is_in_batch(storage):
+            storage = storage.clone()
+        return sys.modules["torch"].multiprocessing.reductions.reduce_storage(storage)

@@ -19,15 +19,22 @@ impl Admin<'_> {
     /// # Errors
     ///
     /// Those of a read, if the servers can't recall the blocks that other machines have changed.
-    /// The other pages are still kept.
+    /// We go on after such an error, but only for one timeout, because in an outage each run of
+    /// blocks would take that long. The other pages are kept in any case.
     pub fn keep_mappings(&self) -> Result<(), Error> {
         let whole = self.cluster.whole();
+        let mut failure: Option<(Instant, Error)> = None;
         for (server, blocks) in mcomp_pager::keep_mappings(&whole.pool(0).options().cluster) {
             // A checksum recalls the blocks like a read, but doesn't send them to us.
             let addr = u64::from(server) * whole.k() + blocks.start * BLOCK_SIZE;
-            whole.checksum(addr, (blocks.end - blocks.start) * BLOCK_SIZE)?;
+            if let Err(error) = whole.checksum(addr, (blocks.end - blocks.start) * BLOCK_SIZE) {
+                let (failed_at, _) = failure.get_or_insert((Instant::now(), error));
+                if failed_at.elapsed() >= whole.pool(server).timeout() {
+                    break;
+                }
+            }
         }
-        Ok(())
+        failure.map_or(Ok(()), |(_, error)| Err(error))
     }
 
     /// Makes the pages of [`Admin::keep_mappings`] private if the cluster has ended. We also unmap

@@ -113,7 +113,7 @@ pub fn hide_from_program() {
 /// Announces that `cluster` is about to be stopped. When its servers have ended, the pages that this
 /// process maps in place become private memory, instead of being revoked.
 ///
-/// Returns the runs of those blocks whose latest values their server doesn't have, each with the
+/// Returns the runs of those blocks that another machine might have changed, each with its
 /// server's ID. The caller should have them recalled, because such blocks are revoked after all.
 pub fn keep_mappings(cluster: &str) -> Vec<(u32, Range<u64>)> {
     ask(|sender| AgentTask::Keep(cluster.to_owned(), sender))
@@ -334,9 +334,9 @@ impl AgentThread {
                 }
             }
             AgentTask::Keep(cluster, sender) => {
-                for stale in self.links.iter_mut().flat_map(|link| link.keep(&cluster)) {
+                for blocks in self.links.iter_mut().flat_map(|link| link.keep(&cluster)) {
                     // This can't fail, because the caller waits until we drop the sender.
-                    let _ = sender.send(stale);
+                    let _ = sender.send(blocks);
                 }
             }
             AgentTask::Settle(_sender) => {

@@ -37,16 +37,11 @@ impl KeptSegment {
         (reader.segment_id() == id.segment_id).then_some(KeptSegment { reader, file })
     }
 
-    /// Returns the runs of a part's blocks whose latest values aren't in the segment.
-    pub(crate) fn stale_blocks(&self, part: &Part) -> Vec<Range<u64>> {
-        let mut stale: Vec<Range<u64>> = Vec::new();
-        let mut rest = part.source.spec.blocks();
-        while let Some(first) = rest.find(|block| self.reader.is_stale(*block)) {
-            let run = range_while(&(first..rest.end), |block| self.reader.is_stale(block));
-            rest.start = run.end;
-            stale.push(run);
-        }
-        stale
+    /// Returns the runs of a part's blocks that the server can recall from another machine.
+    pub(crate) fn recallable_blocks(&self, part: &Part) -> Vec<Range<u64>> {
+        runs(part.source.spec.blocks(), |block| {
+            self.reader.is_recallable(block)
+        })
     }
 
     /// Turns a part's pages into private memory, except for the stale ones, which are revoked.
@@ -64,7 +59,7 @@ impl KeptSegment {
             }
             pages_of(&run).map_private(file, self.reader.block_offset(run.start))
         };
-        let stale = self.stale_blocks(part);
+        let stale = runs(blocks.clone(), |block| self.reader.is_stale(block));
         let mut next = blocks.start;
         for run in &stale {
             keep(next..run.start)?;
@@ -74,4 +69,15 @@ impl KeptSegment {
         keep(next..blocks.end)?;
         Ok(stale.is_empty())
     }
+}
+
+/// Returns the runs of consecutive chosen blocks.
+fn runs(mut blocks: Range<u64>, is_chosen: impl Fn(u64) -> bool) -> Vec<Range<u64>> {
+    let mut runs = Vec::new();
+    while let Some(first) = blocks.find(|block| is_chosen(*block)) {
+        let run = range_while(&(first..blocks.end), &is_chosen);
+        blocks.start = run.end;
+        runs.push(run);
+    }
+    runs
 }

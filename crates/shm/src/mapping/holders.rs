@@ -322,6 +322,12 @@ fn set_bit(words: &[AtomicU64; 2], pager: u8, is_set: bool) {
 }
 
 impl SegmentReader {
+    /// Whether a remote pager has write access to the block, and a request could still recall it.
+    pub fn is_recallable(&self, block: u64) -> bool {
+        let flags = self.map.peek(block).flags.load(Relaxed);
+        flags & (FLAG_EXCLUSIVE | FLAG_TORN) == FLAG_EXCLUSIVE
+    }
+
     /// Whether the block's bytes might not be its latest contents, because a remote pager has write
     /// access, the block is poisoned, or the server is in the middle of a write.
     pub fn is_stale(&self, block: u64) -> bool {

@@ -1,5 +1,5 @@
-//! Tracks the writable mappings of local programs with file locks, so that a restarted server can
-//! find them.
+//! Tracks the mappings of local programs with file locks, so that a restarted server can find them.
+//! Read-only mappings need the locks too, or the end of a scratch cluster would free their pages.
 //!
 //! The mapping with ID `n` holds an open file description lock on byte `n` past the end of the
 //! segment file. The kernel keeps such a lock for exactly as long as the mapping exists: it
@@ -51,8 +51,8 @@ pub struct LockedMapping {
 }
 
 impl Segment {
-    /// Reopens the segment file for a program that wants to map `blocks` writably, and reserves an
-    /// ID for that mapping. Set `is_plain` if the program doesn't use userfaultfd.
+    /// Reopens the segment file for a program that wants to map `blocks`, and reserves an ID for
+    /// that mapping. Set `is_plain` if the program doesn't use userfaultfd.
     ///
     /// # Errors
     /// [`ShmError::Io`] if the file can't be opened or locked.
@@ -150,7 +150,7 @@ pub(crate) fn mappings_of(file: &SegmentFile, blocks: u64) -> Result<Vec<LockedM
     Ok(mappings)
 }
 
-/// Whether any program has a writable mapping of the segment.
+/// Whether any program has a mapping of the segment.
 pub(crate) fn is_mapped(file: &SegmentFile) -> Result<bool, ShmError> {
     Ok(find_lock(file, 0..MAPPING_IDS.into())?.is_some())
 }

@@ -246,18 +246,18 @@ impl Link {
     }
 
     /// If this link's server is a local one of `cluster`, lets our parts outlive it. Returns their
-    /// stale blocks, as [`keep_mappings`](super::keep_mappings) does.
+    /// recallable blocks, as [`keep_mappings`](super::keep_mappings) does.
     pub(super) fn keep(&mut self, cluster: &str) -> Vec<(u32, Range<u64>)> {
         let Some(kept) = KeptSegment::open(cluster, &self.backing) else {
             return Vec::new();
         };
-        let stale = self
+        let recallable = self
             .parts_in(PartStage::Mapped)
-            .flat_map(|linked| kept.stale_blocks(&linked.part))
+            .flat_map(|linked| kept.recallable_blocks(&linked.part))
             .map(|blocks| (self.backing.id().server, blocks))
             .collect();
         self.kept = Some(kept);
-        stale
+        recallable
     }
 
     /// If our parts are to outlive the server, checks now whether it has ended.

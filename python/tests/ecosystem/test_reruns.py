@@ -64,9 +64,16 @@ def test_each_chunk_of_a_dask_array_counts_once(client, name):
     assert (hits[:] == 30).all()
 
 
-def in_a_batch(method, *arguments, **keywords):
-    with mcomp.batch() as batch:
-        getattr(batch, method)(*arguments, **keywords)
+@pytest.fixture
+def in_a_batch():
+    # The method's pickle names our cluster. A worker's default might be that of an earlier test.
+    new_batch = mcomp.batch
+
+    def call(method, *arguments, **keywords):
+        with new_batch() as batch:
+            getattr(batch, method)(*arguments, **keywords)
+
+    return call
 
 
 def in_a_thread(function, *arguments, **keywords):
@@ -74,7 +81,7 @@ def in_a_thread(function, *arguments, **keywords):
         return pool.submit(function, *arguments, **keywords).result()
 
 
-def test_a_task_needs_once(client, name):
+def test_a_task_needs_once(client, name, in_a_batch):
     hits = mcomp.create(name, 1, "i8", maxshape=9)
 
     async def add(**once):
@@ -143,7 +150,7 @@ def test_a_finished_task_with_a_small_result_stays_finished(client, name):
     assert grid.wait(1, 11, TIMEOUT) == 1
 
 
-def test_the_rerun_for_a_large_result_raises_before_it_writes(client, name):
+def test_the_rerun_for_a_large_result_raises_before_it_writes(client, name, in_a_batch):
     grid = mcomp.create(name, 2, "i8", maxshape=9)
 
     def large(function, *arguments, **keywords):
@@ -183,7 +190,7 @@ def test_the_rerun_for_a_large_result_raises_before_it_writes(client, name):
     assert (grid[:].tolist(), mcomp.get(f"{name}/step")) == ([10] * 3, 2)
 
 
-def test_the_rerun_for_a_large_result_may_repeat_what_is_safe(client, name):
+def test_the_rerun_for_a_large_result_may_repeat_what_is_safe(client, name, in_a_batch):
     hits = mcomp.create(name, 4, "i8", maxshape=9)
 
     def count():

@@ -13,8 +13,8 @@ use crate::Error;
 use crate::transport::server_list::MAX_LIST_AGE;
 
 impl Admin<'_> {
-    /// Lets the pages that this process maps in place outlive the cluster as private memory. Call it
-    /// just before you stop the cluster, and [`Admin::settle_mappings`] afterwards.
+    /// Lets the pages that this process maps in place outlive the cluster as private memory. Call
+    /// it just before you stop the cluster, and [`Admin::settle_mappings`] afterwards.
     ///
     /// # Errors
     ///

@@ -16,8 +16,8 @@ use crate::local_memory::{check_copy, zeros};
 use crate::mapping::units::Units;
 use crate::{Barrier, Cluster, Error, Lock, Session};
 
-/// How many bytes we fetch or send at a time, rounded up to whole elements. This bounds the temporary
-/// memory that we need on top of the two full copies in a [`MappedCopy`].
+/// How many bytes we fetch or send at a time, rounded up to whole elements. This bounds the
+/// temporary memory that we need on top of the two full copies in a [`MappedCopy`].
 const STEP_BYTES: usize = 2 << 20;
 /// Within a modified block, we compare chunks of this size first, and compare single bytes only in
 /// the chunks that differ.
@@ -34,8 +34,8 @@ const LINE_BYTES: usize = 64;
 /// - **Only modified elements are sent,** each as a whole. If two programs modify the same one, the
 ///   later release wins. Storing the value that was already there doesn't count as a modification.
 /// - **Memory that is not an array** has the numbers of [`values_mut`](Self::values_mut) as its
-///   elements, or the smallest of them if you use several types. Once you borrow it mutably as bytes
-///   or structs, the elements are single bytes, so two writers of a number can leave a mix.
+///   elements, or the smallest of them if you use several types. Once you borrow it mutably as
+///   bytes or structs, the elements are single bytes, so two writers of a number can leave a mix.
 /// - **A release is not atomic.** A snapshot, or a reader that doesn't hold the lock, might see
 ///   only part of it.
 /// - **Restores and frees.** Acquires and releases fail once the memory has been restored from a

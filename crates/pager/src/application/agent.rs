@@ -110,8 +110,8 @@ pub fn hide_from_program() {
     IS_HIDDEN.store(true, Relaxed);
 }
 
-/// Announces that `cluster` is about to be stopped. When its servers have ended, the pages that this
-/// process maps in place become private memory, instead of being revoked.
+/// Announces that `cluster` is about to be stopped. When its servers have ended, the pages that
+/// this process maps in place become private memory, instead of being revoked.
 ///
 /// Returns the runs of those blocks that another machine might have changed, each with its
 /// server's ID. The caller should have them recalled, because such blocks are revoked after all.

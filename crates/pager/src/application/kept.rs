@@ -1,9 +1,9 @@
 //! Lets a program keep the pages that it maps in place when their cluster is stopped.
 //!
-//! We open the server's segment while it still has a name. Once the server has ended and the segment
-//! has been removed, we map the same pages privately instead of revoking them. That copies nothing,
-//! so it works even for an array that fills the machine. The rest of the segment is freed at once
-//! (see [`mcomp_shm::free_pages`]).
+//! We open the server's segment while it still has a name. Once the server has ended and the
+//! segment has been removed, we map the same pages privately instead of revoking them. That copies
+//! nothing, so it works even for an array that fills the machine. The rest of the segment is freed
+//! at once (see [`mcomp_shm::free_pages`]).
 
 use std::fs::File;
 use std::io;

@@ -77,8 +77,8 @@ impl PartPages {
 
     /// Maps a file over the pages copy-on-write, so that no store reaches the file or a pager.
     ///
-    /// A forked child inherits the pages once the whole reservation is private. Before that, it must
-    /// inherit none, because it can only reserve the addresses again if all of them are free.
+    /// A forked child inherits the pages once the whole reservation is private. Before that, it
+    /// must inherit none, because it can only reserve the addresses again if all of them are free.
     pub(crate) fn map_private(&self, file: impl AsFd, offset: u64) -> io::Result<()> {
         let mut rights = ProtFlags::READ;
         rights.set(ProtFlags::WRITE, !self.is_read_only());

@@ -169,7 +169,7 @@ def test_the_servers_do_not_add_fill_values(name, raw):
     assert array[...].tolist() == [2, 1e20, 6]
 
 
-def test_attributes_without_an_effect_are_no_obstacle(name, tmp_path):
+def test_attributes_without_an_effect_are_accepted(name, tmp_path):
     with h5py.File(tmp_path / "a.h5", "w") as file:
         file["a"] = [1.5]
         attrs = {"scale_factor": [1.0], "add_offset": 0, "_FillValue": np.nan}

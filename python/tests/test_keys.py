@@ -77,6 +77,8 @@ RESETS = [
     (np.s_[:50, ::-1], np.array(0)),
     (np.s_[:], np.zeros((50, 50))),
     (..., np.zeros(50, "i1")),
+    (..., [0] * 50),
+    (None, [(0.0,) * 50] * 50),
 ]
 
 
@@ -102,7 +104,7 @@ def test_only_zero_resets_a_single_element(name, write, shape):
     total.add_at(..., 1, once="key")
     write(total, ..., 2)
     with pytest.raises(UsageError, match="cannot reset"):
-        write(total, ..., 0)
+        write(total, (0,) * total.ndim, 0)
     assert total[...] == 2
 
 
@@ -132,7 +134,7 @@ def test_only_a_reset_costs_more_than_writing_a_part(name, write):
         (field, 0, np.zeros(2)),
         (field, ..., [1, 2]),
         (field, [0, 0], 1),
-        (flag, 0, 0),
+        (flag, 0, 1),
         (flag, ..., 1),
         (records, "f0", 1),
     ]:

@@ -476,9 +476,9 @@ class Array(Operators):  # numpydoc ignore=PR01
             Also if the values cannot be broadcast, have masked elements that the dtype cannot
             represent, have a dimension that the selection lacks, or have other units, another
             calendar, packing or fill value than the array. Finally, if the array has keys from
-            ``once=``, and the call resets it by assigning a scalar or an ndarray of zeros to all of
-            it: call `forget` first. Looking for keys costs a reset one more round trip, and needs a
-            majority of the servers.
+            ``once=``, and the call resets it by assigning a scalar or zeros to all of it: call
+            `forget` first. For an array of one element, only zero counts. Looking for keys costs a
+            reset one more round trip, and needs a majority of the servers.
 
         Notes
         -----

@@ -50,10 +50,10 @@ def check_repeats(write: Write, is_lazy: bool) -> None:
 
 
 def is_reset(array: Storage, write: Write, value: Any) -> bool:
-    """Return whether a write assigns a scalar, or an ndarray of zeros, to all of `array`."""
+    """Return whether a write assigns a scalar, or nothing but zeros, to all of `array`."""
     view = write.view
     whole = write.target.whole
-    if write.operation.accumulates or view.shape != whole.shape or array.rows is not None:
+    if write.operation.accumulates or view.size != whole.size or array.rows is not None:
         return False
     if view.kind is not _index.Kind.BASIC or view.dtype != whole.dtype or whole.size == 0:
         return False
@@ -64,7 +64,9 @@ def is_reset(array: Storage, write: Write, value: Any) -> bool:
 
 
 def is_zeros(value: Any) -> bool:
-    """Return whether a value is an ndarray that contains nothing but zeros."""
+    """Return whether a value is an ndarray, or a list of numbers, that contains only zeros."""
+    if isinstance(value, (list, tuple)):
+        return all(item == 0 if np.isscalar(item) else is_zeros(item) for item in value)
     if not isinstance(value, np.ndarray):
         return False
     data = np.asarray(value)

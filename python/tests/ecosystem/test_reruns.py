@@ -12,7 +12,7 @@ import dask.array as da
 import mcomp
 import numpy as np
 import pytest
-from distributed import Client, wait
+from distributed import Client, futures_of, wait
 from mcomp.errors import UsageError
 from support import TIMEOUT, wait_until
 
@@ -148,6 +148,18 @@ def test_a_finished_task_with_a_small_result_stays_finished(client, name):
     assert grid[:].tolist() == [11] * 4
     tasks[1].retry()
     assert grid.wait(1, 11, TIMEOUT) == 1
+
+
+def test_a_shuffle_that_ran_beside_a_mapping_restarts_without_a_worker(client, name):
+    grid = mcomp.create(name, 1)
+    expected = np.arange(64).reshape(4, 16)
+    client.run(lambda dask_worker: setattr(dask_worker, "memory", grid.mapped()))
+    columns = da.from_array(expected, (1, 16)).rechunk((4, 4), method="p2p").persist()
+    wait(columns, TIMEOUT)
+    client.run(lambda dask_worker: delattr(dask_worker, "memory"))
+    first = futures_of(columns)[0]
+    [again] = lose_results(client, first)
+    assert np.array_equal(again, expected[:, 4 * first.key[2] :][:, :4])
 
 
 def test_the_rerun_for_a_large_result_raises_before_it_writes(client, name, in_a_batch):

@@ -121,7 +121,7 @@ def _mark(worker: Worker, key: Any, *marks: str) -> None:
     """Add marks to a task's metadata, and make sure that both plugins are installed.
 
     Without a key we mark all running tasks, because zarr writes from threads of its own, for
-    example. Dask itself assumes that tasks are pure, so it is safe to keep any task's result.
+    example. Outside a shuffle, Dask assumes that tasks are pure, so we can keep any task's result.
     """
     tasks = worker.state.all_running_tasks if key is None else {worker.state.tasks.get(key)}
     for task in filter(None, tasks):
@@ -275,12 +275,32 @@ class FinishedWrites(SchedulerPlugin):
     def _note_result(self, task: TaskState, metadata: dict[str, Any] | None) -> None:
         if metadata is None or _WRITES not in metadata or task.key in self._finished:
             return
+        if dask_internals.is_shuffle_barrier(task.key) or _is_alias(task):
+            return
         original: Any = task.run_spec
         self._finished[task.key] = original
-        if (result := metadata.get(_RESULT)) is not None:
+        if (result := metadata.get(_RESULT)) is not None and not _is_shuffle_transfer(task):
             task.run_spec = task_spec.Task(task.key, pickle.loads, result)
             return
         keys = list(original.dependencies)
         run = _await_again if original.is_coro else _run_again
         function = partial(run, original, _MAPS in metadata, keys)
         task.run_spec = task_spec.Task(task.key, function, *map(task_spec.TaskRef, keys))
+
+
+def _is_shuffle_transfer(task: TaskState) -> bool:
+    """Return whether a task sends its input to other workers, in a peer-to-peer shuffle.
+
+    Such a shuffle restarts when it loses a worker, so its transfers and its barrier must really run
+    again. If Dask has fused a transfer with earlier tasks, an alias stands before the barrier.
+    """
+    for dependent in task.dependents:
+        if dask_internals.is_shuffle_barrier(dependent.key):
+            return True
+        if _is_alias(dependent) and _is_shuffle_transfer(dependent):
+            return True
+    return False
+
+
+def _is_alias(task: TaskState) -> bool:
+    return isinstance(task.run_spec, task_spec.Alias)

@@ -109,6 +109,11 @@ def is_store_without_token(key: Any) -> bool:
     return is_old and "store-map" in str(key)
 
 
+def is_shuffle_barrier(key: Any) -> bool:
+    """Return whether a task is the one that waits for all transfers of a peer-to-peer shuffle."""
+    return isinstance(key, str) and key.startswith("shuffle-barrier-")
+
+
 def is_trial_call() -> bool:
     """Return whether Dask is only calling a user's function to learn the type of its result.
 

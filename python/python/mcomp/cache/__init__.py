@@ -156,9 +156,11 @@ class CachedDataset:
         if self._audit is not None and self._audit.mismatch is not None:
             raise make("usage", self._audit.mismatch)
         entries = self._store.look_up([self._checked(index) for index in indices])
-        hits = iter(self._load([entry for entry in entries if entry.length > 0]))
-        misses = iter(self._compute([entry for entry in entries if entry.length == 0]))
-        samples = [next(hits if entry.length > 0 else misses) for entry in entries]
+        samples = self._load([entry for entry in entries if entry.length > 0])
+        if len(samples) < len(entries):
+            hits = iter(samples)
+            misses = iter(self._compute([entry for entry in entries if entry.length == 0]))
+            samples = [next(hits if entry.length > 0 else misses) for entry in entries]
         if self.transform is None:
             return samples
         return [self.transform(sample) for sample in samples]
@@ -221,8 +223,6 @@ class CachedDataset:
 
         We return copies, as for a hit, so that `transform` can't change the dataset's own memory.
         """
-        if not entries:
-            return []
         # A dataset can reuse a buffer, so we encode each sample before we ask for the next one.
         fetched = self._fetch([entry.sample for entry in entries])
         new_samples = [self._encoded(*each) for each in zip(entries, fetched, strict=True)]

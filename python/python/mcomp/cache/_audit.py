@@ -13,6 +13,7 @@ import importlib
 import os
 import random
 import sys
+import weakref
 from collections.abc import Iterator
 from typing import Any
 
@@ -28,10 +29,10 @@ class Audit:
 
     def __init__(self, audit_id: bytes) -> None:
         self._id = audit_id
-        self._pid = os.getpid()
-        self._hits = 0
+        self.hits = 0
         self.mismatch: str | None = None
         """The message of the error that every access raises, once a sample has differed."""
+        _audits.add(self)
 
     @staticmethod
     def start() -> Audit:
@@ -46,14 +47,24 @@ class Audit:
 
     def count_hits(self, count: int) -> list[int]:
         """Count a batch of hits, and return the positions in it of those to compute again."""
-        if self._pid != os.getpid():
-            self._pid = os.getpid()
-            self._hits = 0
         # We need no lock, because a race between threads can only repeat numbers, not skip any.
-        before = self._hits
+        before = self.hits
         after = before + count
-        self._hits = after
+        self.hits = after
+        if before.bit_length() == after.bit_length():
+            return []
         return [2**power - before - 1 for power in range(before.bit_length(), after.bit_length())]
+
+
+_audits: weakref.WeakSet[Audit] = weakref.WeakSet()
+
+
+def _restart_counts() -> None:
+    for audit in _audits:
+        audit.hits = 0
+
+
+os.register_at_fork(after_in_child=_restart_counts)
 
 
 @functools.lru_cache(_REMEMBERED_AUDITS)

@@ -117,7 +117,7 @@ CONVERTED = {
 @pytest.mark.parametrize(("value", "dtype"), [("table", "g"), ("masked", "g"), ("list", None)])
 def test_other_values_that_become_long_doubles(name, value, dtype):
     array = mcomp.put(name, CONVERTED[value](), dtype=dtype)
-    assert mcomp.raw.read(name, array.nbytes) == _padding.clear(array[...]).tobytes()
+    assert mcomp.raw.read(name, array.nbytes) == _padding.clear(array.read()).tobytes()
 
 
 def test_a_fill_value(name, dtype):

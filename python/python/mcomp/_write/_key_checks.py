@@ -64,10 +64,12 @@ def is_reset(array: Storage, write: Write, value: Any) -> bool:
 
 
 def is_zeros(value: Any) -> bool:
-    """Return whether a value is an ndarray, or a list of numbers, that contains only zeros."""
+    """Return whether a value is a number, an ndarray or a list that has nothing but zeros."""
     if isinstance(value, (list, tuple)):
-        return all(item == 0 if np.isscalar(item) else is_zeros(item) for item in value)
-    if not isinstance(value, np.ndarray):
+        return all(map(is_zeros, value))
+    if type(value) in (bool, int, float, complex):
+        return not value
+    if not isinstance(value, (np.ndarray, np.generic)):
         return False
     data = np.asarray(value)
     step = data.size // _SAMPLES

@@ -45,6 +45,8 @@ static void wrong_arguments(void) {
     FAILS(mcomp_alloc(cluster, "huge", 1ull << 40, NULL), MCOMP_FULL, "full");
     FAILS(mcomp_wait(cluster, addr, 0, 1, NULL), MCOMP_TIMED_OUT, "timeout");
     FAILS(mcomp_barrier(cluster, addr, 2, 1), MCOMP_TIMED_OUT, "timeout");
+    /* A barrier's word is opaque, and the next test counts in it from zero. */
+    assert(!mcomp_write(cluster, addr, &(uint64_t){0}, 8));
     FAILS(mcomp_free(cluster, "missing"), MCOMP_NO, "not_found");
     const char *message = mcomp_error();
     assert(!mcomp_read(cluster, 0, NULL, 0) && strstr(message, "missing"));

@@ -135,7 +135,7 @@ def test_keys_live_and_die_with_their_array():
         assert key_count("a") is None
         assert array.append([7], once="rows") == slice(5000, 5001)
         array.add_at(0, 1, once="k")
-        array[:] = 0
+        array[:10] = 0
         assert mcomp.put("copy", array).pending(["k"]) == ["k"]
         assert mcomp.ls() == ["a", "copy"]
         assert "keys=2" in command("ls")

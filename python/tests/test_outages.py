@@ -385,7 +385,7 @@ C = {
     "wait": lambda u: u.call("wait", u.handle, 0, 1, 50, words(0)),
     "wait_at_least": lambda u: u.call("wait_at_least", u.handle, 0, 0, 50, words(0)),
     "notify": lambda u: u.call("notify", u.handle, 0, allowed=(0, 1)),
-    "barrier": lambda u: u.stores("barrier", 0, 1, 60_000),
+    "barrier": lambda u: u.call("barrier", u.handle, 0, 1, 60_000),
 }
 C_WITHOUT_REPLICAS = {
     "map prefetch pin unpin sync unmap": lambda u: u.maps("map"),

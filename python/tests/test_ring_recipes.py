@@ -86,7 +86,7 @@ def test_the_learner_drops_a_half_overwritten_row(buffer, start):
     assert sampled(buffer) == [2, 3, 4]
 
     # The collector of the old row wakes after the wrap, and writes one more block.
-    row = buffer.ring[:1]
+    row = buffer.ring.read(slice(1))
     block = slice(start, start + 4096)
     row.view("u1")[block] = old_row.view("u1")[block]
     buffer.ring[:1] = row

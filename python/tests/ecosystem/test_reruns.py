@@ -153,6 +153,8 @@ def test_a_finished_task_with_a_small_result_stays_finished(client, name):
 def test_a_shuffle_that_ran_beside_a_mapping_restarts_without_a_worker(client, name):
     grid = mcomp.create(name, 1)
     expected = np.arange(64).reshape(4, 16)
+    # The worker that an earlier test has killed might still be restarting.
+    client.wait_for_workers(2, TIMEOUT)
     client.run(lambda dask_worker: setattr(dask_worker, "memory", grid.mapped()))
     columns = da.from_array(expected, (1, 16)).rechunk((4, 4), method="p2p").persist()
     wait(columns, TIMEOUT)

@@ -15,6 +15,7 @@ If a later Python compiles it differently, the statement raises, but no write is
 
 from __future__ import annotations
 
+import functools
 import sys
 from opcode import opmap
 from typing import Any
@@ -35,6 +36,7 @@ def protect(copy: NDArray[Any]) -> None:
         read_only(copy)
 
 
+@functools.lru_cache(1024)
 def _is_update(bytecode: bytes, offset: int) -> bool:
     """Return whether the instruction at `offset` is the read of an augmented assignment."""
     # Once Python has specialized the instruction, the offset can point into its inline cache.

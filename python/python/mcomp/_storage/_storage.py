@@ -405,7 +405,8 @@ def read_only(copy: NDArray[Any]) -> NDArray[Any]:
     We use this where an ndarray would return a view. Callers would expect a store to that view to
     reach the shared array, so it must raise rather than be silently lost.
     """
-    copy.flags.writeable = False
+    # Unlike `flags.writeable`, this creates no object, which matters for a local read of one row.
+    copy.setflags(False)
     return copy
 
 

@@ -31,8 +31,13 @@ _DUPLICATIONS = tuple(bytes([opmap["COPY"], operands] * operands) for operands i
 
 def protect(copy: NDArray[Any]) -> None:
     """Make `copy` read-only, unless Python will write it back. Call this from `__getitem__`."""
-    caller = sys._getframe(1).f_back
-    if caller is None or not _is_update(caller.f_code.co_code, caller.f_lasti):
+    try:
+        caller = sys._getframe(2)
+    except ValueError:
+        # Native code has called `__getitem__`, in a thread without Python frames.
+        read_only(copy)
+        return
+    if not _is_update(caller.f_code.co_code, caller.f_lasti):
         read_only(copy)
 
 

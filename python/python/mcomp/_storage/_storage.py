@@ -406,7 +406,7 @@ def read_only(copy: NDArray[Any]) -> NDArray[Any]:
     reach the shared array, so it must raise rather than be silently lost.
     """
     # Unlike `flags.writeable`, this creates no object, which matters for a local read of one row.
-    copy.setflags(False)
+    copy.setflags(write=False)
     return copy
 
 

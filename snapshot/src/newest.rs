@@ -222,7 +222,12 @@ impl<'a> Search<'a> {
             Ok(None) => None,
             Ok(Some(opened)) => {
                 let scanned = opened.scan();
-                folder = Some(opened);
+                folder = Some(match location {
+                    // A new handle has no connections, so we don't keep one while we ask the same
+                    // process for its status.
+                    Location::Process(id) => folder_of_peer(self.config, id),
+                    Location::Local | Location::Backup(_) => opened,
+                });
                 match scanned {
                     Ok((entries, read_error)) => {
                         listing = entries;

@@ -7,9 +7,9 @@
 use std::io::{self, ErrorKind};
 use std::sync::Arc;
 
-use mcomp_client::snapshot::connect::connect_snapshot_process;
+use mcomp_client::snapshot::connect::{retry_while_busy, try_connect};
 use mcomp_config::Config;
-use mcomp_net::{CallError, Connection, Rejection};
+use mcomp_net::{CallError, Cancellation, Connection, Rejection};
 use mcomp_wire::control::{self, SnapshotRead};
 use mcomp_wire::{Kind, Role, Status, limits};
 use parking_lot::Mutex;
@@ -116,12 +116,7 @@ impl Peer {
     /// request fails on a pooled connection, we retry it on another.
     fn call(&self, kind: Kind, body: &[u8]) -> io::Result<Vec<u8>> {
         loop {
-            let used = self.idle.lock().pop();
-            let is_used = used.is_some();
-            let mut connection = match used {
-                Some(connection) => connection,
-                None => self.connect()?,
-            };
+            let (mut connection, is_used) = self.take_connection()?;
             match connection
                 .call_raw(kind, body)
                 .map(|(_, reply)| reply.to_vec())
@@ -136,11 +131,18 @@ impl Peer {
         }
     }
 
-    fn connect(&self) -> io::Result<Connection> {
-        let connected = connect_snapshot_process(&self.config, self.id, Role::Admin);
-        connected
-            .map(|(_, connection)| connection)
-            .map_err(io::Error::other)
+    /// Returns a connection, and whether it comes from the pool. While the peer refuses new ones,
+    /// another thread can return one of ours, so each attempt looks there first.
+    fn take_connection(&self) -> io::Result<(Connection, bool)> {
+        let attempt = || {
+            if let Some(connection) = self.idle.lock().pop() {
+                return Ok((connection, true));
+            }
+            let cancellation = Cancellation::default();
+            let (_, connection) = try_connect(&self.config, self.id, Role::Admin, &cancellation)?;
+            Ok((connection, false))
+        };
+        retry_while_busy(&self.config, attempt).map_err(io::Error::other)
     }
 }
 

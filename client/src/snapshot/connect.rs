@@ -80,6 +80,39 @@ fn connect_cancellable(
     role: Role,
     cancellation: &Cancellation,
 ) -> Result<(String, Connection), RequestError> {
+    retry_while_busy(config, || try_connect(config, id, role, cancellation))
+}
+
+/// Repeats `attempt` while a snapshot process has too many connections, up to the request timeout.
+///
+/// Don't keep an idle connection to the same process meanwhile: if enough callers did, they would
+/// fill the limit and wait for each other.
+pub fn retry_while_busy<T>(
+    config: &Config,
+    mut attempt: impl FnMut() -> Result<T, RequestError>,
+) -> Result<T, RequestError> {
+    let began = Instant::now();
+    let mut backoff = BUSY_BACKOFF;
+    loop {
+        match attempt() {
+            Err(RequestError::Rejected {
+                status: Status::Busy,
+                ..
+            }) if began.elapsed() < config.client().command_timeout => {
+                std::thread::sleep(backoff.next_delay());
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Makes a single attempt of [`connect_snapshot_process`].
+pub fn try_connect(
+    config: &Config,
+    id: u32,
+    role: Role,
+    cancellation: &Cancellation,
+) -> Result<(String, Connection), RequestError> {
     let address = snapshot_address(config, id)?;
     let name = format!("snapshot process {id} ({address})");
     let to_error = |error: ConnectError| match &error {
@@ -94,27 +127,16 @@ fn connect_cancellable(
         }
         _ => RequestError::connect(&name, error),
     };
-    let began = Instant::now();
-    let mut backoff = BUSY_BACKOFF;
-    loop {
-        match connect_with(
-            config,
-            address.clone(),
-            (id, config.n()),
-            role,
-            timeouts(config),
-            cancellation,
-            to_error,
-        ) {
-            Err(RequestError::Rejected {
-                status: Status::Busy,
-                ..
-            }) if began.elapsed() < config.client().command_timeout => {
-                std::thread::sleep(backoff.next_delay());
-            }
-            connected => return Ok((name, connected?)),
-        }
-    }
+    let connection = connect_with(
+        config,
+        address.clone(),
+        (id, config.n()),
+        role,
+        timeouts(config),
+        cancellation,
+        to_error,
+    )?;
+    Ok((name, connection))
 }
 
 /// Connects to the server or the snapshot process with the ID `server`. Unless `n` is zero, that

@@ -10,14 +10,16 @@ use std::sync::{Arc, Barrier};
 use std::time::{Duration, Instant};
 
 use mcomp_client::meta::{Allocation, AllocationSpec};
+use mcomp_client::snapshot::connect::connect_snapshot_process;
 use mcomp_client::{
     AccumulateOp, AtomicOp, Cluster, ElementType, Error, Options, Pattern, Session, Source,
 };
 use mcomp_config::{Config, Overrides};
 use mcomp_snapshot::file::{Folder, Unsigned};
-use mcomp_snapshot::{Newest, RestoreOptions, list, snapshotter_status};
+use mcomp_snapshot::{MAX_CONNECTIONS, Newest, RestoreOptions, list, snapshotter_status};
+use mcomp_wire::Role;
 
-use crate::harness::{MCOMP, Rule, Setup, StopOnDrop, TIMEOUT, Target, seconds, wait_until};
+use crate::harness::{self, MCOMP, Rule, Setup, StopOnDrop, TIMEOUT, Target, seconds, wait_until};
 
 pub(crate) const THREADS: [usize; 4] = [8, 32, 100, 200];
 const BLOCK: u64 = 4096;
@@ -728,24 +730,9 @@ fn many_readers_of_snapshots_get_no_errors() {
         .start();
     cluster.ok(&["write", "0", "kept"]);
     cluster.ok(&["snapshot", "create"]);
-    // Without a folder of its own, a search reads each byte with SNAPSHOT_READ.
-    let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
-    let path = cluster.dir.path().join("elsewhere/mcomp.cfg");
-    let config = Config::parse(&text, &path, &Overrides::default()).expect("a configuration");
-    let (folder, options) = (
-        cluster.snapshot_dir(),
-        RestoreOptions {
-            unsigned: Unsigned::Reject,
-            accepts_loss: false,
-        },
-    );
+    let (config, folder) = (config_without_folder(&cluster), cluster.snapshot_dir());
     let read = |id: usize| match id % 4 {
-        0 => assert!(
-            Newest::find(&config, options, false, &mut |_, _| {})
-                .expect("a search")
-                .path
-                .is_relative()
-        ),
+        0 => find_newest_remotely(&config),
         1 => assert_eq!(list(&config, 0).expect("a list").len(), 1),
         2 => assert_eq!(snapshotter_status(&config, 0).expect("a status").ok, 1),
         _ => assert_eq!(
@@ -759,6 +746,40 @@ fn many_readers_of_snapshots_get_no_errors() {
     for threads in THREADS {
         at_once(threads, read);
     }
+}
+
+/// A search that waited for a second connection could deadlock with other searches. The file is
+/// large enough for several threads to verify it.
+#[test]
+fn a_search_for_the_newest_snapshot_needs_only_one_connection() {
+    const BYTES: usize = 32 << 20;
+    let cluster = Setup::new(1, "32MiB").start();
+    let mut noise = vec![0; BYTES];
+    fastrand::Rng::with_seed(1).fill(&mut noise);
+    cluster.client().write_at(0, &noise).expect("a write");
+    cluster.ok(&["snapshot", "create"]);
+    let config = config_without_folder(&cluster);
+    // One user can have half of the connections.
+    let _others: Vec<_> = (1..MAX_CONNECTIONS / 2)
+        .map(|_| connect_snapshot_process(&config, 0, Role::Admin).expect("a connection"))
+        .collect();
+    find_newest_remotely(&config);
+}
+
+/// Without a folder of its own, a search reads each byte with SNAPSHOT_READ.
+fn config_without_folder(cluster: &harness::Cluster) -> Config {
+    let text = std::fs::read_to_string(cluster.config_path()).expect("mcomp.cfg");
+    let path = cluster.dir.path().join("elsewhere/mcomp.cfg");
+    Config::parse(&text, &path, &Overrides::default()).expect("a configuration")
+}
+
+fn find_newest_remotely(config: &Config) {
+    let options = RestoreOptions {
+        unsigned: Unsigned::Reject,
+        accepts_loss: false,
+    };
+    let newest = Newest::find(config, options, false, &mut |_, _| {}).expect("a search");
+    assert!(newest.path.is_relative());
 }
 
 /// Calls `work` on this many threads at the same time, with the number of each.
